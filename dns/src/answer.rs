@@ -140,7 +140,7 @@ fn answer_client(
     }
 }
 
-fn reply_with_error(query: &Query<'_>, transport: Transport, code: u8, out: &mut Vec<u8>) -> QueryAction {
+pub(crate) fn reply_with_error(query: &Query<'_>, transport: Transport, code: u8, out: &mut Vec<u8>) -> QueryAction {
     Reply::new(query, transport, out).finish(code);
     QueryAction::Reply
 }

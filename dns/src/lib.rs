@@ -4,7 +4,7 @@
 //! A [`NameTable`] holds every name of the cluster. A [`View`] lists the networks that a client may see.
 //! [`answer()`] replies to a query or asks the caller to forward it, for which [`upstream`] has the logic.
 //! [`kernel_table`] and [`PreparedNames`] precompute the common answers, for the kernel and for user space.
-//! [`stub`] is for the parts of netd that are DNS clients themselves.
+//! [`stub`] is for the parts of netd that are DNS clients themselves. [`outline`] decides while netd is down.
 //!
 //! These queries are never forwarded:
 //!
@@ -20,6 +20,7 @@ pub mod extended_error;
 pub mod kernel_table;
 mod lookup;
 mod name_buffer;
+pub mod outline;
 mod ports;
 mod prepared;
 pub mod stub;

@@ -14,12 +14,14 @@ use ipnet::IpNet;
 use model::{
     EndpointRow, EndpointState, Intent, Map, Name, PortRange, PublishMode, Vni, intent::Service, spec::EndpointMode,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::name_buffer::NameBuffer;
 
 /// The networks that a namespace may see. A short name resolves in the first one that has it. Without any, it sees
 /// only names outside the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct View {
     pub networks: Vec<Vni>,
     /// Whether names outside the cluster are denied too, as they are on an internal network.

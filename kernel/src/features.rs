@@ -65,7 +65,8 @@ pub fn lacks(datapath: Datapath) -> Result<Vec<MissingFeature>, NetnsError> {
 /// Returns the missing features that only some tasks need. Each description says which tasks.
 pub fn missing_for_tasks() -> Result<Vec<MissingFeature>, NetnsError> {
     let sample_address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 53);
-    let owns_tables = netns::run_in_new(|| NatBypass::open(sample_address, Ipv4Addr::UNSPECIFIED).is_ok())?;
+    let owns_tables =
+        netns::run_in_new(|| NatBypass::open("netd-bypass", sample_address, Ipv4Addr::UNSPECIFIED).is_ok())?;
     let diverts = netns::run_in_new(|| dns_port::divert(Ipv4Addr::LOCALHOST).is_ok())?;
     let lacks_nft = || netns::run_in_new(|| ebpf_table::set(&Filter::default()).is_err());
     // SAFETY: the kernel refuses the size 0 before it follows a pointer.

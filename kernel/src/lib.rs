@@ -11,7 +11,7 @@
 //! | Finding out what the host supports | [`features`], [`modules`], [`rights`], [`xfrm`] |
 //! | Observing sockets and packets | [`sockdiag`], [`tap`], [`traffic`], [`underlay`] |
 //! | Running processes | [`isolation`], [`cgroup`], [`pty`], [`lab_host`] |
-//! | Socket helpers | [`datagrams`], [`peer_groups`], [`socket_activation`], [`socket_option`] |
+//! | Socket helpers | [`datagrams`], [`peer_groups`], [`shared_port`], [`socket_activation`], [`socket_option`] |
 //! | Tuning glibc | [`nss`] |
 #![allow(clippy::disallowed_methods, reason = "the I/O shell may read the clock")]
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
@@ -35,6 +35,7 @@ pub mod peer_groups;
 pub mod pty;
 pub mod rights;
 pub mod rtnl;
+pub mod shared_port;
 pub mod sockdiag;
 pub mod socket_activation;
 pub mod socket_option;

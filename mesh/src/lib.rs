@@ -7,12 +7,16 @@
 //! - [`ipvs`] plans IPVS services, and the nf_tables or iptables rules that lead packets to them.
 //!
 //! [`stale`] finds the flows that a change has left with a wrong destination.
+//! [`filtered_ports`] selects the ports that pass the host's firewall with eBPF, and [`client_checks`] applies allow
+//! lists in place of a stopped node.
 //!
 //! The crate uses no clocks, sockets or randomness. Equal input gives an equal plan on every node.
 
+pub mod client_checks;
 pub mod desired;
 mod distances;
 mod family;
+pub mod filtered_ports;
 pub mod lower;
 pub mod maglev;
 pub mod stale;

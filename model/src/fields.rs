@@ -146,6 +146,14 @@ field_set! {
         /// Whether the setting `protection` is `strict`.
         #[since(0, 6)]
         pub strict_protection: bool,
+        /// Whether the setting `https-access-log` is `off`.
+        #[since(0, 6)]
+        pub access_log_off: bool,
+        /// The networks whose quarantines do not end, because nodes without netd enforce policy there. Each of these
+        /// nodes has the log time, in ms, at which the leader has noticed it.
+        #[since(0, 6)]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub paused_quarantines: BTreeMap<Name, Vec<(NodeId, u64)>>,
     }
 }
 
@@ -209,6 +217,10 @@ field_set! {
         /// Why the node gets no new tasks, although it is not down. The leader sets and clears it.
         #[since(0, 5)]
         pub outage: Option<Outage>,
+        /// The address from which a confined worker connects to the leader, if that is not the address which it reports
+        /// for its machine. The leader sets and clears it.
+        #[since(0, 6)]
+        pub connects_from: Option<IpAddr>,
     }
 }
 

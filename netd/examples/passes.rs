@@ -301,6 +301,7 @@ impl Load {
                     namespace_fault: None,
                     unlisted_ports: Vec::new(),
                     has_bound_target: false,
+                    is_beside_gateway: false,
                     extras: Default::default(),
                 };
                 let key = RowKey::Endpoint(Self::endpoint(service, backend)?);

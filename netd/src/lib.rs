@@ -12,6 +12,7 @@ use std::{path::PathBuf, process::ExitCode};
 use anyhow::Context;
 use clap::Parser;
 use netd_config::{Config, ConfigError, LogFormat};
+use netd_dns_server::stand_in::announce_daemon;
 use netd_lifecycle::{Daemon, Plugins};
 use netd_watchdog::watch_task;
 use tokio::signal::unix::{SignalKind, signal};
@@ -130,11 +131,16 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     let mut sigint = signal(SignalKind::interrupt())?;
     netd_watchdog::start(&tokio::runtime::Handle::current(), FORCED_STOP_LIMIT).context("the watchdog cannot start")?;
 
+    // This precedes the socket, or the stand-in for DNS would take this netd for an older one, and end too early.
+    let presence = announce_daemon(&config.node.run_dir);
     let socket = config.socket();
     let roles = config.socket.roles();
     let listener = netd_api::listen(&socket, !roles.is_empty())
         .await
         .with_context(|| format!("socket {}", socket.display()))?;
+    // A killed netd may have kept the lock for as long as its socket.
+    let _presence = presence.or_else(|_| announce_daemon(&config.node.run_dir));
+
     let plugins = Plugins {
         open_datapath: netd_reconcile::open,
         router: netd_api::router,

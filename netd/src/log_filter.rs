@@ -1,6 +1,6 @@
 //! Maps the module names in `log.level`, such as `netd::gossip`, to the packages that hold these modules.
 
-/// A name in settings, and its log target. The names are the modules of release 0.1.
+/// A name in settings, and its log target. The names are the modules of earlier releases.
 const TARGETS: &[(&str, &str)] = &[
     ("netd::api", "netd_api"),
     ("netd::api", "netd_api::compat"),
@@ -22,7 +22,7 @@ const TARGETS: &[(&str, &str)] = &[
     ("netd::daemon::kept", "netd_lifecycle::log_dir"),
     ("netd::daemon::rows", "netd_agent::row_publisher"),
     ("netd::discover", "netd_lifecycle::discover"),
-    ("netd::dns", "netd_agent::dns_server"),
+    ("netd::dns", "netd_dns_server"),
     ("netd::gossip", "netd_agent::gossip"),
     ("netd::gossip::core", "netd_agent::gossip"),
     ("netd::gossip::link", "netd_agent::gossip::tcp"),
@@ -44,6 +44,7 @@ const TARGETS: &[(&str, &str)] = &[
     ("netd::rpc::uplink", "netd_agent::dispatcher_client"),
     ("netd::rpc::uplink::run", "netd_agent::dispatcher_client"),
     ("netd::store", "netd_manager::store"),
+    ("netd_agent::dns_server", "netd_dns_server"),
 ];
 
 /// Returns the filter with further directives for the targets that its names stand for.
@@ -51,7 +52,7 @@ pub(crate) fn translate(filter: &str) -> String {
     let mut directives: Vec<(&str, &str)> = filter
         .split(',')
         .map(str::trim)
-        .filter(|directive| directive.starts_with("netd::"))
+        .filter(|directive| directive.starts_with("netd::") || directive.starts_with("netd_agent"))
         .map(|directive| directive.split_at(directive.find(['=', '[']).unwrap_or(directive.len())))
         .collect();
     // Of two directives for one target the later wins, so the more specific name comes last.
@@ -89,8 +90,9 @@ mod tests {
                 "netd_agent::cert_renewal",
                 false,
             ),
-            ("netd::dns::forward", "netd_agent::dns_server::forward", true),
-            ("netd::dns::forward", "netd_agent::dns_server::serve", false),
+            ("netd::dns::forward", "netd_dns_server::forward", true),
+            ("netd::dns::forward", "netd_dns_server::serve", false),
+            ("netd_agent=debug", "netd_dns_server::serve", true),
             ("netd::api=debug", "netd_leader::https::orders", true),
             ("netd::api::answer=debug", "netd_api::http::answer", true),
             ("netd::api::answer=debug", "netd_peer::node_stream", false),
@@ -107,7 +109,7 @@ mod tests {
             let (package, module) = target["netd_".len()..]
                 .split_once("::")
                 .unwrap_or((&target["netd_".len()..], "lib"));
-            let path = std::path::Path::new(package)
+            let path = std::path::Path::new(&package.replace('_', "-"))
                 .join("src")
                 .join(module.replace("::", "/"));
             assert!(path.is_dir() || path.with_extension("rs").is_file(), "{target}");

@@ -33,6 +33,10 @@ pub struct DesiredOverlay {
     pub protection: Protection,
     /// Whether this node translates for IPv6 clients of published ports.
     pub nat64: bool,
+    /// The clouds' IPv6 metadata addresses, if they are closed like 169.254.0.0/16.
+    pub closed_metadata: BTreeSet<IpAddr>,
+    /// Whether the eBPF data path may lead the clients of published ports through the host's forwarding rules.
+    pub filters_ports: bool,
 }
 
 impl DesiredOverlay {
@@ -46,10 +50,14 @@ impl DesiredOverlay {
             gateways: _,
             egress,
             nat64,
+            closed_metadata,
+            filters_ports,
             remotes: _,
         } = self;
         (node, networks, endpoints, protection) == (&other.node, &other.networks, &other.endpoints, &other.protection)
+            && *closed_metadata == other.closed_metadata
             && (egress, *nat64) == (&other.egress, other.nat64)
+            && *filters_ports == other.filters_ports
     }
 
     /// The networks that have both a gateway and an endpoint of this node.
@@ -168,11 +176,11 @@ pub struct OverlayEndpoint {
     pub shared: bool,
     /// Its IPv4 default route names the host's address, since programs for Docker look for their host there.
     pub via_host: bool,
-    /// The addresses in 169.254.0.0/16 that it may reach.
-    pub open_link_local: BTreeSet<Ipv4Addr>,
-    /// Its DNS servers in 169.254.0.0/16. It may reach their port 53 alone, since a cloud's metadata may share the
+    /// The addresses in 169.254.0.0/16, and those of IPv6 metadata, that it may reach.
+    pub open_link_local: BTreeSet<IpAddr>,
+    /// Its DNS servers at such addresses. It may reach their port 53 alone, since a cloud's metadata may share the
     /// address.
-    pub link_local_resolvers: BTreeSet<Ipv4Addr>,
+    pub link_local_resolvers: BTreeSet<IpAddr>,
     /// It belongs to the HTTPS proxy, and may reach the routed ports of other networks.
     pub is_proxy: bool,
 }

@@ -11,7 +11,7 @@ use model::EndpointId;
 use crate::{
     common::{self, Abilities, CLOSED_VETH_MAC, IPV6_MIN_MTU, enable_forwarding, set_device_sysctl},
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
-    ebpf_exit, names, nat64,
+    ebpf_exit, ebpf_filter, names, nat64,
     objects::{Filter, Link, LinkKind, RouteKey, Sysctl, WantedNamespace, WantedObjects, merge_into_ranges},
     protection::TunnelKind,
     vpn_routes,
@@ -37,6 +37,9 @@ pub fn wanted_objects(desired: &DesiredOverlay, abilities: Abilities) -> WantedO
     if desired.nat64 {
         nat64::add_translator(&mut objects.host, abilities);
         crate::ipvs::route_marked_replies(&mut objects.host, node);
+    }
+    if desired.filters_ports {
+        ebpf_filter::add_veth(&mut objects.host, abilities);
     }
     ebpf_exit::add_exit(&mut objects.host, &desired.egress, node, abilities);
     vpn_routes::add_routes(&mut objects.host, node, &desired.protection);
@@ -76,6 +79,7 @@ pub fn packet_filter(desired: &DesiredOverlay) -> Option<Filter> {
         tunnel_device: desired.protection.device.clone(),
         untracked_wireguard: desired.protection.untracked,
         nat64: desired.nat64,
+        filters_ports: desired.filters_ports,
         foreign_devices: named_like_veths.cloned().collect(),
     })
 }

@@ -171,7 +171,11 @@ pub fn wanted_rows(desired: &DesiredOverlay, observed: &ObservedObjects) -> Over
             && let Some(network) = desired.networks.get(&endpoint.vni)
         {
             let is_restricted = desired.egress.restricted.contains(id);
-            rows.add_endpoint(endpoint, endpoint_flags(endpoint, network, is_restricted), veth.index);
+            rows.add_endpoint(
+                endpoint,
+                endpoint_flags(desired, endpoint, network, is_restricted),
+                veth.index,
+            );
             rows.add_extra_addresses(endpoint, veth.index);
             rows.add_routes_outside_blocks(node, endpoint);
         }
@@ -233,10 +237,18 @@ fn substitute_address(node: &OverlayNode) -> Ipv4Addr {
     node.own4.unwrap_or(Ipv4Addr::new(240, high, middle, low))
 }
 
-fn endpoint_flags(endpoint: &OverlayEndpoint, network: &OverlayNetwork, is_restricted: bool) -> u16 {
+fn endpoint_flags(
+    desired: &DesiredOverlay,
+    endpoint: &OverlayEndpoint,
+    network: &OverlayNetwork,
+    is_restricted: bool,
+) -> u16 {
     let mut flags = 0;
     if is_restricted {
         flags |= abi::EP_EGRESS;
+    }
+    if !desired.closed_metadata.is_empty() {
+        flags |= abi::EP_METADATA_CLOSED;
     }
     if network.internal {
         flags |= abi::EP_INTERNAL;
@@ -331,14 +343,14 @@ impl OverlayRows {
     fn add_extra_addresses(&mut self, endpoint: &OverlayEndpoint, ifindex: u32) {
         for destination in &endpoint.open_link_local {
             let key = EpExtraKey {
-                addr: Addr::v4(destination.octets()),
+                addr: encode_address(*destination),
                 ifindex: ifindex | abi::EXTRA_DESTINATION,
             };
             self.ep_extra.insert(key, PRESENT);
         }
         for resolver in &endpoint.link_local_resolvers {
             let key = EpExtraKey {
-                addr: Addr::v4(resolver.octets()),
+                addr: encode_address(*resolver),
                 ifindex: ifindex | abi::EXTRA_DESTINATION | abi::EXTRA_DNS_ONLY,
             };
             self.ep_extra.insert(key, PRESENT);

@@ -53,6 +53,7 @@ pub(crate) fn build_rows<'a>(
     let networks = &desired.networks_with_gateways() | &desired.networks_with_egress();
     if !networks.is_empty() {
         add_host_addresses(&mut rows, desired);
+        add_closed_metadata(&mut rows, desired);
     }
     for vni in networks {
         let Some(devices) = devices_of(vni) else { continue };
@@ -91,6 +92,16 @@ fn add_host_addresses(rows: &mut GatewayRows, desired: &DesiredOverlay) {
             kind,
             ..Place::default()
         };
+        rows.insert(prefix_key(IpNet::from(*address)), place);
+    }
+}
+
+fn add_closed_metadata(rows: &mut GatewayRows, desired: &DesiredOverlay) {
+    let place = Place {
+        kind: kind::METADATA,
+        ..Place::default()
+    };
+    for address in &desired.closed_metadata {
         rows.insert(prefix_key(IpNet::from(*address)), place);
     }
 }

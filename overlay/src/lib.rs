@@ -20,6 +20,7 @@ mod common;
 mod desired;
 mod ebpf;
 mod ebpf_exit;
+mod ebpf_filter;
 mod ebpf_rows;
 mod egress;
 mod gateway_rows;

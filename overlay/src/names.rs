@@ -32,8 +32,27 @@ pub const NAT64_PEER: &str = "nv46";
 pub const EXIT: &str = "nveg";
 /// The other end of [`EXIT`], where a program sends the replies into the tunnel.
 pub const EXIT_PEER: &str = "nvge";
+/// With eBPF, the veth into which the host forwards the clients of filtered ports. It has [`HOST_PREFIX`], so that a
+/// firewall's rule for the outgoing device matches as it does with IPVS.
+pub const FILTER: &str = "nvh0";
+/// The other end of [`FILTER`], where the programs take the packets back.
+pub const FILTER_PEER: &str = "nvhp";
+/// The destinations that the host routes into [`FILTER`]. A packet has one only while its route is looked up.
+pub const FILTER_DESTINATIONS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(240, 80, 0, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0x6e, 0x6574, 0x64, 3)),
+];
 /// The devices of the host whose names are the same on every node.
-const FIXED_HOST_DEVICES: [&str; 6] = [VXLAN, ENCRYPTED_VXLAN, NAT64, NAT64_PEER, EXIT, EXIT_PEER];
+const FIXED_HOST_DEVICES: [&str; 8] = [
+    VXLAN,
+    ENCRYPTED_VXLAN,
+    NAT64,
+    NAT64_PEER,
+    EXIT,
+    EXIT_PEER,
+    FILTER,
+    FILTER_PEER,
+];
 /// Prefix of netd's aliases.
 pub const MARK: &str = "netd:";
 /// Alias of [`VXLAN`] and [`ENCRYPTED_VXLAN`].

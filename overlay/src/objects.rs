@@ -282,6 +282,8 @@ pub struct Filter {
     pub untracked_wireguard: Option<crate::UntrackedWireguard>,
     /// Whether new flows may enter the translator, whose own table judges them.
     pub nat64: bool,
+    /// Whether new flows may enter the veth of filtered ports.
+    pub filters_ports: bool,
     /// The host's own devices whose names begin like those of tasks' veths.
     pub foreign_devices: BTreeSet<String>,
 }

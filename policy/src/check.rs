@@ -3,12 +3,14 @@
 //! A service may be on several networks, so each end of the question becomes one [`Party`] per network. Each pair
 //! that can reach each other is judged, and the verdicts are combined into one answer. No packet is sent.
 
+mod calls;
+
 use std::net::IpAddr;
 
 use model::{
-    ApiError, Code, Name, Proto, PublishAddress,
+    ApiError, Code, Name,
     api::{PolicyAnswer, PolicyQuestion},
-    intent::Service,
+    link_local,
     spec::PolicyMode::{Enforce, Off},
 };
 
@@ -50,6 +52,11 @@ impl RuleSet<'_> {
         let (asked, port) = parse_question(question)?;
         let mut clients = self.resolve_parties(&asked.from, &service_at)?;
         let servers = self.resolve_parties(&asked.to, &service_at)?;
+        if let Some(answer) = self.answer_without_rules(&clients, &servers) {
+            return Ok(answer);
+        }
+
+        let sides = clients.clone();
         if let [server] = &servers[..]
             && server.network.is_none()
             && !clients.iter().any(|client| server.is_group_of(self.intent, client))
@@ -107,13 +114,10 @@ impl RuleSet<'_> {
                 is_shut_in || matches!(route, Route::Gateway { .. }) || self.is_behind_gateway(server, port);
             add_passages(&mut answer, &passages, needs_gateway);
         }
-        if answer.passes
-            && server.is_node
-            && let Some(rule) = self.find_missing_rule_at_own_node(client, server, port)
-        {
-            answer.why += &format!(
-                "; but that port is published, and a task that calls its own node there needs the rule `{rule}`"
-            );
+        if answer.passes {
+            self.add_call_verdict(&mut answer, &sides, best, port);
+        } else {
+            self.mention_bypass(&mut answer, best);
         }
         if let Some(guard) = frozen
             .iter()
@@ -152,22 +156,33 @@ impl RuleSet<'_> {
         judgements
     }
 
-    /// The rule that `client` lacks, if a service on its network publishes `port` and enforces its policy-in.
-    fn find_missing_rule_at_own_node(&self, client: &Party, node: &Party, port: Port) -> Option<Rule> {
-        let network = client.network.as_ref()?;
-        let mut neighbours = self
-            .intent
-            .services
-            .iter()
-            .filter(|(_, service)| service.spec.networks.contains(network));
-        neighbours.find_map(|(name, service)| {
-            let target = target_at_node(service, node, port)?;
-            let verdict = self.judge(client, &Party::of_service(name, network), target);
-            (verdict.inward == Enforce && verdict.permit.is_none()).then_some(verdict.needed)
+    /// The answer for a task that calls itself, or a closed metadata address. No rule changes those.
+    fn answer_without_rules(&self, clients: &[Party], servers: &[Party]) -> Option<PolicyAnswer> {
+        let client = clients.first().filter(|client| client.network.is_some())?;
+        let server = servers.first()?;
+        if self.client_facts.is_only_task && client.service == server.service {
+            return Some(PolicyAnswer {
+                passes: true,
+                why: "passes without a rule, since the service's only task calls itself; a second task would be \
+                      judged like any client"
+                    .to_owned(),
+                missing: None,
+            });
+        }
+
+        let address = server.addresses.first()?;
+        let is_opened = self
+            .service_of(client)
+            .is_some_and(|service| link_local::opened(&service.spec.fields).any(|opened| opened == *address));
+        (link_local::closed_metadata(self.intent).contains(address) && !is_opened).then(|| {
+            unreachable_answer(format!(
+                "protection=strict closes {address}, a cloud's metadata address; no rule opens it, but a service's \
+                 --allow-link-local does"
+            ))
         })
     }
 
-    fn is_on_internal_network(&self, party: &Party) -> bool {
+    pub(crate) fn is_on_internal_network(&self, party: &Party) -> bool {
         let network = party.network.as_ref().and_then(|name| self.intent.networks.get(name));
         network.is_some_and(|network| network.internal)
     }
@@ -201,29 +216,6 @@ impl RuleSet<'_> {
             ))),
         }
     }
-}
-
-/// The port of its tasks to which `service` leads a task's call of `port` at `node`.
-fn target_at_node(service: &Service, node: &Party, port: Port) -> Option<Port> {
-    let answers = |proto: Proto, on: PublishAddress| {
-        let has_address = match on {
-            PublishAddress::Address(bound) => {
-                !bound.is_loopback() && node.addresses.iter().all(|asked| *asked == bound)
-            }
-            PublishAddress::All | PublishAddress::Device(_) => true,
-        };
-        has_address && proto.number() == port.protocol
-    };
-
-    for spec in service.ports.values().map(|published| published.spec) {
-        if spec.published == port.number && answers(spec.proto, spec.on) {
-            return Some(Port::new(spec.proto, spec.target));
-        }
-    }
-    let mut ranges = service.spec.fields.port_ranges.iter();
-    let is_in_range =
-        ranges.any(|range| (range.first..=range.last).contains(&port.number) && answers(range.proto, range.on));
-    is_in_range.then_some(port)
 }
 
 /// The client's service, if the question names that or the address of one of its tasks.

@@ -7,16 +7,17 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use ebpf_abi::{
     Addr,
-    policy::{EdgeCounts, EdgeKey, HERE, IN, NO_RULE, NODES, OUTSIDE, PUBLISHED, VIP},
+    policy::{CALL, EdgeCounts, EdgeKey, HERE, IN, NO_RULE, NODES, OUTSIDE, PUBLISHED, VIP},
 };
 use model::{Name, api::PolicyEdge};
 
 use crate::{
+    calls::{publications_of, sides_of},
     identity,
     party::Party,
     rule::{Port, Rule},
     rule_set::RuleSet,
-    verdict::Permit,
+    verdict::{Permit, Verdict},
 };
 
 /// The value of [`PolicyEdge::rule`] for traffic that needs no rule, such as that to a published port.
@@ -62,6 +63,10 @@ pub fn from_counters(set: &RuleSet<'_>, counters: &[(EdgeKey, EdgeCounts)], now:
         };
         if key.direction == IN {
             edge.passed_in = passed;
+            edge.denied_in = counts.denied;
+        } else if key.direction == CALL {
+            // The server's mode has denied it. If it passes, the server's guard may count it too.
+            edge.passed_out = passed;
             edge.denied_in = counts.denied;
         } else {
             edge.passed_out = passed;
@@ -135,7 +140,12 @@ impl Resolver<'_> {
             }
             NO_RULE => {
                 // The rules may have changed since the kernel counted this traffic, so judge it again.
-                let verdict = self.set.judge(&from, &to, self.target_port(key, &to));
+                let port = self.target_port(key, &to);
+                let verdict = if key.direction == CALL {
+                    self.judge_call(&from, &to, port, &mut edge)?
+                } else {
+                    self.set.judge(&from, &to, port)
+                };
                 edge.blocked = !verdict.passes();
                 match verdict.permit {
                     Some(Permit::Rule(rule)) => edge.rule = Some(rule.to_string()),
@@ -155,6 +165,23 @@ impl Resolver<'_> {
         };
         edge.ports = ports.map(|ports| ports.to_string()).unwrap_or_default();
         Some(edge)
+    }
+
+    /// Judges a counted call of the published `port` again. Returns `None` if policy no longer applies to it.
+    ///
+    /// A call may leave by a network that the server is not on, so `edge` gets those that both share.
+    fn judge_call(&self, from: &Party, to: &Party, port: Port, edge: &mut PolicyEdge) -> Option<Verdict> {
+        let server = self.set.service_of(to)?;
+        let mut sides = match from.service.as_ref().zip(self.set.service_of(from)) {
+            Some((name, service)) => sides_of(name, service),
+            None => vec![from.clone()],
+        };
+        sides.retain(|side| server.networks().any(|network| side.network.as_ref() == Some(network)));
+        edge.networks = sides.iter().filter_map(|side| side.network.clone()).collect();
+
+        publications_of(to.service.as_ref()?, server)
+            .filter_map(|publication| self.set.judge_call(&sides, publication.published_as(port)?))
+            .min_by_key(|verdict| verdict.permit.is_some())
     }
 
     /// The port on which the server's tasks listen, which is the one that rules name.

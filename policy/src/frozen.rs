@@ -2,13 +2,13 @@
 //!
 //! A *guard* is the kernel's policy state for one endpoint, a task's interface on one network. Without netd it keeps
 //! its last modes, rules and addresses, and so may deny what the current rules allow. netd reports such guards, and
-//! delays updates whose new tasks they would deny.
+//! delays updates whose new tasks they would deny. It also gives out no address that they may still trust.
 
 use std::collections::BTreeSet;
 
-use model::{EndpointRow, Intent, Name, NodeId, Outage, hint, spec::PolicyMode};
+use model::{EndpointRow, Intent, Name, NodeId, Outage, Vni, hint, spec::PolicyMode};
 
-use crate::{party::Party, rule::End, rule_set::RuleSet};
+use crate::{modes, party::Party, rule::End, rule_set::RuleSet};
 
 /// The guards of one service, or of one endpoint without a service, on a node without netd.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,6 +51,38 @@ pub fn find_guards<'a>(
         }
     }
     guards.into_iter().collect()
+}
+
+/// Finds the networks on which these endpoints may enforce policy, each with the endpoint's node. Without netd, such a
+/// node goes on granting the rights of each address there to whoever has it.
+///
+/// The rules play no part, since the node may have some that were removed since.
+pub fn find_trusting_nodes<'a>(
+    intent: &Intent,
+    endpoints: impl Iterator<Item = (NodeId, &'a EndpointRow)>,
+) -> BTreeSet<(Vni, NodeId)> {
+    let is_policy_used = std::cell::LazyCell::new(|| modes::are_used(intent));
+    let mut trusting = BTreeSet::new();
+    for (node, row) in endpoints {
+        let Some((network, _)) = intent.network_by_vni(row.vni) else {
+            continue;
+        };
+
+        // The modes of a removed service are unknown, except that a probe key shows an inward one.
+        let is_removed = row
+            .service
+            .as_ref()
+            .is_some_and(|name| !intent.services.contains_key(name));
+        let may_enforce = if is_removed {
+            row.probe_key.is_some() || *is_policy_used
+        } else {
+            modes::of_endpoint(intent, row.service.as_ref(), network, &[]).any_enforced()
+        };
+        if may_enforce && intent.nodes.contains_key(&node) {
+            trusting.insert((row.vni, node));
+        }
+    }
+    trusting
 }
 
 impl FrozenGuard {

@@ -55,9 +55,19 @@ pub fn encode_address(address: IpAddr) -> Addr {
 
 /// The addresses that count as `nodes` in rules: those that the managers know of each node, and the cluster's own.
 pub fn node_addresses(intent: &Intent) -> impl Iterator<Item = IpAddr> {
-    let own = intent.nodes.values().flat_map(|node| {
+    let own = intent.nodes.iter().flat_map(|(id, node)| {
         let rpc = node.rpc.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
-        [node.machine.address, rpc.map(|socket| socket.ip())]
+        let is_distrusted = intent.fields.cluster.strict_protection && has_unconfirmed_address(intent, *id);
+        [
+            node.machine.address.filter(|_| !is_distrusted),
+            rpc.map(|socket| socket.ip()),
+        ]
     });
     own.flatten().chain(intent.fields.cluster.addresses.keys().copied())
+}
+
+/// Whether `node` is confined, and reports another address than the one from which it connects to the leader. A
+/// stolen worker could open any address to the rules for `nodes` in that way.
+pub fn has_unconfirmed_address(intent: &Intent, node: model::NodeId) -> bool {
+    intent.is_confined(node) && intent.fields.node(node).connects_from.is_some()
 }

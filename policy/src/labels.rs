@@ -23,7 +23,7 @@ pub const FROM: &str = "netd.allow.from";
 pub const TO: &str = "netd.allow.to";
 
 /// Looks a label up on the service, and then on its containers, where Compose's `labels` end up.
-pub(crate) fn label_value<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
+pub fn label_value<'a>(spec: &'a ServiceSpec, key: &str) -> Option<&'a str> {
     spec.labels
         .get(key)
         .or_else(|| spec.run().container_labels.get(key))
@@ -158,8 +158,18 @@ pub(crate) fn parse_rules(
     spec: &ServiceSpec,
     resolve: impl Fn(End) -> End,
 ) -> Result<Vec<Rule>, LabelFault> {
+    parse_rules_of(&[FROM, TO], name, spec, resolve)
+}
+
+/// Like [`parse_rules`], for only these labels.
+pub(crate) fn parse_rules_of(
+    keys: &[&'static str],
+    name: &Name,
+    spec: &ServiceSpec,
+    resolve: impl Fn(End) -> End,
+) -> Result<Vec<Rule>, LabelFault> {
     let mut rules = Vec::new();
-    for key in [FROM, TO] {
+    for &key in keys {
         for entry in split_entries(label_value(spec, key).unwrap_or_default()) {
             let (other, ports) =
                 End::parse_with_ports(&entry).map_err(|error| LabelFault::InvalidRule { key, error })?;

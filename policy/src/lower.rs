@@ -7,6 +7,8 @@
 //! A [`Party`] is an actual client or server, with its service, network and addresses. An [`End`] is a rule's pattern
 //! for its clients or its servers, such as a label or a range. One party may match many ends.
 
+mod calls;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
@@ -14,15 +16,15 @@ use std::{
 
 use ebpf_abi::{
     policy::{
-        self as abi, ALWAYS, BROADCAST, FOREIGN, Guard, HERE, IN, MAX_RULE_ENTRIES, NO_RULE, NODES, OUT, OUTSIDE,
-        PUBLISHED, Range, RangeKey, RuleKey, VIP,
+        self as abi, ALWAYS, AUDITED, BROADCAST, FOREIGN, Guard, HERE, IN, MAX_RULE_ENTRIES, NO_RULE, NODES, OUT,
+        OUTSIDE, PUBLISHED, Range, RangeKey, RuleKey, VIP,
     },
     port_ranges::PortBlock,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{
-    Intent, Name, https::PROXY, intent::Service, kept_ports::KeptPorts, proxy_port::ProxyPort, proxy_reach,
-    spec::PolicyMode,
+    Intent, Name, https::PROXY, intent::Service, kept_ports::KeptPorts, port_hosts::PortHosts, proxy_port::ProxyPort,
+    proxy_reach, spec::PolicyMode,
 };
 
 use crate::{
@@ -50,7 +52,7 @@ type PeerId = u64;
 /// The identity of a user's rule, or one of [`NO_RULE`], [`PUBLISHED`] and [`ALWAYS`].
 type RuleId = u64;
 
-/// An endpoint of this node that has a mode.
+/// An endpoint of this node that has a mode, or whose calls are judged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Local {
     pub service: Option<Name>,
@@ -60,9 +62,29 @@ pub struct Local {
     pub modes: Modes,
     /// The ports to which a container's port mappings lead. They count as published.
     pub mapped: Vec<Port>,
+    /// Set if its guard judges its [calls](crate::calls).
+    pub caller: Option<Caller>,
+}
+
+/// A task on one of the [`crate::calls::judged_networks`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Caller {
+    /// The strictest mode of those networks.
+    pub mode: PolicyMode,
+    /// The task on each of its networks.
+    pub sides: Vec<Party>,
 }
 
 impl Local {
+    /// Whether its guard may deny a connection.
+    pub fn enforces(&self) -> bool {
+        self.modes.any_enforced() || self.call_mode() == PolicyMode::Enforce
+    }
+
+    fn call_mode(&self) -> PolicyMode {
+        self.caller.as_ref().map_or(PolicyMode::Off, |caller| caller.mode)
+    }
+
     /// Its addresses, as the maps have them.
     pub fn encoded_addresses(&self) -> Vec<ebpf_abi::Addr> {
         self.party()
@@ -89,6 +111,8 @@ pub struct Tables {
     pub guards: BTreeMap<EndpointKey, Guard>,
     /// The identity and the network of each range of addresses.
     pub ranges: BTreeMap<RangeKey, Range>,
+    /// The addresses at which calls are judged, each with the peer under which `rules` lists its ports.
+    pub hosts: BTreeMap<RangeKey, PeerId>,
     /// The identity of the allowing rule, or one of `NO_RULE`, `PUBLISHED` and `ALWAYS`.
     pub rules: BTreeMap<RuleKey, RuleId>,
     /// `rules` had no room for all entries.
@@ -128,6 +152,7 @@ pub fn build_tables(
     node_addresses: &BTreeSet<IpAddr>,
     further_addresses: &BTreeSet<IpAddr>,
     kept_ports: &KeptPorts,
+    port_hosts: &PortHosts,
 ) -> Tables {
     // A node that has lost its last guard must equal one that never had any.
     if locals.is_empty() {
@@ -144,12 +169,12 @@ pub fn build_tables(
         range_entries: BTreeMap::new(),
     };
 
-    let mut lowered_classes = BTreeSet::new();
+    let mut lowered_classes = BTreeMap::new();
     for (endpoint, local) in locals {
         let ends = set.matching_ends(&local.party());
-        let class = class_of(local, &ends);
+        let class = class_of(set, local, &ends);
         // A direction whose mode is off needs its rules too: they let a reply restore a flow that was evicted.
-        if lowered_classes.insert(class) {
+        if lowered_classes.insert(class, local).is_none() {
             lowering.add_inbound(Side { class, direction: IN }, local, &ends);
             lowering.add_outbound(Side { class, direction: OUT }, local, &ends);
         }
@@ -161,22 +186,45 @@ pub fn build_tables(
             zone: identity::of_network(&local.network),
             inward: encode_mode(local.modes.inward),
             outward: encode_mode(local.modes.outward),
+            calls: encode_mode(local.call_mode()),
             ..Guard::default()
         };
         lowering.tables.guards.insert(*endpoint, guard);
     }
-    lowering.finish()
+    lowering.add_ranges();
+    // Calls come last, so that they take no room from the rules.
+    lowering.add_calls(port_hosts, &lowered_classes);
+    lowering.tables
 }
 
 /// Hashes everything on which an endpoint's entries depend. `ends` are the ends of rules that match it.
 ///
 /// The hash covers `Debug` forms, so renaming [`End::Range`] or a field of [`Port`] changes keys in the kernel.
-fn class_of(local: &Local, ends: &BTreeSet<End>) -> ClassId {
-    let ranges = Vec::from_iter(ends.iter().filter(|end| matches!(end, End::Range(_))));
-    identity::of(format_args!(
-        "{:?} {} {ranges:?} {:?}",
-        local.service, local.network, local.mapped
-    ))
+fn class_of(set: &RuleSet<'_>, local: &Local, ends: &BTreeSet<End>) -> ClassId {
+    let mut text = format!(
+        "{:?} {} {:?} {:?}",
+        local.service,
+        local.network,
+        ranges_among(ends),
+        local.mapped
+    );
+    for side in local.caller.iter().flat_map(|caller| &caller.sides) {
+        let ends = set.matching_ends(side);
+        text += &format!(" {:?} {:?} {:?}", side.service, side.network, ranges_among(&ends));
+    }
+    identity::of(text)
+}
+
+fn ranges_among(ends: &BTreeSet<End>) -> Vec<&End> {
+    ends.iter().filter(|end| matches!(end, End::Range(_))).collect()
+}
+
+/// The key of a prefix. IPv4 addresses are stored as IPv4-mapped IPv6 addresses.
+fn range_key(range: IpNet) -> RangeKey {
+    RangeKey {
+        prefix_len: u32::from(128 - range.max_prefix_len() + range.prefix_len()),
+        address: identity::encode_address(range.network()).w,
+    }
 }
 
 /// The identity of a service's virtual addresses. Identities are even, which reserves the lowest bit for [`VIP`].
@@ -290,8 +338,8 @@ impl Lowering<'_> {
             if local.service.as_ref() == Some(name) {
                 // A task may always call its own service, and the link-local addresses that the service has opened.
                 self.add_entries(side, vip_identity(name), None, ALWAYS);
-                for address in &service.spec.fields.allow_link_local {
-                    self.allow_peer(side, local, &End::Range(IpAddr::V4(*address).into()), None, ALWAYS);
+                for address in model::link_local::opened(&service.spec.fields) {
+                    self.allow_peer(side, local, &End::Range(address.into()), None, ALWAYS);
                 }
             } else {
                 self.add_translated_ports(side, local, ends, name, service);
@@ -405,7 +453,7 @@ impl Lowering<'_> {
     fn add_entry(&mut self, side: Side, peer: PeerId, block: PortBlock, rule: RuleId) {
         // netd's own entries may also use the part of the map that is closed to users' rules.
         let capacity = match rule {
-            NO_RULE | PUBLISHED | ALWAYS => MAX_RULE_ENTRIES,
+            NO_RULE | PUBLISHED | ALWAYS | AUDITED => MAX_RULE_ENTRIES,
             _ => ROOM_FOR_RULES,
         };
         if self.tables.rules.len() >= capacity {
@@ -421,7 +469,7 @@ impl Lowering<'_> {
     ///
     /// The kernel finds only the narrowest range of an address. So each range also gets the entries of the wider
     /// ones, as long as they lie in the same network.
-    fn finish(mut self) -> Tables {
+    fn add_ranges(&mut self) {
         let intent = self.set.intent;
         let range_entries = std::mem::take(&mut self.range_entries);
         let subnets = intent.networks.values().flat_map(|network| network.subnets());
@@ -443,18 +491,9 @@ impl Lowering<'_> {
                 }
             }
 
-            // IPv4 addresses are stored as IPv4-mapped IPv6 addresses.
-            let prefix_len = u32::from(128 - range.max_prefix_len() + range.prefix_len());
-            self.tables.ranges.insert(
-                RangeKey {
-                    prefix_len,
-                    address: identity::encode_address(range.network()).w,
-                },
-                value,
-            );
+            self.tables.ranges.insert(range_key(range), value);
         }
         self.add_broadcast_addresses();
-        self.tables
     }
 
     /// Marks each subnet's broadcast address, which the program treats like a multicast group.

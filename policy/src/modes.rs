@@ -73,10 +73,15 @@ pub fn of_endpoint(intent: &Intent, service: Option<&Name>, network: &Name, othe
     }
 
     let service = service.and_then(|name| intent.services.get(name));
-    let own = service.map(|service| of_service(&service.spec)).unwrap_or_default();
-    let networks = service
+    of_task(intent, service.map(|service| &service.spec), network, other_networks)
+}
+
+/// Like [`of_endpoint`], for a specification that need not be stored.
+pub(crate) fn of_task(intent: &Intent, spec: Option<&ServiceSpec>, network: &Name, other_networks: &[&Name]) -> Modes {
+    let own = spec.map(of_service).unwrap_or_default();
+    let networks = spec
         .into_iter()
-        .flat_map(|service| &service.spec.networks)
+        .flat_map(|spec| &spec.networks)
         .chain(other_networks.iter().copied())
         .chain([network]);
     let strictest_out = networks.filter_map(|name| of_network(intent, name).policy_out).max();

@@ -2,10 +2,10 @@
 //!
 //! A [`Party`] is concrete, whereas the [`End`] of a rule is a pattern that may match many parties.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use model::{Intent, Name};
+use model::{Intent, Name, NodeId, PortRange};
 
 use crate::{
     modes::{self, Modes},
@@ -28,6 +28,14 @@ impl Party {
     pub(crate) fn node() -> Party {
         Party {
             is_node: true,
+            ..Party::default()
+        }
+    }
+
+    /// An endpoint of which only its network is known.
+    pub(crate) fn on_network(network: &Name) -> Party {
+        Party {
+            network: Some(network.clone()),
             ..Party::default()
         }
     }
@@ -88,6 +96,19 @@ impl Party {
             End::Outside
         }
     }
+}
+
+/// What the rows of the nodes tell about the client of `netctl policy check`.
+#[derive(Debug, Clone, Default)]
+pub struct ClientFacts {
+    /// The nodes on which it runs.
+    pub nodes: BTreeSet<NodeId>,
+    /// Whether its service has exactly one task.
+    pub is_only_task: bool,
+    /// Its endpoints, if the question names it by the address of one.
+    pub sides: Vec<Party>,
+    /// The published ports at which its call would be translated from IPv6, with their services.
+    pub translated: Vec<(Name, PortRange)>,
 }
 
 /// Whether `address` is a multicast or broadcast address.

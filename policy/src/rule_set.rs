@@ -10,11 +10,11 @@ use std::{
     net::IpAddr,
 };
 
-use model::{Intent, Name, ServiceSpec, intent::Service, kept_ports::KeptPorts};
+use model::{Intent, Name, ServiceSpec, intent::Service, kept_ports::KeptPorts, port_hosts::PortHosts};
 
 use crate::{
     labels,
-    party::{Party, enclosing_ranges, network_containing},
+    party::{ClientFacts, Party, enclosing_ranges, network_containing},
     proxy,
     rule::{End, Rule},
 };
@@ -54,6 +54,8 @@ pub struct RuleSet<'a> {
     pub(crate) kept_ports: KeptPorts,
     /// Addresses of nodes besides those in the intent.
     pub(crate) further_node_addresses: BTreeSet<IpAddr>,
+    pub(crate) port_hosts: PortHosts,
+    pub(crate) client_facts: ClientFacts,
 }
 
 impl<'a> RuleSet<'a> {
@@ -84,6 +86,8 @@ impl<'a> RuleSet<'a> {
             gateway_networks: gateways.flat_map(|service| service.networks()).collect(),
             kept_ports: KeptPorts::new(),
             further_node_addresses: BTreeSet::new(),
+            port_hosts: PortHosts::default(),
+            client_facts: ClientFacts::default(),
         };
         for (index, (rule, _)) in set.rules.iter().enumerate() {
             set.by_destination.entry(rule.to.clone()).or_default().push(index);
@@ -102,6 +106,18 @@ impl<'a> RuleSet<'a> {
     #[must_use]
     pub fn with_kept_ports(self, kept_ports: KeptPorts) -> Self {
         RuleSet { kept_ports, ..self }
+    }
+
+    /// Says where published ports answer. Whatever concerns [calls](crate::calls) at an address needs that.
+    #[must_use]
+    pub fn with_port_hosts(self, port_hosts: PortHosts) -> Self {
+        RuleSet { port_hosts, ..self }
+    }
+
+    /// Describes the client of the question for [`Self::check`].
+    #[must_use]
+    pub fn with_client_facts(self, client_facts: ClientFacts) -> Self {
+        RuleSet { client_facts, ..self }
     }
 
     /// Lets `nodes` also match servers at these addresses. The intent has only the one by which each node has joined.
@@ -220,7 +236,7 @@ fn add_service_rules(rules: &mut Vec<(Rule, Origin)>, intent: &Intent, name: &Na
 }
 
 /// All ends that match a service: its name, its stack, and its and its containers' labels other than netd's own.
-fn service_ends(name: &Name, spec: &ServiceSpec) -> impl Iterator<Item = End> {
+pub(crate) fn service_ends(name: &Name, spec: &ServiceSpec) -> impl Iterator<Item = End> {
     let of_containers = spec
         .run()
         .container_labels
@@ -237,7 +253,7 @@ fn service_ends(name: &Name, spec: &ServiceSpec) -> impl Iterator<Item = End> {
 }
 
 /// Resolves a short name in a service's label, such as `db`, to `STACK_db` if the stack has that service or network.
-fn resolve_in_stack(intent: &Intent, spec: &ServiceSpec, end: &End) -> Option<End> {
+pub(crate) fn resolve_in_stack(intent: &Intent, spec: &ServiceSpec, end: &End) -> Option<End> {
     let prefixed = |name| format!("{}_{name}", labels::stack(spec)?).parse::<Name>().ok();
     match end {
         End::Service(name) => prefixed(name)

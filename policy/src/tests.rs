@@ -24,6 +24,7 @@ use crate::{
     modes::{self, Modes},
 };
 
+mod calls;
 mod published_ports;
 
 fn name(text: &str) -> Name {
@@ -304,6 +305,7 @@ fn compare(mut intent: Intent, add: Vec<String>) {
                     v6: None,
                     modes,
                     mapped: Vec::new(),
+                    caller: None,
                 },
             )
         },
@@ -331,7 +333,14 @@ fn compare(mut intent: Intent, add: Vec<String>) {
     }
     let further = BTreeSet::from(["10.9.0.2".parse().unwrap()]);
     let set = RuleSet::new(&intent).with_node_addresses(further.clone());
-    let tables = lower::build_tables(&intent, &locals, &BTreeSet::new(), &further, &BTreeSet::new());
+    let tables = lower::build_tables(
+        &intent,
+        &locals,
+        &BTreeSet::new(),
+        &further,
+        &BTreeSet::new(),
+        &Default::default(),
+    );
     for (local, guard) in locals.values().map(Local::party).zip(tables.guards.values()) {
         for (peer, identity) in &peers {
             for port in [(6, 80), (6, 82), (17, 81), (1, 0)].map(|(protocol, number)| Port { protocol, number }) {
@@ -360,6 +369,7 @@ fn a_node_without_guards_needs_no_entries() {
         &BTreeSet::new(),
         &BTreeSet::new(),
         &BTreeSet::new(),
+        &Default::default(),
     );
     assert_eq!((tables.ranges.len(), tables.rules.len()), (0, 0));
 }
@@ -712,6 +722,7 @@ fn guards_pass_the_proxy_to_routed_ports_alone() {
             outward: PolicyMode::Enforce,
         },
         mapped: Vec::new(),
+        caller: None,
     };
     let locals = BTreeMap::from([
         (1, enforcing("web", "app", [10, 1, 0, 1])),
@@ -725,6 +736,7 @@ fn guards_pass_the_proxy_to_routed_ports_alone() {
         &BTreeSet::new(),
         &BTreeSet::new(),
         &BTreeSet::new(),
+        &Default::default(),
     );
 
     for (guard, direction, peer, (protocol, number), expected) in [
@@ -792,5 +804,43 @@ fn the_rule_of_a_route_needs_no_shared_network() {
     ] {
         let rules = Rule::parse(text).unwrap();
         assert_eq!(set.problem(&rules[0]).is_some(), has_problem, "{text}");
+    }
+}
+
+#[test]
+fn strict_protection_distrusts_a_confined_workers_unconfirmed_address() {
+    let worker = model::NodeId(2);
+    let claimed = "203.0.113.9".parse().unwrap();
+    let node = model::intent::Node {
+        hostname: "n2".into(),
+        role: model::intent::Role::Worker,
+        availability: model::intent::Availability::Active,
+        key: Vec::new(),
+        down: false,
+        rpc: None,
+        raft: None,
+        labels: Default::default(),
+        max_tasks: None,
+        machine: model::intent::Machine {
+            address: Some(claimed),
+            ..Default::default()
+        },
+    };
+    let mut intent = Intent::default();
+    intent.nodes.insert(worker, node);
+    intent.fields.cluster.worker_access = Some(model::api::CallerRole::Read);
+
+    let other_source = "192.0.2.2".parse().ok();
+    for (is_strict, source, is_covered) in [
+        (false, other_source, true),
+        (true, None, true),
+        (true, other_source, false),
+    ] {
+        intent.fields.cluster.strict_protection = is_strict;
+        intent.fields.nodes.or_default(worker).connects_from = source;
+        assert_eq!(
+            crate::identity::node_addresses(&intent).any(|address| address == claimed),
+            is_covered
+        );
     }
 }

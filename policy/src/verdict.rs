@@ -3,7 +3,7 @@
 //! `netctl policy check`, `learn` and `trace` use the verdict to explain why traffic passes or is denied. A property
 //! test keeps it equal to the result of the maps that [`crate::lower`] builds.
 
-use std::{collections::BTreeSet, fmt, net::IpAddr};
+use std::{collections::BTreeSet, fmt};
 
 use model::{Name, PublishMode, kept_ports::KeptPort, spec::PolicyMode};
 
@@ -95,8 +95,8 @@ impl RuleSet<'_> {
         }
 
         if let Some(client) = self.service_of(from) {
-            let mut opened = client.spec.fields.allow_link_local.iter();
-            if opened.any(|address| to.addresses.contains(&IpAddr::V4(*address))) {
+            let mut opened = model::link_local::opened(&client.spec.fields);
+            if opened.any(|address| to.addresses.contains(&address)) {
                 return Some(Permit::LinkLocal);
             }
         }

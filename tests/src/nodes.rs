@@ -80,9 +80,9 @@ pub fn attached(host: &Host) -> anyhow::Result<(Vec<String>, usize)> {
         links += &host.sh(&format!("nsenter --net={network} ip -o link"))?.ok()?.stdout;
     }
     // `nvh` and `nvup`: between the host and a network. `nv64` and `nv46`: the translator. `nveg` and
-    // `nvge`: the exit to an egress address.
+    // `nvge`: the exit to an egress address. `nvh0` and `nvhp`: filtered ports.
     let of = |name: &str| links.matches(&format!(": nv{name}")).count();
-    let veths = if by_ipvs() { of("") - of("h") - of("up") } else { of("") };
+    let veths = of("") - of("h") - if by_ipvs() { of("up") } else { 0 };
     Ok((
         own.into_iter().map(str::to_owned).collect(),
         veths - of("64@") - of("46@") - of("eg@") - of("ge@"),

@@ -54,7 +54,7 @@ fn a_bypassed_rule_is_shown_with_its_replacement() {
         ] {
             let said = node.netctl(line)?.all();
             ensure!(
-                said.contains("8080/tcp on n2") && said.contains(&advice),
+                said.contains("8080/tcp on n2") && said.contains(&advice) && said.contains("protection=strict"),
                 "{line}: {said}"
             );
         }

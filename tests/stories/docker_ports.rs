@@ -69,7 +69,7 @@ fn a_stack_keeps_its_address_and_its_range() {
             format!("{FILE}    deploy: {{labels: ['netd.publish.address=']}}"),
         )?;
         let said = docker(n1, &deploy)?.ok()?.all();
-        ensure!(said.contains("5432:12000/tcp is now open on all addresses"), "{said}");
+        ensure!(said.contains("5432/tcp is now open on all addresses"), "{said}");
         has(["5432:12000/tcp", "9000-12000/tcp"])?;
         fs::write(
             &file,
@@ -83,6 +83,22 @@ fn a_stack_keeps_its_address_and_its_range() {
         has(private)?;
         fs::write(&file, FILE.replace("'127.0.0.1:5432:12000'", "'81:81'"))?;
         docker(n1, &deploy)?.ok()?;
-        has(["81/tcp", "9000-12000/tcp"])
+        has(["81/tcp", "9000-12000/tcp"])?;
+
+        // A rename would lose a list that the file does not have.
+        n1.netctl("service update shop_db --allow-from 192.0.2.0/24 -d")?.ok()?;
+        fs::write(
+            &file,
+            FILE.replace("db:", "store:").replace("127.0.0.1:5432:12000", "81:81"),
+        )?;
+        let prune = format!("{deploy} --prune");
+        let said = n1.netctl(&prune)?;
+        ensure!(
+            !said.success() && said.all().contains("without the allow list of shop_db"),
+            "{said:?}"
+        );
+        docker(n1, &prune)?.ok()?;
+        ensure!(inspect_service(n1, "shop_store")?.service.spec.traffic.allow_from.len() == 1);
+        Ok(())
     });
 }

@@ -97,6 +97,7 @@ fn the_real_sshd_admits_setup_which_grows_a_cluster_and_keeps_later_choices() {
             ("volumes", "stay-all"),
             ("site-update-order", "start-first"),
             ("nat64", "on"),
+            ("protection", "strict"),
             ("encryption", "on"),
             ("acme-email", "me@example.com"),
         ] {
@@ -168,6 +169,7 @@ fn the_doctors_commands_make_a_bare_cluster_safe() {
             "n1: netctl cluster update worker-access=read",
             "n1: netctl cluster update volumes=stay-all",
             "n1: netctl cluster update site-update-order=start-first",
+            "n1: netctl cluster update protection=strict",
         ];
         ensure!(commands == expected, "{commands:#?}");
 

@@ -113,6 +113,34 @@ fn a_single_manager_survives_a_pause_and_obeys_sigterm_while_it_hangs() {
     });
 }
 
+#[test]
+fn a_deposed_leader_acknowledges_no_write_from_its_old_state() {
+    in_lab("deposed-leader", 3, |lab| {
+        form(lab, 3)?;
+        let (deposed, follower) = leader_and_follower(lab)?;
+        deposed.pause_netd()?;
+        deposed.cut()?;
+        wait_for_successor(lab, deposed, follower, SETTLED)?;
+        follower
+            .netctl(&format!("node demote {} --detach", deposed.name()))?
+            .ok()?;
+
+        // By its own state it is a manager already, so it has nothing to propose.
+        deposed.resume_netd()?;
+        let path = format!("/v1/nodes/{}/role", deposed.name());
+        let (code, body) = http_within(
+            SETTLED,
+            &deposed.socket(),
+            "POST",
+            &path,
+            None,
+            r#"{"role": "manager"}"#,
+        )?;
+        ensure!(code == 503, "{code} {body}");
+        Ok(())
+    });
+}
+
 fn leader_and_follower(lab: &Lab) -> Result<(&Host, &Host)> {
     let leader = leader(lab, lab.host("n1")?)?;
     let follower = lab.nodes().iter().find(|node| node.name() != leader.name());

@@ -144,12 +144,12 @@ fn no_query_is_lost(n1: &Host) -> Result<()> {
     n1.kill_netd()?;
     ensure!(resolve(n1, "t1", "WEB AAAA")? == [vip].into());
     ensure!(rcode_in(&dig(n1, "t1", "web TXT")?.stdout) == "NOERROR");
-    let foreign = || anyhow::Ok(dig(n1, "t1", "+time=1 +tries=1 www.example.org A")?.all());
-    ensure!(foreign()?.contains("timed out"), "the client was not left to try again");
+    let unknown = || anyhow::Ok(dig(n1, "t1", "+time=1 +tries=1 unknown A")?.all());
+    ensure!(unknown()?.contains("timed out"), "the client was not left to try again");
     lab::eventually(
         "a lasting absence to fail at once",
         std::time::Duration::from_secs(40),
-        || Ok(rcode_in(&foreign()?) == "SERVFAIL"),
+        || Ok(rcode_in(&unknown()?) == "SERVFAIL"),
     )?;
     let error = n1.netctl("status")?.stderr;
     ensure!(error.contains("from a table last refreshed"), "{error}");

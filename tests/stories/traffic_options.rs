@@ -415,3 +415,21 @@ fn every_option_has_its_effect() {
         Ok(())
     });
 }
+
+#[test]
+fn an_open_database_gets_a_warning_until_its_clients_are_chosen() {
+    tests::in_cluster("open-database", 1, |lab| {
+        let node = lab.host("n1")?;
+        for (change, warns) in [
+            ("service create db --replicas 0 --publish 5432:5432 -- true", true),
+            ("service update db --allow-from 0.0.0.0/0,::/0", false),
+        ] {
+            node.netctl(change)?.ok()?;
+            for report in [node.netctl("status")?.ok()?, node.netctl("doctor")?] {
+                let advice = "add 127.0.0.1:5432 to its label netd.publish.address";
+                ensure!(report.stdout.contains(advice) == warns, "{}", report.all());
+            }
+        }
+        Ok(())
+    });
+}

@@ -333,6 +333,11 @@ pub const STORIES: &[Package] = &[
         purpose: "listing the flows that a kernel tracks",
     },
     Package {
+        name: "fail2ban",
+        program: "fail2ban-server",
+        purpose: "banning a client of a published port",
+    },
+    Package {
         name: "faketime",
         program: "faketime",
         purpose: "a node with a wrong clock",

@@ -292,6 +292,8 @@ pub(crate) fn convergence() -> Convergence {
         applied,
         problems: Vec::new(),
         datapath: String::new(),
+        still_serves: false,
+        missing_guards: Vec::new(),
     };
     Convergence {
         revision: 42,

@@ -7,9 +7,10 @@
 //!
 //! [`nodes_progress`], [`service_progress`] and [`rollout_progress`] evaluate the responses, without I/O.
 
+mod guards;
 mod job;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
 use model::{
     ApiError, Code, EndpointId, Name, NodeId,
@@ -17,7 +18,7 @@ use model::{
     intent::RolloutState,
     spec::Mode,
 };
-use netd_util::Backoff;
+use netd_util::{Backoff, IgnorePoison};
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
     time::{Instant, sleep_until},
@@ -28,6 +29,8 @@ use crate::{
     crash_loop::{Stability, WatchedTasks},
     progress::Progress,
 };
+
+pub(crate) use guards::{until_enforced, until_service_guarded};
 
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -78,7 +81,7 @@ pub(crate) fn nodes_progress(convergence: &Convergence) -> NodesProgress {
         dead: convergence
             .nodes
             .iter()
-            .filter(|node| !node.living)
+            .filter(|node| !node.living && !node.still_serves)
             .map(label)
             .collect(),
     }
@@ -306,7 +309,7 @@ impl Poller {
     }
 }
 
-/// Waits until every living node has applied `revision`. The dead are named on standard error.
+/// Waits until every living node has applied `revision`. The others are named on standard error.
 ///
 /// # Errors
 /// [`Code::NotConverged`] naming the living nodes that lag.
@@ -316,6 +319,47 @@ pub(crate) async fn until_applied(
     revision: u64,
     progress: &mut Progress,
 ) -> Result<NodesProgress, ApiError> {
+    let convergence = poll_until_converged(cx, args, revision, progress).await?;
+    note_absent_nodes(&convergence, progress);
+    Ok(nodes_progress(&convergence))
+}
+
+/// Names the nodes that were not waited for, and the guards that they lack. A command that waits twice says it once.
+fn note_absent_nodes(convergence: &Convergence, progress: &mut Progress) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+    let dead = nodes_progress(convergence).dead;
+    let mut notes = Vec::from_iter(
+        dead.iter()
+            .map(|node| format!("note: {node} is down and was not waited for")),
+    );
+    for node in &convergence.nodes {
+        if node.still_serves {
+            notes.push(format!(
+                "note: {} ({}) still serves, but applies no changes and was not waited for",
+                node.id, node.hostname
+            ));
+        }
+        notes.extend(
+            node.missing_guards
+                .iter()
+                .map(|missing| format!("warning: {}", node.describe_missing(missing))),
+        );
+    }
+
+    for note in notes {
+        if PRINTED.lock().ignore_poison().insert(note.clone()) {
+            progress.note(&note);
+        }
+    }
+}
+
+async fn poll_until_converged(
+    cx: &Context,
+    args: &WaitArgs,
+    revision: u64,
+    progress: &mut Progress,
+) -> Result<Convergence, ApiError> {
     let mut poller = Poller::new(args.timeout);
     let path = format!("/v1/convergence?revision={revision}");
 
@@ -325,10 +369,7 @@ pub(crate) async fn until_applied(
             Ok(convergence) => {
                 let nodes = nodes_progress(&convergence);
                 if nodes.done {
-                    for node in &nodes.dead {
-                        progress.note(&format!("note: {node} is down and was not waited for"));
-                    }
-                    return Ok(nodes);
+                    return Ok(convergence);
                 }
                 progress.set_status(&format!(
                     "revision {revision}: {} of {} living nodes",

@@ -13,11 +13,13 @@
 //! | `health`, `leases`, `data_guard` | whether a task works, may keep running, and may start on its data |
 //! | `netd`, `report`, `vitals` | requests, reports and heartbeats to netd |
 //! | `socket`, `check`, `exec`, `data`, `images` | requests from netd |
+//! | `dns_stand_in` | outside names while netd is down |
 
 mod check;
 mod container;
 mod data;
 mod data_guard;
+mod dns_stand_in;
 mod docker;
 mod exec;
 mod files;
@@ -112,6 +114,9 @@ enum Verb {
     ///
     /// netd-shutdown.service runs this when the host shuts down.
     StopTasks,
+    /// Resolve tasks' outside names until netd is back. netd-run starts this by itself.
+    #[command(hide = true)]
+    ForwardNames(dns_stand_in::ForwardNames),
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -130,7 +135,8 @@ pub fn main() -> ExitCode {
     netd_startup::man::write_if_requested::<Cli>("8");
     let cli = Cli::parse();
     netd_startup::log::init();
-    netd_startup::panic::exit_on_panic(&[]);
+    // One task's query must not end `forward-names` for all others.
+    netd_startup::panic::exit_on_panic(&["dns"]);
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -158,6 +164,10 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     if let Err(e) = kernel::netns::raise_open_file_limit() {
         tracing::warn!("cannot raise the limit of open files, which bounds the number of tasks: {e}");
     }
+    if let Some(Verb::ForwardNames(stand_in)) = &cli.verb {
+        return stand_in.run(&cli.socket).await;
+    }
+
     let store = record::RecordStore::open(&cli.state_dir)?;
     let engine = container::Engine::new(
         docker::Docker::new(cli.docker_socket),
@@ -186,6 +196,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let mut stop_request = signal(SignalKind::user_defined1()).context("cannot listen for SIGUSR1")?;
 
     let vitals = vitals::Vitals::start(&cli.socket, store.clone(), checker.engine.docker().clone());
+    dns_stand_in::launch_when_needed(&cli.socket);
     netd_sync::spawn(images::remove_unused(
         checker.engine.docker().clone(),
         Client::new(&cli.socket),

@@ -4,6 +4,7 @@ mod aliases;
 mod answers;
 mod follow;
 mod foreign;
+mod outline;
 mod prepared;
 mod properties;
 
@@ -130,6 +131,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         namespace_fault: None,
         unlisted_ports: Vec::new(),
         has_bound_target: false,
+        is_beside_gateway: false,
         extras: Default::default(),
     }
 }

@@ -151,6 +151,8 @@ pub mod kind {
     pub const UNPROVEN_HOST: u32 = 5;
     /// This node's host, which has the packet's [egress address](crate::egress).
     pub const EXIT: u32 = 6;
+    /// A cloud's IPv6 metadata address, while it is closed. No gateway and no way out carries its packets.
+    pub const METADATA: u32 = 7;
 }
 
 /// The headers on which the decisions depend.
@@ -211,6 +213,13 @@ pub trait GatewayTable {
         if !is_routable(frame.destination, frame.is_ipv6) {
             return None;
         }
+        if frame.is_ipv6
+            && self
+                .owner(frame.destination)
+                .is_some_and(|owner| owner.kind == kind::METADATA)
+        {
+            return None;
+        }
         self.find(&GatewayKey::next_hop(frame.vni, &frame.destination_mac))
     }
 
@@ -225,6 +234,7 @@ pub trait GatewayTable {
         }
 
         match self.owner(frame.destination) {
+            Some(owner) if owner.kind == kind::METADATA => None,
             Some(owner) if owner.vni == frame.vni => Some(owner),
             _ => self.find(&GatewayKey::next_hop(frame.vni, &frame.destination_mac)),
         }

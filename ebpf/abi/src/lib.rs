@@ -14,14 +14,17 @@
 //! of an array map.
 #![no_std]
 
+pub mod client_checks;
 pub mod client_ports;
 pub mod crc32c;
 pub mod detour;
 pub mod egress;
+pub mod filtered_ports;
 pub mod flow_counters;
 pub mod flow_state;
 pub mod gateway;
 pub mod ipvs;
+pub mod metadata;
 pub mod migration;
 pub mod multicast;
 pub mod names;
@@ -284,6 +287,8 @@ pub const EP_EXTRA: u16 = 4;
 pub const EP_PROXY: u16 = 8;
 /// Reaches the outside only by its service's [way out](egress).
 pub const EP_EGRESS: u16 = 16;
+/// The IPv6 addresses of [`metadata`] are closed to it, like 169.254.0.0/16.
+pub const EP_METADATA_CLOSED: u16 = 32;
 
 /// In [`EpExtraKey::ifindex`]: the address is no source, but a link-local destination that the interface may reach.
 pub const EXTRA_DESTINATION: u32 = 1 << 31;

@@ -102,6 +102,26 @@ impl OptionKey {
         Self::allowed_source(u32::MAX, v6, addr, host_bits)
     }
 
+    /// Whether the key is from [`Self::port_block`].
+    pub const fn is_port_block(&self) -> bool {
+        self.service == 0
+    }
+
+    /// Whether the key is a prefix in a service's allow list.
+    pub const fn is_allowed_source(&self) -> bool {
+        !matches!(self.service, 0 | u32::MAX) && self.kind < KIND_ALLOWED_NETWORK
+    }
+
+    /// This key and all shorter prefixes of its subject, longest first.
+    pub fn enclosing_prefixes(self) -> impl Iterator<Item = Self> {
+        let subject = u128::from_be_bytes(Addr { w: self.subject }.octets());
+        (KEY_BITS - self.prefix_len..=u128::BITS).map(move |free_bits| OptionKey {
+            prefix_len: KEY_BITS - free_bits,
+            subject: Addr::v6((subject & u128::MAX.unbounded_shl(free_bits)).to_be_bytes()).w,
+            ..self
+        })
+    }
+
     /// A network whose tasks are allowed.
     #[inline(always)]
     pub const fn allowed_network(service: u32, vni: u32) -> Self {

@@ -7,6 +7,7 @@
 //! - A *class* is shared by all endpoints that match the same rules.
 //! - An *edge* is a pair of a local identity and a peer. It is counted as a *hit* if a rule allows it, else as a
 //!   *miss*.
+//! - A *call* is a task's connection to a published port at an address of a node.
 //!
 //! Identities, classes, ranges and rules are hashes of their names, so a restarted netd finds its own numbers.
 //! Times are in ticks of 2^30 ns.
@@ -31,8 +32,22 @@ pub const GROUP_ANSWER_TICKS: u32 = 10;
 /// Directions, as the task sees them.
 pub const IN: u8 = 0;
 pub const OUT: u8 = 1;
+/// In place of a direction: the rule or edge is about a call, and has the published port. The peer of such a rule is a
+/// value of the map `hosts`, and that of an edge is the service.
+pub const CALL: u8 = 2;
+/// Like [`CALL`], for an entry of `rules` that holds no rule, but the identity of the port's service.
+pub const PUBLISHER: u8 = 3;
+/// The class of all [`PUBLISHER`] entries, and of the [`CALL`] entries that hold for a whole network. Its keys sort
+/// last, so a denial for the network is written after the exceptions of single classes.
+pub const SHARED_CLASS: u64 = u64::MAX;
 
-/// The mode that checks nothing. A guard that is off in both directions only notes new connections.
+/// The peer of a [`CALL`] entry in the [`SHARED_CLASS`].
+#[inline(always)]
+pub const fn group_in_zone(group: u64, zone: u64) -> u64 {
+    group ^ zone
+}
+
+/// The mode that checks nothing. A guard with all modes off only notes new connections.
 pub const OFF: u8 = 0;
 /// The mode that counts flows without a rule, but lets them pass.
 pub const AUDIT: u8 = 1;
@@ -58,6 +73,8 @@ pub const NO_RULE: u64 = 0;
 pub const PUBLISHED: u64 = 1;
 /// As a rule: allowed without one, and not counted.
 pub const ALWAYS: u64 = 2;
+/// As the rule of a call: there is none, but the server only audits.
+pub const AUDITED: u64 = 3;
 
 /// Cells of the map `state`.
 pub mod state {
@@ -108,17 +125,35 @@ pub struct Guard {
     pub tag: u32,
     pub inward: u8,
     pub outward: u8,
-    pub padding: u16,
+    /// The strictest inward mode among the services whose published ports this guard judges.
+    pub calls: u8,
+    pub padding: u8,
 }
 
 impl Guard {
+    /// The same guard with all modes off.
+    #[must_use]
+    pub const fn without_modes(self) -> Guard {
+        Guard {
+            inward: OFF,
+            outward: OFF,
+            calls: OFF,
+            ..self
+        }
+    }
+
+    #[inline(always)]
+    pub const fn has_modes(&self) -> bool {
+        self.inward | self.outward | self.calls != OFF
+    }
+
     #[inline(always)]
     pub const fn mode(&self, direction: u8) -> u8 {
         if direction == IN { self.inward } else { self.outward }
     }
 }
 
-/// Key of LPM trie `ranges`.
+/// Key of the LPM tries `ranges` and `hosts`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct RangeKey {
@@ -145,6 +180,14 @@ pub struct RuleKey {
 }
 
 impl RuleKey {
+    pub const fn class(&self) -> u64 {
+        (self.data[1] as u64) << 32 | self.data[0] as u64
+    }
+
+    pub const fn peer(&self) -> u64 {
+        (self.data[3] as u64) << 32 | self.data[2] as u64
+    }
+
     /// Builds the key for a block of ports. `peer` is an identity, a range, a zone or [`FOREIGN`].
     #[inline(always)]
     pub const fn new(class: u64, direction: u8, peer: u64, block: PortBlock) -> Self {

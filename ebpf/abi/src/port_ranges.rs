@@ -45,6 +45,11 @@ pub const fn handle(service: u32, host_mode: bool) -> u32 {
     1 << 31 | service << 1 | host_mode as u32
 }
 
+/// Returns the index of the service that a [`handle`] names, or `None` if `value` is no handle.
+pub fn service_of_handle(value: u32) -> Option<u32> {
+    value.checked_sub(handle(0, false)).map(|rest| rest >> 1)
+}
+
 impl SvcKey {
     /// Puts a [`handle`] in the place of port and protocol. The handle's top bit keeps it apart from all real
     /// protocols.

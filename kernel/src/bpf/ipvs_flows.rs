@@ -15,6 +15,7 @@ use std::{
 
 use ebpf_abi::{
     Addr, Mac,
+    client_checks::CheckKey,
     gateway::{GatewayKey, Place},
     ipvs::{CRC_FACTORS, ShortcutTask, TargetKey, TargetRangeKey},
     port_ranges::PortBlock,
@@ -38,6 +39,7 @@ use crate::rtnl::tc::FLOW_PROGRAM;
 
 const TARGETS: &str = "targets";
 const TARGET_RANGES: &str = "target_ranges";
+const CLIENT_CHECKS: &str = "client_checks";
 const GATEWAYS: &str = "gateways";
 const TASKS: &str = "tasks";
 const MEMBERS: &str = "members";
@@ -51,6 +53,7 @@ static PINNED: PinnedProgram = PinnedProgram {
     maps: &[
         TARGETS,
         TARGET_RANGES,
+        CLIENT_CHECKS,
         GATEWAYS,
         ipvs_datagrams::GATEWAY_CLIENTS,
         TASKS,
@@ -93,6 +96,8 @@ pub struct FlowProgram {
     id: u32,
     pub groups: GroupMaps,
     pub datagrams: DatagramFlows,
+    /// The allow lists that this node applies in place of stopped nodes.
+    pub client_checks: MirroredMap<CheckKey, u32>,
     targets: MirroredMap<TargetKey, u32>,
     ranges: MirroredMap<TargetRangeKey, u32>,
     destinations: DestinationMaps,
@@ -114,6 +119,7 @@ impl FlowProgram {
             _program: program,
             groups: GroupMaps::open(|name| PINNED.map(dir, name))?,
             datagrams: DatagramFlows::open(|name| PINNED.map(dir, name))?,
+            client_checks: MirroredMap::open(CLIENT_CHECKS, PINNED.map(dir, CLIENT_CHECKS)?)?,
             targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?)?,
             ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?)?,
             destinations: DestinationMaps::open(|name| PINNED.map(dir, name))?,
@@ -139,6 +145,7 @@ impl FlowProgram {
         if self.is_stale {
             self.targets.refresh()?;
             self.ranges.refresh()?;
+            self.client_checks.refresh()?;
             self.destinations.refresh()?;
             self.gateways.refresh()?;
             self.tasks.refresh()?;

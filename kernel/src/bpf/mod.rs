@@ -148,6 +148,10 @@ pub struct DataPath {
     pub wireguard_port: MirroredMap<u32, u32>,
     /// Its only cell is 1 while the host has the rules of [`crate::firewall::DetourTable`].
     pub detour_ready: MirroredMap<u32, u32>,
+    /// A bit for each port whose clients must pass the host's forwarding rules.
+    pub filtered_ports: MirroredMap<u32, u32>,
+    /// The allow lists that this node applies in place of stopped nodes.
+    pub client_checks: MirroredMap<ebpf_abi::client_checks::CheckKey, u32>,
     /// Subnets of all networks.
     pub pools: MirroredMap<PoolKey, u32>,
     /// Target ports of endpoints.
@@ -211,6 +215,8 @@ impl DataPath {
             network_mtus: MirroredMap::open("network_mtus", open_map("network_mtus")?)?,
             wireguard_port: MirroredMap::open_array("wireguard_port", open_map("wireguard_port")?)?,
             detour_ready: MirroredMap::open_array("detour_ready", open_map("detour_ready")?)?,
+            filtered_ports: MirroredMap::open_array("filtered_ports", open_map("filtered_ports")?)?,
+            client_checks: MirroredMap::open("client_checks", open_map("client_checks")?)?,
             pools: MirroredMap::open("pools", open_map("pools")?)?,
             targets: MirroredMap::open("targets", open_map("targets")?)?,
             lut: Lut::new(open_map("lut")?, installed.sizes.lut),

@@ -70,6 +70,7 @@ plain!(
     [u32; 2],
     ebpf_abi::Addr,
     ebpf_abi::Mac,
+    ebpf_abi::client_checks::CheckKey,
     ebpf_abi::gateway::GatewayKey,
     ebpf_abi::gateway::Place,
     ebpf_abi::ipvs::ShortcutTask,

@@ -137,6 +137,8 @@ impl World {
             gateways: Default::default(),
             egress: Default::default(),
             nat64: false,
+            closed_metadata: Default::default(),
+            filters_ports: false,
             protection: Default::default(),
             node: Some(node),
             networks: [

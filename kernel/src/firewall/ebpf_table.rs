@@ -41,14 +41,17 @@ use mesh::lower::ipvs::rules::{
 };
 use overlay::{
     Filter, Range,
-    names::{NAT64, VETH_PREFIX},
+    names::{FILTER, NAT64, VETH_PREFIX},
 };
 
 use super::{
     FirewallError,
     nft::{
         Nft,
-        clause::{DESTINATION_PORT, DESTINATION_V4, DESTINATION_V6, SOURCE_V4, SOURCE_V6, equal, load, meta_is, rule},
+        clause::{
+            DESTINATION_PORT, DESTINATION_V4, DESTINATION_V6, SOURCE_V4, SOURCE_V6, equal, has_dnat, is_invalid, load,
+            meta_is, rule,
+        },
         read::Unmarked,
     },
 };
@@ -99,9 +102,6 @@ const ACCEPT: Expression = Expression::Verdict(Verdict::Accept);
 const DROP: Expression = Expression::Verdict(Verdict::Drop);
 /// Bits of `NF_CT_STATE_BIT` (linux/netfilter/nf_conntrack_common.h): established 2, related 4.
 const REPLY_STATES: u32 = 2 | 4;
-const INVALID_STATE: u32 = 1;
-/// `IPS_DST_NAT` of the same header.
-const DNAT_STATUS: u32 = 1 << 5;
 
 /// The source or the destination address of a packet.
 struct AddressField {
@@ -217,11 +217,7 @@ fn guard_rules(filter: &Filter) -> Vec<NftRule> {
     let from_task = is_task_veth(filter, MetaKey::In);
     let to_task = is_task_veth(filter, MetaKey::Out);
     // Such a packet is not masqueraded, so another node would report the task's address as a collision.
-    let is_invalid = [
-        Expression::Flow(FlowKey::State, 0),
-        Expression::And(0, INVALID_STATE.to_ne_bytes().to_vec()),
-        Expression::Compare(0, Comparison::IsNot, vec![0; 4]),
-    ];
+    let is_invalid = is_invalid();
     let no_reply = [
         Expression::Flow(FlowKey::State, 0),
         Expression::And(0, REPLY_STATES.to_ne_bytes().to_vec()),
@@ -243,15 +239,16 @@ fn guard_rules(filter: &Filter) -> Vec<NftRule> {
         drop_stray("iifname nv* ip6 daddr @pools6 drop", Field::V6, "pools6"),
     ];
 
+    if filter.filters_ports {
+        let to_programs = meta_is(MetaKey::Out, &padded_name(FILTER));
+        let text = format!("oifname {FILTER} ct status dnat accept");
+        rules.insert(0, rule(&text, &[&to_programs, &has_dnat(), &[ACCEPT]]));
+    }
     if filter.nat64 {
         // The final zero keeps the name from matching as a prefix.
         let to_translator = meta_is(MetaKey::Out, format!("{NAT64}\0").as_bytes());
         // The translator's own table checks this too, but a kernel may refuse that table.
-        let has_dnat = [
-            Expression::Flow(FlowKey::Status, 0),
-            Expression::And(0, DNAT_STATUS.to_ne_bytes().to_vec()),
-            Expression::Compare(0, Comparison::IsNot, vec![0; 4]),
-        ];
+        let has_dnat = has_dnat();
         let for_translator = [
             rule(
                 &format!("oifname {NAT64} iifname nv* ct status dnat accept"),

@@ -17,6 +17,7 @@ mod detour_table;
 pub mod dns_port;
 pub(crate) mod ebpf_table;
 mod error;
+mod filter_table;
 pub mod foreign_chains;
 mod iptables;
 mod nat_bypass;
@@ -29,11 +30,15 @@ mod watch;
 
 use std::os::fd::BorrowedFd;
 
-use mesh::lower::ipvs::rules::{Rules, nft::build_table};
+use mesh::lower::ipvs::rules::{
+    Rules,
+    nft::{Change, build_table, change},
+};
 
 pub use self::{
     detour_table::DetourTable,
     error::FirewallError,
+    filter_table::FilterTable,
     nat_bypass::NatBypass,
     seen_sources::SeenSources,
     side_table::SideTable,
@@ -184,6 +189,17 @@ impl Firewall {
         match &mut self.backend {
             FirewallBackend::Nft(nft, _) => Ok(nft.observe()?.is_some()),
             FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.has_rules())?,
+        }
+    }
+
+    /// Whether netd's rules exist, and [`Firewall::apply`] would change them. Writes nothing.
+    pub fn has_other_rules_than(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
+        match &mut self.backend {
+            FirewallBackend::Nft(nft, _) => {
+                let existing = nft.observe()?;
+                Ok(existing.is_some_and(|table| change(Some(&table), &build_table(rules)) != Change::None))
+            }
+            FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.has_other_rules_than(rules))?,
         }
     }
 

@@ -20,14 +20,16 @@ use super::{
 };
 use crate::netlink::Socket;
 
-/// Table `inet netd-bypass`. The kernel removes it when this is dropped or the process dies.
+/// A table of the family `inet`. The kernel removes it when this is dropped or the process dies.
 pub struct NatBypass {
     _owner: Socket,
 }
 
 impl NatBypass {
     /// Exempts packets to `to` in the calling thread's namespace, unless their source is `except`.
-    pub fn open(to: SocketAddrV4, except: Ipv4Addr) -> Result<NatBypass, FirewallError> {
+    ///
+    /// Fails if another process owns a table with the name `table` there.
+    pub fn open(table: &str, to: SocketAddrV4, except: Ipv4Addr) -> Result<NatBypass, FirewallError> {
         let other_source = Expression::Compare(0, Comparison::IsNot, except.octets().to_vec());
         let untracked = rule(
             &format!(
@@ -49,9 +51,7 @@ impl NatBypass {
         let chain = NftChain::new(TableName::Raw, Hook::Output, vec![untracked]);
 
         let mut socket = batch::open()?;
-        batch::transact::<FirewallError>(&mut socket, |_, _| {
-            Ok(encode::owned_table("netd-bypass", "output", &chain))
-        })?;
+        batch::transact::<FirewallError>(&mut socket, |_, _| Ok(encode::owned_table(table, "output", &chain)))?;
         Ok(NatBypass { _owner: socket })
     }
 }

@@ -50,7 +50,7 @@ impl Privileges {
     /// exec.
     ///
     /// The order matters: each step needs a privilege that a later one drops.
-    pub(super) fn apply(&self) -> io::Result<()> {
+    pub fn apply(&self) -> io::Result<()> {
         for &(resource, rlim_cur, rlim_max) in &self.rlimits {
             // SAFETY: setrlimit reads one `rlimit`, which outlives the call.
             Errno::result(unsafe { libc::setrlimit(resource.into(), &libc::rlimit { rlim_cur, rlim_max }) })?;

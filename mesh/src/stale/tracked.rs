@@ -15,6 +15,7 @@ use model::Map;
 
 use crate::{
     desired::is_publishable,
+    filtered_ports::FilteredPort,
     ipvs::rules::{Published, PublishedRange, Transport},
 };
 
@@ -86,6 +87,28 @@ impl ForwardedPorts {
         forwarded
     }
 
+    pub fn of_filtered(ports: &BTreeSet<FilteredPort>) -> Self {
+        let mut forwarded = ForwardedPorts::default();
+        for port in ports {
+            let forwarding = Forwarding {
+                on: port.on.map(|address| [address].into()),
+                to: port.to,
+                target: port.target,
+            };
+            if port.target.is_some() {
+                forwarded
+                    .ports
+                    .or_default((port.proto.into(), port.first))
+                    .push(forwarding);
+            } else {
+                forwarded
+                    .ranges
+                    .push((port.proto.into(), port.first..=port.last, forwarding));
+            }
+        }
+        forwarded
+    }
+
     /// Replaces some single ports.
     ///
     /// If either set has a port, `before` must hold all former ports with that protocol and number, and `after` all
@@ -127,6 +150,8 @@ impl ForwardedPorts {
 #[derive(Debug, Clone, Default)]
 pub struct HostTranslations {
     pub ports: ForwardedPorts,
+    /// The [filtered ports](crate::filtered_ports) of the eBPF data path. `None` if the node has never had any.
+    pub filtered: Option<ForwardedPorts>,
     /// The host's addresses and `local` routes.
     pub local: Vec<IpNet>,
     /// The subnets of all networks.
@@ -157,6 +182,17 @@ impl HostTranslations {
         if (has_dnat || has_snat) && has_released_end {
             return Some(StaleReason::AddressReleased);
         }
+        // The programs keep the flow of a filtered port on its backend, so even an open connection can lose its entry.
+        if let Some(filtered) = &self.filtered
+            && has_dnat
+            && self.is_local(request.to.ip())
+            && self.is_in_network(server.ip())
+        {
+            let forwarding = filtered.find(flow.transport, request.to);
+            let wanted = forwarding.map(|port| SocketAddr::new(port.to, port.target.unwrap_or(request.to.port())));
+            return (wanted != Some(server)).then_some(StaleReason::PortChanged);
+        }
+
         // A connection stays with the server that has accepted it, and ends by itself.
         if flow.transport != Transport::Udp && flow.is_answered {
             return None;
@@ -223,7 +259,11 @@ impl HostTranslations {
     }
 
     fn find_forwarding(&self, transport: Transport, at: SocketAddr) -> Option<&Forwarding> {
-        self.ports.find(transport, at).filter(|_| self.is_local(at.ip()))
+        let forwarding = self
+            .ports
+            .find(transport, at)
+            .or_else(|| self.filtered.as_ref()?.find(transport, at));
+        forwarding.filter(|_| self.is_local(at.ip()))
     }
 
     fn is_local(&self, address: IpAddr) -> bool {
@@ -296,6 +336,7 @@ mod tests {
             masquerade: false,
         };
         HostTranslations {
+            filtered: None,
             ports: ForwardedPorts::new(&ports.into(), &[range].into()),
             local: vec![address_of("node").into()],
             subnets: vec!["10.0.0.0/16".parse().unwrap()],

@@ -1,6 +1,7 @@
 //! Warns of firewall rules that have no effect on a service's published ports.
 //!
-//! The eBPF data path bypasses a host's forwarding rules. Each node summarizes those rules as [`PortGuard`]s:
+//! Without `protection=strict`, the eBPF data path bypasses a host's forwarding rules.
+//! Each node summarizes those rules as [`PortGuard`]s:
 //! port ranges with the clients that the rules would refuse. [`Bypass`] matches them against a service's ports,
 //! and proposes an `--allow-from` list that restores the protection.
 
@@ -8,7 +9,7 @@ use std::{collections::BTreeSet, fmt};
 
 use ipnet::IpNet;
 use netd_util::text::and_more;
-use released_model::{Name, PortRange, PublishAddress, intent::Service, spec::PortList};
+use released_model::{Name, PortRange, PublishAddress, PublishMode, intent::Service, spec::PortList};
 
 use crate::{
     address_set::AddressSet,
@@ -28,12 +29,16 @@ pub struct Bypass<'a> {
     nodes: BTreeSet<&'a str>,
     chains: BTreeSet<&'a str>,
     ports: BTreeSet<String>,
+    /// Those of the ports at which `protection=strict` makes a rule hold. A rule for a task's port matches only in host mode.
+    strict_ports: BTreeSet<String>,
     /// The clients that any of the rules would refuse.
     refused: AddressSet,
     /// The allow list may refuse clients that the rules admit.
     is_stricter: bool,
     /// At least one of the rules has no condition that netd cannot interpret.
     is_certain: bool,
+    /// The hosts apply the rules already, which match none of these clients.
+    are_rules_applied: bool,
 }
 
 impl<'a> Bypass<'a> {
@@ -69,16 +74,33 @@ impl<'a> Bypass<'a> {
 
     /// Records the host's rules for these ports, and returns the clients that they would refuse.
     fn add_host(&mut self, host: &'a BypassedRules, published: &PortRange, target: u16) -> AddressSet {
+        let holding = host
+            .guards
+            .iter()
+            .filter(|guard| guard.is_applied && matches_if_applied(guard, published, target));
+        let refused_anyway = AddressSet::of_ranges(Vec::from_iter(holding.flat_map(|guard| guard.refused.clone())));
+
         let mut refused = Vec::new();
         for guard in host
             .guards
             .iter()
             .filter(|guard| guard_applies(guard, host, published, target))
         {
+            if AddressSet::of_ranges(guard.refused.clone())
+                .without(&refused_anyway)
+                .is_empty()
+            {
+                continue;
+            }
+
             refused.extend(&guard.refused);
+            self.are_rules_applied |= guard.is_applied;
             self.chains.insert(&guard.chains);
             self.is_stricter |= !guard.exact;
             self.is_certain |= guard.exact;
+            if matches_if_applied(guard, published, target) {
+                self.strict_ports.insert(published.key().to_string());
+            }
         }
 
         if !refused.is_empty() {
@@ -110,6 +132,14 @@ impl<'a> Bypass<'a> {
         Some(texts.join(","))
     }
 
+    /// Says what `protection=strict` would change for these ports, if anything.
+    pub fn strict_effect(&self) -> Option<String> {
+        let chains = format_names(&self.chains);
+        let ports = format_names(&self.strict_ports);
+        let nodes = format_names(&self.nodes);
+        (!self.strict_ports.is_empty()).then(|| format!("the rules in {chains} would apply to {ports} on {nodes}"))
+    }
+
     /// Returns the command that sets the allow list, with a placeholder if there is none to propose.
     pub fn command(&self, service: &Name) -> String {
         format!(
@@ -124,12 +154,24 @@ impl fmt::Display for Bypass<'_> {
         let ports = format_names(&self.ports);
         let nodes = format_names(&self.nodes);
         let chains = format_names(&self.chains);
+        if self.are_rules_applied {
+            return write!(
+                f,
+                "rules in {chains} may be meant for {ports} on {nodes}, but match none of its clients. They must name \
+                 the published port and not the task's, and not the device docker_gwbridge"
+            );
+        }
+
         write!(
             f,
             "every client reaches {ports} on {nodes}, because eBPF bypasses the rules in {chains}"
         )?;
         if !self.is_certain {
             f.write_str(", which may be meant for it")?;
+        }
+        f.write_str(". The cluster's setting protection=strict makes them hold")?;
+        if self.strict_ports != self.ports {
+            f.write_str(", if they name the published port and not the task's, and not docker_gwbridge")?;
         }
         if self.is_stricter && self.allow_list().is_some() {
             f.write_str(". This allow list may refuse more than those rules, so check it")?;
@@ -145,7 +187,7 @@ fn guard_applies(guard: &PortGuard, host: &BypassedRules, published: &PortRange,
     if guard.proto != published.proto {
         return false;
     }
-    if guard.first <= published.last && published.first <= guard.last {
+    if overlaps(guard, published) {
         return true;
     }
 
@@ -158,9 +200,45 @@ fn guard_applies(guard: &PortGuard, host: &BypassedRules, published: &PortRange,
     (guard.first..=guard.last).contains(&target) && catch_alls.all(|catch_all| catch_all.refused != guard.refused)
 }
 
+/// Whether the rules of `guard` see the clients of these ports, once the host leads them there.
+fn matches_if_applied(guard: &PortGuard, published: &PortRange, target: u16) -> bool {
+    let names_target = published.mode == PublishMode::Host && (guard.first..=guard.last).contains(&target);
+    guard.proto == published.proto && !guard.names_swarm_bridge && (names_target || overlaps(guard, published))
+}
+
+fn overlaps(guard: &PortGuard, published: &PortRange) -> bool {
+    guard.first <= published.last && published.first <= guard.last
+}
+
 /// Lists the first few names. They may come from another node, so they are truncated and sanitized.
 fn format_names(names: &BTreeSet<impl fmt::Display>) -> String {
     let shown = Vec::from_iter(names.iter().take(MAX_NAMES).map(|name| format!("{name:.200}")));
     let shown = shown.join(", ").replace(char::is_control, " ");
     and_more(shown, names.len().saturating_sub(MAX_NAMES))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_applied_rule_is_named_only_if_it_matches_no_client() {
+        for (port, rule_port, names_swarm_bridge, is_named) in [
+            ("8080:80", 8080, false, false),
+            ("8080:80", 8080, true, true),
+            ("8080:80", 80, false, true),
+            ("8080:80,mode=host", 80, false, false),
+            ("8080:80", 22, false, false),
+        ] {
+            let guard = json!({
+                "chains": "DOCKER-USER", "proto": "tcp", "first": rule_port, "last": rule_port, "exact": true,
+                "refused": [["192.0.2.1", "192.0.2.1"]], "is_applied": true, "names_swarm_bridge": names_swarm_bridge,
+            });
+            let hosts = [serde_json::from_value(json!({"nodes": ["n1"], "guards": [guard]})).unwrap()];
+            let bypass = Bypass::of_ports(&port.parse().unwrap(), &hosts);
+            assert_eq!(bypass.is_some(), is_named, "{port} and a rule for {rule_port}");
+        }
+    }
 }

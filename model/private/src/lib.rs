@@ -15,6 +15,7 @@ pub mod format;
 pub mod https;
 pub mod kept_ports;
 pub mod link_local;
+pub mod port_hosts;
 pub mod proxy_reach;
 pub mod pushed_image;
 pub mod reasons;

@@ -1,33 +1,51 @@
 //! Parses and validates the link-local addresses that a service *opens* for its tasks.
 //!
 //! Tasks cannot reach 169.254.0.0/16 by default. A service lists the single addresses that they need there, such
-//! as that of a cloud's metadata service.
+//! as that of a cloud's metadata service. Under `protection=strict`, the same holds for [`IPV6_METADATA`].
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
+
+use crate::{Intent, Name, fields::ServiceFields};
+
+/// The unique local addresses at which clouds serve a host's metadata. `ebpf_abi::metadata` has the same list.
+pub const IPV6_METADATA: [Ipv6Addr; 6] = [
+    // AWS
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+    // Google Cloud
+    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
+    // Oracle Cloud
+    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
+    // Akamai
+    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
+    // Scaleway
+    Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42),
+    // Alibaba Cloud
+    Ipv6Addr::new(0xfd00, 0x100, 0, 0, 0, 0, 0x100, 0x200),
+];
+
+/// The hint for an error of [`parse`] or [`check`].
+pub const HINT: &str = "name single addresses in 169.254.0.0/16, or a cloud's IPv6 metadata address";
 
 const MAX_ADDRESSES: usize = 16;
 /// The tasks' default gateway. It answers inside each task's network, so no packet to it reaches the host.
 const TASK_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
 /// Parses a list that is separated by commas or spaces, or the word `none`. An error is a message for the user.
-pub fn parse(text: &str) -> Result<BTreeSet<Ipv4Addr>, String> {
+pub fn parse(text: &str) -> Result<BTreeSet<IpAddr>, String> {
     let mut addresses = BTreeSet::new();
     if text.trim().eq_ignore_ascii_case("none") {
         return Ok(addresses);
     }
 
     for word in text.split(',').flat_map(str::split_whitespace) {
-        match word.trim_end_matches("/32").parse() {
-            Ok(IpAddr::V4(address)) => addresses.insert(address),
-            Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => {
-                return Err(format!(
-                    "{address} cannot be opened: IPv6 forwards no link-local address"
-                ));
-            }
-            Ok(IpAddr::V6(address)) => return Err(format!("{address} is not link-local, so tasks reach it already")),
+        match word
+            .trim_end_matches(if word.contains(':') { "/128" } else { "/32" })
+            .parse()
+        {
+            Ok(address) => addresses.insert(address),
             Err(_) => return Err(format!("\"{word:.80}\" is not a single address in 169.254.0.0/16")),
         };
     }
@@ -37,21 +55,82 @@ pub fn parse(text: &str) -> Result<BTreeSet<Ipv4Addr>, String> {
 }
 
 /// Checks that a service may open all of these addresses.
-pub fn check(addresses: &BTreeSet<Ipv4Addr>) -> Result<(), String> {
-    if addresses.len() > MAX_ADDRESSES {
-        Err(format!(
-            "a service may open {MAX_ADDRESSES} link-local addresses at most, not {}",
-            addresses.len()
-        ))
-    } else if let Some(address) = addresses.iter().find(|address| !address.is_link_local()) {
-        Err(format!(
-            "{address} is not in 169.254.0.0/16, which is the range that tasks need opened"
-        ))
-    } else if addresses.contains(&TASK_GATEWAY) {
-        Err(format!("{TASK_GATEWAY} cannot be opened: it is the gateway of tasks"))
-    } else {
-        Ok(())
+pub fn check(addresses: &BTreeSet<IpAddr>) -> Result<(), String> {
+    let count = addresses.iter().filter(|address| address.is_ipv4()).count();
+    if count > MAX_ADDRESSES {
+        return Err(format!(
+            "a service may open {MAX_ADDRESSES} link-local addresses at most, not {count}"
+        ));
     }
+
+    addresses.iter().try_for_each(|address| match *address {
+        IpAddr::V4(TASK_GATEWAY) => Err(format!("{address} cannot be opened: it is the gateway of tasks")),
+        address if can_be_closed(address) => Ok(()),
+        IpAddr::V4(_) => Err(format!(
+            "{address} is not in 169.254.0.0/16, which is the range that tasks need opened"
+        )),
+        IpAddr::V6(v6) if v6.is_unicast_link_local() => Err(format!(
+            "{address} cannot be opened: IPv6 forwards no link-local address"
+        )),
+        IpAddr::V6(_) => Err(format!(
+            "{address} is no known metadata address, so tasks reach it already"
+        )),
+    })
+}
+
+/// Whether `address` is closed to tasks under some value of the setting `protection`.
+pub fn can_be_closed(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => IPV6_METADATA.contains(&address),
+    }
+}
+
+/// The addresses of both families that a service has opened.
+pub fn opened(fields: &ServiceFields) -> impl Iterator<Item = IpAddr> {
+    let v4 = fields.allow_link_local.iter().copied().map(IpAddr::V4);
+    v4.chain(fields.allow_link_local_v6.iter().copied().map(IpAddr::V6))
+}
+
+/// Replaces the addresses that a service has opened.
+pub fn set(fields: &mut ServiceFields, addresses: &BTreeSet<IpAddr>) {
+    fields.allow_link_local.clear();
+    fields.allow_link_local_v6.clear();
+    for address in addresses {
+        match *address {
+            IpAddr::V4(address) => fields.allow_link_local.insert(address),
+            IpAddr::V6(address) => fields.allow_link_local_v6.insert(address),
+        };
+    }
+}
+
+/// The IPv6 metadata addresses that are closed now. One in the subnet of a network is an ordinary address there.
+pub fn closed_metadata(intent: &Intent) -> BTreeSet<IpAddr> {
+    if !intent.fields.cluster.strict_protection {
+        return BTreeSet::new();
+    }
+
+    let mut closed = BTreeSet::from(IPV6_METADATA.map(IpAddr::V6));
+    closed.retain(|address| {
+        intent
+            .networks
+            .values()
+            .all(|network| network.subnet_of(*address).is_none())
+    });
+    closed
+}
+
+/// The services that have a way out over IPv6, and have opened no IPv6 metadata address.
+pub fn services_losing_metadata(intent: &Intent) -> Vec<&Name> {
+    let mut names = Vec::new();
+    for (name, service) in &intent.services {
+        let mut networks = service.networks().filter_map(|network| intent.networks.get(network));
+        let has_way_out = networks.any(|network| network.subnet6.is_some() && !network.internal);
+        if has_way_out && !service.spec.run().host_network && service.spec.fields.allow_link_local_v6.is_empty() {
+            names.push(name);
+        }
+    }
+    names
 }
 
 #[cfg(test)]
@@ -63,6 +142,7 @@ mod tests {
         for (text, count) in [
             ("169.254.7.7", 1),
             (" 169.254.7.7/32, 169.254.7.8\r\n", 2),
+            ("169.254.7.7 FD00:EC2::254/128", 2),
             ("None", 0),
             ("", 0),
         ] {
@@ -73,6 +153,7 @@ mod tests {
             ("169.254.0.0/16", "single"),
             ("10.0.0.1", "not in"),
             ("fe80::7", "forwards no"),
+            ("fd00:ec2::254/32", "single"),
             ("fd00::7", "already"),
             ("169.254.1.1", "gateway"),
             (&many, "16"),

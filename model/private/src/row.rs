@@ -29,6 +29,7 @@ const TAG_IPV4_PORTS: u16 = 12;
 const TAG_NAMESPACE_FAULT: u16 = 13;
 const TAG_UNLISTED_PORTS: u16 = 14;
 const TAG_BOUND_TARGET: u16 = 15;
+const TAG_BESIDE_GATEWAY: u16 = 16;
 
 /// One version of a record.
 ///
@@ -99,6 +100,9 @@ impl From<RowBody> for PackedBody {
                 if row.has_bound_target {
                     fields.push((TAG_BOUND_TARGET, Vec::new()));
                 }
+                if row.is_beside_gateway {
+                    fields.push((TAG_BESIDE_GATEWAY, Vec::new()));
+                }
                 PackedBody::ExtendedEndpoint(row, fields)
             }
             RowBody::Tombstone => PackedBody::Tombstone,
@@ -139,6 +143,7 @@ impl TryFrom<PackedBody> for RowBody {
                     .map(|(_, bytes)| decode_ports(bytes))
                     .unwrap_or_default(),
                 has_bound_target: fields.iter().any(|(tag, _)| *tag == TAG_BOUND_TARGET),
+                is_beside_gateway: fields.iter().any(|(tag, _)| *tag == TAG_BESIDE_GATEWAY),
                 ..row
             }),
         })
@@ -204,6 +209,10 @@ pub struct EndpointRow {
     /// Encoded by [`RowBody`].
     #[serde(skip)]
     pub has_bound_target: bool,
+    /// Its network leads to its task's egress gateway, and so comes first in the choice of the task's default route.
+    /// Encoded by [`RowBody`].
+    #[serde(skip)]
+    pub is_beside_gateway: bool,
 }
 
 /// The key with which other nodes prove to a node's policy program that a connection is a probe of netd. Tasks must not
@@ -235,6 +244,7 @@ impl EndpointRow {
             || self.namespace_fault.is_some()
             || !self.unlisted_ports.is_empty()
             || self.has_bound_target
+            || self.is_beside_gateway
     }
 
     /// The ports at which the endpoint's IPv6 address is known to refuse clients that IPv4 would serve.

@@ -47,6 +47,7 @@ pub(crate) fn check_aliases(
         namespace_fault: None,
         unlisted_ports: Vec::new(),
         has_bound_target: false,
+        is_beside_gateway: false,
         extras: EndpointExtras {
             aliases: aliases.clone(),
             ..EndpointExtras::default()

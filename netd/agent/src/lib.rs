@@ -31,8 +31,6 @@ pub mod datapath;
 pub mod datapath_choice;
 pub mod datapath_handle;
 pub mod dispatcher_client;
-mod dns_address;
-pub mod dns_server;
 mod drain;
 pub mod encryption;
 pub mod ended_jobs;
@@ -84,7 +82,7 @@ use datapath::{DatapathInputs, Reconciled, StartDatapath};
 use datapath_handle::DatapathHandle;
 use dispatcher_client::{DispatcherClient, DispatcherClientConfig};
 use ended_jobs::EndedJobs;
-use endpoints::{Endpoints, LocalEndpoints, release_unused_blocks, return_addresses};
+use endpoints::{Endpoints, LocalEndpoints, release_unused_blocks, return_addresses, withhold_trusted_addresses};
 use floating::FloatingAddresses;
 use gossip::{Gossip, GossipConfig};
 use local_view::LocalView;
@@ -102,6 +100,8 @@ use row_publisher::RowPublisher;
 use runner_presence::Runners;
 use task_tracker::TaskTracker;
 use tokio::sync::{mpsc, oneshot};
+
+pub use netd_dns_server as dns_server;
 
 /// Longest wait for the first intent after joining.
 const FIRST_INTENT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -143,6 +143,8 @@ pub struct Agent {
     pub to_manager: DispatcherClient,
     /// Why the last intent is not on disk.
     pub save_problem: watch::Sender<Option<String>>,
+    /// The newest revision that this node may acknowledge: a restart would undo no narrowing of access up to it.
+    pub durable_revision: watch::Sender<u64>,
     /// While this node leads: the nodes without a stream to it.
     pub streamless: watch::Sender<BTreeSet<NodeId>>,
     /// [`Agent::observed_problems`], as of the last second.
@@ -270,6 +272,7 @@ impl Agent {
             datapath,
             to_manager,
             save_problem: watch::Sender::new(None),
+            durable_revision: watch::Sender::new(0),
             streamless: watch::Sender::default(),
             reported_problems: watch::Sender::default(),
             floating: FloatingAddresses::new(view.clone()),
@@ -305,6 +308,7 @@ impl Agent {
                 .await
         });
         self.spawn_with(|agent| async move { agent.names.keep_namespaces(&agent.endpoints, &agent.datapath).await });
+        self.spawn_with(|agent| async move { withhold_trusted_addresses(&agent.endpoints, &agent.view).await });
         self.spawn_with(|agent| async move {
             release_unused_blocks(&agent.endpoints, &agent.view, &agent.to_manager).await
         });

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::{
     datapath::{Reconciled, check_interval},
     datapath_handle::DatapathHandle,
-    dns_server::DnsServer,
+    dns_server::{DaemonState, DnsServer},
     endpoints::{EndpointSnapshot, LocalEndpoints, Scope},
     local_view::LocalView,
     long_work,
@@ -60,6 +60,8 @@ pub struct NameService {
     address: Ipv4Addr,
     /// With `None`, the next sync visits all namespaces. The lock serialises syncs.
     synced: tokio::sync::Mutex<Option<SyncedEndpoints>>,
+    /// The reconciler's pass whose limits the server and the records of its stand-in have.
+    synced_pass: watch::Sender<Arc<Reconciled>>,
     server: DnsServer,
     table: watch::Sender<Arc<dns::NameTable>>,
     /// The table is empty until the first reconciler pass has ended.
@@ -72,7 +74,8 @@ impl NameService {
         NameService {
             address: config.dns.address,
             synced: tokio::sync::Mutex::default(),
-            server: DnsServer::start(table.subscribe(), config),
+            synced_pass: watch::Sender::default(),
+            server: DnsServer::start(table.subscribe(), config, DaemonState::Member),
             table,
             has_table: watch::Sender::new(false),
         }
@@ -80,6 +83,11 @@ impl NameService {
 
     pub fn server(&self) -> &DnsServer {
         &self.server
+    }
+
+    /// Changes after each sync of the namespaces.
+    pub(crate) fn synced_passes(&self) -> watch::Receiver<Arc<Reconciled>> {
+        self.synced_pass.subscribe()
     }
 
     /// Lists the namespaces without DNS service, and the DNS problems of the whole node.
@@ -128,6 +136,7 @@ impl NameService {
         if !scope.is_empty() && self.server.sync_within(&scope, wanted(&scope)).await.is_none() {
             self.server.sync(wanted(&Scope::All)).await;
         }
+        self.synced_pass.send_replace(current.status.clone());
         *synced = Some(current);
     }
 

@@ -32,16 +32,24 @@ pub(crate) async fn send_reports(agent: &Agent) {
     let mut encryption_wait = agent.tasks.encryption_wait.subscribe();
     let mut sweep_problem = agent.endpoints.sweep_problem.subscribe();
     let mut save_problem = agent.save_problem.subscribe();
+    let mut durable = agent.durable_revision.subscribe();
     let mut observed = agent.reported_problems.subscribe();
     let runners = agent.tasks.runners();
     let mut runner_changes = runners.changes();
     let mut report = TaskReport::default();
+    let mut dns_pass = agent.names.synced_passes();
+    let mut applied = 0;
 
     loop {
+        // A command returns when all nodes have acknowledged its revision. What it has closed must then stay closed
+        // if netd is killed, so the intent's file and the records of the stand-in for DNS come first.
+        let pass = reconciled.borrow_and_update().clone();
+        let in_dns = revision_in_dns(&pass, &dns_pass.borrow_and_update()).max(applied);
+        applied = pass.applied.min(in_dns).min(*durable.borrow_and_update());
+
         runner_changes.mark_unchanged();
         let now = Instant::now();
         let runner_deadline = runners.next_deadline(now);
-        let pass = reconciled.borrow_and_update().clone();
         let intent = intents.borrow_and_update().clone();
         agent.tasks.update_report(&mut report, &mut tasks, &intent, now);
         let next_report_at = now + MAX_PAUSE.min(PAUSE_PER_TASK * report.current.len() as u32);
@@ -54,7 +62,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let problems = collect_problems(agent, &intent, &pass, &report);
 
         agent.to_manager.report(NodeReport {
-            applied: pass.applied,
+            applied,
             problems,
             reasons: TaskReasons::default(),
             tasks: report.current.clone(),
@@ -88,6 +96,8 @@ pub(crate) async fn send_reports(agent: &Agent) {
             changed = observed.changed() => changed,
             changed = addresses.changed() => changed,
             changed = reconciled.changed() => changed,
+            changed = durable.changed(), if applied < pass.applied => changed,
+            changed = dns_pass.changed(), if applied < pass.applied => changed,
             changed = tasks.changed() => changed,
             changed = intents.changed() => changed,
         };
@@ -98,10 +108,19 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let pause = netd_rpc::report_interval(&intent).saturating_sub(now.elapsed());
         tokio::time::sleep(pause.max(REPORT_DELAY)).await;
         // Progress of the kernel cuts the remaining pause short, because other nodes and commands wait for it.
-        let has_progress = |next: &Arc<Reconciled>| next.applied != pass.applied || next.held != pass.held;
+        let has_progress = |next: &Arc<Reconciled>| next.applied != applied || next.held != pass.held;
         if Instant::now() < next_report_at {
             let _ = tokio::time::timeout_at(next_report_at.into(), reconciled.wait_for(has_progress)).await;
         }
+    }
+}
+
+/// The revision whose limits DNS enforces, if it was last synced with the pass `synced`.
+fn revision_in_dns(pass: &Reconciled, synced: &Reconciled) -> u64 {
+    if pass.shut_in == synced.shut_in && pass.egress_resolvers == synced.egress_resolvers {
+        pass.applied
+    } else {
+        synced.applied
     }
 }
 

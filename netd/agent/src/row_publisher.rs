@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use cluster::{rows::Rows, task_changes::changed_services};
+use cluster::{rows::Rows, task_changes::changed_services, view::egress::leads_to_gateway};
 use model::{EndpointId, EndpointRow, Intent, Map, NodeRow, RowBody, RowKey, row::EndpointExtras, spec::PolicyMode};
 use netd_identity::NodeKey;
 use netd_rpc::NodeAddresses;
@@ -57,8 +57,7 @@ impl RowPublisher<'_> {
         netd_config::failures::record_result("publish this node's row", "", &published);
     }
 
-    /// The host's addresses besides the announced ones. Only gateways, `--egress` and policy need them, and each
-    /// change costs all nodes a pass.
+    /// The host's addresses besides the announced ones. Each change costs all nodes a pass.
     fn other_addresses(&self, announced: &NodeAddresses) -> Vec<IpAddr> {
         if !needs_other_addresses(&self.view.intent()) {
             return Vec::new();
@@ -138,6 +137,7 @@ impl RowPublisher<'_> {
         let modes = policy::modes::of_endpoint(&intent, endpoint.service.as_ref(), &endpoint.network, &[]);
         let cannot_attach = !endpoint.attached && endpoint.problem.is_some();
         let listening = endpoint.listed_ports(&intent);
+        let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
         Some(EndpointRow {
             vni: endpoint.vni,
             v4: Some(network.v4(endpoint.offset)),
@@ -149,6 +149,7 @@ impl RowPublisher<'_> {
             unlisted_ports: endpoint.unlisted_ports(&intent, &listening),
             listening,
             has_bound_target: endpoint.has_bound_target(&intent, network),
+            is_beside_gateway: service.is_some_and(|service| leads_to_gateway(&intent, service, &endpoint.network)),
             ipv4_only: endpoint.ipv4_only && v6.is_some(),
             ipv4_ports: if v6.is_some() && !endpoint.ipv4_only {
                 endpoint.ports_without_ipv6(&intent)
@@ -308,6 +309,12 @@ impl RowInputs {
             return None;
         }
 
+        // A gateway's networks decide which endpoints of other services are beside it.
+        let mut changes = last.intent.services.diff(&self.intent.services);
+        if changes.any(|(_, old, new)| old.into_iter().chain(new).any(|service| service.spec.fields.gateway)) {
+            return None;
+        }
+
         let mut ids = BTreeSet::from_iter(last.endpoints.diff(&self.endpoints).map(|(id, ..)| id.clone()));
         ids.extend(
             last.own_rows
@@ -326,8 +333,14 @@ impl RowInputs {
     }
 }
 
-/// Whether a service is a gateway or has chosen its way out, or policy is in use.
+/// Whether other nodes need this host's further addresses. Gateways, `--egress` and policy do in every format.
 fn needs_other_addresses(intent: &Intent) -> bool {
+    // Other nodes apply allow lists in place of a stopped node, and must exempt that node's own calls.
+    // A stopped node publishes nothing, so the addresses must be known beforehand.
+    if model::format::of(intent) >= model::Release(0, 6) {
+        return true;
+    }
+
     let mut all_fields = intent.services.values().map(|service| &service.spec.fields);
     all_fields.any(|fields| fields.gateway || fields.egress.is_some()) || policy::modes::are_used(intent)
 }

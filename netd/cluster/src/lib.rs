@@ -24,6 +24,7 @@
 //! | keys | [`key_rotation`], [`encryption`] |
 //! | test support | [`testing`], [`fault_injection`] |
 
+pub mod address_claims;
 mod address_runs;
 pub mod addresses;
 pub mod behaviour;

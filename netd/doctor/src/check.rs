@@ -35,12 +35,13 @@ impl Check {
     pub const RUNNER: Check = Check("runner");
     pub const WORKERS: Check = Check("workers");
     pub const SAFETY: Check = Check("safety");
+    pub const DATABASES: Check = Check("databases");
     pub const IMAGES: Check = Check("images");
     pub const HTTPS: Check = Check("https");
     pub const STATUS: Check = Check("status");
 
     /// The order of a report, in which causes come before their usual effects.
-    const ORDER: [Check; 23] = [
+    const ORDER: [Check; 24] = [
         Check::NETD,
         Check::KERNEL,
         Check::ADDRESS,
@@ -61,6 +62,7 @@ impl Check {
         Check::RUNNER,
         Check::WORKERS,
         Check::SAFETY,
+        Check::DATABASES,
         Check::IMAGES,
         Check::HTTPS,
         Check::STATUS,

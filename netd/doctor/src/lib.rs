@@ -5,11 +5,12 @@
 //! - [`host`] looks at one host: its kernel, disk, firewall, ports and resolvers.
 //! - [`links`] probes the ports and the MTU between nodes.
 //! - [`members`] and [`clock`] compare what the nodes report about themselves.
-//! - [`prefer`], [`safety`] and [`size`] look at the cluster as a whole.
+//! - [`databases`], [`prefer`], [`safety`] and [`size`] look at the cluster as a whole.
 //! - [`Check`] names the checks, and [`report`] orders their findings.
 
 mod check;
 pub mod clock;
+pub mod databases;
 pub mod host;
 pub mod links;
 pub mod members;

@@ -5,6 +5,7 @@
 //! values, so this check only ever warns.
 
 use model::{
+    Release,
     api::{DoctorVerdict, EngineSettings, Finding, SettingView},
     format::FINISH_COMMAND,
 };
@@ -27,8 +28,8 @@ pub struct SafeSetting {
     risk: &'static str,
     /// What to consider before the value is set in a running cluster.
     caution: Option<&'static str>,
-    /// Whether the value is refused until the upgrade to 0.5 is finished.
-    needs_format_0_5: bool,
+    /// The release whose upgrade must be finished before the value is accepted.
+    needs_format: Option<Release>,
     /// The check that explains the same setting in more detail, when it has something to say.
     detailed_check: Option<Check>,
 }
@@ -39,7 +40,7 @@ pub const ENCRYPTION: SafeSetting = SafeSetting {
     benefit: "WireGuard encrypts the tasks' traffic between nodes",
     risk: "netd does not encrypt the tasks' traffic between nodes",
     caution: Some("encryption needs WireGuard on every node, and 2 to 20 times the CPU for that traffic"),
-    needs_format_0_5: false,
+    needs_format: None,
     detailed_check: None,
 };
 
@@ -49,8 +50,19 @@ const NAT64: SafeSetting = SafeSetting {
     benefit: "published ports answer IPv6 clients",
     risk: "IPv6 clients do not reach the published ports of tasks that have only IPv4",
     caution: Some("check your IPv6 firewall before you change that"),
-    needs_format_0_5: true,
+    needs_format: Some(Release(0, 5)),
     detailed_check: Some(Check::NAT64),
+};
+
+/// `netctl setup` chooses this only if a person confirms its plan, so that released scripts keep their results.
+pub const PROTECTION: SafeSetting = SafeSetting {
+    key: "protection",
+    value: "strict",
+    benefit: "policy and DOCKER-USER also guard published ports, and cloud metadata is closed over IPv6 too",
+    risk: "some traffic can pass a guard",
+    caution: None,
+    needs_format: Some(Release(0, 6)),
+    detailed_check: None,
 };
 
 /// The settings of a cluster that `netctl setup` creates.
@@ -61,7 +73,7 @@ pub const SETTINGS: [SafeSetting; 5] = [
         benefit: "root on a worker controls no other node",
         risk: "root on a worker can run commands on all nodes",
         caution: None,
-        needs_format_0_5: false,
+        needs_format: None,
         detailed_check: Some(Check::WORKERS),
     },
     SafeSetting {
@@ -70,7 +82,7 @@ pub const SETTINGS: [SafeSetting; 5] = [
         benefit: "a task waits for the node that has its data",
         risk: "a task can start again without some or all of its data",
         caution: None,
-        needs_format_0_5: true,
+        needs_format: Some(Release(0, 5)),
         detailed_check: None,
     },
     SafeSetting {
@@ -79,7 +91,7 @@ pub const SETTINGS: [SafeSetting; 5] = [
         benefit: "a site without data starts its new task before the old one stops",
         risk: "a site with one task is down during its update",
         caution: None,
-        needs_format_0_5: true,
+        needs_format: Some(Release(0, 5)),
         detailed_check: None,
     },
     NAT64,
@@ -92,7 +104,9 @@ pub struct ClusterFacts {
     pub settings: Vec<SettingView>,
     /// Whether `nat64` has a value of its own. `nat64=off` is the documented way to end the warning about it.
     pub has_chosen_nat64: bool,
-    pub has_format_0_5: bool,
+    pub format: Release,
+    /// What `protection=strict` would change in this cluster, a clause for each.
+    pub effects_of_strict: Vec<String>,
     pub nodes: usize,
     pub managers: usize,
     /// The names of the workers that could be managers.
@@ -107,11 +121,38 @@ pub fn judge_cluster(cluster: &ClusterFacts, other_findings: &[Finding]) -> Vec<
             continue;
         };
         if current.value != setting.value && setting.concerns(cluster) && !setting.is_reported_in(other_findings) {
-            findings.push(setting.warning(&current.value, cluster.has_format_0_5));
+            findings.push(setting.warning(&current.value, cluster.format));
         }
     }
     findings.extend(judge_managers(cluster));
+
+    let protection = cluster.settings.iter().find(|view| view.key == PROTECTION.key);
+    if let Some(current) = protection.filter(|current| current.value != PROTECTION.value) {
+        preview_strict_protection(cluster, &current.value, &mut findings);
+    }
     findings
+}
+
+/// Says what `protection=strict` would change.
+///
+/// `findings` begins with the check's `ok`. If nothing would change, and nothing else is lacking, it stays `ok`.
+fn preview_strict_protection(cluster: &ClusterFacts, current: &str, findings: &mut Vec<Finding>) {
+    let mut warning = PROTECTION.warning(current, cluster.format);
+    if !cluster.effects_of_strict.is_empty() {
+        warning.reason += &format!("; with strict, {}", cluster.effects_of_strict.join("; "));
+        findings.push(warning);
+        return;
+    }
+
+    // A report drops the `ok` of a check that also warns, so the remark then needs a warning of its own.
+    let remark = format!("protection is {current}, and strict would change nothing for the present services");
+    match findings.as_mut_slice() {
+        [only] => only.reason = format!("{remark}; no other choice of netctl setup is missing"),
+        _ => findings.push(Finding {
+            reason: remark,
+            ..warning
+        }),
+    }
 }
 
 impl SafeSetting {
@@ -134,12 +175,12 @@ impl SafeSetting {
             .any(|finding| finding.check == check.name() && finding.verdict == DoctorVerdict::Warning)
     }
 
-    fn warning(&self, current: &str, has_format_0_5: bool) -> Finding {
+    fn warning(&self, current: &str, format: Release) -> Finding {
         let SafeSetting { key, value, risk, .. } = self;
         let command = format!("netctl cluster update {key}={value}");
 
         let mut fix = Vec::new();
-        if self.needs_format_0_5 && !has_format_0_5 {
+        if self.needs_format > Some(format) {
             fix.push(FINISH_COMMAND);
         }
         fix.push(&command);
@@ -184,7 +225,7 @@ mod tests {
 
     /// A cluster of three managers, with the safe settings except for `changes`.
     fn cluster_with(changes: &[(&str, &str)]) -> ClusterFacts {
-        let settings = SETTINGS.iter().map(|setting| {
+        let settings = SETTINGS.iter().chain([&PROTECTION]).map(|setting| {
             let changed = changes.iter().find(|(key, _)| *key == setting.key);
             SettingView {
                 key: setting.key.into(),
@@ -197,7 +238,8 @@ mod tests {
         ClusterFacts {
             settings: settings.collect(),
             has_chosen_nat64: false,
-            has_format_0_5: true,
+            format: model::format::CURRENT,
+            effects_of_strict: Vec::new(),
             nodes: 3,
             managers: 3,
             promotable: Vec::new(),
@@ -230,9 +272,25 @@ mod tests {
     }
 
     #[test]
+    fn standard_protection_is_a_warning_where_strict_would_change_something() {
+        let mut cluster = cluster_with(&[("protection", "standard")]);
+        let findings = judge_cluster(&cluster, &[]);
+        assert!(commands(&findings).is_empty() && findings[0].reason.contains("would change nothing"));
+
+        cluster.effects_of_strict.push("policy would judge db".into());
+        cluster.format = Release(0, 5);
+        let findings = judge_cluster(&cluster, &[]);
+        assert_eq!(
+            commands(&findings),
+            [FINISH_COMMAND, "netctl cluster update protection=strict"]
+        );
+        assert!(findings[1].reason.ends_with("with strict, policy would judge db"));
+    }
+
+    #[test]
     fn an_unfinished_upgrade_comes_first() {
         let mut cluster = cluster_with(&[("volumes", "move")]);
-        cluster.has_format_0_5 = false;
+        cluster.format = Release(0, 4);
         assert_eq!(
             commands(&judge_cluster(&cluster, &[])),
             [FINISH_COMMAND, "netctl cluster update volumes=stay-all"]

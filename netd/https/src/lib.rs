@@ -22,7 +22,7 @@ mod due_work;
 pub mod env_file;
 mod external_account;
 pub mod lego;
-pub mod moves;
+pub mod open_paths;
 mod order_record;
 pub mod password;
 pub mod placeholder;
@@ -39,6 +39,8 @@ mod status;
 mod tests;
 pub mod traffic;
 mod upstream;
+
+use model::https::moves;
 
 pub use authority::{Authority, check_settings};
 pub use bundle::Bundle;

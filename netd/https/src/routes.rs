@@ -11,7 +11,7 @@ use model::{ApiError, Code, Intent, Name, hint, https::RouteKey, spec::HttpsRout
 use crate::{
     Authority, Secrets, Site,
     acme::AccountKey,
-    moves,
+    moves, open_paths,
     password::{self, User},
     placeholder,
 };
@@ -33,6 +33,10 @@ pub struct Route {
     pub(crate) fault: Option<String>,
     /// Another service that has the same route. That is so while the route moves.
     pub(crate) rival: Option<Name>,
+    /// Whether the service's allow list keeps some clients out.
+    pub(crate) has_allow_list: bool,
+    /// The warning of [`open_paths`].
+    pub(crate) open_path_warning: Option<String>,
 }
 
 impl Route {
@@ -50,6 +54,8 @@ impl Route {
             users: users.unwrap_or_default(),
             fault,
             rival: None,
+            has_allow_list: false,
+            open_path_warning: None,
         }
     }
 }
@@ -70,11 +76,16 @@ impl Routes {
     /// Reads all routes. If two services have the same one, [`moves`] decides which of them gets it.
     pub fn read(intent: &Intent, secrets: &dyn Secrets) -> Routes {
         let mut by_key = BTreeMap::<RouteKey, Route>::new();
+        let mut warnings = open_paths::find_warnings(intent);
         for claim in moves::ranked_claims(intent) {
             if let Some(first) = by_key.get_mut(&claim.key) {
                 first.rival = Some(claim.service.clone());
             } else {
-                let route = Route::read(secrets, &claim.key, claim.service, claim.route);
+                let route = Route {
+                    has_allow_list: open_paths::limits_clients(intent, claim.service),
+                    open_path_warning: warnings.remove(&claim.key),
+                    ..Route::read(secrets, &claim.key, claim.service, claim.route)
+                };
                 by_key.insert(claim.key, route);
             }
         }

@@ -29,6 +29,8 @@ impl Routes {
                 order_failed: self.order_failure(&key.name, now).is_some(),
                 problem: problem.or_else(|| self.certificate_problem(key, &route.service, now)),
                 warning: site.warning(),
+                has_allow_list: Some(route.has_allow_list),
+                open_path_warning: route.open_path_warning.clone(),
             });
         }
         views

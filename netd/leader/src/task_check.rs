@@ -22,15 +22,27 @@ pub struct CheckQuery {
     /// Whether to accept an HTTPS route that another service has. Remove it there next: so a route moves without a gap.
     /// Default: false.
     take_routes: Option<bool>,
+    /// Whether a route may lose the password or the allow list that it has on the other service. Default: false.
+    lift_guards: Option<bool>,
 }
 
 impl CheckQuery {
+    /// Whether the client insists on a change that costs another service's guard.
+    pub fn lifts_guards(self) -> bool {
+        self.lift_guards == Some(true)
+    }
+
     /// What to do about an HTTPS route that another service has.
     pub fn taken_routes(self) -> TakenRoutes {
         match self.take_routes {
             Some(true) => TakenRoutes::Share,
             _ => TakenRoutes::Refuse,
         }
+    }
+
+    /// Whether the request may come from `stack deploy`, which in all releases sends `resolve_image`.
+    pub fn may_be_of_deployment(self) -> bool {
+        self.resolve_image.is_some()
     }
 
     /// Whether a request of netctl 0.2 or 0.3 comes from `stack deploy`, which always sends `resolve_image`.

@@ -8,14 +8,10 @@ use std::{
     io::{self, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
-    time::Duration,
+    sync::Arc,
 };
 
 use model::{Intent, intent::IntentDelta};
-use netd_manager::Manager;
-use netd_sync::watch;
-use netd_util::IgnorePoison;
 
 /// The snapshot.
 pub(crate) const SNAPSHOT: &str = "intent.json";
@@ -105,66 +101,6 @@ impl IntentFile {
         self.snapshot_bytes = bytes.len();
         self.changes_bytes = 0;
         Ok(())
-    }
-}
-
-/// Minimum interval between writes of the last view on a worker.
-const SAVE_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The same on a manager.
-const MANAGER_SAVE_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The pause after a failed write. The next change of the intent may be days away.
-const RETRY_AFTER: Duration = Duration::from_secs(2);
-
-/// Keeps the last intent on disk, so that the node can reboot without managers.
-pub(crate) async fn keep_intent_saved(
-    state_dir: PathBuf,
-    mut intent: watch::Receiver<Arc<Intent>>,
-    manager: watch::Receiver<Option<Arc<Manager>>>,
-    problem: watch::Sender<Option<String>>,
-) {
-    let folder = state_dir.display().to_string();
-    let mut saved_revision = read(&state_dir).map_or(0, |intent| intent.revision);
-    let disk = Arc::new(Mutex::new(IntentFile::new(state_dir)));
-    loop {
-        let current = intent.borrow_and_update().clone();
-        if current.revision != saved_revision {
-            saved_revision = current.revision;
-            let disk = disk.clone();
-            let done = netd_sync::spawn_blocking(move || {
-                // After a panic, the next write is a full one.
-                disk.lock().ignore_poison().write(&current)
-            });
-            if let Ok(Err(e)) = done.await {
-                tracing::warn!("cannot save the last view: {e}");
-                problem.send_replace(Some(format!("cannot save the cluster's changes, so a restart without managers would miss them: {e}; try: df -h {folder}")));
-                saved_revision = 0;
-                tokio::time::sleep(RETRY_AFTER).await;
-                continue;
-            }
-            problem.send_if_modified(|problem| problem.take().is_some());
-        }
-
-        pause_between_writes(&intent, &manager).await;
-        if intent.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Pauses to coalesce a burst of changes.
-///
-/// A manager pauses longer, since its disk is busy with the Raft log, which holds everything. With autolock it
-/// does not: a locked manager cannot read its log, and needs this file.
-async fn pause_between_writes(intent: &watch::Receiver<Arc<Intent>>, manager: &watch::Receiver<Option<Arc<Manager>>>) {
-    let written_at = tokio::time::Instant::now();
-    loop {
-        tokio::time::sleep(SAVE_INTERVAL).await;
-        let is_due = written_at.elapsed() >= MANAGER_SAVE_INTERVAL;
-        if is_due || manager.borrow().is_none() || intent.borrow().settings.autolock {
-            return;
-        }
     }
 }
 

@@ -8,7 +8,7 @@
 //! - Being a member: `member` starts the subsystems, `role` follows promotions, and `address_watch` addresses.
 //! - Repairs and special states: `advertise`, `renew`, `recover`, `locked`, `unlock` and `duplicate`.
 //! - Leaving: `leave` and `wipe`.
-//! - Files: `log_dir` (the Raft log), `intent_file` (the last known configuration) and `audit_log`.
+//! - Files: `log_dir` (the Raft log), `intent_file` and `intent_saver` (the last known configuration) and `audit_log`.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_watch;
@@ -21,6 +21,7 @@ mod duplicate;
 mod entry;
 mod init;
 mod intent_file;
+mod intent_saver;
 mod join;
 mod leave;
 mod locked;

@@ -11,7 +11,7 @@ use model::{ApiError, Intent};
 use netd_agent::{
     address::{self, NodeAddress},
     datapath::{DatapathInputs, OpenDatapath, Reconcile, Reconciled, open_kernel},
-    dns_server::DnsServer,
+    dns_server::{DaemonState, DnsServer},
     endpoints::{Endpoints, Scope, listening_ports},
     gossip::last_facts,
     lock_notice::{self, LockNotice},
@@ -86,7 +86,7 @@ impl LockedManager {
         let table = name_table::build(&intent.borrow(), &facts.borrow());
         let reconciler = start_datapath(inputs).map_err(|e| ApiError::internal("the reconciler", e))?;
         let table = watch::Sender::new(Arc::new(table));
-        let dns_server = Arc::new(DnsServer::start(table.subscribe(), config));
+        let dns_server = Arc::new(DnsServer::start(table.subscribe(), config, DaemonState::Locked));
         dns_server.serve_host(config).await;
 
         let reconciled = reconciler.status();
@@ -119,6 +119,7 @@ impl LockedManager {
     /// Stops the subsystems and leaves the kernel state in place.
     pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
+        self.dns_server.hand_over().await;
         let _ = netd_sync::spawn_blocking(move || self.reconciler.stop()).await;
     }
 

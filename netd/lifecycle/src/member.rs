@@ -25,7 +25,8 @@ use tokio::{net::TcpListener, sync::mpsc};
 
 use crate::{
     discover::{Announcer, DiscoverContext},
-    intent_file::{self, keep_intent_saved},
+    intent_file,
+    intent_saver::keep_intent_saved,
     log_dir::open_log,
 };
 
@@ -199,6 +200,7 @@ impl ClusterMember {
             member.intent_source().watch(),
             member.manager.subscribe(),
             member.save_problem.clone(),
+            member.durable_revision.clone(),
         ));
         Ok(member)
     }
@@ -257,6 +259,7 @@ impl ClusterMember {
             manager.step_down().await;
         }
         self.stop_subsystems().await;
+        self.names().server().hand_over().await;
         let member = self.clone();
         let _ = netd_sync::spawn_blocking(move || member.datapath().stop()).await;
     }

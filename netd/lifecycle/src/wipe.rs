@@ -29,6 +29,7 @@ impl Daemon {
             netd_agent::ended_jobs::FILE,
             netd_agent::older_sharers::FILE,
             netd_agent::task_history_file::FILE,
+            netd_manager::absent_nodes::FILE,
             netd_manager::held_slots_file::FILE,
             "endpoints.json",
             "endpoint-extras",

@@ -3,7 +3,10 @@
 //! An address may be in another node's block, in quarantine after its last use, or held by a task that is stopping.
 //! [`cluster::addresses`] decides each step towards reclaiming it. This module proposes the steps and waits.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use cluster::{
     addresses::{AddressChange, AddressRequest, Observed, Step},
@@ -48,7 +51,11 @@ impl Manager {
             }
             match step {
                 Step::Proceed => break,
-                Step::Propose(change) => self.change_addresses(vni, change).await?,
+                Step::Propose(change) => {
+                    // The step may rest on a verdict that is newer than the monitor's last round.
+                    self.record_pauses(&BTreeSet::new()).await?;
+                    self.change_addresses(vni, change).await?;
+                }
                 Step::Held(refusal) if began.elapsed() > ROW_DELAY => return Err(refusal),
                 Step::Held(_) | Step::Wait => {
                     drop(guard);

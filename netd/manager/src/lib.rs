@@ -15,6 +15,7 @@
 //! | `bootstrap`, [`backup`], `survivors` | create and restore a cluster |
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
+pub mod absent_nodes;
 mod address_check;
 mod addresses;
 mod annotation_quota;
@@ -28,6 +29,7 @@ mod dispatcher_backend;
 mod encryption;
 mod engines;
 mod failed_steps;
+pub mod guarded_rollback;
 pub mod held_slots_file;
 mod image_gate;
 mod intent_notices;
@@ -40,6 +42,7 @@ mod node_monitor;
 mod outages;
 mod outside_peers;
 mod own_node;
+mod paused_quarantines;
 mod placement_log;
 mod port_check;
 mod raft_members;
@@ -134,6 +137,7 @@ pub struct Manager {
     board: Mutex<ClusterTasks>,
     stuck: rollouts::StuckServices,
     failed_steps: failed_steps::FailedSteps,
+    guard_tracker: absent_nodes::GuardTracker,
     held_slots_problem: watch::Sender<Option<String>>,
     addresses: watch::Receiver<NodeAddresses>,
     leader: watch::Sender<Leader>,
@@ -209,6 +213,7 @@ impl Manager {
             wall_clock: Mutex::default(),
             stuck: rollouts::StuckServices::default(),
             failed_steps: failed_steps::FailedSteps::default(),
+            guard_tracker: absent_nodes::GuardTracker::load(&node.state_dir),
             held_slots_problem: watch::Sender::new(None),
             addresses,
             leader: watch::Sender::new(Leader::Nobody),
@@ -244,6 +249,7 @@ impl Manager {
             known.watch(),
             self.held_slots_problem.clone(),
         )));
+        running.spawn(netd_sync::boxed(absent_nodes::run(weak.clone())));
 
         running.spawn(netd_sync::boxed(watch_task("the managers' port", async move {
             dispatcher.serve(listener, tls).await
@@ -419,10 +425,13 @@ impl Manager {
                     .extend(seen_as.and_then(|from| cluster::verdict::undeclared_nat(intent, facts, *id, from.ip())));
                 problems.extend_from_slice(&seen_by_leader);
 
+                let living = *id == me || is_living(facts, *id, report.is_some_and(|received| received.connected));
                 NodeProgress {
                     id: *id,
                     hostname: node.hostname.clone(),
-                    living: *id == me || is_living(facts, *id, report.is_some_and(|received| received.connected)),
+                    living,
+                    still_serves: false,
+                    missing_guards: Vec::new(),
                     applied: report.map_or(0, |received| received.report.applied),
                     problems,
                     seen_by_leader,

@@ -6,20 +6,20 @@
 //! is tried again in the next round.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
 use cluster::{
-    DECISIONS,
+    DECISIONS, address_claims,
     fences::FenceTimers,
     node_monitor::{DaemonView, ExhaustedSlots, HealthView, MonitorAction, NodeMonitor, OutageTimers},
     rows::Facts,
     state::{Applied, Command, NewNode},
     view,
 };
-use model::{ApiError, Code, Intent, NodeId, intent::Machine};
+use model::{ApiError, Code, Intent, NodeId};
 use netd_sync::watch;
 use netd_util::IgnorePoison;
 
@@ -83,6 +83,8 @@ struct MonitorState {
     monitor: NodeMonitor,
     fences: FenceTimers,
     outages: OutageTimers,
+    /// See [`Manager::follow_pauses`].
+    returned_at: BTreeMap<NodeId, u64>,
     /// The result of [`jobs::any_can_end`] at `checked_revision`.
     any_can_end: bool,
     checked_revision: Option<u64>,
@@ -96,6 +98,7 @@ impl MonitorState {
             monitor: NodeMonitor::default(),
             fences: FenceTimers::default(),
             outages: OutageTimers::default(),
+            returned_at: BTreeMap::new(),
             any_can_end: false,
             checked_revision: None,
             placements_logged: intent,
@@ -160,6 +163,9 @@ impl MonitorState {
             "let the successor of a cut-off task start",
             manager.propose_some(expired).await,
         );
+
+        let paused = manager.follow_pauses(&mut self.returned_at).await;
+        failed.note("withhold the addresses that a stopped node trusts", paused);
 
         run_housekeeping(manager, intent, &facts, elapsed).await;
 
@@ -316,6 +322,7 @@ impl Manager {
             .values()
             .cloned()
             .chain(raft_transport::thread::problem())
+            .chain(self.guard_tracker.problem())
             .collect()
     }
 
@@ -328,15 +335,15 @@ impl Manager {
 /// Writes changed machine details from the nodes' reports to the log.
 async fn record_machines(manager: &Manager, intent: &Intent) -> Result<(), ApiError> {
     let mut commands = Vec::new();
-    manager.dispatcher.each(|node, report| {
-        let machine = &report.machine;
-        if *machine != Machine::default() && intent.nodes.get(&node).is_some_and(|n| n.machine != *machine) {
-            commands.push(Command::SetMachine {
-                node,
-                machine: machine.clone(),
-            });
-        }
-    });
+    for (node, received) in manager.dispatcher.snapshot() {
+        let source = received.from.map(|from| from.ip());
+        commands.extend(address_claims::record_machine(
+            intent,
+            node,
+            &received.report.machine,
+            source,
+        ));
+    }
     manager.propose_some(commands).await
 }
 

@@ -152,7 +152,9 @@ impl RolloutDriver {
         for command in step.commands {
             tracing::info!(service = %name, ?command, "rolling");
             log_step(name, service, &command, &slots);
-            let outcome = manager.propose(command).await;
+            let outcome = manager
+                .propose(crate::guarded_rollback::keep_guards(intent, command))
+                .await;
             manager.stuck.record_step(name, service, outcome.as_ref().err());
             if outcome.is_err() {
                 self.rollouts.forget(name);
@@ -260,6 +262,9 @@ fn observe_slots(
 ) -> Vec<SlotNode> {
     let placed_slots = intent.placements.get(name);
     let leaving_slots = intent.leaving.get(name);
+
+    // No task can serve a port that has been closed since, as by a rollback.
+    served.retain(|port| service.ports.contains_key(port));
 
     // `served` must be complete before any task is compared with it.
     let mut ports_by_node = BTreeMap::new();

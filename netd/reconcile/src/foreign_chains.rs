@@ -2,6 +2,7 @@
 //!
 //! A packet must pass every chain on its hook, so an accept rule in netd's own table cannot override a drop by the
 //! host's firewall. `kernel` adds accept rules to those foreign chains, and this module decides when to check them.
+//! Each check also finds the administrator's rules that concern published ports.
 
 use std::{
     collections::BTreeSet,
@@ -17,6 +18,7 @@ use kernel::firewall::{
     foreign_chains::{self, RequiredTraffic},
 };
 
+use mesh::filtered_ports::ConcernedPorts;
 use model::api::PortGuard;
 
 /// Resync interval, for changes that raise no event.
@@ -37,6 +39,8 @@ pub(crate) struct ForeignChains {
     /// The devices on which published ports bypass the chains.
     bypassing: BTreeSet<String>,
     bypassed: Vec<PortGuard>,
+    /// The ports that the chains concern. It is `None` unless they must hold, under `protection=strict`.
+    concerned: Option<ConcernedPorts>,
 }
 
 impl ForeignChains {
@@ -47,7 +51,22 @@ impl ForeignChains {
 
     /// Whether [`Self::recheck`] must be called periodically.
     pub(crate) fn needs_polling(&self) -> bool {
-        self.legacy_in_use
+        // No event announces the first rule in iptables-legacy either.
+        self.legacy_in_use || self.concerned.is_some()
+    }
+
+    /// Chooses whether the chains must hold, so that a check finds [`Self::concerned`].
+    pub(crate) fn set_strict(&mut self, is_strict: bool) {
+        if is_strict != self.concerned.is_some() {
+            // Until the chains have been read, they may concern any port.
+            self.concerned = is_strict.then(ConcernedPorts::all);
+            self.bypassed.clear();
+            self.last_sync = None;
+        }
+    }
+
+    pub(crate) fn concerned(&self) -> ConcernedPorts {
+        self.concerned.clone().unwrap_or_default()
     }
 
     /// Names the devices on which published ports bypass the chains.
@@ -66,7 +85,7 @@ impl ForeignChains {
     /// Updates the chains if a check is due. Returns the number of writes.
     pub(crate) fn sync(&mut self, required: RequiredTraffic) -> Result<u64, FirewallError> {
         let changed = self.changed.swap(false, Ordering::AcqRel);
-        let interval = if self.legacy_in_use {
+        let interval = if self.legacy_in_use || (self.concerned.is_some() && foreign_chains::is_legacy_used()) {
             LEGACY_POLL_INTERVAL
         } else {
             RESYNC_INTERVAL
@@ -81,11 +100,18 @@ impl ForeignChains {
 
         // After a failure below, the next call tries again.
         self.last_sync = None;
+        if let Some(concerned) = &mut self.concerned {
+            *concerned = foreign_chains::find_concerned_ports(&self.bypassing)?;
+        }
+        if !self.bypassing.is_empty() {
+            // Rules that are applied are reported too, since one may be meant for a port that it does not match.
+            self.bypassed = foreign_chains::port_guards(&self.bypassing)?;
+            for guard in &mut self.bypassed {
+                guard.is_applied = self.concerned.is_some();
+            }
+        }
         let (writes, obstacles) = foreign_chains::ensure_accept_rules(&required)?;
         self.obstacles = obstacles.iter().map(ToString::to_string).collect();
-        if !self.bypassing.is_empty() {
-            self.bypassed = foreign_chains::port_guards(&self.bypassing)?;
-        }
         self.legacy_in_use = foreign_chains::is_legacy_used();
         self.last_sync = Some((required, Instant::now()));
         Ok(writes)
@@ -99,7 +125,11 @@ impl ForeignChains {
         };
         let obstacles = self.obstacles.clone();
         let bypassed = self.bypassed.clone();
-        self.sync(required).is_err() || self.obstacles != obstacles || self.bypassed != bypassed
+        let concerned = self.concerned.clone();
+        self.sync(required).is_err()
+            || self.obstacles != obstacles
+            || self.bypassed != bypassed
+            || self.concerned != concerned
     }
 
     /// Chains that still block our traffic, for the status.

@@ -37,7 +37,7 @@ use overlay::{DesiredOverlay, names};
 
 use self::{firewall::NamespaceFirewall, port_moves::PortDestinations, reply_networks::ReplyNetworks};
 use crate::{
-    collisions,
+    client_checks, collisions,
     conntrack::Conntrack,
     desired::{MeshFollower, ViewInputs},
     egress::WithheldRows,
@@ -160,7 +160,7 @@ impl Ipvs {
         self.host.installed = None;
         for network in self.networks.values_mut() {
             network.table = None;
-            network.filter.installed = None;
+            network.filter.invalidate();
         }
     }
 
@@ -340,6 +340,10 @@ impl Ipvs {
         outcome.mtu = desired.node.as_ref().map_or(0, |node| node.mtu);
         now.host.ifindex.clone_from(&outcome.attached);
         pass.host.ifindex.clone_from(&outcome.attached);
+
+        if let Some(flows) = &mut self.flows {
+            client_checks::apply(&mut flows.client_checks, pass, outcome);
+        }
 
         let followed = match last.zip(services) {
             Some((last, services))

@@ -14,6 +14,7 @@
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod address_grace;
+mod client_checks;
 mod collisions;
 mod conntrack;
 pub mod desired;

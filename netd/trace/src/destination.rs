@@ -390,6 +390,21 @@ impl<N: Nodes> Lookup<'_, N> {
     }
 }
 
+/// Refuses the IPv6 addresses that `protection=strict` treats like link-local ones.
+pub(crate) fn refuse_closed_metadata(intent: &model::Intent, address: IpAddr) -> Result<(), ApiError> {
+    if !model::link_local::closed_metadata(intent).contains(&address) {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        Code::Invalid,
+        format!(
+            "cannot trace {address}: under protection=strict netd sends no probe to a cloud's metadata address, and a \
+             task reaches one only with --allow-link-local"
+        ),
+        "name another destination",
+    ))
+}
+
 /// Refuses addresses that name no single host, and link-local ones, which include the clouds' metadata service.
 pub(crate) fn ensure_traceable(address: IpAddr, source: &Source) -> Result<(), ApiError> {
     let address = address.to_canonical();

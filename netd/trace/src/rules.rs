@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use cluster::{
     outage,
-    view::{node_row, service_at, trusted_addresses::trusted_node_addresses},
+    view::{node_row, port_hosts::find_port_hosts, service_at, trusted_addresses::trusted_node_addresses},
 };
 use model::{
     NodeId, Proto,
@@ -30,6 +30,8 @@ enum Direction {
     Outward,
     /// The outward check of a gateway, for a client behind it or one that it masquerades.
     Forwarded,
+    /// The server's inward mode, which the client's guard applies to a published port under `protection=strict`.
+    Call,
     Inward,
 }
 
@@ -43,6 +45,10 @@ pub(crate) fn add_policy_hops(view: View<'_>, observations: &Observations, hops:
     let of_nodes = trusted_node_addresses(view.intent, view.facts, observations.plan.source.node());
     let rules = RuleSet::new(view.intent).with_node_addresses(of_nodes);
     let has_failed = !matches!(observations.response, Response::Answer(_));
+    // The outward check comes first in the kernel. Its hop is inserted later, and so ends up before this one.
+    if let Some(verdict) = judge_call(view, observations) {
+        insert_verdict(hops, Direction::Call, &verdict, has_failed);
+    }
     if let Some(verdict) = judge_outward(view, observations, &rules) {
         let direction = if observations.plan.entry_gateway.is_some() {
             Direction::Forwarded
@@ -105,6 +111,29 @@ fn judge_outward(view: View<'_>, observations: &Observations, rules: &RuleSet) -
         _ => probe.to.port(),
     };
     Some(rules.judge(&client, &server, Port::new(probe.proto, port)))
+}
+
+/// Judges a task's probe to a published port at an address of a node, if the task's guard does so.
+fn judge_call(view: View<'_>, observations: &Observations) -> Option<Verdict> {
+    let Observations { plan, probe, .. } = observations;
+    let Source::Task(node, task) = &plan.source else {
+        return None;
+    };
+    if !view.intent.fields.cluster.strict_protection || plan.network.is_some() {
+        return None;
+    }
+
+    let mut hosts = find_port_hosts(view.intent, view.facts);
+    // The task's own node may have the address by a route, which no row lists.
+    if plan.entry == Some(*node) && plan.service.is_some() {
+        hosts.add(*node, [probe.to.ip().into()]);
+    }
+
+    let endpoints = view.task_endpoints(*node, task);
+    let addresses = endpoints.iter().filter_map(|endpoint| address_of(endpoint, false));
+    let sides = Vec::from_iter(addresses.map(|address| party_at(view, address)));
+    let rules = RuleSet::new(view.intent).with_port_hosts(hosts);
+    rules.judge_call_at(&sides, probe.to.ip(), Port::new(probe.proto, probe.to.port()))
 }
 
 /// Judges the probe as the client's gateway has masqueraded it into a network, where it is the gateway's own
@@ -223,6 +252,7 @@ fn insert_verdict(hops: &mut Vec<Hop>, direction: Direction, verdict: &Verdict, 
     let (kind, mode) = match direction {
         Direction::Outward => (HopKind::Source, verdict.outward),
         Direction::Forwarded => (HopKind::Forward, verdict.outward),
+        Direction::Call => (HopKind::Source, verdict.inward),
         Direction::Inward => (HopKind::Device, verdict.inward),
     };
     let Some(position) = hops
@@ -236,6 +266,10 @@ fn insert_verdict(hops: &mut Vec<Hop>, direction: Direction, verdict: &Verdict, 
     let needed = &verdict.needed;
     let (reason, title) = match direction {
         Direction::Outward | Direction::Forwarded => ("policy_out", format!("policy-out {mode}")),
+        Direction::Call => (
+            "policy_in",
+            format!("policy-in {mode} of {}, by protection=strict", needed.to),
+        ),
         Direction::Inward => ("policy_in", format!("policy-in {mode}")),
     };
     let hop = match (&verdict.permit, mode) {

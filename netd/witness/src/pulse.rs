@@ -32,6 +32,10 @@ pub struct DaemonPulse {
     pub gossip_port: u16,
     /// The namespace of WireGuard and gossip's port there, while the cluster has a node behind NAT.
     pub tunnel: Option<(PathBuf, u16)>,
+    /// Whether this netd keeps the records from which netd-run forwards DNS queries. Release 0.5 does not, so the
+    /// records that a newer netd has left before a downgrade may be outdated.
+    #[serde(default)]
+    pub keeps_dns_records: bool,
 }
 
 impl Pulse for DaemonPulse {

@@ -58,6 +58,8 @@ pub(crate) fn cluster() -> DesiredOverlay {
         gateways: Default::default(),
         egress: Default::default(),
         nat64: false,
+        closed_metadata: Default::default(),
+        filters_ports: false,
         protection: Default::default(),
         node: Some(node),
         networks: [
@@ -90,5 +92,17 @@ pub(crate) fn endpoint(net: u32, n: u8, netns: &str, interface: &str) -> Overlay
         backend: true,
         shared: false,
         via_host: false,
+    }
+}
+
+#[test]
+fn the_programs_know_the_same_metadata_addresses() {
+    let is_known = |bits: u128| ebpf_abi::metadata::is_metadata(&ebpf_abi::Addr::v6(bits.to_be_bytes()));
+    for address in model::link_local::IPV6_METADATA {
+        assert!(is_known(address.to_bits()), "{address}");
+        assert!(
+            (0..128).all(|bit| !is_known(address.to_bits() ^ (1 << bit))),
+            "{address}"
+        );
     }
 }

@@ -46,8 +46,16 @@ fn a_port_of_a_vip_is_judged_by_the_port_that_it_reaches() {
             v6: None,
             modes: modes::of_endpoint(&intent, Some(&name("web")), &name("app"), &[]),
             mapped: Vec::new(),
+            caller: None,
         };
-        let tables = lower::build_tables(&intent, &[(1, web)].into(), &BTreeSet::new(), &BTreeSet::new(), &kept);
+        let tables = lower::build_tables(
+            &intent,
+            &[(1, web)].into(),
+            &BTreeSet::new(),
+            &BTreeSet::new(),
+            &kept,
+            &Default::default(),
+        );
 
         // The program tries the VIP's own identity first, and then that of its service.
         let guard = &tables.guards[&1];
@@ -80,7 +88,7 @@ fn a_check_of_a_nodes_port_names_the_rule_that_a_neighbour_lacks() {
         let answer = RuleSet::new(&intent)
             .check(&question, |_| None, &[], &crate::Route::Unknown)
             .unwrap();
-        assert!(answer.passes, "{answer:?}");
-        assert_eq!(answer.why.contains("web db:9094"), is_named, "{answer:?}");
+        assert_eq!(answer.passes, !is_named, "{answer:?}");
+        assert_eq!(answer.missing.as_deref() == Some("web db:9094"), is_named, "{answer:?}");
     }
 }

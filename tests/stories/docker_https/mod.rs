@@ -3,6 +3,7 @@
 mod bad_input;
 mod certificates;
 mod front_proxy;
+mod guards;
 mod guide;
 mod many_stacks;
 mod one_task;

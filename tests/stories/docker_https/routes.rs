@@ -285,7 +285,7 @@ fn the_real_caddy_loses_nothing_when_a_route_moves_to_the_real_node() {
         let to_next = "service publish next https://shop.test";
         expect_refusal(n1, &format!("{to_next}=81 --move --timeout 2s"), "has not moved")?;
         ok(n1, "service update web --allow-from 198.18.0.0/15")?;
-        expect_refusal(n1, &format!("{to_next} --move"), "admits everybody")?;
+        expect_refusal(n1, &format!("{to_next} --move"), "without the allow list")?;
         ok(n1, "service update web --allow-from all")?;
 
         let websocket = start(lab, &pebble.root, "websocket")?;

@@ -100,7 +100,10 @@ fn requests_through_the_real_caddy_to_the_real_node_are_logged_and_counted() {
         strangers_add_no_series(lab).context("metrics")?;
         a_wrong_protocol_is_a_problem_until_it_is_mended(lab).context("502")?;
         no_log_holds_a_secret(lab).context("secrets")?;
-        no_request_is_lost_or_doubled(lab).context("rotations and restarts")
+        no_request_is_lost_or_doubled(lab).context("rotations and restarts")?;
+        no_spelling_forges_a_header(lab).context("headers")?;
+        an_open_path_below_a_guard_is_named(lab).context("open paths")?;
+        without_the_log_requests_are_only_counted(lab).context("the log is off")
     });
 }
 
@@ -272,6 +275,85 @@ fn no_request_is_lost_or_doubled(lab: &Lab) -> Result<()> {
     eventually("the new task's request", SOON, || Ok(count("replaced")? == 1))?;
     ensure!(count("many")? == 1000);
     Ok(())
+}
+
+fn no_spelling_forges_a_header(lab: &Lab) -> Result<()> {
+    const PUNCTUATION: &str = "-_.!#$%&'*+^`|~";
+    const ORDINARY: [&str; 4] = ["api_key", "trace.id", "x_realm", "x-forwarded-email"];
+
+    let n1 = lab.host("n1")?;
+    super::routes::create_echo(n1, "echo", "")?;
+    ok(
+        n1,
+        "service publish echo https://echo.example.com=8080 --certificate pem",
+    )?;
+
+    let mut headers = ORDINARY.map(|name| format!("{name}: kept\n")).concat();
+    for first in PUNCTUATION.chars() {
+        for second in PUNCTUATION.chars() {
+            headers += &format!("X{first}Forwarded{second}For: forged\nx{first}REAL{second}ip: forged\n");
+        }
+    }
+    let send = r#"printf %s "$1" | curl -sSk --connect-to ::$2: -H @- https://echo.example.com"#;
+    let seen = lab.client()?.script(send, &[&headers, &n1.v4().to_string()])?.stdout;
+
+    ensure!(!seen.contains("forged"), "{seen}");
+    for name in ORDINARY {
+        ensure!(seen.contains(&format!("<{name}: kept>")), "{seen}");
+    }
+    Ok(())
+}
+
+fn an_open_path_below_a_guard_is_named(lab: &Lab) -> Result<()> {
+    const WARNING: &str = "https://tls.example.com/open is open to everybody";
+    let n1 = lab.host("n1")?;
+    ok(
+        n1,
+        "service publish web https://tls.example.com/open=8080 --certificate pem -d",
+    )?;
+
+    for line in ["service update odd --allow-from 192.0.2.0/24", "status", "https ls"] {
+        let printed = n1.netctl(line)?.all();
+        ensure!(printed.contains(WARNING), "{line}: {printed}");
+    }
+    let guarded = ok(n1, "https ls -o name --filter access=allow-list")?;
+    ensure!(guarded == "h2c.example.com\ntls.example.com\n", "{guarded}");
+    Ok(())
+}
+
+fn without_the_log_requests_are_only_counted(lab: &Lab) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    let n2 = lab.host("n2")?;
+    let client = lab.client()?.v4().to_string();
+
+    ok(n1, "cluster update https-access-log=off")?;
+    eventually("Caddy to leave out the client", SOON, || {
+        curl(lab, n2, "-A unlogged https://shop.example.com/unlogged")?;
+        let in_container = "docker exec $(docker ps -ql -f name=netd-proxy) tail -n 1 /run/proxy/.log/access.log";
+        let line = n2.script(in_container, &[])?.stdout;
+        Ok(!line.contains(&client) && !line.contains("unlogged") && !line.contains("client_ip"))
+    })?;
+    curl(lab, n2, "'https://tls.example.com/open/[1-3]'")?;
+    expect_figures(n1, "tls.example.com/open", [3, 0, 0])?;
+
+    for node in lab.nodes() {
+        let directory = format!("{}/state/https-log", node.folder().display());
+        let stored = node.script("cat $1/*", &[&directory])?.stdout;
+        ensure!(stored.is_empty(), "{stored}");
+    }
+    let refused = n1.netctl("https logs")?;
+    ensure!(
+        !refused.success() && refused.stderr.contains("https-access-log=on"),
+        "{refused:?}"
+    );
+
+    ok(n1, "cluster update https-access-log=on")?;
+    eventually("the log to begin anew", SOON, || {
+        curl(lab, n2, "https://shop.example.com/again")?;
+        let log = access_log(n1, "")?;
+        Ok(!log.is_empty() && log.iter().all(|record| record.path == "/again"))
+    })
+    .map(drop)
 }
 
 /// Sets up the cluster that the story `page` shows: 30 routes with some requests, of which one answers only 502.

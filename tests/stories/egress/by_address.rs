@@ -42,6 +42,50 @@ fn a_service_leaves_from_the_address_of_one_node() {
 }
 
 #[test]
+fn a_confined_worker_cannot_declare_an_address_to_be_inside() {
+    const CLAIMED: &str = "198.18.0.85";
+
+    in_cluster("egress-claim", 2, |lab| {
+        let manager = lab.host("n1")?;
+        let worker = lab.host("n2")?;
+        create_app_network(manager)?;
+        worker.script("ip address add $1/32 dev eth0", &[CLAIMED])?;
+        let advertise = format!("cluster advertise {} --data-path-addr {CLAIMED}", worker.v4());
+        worker.netctl(&advertise)?.ok()?;
+        worker.serve("on-host", &["lab-tool", "serve", "--port", "80"])?;
+
+        // This way out has no IPv4 address, so the task reaches only the IPv4 addresses that are inside.
+        let create = format!(
+            "service create mail --network app --constraint node.hostname==n1 --publish 8080:80 \
+             --publish 8080:80/udp --egress {} -- {} serve --port 80",
+            manager.v6(),
+            manager.tool()
+        );
+        manager.netctl(&create)?.ok()?;
+        let task = Task::find(manager, "mail")?;
+        eventually("the claimed address to be outside", WAIT, || {
+            task.is_refused_at(CLAIMED.parse()?).map(|()| true)
+        })?;
+        all_answered(manager, Some("mail"), &format!("--to {} -n 2", worker.at(80)))?;
+        let report = manager.netctl("doctor")?.stdout;
+        ensure!(report.contains(&format!("treats {CLAIMED} as outside")), "{report}");
+
+        // An honest worker with such an address still gets the task's replies.
+        for flag in ["", "--udp"] {
+            all_answered(lab.client()?, None, &format!("--to {} -n 2 {flag}", worker.at(8080)))?;
+            for address in ["127.0.0.1", CLAIMED] {
+                all_answered(worker, None, &format!("--to {address}:8080 -n 2 {flag}"))?;
+            }
+        }
+        manager.netctl("service update mail --source-ip masquerade")?.ok()?;
+        all_answered(lab.client()?, None, &format!("--to {} -n 2", worker.at(8080)))?;
+
+        manager.netctl("node update n2 --access operate")?.ok()?;
+        all_answered(manager, Some("mail"), &format!("--to {CLAIMED}:80 -n 2")).map(drop)
+    });
+}
+
+#[test]
 fn new_connections_follow_a_floating_address() {
     in_cluster("egress-floating", 3, |lab| {
         let scene = Scene::new(lab, "--mode global --constraint node.hostname!=n2")?;
@@ -200,7 +244,10 @@ impl<'a> Scene<'a> {
             ),
             ("update mail --egress=".to_owned(), "--egress is empty"),
             ("update mail --egress vpn".to_owned(), "there is no service vpn"),
-            (format!("update mail --label-add netd.egress={own}"), "use --egress"),
+            (
+                format!("update mail --label-add netd.egress={own} --egress 203.0.113.9"),
+                "use --egress",
+            ),
             (
                 format!("create x --network closed --egress {own} -- sleep 9"),
                 "only on internal networks",

@@ -5,6 +5,8 @@ mod explanations;
 mod matrix;
 mod scene;
 mod starts;
+mod stopped_node;
+mod strict;
 
 use anyhow::{Context, Result};
 use lab::Lab;

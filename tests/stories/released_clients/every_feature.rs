@@ -122,7 +122,7 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
     let native = json!({
         "runner": "mine", "run": {"image": "web"}, "ports_optional": true, "monitor_overlaps": true,
         "behaviour": "netd", "https": {"shop.test": {"port": 80}}, "allow_link_local": ["169.254.77.7"], "drain_delay_ms": 1, "read_metrics": true,
-        "policy_in": "audit", "policy_out": "audit",
+        "policy_in": "audit", "policy_out": "audit", "allow_link_local_v6": ["fd00:ec2::254"],
     });
     // No node may run the proxy, so nothing is ordered.
     host.netctl(

@@ -166,7 +166,7 @@ pub(super) fn set_access_fields(host: &Host) -> anyhow::Result<()> {
     let service = json!({
         "networks": ["app"], "replicas": 0, "runner": "mine", "run": {"image": "web"}, "https": {"shop.test": {"port": 80}},
         "allow_link_local": ["169.254.77.7"], "drain_delay_ms": 1, "read_metrics": true,
-        "policy_in": "enforce", "policy_out": "audit",
+        "policy_in": "enforce", "policy_out": "audit", "allow_link_local_v6": ["fd00:ec2::254"],
     });
     for (method, path, body) in [
         ("POST", "/v1/cluster/update", settings),
@@ -189,7 +189,8 @@ pub(super) fn set_route_fields(host: &Host) -> anyhow::Result<()> {
     )?;
     host.netctl(
         "cluster update trusted-proxies=192.0.2.0/24 site-update-order=start-first acme-dns-provider=rfc2136 \
-         acme-dns-secret=dns acme-dns-image=lego:7 acme-dns-resolvers=192.0.2.53:53 acme-eab-secret=account",
+         acme-dns-secret=dns acme-dns-image=lego:7 acme-dns-resolvers=192.0.2.53:53 acme-eab-secret=account \
+         https-access-log=off",
     )?
     .ok()?;
 
@@ -241,5 +242,24 @@ pub(crate) fn annotate(host: &Host) -> anyhow::Result<()> {
         let (status, answer) = http(&host.socket(), method, path, None, &body.to_string())?;
         ensure!(status == 200, "{path}: {answer}");
     }
+    Ok(())
+}
+
+/// Sets `protection=strict`, and lets an update roll back with its guards.
+pub(super) fn set_guards(host: &Host) -> anyhow::Result<()> {
+    for line in [
+        "cluster update protection=strict",
+        "service create guarded --runner mine --constraint node.hostname==n1 --update-failure-action rollback",
+        "service update guarded --allow-from 192.0.2.0/24 --env RELEASE=2",
+    ] {
+        host.netctl(&format!("{line} --detach"))?.ok()?;
+    }
+
+    let generation = inspect_service(host, "guarded")?.service.generation;
+    let failure = json!({"state": "failed", "generation": generation}).to_string();
+    eventually("the rollback", Duration::from_secs(60), || {
+        http(&host.socket(), "PUT", "/v1/tasks/guarded.1/status", None, &failure)?;
+        Ok(inspect_service(host, "guarded")?.service.generation != generation)
+    })?;
     Ok(())
 }

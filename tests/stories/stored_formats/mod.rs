@@ -109,6 +109,9 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
     if keeps_all_data(format) {
         has_fields_of_format_5(host)?;
     }
+    if keeps_all_data(format) && !format.ends_with("5") {
+        has_guards_of_format_6(host)?;
+    }
     if !format.ends_with("1") {
         eventually(
             "the secret to reach the job's second task",
@@ -151,6 +154,16 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
     wait_for_stored_intent(host, r#""proxy_ports":{"routed":"#)?;
     wait_for_stored_intent(host, r#""outside_peers":["10.77.200.9"]"#)?;
     wait_for_stored_intent(host, r#""older_sharers":{"twin1":"#)
+}
+
+fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
+    let spec = inspect_service(host, "guarded")?.service.spec;
+    ensure!(
+        spec.env.is_empty() && spec.traffic.allow_from.len() == 1,
+        "the rollback is lost: {spec:?}"
+    );
+    wait_for_stored_intent(host, r#""strict_protection":true"#)?;
+    wait_for_stored_intent(host, r#""access_log_off":true"#)
 }
 
 #[test]

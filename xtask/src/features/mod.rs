@@ -43,6 +43,7 @@ pub(crate) const NF_TABLES: Feature = Feature {
     name: "nf_tables for IPv4 and IPv6",
     tests: &[
         "firewall::tests::nft::",
+        "forwarding_rules::",
         "foreign_rules::a_firewalld_that_owns_its_table_is_no_obstacle",
         "foreign_rules::a_rule_for_one_family_admits_no_client_of_the_other",
         "foreign_rules::allow_lists_and_rules_before_routing_guard_ports_too",

@@ -213,6 +213,8 @@ pub async fn remove(netd: &Client, kind: FileKind, name: &str, id: &str) -> Resu
         )));
     }
 
-    let answer = removal::delete(netd, kind.noun(), id, &api_path(kind, name), "").await?;
+    let answer = removal::delete(netd, kind.noun(), id, &api_path(kind, name), "")
+        .await?
+        .into();
     Ok(Outcome::new(stored.meta.id, name, &answer))
 }

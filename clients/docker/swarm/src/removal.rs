@@ -1,6 +1,6 @@
 //! Removes an object by id, although netd's routes take names.
 
-use model::{ApiError, Code, Meta, api::ChangeAnswer};
+use model::{ApiError, Code, Meta, api::ServiceAnswer};
 use netd_client::Client;
 
 /// An update between the read and the removal costs one attempt.
@@ -14,14 +14,15 @@ struct Object {
 /// Deletes the object at `path`, provided that it has this `id`.
 ///
 /// The deletion is conditional on the version that was just read, so a newer object of the same name is never
-/// removed by mistake. `kind` is the noun for errors. `query` is empty or begins with `?`.
+/// removed by mistake. `kind` is the noun for errors. `query` is empty or begins with `?`. Only the removal
+/// of a service has warnings.
 pub(crate) async fn delete(
     netd: &Client,
     kind: &str,
     id: &str,
     path: &str,
     query: &str,
-) -> Result<ChangeAnswer, ApiError> {
+) -> Result<ServiceAnswer, ApiError> {
     let mut attempt = 1;
     loop {
         let Object { meta } = netd.get(path).await?;

@@ -2,7 +2,7 @@
 //!
 //! The *data path* is the way in which a node forwards traffic: eBPF or IPVS. With eBPF, packets for
 //! published ports do not pass the host's `FORWARD` and `DOCKER-USER` chains, so rules there no longer
-//! guard them.
+//! guard them, unless the cluster has `protection=strict`.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ pub(super) async fn print_choice(cx: &Context) {
     ));
     if datapath == Datapath::Ebpf {
         stderr(
-            "note: with eBPF, rules in FORWARD and DOCKER-USER do not guard published ports; a service's --allow-from does\n",
+            "note: with eBPF, rules in FORWARD and DOCKER-USER guard published ports only under protection=strict; a service's --allow-from always does\n",
         );
     }
 }

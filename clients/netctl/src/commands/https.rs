@@ -72,6 +72,9 @@ async fn list(cx: &Context, args: &ListArgs) -> CommandResult {
         for remark in view.problem.iter().chain(&view.warning) {
             stderr(&format!("warning: https://{}: {remark}\n", view.key()));
         }
+        if let Some(warning) = &view.open_path_warning {
+            stderr(&format!("warning: {warning}\n"));
+        }
     }
     Ok(())
 }
@@ -97,6 +100,7 @@ const COLUMNS: &[Column] = &[
     wide("P50"),
     optional("P95"),
     wide("P99"),
+    optional("ACCESS"),
 ];
 
 pub(super) fn table(views: &[HttpsView]) -> Table {
@@ -121,13 +125,26 @@ pub(super) fn table(views: &[HttpsView]) -> Table {
             optional_cell(view.spec.redirect.as_ref()),
         ];
         cells.extend(view.traffic.iter().flat_map(traffic_cells));
-        cells.resize(COLUMNS.len(), Cell::default());
+        cells.resize(COLUMNS.len() - 1, Cell::default());
+        cells.push(access_cell(view));
         table.row(view.key().to_string(), cells, view);
     }
     table
 }
 
-/// Returns the cells from `REQUESTS` on.
+/// Names the guards of a route. The cell is empty if the leader is too old to report all of them.
+fn access_cell(view: &HttpsView) -> Cell {
+    match (view.spec.password.is_some(), view.has_allow_list) {
+        (_, None) => Cell::default(),
+        (true, Some(true)) => cell("allow-list,password"),
+        (true, Some(false)) => cell("password"),
+        (false, Some(true)) => cell("allow-list"),
+        (false, Some(false)) if view.open_path_warning.is_some() => Cell::toned("open", Tone::Warn),
+        (false, Some(false)) => cell("open"),
+    }
+}
+
+/// Returns the cells from `REQUESTS` to `P99`.
 fn traffic_cells(traffic: &RouteTraffic) -> Vec<Cell> {
     let mut cells = vec![cell(traffic.requests)];
     for class in ["2xx", "3xx", "4xx", "5xx"] {

@@ -178,7 +178,13 @@ async fn update(cx: &Context, name: &Name, subnets: Vec<IpNet>, modes: &ModeArgs
     }
 
     let changed: ChangeAnswer = cx.client.post(&format!("/v1/networks/{name}/policy"), &modes).await?;
-    wait_unless_detached(cx, wait, &changed).await?;
+    wait::until_enforced(
+        cx,
+        wait,
+        changed.revision,
+        &[model::api::GuardOwner::Network(name.clone())],
+    )
+    .await?;
     if !wait.detach {
         super::policy::warn_after_mode_change(cx, name).await;
     }

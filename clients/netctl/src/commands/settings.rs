@@ -16,7 +16,6 @@ use crate::{
     context::{Context, ListArgs, WaitArgs},
     input,
     output::{self, Column, Format, Table, cell, column, wide},
-    progress::Progress,
     wait,
 };
 
@@ -145,8 +144,8 @@ pub(crate) async fn update(cx: &Context, args: Update) -> CommandResult {
         if keys.iter().any(|key| key.starts_with("encryption")) {
             super::encryption::wait_until_settled(cx, &args.wait, changed.revision).await?;
         }
-        let mut progress = Progress::new(cx.out);
-        wait::until_applied(cx, &args.wait, changed.revision, &mut progress).await?;
+        let owners = Vec::from_iter(body.set.keys().cloned().map(model::api::GuardOwner::Setting));
+        wait::until_enforced(cx, &args.wait, changed.revision, &owners).await?;
     }
     cx.out.print_result(&changed.message, &keys.join(" "), &changed)
 }

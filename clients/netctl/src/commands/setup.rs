@@ -3,7 +3,7 @@
 //! The package `netd-provision` plans and does the work. This module shows the plan, asks the user, and adds the
 //! floating addresses.
 
-use std::{net::IpAddr, time::Duration};
+use std::{io::IsTerminal, net::IpAddr, time::Duration};
 
 use model::{ApiError, api::AddressRequest};
 use netd_provision::{Outcome, Request, Setup, SetupOptions, User};
@@ -33,7 +33,7 @@ pub(crate) struct SetupArgs {
     /// Setting of a new cluster, as for netctl cluster update; may be repeated. It overrides setup's own choice.
     #[arg(long, value_name = "KEY=VALUE", value_parser = settings::parse_setting)]
     set: Vec<(String, String)>,
-    /// Apply the plan without asking.
+    /// Apply the plan without asking. A new cluster then gets protection=strict only with --set.
     #[arg(short, long)]
     yes: bool,
     /// Only show the plan.
@@ -49,6 +49,7 @@ pub(crate) async fn run(cx: &Context, args: SetupArgs) -> CommandResult {
         options: &args.options,
         settings: settings::prepare_settings(args.set)?,
         addresses: &args.addresses,
+        is_interactive: !args.yes && std::io::stdin().is_terminal(),
     };
     let mut user = node_add::Terminal::new(cx);
     let mut setup = Setup::prepare(&cx.client, &request, &mut user).await?;

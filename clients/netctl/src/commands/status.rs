@@ -90,6 +90,7 @@ async fn watch_status(cx: &Context) -> CommandResult {
 #[derive(Default)]
 struct Extras {
     omitted_backends: u64,
+    policy_warnings: Vec<String>,
     addresses: Vec<AddressView>,
     https: Vec<model::api::HttpsView>,
     upgrade: Option<String>,
@@ -107,6 +108,7 @@ async fn fetch_summary(cx: &Context) -> Result<StatusSummary, ApiError> {
         Ok(StatusSummary {
             status: cx.client.get("/v1/status").await?,
             omitted_backends: 0,
+            policy_warnings: Vec::new(),
         })
     };
     if matches!(cx.out.format, Format::Json) {
@@ -135,6 +137,7 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
     let StatusSummary {
         status,
         omitted_backends,
+        policy_warnings,
     } = summary.map_err(|e| names::with_table_age(e, cx.client.target()))?;
     let has_names = status
         .services
@@ -147,6 +150,7 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
 
     let extras = Extras {
         omitted_backends,
+        policy_warnings,
         addresses: address::fetch_addresses(cx).await?,
         https: match status.converged {
             Some(_) if has_names => cx.client.get("/v1/https").await.unwrap_or_default(),
@@ -262,11 +266,19 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
         text.push_str(&format!("counters       {others}\n"));
     }
 
+    let open_paths = extras.https.iter().filter_map(|view| view.open_path_warning.clone());
+    let open_databases = status
+        .services
+        .iter()
+        .flat_map(|view| netd_doctor::databases::open_port_warnings(&view.name, &view.service));
     for warning in status
         .services
         .iter()
         .filter_map(|view| datapath::bypass_warning(view, &extras.bypassed))
         .chain(extras.collisions.iter().cloned())
+        .chain(extras.policy_warnings.iter().cloned())
+        .chain(open_paths)
+        .chain(open_databases)
     {
         text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
     }
@@ -392,6 +404,15 @@ fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Out
     for view in &status.services {
         for warning in netd_swarm::service::label_warnings(&view.service.spec) {
             text.push_str(&format!("note: service {}: {warning}\n", view.name));
+        }
+
+        // The message names the guards that the rollback has kept.
+        let rollback = view.service.rollout.as_ref().filter(|rollout| rollout.is_rollback());
+        if let Some(rollback) = rollback.filter(|rollback| !rollback.message.is_empty()) {
+            text.push_str(&format!(
+                "note: service {}: its update was rolled back: {}\n",
+                view.name, rollback.message
+            ));
         }
 
         let networks = status

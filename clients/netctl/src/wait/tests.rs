@@ -157,3 +157,21 @@ fn failing_tasks_are_told_with_their_message() {
     assert_eq!(e.code.exit(), 3);
     assert!(e.message.contains("0 of 2 is ready after 60 s"), "{e}");
 }
+
+#[test]
+fn only_a_serving_node_without_a_guard_of_the_command_fails_it() {
+    use model::api::{GuardOwner, MissingGuard};
+
+    let [web, db] = ["web", "db"].map(|name| GuardOwner::Service(name.parse().unwrap()));
+    for (still_serves, changed, fails) in [(true, &web, true), (true, &db, false), (false, &web, false)] {
+        let mut convergence = fixture::convergence();
+        convergence.nodes[0].still_serves = still_serves;
+        convergence.nodes[0].missing_guards.push(MissingGuard {
+            guard: "the allow list of web".into(),
+            owners: vec![web.clone()],
+        });
+
+        let result = guards::check_guards(&convergence, std::slice::from_ref(changed));
+        assert_eq!(result.err().map(|error| error.code.exit()), fails.then_some(3));
+    }
+}

@@ -77,6 +77,8 @@ pub struct Request<'a> {
     pub settings: BTreeMap<String, String>,
     /// The floating addresses that the cluster is to have.
     pub addresses: &'a [IpAddr],
+    /// Whether a person at a terminal confirms the plan.
+    pub is_interactive: bool,
 }
 
 impl Request<'_> {

@@ -15,7 +15,7 @@ use model::{
 };
 use netd_doctor::{
     Check,
-    safety::{ENCRYPTION, SAFE_MANAGERS, SETTINGS},
+    safety::{ENCRYPTION, PROTECTION, SAFE_MANAGERS, SETTINGS},
 };
 use serde::Serialize;
 
@@ -153,6 +153,16 @@ fn plan_new_settings(hosts: &[Observed], request: &Request<'_>, plan: &mut Setup
 
     for setting in &SETTINGS {
         plan.settings.entry(setting.key.into()).or_insert(setting.value.into());
+    }
+    // A cluster in an older format admits nodes that would not enforce it.
+    let format = plan
+        .settings
+        .get("format")
+        .and_then(|format| model::Release::read(format));
+    if request.is_interactive && format.is_none_or(|format| format >= model::Release(0, 6)) {
+        plan.settings
+            .entry(PROTECTION.key.into())
+            .or_insert(PROTECTION.value.into());
     }
     let (key, value) = SMALLER_NETWORKS;
     plan.settings.entry(key.into()).or_insert(value.into());

@@ -93,13 +93,17 @@ fn change_setting(observed: &mut Observation, key: &str, value: &str) {
     cluster.settings.insert(key.into(), value.into());
 }
 
-/// Plans with `flags`, among which `KEY=VALUE` stands for `--set`, and an IP address for `--address`.
+/// Plans with `flags`, among which `KEY=VALUE` stands for `--set`, and an IP address for `--address`. The word
+/// `interactive` stands for a terminal.
 fn plan(observed: &Observation, flags: &str) -> SetupPlan {
     let mut words = vec!["setup"];
     let mut settings = BTreeMap::new();
     let mut addresses = Vec::new();
+    let mut is_interactive = false;
     for word in flags.split_whitespace() {
-        if word.starts_with("--") {
+        if word == "interactive" {
+            is_interactive = true;
+        } else if word.starts_with("--") {
             words.push(word);
         } else if let Some((key, value)) = word.split_once('=') {
             settings.insert(key.to_owned(), value.to_owned());
@@ -112,6 +116,7 @@ fn plan(observed: &Observation, flags: &str) -> SetupPlan {
         options: &Line::parse_from(words).options,
         settings,
         addresses: &addresses,
+        is_interactive,
     };
     let own_files = OwnFiles {
         release: Some(Release(0, 5, 0)),
@@ -133,10 +138,24 @@ fn assert_says(plan: &SetupPlan, text: &str) {
 
 #[test]
 fn the_manual_shows_the_real_plan() {
-    let plan = plan(&no_cluster("", &["", ""]), "--email=me@example.com");
+    let plan = plan(&no_cluster("", &["", ""]), "interactive --email=me@example.com");
     let indented = String::from_iter(plan.to_string().lines().map(|line| format!("    {line}\n")));
     let manual = include_str!("../../../../docs/reference/setup.md");
     assert!(manual.contains(&indented), "the manual lacks:\n{indented}");
+}
+
+#[test]
+fn only_a_person_gets_strict_protection_without_asking_for_it() {
+    for (flags, expected) in [
+        ("interactive", Some("strict")),
+        ("interactive protection=standard", Some("standard")),
+        ("interactive format=0.5", None),
+        ("", None),
+        ("protection=strict", Some("strict")),
+    ] {
+        let plan = plan(&no_cluster("", &[]), flags);
+        assert_eq!(plan.settings.get("protection").map(String::as_str), expected, "{flags}");
+    }
 }
 
 #[test]
@@ -306,6 +325,7 @@ fn contradictions_are_refused_before_any_login() {
             options: &Line::parse_from(line.split(' ')).options,
             settings: BTreeMap::from([(key.to_owned(), "on".to_owned())]),
             addresses: &[],
+            is_interactive: false,
         };
         let message = request.check().unwrap_err().message;
         assert!(message.contains(expected), "{line}: {message}");

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use netd_doctor::safety::SETTINGS;
+use netd_doctor::safety::{PROTECTION, SETTINGS};
 
 use super::{
     options::EMAIL_KEY,
@@ -32,7 +32,10 @@ impl fmt::Display for SetupPlan {
 }
 
 fn describe_setting(key: &str, value: &str) -> String {
-    let safe = SETTINGS.iter().find(|safe| safe.key == key && safe.value == value);
+    let safe = SETTINGS
+        .iter()
+        .chain([&PROTECTION])
+        .find(|safe| safe.key == key && safe.value == value);
     match safe {
         Some(safe) => format!("set {key}={value}: {}", safe.benefit),
         None if key == EMAIL_KEY => {

@@ -11,6 +11,7 @@ use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
 use ebpf_abi::{
     Addr, D_FRAGMENT_ORDER, D_MALFORMED, Flow, Mac, NodeCfg,
     detour::{MARK_OUTBOUND, MARK_RETURNED},
+    filtered_ports::MARK_REPLY_COPY,
     size,
 };
 use packet::map_entry::Entries as _;
@@ -38,7 +39,7 @@ static ORIGINS: LruHashMap<[Addr; 2], Origin, { size::FRAGMENTS as usize }> = Lr
 /// Whether the packet is on its way to netd's rules, or back from them.
 #[inline(always)]
 pub(crate) fn is_under_way(skb: Skb) -> bool {
-    matches!(skb.mark(), MARK_OUTBOUND | MARK_RETURNED)
+    matches!(skb.mark(), MARK_OUTBOUND | MARK_RETURNED | MARK_REPLY_COPY)
 }
 
 #[inline(always)]

@@ -14,7 +14,7 @@ use ebpf_abi::{Addr, D_CLIENT_MTU, D_NO_ROUTE, Mac};
 
 use crate::{
     counters::{count, drop_packet},
-    icmp_answer,
+    filtered_ports, icmp_answer,
     maps::config,
     parse::{ICMP, ICMPV6, V6},
     skb::{SHOT, Skb},
@@ -46,6 +46,8 @@ pub(crate) fn route(skb: Skb, proto_and_family: u32, src: &Addr, dst: &Addr, por
         lookup.__bindgen_anon_3.ipv4_src = src.w[3];
         lookup.__bindgen_anon_4.ipv4_dst = dst.w[3];
     }
+
+    filtered_ports::copy_reply_to_host(skb, proto_and_family, lookup.sport);
 
     // SAFETY: `lookup` is readable and writable for its size.
     let result = unsafe { bpf_fib_lookup(skb.raw().cast(), &mut lookup, size_of::<FibParams>() as i32, 0) } as u32;

@@ -24,7 +24,7 @@
 //! | flows straight to a task | [`direct_flows`], [`direct_nat`] |
 //! | VXLAN | [`tunnel_send`], [`direct_tunnel`], [`member_check`] |
 //! | ICMP and ARP | [`icmp_answer`], [`icmp_error`], [`neighbour`] |
-//! | help from the host's netfilter | [`detour`], [`masqueraded`] |
+//! | help from the host's netfilter | [`detour`], [`masqueraded`], [`filtered_ports`] |
 //! | defence against floods | [`probation`], [`budget`] |
 //!
 //! # Rules
@@ -45,6 +45,7 @@ mod affinity;
 mod arguments;
 mod balance;
 mod budget;
+mod client_checks;
 mod clock;
 mod counters;
 mod deliver;
@@ -55,6 +56,7 @@ mod direct_nat;
 mod direct_tunnel;
 mod egress;
 mod fib;
+mod filtered_ports;
 mod flow_counters;
 mod flow_map;
 mod fragments;

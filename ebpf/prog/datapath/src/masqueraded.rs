@@ -15,7 +15,7 @@ use packet::map_entry::{Entries as _, Entry};
 
 use crate::{
     clock::now,
-    detour, icmp_quote,
+    detour, filtered_ports, icmp_quote,
     maps::AFFINITY,
     parse::{Packet, TCP},
     scratch::scratch,
@@ -78,7 +78,8 @@ pub(crate) fn may_be_reply(skb: Skb, flow: &Flow, service: &SvcVal) -> bool {
     }
     // No flow is masqueraded as an address of the translator.
     let is_translated = service.flags & SVC_NAT64 != 0 && flow.daddr.is_v4();
-    !is_translated && !detour::has_returned(skb) && detour::is_ready()
+    let has_passed_conntrack = detour::has_returned(skb) || filtered_ports::is_accepted(skb);
+    !is_translated && !has_passed_conntrack && detour::is_ready()
 }
 
 #[inline(always)]

@@ -9,8 +9,8 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated::bpf_get_prandom_u32};
 use ebpf_abi::{
-    C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_HAIRPIN, REV_HOST, REV_PORT,
-    ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RevVal, SvcKey, TARGET_EARLY, TargetKey,
+    C_PORT_REWRITTEN, C_REVERSE_NEW, D_NO_PORT, D_NOT_ALLOWED, D_SPOOF_MEMBER, Flow, FwdVal, Mac, REV_HAIRPIN,
+    REV_HOST, REV_PORT, ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RevVal, SvcKey, TARGET_EARLY, TargetKey,
     client_ports::REV_DIRECT,
     flow_state::{CLOSED, NEW, ticks_since},
     multicast::is_endpoint_link_local,
@@ -21,6 +21,7 @@ use packet::field;
 use crate::{
     arguments,
     budget::Account,
+    client_checks,
     clock::now,
     counters::count,
     direct_flows, flow_counters, gateway_maps, kept_ports,
@@ -61,6 +62,12 @@ pub(crate) struct Client {
 /// ([`kept_ports`]). On false, the caller must drop the packet; the drop is already counted.
 #[inline(always)]
 pub(crate) fn track_request(skb: Skb, packet: &Packet, reply_flow: &mut Flow, client: &Client) -> bool {
+    // A SYN may find the entry of an earlier connection, so it is checked here. `check_client` has the other protocols.
+    if packet.syn && client.vtep != 0 && client_checks::refuses(&packet.flow, &reply_flow.saddr, &client.mac) {
+        count(D_NOT_ALLOWED);
+        return false;
+    }
+
     if let Some(entry) = REVERSE.get(reply_flow)
         && is_entry_of(entry, packet, client.vtep)
         && reverse_entry::on_request(entry, packet, reply_flow, client.flags)
@@ -123,7 +130,7 @@ pub(crate) extern "C" fn record_reverse(context: *mut __sk_buff) -> u32 {
     }
     if step == Step::Unknown {
         step = match check_client(scratch) {
-            ClientCheck::Forged => Step::Dropped,
+            ClientCheck::Refused => Step::Dropped,
             check => {
                 let must_move = check == ClientCheck::MustMove || is_from_host_to_local_task(scratch);
                 claim_port(scratch, must_move)
@@ -326,8 +333,8 @@ enum ClientCheck {
     Admitted,
     /// The client is behind a gateway. Its direct flows leave no record, so this one leaves its port free for them.
     MustMove,
-    /// The drop is already counted.
-    Forged,
+    /// The source is forged or not allowed. The drop is already counted.
+    Refused,
 }
 
 /// Whether a new flow from another node comes from another network, and goes to a port that the HTTPS proxy may reach.
@@ -348,11 +355,14 @@ fn check_client(scratch: &Scratch) -> ClientCheck {
         if entry.ifindex == 0 || gateway_maps::find_client(flow).is_none() {
             return ClientCheck::Admitted;
         }
+    } else if flow.proto() != TCP && client_checks::refuses(flow, &scratch.reply_flow.saddr, &entry.cmac) {
+        count(D_NOT_ALLOWED);
+        return ClientCheck::Refused;
     } else if may_open_flow(flow, scratch.reply_flow.vni(), entry.vtep) || is_from_proxy(scratch) {
         return ClientCheck::Admitted;
     } else if !gateway_maps::admits_flow_to_vip(flow, scratch.reply_flow.vni(), &entry.cmac) {
         count(D_SPOOF_MEMBER);
-        return ClientCheck::Forged;
+        return ClientCheck::Refused;
     }
 
     if u32::from(u16::from_be(entry.cport)) < FIRST_UNPRIVILEGED_PORT {

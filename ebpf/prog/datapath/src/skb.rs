@@ -6,8 +6,8 @@
 use aya_ebpf::{
     bindings::__sk_buff,
     helpers::generated::{
-        bpf_redirect, bpf_redirect_neigh, bpf_redirect_peer, bpf_skb_change_type, bpf_skb_load_bytes,
-        bpf_skb_pull_data, bpf_skb_set_tunnel_key, bpf_skb_store_bytes,
+        bpf_clone_redirect, bpf_redirect, bpf_redirect_neigh, bpf_redirect_peer, bpf_skb_change_type,
+        bpf_skb_load_bytes, bpf_skb_pull_data, bpf_skb_set_tunnel_key, bpf_skb_store_bytes,
     },
 };
 use ebpf_abi::Mac;
@@ -217,6 +217,13 @@ impl Skb {
     pub(crate) fn to_host(self) -> i32 {
         // SAFETY: the helper takes only integers. The kernel checks the device when it redirects.
         unsafe { bpf_redirect(LO, BPF_F_INGRESS) as i32 }
+    }
+
+    /// Like [`Skb::to_host`], but sends a copy at once. Without memory, the copy is lost.
+    #[inline(always)]
+    pub(crate) fn copy_to_host(self) {
+        // SAFETY: the context is valid. The helper may move the packet, but every `at` takes its pointers anew.
+        unsafe { bpf_clone_redirect(self.raw, LO, BPF_F_INGRESS) };
     }
 
     /// Delivers to the host's stack, as if the packet had arrived at a device.

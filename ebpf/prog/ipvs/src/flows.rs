@@ -17,6 +17,7 @@ use packet::{
 };
 
 use crate::{
+    client_checks,
     clock::now,
     maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, read_value},
     port_claims,
@@ -41,6 +42,8 @@ pub(crate) enum Admission {
     NoTarget,
     /// Other flows hold every port that was tried.
     NoPort,
+    /// The allow list lacks the client, which a stopped node has brought.
+    Excluded,
 }
 
 #[inline(always)]
@@ -151,6 +154,16 @@ pub(crate) fn find_by_ingress(key: &mut FlowKey, ingress: u32) -> Lookup {
 #[inline(always)]
 pub(crate) fn track_request(key: &mut FlowKey, ingress: u32, tcp_flags: u8) -> Admission {
     let Lookup { flow, established } = find_by_ingress(key, ingress);
+    // A TCP segment without SYN opens nothing, and may belong to an old connection whose entry was evicted.
+    let opens_flow = if is_tcp(key) {
+        tcp_flags & (SYN | ACK) == SYN
+    } else {
+        flow.is_none()
+    };
+    if opens_flow && client_checks::refuses(key, ingress) {
+        return Admission::Excluded;
+    }
+
     let Some(flow) = flow else {
         return match idle_timeout(key, ingress) {
             Some(idle_s) => claim_port(key, ingress, idle_s),

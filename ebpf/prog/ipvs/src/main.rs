@@ -11,6 +11,7 @@
 #![no_main]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
+mod client_checks;
 mod client_ports;
 mod clock;
 mod egress;
@@ -187,7 +188,7 @@ fn to_task(packet: Packet, headers: &Headers, content: Content, ingress: u32) ->
                 Admission::Tracked if key.client_port != original_port => key.client_port,
                 Admission::Tracked => return PASS,
                 Admission::NoTarget if ingress == HERE => return PASS,
-                Admission::NoTarget | Admission::NoPort => return DROP,
+                Admission::NoTarget | Admission::NoPort | Admission::Excluded => return DROP,
             }
         }
         Content::Error => {

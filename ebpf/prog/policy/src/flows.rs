@@ -16,10 +16,11 @@ use packet::{
 };
 
 use crate::{
+    calls::admit_call,
     groups::answers_group,
     maps::{Current, DATAGRAMS, STATE, STREAMS, TRANSIENT, current, generation, now},
     probes,
-    rules::{Count, admits, has_rule},
+    rules::{Count, has_rule},
 };
 
 /// The error of a full map.
@@ -175,7 +176,7 @@ fn track_packet(guard: &Guard, key: &FlowKey, direction: u8, position: Position,
 #[inline(always)]
 fn open_flow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tcp_flags: u8) -> Verdict {
     // netd is about to enter the older flows from the task's sockets, which know their directions.
-    if guard.inward == OFF && guard.outward == OFF && position != Position::First {
+    if !guard.has_modes() && position != Position::First {
         return Verdict::Pass;
     }
 
@@ -212,6 +213,15 @@ fn open_flow(guard: &Guard, key: &FlowKey, direction: u8, position: Position, tc
     // If this fails, the flow's next packet is checked against the rules again.
     let _ = TRANSIENT.insert(key, flow, 0);
     Verdict::Pass
+}
+
+/// Whether the current flow may pass, if it was opened in `direction`.
+#[inline(always)]
+fn admits(guard: &Guard, direction: u8, count: Count) -> bool {
+    let mode = guard.mode(direction);
+    // In audit mode every flow passes, but the lookup must still run, because it counts the flow.
+    let passes = mode == OFF || has_rule(direction, count) || mode != ENFORCE;
+    passes && (direction != OUT || guard.calls == OFF || admit_call(count as u32) != 0)
 }
 
 /// Whether the rules would allow, as unicast, the request to a group that the current packet answers.

@@ -5,12 +5,14 @@
 //! configuration for one of them is its *guard*. See docs/design/policy.md.
 //!
 //! This module classifies the packet. [`flows`] tracks connections in the [`maps`], [`rules`] checks new
-//! ones, [`probes`] exempts netd's own, [`groups`] handles multicast, and [`refusal`] answers a denied packet.
+//! ones, [`calls`] those to published ports, [`probes`] exempts netd's own, [`groups`] handles multicast, and
+//! [`refusal`] answers a denied packet.
 
 #![no_std]
 #![no_main]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]
 
+mod calls;
 mod flows;
 mod groups;
 mod maps;
@@ -91,6 +93,10 @@ fn run(packet: Packet, cell: u32, direction: u8) -> i32 {
 
     // A first fragment may end before its flags, with padding in their place.
     let is_whole = !headers.is_fragment || headers.transport + DECIDING_BYTES <= headers.end;
+    let lacks_ports = content == Content::Other || (content == Content::Ports && !is_whole);
+    if lacks_ports && direction == OUT && guard.calls == ENFORCE && calls::may_hide_call() != 0 {
+        return DROP;
+    }
 
     // SAFETY: the global functions read the key too, but the last use of this reference comes before the next one.
     let key = unsafe { &mut (*current).key };

@@ -1,6 +1,6 @@
 //! The BPF maps of the policy firewall. [`ebpf_abi::policy`] defines their layouts and terms.
 //!
-//! netd writes the configuration: guards, peers, ranges and rules. The program writes the flows and the
+//! netd writes the configuration: guards, peers, ranges, hosts and rules. The program writes the flows and the
 //! counters. All networks of a node share the maps, since their addresses never overlap.
 
 use aya_ebpf::{
@@ -56,6 +56,10 @@ pub(crate) static PEERS: HashMap<[u32; 4], u64, MAX_PEERS, NO_PREALLOC> = HashMa
 
 #[btf_map(name = "ranges")]
 pub(crate) static RANGES: LpmTrie<[u32; 4], Range, MAX_RANGES, NO_PREALLOC> = LpmTrie::new();
+
+/// The addresses at which published ports answer. The value stands for the set of those ports.
+#[btf_map(name = "hosts")]
+pub(crate) static HOSTS: LpmTrie<[u32; 4], u64, MAX_PEERS, NO_PREALLOC> = LpmTrie::new();
 
 /// The rule that allows a flow. Its id is a `u64` in two halves, because it lies unaligned behind this key.
 #[btf_map(name = "rules")]

@@ -9,7 +9,7 @@ use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key};
 use ebpf_abi::{
     ipvs::FlowKey,
     multicast::resolve_link_local,
-    policy::{ALWAYS, ENFORCE, EdgeCounts, EdgeKey, FOREIGN, Guard, IN, NO_RULE, OFF, RuleKey, VIP, state},
+    policy::{ALWAYS, ENFORCE, EdgeCounts, EdgeKey, FOREIGN, Guard, IN, NO_RULE, RuleKey, VIP, state},
     port_ranges::PortBlock,
 };
 use packet::{
@@ -31,12 +31,15 @@ pub(crate) enum Count {
     Nothing,
 }
 
-/// Whether the current flow may pass, if it was opened in `direction`.
-#[inline(always)]
-pub(crate) fn admits(guard: &Guard, direction: u8, count: Count) -> bool {
-    let mode = guard.mode(direction);
-    // In audit mode every flow passes, but the lookup must still run, because it counts the flow.
-    mode == OFF || has_rule(direction, count) || mode != ENFORCE
+impl Count {
+    #[inline(always)]
+    pub(crate) fn from_number(number: u32) -> Count {
+        match number {
+            0 => Count::NewFlow,
+            1 => Count::KnownFlow,
+            _ => Count::Nothing,
+        }
+    }
 }
 
 /// Whether a rule allows the current flow in `direction`, whatever the mode. Also counts the flow as `count` says.
@@ -53,11 +56,7 @@ extern "C" fn look_up_rule(direction: u32, count: u32) -> u32 {
         return 0;
     };
     let direction = direction as u8;
-    let count = match count {
-        0 => Count::NewFlow,
-        1 => Count::KnownFlow,
-        _ => Count::Nothing,
-    };
+    let count = Count::from_number(count);
 
     // Rules name the server's port. The key calls the peer `client`, even if the task has opened the flow.
     let mut edge = EdgeKey {
@@ -90,7 +89,7 @@ fn search_rules(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64>
     // A packet to a group reaches the whole network, so only a rule for the whole network lets it out.
     if edge.direction != IN && is_any_group(&key.client) {
         edge.peer = guard.zone;
-        return find_entry(guard, edge, guard.zone);
+        return find_entry(guard.class, edge, guard.zone);
     }
 
     let address = resolve_link_local(&key.client);
@@ -98,11 +97,11 @@ fn search_rules(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64>
         edge.peer = identity.get();
         // A virtual address has its service's identity plus the bit `VIP`. The service's rules apply to it too.
         if edge.peer & VIP != 0
-            && let Some(rule) = find_entry(guard, edge, edge.peer)
+            && let Some(rule) = find_entry(guard.class, edge, edge.peer)
         {
             return Some(rule);
         }
-        if let Some(rule) = find_entry(guard, edge, edge.peer & !VIP) {
+        if let Some(rule) = find_entry(guard.class, edge, edge.peer & !VIP) {
             return Some(rule);
         }
     }
@@ -114,26 +113,21 @@ fn search_rules(guard: &Guard, key: &FlowKey, edge: &mut EdgeKey) -> Option<u64>
     }
     // `FOREIGN` stands for every peer that is not on the endpoint's network.
     if range.zone != guard.zone
-        && let Some(rule) = find_entry(guard, edge, FOREIGN)
+        && let Some(rule) = find_entry(guard.class, edge, FOREIGN)
     {
         return Some(rule);
     }
     if range.id != 0
-        && let Some(rule) = find_entry(guard, edge, range.id)
+        && let Some(rule) = find_entry(guard.class, edge, range.id)
     {
         return Some(rule);
     }
-    find_entry(guard, edge, range.zone)
+    find_entry(guard.class, edge, range.zone)
 }
 
 #[inline(always)]
-fn find_entry(guard: &Guard, edge: &EdgeKey, peer: u64) -> Option<u64> {
-    let key = RuleKey::new(
-        guard.class,
-        edge.direction,
-        peer,
-        PortBlock::single(edge.protocol, edge.port),
-    );
+pub(crate) fn find_entry(class: u64, edge: &EdgeKey, peer: u64) -> Option<u64> {
+    let key = RuleKey::new(class, edge.direction, peer, PortBlock::single(edge.protocol, edge.port));
     RULES
         .get(&Key::new(key.prefix_len, key.data))
         .map(|[low, high]| u64::from(*high) << 32 | u64::from(*low))
@@ -141,7 +135,7 @@ fn find_entry(guard: &Guard, edge: &EdgeKey, peer: u64) -> Option<u64> {
 
 /// Counts the edge in `hits` if it has a rule, else in `misses`.
 #[inline(always)]
-fn record_edge(edge: &mut EdgeKey, count: Count, enforces: bool) {
+pub(crate) fn record_edge(edge: &mut EdgeKey, count: Count, enforces: bool) {
     let is_miss = edge.rule == NO_RULE;
     // An insertion fails if another CPU was first, or if the map is full. The second lookup tells which.
     let found = if is_miss {

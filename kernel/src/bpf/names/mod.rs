@@ -168,9 +168,12 @@ impl NameProgram {
 
 /// Binds the DNS server's socket, with a mark that tells the program that its owner keeps the table
 /// current. If a socket without this mark listens, the program leaves the queries to it.
+///
+/// netd and its stand-in may both bind the address. See [`crate::shared_port`].
 pub fn bind_marked_socket(address: SocketAddrV4) -> io::Result<UdpSocket> {
     let socket = socket(AddressFamily::Inet, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     setsockopt(&socket, sockopt::Mark, &KEEPER_MARK)?;
+    setsockopt(&socket, sockopt::ReusePort, &true)?;
     bind(socket.as_raw_fd(), &SockaddrIn::from(address))?;
     Ok(socket.into())
 }

@@ -22,7 +22,7 @@ use std::{
 
 use ebpf_abi::{
     Addr,
-    policy::{Guard, MAX_GUARDS, OFF, Range, RangeKey, RuleKey, state},
+    policy::{Guard, MAX_GUARDS, Range, RangeKey, RuleKey, state},
 };
 
 use self::{
@@ -54,6 +54,8 @@ pub struct PolicyProgram {
     /// The identity behind each address.
     pub peers: MirroredMap<Addr, u64>,
     pub ranges: MirroredMap<RangeKey, Range>,
+    /// The addresses at which the guards judge calls of published ports.
+    pub hosts: MirroredMap<RangeKey, u64>,
     pub rules: MirroredMap<RuleKey, u64>,
 }
 
@@ -80,6 +82,7 @@ impl PolicyProgram {
             guards,
             peers: MirroredMap::open("peers", PINNED.map(dir, "peers")?)?,
             ranges: MirroredMap::open("ranges", PINNED.map(dir, "ranges")?)?,
+            hosts: MirroredMap::open("hosts", PINNED.map(dir, "hosts")?)?,
             rules: MirroredMap::open("rules", PINNED.map(dir, "rules")?)?,
         })
     }
@@ -112,7 +115,8 @@ impl PolicyProgram {
         // Unless the program was in place already, it may have missed the start of some connections.
         let attach_writes = self.attachments.ensure(cell, veth);
         let was_attached = matches!(attach_writes, Ok(0));
-        let modes_changed = current.inward != guard.inward || current.outward != guard.outward;
+        let modes_changed =
+            current.inward != guard.inward || current.outward != guard.outward || current.calls != guard.calls;
         if !was_attached || modes_changed {
             flows::seed(&self.dir, &guard, &veth.netns, addresses, self.peers.get_all())?;
         }
@@ -122,7 +126,7 @@ impl PolicyProgram {
         Ok(attach_writes? + u64::from(is_changed))
     }
 
-    /// Reserves a cell with both modes off. The guard gets a new tag, which sets its flows apart from those of
+    /// Reserves a cell with all modes off. The guard gets a new tag, which sets its flows apart from those of
     /// others.
     fn allocate(&mut self, wanted: Guard) -> Result<u32, GuardError> {
         let serial = (read_state(&self.dir, state::GUARDS_MADE)? as u32).wrapping_add(1);
@@ -139,9 +143,7 @@ impl PolicyProgram {
             cell,
             Guard {
                 tag: serial << TAG_SHIFT,
-                inward: OFF,
-                outward: OFF,
-                ..wanted
+                ..wanted.without_modes()
             },
         )?;
         self.cells.insert(wanted.endpoint, cell);
@@ -181,14 +183,7 @@ impl PolicyProgram {
         };
         // Switch both directions off first. With only one attached, replies would lack their flow entries.
         let current = self.guards.get_all().get(&cell).copied().unwrap_or_default();
-        self.guards.upsert(
-            cell,
-            Guard {
-                inward: OFF,
-                outward: OFF,
-                ..current
-            },
-        )?;
+        self.guards.upsert(cell, current.without_modes())?;
 
         self.attachments.remove(cell, veth)?;
         self.guards.remove(&cell)?;

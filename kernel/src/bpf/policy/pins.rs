@@ -21,6 +21,7 @@ pub(super) static PINNED: PinnedProgram = PinnedProgram {
         "devices",
         "peers",
         "ranges",
+        "hosts",
         "rules",
         "transient",
         "streams",

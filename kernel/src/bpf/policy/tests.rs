@@ -4,7 +4,7 @@ use std::os::fd::AsFd as _;
 
 use ebpf_abi::{
     ipvs::FlowKey,
-    policy::{ENFORCE, Flow, MAX_STREAMS, OUT, OUTSIDE},
+    policy::{AUDITED, CALL, ENFORCE, Flow, MAX_STREAMS, NO_RULE, NODES, OUT, OUTSIDE},
     port_ranges::PortBlock,
 };
 use nix::{
@@ -158,6 +158,37 @@ fn odd_packets_leave_no_closed_task() {
         ] {
             assert_eq!(send(&frame), verdict, "{what}");
         }
+    });
+}
+
+#[test]
+fn a_task_without_modes_loses_only_its_denied_calls() {
+    guarded(|mut program| {
+        let guard = Guard {
+            calls: ENFORCE,
+            ..Guard::default()
+        };
+        program.guards.upsert(1, guard).unwrap();
+        let node = RangeKey {
+            prefix_len: 128,
+            address: Addr::v4([192, 0, 2, 1]).w,
+        };
+        let group = 100;
+        program.hosts.upsert(node, group).unwrap();
+        for (peer, port, rule) in [(NODES, 81_u16, NO_RULE), (group, 82, NO_RULE), (NODES, 83, AUDITED)] {
+            let key = RuleKey::new(0, CALL, peer, PortBlock::single(6, port.to_be()));
+            program.rules.upsert(key, rule).unwrap();
+        }
+        let verdicts = [80, 81, 82, 83].map(|port| send(&segment(1, port, SYN)));
+        assert_eq!(verdicts, [NEXT, REFUSED, REFUSED, NEXT]);
+
+        let mut tiny_fragment = segment(1, 81, SYN);
+        tiny_fragment[17] = 28;
+        tiny_fragment[20] = 0x20;
+        assert_eq!([send(&tiny_fragment), send(&tiny_fragment[..42])], [DROP, DROP]);
+
+        program.hosts.remove(&node).unwrap();
+        assert_eq!([send(&segment(1, 81, SYN)), send(&tiny_fragment)], [NEXT, NEXT]);
     });
 }
 

@@ -89,6 +89,13 @@ impl ForeignChain {
 /// Maximum nesting of chains (`NFT_JUMP_STACK_SIZE`).
 pub(super) const MAX_JUMP_DEPTH: usize = 16;
 
+/// Makes a chain's rules count as conditional ones. It then has no catch-all, before which netd would insert its rules.
+pub(super) fn hide_catch_all(rules: &mut [ForeignRule]) {
+    for rule in rules {
+        rule.always = false;
+    }
+}
+
 /// Analyses a base chain. `read_chain` reads another chain of the same table.
 pub(super) fn analyze_chain<E>(
     base: &[ForeignRule],

@@ -19,8 +19,8 @@ use super::{
 
 /// Docker and ufw leave these chains to the administrator.
 const USER_CHAINS: [&str; 3] = ["DOCKER-USER", "ufw-user-forward", "ufw6-user-forward"];
-/// A published port's packets leave through these under Swarm, and under IPVS.
-const OUTPUTS: [&str; 2] = ["docker_gwbridge", overlay::names::HOST_PREFIX];
+/// A published port's packets leave through these under netd, and under Swarm. The devices of IPVS have the same prefix.
+const OUTPUTS: [&str; 2] = [overlay::names::FILTER, "docker_gwbridge"];
 /// Name prefixes of the devices behind which this host's own guests are, and no clients.
 const INNER_DEVICES: [&str; 5] = ["docker", "veth", "cni", "podman", "virbr"];
 /// Bounds the work for a list of thousands of banned addresses, whose result would be too long anyway.
@@ -36,7 +36,7 @@ pub(super) struct Forwarding {
     /// The base chain's key in `chains`.
     base: String,
     /// The chains, by the key with which jumps refer to them.
-    chains: BTreeMap<String, Chain>,
+    pub(super) chains: BTreeMap<String, Chain>,
 }
 
 impl Forwarding {
@@ -151,6 +151,8 @@ impl Forwarding {
                         last: u16::MAX,
                         refused: clients.ranges().to_vec(),
                         exact: false,
+                        names_swarm_bridge: false,
+                        is_applied: false,
                     });
                     break;
                 }
@@ -165,6 +167,8 @@ impl Forwarding {
                         last,
                         refused: walk.refused.ranges().to_vec(),
                         exact: !walk.is_uncertain,
+                        names_swarm_bridge: walk.refused != walk.refused_under_netd,
+                        is_applied: false,
                     },
                 );
             }
@@ -179,8 +183,8 @@ impl Forwarding {
             steps,
             ..Walk::default()
         };
-        for input in inputs {
-            for output in OUTPUTS {
+        for output in OUTPUTS {
+            for input in inputs {
                 let packet = Packet {
                     proto,
                     port,
@@ -188,6 +192,9 @@ impl Forwarding {
                     output,
                 };
                 walk.follow(self, &self.base, &packet, clients.clone(), JumpPath::default());
+            }
+            if output == overlay::names::FILTER {
+                walk.refused_under_netd = walk.refused.clone();
             }
         }
         walk
@@ -275,7 +282,8 @@ fn push_or_merge(guards: &mut Vec<PortGuard>, new: PortGuard) {
     }
     if let Some(previous) = guards.last_mut() {
         let is_adjacent = previous.proto == new.proto && previous.last.checked_add(1) == Some(new.first);
-        if is_adjacent && previous.refused == new.refused && previous.exact == new.exact {
+        let is_alike = previous.exact == new.exact && previous.names_swarm_bridge == new.names_swarm_bridge;
+        if is_adjacent && previous.refused == new.refused && is_alike {
             previous.last = new.last;
             return;
         }
@@ -339,6 +347,8 @@ struct JumpPath<'a> {
 #[derive(Default)]
 struct Walk<'a> {
     refused: AddressSet,
+    /// Those of `refused` that are refused on their way to netd's device.
+    refused_under_netd: AddressSet,
     /// The chains that selected the refused clients.
     chains: BTreeSet<&'a str>,
     /// A condition that netd does not understand was on a selected path, so `refused` may be too large.

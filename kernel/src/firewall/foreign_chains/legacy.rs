@@ -24,8 +24,8 @@ use nix::{
 };
 
 use super::{
-    AllowedTraffic, FORWARD, INPUT, Obstacle, RequiredTraffic,
-    chain_effect::{ForeignChain, ForeignRule, RuleEffect, analyze_chain},
+    AllowedTraffic, FORWARD, INPUT, Obstacle, RequiredTraffic, USER_CHAIN,
+    chain_effect::{ForeignChain, ForeignRule, RuleEffect, analyze_chain, hide_catch_all},
     client_filters::Forwarding,
     condition::{self, Condition, DeviceName},
     legacy_name_of, mark_of, nft,
@@ -129,7 +129,7 @@ pub(super) fn ensure_accept_rules(required: &RequiredTraffic, obstacles: &mut Ve
         }
         for hook in [INPUT, FORWARD] {
             let wanted = required.required_at(hook, Some(family));
-            match update_chain(family, hook, &wanted) {
+            match update_chain(family, hook, &wanted, required.yields_to_user_chain) {
                 Ok(wrote) => writes += u64::from(wrote),
                 Err(e) => obstacles.push(Obstacle::of_legacy(family, hook, &wanted, e)),
             }
@@ -143,7 +143,7 @@ pub(super) fn refusing() -> impl Iterator<Item = (Family, u32)> {
     read_tables().flat_map(|table| {
         let refuses = move |hook| {
             table
-                .analyze_chain(hook as usize)
+                .analyze_chain(hook as usize, false)
                 .refuses
                 .then_some((table.family, hook))
         };
@@ -155,13 +155,26 @@ pub(super) fn refusing() -> impl Iterator<Item = (Family, u32)> {
 pub(super) fn port_guards(devices: &BTreeSet<String>) -> Vec<PortGuard> {
     let mut guards = Vec::new();
     for table in read_tables() {
-        let mut read = |id: &str| Ok::<_, Infallible>(table.forwarding_chain(chain_start(id)));
-        let forward = chain_id(table.info.hook_entry[FORWARD as usize]);
-        let Ok(mut forwarding) = Forwarding::read(&forward, &mut read);
-        forwarding.close_allow_list(table.analyze_chain(FORWARD as usize).refuses);
+        let forwarding = parse_forwarding(&table);
         guards.extend(forwarding.guards(Some(table.family), devices, &|name| legacy_name_of(table.family, name)));
     }
     guards
+}
+
+/// Reads the chain FORWARD of a table that is in use, and the chains that it leads to.
+pub(super) fn read_forwarding(family: Family) -> io::Result<Forwarding> {
+    Ok(parse_forwarding(&LegacyTable::read(
+        raw_socket(family)?.as_fd(),
+        family,
+    )?))
+}
+
+fn parse_forwarding(table: &LegacyTable) -> Forwarding {
+    let mut read = |id: &str| Ok::<_, Infallible>(table.forwarding_chain(chain_start(id)));
+    let forward = chain_id(table.info.hook_entry[FORWARD as usize]);
+    let Ok(mut forwarding) = Forwarding::read(&forward, &mut read);
+    forwarding.close_allow_list(table.analyze_chain(FORWARD as usize, false).refuses);
+    forwarding
 }
 
 fn chain_id(start: u32) -> String {
@@ -191,10 +204,10 @@ pub(super) fn is_used(family: Family) -> bool {
 
 /// Gives the chain at `hook` the `wanted` rules if it refuses by default, and none otherwise. Returns
 /// whether it wrote.
-fn update_chain(family: Family, hook: u32, wanted: &[AllowedTraffic]) -> io::Result<bool> {
+fn update_chain(family: Family, hook: u32, wanted: &[AllowedTraffic], yields_to_user_chain: bool) -> io::Result<bool> {
     // Most calls find nothing to change, so check without the lock first.
     let socket = raw_socket(family)?;
-    let analysis = LegacyTable::read(socket.as_fd(), family)?.analyze_chain(hook as usize);
+    let analysis = LegacyTable::read(socket.as_fd(), family)?.analyze_chain(hook as usize, yields_to_user_chain);
     if analysis.has(analysis.needed(wanted)) {
         return Ok(false);
     }
@@ -202,7 +215,7 @@ fn update_chain(family: Family, hook: u32, wanted: &[AllowedTraffic]) -> io::Res
     // The iptables programs serialise on this lock. The kernel detects a race only if the rule count changed.
     let _lock = take_xtables_lock()?;
     let table = LegacyTable::read(socket.as_fd(), family)?;
-    let analysis = table.analyze_chain(hook as usize);
+    let analysis = table.analyze_chain(hook as usize, yields_to_user_chain);
     let needed = analysis.needed(wanted);
     if analysis.has(needed) {
         return Ok(false);
@@ -347,7 +360,7 @@ impl LegacyTable {
     }
 
     /// Analyses the built-in chain at `hook`.
-    fn analyze_chain(&self, hook: usize) -> ForeignChain {
+    fn analyze_chain(&self, hook: usize, yields_to_user_chain: bool) -> ForeignChain {
         let first = self.info.hook_entry[hook] as usize;
         let policy = self.info.underflow[hook] as usize;
         let policy_rule = self
@@ -356,7 +369,13 @@ impl LegacyTable {
             .and_then(|entry| self.parse_rule(policy, entry));
         let policy_drops = policy_rule.is_some_and(|rule| rule.verdict == RuleEffect::Refuse);
 
-        let mut read_chain = |id: &str| Ok::<_, Infallible>(self.rules_in(chain_start(id)..usize::MAX));
+        let mut read_chain = |id: &str| {
+            let (name, mut rules) = self.forwarding_chain(chain_start(id));
+            if yields_to_user_chain && name == USER_CHAIN {
+                hide_catch_all(&mut rules);
+            }
+            Ok::<_, Infallible>(rules)
+        };
         let Ok(analysis) = analyze_chain(
             &self.rules_in(first..policy),
             policy_drops,

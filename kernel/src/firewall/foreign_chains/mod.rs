@@ -7,11 +7,12 @@
 //! comments begin with [`MARK`]. netd removes them once they are not needed.
 //!
 //! `nft` and `legacy` read and edit the two kinds of tables. `condition` parses their rules, and
-//! `chain_effect`, `admission` and `client_filters` analyse them.
+//! `chain_effect`, `admission`, `client_filters` and `concerned_ports` analyse them.
 
 mod admission;
 mod chain_effect;
 mod client_filters;
+mod concerned_ports;
 mod condition;
 mod firewalld;
 mod legacy;
@@ -19,7 +20,7 @@ mod nft;
 
 use std::{collections::BTreeSet, error::Error, fmt};
 
-use mesh::lower::ipvs::Family;
+use mesh::{filtered_ports::ConcernedPorts, lower::ipvs::Family};
 use model::api::PortGuard;
 use nix::errno::Errno;
 
@@ -28,6 +29,9 @@ use crate::netlink::NetlinkError;
 
 /// Comment prefix of netd's rules in foreign chains.
 pub const MARK: &str = "netd: ";
+
+/// The chain that Docker leaves to the administrator.
+const USER_CHAIN: &str = "DOCKER-USER";
 
 /// `NF_INET_PRE_ROUTING`, `NF_INET_LOCAL_IN`, `NF_INET_FORWARD`.
 const PREROUTING: u32 = 0;
@@ -45,6 +49,8 @@ pub struct RequiredTraffic {
     pub uplink: String,
     /// Whether the host forwards connections to published ports, after it has translated their destination.
     pub forwards_ports: bool,
+    /// Whether netd's rules stay behind `DOCKER-USER` even if that chain ends by refusing everything.
+    pub yields_to_user_chain: bool,
 }
 
 /// The traffic that one rule accepts.
@@ -129,6 +135,24 @@ pub fn refusing_chains() -> Result<Vec<RefusingChain>, FirewallError> {
 /// The clients that forwarding rules keep from published ports, if they arrive on one of `devices`.
 pub fn port_guards(devices: &BTreeSet<String>) -> Result<Vec<PortGuard>, FirewallError> {
     Ok([nft::port_guards(devices)?, legacy::port_guards(devices)].concat())
+}
+
+/// The ports to which a rule in `DOCKER-USER` may apply, and those of [`port_guards`].
+///
+/// It fails if a chain cannot be read, since a port that is left out would be open.
+pub fn find_concerned_ports(devices: &BTreeSet<String>) -> Result<ConcernedPorts, FirewallError> {
+    let mut concerned = ConcernedPorts::default();
+    for (base, table) in nft::read_forwarding()? {
+        concerned_ports::add_ports(table, base.family(), devices, &mut concerned);
+    }
+    for family in [Family::V4, Family::V6]
+        .into_iter()
+        .filter(|family| legacy::is_used(*family))
+    {
+        let table = legacy::read_forwarding(family).map_err(FirewallError::ReadTable)?;
+        concerned_ports::add_ports(table, Some(family), devices, &mut concerned);
+    }
+    Ok(concerned)
 }
 
 fn nft_name(chain: &BaseChain) -> String {

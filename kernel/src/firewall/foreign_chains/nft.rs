@@ -13,9 +13,9 @@ use model::api::PortGuard;
 use nix::errno::Errno;
 
 use super::{
-    AllowedTraffic, FORWARD, INPUT, Obstacle, PREROUTING, RequiredTraffic,
+    AllowedTraffic, FORWARD, INPUT, Obstacle, PREROUTING, RequiredTraffic, USER_CHAIN,
     admission::admits,
-    chain_effect::{ForeignChain, ForeignRule, RuleEffect, analyze_chain},
+    chain_effect::{ForeignChain, ForeignRule, RuleEffect, analyze_chain, hide_catch_all},
     client_filters::Forwarding,
     condition, mark_of, nft_name_beside,
 };
@@ -26,7 +26,7 @@ use crate::{
             batch::{open, transact},
             clause::{DESTINATION_PORT, equal, load},
             encode::{AcceptRule, delete_rule, insert_rule},
-            message::{DETOUR_TABLE, NAT64_TABLE, TABLE, attrs, comment_of},
+            message::{DETOUR_TABLE, FILTER_TABLE, NAT64_TABLE, TABLE, attrs, comment_of},
             read::{BaseChain, base_chains},
             uapi::*,
         },
@@ -46,7 +46,7 @@ pub(super) fn ensure_accept_rules(
     let mut writes = 0;
     for chain in chains {
         let mut wanted = required.required_at(chain.hook, chain.family());
-        match update_chain(&mut socket, &chain, &wanted) {
+        match update_chain(&mut socket, &chain, &wanted, required.yields_to_user_chain) {
             Ok(wrote) => writes += u64::from(wrote),
             // The chain was deleted meanwhile. An event will announce any replacement.
             Err(e) if e.is(Errno::ENOENT) && !chain.exists(&mut socket) => {}
@@ -69,7 +69,7 @@ pub(super) fn refusing() -> Result<Vec<BaseChain>, FirewallError> {
     let Some((mut socket, mut chains)) = filter_chains([INPUT, FORWARD])? else {
         return Ok(Vec::new());
     };
-    chains.retain(|chain| analyze_base_chain(&mut socket, chain).is_ok_and(|analysis| analysis.refuses));
+    chains.retain(|chain| analyze_base_chain(&mut socket, chain, false).is_ok_and(|analysis| analysis.refuses));
     Ok(chains)
 }
 
@@ -81,17 +81,41 @@ pub(super) fn port_guards(devices: &BTreeSet<String>) -> Result<Vec<PortGuard>, 
 
     let mut guards = Vec::new();
     for base in &chains {
-        let mut read = |name: &str| read_rules(&mut socket, base, name).map(|rules| (name.to_owned(), rules));
         // The chain may be gone by now.
-        if let Ok(mut table) = Forwarding::read(&base.name, &mut read) {
-            if base.hook == PREROUTING {
-                table.omit_unknown_refusals();
-            }
-            table.close_allow_list(base.policy_drops);
+        if let Ok(table) = read_chain_tree(&mut socket, base) {
             guards.extend(table.guards(base.family(), devices, &|name| nft_name_beside(base, name)));
         }
     }
     Ok(guards)
+}
+
+/// Reads the foreign chains that a client's packet passes.
+pub(super) fn read_forwarding() -> Result<Vec<(BaseChain, Forwarding)>, FirewallError> {
+    let Some((mut socket, chains)) = filter_chains([PREROUTING, FORWARD])? else {
+        return Ok(Vec::new());
+    };
+
+    let mut tables = Vec::new();
+    for base in chains {
+        let table = read_chain_tree(&mut socket, &base).map_err(|source| FirewallError::Netlink {
+            doing: "read",
+            what: nft_name_beside(&base, &base.name),
+            source,
+        })?;
+        tables.push((base, table));
+    }
+    Ok(tables)
+}
+
+/// Reads `base`, and the chains that it leads to.
+fn read_chain_tree(socket: &mut Socket, base: &BaseChain) -> Result<Forwarding, NetlinkError> {
+    let mut read = |name: &str| read_rules(socket, base, name).map(|rules| (name.to_owned(), rules));
+    let mut table = Forwarding::read(&base.name, &mut read)?;
+    if base.hook == PREROUTING {
+        table.omit_unknown_refusals();
+    }
+    table.close_allow_list(base.policy_drops);
+    Ok(table)
 }
 
 /// Other programs' filter chains at these hooks; `None` on a kernel without nf_tables.
@@ -102,16 +126,21 @@ fn filter_chains(hooks: [u32; 2]) -> Result<Option<(Socket, Vec<BaseChain>)>, Fi
         other => other?,
     };
     chains.retain(|chain| {
-        let is_ours = [TABLE, NAT64_TABLE, DETOUR_TABLE].contains(&chain.table.as_str());
+        let is_ours = [TABLE, NAT64_TABLE, DETOUR_TABLE, FILTER_TABLE].contains(&chain.table.as_str());
         !is_ours && chain.kind == "filter" && hooks.contains(&chain.hook)
     });
     Ok(Some((socket, chains)))
 }
 
 /// Gives `chain` the `wanted` rules if it refuses by default, and none otherwise. Returns whether it wrote.
-fn update_chain(socket: &mut Socket, chain: &BaseChain, wanted: &[AllowedTraffic]) -> Result<bool, NetlinkError> {
+fn update_chain(
+    socket: &mut Socket,
+    chain: &BaseChain,
+    wanted: &[AllowedTraffic],
+    yields_to_user_chain: bool,
+) -> Result<bool, NetlinkError> {
     transact(socket, |socket, _| {
-        let analysis = analyze_base_chain(socket, chain)?;
+        let analysis = analyze_base_chain(socket, chain, yields_to_user_chain)?;
         let wanted = analysis.needed(wanted);
         if analysis.has(wanted) {
             return Ok(Vec::new());
@@ -127,8 +156,18 @@ fn update_chain(socket: &mut Socket, chain: &BaseChain, wanted: &[AllowedTraffic
     })
 }
 
-fn analyze_base_chain(socket: &mut Socket, chain: &BaseChain) -> Result<ForeignChain, NetlinkError> {
-    let mut read = |name: &str| read_rules(socket, chain, name);
+fn analyze_base_chain(
+    socket: &mut Socket,
+    chain: &BaseChain,
+    yields_to_user_chain: bool,
+) -> Result<ForeignChain, NetlinkError> {
+    let mut read = |name: &str| {
+        let mut rules = read_rules(socket, chain, name)?;
+        if yields_to_user_chain && name == USER_CHAIN {
+            hide_catch_all(&mut rules);
+        }
+        Ok::<_, NetlinkError>(rules)
+    };
     let base = read(&chain.name)?;
     analyze_chain(&base, chain.policy_drops, |rule| rule.comment.is_some(), &mut read)
 }

@@ -175,6 +175,11 @@ impl Iptables {
         Ok(false)
     }
 
+    pub(super) fn has_other_rules_than(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
+        let wanted = self.supported_tables(rules)?;
+        Ok(self.has_rules()? && !self.plan_restores(&wanted, false)?.is_empty())
+    }
+
     /// Removes netd's chains. Returns whether there were any.
     pub(super) fn remove(&mut self) -> Result<bool, FirewallError> {
         let mut written = false;

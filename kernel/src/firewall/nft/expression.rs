@@ -15,6 +15,8 @@ use crate::netlink::Writer;
 const TCPOPT_MSS: u8 = 2;
 const MSS_OFFSET: u32 = 2;
 const MSS_LEN: u32 = 2;
+/// Where the header of IPv4 has its checksum.
+const IPV4_CHECKSUM_OFFSET: u32 = 10;
 
 /// Returns the kernel's number of the 32-bit register `index`.
 fn register(index: Register) -> u32 {
@@ -52,6 +54,9 @@ fn conntrack_key(key: FlowKey) -> u32 {
         FlowKey::Status => NFT_CT_STATUS,
         FlowKey::FirstDestination(Family::V4) => NFT_CT_DST_IP,
         FlowKey::FirstDestination(Family::V6) => NFT_CT_DST_IP6,
+        FlowKey::FirstDestinationPort => NFT_CT_PROTO_DST,
+        FlowKey::ReplySource(Family::V4) => NFT_CT_SRC_IP,
+        FlowKey::ReplySource(Family::V6) => NFT_CT_SRC_IP6,
     }
 }
 
@@ -74,14 +79,7 @@ pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
                 .be32(NFTA_META_KEY, meta_key(MetaKey::Mark))
                 .be32(NFTA_META_SREG, register(*from));
         }),
-        Expression::Flow(key, to) => write_named(writer, "ct", |writer| {
-            writer
-                .be32(NFTA_CT_DREG, register(*to))
-                .be32(NFTA_CT_KEY, conntrack_key(*key));
-            if matches!(key, FlowKey::FirstDestination(_)) {
-                writer.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
-            }
-        }),
+        Expression::Flow(key, to) => write_conntrack_load(writer, *key, *to),
         Expression::Payload {
             header,
             offset,
@@ -107,6 +105,7 @@ pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
                 .be32(NFTA_PAYLOAD_LEN, 2)
                 .be32(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
         }),
+        Expression::SetAddress(family, offset, from) => write_set_address(writer, *family, *offset, *from),
         Expression::Socket(key, to) => write_named(writer, "socket", |writer| {
             let key = match key {
                 SocketKey::Transparent => NFT_SOCKET_TRANSPARENT,
@@ -229,6 +228,39 @@ pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
                 });
         }),
     }
+}
+
+fn write_conntrack_load(writer: &mut Writer, key: FlowKey, to: Register) {
+    let direction = match key {
+        FlowKey::FirstDestination(_) | FlowKey::FirstDestinationPort => Some(IP_CT_DIR_ORIGINAL),
+        FlowKey::ReplySource(_) => Some(IP_CT_DIR_REPLY),
+        FlowKey::State | FlowKey::Status | FlowKey::Direction => None,
+    };
+    write_named(writer, "ct", |writer| {
+        writer
+            .be32(NFTA_CT_DREG, register(to))
+            .be32(NFTA_CT_KEY, conntrack_key(key));
+        if let Some(direction) = direction {
+            writer.bytes(NFTA_CT_DIRECTION, &[direction]);
+        }
+    });
+}
+
+fn write_set_address(writer: &mut Writer, family: Family, offset: u32, from: Register) {
+    write_named(writer, "payload", |writer| {
+        writer
+            .be32(NFTA_PAYLOAD_SREG, register(from))
+            .be32(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_NETWORK_HEADER)
+            .be32(NFTA_PAYLOAD_OFFSET, offset)
+            .be32(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR);
+        match family {
+            Family::V4 => writer
+                .be32(NFTA_PAYLOAD_LEN, 4)
+                .be32(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET)
+                .be32(NFTA_PAYLOAD_CSUM_OFFSET, IPV4_CHECKSUM_OFFSET),
+            Family::V6 => writer.be32(NFTA_PAYLOAD_LEN, 16),
+        };
+    });
 }
 
 /// Loads the routes' MSS, and converts it from the host's byte order to the network's.

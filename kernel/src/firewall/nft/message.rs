@@ -9,6 +9,7 @@ pub(in crate::firewall) const TABLE: &str = "netd";
 /// The table of translated ports on the eBPF data path.
 pub(in crate::firewall) const NAT64_TABLE: &str = "netd-nat64";
 pub(in crate::firewall) const EGRESS_TABLE: &str = "netd-egress";
+pub(in crate::firewall) const FILTER_TABLE: &str = "netd-filter";
 /// The only table of netd in the families `ip` and `ip6`.
 pub(in crate::firewall) const DETOUR_TABLE: &str = "netd-detour";
 /// Comment of the table, by which it is known as ours.
@@ -118,7 +119,7 @@ pub(in crate::firewall) fn classify_event(kind: u16, body: &[u8]) -> MessageCont
     let table = Attrs(body.get(NFGENMSG_LEN..).unwrap_or_default()).string(NFTA_TABLE_NAME);
     let is_ours = match table.as_deref() {
         // Each published port or task changes the elements of these tables, and must not cost a resync.
-        Some(NAT64_TABLE | EGRESS_TABLE) => command <= kind::DEL_RULE,
+        Some(NAT64_TABLE | EGRESS_TABLE | FILTER_TABLE) => command <= kind::DEL_RULE,
         other => other == Some(TABLE),
     };
     if (body.first() == Some(&INET) && is_ours) || table.as_deref() == Some(DETOUR_TABLE) {

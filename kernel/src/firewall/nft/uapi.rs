@@ -114,9 +114,13 @@ pub(crate) const NFTA_CT_DIRECTION: u16 = 3;
 pub(crate) const NFT_CT_STATE: u32 = 0;
 pub(crate) const NFT_CT_DIRECTION: u32 = 1;
 pub(crate) const NFT_CT_STATUS: u32 = 2;
+pub(crate) const NFT_CT_PROTO_DST: u32 = 12;
+pub(crate) const NFT_CT_SRC_IP: u32 = 19;
 pub(crate) const NFT_CT_DST_IP: u32 = 20;
+pub(crate) const NFT_CT_SRC_IP6: u32 = 21;
 pub(crate) const NFT_CT_DST_IP6: u32 = 22;
 pub(crate) const IP_CT_DIR_ORIGINAL: u8 = 0;
+pub(crate) const IP_CT_DIR_REPLY: u8 = 1;
 
 // The expression `dup`.
 pub(crate) const NFTA_DUP_SREG_ADDR: u16 = 1;
@@ -199,9 +203,12 @@ pub(crate) const NFTA_PAYLOAD_BASE: u16 = 2;
 pub(crate) const NFTA_PAYLOAD_OFFSET: u16 = 3;
 pub(crate) const NFTA_PAYLOAD_LEN: u16 = 4;
 pub(crate) const NFTA_PAYLOAD_SREG: u16 = 5;
+pub(crate) const NFTA_PAYLOAD_CSUM_TYPE: u16 = 6;
+pub(crate) const NFTA_PAYLOAD_CSUM_OFFSET: u16 = 7;
 pub(crate) const NFTA_PAYLOAD_CSUM_FLAGS: u16 = 8;
 pub(crate) const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub(crate) const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
+pub(crate) const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 pub(crate) const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
 
 // The expression `range`.

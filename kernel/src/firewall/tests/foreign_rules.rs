@@ -92,6 +92,7 @@ fn ways() -> RequiredTraffic {
         tunnels: vec![(Family::V4, 4789)],
         uplink: "up0".into(),
         forwards_ports: true,
+        yields_to_user_chain: false,
     }
 }
 
@@ -303,6 +304,48 @@ fn rules_against_clients_become_an_allow_list() {
                 bypass.allow_list().unwrap_or_else(|| "no list".to_owned()) + doubt
             });
             assert_eq!(found.as_deref().unwrap_or("open"), list, "{tool} {rules}");
+        }
+    }
+}
+
+#[test]
+fn a_rule_concerns_the_ports_that_it_may_match() {
+    const ALL: &[u16] = &[22, 80, 8080];
+    let banned = Vec::from_iter((0..100).map(|host| format!("192.0.2.{}", 2 * host)));
+    let many_bans = format!("-s {} -j DROP", banned.join(","));
+
+    for tool in backends() {
+        let w = world("fw-concern");
+        // Rules of DOCKER-USER, a rule of the chain `bans`, and the concerned TCP ports.
+        for (rule, ban, expected) in [
+            ("-j RETURN", "-j DROP", &[][..]),
+            ("-s 192.0.2.1 -j ACCEPT", "-j RETURN", &[]),
+            ("-p udp -j DROP", "-j RETURN", &[]),
+            ("-o docker0 -j DROP", "-j RETURN", &[]),
+            ("-j bans", "-j RETURN", &[]),
+            ("-o nvh0 -j DROP", "-j RETURN", ALL),
+            ("-p tcp --dport 22 -j bans", &many_bans, &[22]),
+            ("-j bans", "-p tcp --dport 80 -j DROP", &[80]),
+            ("-p tcp -j bans", "-s 192.0.2.1 -j REJECT", ALL),
+            ("-p tcp -m multiport --dports 22,80 -j bans", "-j RETURN", &[22, 80]),
+            ("-p tcp --dport 70:90 -j DROP", "-j RETURN", &[80]),
+            ("-m conntrack --ctorigdstport 8080 -j DROP", "-j RETURN", &[8080]),
+            ("-p tcp ! --dport 22 -j DROP", "-j RETURN", ALL),
+            ("-m conntrack --ctstate ESTABLISHED -j DROP", "-j RETURN", ALL),
+            ("-d 10.0.0.0/8 -j DROP", "-j RETURN", ALL),
+        ] {
+            run(&w, &format!("{tool}-restore"), rules!("docker.v4"));
+            for words in ["-N bans", &format!("-A bans {ban}"), &format!("-I DOCKER-USER {rule}")] {
+                iptables(&w.node, &w.folder, &format!("{tool} {words}"));
+            }
+
+            let devices = ["up0".to_owned()].into();
+            let concerned = netns::run_in(&w.node, || foreign_chains::find_concerned_ports(&devices))
+                .unwrap()
+                .unwrap();
+            let mut found = ALL.to_vec();
+            found.retain(|port| concerned.contains(mesh::ipvs::Family::V4, model::Proto::Tcp, *port));
+            assert_eq!(found, expected, "{tool} {rule}; {ban}");
         }
     }
 }

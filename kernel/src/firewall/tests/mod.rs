@@ -100,6 +100,7 @@ fn host(ports: impl IntoIterator<Item = Published>) -> HostRules {
         nat64_device: None,
         open_link_local: Default::default(),
         link_local_resolvers: Default::default(),
+        closed_metadata: Default::default(),
         proxy: None,
         egress: Default::default(),
         addresses: Default::default(),

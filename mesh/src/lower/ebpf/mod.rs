@@ -14,6 +14,7 @@
 //! Allocations are stable, and the maps are their only record. Network and MAC identify a backend's cell; service keys
 //! identify a row. So a restart changes no cell, and changing a service writes only its cells.
 
+mod allow_lists;
 mod applied;
 mod backend_cells;
 mod cell_key;
@@ -37,6 +38,7 @@ pub use desired::TranslatedPorts;
 pub use maglev_rows::compute_demand;
 pub use maps::{MapStep, ObservedMaps, PurgedBackend};
 pub use plan::{MapPlan, plan};
+pub(crate) use published_keys::encode_address;
 pub use purge_queue::PurgeQueue;
 pub use row_content::{KnownRows, RowContent};
 pub use sizes::{Demand, Sizes, Sizing};

@@ -11,6 +11,7 @@ use ebpf_abi::{
 };
 
 use super::{
+    allow_lists,
     backend_cells::{self, Cells},
     desired::{DesiredMaps, describe_key},
     free_ranges::FreeRanges,
@@ -89,6 +90,8 @@ impl MapPlan {
 /// 4. removal of unused entries;
 /// 5. removed backends: mark, purge flows, free the cell.
 ///
+/// If a service's allow list changes, it is narrowed before step 2 and widened after step 4.
+///
 /// The next plan completes one that was interrupted at any step.
 pub fn plan(wanted: &DesiredMesh, observed: &ObservedMaps) -> MapPlan {
     let mut desired = DesiredMaps::new(wanted);
@@ -144,6 +147,7 @@ pub(super) fn plan_steps(
     steps.append(&mut drains);
 
     remove_unwanted_entries(desired, old_keys, &mut steps);
+    let mut steps = allow_lists::order_steps(steps, desired, observed);
     retire_backends(&cells.gone, &mut steps);
     steps
 }

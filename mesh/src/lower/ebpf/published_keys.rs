@@ -21,7 +21,7 @@ use crate::{
 pub(super) const ANY_NETWORK: u32 = 0;
 
 /// Converts an address to the layout of the maps.
-pub(super) fn encode_address(ip: IpAddr) -> Addr {
+pub(crate) fn encode_address(ip: IpAddr) -> Addr {
     match ip {
         IpAddr::V4(address) => Addr::v4(address.octets()),
         IpAddr::V6(address) => Addr::v6(address.octets()),

@@ -15,6 +15,8 @@ use proptest::strategy::Strategy;
 use super::*;
 use crate::desired::{Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshService};
 
+mod allow_lists;
+mod filtered_ports;
 mod histories;
 mod incremental;
 mod ipvs_peers;

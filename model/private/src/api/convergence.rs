@@ -1,10 +1,11 @@
 //! API responses that say whether all nodes have applied a *revision*, a numbered change of the cluster's state.
 //!
-//! These are copies of the frozen types in `released_model`, extended by [`NodeProgress::seen_by_leader`].
+//! These are copies of the frozen types in `released_model`, with further fields in [`NodeProgress`].
 
 use released_model::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::MissingGuard;
 use crate::reasons::v0_4;
 
 /// `GET /v1/convergence?revision=N`: whether all nodes have applied a revision.
@@ -40,9 +41,30 @@ pub struct NodeProgress {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub seen_by_leader: Vec<String>,
+    /// Whether the node still serves although it is not `living`, for example because only its netd is stopped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub still_serves: bool,
+    /// The guards that it has missed since it stopped `living`, unless its host is dead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub missing_guards: Vec<MissingGuard>,
 }
 
 impl NodeProgress {
+    /// Says that the node lacks one of its `missing_guards`.
+    pub fn describe_missing(&self, missing: &MissingGuard) -> String {
+        format!(
+            "{} still serves without {}, since its netd applies no changes",
+            self.hostname, missing.guard
+        )
+    }
+
+    /// Says how to make up for the `missing_guards`.
+    pub fn remedy(&self) -> String {
+        format!("on {}, start or unlock netd, or shut that host down", self.hostname)
+    }
+
     /// Returns the problems that the leader has found, whichever release the leader runs.
     pub fn leader_findings(&self) -> impl Iterator<Item = &String> {
         self.problems

@@ -66,6 +66,12 @@ pub struct PortGuard {
     pub refused: Vec<(IpAddr, IpAddr)>,
     /// If false, the rules have conditions that netd cannot read, and may refuse fewer clients.
     pub exact: bool,
+    /// Whether some clients are refused only on their way to `docker_gwbridge`, which no packet takes under netd.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub names_swarm_bridge: bool,
+    /// Whether the host leads published ports through these rules, as under `protection=strict`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_applied: bool,
 }
 
 impl PortGuard {

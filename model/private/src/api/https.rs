@@ -41,6 +41,12 @@ pub struct HttpsView {
     /// What may trouble some clients, with a hint. It does not fail `netctl status`.
     #[serde(default)]
     pub warning: Option<String>,
+    /// Whether the service's allow list keeps some clients out; null: the leader runs a release before 0.6.
+    #[serde(default)]
+    pub has_allow_list: Option<bool>,
+    /// A warning with a hint, if the route admits everybody and lies below one with a password or an allow list.
+    #[serde(default)]
+    pub open_path_warning: Option<String>,
     /// Its recent requests; null: no node of the proxy has reported any figures.
     #[serde(default)]
     pub traffic: Option<super::RouteTraffic>,

@@ -57,4 +57,8 @@ pub struct StatusSummary {
     pub status: Status,
     /// The number of backends that are left out. `GET /v1/services` has them, in pages.
     pub omitted_backends: u64,
+    /// The published ports by which tasks get past network policy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub policy_warnings: Vec<String>,
 }

@@ -29,6 +29,7 @@ pub struct OptionLabel {
 
 /// A label of this option defines its route, which then needs no entry in [`LABEL`].
 const REDIRECT_LABEL: &str = "netd.https.redirect";
+const PASSWORD_LABEL: &str = "netd.https.password";
 const STRIP_PREFIX_LABEL: &str = "netd.https.strip-prefix";
 /// A label of these options with a bare name applies to all paths of that name, since they share one certificate.
 const LABELS_OF_NAMES: [&str; 2] = ["netd.https.certificate", "netd.https.challenge"];
@@ -68,7 +69,7 @@ pub const OPTION_LABELS: &[OptionLabel] = &[
         },
     },
     OptionLabel {
-        key: "netd.https.password",
+        key: PASSWORD_LABEL,
         suits: |_, _| true,
         set: |route, value| {
             // An empty value is most likely a variable that was not set. It must not leave the site open.
@@ -263,16 +264,28 @@ pub fn follow_labels(spec: &mut ServiceSpec, previous: &ServiceSpec) -> Result<(
         routes => routes?,
     };
 
+    let sent = routes_of(spec);
     let labelled_before = routes_from_labels(previous).unwrap_or_default();
     for key in labelled_before.keys() {
         remove_route(spec, key);
     }
 
     let stored_before = routes_of(previous);
-    for (key, route) in routes {
+    for (key, mut route) in routes {
+        // A rollback can restore a route's label beside a password that netctl has set since. That password stays.
+        let stored_password = stored_before.get(&key).and_then(|stored| stored.password.as_ref());
+        let is_label_unchanged = labelled_before
+            .get(&key)
+            .is_some_and(|before| before.password == route.password);
+        let is_sent_back = sent
+            .get(&key)
+            .is_some_and(|sent| sent.password.as_ref() == stored_password);
+        if stored_password.is_some() && is_label_unchanged && is_sent_back {
+            route.password = stored_password.cloned();
+        }
+
         // A label that takes over a route of netctl replaces all its options. It must not drop a password unnoticed.
-        let had_password = stored_before.get(&key).is_some_and(|stored| stored.password.is_some());
-        if had_password && route.password.is_none() && !labelled_before.contains_key(&key) {
+        if stored_password.is_some() && route.password.is_none() && !labelled_before.contains_key(&key) {
             return Err(ApiError::new(
                 Code::Conflict,
                 format!("https://{key} has a password, which the label {LABEL} would remove"),
@@ -291,4 +304,78 @@ pub fn has_dormant_labels(spec: &ServiceSpec, previous: &ServiceSpec) -> bool {
     let stored = routes_of(previous);
     let are_in_effect = check_labels(previous).is_ok_and(|routes| routes.keys().all(|key| stored.contains_key(key)));
     !are_in_effect && labels_of_https(spec) == labels_of_https(previous)
+}
+
+/// Rewrites the labels after some of their routes were removed, or got another password. Otherwise the next update
+/// would undo that, through [`follow_labels`].
+///
+/// New values go to the service's labels, since a change of the containers' labels replaces the tasks.
+pub fn narrow_labels_to_routes(spec: &mut ServiceSpec) {
+    let stored = routes_of(spec);
+    let labelled = routes_from_labels(spec).unwrap_or_default();
+    let (kept, removed): (RouteSpecs, RouteSpecs) = labelled.into_iter().partition(|(key, _)| stored.contains_key(key));
+    if !removed.is_empty() && kept.is_empty() {
+        override_label(spec, LABEL, "none");
+    } else if !removed.is_empty() {
+        let entries = kept.iter().map(|(key, route)| match route.port {
+            Some(port) => format!("{key}={port}"),
+            None => key.to_string(),
+        });
+        override_label(spec, LABEL, &Vec::from_iter(entries).join(","));
+
+        remove_labels(spec, |label| {
+            route_in_label(label, REDIRECT_LABEL).is_some_and(|key| removed.contains_key(&key))
+        });
+        let unused = read_labels(spec).unwrap_or_default().unused_labels;
+        remove_labels(spec, |label| unused.iter().any(|unused| unused == label));
+    }
+
+    // The label for all routes is preferred. Otherwise a later change of that label would have no effect.
+    for secret in stored.values().filter_map(|route| route.password.as_ref()) {
+        let mut general = spec.clone();
+        override_label(&mut general, PASSWORD_LABEL, secret);
+        if !has_labelled_passwords(spec) && has_labelled_passwords(&general) {
+            *spec = general;
+        }
+    }
+
+    for (key, route) in &routes_from_labels(spec).unwrap_or_default() {
+        let password = stored.get(key).and_then(|stored| stored.password.as_ref());
+        if let Some(secret) = password.filter(|_| password != route.password.as_ref()) {
+            let own_label = format!("{PASSWORD_LABEL}.{key}");
+            // Another spelling of the route would compete with the new label.
+            remove_labels(spec, |label| {
+                label != own_label && route_in_label(label, PASSWORD_LABEL).as_ref() == Some(key)
+            });
+            override_label(spec, &own_label, secret);
+        }
+    }
+}
+
+/// Whether each route of the labels is stored with the password that they give it.
+fn has_labelled_passwords(spec: &ServiceSpec) -> bool {
+    let stored = routes_of(spec);
+    let labelled = routes_from_labels(spec).unwrap_or_default();
+    labelled
+        .iter()
+        .all(|(key, route)| stored.get(key).is_some_and(|stored| stored.password == route.password))
+}
+
+/// Returns the route of a label that has the form `OPTION.ROUTE`.
+fn route_in_label(label: &str, option: &str) -> Option<RouteKey> {
+    RouteKey::parse(label.strip_prefix(option)?.strip_prefix('.')?).ok()
+}
+
+fn override_label(spec: &mut ServiceSpec, key: &str, value: &str) {
+    spec.labels.retain(|label, _| label.to_lowercase() != key);
+    spec.labels.insert(key.to_owned(), value.to_owned());
+}
+
+/// Removes labels of the service and of its containers. `is_removed` gets each key in lower case.
+fn remove_labels(spec: &mut ServiceSpec, is_removed: impl Fn(&str) -> bool) {
+    spec.labels.retain(|label, _| !is_removed(&label.to_lowercase()));
+    if let Some(run) = &mut spec.run {
+        run.container_labels
+            .retain(|label, _| !is_removed(&label.to_lowercase()));
+    }
 }

@@ -6,6 +6,7 @@
 
 mod key;
 mod labels;
+pub mod moves;
 pub mod options;
 #[cfg(test)]
 mod tests;
@@ -15,7 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use released_model::{ServiceSpec, spec::HttpsRouteSpec};
 
 pub use key::{RouteKey, parse_name, parse_route};
-pub use labels::{LABEL, OPTION_LABELS, check_labels, follow_labels, has_dormant_labels, routes_from_labels};
+pub use labels::{
+    LABEL, OPTION_LABELS, check_labels, follow_labels, has_dormant_labels, narrow_labels_to_routes, routes_from_labels,
+};
 
 /// The name of the proxy's service, of its own network and of its secret.
 pub const PROXY: &str = "netd-proxy";

@@ -153,6 +153,8 @@ fn the_findings_of_the_leader_are_told_from_those_of_the_node() {
         problems: vec![old.into(), REWORDED.into(), "disk full".into()],
         datapath: String::new(),
         seen_by_leader: vec![REWORDED.into()],
+        still_serves: false,
+        missing_guards: Vec::new(),
     };
     assert_eq!(Vec::from_iter(node.leader_findings()), [old, REWORDED]);
 }

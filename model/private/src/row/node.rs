@@ -23,13 +23,20 @@ pub struct NodeRow {
     pub datapath: Datapath,
     /// Version of netd, for example `0.1.0`.
     pub version: String,
-    /// The host's other addresses, from which no gateway may send. Empty unless gateways, egress or policy need them.
+    /// The host's other addresses, from which no gateway may send. Before the format of 0.6, it is empty
+    /// unless gateways, egress or policy need them.
     /// Encoded by [`super::RowBody`].
     #[serde(skip)]
     pub other_addresses: Vec<IpAddr>,
 }
 
 impl NodeRow {
+    /// Whether the row is so full that [`Self::fit_addresses`] may have left an address out.
+    pub fn may_lack_addresses(&self) -> bool {
+        let one_more = self.other_addresses.iter().copied().chain([IpAddr::from([0u8; 16])]);
+        Self::fit_addresses(one_more).len() <= self.other_addresses.len()
+    }
+
     /// Selects as many addresses as fit a row. Public ones come first, since a host's many bridges have private ones.
     pub fn fit_addresses(addresses: impl IntoIterator<Item = IpAddr>) -> Vec<IpAddr> {
         let mut addresses = Vec::from_iter(addresses);

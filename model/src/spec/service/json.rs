@@ -257,6 +257,9 @@ json! {
         /// The way by which the tasks' connections leave the cluster. Without one, each leaves from its task's node.
         #[since(0, 5)]
         pub egress: Option<spec::Egress>,
+        /// The clouds' IPv6 metadata addresses that the tasks may reach under `protection=strict`. Default: none.
+        #[since(0, 6)]
+        pub allow_link_local_v6: BTreeSet<std::net::Ipv6Addr>,
     }
 }
 

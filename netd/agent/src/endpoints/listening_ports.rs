@@ -19,7 +19,7 @@ use model::{EndpointId, EndpointRow, Intent, Proto, PublishMode, intent::Network
 use netd_util::IgnorePoison;
 
 use super::{Endpoint, Endpoints};
-use crate::dns_address::ADDRESS;
+use crate::dns_server::ADDRESS;
 
 /// How many closed listeners of each protocol an endpoint remembers. Clients' UDP sockets come and go without end.
 const MAX_CLOSED_LISTENERS: usize = 64;

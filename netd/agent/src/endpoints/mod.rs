@@ -6,8 +6,8 @@
 //! log. A freed address spends some time in *quarantine*, so that packets for its old holder reach no new one.
 //! Other nodes learn of an endpoint from its *row*, the record that this node gossips.
 //!
-//! `reservations`, `single_addresses` and `unused_blocks` manage addresses. `encoding` and `extras_log` keep
-//! writes cheap, and `local_endpoints` shares the table between tasks.
+//! `reservations`, `single_addresses`, `unused_blocks` and `withheld` manage addresses. `encoding` and `extras_log`
+//! keep writes cheap, and `local_endpoints` shares the table between tasks.
 
 pub mod attachment;
 mod encoding;
@@ -22,6 +22,7 @@ mod task_names;
 #[cfg(test)]
 mod tests;
 mod unused_blocks;
+mod withheld;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,6 +49,7 @@ pub(crate) use reservations::RESERVATION_LIFETIME;
 pub(crate) use single_addresses::return_addresses;
 pub use snapshot::{EndpointSnapshot, Scope};
 pub(crate) use unused_blocks::release_unused_blocks;
+pub(crate) use withheld::withhold_trusted_addresses;
 
 /// How long a released address stays unused (docs/design/contracts.md, "Addresses").
 pub const QUARANTINE: Duration = Duration::from_secs(60);
@@ -239,6 +241,9 @@ struct EndpointsFile {
     /// Single addresses and recalled blocks that this node has given up.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     returned: BTreeMap<Vni, Returned>,
+    /// The addresses that nodes without netd may still trust.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    withheld: Vec<withheld::Withheld>,
     /// Random, and new with each write. It ties the lines of [`ExtrasLog`] to this table.
     #[serde(default)]
     epoch: Option<u64>,
@@ -253,6 +258,8 @@ pub struct Endpoints {
     encoding: encoding::Encoding,
     /// Why the last return of single addresses has failed.
     return_failure: Option<String>,
+    /// The quarantines of addresses whose endpoint belonged to no service. Not persisted.
+    left_by_containers: BTreeSet<AddressHold>,
 }
 
 impl Endpoints {
@@ -295,6 +302,7 @@ impl Endpoints {
             extras_log,
             encoding: Default::default(),
             return_failure: None,
+            left_by_containers: BTreeSet::new(),
         })
     }
 
@@ -375,7 +383,7 @@ impl Endpoints {
             .iter()
             .filter(|hold| hold.vni == vni && hold.is_active(now))
             .map(|hold| hold.offset);
-        let taken: BTreeSet<u32> = attached.chain(quarantined).collect();
+        let taken: BTreeSet<u32> = attached.chain(quarantined).chain(self.withheld_offsets(vni)).collect();
 
         let space = AddressSpace::of(intent, vni).ok_or(NoAddress::NeedBlock)?;
         let blocks = intent.blocks.get(&vni).into_iter().flatten();
@@ -510,13 +518,18 @@ impl Endpoints {
     fn remove_from_memory(&mut self, group: &BTreeMap<EndpointId, Endpoint>) {
         let now = unix_secs();
         self.stored.quarantined.retain(|hold| hold.is_active(now));
+        self.left_by_containers.retain(|hold| hold.is_active(now));
         for (id, endpoint) in group {
             self.stored.endpoints.remove(id);
-            self.stored.quarantined.push(AddressHold {
+            let hold = AddressHold {
                 vni: endpoint.vni,
                 offset: endpoint.offset,
                 until: now + QUARANTINE.as_secs(),
-            });
+            };
+            self.stored.quarantined.push(hold);
+            if endpoint.service.is_none() {
+                self.left_by_containers.insert(hold);
+            }
         }
     }
 

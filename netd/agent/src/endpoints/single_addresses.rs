@@ -131,6 +131,7 @@ impl Endpoints {
             }
             Want::At(offset) => {
                 self.check_unused(&space, *offset)?;
+                self.check_not_withheld(intent, &space, *offset)?;
                 let is_ours = !granted.is_empty() || self.may_use_block(intent, me, vni, offset / BLOCK);
                 Ok(is_ours.then_some(*offset))
             }
@@ -208,13 +209,14 @@ impl Endpoints {
             .quarantined
             .iter()
             .any(|hold| hold.is_for(vni, offset) && hold.is_active(now))
+            || self.withheld_offsets(vni).any(|withheld| withheld == offset)
     }
 
     fn returned(&self, vni: Vni) -> addresses::Returned {
         self.stored.returned.get(&vni).cloned().unwrap_or_default()
     }
 
-    /// The reserved and attached offsets of a network, each with its task if it has one.
+    /// The reserved, kept and attached offsets of a network, each with its task if it has one.
     fn in_use(&self, vni: Vni) -> InUse {
         let now = unix_secs();
         let reserved = self
@@ -224,7 +226,8 @@ impl Endpoints {
             .filter(|hold| hold.vni == vni && hold.is_active(now));
         let attached = self.all().values().filter(|endpoint| endpoint.vni == vni);
         let attached = attached.map(|endpoint| (endpoint.offset, endpoint.service.clone().zip(endpoint.slot)));
-        reserved.map(|hold| (hold.offset, None)).chain(attached).collect()
+        let kept = reserved.map(|hold| hold.offset).chain(self.kept_for_containers(vni));
+        kept.map(|offset| (offset, None)).chain(attached).collect()
     }
 
     /// Decides what to give back, and returns the requests to send to a manager.

@@ -100,6 +100,16 @@ impl Scope {
     }
 }
 
+impl netd_dns_server::SyncScope for Scope {
+    fn is_all(&self) -> bool {
+        *self == Scope::All
+    }
+
+    fn contains(&self, path: &Path) -> bool {
+        Scope::contains(self, path)
+    }
+}
+
 /// A cheap first check for equality: most paths differ in their last byte, and `Path` compares by components.
 fn last_byte(file: &Path) -> Option<&u8> {
     file.as_os_str().as_encoded_bytes().last()

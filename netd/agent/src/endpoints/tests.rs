@@ -248,6 +248,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             namespace_fault: None,
             unlisted_ports: Vec::new(),
             has_bound_target: false,
+            is_beside_gateway: false,
             extras: Default::default(),
         };
         Row {

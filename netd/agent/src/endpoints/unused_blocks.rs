@@ -99,7 +99,7 @@ fn owned_blocks(intent: &Intent, me: NodeId) -> BTreeSet<Block> {
 }
 
 impl Endpoints {
-    /// The blocks that contain an attached or quarantined address.
+    /// The blocks that contain an attached, quarantined or withheld address.
     fn used_blocks(&self) -> BTreeSet<Block> {
         let now = unix_secs();
         let attached = self
@@ -112,7 +112,7 @@ impl Endpoints {
             .iter()
             .filter(|hold| hold.is_active(now))
             .map(|hold| (hold.vni, hold.offset / BLOCK));
-        attached.chain(quarantined).collect()
+        attached.chain(quarantined).chain(self.withheld_blocks()).collect()
     }
 
     /// Marks blocks unused for [`RELEASE_AFTER`] as released, and forgets those already returned. Returns the released

@@ -138,6 +138,7 @@ pub(crate) fn daemon_pulse(config: &Config, intent: &Intent, me: NodeId, gossip_
         node: me,
         gossip_port,
         tunnel: has_nat.then(|| (config.tunnel_namespace(), GOSSIP_PORT)),
+        keeps_dns_records: true,
     }
 }
 

@@ -1,7 +1,7 @@
 //! Refuses `--egress` until the cluster has finished its upgrade to release 0.5, and a label that would have no effect.
 //!
-//! The log's gate refuses the stored field. But a preview never reaches the gate, and a client of release 0.4 changes
-//! the label without the field.
+//! The log's gate refuses the stored field. But a preview never reaches the gate, and a request may remove the
+//! label without the field, or name one way out in each.
 
 use cluster::upgrade;
 use model::{

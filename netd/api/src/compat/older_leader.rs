@@ -25,6 +25,7 @@ const SETTINGS_OF_0_5: [&str; 8] = [
     "acme-dns-resolvers",
     "acme-eab-secret",
 ];
+const SETTINGS_OF_0_6: [&str; 2] = ["protection", "https-access-log"];
 
 /// Fails if `req` uses a feature that the leader's release lacks.
 pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiError> {
@@ -49,6 +50,11 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
     if req.path == "/v1/cluster/upgrade" {
         upgrade::refuse_obstacles(upgrade::view(&intent, &facts, member.me).waits_for)?;
     }
+    if req.path == "/v1/cluster/update"
+        && let Some(key) = find_setting(&req.body, &SETTINGS_OF_0_6)
+    {
+        upgrade::require(&intent, Release(0, 6), &format!("the setting {key}"))?;
+    }
     // Only leaders before 0.5 need this check. A later one knows these features, and judges them better itself: for
     // example, it accepts a newer field that has its default value.
     if leader_release < Some(Release(0, 5)) {
@@ -63,7 +69,7 @@ fn check_features_up_to_0_5(intent: &Intent, req: &Repeatable) -> Result<(), Api
         upgrade::require(intent, policy::modes::RELEASE, "policy")?;
     }
     if req.path == "/v1/cluster/update"
-        && let Some(key) = find_setting_of_0_5(&req.body)
+        && let Some(key) = find_setting(&req.body, &SETTINGS_OF_0_5)
     {
         upgrade::require(intent, Release(0, 5), &format!("the setting {key}"))?;
     }
@@ -116,10 +122,10 @@ fn uses_policy(req: &Repeatable) -> bool {
     req.path == "/v1/policy/rules" || network_action == Some("policy") || has_policy_label(req)
 }
 
-/// Returns a setting in the body that release 0.4 would call unknown.
-fn find_setting_of_0_5(body: &[u8]) -> Option<&'static str> {
+/// Returns one of `keys` that the body sets.
+fn find_setting(body: &[u8], keys: &[&'static str]) -> Option<&'static str> {
     let body: Value = serde_json::from_slice(body).unwrap_or_default();
-    SETTINGS_OF_0_5.into_iter().find(|key| body["set"].get(key).is_some())
+    keys.iter().copied().find(|key| body["set"].get(key).is_some())
 }
 
 /// Returns whether the body sets `volumes=stay-all`, which release 0.4 would call invalid.

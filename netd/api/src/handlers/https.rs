@@ -112,7 +112,7 @@ pub(crate) async fn preview(
         spec.fields.https = plain_routes_before;
         spec.fields.https_routes = other_routes_before;
     }
-    netd_https::moves::note_taken_routes(&intent, name, spec);
+    model::https::moves::note_taken_routes(&intent, name, spec);
     check_routes(manager, name, spec, taken).await
 }
 

@@ -35,6 +35,11 @@ pub(crate) async fn logs(
             .manager()?
             .refuse_confined(reader, "read the access log of HTTPS")?;
     }
+    if member.intent().fields.cluster.access_log_off {
+        let hint = "netctl cluster update https-access-log=on";
+        let refusal = ApiError::new(Code::Conflict, "the access log is off", hint);
+        return Err(refusal.because("wrong_state").about("cluster", "self").into());
+    }
     // A follower goes on while its route is removed and added again.
     if request.after.is_empty() {
         check_name(&member, &request)?;

@@ -3,6 +3,7 @@
 //! When a handler runs, `pipeline` has authorised the request, and `forward` has brought it to the right node.
 
 pub(crate) mod addresses;
+mod admission;
 pub(crate) mod assignments;
 pub(crate) mod attachments;
 pub(crate) mod cluster;

@@ -349,7 +349,7 @@ async fn fetch_reports(member: &ClusterMember) -> Option<Convergence> {
 pub(crate) async fn fetch_progress(member: &ClusterMember, revision: u64) -> Option<Convergence> {
     let query = format!("/v1/convergence?revision={revision}");
     query_leader(member, &query, |manager| {
-        manager.progress(revision, &member.intent(), &member.facts(), member.me)
+        manager.progress_with_guards(revision, &member.intent(), &member.facts(), member.me)
     })
     .await
     .ok()

@@ -54,11 +54,7 @@ pub(crate) async fn preview(
     let proposal = match req {
         Preview::Spec(mut spec) => {
             netd_leader::volumes::stay_all::preview(&daemon.cluster()?.intent(), &name, &mut spec)?;
-            crate::compat::gateway_mark::check(&daemon.cluster()?.intent(), &name, &spec)?;
-            super::egress::admit(&*daemon.cluster()?, &name, &mut spec).await?;
-            policy::admission::admit_service(&daemon.cluster()?.intent(), &name, &mut spec)?;
-            let manager = daemon.cluster()?.manager()?;
-            crate::handlers::https::preview(&manager, &name, &mut spec, netd_https::check::TakenRoutes::Refuse).await?;
+            super::admission::preview(&*daemon.cluster()?, &name, &mut spec).await?;
             task_check::check_new_host_access(&*daemon.cluster()?, &name, &spec)?;
             Proposal::Spec(spec)
         }

@@ -15,7 +15,7 @@ use axum::{
 use cluster::state::Command;
 use model::{
     ApiError, Code, Name, ServiceSpec,
-    api::{ChangeAnswer, Replace},
+    api::{Replace, ServiceAnswer},
     intent::Service,
 };
 use netd_leader::{
@@ -29,7 +29,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::{sync::Mutex, time::timeout};
 
-use super::{named_orders, services::unknown_service};
+use super::{admission, named_orders, services::unknown_service};
 use crate::{
     ApiState,
     compat::older_client,
@@ -68,7 +68,7 @@ pub(crate) async fn patch(
     IfMatch(condition): IfMatch,
     Query(query): Query<CheckQuery>,
     Body(ServicePatch(patch)): Body<ServicePatch>,
-) -> Result<Answer<ChangeAnswer>, Fail> {
+) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
     let patch = Value::Object(patch);
@@ -82,17 +82,19 @@ pub(crate) async fn patch(
         MAX_TRIES
     };
     loop {
+        let mut warnings = Vec::new();
         let prepare = async {
             let stored = read_service(&member, &name).await?;
             let mut spec = to_client_json(&stored.spec);
             merge_patch(&mut spec, &patch);
             let mut spec = decode(spec.to_string().as_bytes())?;
             named_orders::record(&member.intent(), &patch, &mut spec);
-            prepare_replacement(&daemon, &name, &stored, spec, query).await
+            prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings).await
         };
-        match commit(&member, &condition, prepare).await {
+        let result = commit(&member, &condition, prepare).await;
+        match result {
             Err(Fail(e)) if e.reason == "changed" && tries_left > 1 => tries_left -= 1,
-            result => return Ok(describe_outcome(&name, &result?)),
+            result => return Ok(describe_outcome(&name, &result?, warnings)),
         }
     }
 }
@@ -105,9 +107,10 @@ pub(crate) async fn replace(
     Query(query): Query<CheckQuery>,
     headers: HeaderMap,
     BodyWithJson(req, json): BodyWithJson<Replace>,
-) -> Result<Answer<ChangeAnswer>, Fail> {
+) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
+    let mut warnings = Vec::new();
     let prepare = async {
         let stored = read_service_at_least(&member, &name, req.seen).await?;
         if stored.changed != req.seen {
@@ -133,15 +136,17 @@ pub(crate) async fn replace(
         }
 
         named_orders::record(&member.intent(), &json["spec"], &mut spec);
-        prepare_replacement(&daemon, &name, &stored, spec, query).await
+        prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings).await
     };
-    Ok(describe_outcome(&name, &commit(&member, &condition, prepare).await?))
+    let changed = commit(&member, &condition, prepare).await?;
+    Ok(describe_outcome(&name, &changed, warnings))
 }
 
-fn describe_outcome(name: &Name, changed: &Changed) -> Answer<ChangeAnswer> {
-    Answer(ChangeAnswer {
+fn describe_outcome(name: &Name, changed: &Changed, warnings: Vec<String>) -> Answer<ServiceAnswer> {
+    Answer(ServiceAnswer {
         revision: changed.revision,
         message: format!("service {name} is changed"),
+        warnings,
     })
 }
 
@@ -174,13 +179,11 @@ async fn prepare_replacement(
     stored: &Service,
     mut spec: ServiceSpec,
     query: CheckQuery,
+    warnings: &mut Vec<String>,
 ) -> Result<Command, Fail> {
     let member = &daemon.cluster()?;
     stay_all::complete_policy(&mut spec, Some(&stored.spec));
-    crate::compat::gateway_mark::check(&member.intent(), name, &spec)?;
-    super::egress::admit(member, name, &mut spec).await?;
-    policy::admission::admit_service(&member.intent(), name, &mut spec)?;
-    crate::handlers::https::admit(&*member.manager()?, name, &mut spec, query.taken_routes()).await?;
+    warnings.extend(admission::admit(member, name, &mut spec, &stored.spec, query).await?);
     task_check::before_update(member, name, &mut spec, &stored.spec, query).await?;
 
     spec.fields.behaviour =

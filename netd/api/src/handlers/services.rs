@@ -19,7 +19,10 @@ use cluster::{
 };
 use model::{
     Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
-    api::{BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Scale, ServiceView, TaskView},
+    api::{
+        BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Scale, ServiceAnswer, ServiceView,
+        TaskView,
+    },
     intent::{ObjectKey, Service, SlotSet},
     reasons::FailingReason,
     spec::Mode,
@@ -32,8 +35,7 @@ use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use netd_peer::Caller;
 
-use super::https;
-use super::named_orders;
+use super::{admission, https, named_orders};
 use crate::{
     ApiState,
     feed::{self, Resource, Sources},
@@ -248,11 +250,12 @@ pub(crate) async fn create(
     path: Path<String>,
     Query(query): Query<task_check::CheckQuery>,
     BodyWithJson(mut spec, json): BodyWithJson<ServiceSpec>,
-) -> Result<Answer<ChangeAnswer>, Fail> {
+) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
     let manager = member.manager()?;
 
+    let mut warnings = Vec::new();
     let prepare = async {
         let stored = manager
             .store
@@ -264,10 +267,8 @@ pub(crate) async fn create(
 
         named_orders::record_at_creation(&member.intent(), &json, &mut spec, stored.as_ref());
         stay_all::complete_policy(&mut spec, None);
-        crate::compat::gateway_mark::check(&member.intent(), &name, &spec)?;
-        super::egress::admit(&member, &name, &mut spec).await?;
-        policy::admission::admit_service(&member.intent(), &name, &mut spec)?;
-        https::admit(&manager, &name, &mut spec, query.taken_routes()).await?;
+        let base = admission::base_of_creation(&spec, stored.as_ref());
+        warnings = admission::admit(&member, &name, &mut spec, &base, query).await?;
         task_check::before_create(&member, &name, &mut spec, stored.as_ref(), query).await?;
         spec.fields.behaviour =
             cluster::behaviour::to_store(&spec, stored.as_ref(), model::format::of(&member.intent()));
@@ -285,12 +286,13 @@ pub(crate) async fn create(
     };
 
     let Changed { revision, applied, .. } = commit(&member, &condition, prepare).await?;
-    Ok(Answer(ChangeAnswer {
+    Ok(Answer(ServiceAnswer {
         revision,
         message: match applied {
             Applied::Unchanged => format!("service {name} is unchanged"),
             _ => format!("service {name}"),
         },
+        warnings,
     }))
 }
 
@@ -299,10 +301,11 @@ pub(crate) async fn rollback(
     State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
-) -> Result<Answer<ChangeAnswer>, Fail> {
+) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
 
+    let mut warnings = Vec::new();
     let prepare = async {
         let intent = member.manager()?.store.intent().borrow().clone();
         // Without a previous specification there is nothing to check: the state machine refuses the command.
@@ -317,14 +320,23 @@ pub(crate) async fn rollback(
                 .check_new_ports_free(&name, previous, &service.spec)
                 .await?;
             stay_all::prepare_service(&daemon, &name, service, previous).await?;
+            warnings = netd_guards::admission::admit_rollback(&intent, &name, previous);
         }
         Ok(Command::Rollback { name: name.clone() })
     };
 
     let Changed { revision, .. } = commit(&member, &condition, prepare).await?;
-    Ok(Answer(ChangeAnswer {
+    let warnings = admission::warn_of_rollback(&member.intent(), &name, revision).unwrap_or(warnings);
+
+    // A client of an older release reads only the message.
+    let mut message = format!("service {name} is rolling back");
+    for warning in &warnings {
+        message.push_str(&format!("; warning: {warning}"));
+    }
+    Ok(Answer(ServiceAnswer {
         revision,
-        message: format!("service {name} is rolling back"),
+        message,
+        warnings,
     }))
 }
 
@@ -364,17 +376,19 @@ pub(crate) async fn remove(
     State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
-) -> Result<Answer<ChangeAnswer>, Fail> {
+) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
+    let warnings = netd_guards::admission::admit_removal(&member.intent(), &name);
     let command = Command::RemoveService { name: name.clone() };
     let Changed { revision, applied, .. } = commit(&member, &condition, async { Ok(command) }).await?;
-    Ok(Answer(ChangeAnswer {
+    Ok(Answer(ServiceAnswer {
         revision,
         message: match applied {
             Applied::Unchanged => format!("there is no service {name}"),
             _ => format!("service {name} is removed"),
         },
+        warnings,
     }))
 }
 

@@ -109,6 +109,10 @@ async fn cluster_problems(member: &ClusterMember, intent: &Intent, progress: Opt
         let own_reports = progress.nodes.iter().filter(|node| node.id == member.me);
         problems.extend(own_reports.flat_map(|node| node.leader_findings()).cloned());
         problems.extend(recovery::diverged_nodes(progress));
+        for node in &progress.nodes {
+            let missing = node.missing_guards.iter().map(|guard| node.describe_missing(guard));
+            problems.extend(missing.map(|message| model::hint::inline(&message, &node.remedy())));
+        }
     }
 
     for address in floating::views(intent, &member.facts()) {
@@ -146,20 +150,24 @@ async fn cluster_problems(member: &ClusterMember, intent: &Intent, progress: Opt
     problems
 }
 
-/// One problem for each node without netd whose kernel enforces policy.
+/// One problem for each service whose policy the kernel of a node without netd enforces.
 fn frozen_policy(intent: &model::Intent, facts: &cluster::rows::Facts) -> Vec<String> {
     let mut guards = policy::frozen::find_guards(intent, cluster::outage::frozen_endpoints(facts));
-    guards.dedup_by_key(|guard| guard.node);
+    guards.dedup_by_key(|guard| (guard.node, guard.party.end()));
     guards.iter().map(|guard| guard.problem()).collect()
 }
 
 /// Returns the status. In a large cluster, it omits the backends of healthy services.
 pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {
+    let intent = daemon.cluster().ok().map(|member| member.intent());
     let Answer(mut status) = status(daemon).await?;
     let omitted_backends = omit_backends(&mut status.services);
     Ok(Answer(StatusSummary {
         status,
         omitted_backends,
+        policy_warnings: intent
+            .map(|intent| policy::all_bypass_warnings(&intent))
+            .unwrap_or_default(),
     }))
 }
 
@@ -215,7 +223,7 @@ pub(crate) async fn convergence(
     Query(query): Query<ConvergenceQuery>,
 ) -> Result<Answer<Convergence>, Fail> {
     let member = daemon.cluster()?;
-    Ok(Answer(member.manager()?.progress(
+    Ok(Answer(member.manager()?.progress_with_guards(
         query.revision,
         &member.intent(),
         &member.facts(),

@@ -13,7 +13,7 @@ use std::{
 
 use model::{
     api::{AccessRecord, LogPosition},
-    stamps::aside,
+    stamps::{aside, changed_ms},
 };
 use netd_agent::task_logs::{self, ReadLimits};
 use netd_https::traffic::AccessFilter;
@@ -78,8 +78,35 @@ impl AccessLogFile {
         Ok(())
     }
 
-    /// Returns the time of the newest stored request, or 0 if none can be read.
+    /// Deletes all stored requests.
+    ///
+    /// An empty file remains. Its time keeps a restarted netd from copying the same requests from Caddy again.
+    pub(super) fn erase(&self) -> io::Result<()> {
+        let _guard = self.lock.lock().ignore_poison();
+        let rotated = aside(&self.path);
+        let has_rotated = rotated.try_exists()?;
+        if has_rotated {
+            fs::remove_file(rotated)?;
+        }
+        if has_rotated || self.path.try_exists()? {
+            File::options()
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .mode(0o600)
+                .open(&self.path)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the time of the newest stored request or of the erasure, or 0 if neither can be read.
     pub(super) fn newest_time_ms(&self) -> u64 {
+        if let Ok(metadata) = fs::metadata(&self.path)
+            && metadata.len() == 0
+        {
+            return changed_ms(&metadata);
+        }
+
         let last = self.read_chunk(LogFrom::Tail(u64::MAX), &AccessFilter::default());
         let records = last.into_iter().flat_map(|piece| piece.records);
         records.map(|record| record.at_ms).max().unwrap_or_default()
@@ -199,6 +226,23 @@ mod tests {
             }
             from = LogFrom::At(piece.position);
         }
+    }
+
+    #[test]
+    fn erasing_empties_both_files_and_keeps_its_time() {
+        let directory = TestDirectory::new("erase");
+        let mut log = AccessLogFile::new(&directory.0);
+        log.erase().unwrap();
+        assert!(!log.path.exists());
+
+        for max_file_bytes in [1, MAX_FILE_BYTES] {
+            log.max_file_bytes = max_file_bytes;
+            log.append([AccessRecord::default()].iter()).unwrap();
+        }
+        log.erase().unwrap();
+
+        assert_eq!(log.read(LogFrom::Start, &AccessFilter::default()).unwrap().records, []);
+        assert!(log.newest_time_ms() > 0);
     }
 
     #[test]

@@ -32,6 +32,7 @@ use crate::ApiState;
 
 /// The pause between two reads. Caddy keeps some 40,000 lines, which is enough for 150,000 requests a second.
 const READ_INTERVAL: Duration = Duration::from_millis(250);
+const ERASE_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// What this node knows about the requests of its proxy.
 pub(crate) struct LocalTraffic {
@@ -59,20 +60,44 @@ pub async fn run_https_traffic(daemon: ApiState) {
     daemon
         .while_member(|member| async move {
             let traffic = LocalTraffic::of(daemon, &member);
-            let mut intents = member.intent_changes();
-            while intents
-                .wait_for(|intent| !tasks_here(&member, intent).is_empty())
-                .await
-                .is_ok()
-            {
-                tokio::select! {
-                    () = follow_tasks(&member, &traffic) => {}
-                    () = probe::run(&member, &traffic) => {}
-                }
-                *traffic.counters() = NodeTraffic::default();
-            }
+            // Both run in one task, so no request is appended after the erasure.
+            tokio::join!(follow_proxy(&member, &traffic), erase_log_when_off(&member, &traffic));
         })
         .await;
+}
+
+async fn follow_proxy(member: &ClusterMember, traffic: &LocalTraffic) {
+    let mut intents = member.intent_changes();
+    while intents
+        .wait_for(|intent| !tasks_here(member, intent).is_empty())
+        .await
+        .is_ok()
+    {
+        tokio::select! {
+            () = follow_tasks(member, traffic) => {}
+            () = probe::run(member, traffic) => {}
+        }
+        *traffic.counters() = NodeTraffic::default();
+    }
+}
+
+/// Deletes the stored requests whenever the log is turned off, even if the proxy has left this node long ago.
+async fn erase_log_when_off(member: &ClusterMember, traffic: &LocalTraffic) {
+    let mut intents = member.intent_changes();
+    while intents.wait_for(|intent| is_log_off(intent)).await.is_ok() {
+        let erased = block_in_place(|| traffic.log.erase());
+        record_result("delete the access log of HTTPS", "netctl doctor", &erased);
+
+        if erased.is_err() {
+            sleep(ERASE_RETRY_DELAY).await;
+        } else if intents.wait_for(|intent| !is_log_off(intent)).await.is_err() {
+            return;
+        }
+    }
+}
+
+fn is_log_off(intent: &Intent) -> bool {
+    intent.fields.cluster.access_log_off
 }
 
 /// Returns the proxy's tasks that the log has placed on this node. There are two during an update.
@@ -92,11 +117,17 @@ fn running_pids(member: &ClusterMember) -> Vec<u32> {
 
 /// Reads the logs of the proxy's tasks. Returns when this node has none any more, and the last one is read to its end.
 async fn follow_tasks(member: &ClusterMember, traffic: &LocalTraffic) {
+    let stored_until_ms = if is_log_off(&member.intent()) {
+        // Nothing says which of Caddy's lines an earlier run has counted.
+        unix_ms()
+    } else {
+        block_in_place(|| traffic.log.newest_time_ms())
+    };
     let mut collector = Collector {
         member,
         traffic,
         logs: BTreeMap::new(),
-        stored_until_ms: block_in_place(|| traffic.log.newest_time_ms()),
+        stored_until_ms,
     };
     let mut revision = None;
     loop {
@@ -176,7 +207,7 @@ impl Collector<'_> {
         Ok(())
     }
 
-    /// Counts and stores the requests in `lines`.
+    /// Counts the requests in `lines`, and stores them unless the log is off.
     fn take_lines(&self, lines: &[u8], skip_until_ms: &mut Option<u64>) {
         let mut requests = Vec::new();
         for line in lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
@@ -200,6 +231,9 @@ impl Collector<'_> {
         }
         drop(counters);
 
+        // Caddy follows a change of the setting only with its next reload.
+        let is_log_on = !is_log_off(&self.member.intent());
+        requests.retain(|request| is_log_on && !request.is_anonymous());
         let written = self.traffic.log.append(requests.iter().map(|request| &request.record));
         record_result("write the access log of HTTPS", "df -h", &written);
     }

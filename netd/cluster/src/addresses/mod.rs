@@ -7,12 +7,14 @@
 //! - `space` says which offsets a network may give out, and `demand` which ones a service asks for.
 //! - `change` defines the commands in the log, and `allocator` applies them.
 //! - `pressure` tells the leader how to make room, and `local` tells a node what to use and what to return.
+//! - `pause` keeps quarantines from ending while a node without netd trusts their addresses.
 //! - `usage` and `refusals` build the figures and the errors that users see.
 
 mod allocator;
 mod change;
 mod demand;
 mod local;
+pub mod pause;
 mod pressure;
 mod refusals;
 mod space;
@@ -25,7 +27,7 @@ pub use demand::{Need, SlotRule};
 pub use local::{Returned, is_lost};
 pub(crate) use pressure::next_step;
 pub use pressure::{Observed, Step};
-pub use refusals::{address_in_use, describe_holder, grow_hint};
+pub use refusals::{address_in_use, address_still_trusted, describe_holder, grow_hint};
 pub(crate) use refusals::{is_exhausted, is_in_use};
 pub use space::{AddressSpace, LONGEST_PREFIX, LONGEST_WITH_POOLS};
 pub use usage::usage;

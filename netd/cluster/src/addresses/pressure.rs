@@ -79,7 +79,8 @@ pub(crate) fn next_step(allocator: &Allocator<'_>, needs: &[Need], observed: &Ob
     };
 
     let steps = needs.iter().map(|need| match need {
-        Need::Any if has_free => Step::Proceed,
+        // Every step frees addresses into a quarantine, which does not end during a pause.
+        Need::Any if has_free || allocator.paused_for().is_some() => Step::Proceed,
         Need::Any => pressure.free_any(),
         Need::At(offset) => pressure.free_at(*offset),
     });

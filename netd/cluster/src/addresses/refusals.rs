@@ -71,6 +71,21 @@ pub(super) fn address_in_block(intent: &Intent, space: &AddressSpace<'_>, offset
     error
 }
 
+/// The error for a released address that the policy of `node`, whose netd is stopped, may still trust.
+pub fn address_still_trusted(intent: &Intent, space: &AddressSpace<'_>, offset: u32, node: NodeId) -> ApiError {
+    let host = hostname(intent, node);
+    let address = space.network.v4(offset);
+    let message = format!(
+        "{address} in the network {} is withheld: policy on {host}, where netd has stopped, may still take it for its \
+         last holder",
+        space.name
+    );
+    let hint = format!("start netd on {host}, or choose another address");
+    ApiError::new(Code::Conflict, message, hint)
+        .because(REASON_IN_USE)
+        .about("address", address)
+}
+
 /// The error for a network without a free address. The counts explain why it is full if few addresses are in use.
 pub(super) fn network_full(space: &AddressSpace<'_>, quarantined: usize, blocks: usize) -> ApiError {
     let mut message = format!(

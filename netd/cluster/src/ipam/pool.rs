@@ -149,6 +149,11 @@ impl Pool {
 
     /// Releases a number and quarantines it for `quarantine_ms`.
     pub fn release(&mut self, number: u32, now_ms: u64, quarantine_ms: u64) {
+        self.release_by_clock(number, now_ms, quarantine_ms, now_ms);
+    }
+
+    /// Like [`Pool::release`], in a pool whose other quarantines have run only up to `expire_until_ms`.
+    pub(crate) fn release_by_clock(&mut self, number: u32, now_ms: u64, quarantine_ms: u64, expire_until_ms: u64) {
         let quarantine_ms = if fault_injection::on(Mutant::NoQuarantine) {
             0
         } else {
@@ -158,7 +163,7 @@ impl Pool {
         if self.used.remove(&number) {
             self.quarantine(number, now_ms.saturating_add(quarantine_ms));
         }
-        self.expire_quarantines(now_ms);
+        self.expire_quarantines(expire_until_ms);
     }
 
     /// Undoes [`Pool::take`] or [`Pool::claim`]. No one saw the number, so it needs no quarantine.

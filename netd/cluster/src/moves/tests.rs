@@ -59,6 +59,7 @@ impl Scene {
             namespace_fault: None,
             unlisted_ports: Vec::new(),
             has_bound_target: false,
+            is_beside_gateway: false,
             extras: Default::default(),
         });
         let row = Row {

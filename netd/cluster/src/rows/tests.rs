@@ -90,6 +90,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         namespace_fault: None,
         unlisted_ports: Vec::new(),
         has_bound_target: false,
+        is_beside_gateway: false,
         extras: Default::default(),
     }
 }
@@ -180,6 +181,7 @@ fn the_largest_row_fits_a_packet() {
         namespace_fault: Some(model::row::NamespaceFault::NoWayOut),
         unlisted_ports: vec![(Proto::Tcp, 65_000); EndpointRow::MAX_UNLISTED],
         has_bound_target: true,
+        is_beside_gateway: true,
         extras,
         service: Some(name(&"s".repeat(63))),
         ..endpoint()

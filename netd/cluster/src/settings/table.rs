@@ -300,6 +300,19 @@ pub(super) const TABLE: &[Setting] = &[
         check: |_, _| Ok(()),
     },
     Setting {
+        key: "https-access-log",
+        range: "on or off",
+        default: "on",
+        example: "off",
+        help: "whether the proxy's nodes store each request with its client's address; off also deletes the stored ones",
+        set: |fields, value| {
+            fields.access_log_off = !parse_switch(value)?;
+            Some(())
+        },
+        show: |fields| Some(if fields.access_log_off { "off" } else { "on" }.to_owned()),
+        check: check_access_log,
+    },
+    Setting {
         key: "https-image",
         range: "the name of an image",
         default: DEFAULT_IMAGE,
@@ -409,4 +422,12 @@ fn check_protection(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiEr
         return Ok(());
     }
     crate::upgrade::require(intent, Release(0, 6), "protection=strict")
+}
+
+/// Refuses `https-access-log=off` while a node may run release 0.5, which would go on storing requests.
+fn check_access_log(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {
+    if !fields.access_log_off {
+        return Ok(());
+    }
+    crate::upgrade::require(intent, Release(0, 6), "https-access-log=off")
 }

@@ -46,6 +46,7 @@ fn settings_are_read_as_people_type_them() {
             Some("node.labels.Edge==1,node.role==worker"),
         ),
         ("https-constraints", "edge", None),
+        ("https-access-log", "never", None),
         ("colour", "red", None),
     ] {
         let found = parse(key, value).ok().map(|change| change.show());

@@ -283,6 +283,9 @@ pub enum Command {
         #[serde(with = "model::json_text")]
         survivor: Box<Survivor>,
     },
+    /// Rolls a failed update back to a specification that keeps its guards. Has no effect on another generation.
+    /// Since release 0.6, where it replaces [`RolloutEnd::RolledBack`].
+    RollBackTo(GuardedRollback),
 }
 
 impl Command {
@@ -352,6 +355,7 @@ impl Command {
             | Command::Rebalance { service: name, .. }
             | Command::Publish { service: name, .. }
             | Command::Unpublish { service: name, .. }
+            | Command::RollBackTo(GuardedRollback { service: name, .. })
             | Command::EndRollout { service: name, .. } => Some(name),
             _ => None,
         }
@@ -409,6 +413,7 @@ impl Command {
             | Command::Volumes(_)
             | Command::LiftFence(_)
             | Command::Meet { .. }
+            | Command::RollBackTo(_)
             | Command::SetFields { .. } => true,
             _ => false,
         }
@@ -433,6 +438,7 @@ impl Command {
                 needs(model::task_data::RELEASE, "unnamed_volumes")
             }
             Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => needs(Release(0, 4), "register"),
+            Command::RollBackTo(_) => needs(GuardedRollback::RELEASE, "rollback"),
             // Older nodes would start the slots all the same.
             Command::EndTasks { .. } => needs(Release(0, 3), "ends"),
             _ => None,
@@ -474,6 +480,28 @@ pub enum RolloutEnd {
     Paused,
     /// Too many tasks failed, and the service rolls back. It pauses instead if there is no previous spec.
     RolledBack,
+}
+
+/// Body of [`Command::RollBackTo`].
+///
+/// The leader computes the specification, so that a later release can keep further guards and still replay this log.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GuardedRollback {
+    pub service: Name,
+    /// The generation that has failed.
+    pub generation: u64,
+    /// The revision of the service from which `spec` was computed.
+    pub seen: u64,
+    pub spec: ServiceSpec,
+    /// Why the update has failed.
+    pub reason: String,
+    /// Names each guard that `spec` has beyond the previous specification.
+    pub kept: Vec<String>,
+}
+
+impl GuardedRollback {
+    /// The first format that has this command.
+    pub const RELEASE: Release = Release(0, 6);
 }
 
 /// Body of [`Command::InitCluster`].

@@ -71,8 +71,8 @@ fn check_lists(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         is_variable_name,
         "--env-unset NAME",
     )?;
-    model::link_local::check(&fields.allow_link_local)
-        .map_err(|why| CommandRefusal::invalid(why, "name single addresses in 169.254.0.0/16"))
+    model::link_local::check(&model::link_local::opened(fields).collect())
+        .map_err(|why| CommandRefusal::invalid(why, model::link_local::HINT))
 }
 
 /// Refuses the settings of containers in a service without an image.

@@ -15,7 +15,7 @@ use model::{
 
 use super::{Applied, CommandRefusal, State};
 use crate::{
-    addresses::{AddressChange, AddressSpace, Allocator, Demand},
+    addresses::{AddressChange, AddressSpace, Allocator, Demand, pause},
     ipam::BLOCK_QUARANTINE_MS,
     outside_peers,
 };
@@ -53,6 +53,11 @@ impl State {
         self.intent.fields.ledgers.contains_key(&vni)
     }
 
+    /// The log time up to which the quarantines of a network's addresses have run. It stands still during a [`pause`].
+    pub(super) fn quarantine_clock(&self, vni: Vni) -> u64 {
+        pause::quarantine_clock(&self.intent, vni, self.now_ms)
+    }
+
     /// The offsets of a network at which nodes talk to outside machines.
     pub(super) fn peer_offsets(&self, vni: Vni) -> BTreeSet<u32> {
         let network = self.intent.network_by_vni(vni);
@@ -83,10 +88,10 @@ impl State {
         };
 
         if let Some(pools) = self.nets.get(&vni) {
-            for (offset, left_ms) in pools.vips.quarantined(self.now_ms) {
+            for (offset, left_ms) in pools.vips.quarantined(self.quarantine_clock(vni)) {
                 allocator.quarantine(offset, left_ms);
             }
-            for (block, _) in pools.blocks.quarantined(self.now_ms) {
+            for (block, _) in pools.blocks.quarantined(self.quarantine_clock(vni)) {
                 allocator.release_block(block);
             }
             for (name, service) in &intent.services {

@@ -90,8 +90,8 @@ use crate::{
 
 pub use annotations::has_room_for;
 pub use command::{
-    Applied, CodecError, Command, Envelope, InitCluster, JobEnds, MAX_COMMAND, NewNode, NodeUpdate, Retired,
-    RolloutEnd, Secret,
+    Applied, CodecError, Command, Envelope, GuardedRollback, InitCluster, JobEnds, MAX_COMMAND, NewNode, NodeUpdate,
+    Retired, RolloutEnd, Secret,
 };
 pub use conf_change::{ConfChange, ConfStep, FOUNDER};
 pub use egress::missing_gateway;
@@ -333,6 +333,7 @@ impl State {
                 end,
                 message,
             } => self.end_rollout(index, service, *generation, *end, message),
+            Command::RollBackTo(rollback) => self.roll_back_to(index, rollback),
             Command::Release { service, node, slots } => self.release_leaving_slots(index, service, *node, slots),
             Command::RemoveService { name } => self.remove_service(index, name),
             Command::Publish { service, port } => self.publish(index, service, *port),

@@ -334,14 +334,14 @@ impl State {
                 .into_iter()
                 .map(|offset| offset / model::intent::BLOCK),
         );
-        let now = self.now_ms;
+        let clock = self.quarantine_clock(vni);
         let Some(pools) = self.nets.get_mut(&vni) else {
             return Err(CommandRefusal::not_found(
                 format!("there is no network with VNI {vni}"),
                 "netctl network ls",
             ));
         };
-        let Some(number) = pools.blocks.take_if(now, |block| !with_peers.contains(&block)) else {
+        let Some(number) = pools.blocks.take_if(clock, |block| !with_peers.contains(&block)) else {
             let total = pools.blocks.size();
             let network = self.intent.network_by_vni(vni);
             let name = network.map_or_else(|| vni.to_string(), |(name, _)| name.to_string());
@@ -387,9 +387,10 @@ impl State {
             blocks.retain(|block, _| !released.contains(block));
         }
         intent.blocks.retain(|_, blocks| !blocks.is_empty());
+        let clock = self.quarantine_clock(vni);
         if let Some(pools) = self.nets.get_mut(&vni) {
             for block in released {
-                pools.blocks.release(block, now, BLOCK_QUARANTINE_MS);
+                pools.blocks.release_by_clock(block, now, BLOCK_QUARANTINE_MS, clock);
             }
         }
         Ok(Applied::Done)

@@ -167,8 +167,11 @@ impl State {
         intent.blocks.retain(|_, blocks| !blocks.is_empty());
 
         for (vni, number) in freed {
+            let clock = self.quarantine_clock(vni);
             if let Some(pools) = self.nets.get_mut(&vni) {
-                pools.blocks.release(number, self.now_ms, BLOCK_QUARANTINE_MS);
+                pools
+                    .blocks
+                    .release_by_clock(number, self.now_ms, BLOCK_QUARANTINE_MS, clock);
             }
         }
     }

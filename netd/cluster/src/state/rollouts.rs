@@ -8,10 +8,11 @@
 use model::{
     Name, NodeId, ServiceSpec,
     fields::Patch,
+    https::routes_of,
     intent::{Pending, Rollout, RolloutState, Service, SlotSet},
 };
 
-use super::{Applied, Cause, CommandRefusal, RolloutEnd, State};
+use super::{Applied, Cause, CommandRefusal, GuardedRollback, RolloutEnd, State};
 use crate::placement::slots::{intersection, minus, union_all};
 
 /// Maximum number of old templates in one rollout. This limits how many updates can interrupt each other.
@@ -143,6 +144,47 @@ impl State {
         Ok(applied)
     }
 
+    /// Ends a failed update with the specification that the leader has computed. Pauses if that is invalid.
+    pub(super) fn roll_back_to(&mut self, index: u64, rollback: &GuardedRollback) -> Result<Applied, CommandRefusal> {
+        let name = &rollback.service;
+        let Some(old) = self.service_in_rollout(name, rollback.generation).cloned() else {
+            return Ok(Applied::Unchanged);
+        };
+        if old.changed != rollback.seen {
+            return Err(changed_meanwhile(name, old.changed, rollback.seen));
+        }
+        self.check_added_routes_are_free(&old.spec, &rollback.spec)?;
+
+        let mut message: String = rollback.reason.chars().take(MAX_MESSAGE_CHARS).collect();
+        if let Err(refusal) = self.put_service(index, name, rollback.spec.clone(), Some(old)) {
+            message.push_str(&format!("; it cannot go back: {}", refusal.message));
+            return self.end_rollout(index, name, rollback.generation, RolloutEnd::Paused, &message);
+        }
+
+        if !rollback.kept.is_empty() {
+            message.push_str(&format!("; the rollback keeps {}", rollback.kept.join(", and ")));
+        }
+        // The failed spec must not become the next rollback target.
+        self.mark_as_rollback(index, name, None, message);
+        Ok(Applied::Done)
+    }
+
+    /// Refuses a rollback if another service has taken one of its routes since the leader planned it.
+    fn check_added_routes_are_free(&self, old: &ServiceSpec, new: &ServiceSpec) -> Result<(), CommandRefusal> {
+        let held = routes_of(old);
+        for key in routes_of(new).keys().filter(|key| !held.contains_key(key)) {
+            let mut services = self.intent.services.iter();
+            if let Some((holder, _)) = services.find(|(_, other)| routes_of(&other.spec).contains_key(key)) {
+                return Err(CommandRefusal::conflict(
+                    Cause::new("in_use", "service", holder),
+                    format!("https://{key} leads to the service {holder}"),
+                    "netctl https ls",
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Marks the rollout that just started as a rollback, and makes `previous` the target of the next one.
     fn mark_as_rollback(&mut self, index: u64, name: &Name, previous: Option<ServiceSpec>, message: String) {
         let Some(service) = self.intent_mut(index).services.get_mut(name) else {
@@ -243,6 +285,13 @@ impl State {
                 Some(Err(e)) => message.push_str(&format!("; it cannot go back: {}", e.message)),
                 None => message.push_str("; there is nothing to go back to"),
             }
+        }
+
+        // The message of a rollback names the guards that it has kept, which may be the cause of its own trouble.
+        let earlier = old.rollout.as_ref().map_or("", |rollout| &rollout.message);
+        let keeps_guards = model::format::of(&self.intent) >= GuardedRollback::RELEASE;
+        if keeps_guards && is_rollback && !message.is_empty() && !earlier.is_empty() {
+            message.push_str(&format!("; the update had failed too: {earlier}"));
         }
 
         let Some(service) = self.intent_mut(index).services.get_mut(name) else {

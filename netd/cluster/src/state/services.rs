@@ -394,9 +394,10 @@ impl State {
     fn allocate_vip(&mut self, name: &Name, allocated: &mut AllocatedForService) -> Result<Vip, CommandRefusal> {
         let network = self.network(name)?.clone();
         let peers = self.peer_offsets(network.vni);
+        let clock = self.quarantine_clock(network.vni);
         let offset = self.nets.get_mut(&network.vni).and_then(|pools| {
-            let harmless = pools.vips.take_if(self.now_ms, |offset| !peers.contains(&offset));
-            harmless.or_else(|| pools.vips.take(self.now_ms))
+            let harmless = pools.vips.take_if(clock, |offset| !peers.contains(&offset));
+            harmless.or_else(|| pools.vips.take(clock))
         });
         let Some(offset) = offset else {
             return Err(CommandRefusal::conflict(
@@ -431,8 +432,9 @@ impl State {
             return;
         };
         let offset = network.offset(vip.v4);
+        let clock = self.quarantine_clock(network.vni);
         if let (Some(offset), Some(pools)) = (offset, self.nets.get_mut(&network.vni)) {
-            pools.vips.release(offset, now, QUARANTINE_MS);
+            pools.vips.release_by_clock(offset, now, QUARANTINE_MS, clock);
         }
     }
 }

@@ -199,6 +199,7 @@ impl ChangingView {
             namespace_fault: None,
             unlisted_ports: Vec::new(),
             has_bound_target: false,
+            is_beside_gateway: false,
             extras: Default::default(),
         };
         if has_alias {

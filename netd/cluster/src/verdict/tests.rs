@@ -78,6 +78,7 @@ impl World {
                 namespace_fault: None,
                 unlisted_ports: Vec::new(),
                 has_bound_target: false,
+                is_beside_gateway: false,
                 extras: Default::default(),
             });
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

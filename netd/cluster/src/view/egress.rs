@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use model::{Intent, Name, NodeId, Vni, intent::Service, reasons::Problem, spec::Egress};
+use model::{Intent, Name, NodeId, Release, Vni, format, intent::Service, reasons::Problem, spec::Egress};
 
 use super::{
     EndpointFact, changed_endpoints, changed_nodes, endpoints,
@@ -25,21 +25,40 @@ pub fn users(intent: &Intent) -> impl Iterator<Item = (&Name, &Service, &Egress)
 /// The addresses that are certain to belong to nodes, so that traffic to them stays inside the cluster.
 ///
 /// That excludes the further addresses in a confined worker's row. By naming partners' addresses there, such a worker
-/// could otherwise make other nodes send to them from their own. Its addresses for the tunnel and for gossip count,
-/// although they are its own word too: a false one cuts it off from the cluster, which shows in the status.
+/// could otherwise make other nodes send to them from their own. Its addresses for the tunnel and for gossip count
+/// only if the leader has confirmed them, in `address_claims`.
 pub fn proven_node_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr> {
     let mut addresses = BTreeSet::from_iter(intent.fields.cluster.addresses.keys().copied());
     addresses.extend(users(intent).flat_map(|(_, _, egress)| egress.addresses()));
 
     for (id, node) in &intent.nodes {
-        addresses.extend(node.machine.address);
-        let Some(row) = node_row(facts, *id) else { continue };
-        addresses.extend([row.datapath_addr, row.gossip.ip()]);
-        if !intent.is_confined(*id) {
+        let row = node_row(facts, *id);
+        let in_row = row.into_iter().flat_map(|row| [row.datapath_addr, row.gossip.ip()]);
+        let claimed = in_row.chain(node.machine.address);
+        addresses.extend(claimed.filter(|address| is_credible(intent, *id, *address)));
+
+        if let Some(row) = row
+            && !intent.is_confined(*id)
+        {
             addresses.extend(&row.other_addresses);
         }
     }
     addresses
+}
+
+/// Whether the cluster's format can store the address from which a worker connects.
+pub(crate) fn stores_sources(intent: &Intent) -> bool {
+    format::of(intent) >= Release(0, 6)
+}
+
+/// Whether other nodes may believe `node` that `address` is that of its tunnel or of its gossip.
+pub(crate) fn is_credible(intent: &Intent, node: NodeId, address: IpAddr) -> bool {
+    if !intent.is_confined(node) || !stores_sources(intent) {
+        return true;
+    }
+
+    let reported = intent.nodes.get(&node).and_then(|node| node.machine.address);
+    intent.fields.node(node).connects_from.or(reported) == Some(address)
 }
 
 /// Returns the living node that has an egress address.

@@ -10,6 +10,7 @@ pub mod gateways;
 pub mod holders;
 pub mod kept_ports;
 mod locality;
+pub mod port_hosts;
 pub mod trusted_addresses;
 pub mod ways_out;
 

@@ -22,6 +22,7 @@ pub fn is_outside(intent: &Intent, facts: &Facts, address: IpAddr) -> bool {
     is_routable_unicast(address)
         && overlay_containing(intent, address).is_none()
         && !proven_node_addresses(intent, facts).contains(&address)
+        && !model::link_local::closed_metadata(intent).contains(&address)
 }
 
 /// Lists the way through a service's gateway, or else one way for each address family that its tasks can send outside.

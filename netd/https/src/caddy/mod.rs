@@ -45,7 +45,7 @@ pub(crate) fn config(intent: &Intent, routes: &Routes, networks: &[Name]) -> Val
     let files = json!({"handle": [{"handler": "file_server", "root": RUN_DIR}]});
     let mut config = json!({
         "admin": {"listen": format!("unix/{RUN_DIR}/.admin.sock"), "config": {"persist": false}},
-        "logging": telemetry::logging(),
+        "logging": telemetry::logging(&intent.fields.cluster),
         "apps": {
             "tls": {"automation": {
                 "policies": certificate_policies(routes),
@@ -74,6 +74,7 @@ fn public_server(intent: &Intent, routes: &Routes, networks: &[Name]) -> Value {
         reload::close_connections(),
         own_paths(routes),
         redirect_to_https(routes, trusted_proxies),
+        reverse_proxy::drop_lookalike_headers(),
     ];
     caddy_routes.extend(route::refuse_dot_segments(routes));
     let mut ordered = Vec::from_iter(routes.loadable());

@@ -17,19 +17,41 @@ const START_ALLOWANCE_MS: u64 = 30_000;
 /// Cloudflare and most clients give up soon after this.
 const MAX_WAIT_MS: u64 = 90_000;
 
-/// Headers by which a client could claim another origin, and that the proxy does not set itself. Some servers read `_`
-/// as `-`, so those spellings go too. Caddy takes a final `*` for any text.
+/// Headers by which a client could claim another origin, and that the proxy does not set itself.
 const FORGEABLE_HEADERS: &[&str] = &[
     "X-Forwarded-Port",
     "X-Forwarded-Protocol",
     "X-Forwarded-Scheme",
     "X-Forwarded-Ssl",
-    "X_Forwarded*",
-    "X-Forwarded_*",
-    "X_Real_Ip",
-    "X_Real-Ip",
-    "X-Real_Ip",
 ];
+
+/// Besides `-`, ordinary headers have these in their names. PHP reads all three alike.
+const USUAL_SEPARATORS: &str = "_.";
+/// The other punctuation that a name may have (RFC 9110 5.6.2). Some servers of CGI read all of it like `-` too.
+const UNUSUAL_SEPARATORS: &str = "!#$%&'*+^`|~";
+
+/// Returns a route that drops each header which an application could mistake for one of the proxy's, such as
+/// `X.Forwarded.User`. It answers no request.
+///
+/// Caddy takes `*` for any text, but only at either end of a name, and scans all headers for each such pattern. So a
+/// name with unusual punctuation is dropped whatever its words are, which needs the fewest patterns.
+pub(super) fn drop_lookalike_headers() -> Value {
+    let mut names = Vec::from_iter(UNUSUAL_SEPARATORS.chars().map(|separator| format!("*{separator}*")));
+    for separator in USUAL_SEPARATORS.chars() {
+        names.extend([
+            format!("X{separator}Forwarded*"),
+            format!("X-Forwarded{separator}*"),
+            format!("X{separator}Real-Ip"),
+            format!("X-Real{separator}Ip"),
+        ]);
+        names.extend(
+            USUAL_SEPARATORS
+                .chars()
+                .map(|second| format!("X{separator}Real{second}Ip")),
+        );
+    }
+    json!({"handle": [{"handler": "headers", "request": {"delete": names}}]})
+}
 
 pub(super) fn handler(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSpec, upstream: &Upstream) -> Value {
     json!({

@@ -2,7 +2,7 @@
 //!
 //! [`crate::traffic::LoggedRequest`] parses the lines that are configured here.
 
-use model::https::RouteKey;
+use model::{fields::ClusterFields, https::RouteKey};
 use serde_json::{Value, json};
 
 use crate::{
@@ -16,9 +16,17 @@ const FILE_MIB: u32 = 4;
 const OLD_FILES: u32 = 3;
 /// The parts of a request's target that can hold a password: the authority of an absolute URL, and the query.
 const PRIVATE_PARTS_OF_TARGET: &str = r"^[^/?]*://[^/?]*|\?.*";
+/// The fields that say who has asked for what. The figures of a route need none of them.
+const PERSONAL_FIELDS: [&str; 5] = [
+    "request>client_ip",
+    "request>remote_ip",
+    "request>remote_port",
+    "request>uri",
+    "agent",
+];
 
 /// Returns the top-level `logging`. Requests go to a file, and Caddy's other messages to standard error.
-pub(super) fn logging() -> Value {
+pub(super) fn logging(settings: &ClusterFields) -> Value {
     let access_file = json!({
         "output": "file",
         "filename": format!("{RUN_DIR}/{LOG_DIRECTORY}/{LOG_FILE}"),
@@ -37,16 +45,21 @@ pub(super) fn logging() -> Value {
     });
 
     json!({"logs": {
-        "default": {"exclude": [ACCESS_LOGGER], "encoder": without_secrets(json!({"format": "json"}))},
-        "access": {"include": [ACCESS_LOGGER], "writer": access_file, "encoder": without_secrets(access_format)},
+        "default": {"exclude": [ACCESS_LOGGER], "encoder": without_secrets(json!({"format": "json"}), settings)},
+        "access": {"include": [ACCESS_LOGGER], "writer": access_file, "encoder": without_secrets(access_format, settings)},
     }})
 }
 
 /// Wraps an encoder in a filter. Caddy itself hides only four headers, but any header can carry a key.
-fn without_secrets(encoder: Value) -> Value {
+fn without_secrets(encoder: Value, settings: &ClusterFields) -> Value {
     let mut fields = json!({"request>uri": {"filter": "regexp", "regexp": PRIVATE_PARTS_OF_TARGET, "value": ""}});
     for name in ["request>headers", "resp_headers", "user_id", "request>tls"] {
         fields[name] = json!({"filter": "delete"});
+    }
+    if settings.access_log_off {
+        for name in PERSONAL_FIELDS {
+            fields[name] = json!({"filter": "delete"});
+        }
     }
     json!({"format": "filter", "wrap": encoder, "fields": fields})
 }

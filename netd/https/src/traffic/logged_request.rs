@@ -40,14 +40,22 @@ struct Line {
 
 #[derive(Deserialize)]
 struct Request {
+    /// This and `uri` are missing while the access log is off.
+    #[serde(default)]
     client_ip: String,
     proto: String,
     method: String,
     host: String,
+    #[serde(default)]
     uri: String,
 }
 
 impl LoggedRequest {
+    /// Whether Caddy wrote the line while the access log was off. Such a request is counted, but never stored.
+    pub fn is_anonymous(&self) -> bool {
+        self.record.client.is_empty()
+    }
+
     /// Parses one line, and cuts the texts that a client can make long.
     pub fn parse(line: &[u8]) -> Result<LoggedRequest, serde_json::Error> {
         let line: Line = serde_json::from_slice(line)?;

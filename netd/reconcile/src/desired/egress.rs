@@ -49,6 +49,9 @@ impl EgressInputs<'_> {
 
         if !plan.restricted.is_empty() || !plan.remote_clients.is_empty() {
             plan.node_addresses = &proven_node_addresses(self.intent, self.facts) | &self.host.addresses;
+            // These stand for the task's own node. By a way out, it would get the credentials of another one.
+            plan.node_addresses
+                .extend(model::link_local::closed_metadata(self.intent));
         }
         plan
     }

@@ -95,7 +95,9 @@ pub fn desired_overlay(
         egress: host.egress.clone(),
         remotes: remotes.collect(),
         protection: host.protection.clone(),
+        closed_metadata: model::link_local::closed_metadata(intent),
         nat64: super::nat64::is_active(intent, host),
+        filters_ports: intent.fields.cluster.strict_protection,
     }
 }
 
@@ -202,10 +204,9 @@ pub(crate) fn desired_endpoint(
     }
 
     let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
-    let link_local_resolvers = endpoint.dns.iter().filter_map(|server| match server {
-        IpAddr::V4(server) if server.is_link_local() && !network.internal => Some(*server),
-        _ => None,
-    });
+    let resolvers = endpoint.dns.iter().copied();
+    let link_local_resolvers =
+        resolvers.filter(|server| model::link_local::can_be_closed(*server) && !network.internal);
     Some(overlay::OverlayEndpoint {
         vni: endpoint.vni,
         netns: endpoint.netns.clone(),
@@ -222,7 +223,7 @@ pub(crate) fn desired_endpoint(
         link_local_resolvers: link_local_resolvers.collect(),
         is_proxy: model::proxy_reach::is_proxy_endpoint(endpoint.service.as_ref(), &endpoint.network),
         open_link_local: match service {
-            Some(service) if !network.internal => service.spec.fields.allow_link_local.clone(),
+            Some(service) if !network.internal => model::link_local::opened(&service.spec.fields).collect(),
             _ => Default::default(),
         },
     })

@@ -26,16 +26,12 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
             .as_ref()
             .map_or(u32::MAX, |node| overlay::network_mtu(network, node)),
     });
-    let open_link_local = desired.endpoints.values().flat_map(|endpoint| {
-        endpoint
-            .open_link_local
-            .iter()
-            .filter_map(|to| Some((endpoint.v4?, *to)))
-    });
-    let link_local_resolvers = desired.endpoints.values().flat_map(|endpoint| {
-        let resolvers = endpoint.link_local_resolvers.iter();
-        resolvers.filter_map(|to| Some((endpoint.v4?, *to)))
-    });
+    let endpoints = desired.endpoints.values();
+    let open_link_local = endpoints
+        .clone()
+        .flat_map(|endpoint| pair_with_sources(endpoint, &endpoint.open_link_local));
+    let link_local_resolvers =
+        endpoints.flat_map(|endpoint| pair_with_sources(endpoint, &endpoint.link_local_resolvers));
     let published = lowered.published.iter().map(|(key, entry)| rules::Published {
         transport: key.proto.into(),
         port: key.port,
@@ -70,11 +66,23 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         published: published.collect(),
         ranges: lowered.ranges.clone(),
         nat64_device: desired.nat64.then(|| names::NAT64.to_owned()),
+        closed_metadata: desired.closed_metadata.clone(),
         open_link_local: open_link_local.collect(),
         link_local_resolvers: link_local_resolvers.collect(),
         proxy: proxy::host_rules(desired, lowered),
         egress: egress_rules_with_bars(&desired.egress),
     }
+}
+
+/// Pairs each of `destinations` with the endpoint's address of that family, if it has one.
+fn pair_with_sources(
+    endpoint: &overlay::OverlayEndpoint,
+    destinations: &BTreeSet<IpAddr>,
+) -> impl Iterator<Item = (IpAddr, IpAddr)> {
+    destinations.iter().filter_map(|to| match to {
+        IpAddr::V4(_) => Some((endpoint.v4?.into(), *to)),
+        IpAddr::V6(_) => Some((endpoint.v6?.into(), *to)),
+    })
 }
 
 /// The host's addresses, for ports that masquerade. Empty without such a port, so that other changes of the host's

@@ -12,6 +12,7 @@ use ebpf_abi::{Backend, SvcKey, SvcVal};
 use kernel::bpf::{BpfError, DataPath};
 use mesh::ebpf::{AppliedMaps, MapStep, ObservedMaps, PurgeQueue};
 
+use super::filtered_ports::FilteredPorts;
 use crate::{
     desired::{MeshFollower, ViewInputs},
     error::KernelError,
@@ -24,6 +25,13 @@ use crate::{
 /// A purge walks all flows. The pause between two grows by this much with each backend, up to the limit.
 const PURGE_PAUSE_PER_BACKEND: Duration = Duration::from_micros(50);
 const PURGE_PAUSE_LIMIT: Duration = Duration::from_secs(5);
+
+/// The host's rules that depend on the published ports.
+#[derive(Default)]
+pub(super) struct PortRules {
+    pub(super) nat64: Nat64Rules,
+    pub(super) filtered: FilteredPorts,
+}
 
 /// Maps that match a view, so that the next pass handles only changed services.
 pub(super) struct BalancingMaps {
@@ -39,7 +47,7 @@ impl BalancingMaps {
     pub(super) fn write(
         datapath: &mut DataPath,
         growth: &mut MapGrowth,
-        nat64: &mut Nat64Rules,
+        rules: &mut PortRules,
         view: ViewInputs,
         sweep: &mut AffinitySweep,
         only_add: bool,
@@ -48,11 +56,14 @@ impl BalancingMaps {
         let earlier_problems = outcome.problems.len();
         let mesh = MeshFollower::new(view);
         let wanted = mesh.whole();
-        nat64.set_services(&wanted);
+        rules.nat64.set_services(&wanted);
+        rules.filtered.set_services(&wanted);
+        rules.filtered.add_new_ports(datapath, only_add, outcome)?;
         let observed = apply_balancing(datapath, growth, &wanted, only_add, outcome)?;
         if only_add {
             return Ok(None);
         }
+        rules.filtered.remove_old_ports(datapath, outcome)?;
 
         let is_complete = outcome.problems.len() == earlier_problems;
         let applied = is_complete.then(|| AppliedMaps::new(&wanted, observed));
@@ -73,15 +84,21 @@ impl BalancingMaps {
     pub(super) fn follow(
         mut self,
         datapath: &mut DataPath,
-        nat64: &mut Nat64Rules,
+        rules: &mut PortRules,
         now: &ViewInputs,
         sweep: &mut AffinitySweep,
         outcome: &mut PassOutcome,
     ) -> Result<Option<BalancingMaps>, BpfError> {
         let local_endpoints_changed = now.host.ifindex != self.view().host.ifindex;
-        let change = self.mesh.follow(now);
+        let mut change = self.mesh.follow(now);
+        if let Some(services) = &change
+            && !rules.filtered.replace_services(&services.before, &services.after)
+        {
+            // The ports of other services may be filtered now, so all must be planned.
+            change = None;
+        }
         if let Some(change) = &change {
-            nat64.replace_services(&change.before, &change.after);
+            rules.nat64.replace_services(&change.before, &change.after);
         }
         let must_purge_first = match &change {
             Some(change) => self.retired.conflicts_with(&change.after),
@@ -97,7 +114,9 @@ impl BalancingMaps {
             return Ok(None);
         };
         self.retired.defer(&mut steps);
+        rules.filtered.add_new_ports(datapath, false, outcome)?;
         self.apply(datapath, &steps, outcome)?;
+        rules.filtered.remove_old_ports(datapath, outcome)?;
         sweep.note_change(Some(&change.before), change.after);
 
         // A new local endpoint may reuse a removed backend's address, and must not receive its flows even if it is no

@@ -20,6 +20,8 @@ pub(super) struct DetourRules {
     table: Option<DetourTable>,
     /// Whether the rules were wanted at the last attempt to write them. `None` forces a comparison.
     attempted: Option<bool>,
+    /// Whether the rules also serve filtered ports.
+    filters_ports: bool,
     /// Why that attempt failed.
     warning: Option<String>,
 }
@@ -27,6 +29,12 @@ pub(super) struct DetourRules {
 impl DetourRules {
     pub(super) fn request_resync(&mut self) {
         self.attempted = None;
+    }
+
+    pub(super) fn set_filters_ports(&mut self, filters_ports: bool) {
+        if std::mem::replace(&mut self.filters_ports, filters_ports) != filters_ports {
+            self.request_resync();
+        }
     }
 
     /// Writes or removes the rules. The programs use them only while they exist.
@@ -64,7 +72,7 @@ impl DetourRules {
             Some(table) => table,
             None => self.table.insert(DetourTable::open()?),
         };
-        table.apply(families)
+        table.apply(families, self.filters_ports)
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod balancing;
 mod detour;
+mod filtered_ports;
 mod objects;
 
 use std::{
@@ -14,19 +15,22 @@ use std::{
     time::Instant,
 };
 
-use balancing::BalancingMaps;
+use balancing::{BalancingMaps, PortRules};
 use cluster::rows::Facts;
 use detour::DetourRules;
 use ebpf_abi::options::SVC_LEAST_LOADED;
+use filtered_ports::FilteredPorts;
 use kernel::{
     bpf::{self, BpfError, DataPath},
     fabric,
 };
+use mesh::filtered_ports::ConcernedPorts;
 use model::{Intent, api::DatapathLocation};
 use netd_agent::datapath::RuleLocations;
 use objects::{OverlayMaps, apply_objects, follow_objects};
 
 use crate::{
+    client_checks,
     desired::{ViewInputs, egress::egress_rules},
     egress::{EgressTable, WithheldRows},
     error::KernelError,
@@ -38,7 +42,7 @@ use crate::{
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
     rule_locations,
-    stale::AffinitySweep,
+    stale::{AffinitySweep, ConntrackSweep},
 };
 
 /// Kernel handles of the eBPF data path.
@@ -52,7 +56,7 @@ pub(crate) struct Ebpf {
     /// Forces the next pass to reread the maps.
     caches_stale: bool,
     timeouts: NetworkTimeouts,
-    nat64: Nat64Rules,
+    port_rules: PortRules,
     detour: DetourRules,
     egress_table: EgressTable,
     withheld: WithheldRows,
@@ -83,7 +87,7 @@ impl Ebpf {
             growth,
             caches_stale: false,
             timeouts: NetworkTimeouts::default(),
-            nat64: Nat64Rules::default(),
+            port_rules: PortRules::default(),
             detour: DetourRules::default(),
             egress_table: EgressTable::default(),
             withheld: WithheldRows::default(),
@@ -97,6 +101,7 @@ impl Ebpf {
     /// Makes the next pass read the maps instead of trusting its cached copy.
     pub(crate) fn invalidate_caches(&mut self) {
         self.caches_stale = true;
+        self.port_rules.filtered.request_resync();
         self.growth.clear_failure();
     }
 
@@ -128,7 +133,18 @@ impl Ebpf {
 
     /// The ports that the host's rules forward to the translator, if those rules have changed since the last call.
     pub(crate) fn take_changed_ports(&mut self) -> Option<mesh::stale::ForwardedPorts> {
-        self.nat64.take_changed_ports()
+        self.port_rules.nat64.take_changed_ports()
+    }
+
+    pub(crate) fn report_filtered_ports(&mut self, sweep: &mut ConntrackSweep) {
+        self.port_rules.filtered.report_changes(sweep);
+    }
+
+    /// Names the port numbers whose clients must pass the host's forwarding rules, from the next pass on.
+    pub(crate) fn set_concerned_ports(&mut self, concerned: &ConcernedPorts) {
+        if self.port_rules.filtered.set_named_ports(concerned) {
+            self.balancing = None;
+        }
     }
 
     fn purge_due(&self) -> Option<Instant> {
@@ -138,7 +154,8 @@ impl Ebpf {
     /// Makes the next pass resync all objects.
     pub(crate) fn request_resync(&mut self) {
         self.resync_due = true;
-        self.nat64.request_resync();
+        self.port_rules.nat64.request_resync();
+        self.port_rules.filtered.request_resync();
         self.detour.request_resync();
     }
 
@@ -193,6 +210,7 @@ impl Ebpf {
         // Remove programs first, while their targets still exist.
         bpf::remove(bpffs)?;
         Nat64Rules::default().remove()?;
+        FilteredPorts::default().remove()?;
         DetourRules::default().remove()?;
         EgressTable::default().remove()?;
         Ok(failed_steps(&fabric::reconcile(&overlay::DesiredOverlay::default())?))
@@ -202,7 +220,7 @@ impl Ebpf {
     pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
         self.last_clean = None;
         self.balancing = None;
-        self.nat64.remove()?;
+        self.port_rules.nat64.remove()?;
         let round = fabric::reconcile(&overlay::DesiredOverlay::default())?;
         for failure in failed_steps(&round) {
             tracing::warn!("{failure}");
@@ -213,6 +231,7 @@ impl Ebpf {
             datapath.unload()?;
         }
         self.detour.remove()?;
+        self.port_rules.filtered.remove()?;
         Ok(())
     }
 
@@ -245,6 +264,7 @@ impl Ebpf {
 
         let timeouts = self.timeouts.update(pass.intent);
         if !only_add {
+            self.port_rules.filtered.remove_if_unneeded(datapath, outcome)?;
             let changes = datapath.balancing.timeouts.sync(&timeouts)?;
             if !changes.is_empty() {
                 outcome.writes += 1;
@@ -273,22 +293,25 @@ impl Ebpf {
         // Like the packet filter, the rules turn conntrack on, which a node without networks does not need.
         let has_networks = !overlay.desired.networks.is_empty();
         if has_networks || !only_add {
+            self.detour.set_filters_ports(overlay.desired.filters_ports);
             self.detour.pass(datapath, has_networks, outcome)?;
         }
         outcome.mtu = overlay.desired.node.as_ref().map_or(0, |node| node.mtu);
         outcome.warnings.extend_from_slice(&warnings);
         pass.host.ifindex.clone_from(&outcome.attached);
 
+        client_checks::apply(&mut datapath.client_checks, pass, outcome);
+
         let now = pass.view();
         let services_removed = may_have_removed_services(self.balancing.as_ref(), &now.intent);
         if let Some(balancing) = self.balancing.take() {
-            self.balancing = balancing.follow(datapath, &mut self.nat64, &now, &mut self.stale_flows, outcome)?;
+            self.balancing = balancing.follow(datapath, &mut self.port_rules, &now, &mut self.stale_flows, outcome)?;
         }
         if self.balancing.is_none() {
             self.balancing = BalancingMaps::write(
                 datapath,
                 &mut self.growth,
-                &mut self.nat64,
+                &mut self.port_rules,
                 now.clone(),
                 &mut self.stale_flows,
                 only_add,
@@ -299,7 +322,7 @@ impl Ebpf {
             .warnings
             .extend(self.balancing.as_ref().and_then(BalancingMaps::warning));
         outcome.warnings.extend(self.stale_flows.warning());
-        self.nat64.apply(&now, only_add, outcome);
+        self.port_rules.nat64.apply(&now, only_add, outcome);
         if services_removed {
             // Counters and turns are keyed by a service's index, which a new service may reuse.
             datapath.sweep_flow_counters()?;
@@ -340,10 +363,10 @@ impl Ebpf {
             let now = balancing.view().with(intent, facts);
             // The error can be dropped: the pass that follows repeats the write, and reports its failure.
             self.balancing = balancing
-                .follow(datapath, &mut self.nat64, &now, &mut self.stale_flows, outcome)
+                .follow(datapath, &mut self.port_rules, &now, &mut self.stale_flows, outcome)
                 .unwrap_or_default();
         }
-        self.balancing.is_some() && self.nat64.is_applied()
+        self.balancing.is_some() && self.port_rules.nat64.is_applied() && self.port_rules.filtered.is_applied()
     }
 }
 
@@ -366,6 +389,8 @@ fn reread_maps(datapath: &mut DataPath) -> Result<bool, BpfError> {
         datapath.network_mtus.refresh()?,
         datapath.wireguard_port.refresh()?,
         datapath.detour_ready.refresh()?,
+        datapath.filtered_ports.refresh()?,
+        datapath.client_checks.refresh()?,
         datapath.ep_config.refresh()?,
         datapath.ep_extra.refresh()?,
         datapath.gateways.refresh()?,

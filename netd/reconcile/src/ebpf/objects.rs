@@ -372,11 +372,13 @@ fn attach_programs(
         wanted.extend(observed.host_index(device).map(|index| (Hook::Overlay, index)));
     }
     wanted.extend(observed_host.netdevs.iter().map(|index| (Hook::Netdev, *index)));
-    wanted.extend(
-        observed
-            .host_index(overlay::names::NAT64)
-            .map(|index| (Hook::Netdev, index)),
-    );
+    for device in [
+        overlay::names::NAT64,
+        overlay::names::FILTER,
+        overlay::names::FILTER_PEER,
+    ] {
+        wanted.extend(observed.host_index(device).map(|index| (Hook::Netdev, index)));
+    }
     let exit = observed.host_index(overlay::names::EXIT_PEER);
     wanted.extend(exit.map(|index| (Hook::Exit, index)));
     wanted.push((Hook::Host, LOOPBACK_IFINDEX));

@@ -1,6 +1,7 @@
 //! Loads the eBPF program that enforces network policy, and keeps its maps up to date. Runs after either data path.
 //!
 //! An endpoint whose policy mode is not `off` gets a guard: the program on its veth, with the endpoint's own settings.
+//! So does one whose calls of published ports are judged, under `protection=strict`.
 //! Guards are keyed by [`Endpoint::guard_number`]. A node without such an endpoint loads nothing.
 //!
 //! A pass first plans: it derives the tables of rules from the intent (the cluster's configuration). Then it
@@ -19,11 +20,12 @@ use std::{
 use cluster::{
     rows::Facts,
     view::{
-        changed_endpoints, changed_node_rows, gateways::node_addresses, kept_ports,
+        changed_endpoints, changed_node_rows, gateways::node_addresses, kept_ports, port_hosts::find_port_hosts,
         trusted_addresses::further_node_addresses,
     },
 };
-use ebpf_abi::policy::{Guard, MAX_EDGES, MAX_STREAMS};
+use ebpf_abi::policy::{Guard, MAX_EDGES, MAX_RULE_ENTRIES, MAX_STREAMS, SHARED_CLASS};
+use ipnet::IpNet;
 use kernel::bpf::{
     self, BpfError,
     policy::{GuardError, PolicyProgram, Veth},
@@ -32,6 +34,7 @@ use model::{
     EndpointId, EndpointRow, Intent, Map, Name,
     error::chain,
     kept_ports::KeptPorts,
+    port_hosts::PortHosts,
     reasons::v0_4::CANNOT_ENFORCE,
     row::{Datapath, ProbeKey},
 };
@@ -39,7 +42,11 @@ use netd_agent::endpoints::Endpoint;
 use netd_config::Config;
 use policy::lower::{self, Local, ROOM_FOR_RULES, Tables};
 
-use crate::{desired::peers, outcome::PassOutcome, stopping_services::StoppingServices};
+use crate::{
+    desired::{HostFacts, peers},
+    outcome::PassOutcome,
+    stopping_services::StoppingServices,
+};
 
 /// How often the maps and the filters are read again, and ended streams forgotten.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
@@ -76,6 +83,8 @@ pub(crate) struct Guards {
     locals: BTreeMap<u64, Local>,
     /// The ports of VIPs that rules name by their own number, and not by their target.
     kept_ports: KeptPorts,
+    /// Empty unless some guard judges calls.
+    port_hosts: PortHosts,
     tables: Tables,
     /// The guarded endpoints that may reach nothing outside the cluster.
     shut_in: BTreeSet<u64>,
@@ -104,6 +113,7 @@ impl Guards {
             facts: Arc::default(),
             locals: BTreeMap::new(),
             kept_ports: KeptPorts::new(),
+            port_hosts: PortHosts::default(),
             tables: Tables::default(),
             shut_in: BTreeSet::new(),
             is_written: false,
@@ -129,9 +139,10 @@ impl Guards {
         facts: &Arc<Facts>,
         endpoints: &Map<EndpointId, Endpoint>,
         stopping: &StoppingServices,
+        host: &HostFacts,
         outcome: &mut PassOutcome,
     ) {
-        self.plan(intent, facts, endpoints, stopping);
+        self.plan(intent, facts, endpoints, stopping, host);
         // No guard is wanted, and without pins there is none to remove.
         if self.locals.is_empty() && !self.pins.is_dir() {
             self.program = None;
@@ -187,6 +198,7 @@ impl Guards {
         facts: &Arc<Facts>,
         endpoints: &Map<EndpointId, Endpoint>,
         stopping: &StoppingServices,
+        host: &HostFacts,
     ) {
         let intent = stopping.extend_intent(intent);
         self.has_stopping_services = !stopping.is_empty();
@@ -204,7 +216,14 @@ impl Guards {
         } else {
             KeptPorts::new()
         };
-        let inputs_differ = locals != self.locals || kept_ports != self.kept_ports;
+        let mut port_hosts = PortHosts::default();
+        if locals.values().any(|local| local.caller.is_some()) {
+            port_hosts = find_port_hosts(&intent, facts);
+            port_hosts.add(host.me, host.addresses.iter().copied().map(IpNet::from));
+            port_hosts.add(host.me, host.local_routes.keys().copied());
+        }
+
+        let inputs_differ = locals != self.locals || kept_ports != self.kept_ports || port_hosts != self.port_hosts;
         if inputs_differ || (needs_guards && (rules_may_differ(&self.intent, &intent) || nodes_differ())) {
             self.tables = lower::build_tables(
                 &intent,
@@ -212,6 +231,7 @@ impl Guards {
                 &node_addresses(&intent, facts),
                 &further_node_addresses(&intent, facts),
                 &kept_ports,
+                &port_hosts,
             );
             self.shut_in = wanted::shut_in(&intent, &locals);
             self.is_written = false;
@@ -221,11 +241,12 @@ impl Guards {
         self.facts = facts.clone();
         self.locals = locals;
         self.kept_ports = kept_ports;
+        self.port_hosts = port_hosts;
     }
 
     /// Returns the endpoint's id if it must enforce policy, and its task does not run yet.
     fn id_if_awaiting_guard<'a>(&self, number: u64, endpoints: &Endpoints<'a>) -> Option<&'a EndpointId> {
-        let enforces = self.locals.get(&number).is_some_and(|local| local.modes.any_enforced());
+        let enforces = self.locals.get(&number).is_some_and(Local::enforces);
         let (id, endpoint) = endpoints.get(&number)?;
         // `served` also covers a task that ran before netd restarted.
         let is_running = endpoint.attached || endpoint.served;
@@ -318,9 +339,12 @@ impl Guards {
 
     /// Adds missing rules and identities, and removes nothing.
     fn add_table_entries(&self, program: &mut PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
-        let Tables { rules, ranges, .. } = &self.tables;
+        let Tables {
+            rules, ranges, hosts, ..
+        } = &self.tables;
         if !self.is_written {
             outcome.writes += program.rules.add(rules)?.writes() + program.ranges.add(ranges)?.writes();
+            outcome.writes += program.hosts.add(hosts)?.writes();
         }
         // Under unchanged rules, new identities can wait for `sync_tables`. With `only_add`, that never runs.
         if self.only_add || !self.is_written {
@@ -331,8 +355,13 @@ impl Guards {
 
     /// Makes the rules and identities in the kernel equal to the wanted ones.
     fn sync_tables(&self, program: &mut PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
-        let Tables { rules, ranges, .. } = &self.tables;
+        let Tables {
+            rules, ranges, hosts, ..
+        } = &self.tables;
         if !self.is_written {
+            // An address gets its new group of ports before the entries of the old one go.
+            outcome.writes += program.hosts.sync(hosts)?.writes();
+            outcome.writes += remove_shared_entries(program, &self.tables)?;
             outcome.writes += program.ranges.sync(ranges)?.writes() + program.rules.sync(rules)?.writes();
         }
         outcome.writes += program.peers.sync(&self.identities(outcome))?.writes();
@@ -417,6 +446,9 @@ impl Guards {
         if self.tables.is_cut {
             outcome.warnings.push(format!("the rules for this node's tasks need more than {ROOM_FOR_RULES} entries, so some allow no new connection, and a removed one cuts none; hint: replace rules between large groups by network:NAME"));
         }
+        if !self.tables.hosts.is_empty() && self.tables.rules.len() >= MAX_RULE_ENTRIES {
+            outcome.warnings.push("policy has no room to judge all calls of published ports on this node, so some pass; hint: spread the services over more nodes or networks".to_owned());
+        }
         if program.has_full_streams()? {
             outcome.warnings.push(format!("policy tracks {MAX_STREAMS} TCP connections on this node, and has no room for new ones; hint: spread the tasks over more nodes"));
         }
@@ -436,7 +468,7 @@ impl Guards {
         if self.has_stopping_services || self.only_add {
             return None;
         }
-        if self.kept_ports_differ(facts) {
+        if self.kept_ports_differ(facts) || self.host_ports_may_differ(facts) {
             return None;
         }
 
@@ -461,6 +493,16 @@ impl Guards {
         Some(writes)
     }
 
+    /// Whether a service with a port of mode `host` has gained or lost an endpoint in `facts`.
+    fn host_ports_may_differ(&self, facts: &Facts) -> bool {
+        let services = &self.port_hosts.task_nodes;
+        !services.is_empty()
+            && changed_endpoints(&self.facts, facts, &BTreeSet::new())
+                .iter()
+                .filter_map(|change| change.before.xor(change.now)?.service.as_ref())
+                .any(|name| services.contains_key(name))
+    }
+
     /// Whether VIPs keep other ports with `facts`. Reads all endpoints only if a changed one may affect such a port.
     fn kept_ports_differ(&self, facts: &Facts) -> bool {
         let may_matter = |row: &EndpointRow| {
@@ -478,7 +520,20 @@ impl Guards {
     }
 }
 
+/// Removes the unwanted verdicts on the calls of whole networks. They must go before the exceptions of single classes.
+fn remove_shared_entries(program: &mut PolicyProgram, wanted: &Tables) -> Result<u64, BpfError> {
+    let shared = program.rules.get_all().keys().filter(|key| key.class() == SHARED_CLASS);
+    let unwanted = Vec::from_iter(shared.filter(|key| !wanted.rules.contains_key(key)).copied());
+    for key in &unwanted {
+        program.rules.remove(key)?;
+    }
+    Ok(unwanted.len() as u64)
+}
+
 /// Whether two intents differ in a part that policy rules are derived from.
 fn rules_may_differ(old: &Intent, new: &Intent) -> bool {
-    new.services != old.services || new.networks != old.networks || new.fields.cluster != old.fields.cluster
+    new.services != old.services
+        || new.networks != old.networks
+        || new.fields.cluster != old.fields.cluster
+        || new.fields.networks != old.fields.networks
 }

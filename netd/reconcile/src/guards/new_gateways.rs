@@ -4,18 +4,57 @@
 //! port's allow list. A gateway brings clients that have not. A pass writes the guards after the data path, so these
 //! clients would reach the target in between.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use cluster::view::{gateways::node_addresses, trusted_addresses::further_node_addresses};
-use kernel::bpf::BpfError;
-use model::Intent;
+use cluster::{
+    rows::Facts,
+    view::{gateways::node_addresses, trusted_addresses::further_node_addresses},
+};
+use ebpf_abi::policy::FOREIGN;
+use kernel::bpf::{BpfError, policy::PolicyProgram};
+use model::{EndpointId, Intent, Map};
+use netd_agent::endpoints::Endpoint;
 use policy::lower::{self, Tables};
 
 use super::Guards;
+use crate::{desired::HostFacts, stopping_services::StoppingServices};
 
 impl Guards {
-    /// Rewrites the rules of the last pass for the gateways that `intent` adds. Returns the number of writes.
-    pub(crate) fn prepare_for_gateways(&mut self, intent: &Intent) -> Result<u64, BpfError> {
+    /// Closes the targets that the gateways of `intent` would expose. Returns the number of writes.
+    pub(crate) fn prepare_for_gateways(
+        &mut self,
+        intent: &Arc<Intent>,
+        facts: &Arc<Facts>,
+        endpoints: &Map<EndpointId, Endpoint>,
+        stopping: &StoppingServices,
+        host: &HostFacts,
+    ) -> Result<u64, BpfError> {
+        if self.program.is_some() {
+            return self.rewrite_last_rules(intent);
+        }
+
+        let may_have_rules = !self.only_add && self.verifier_error.is_none() && self.pins.is_dir();
+        if !may_have_rules || !intent.services.values().any(|service| service.spec.fields.gateway) {
+            return Ok(0);
+        }
+        self.plan(intent, facts, endpoints, stopping, host);
+        self.narrow_pinned_rules()
+    }
+
+    /// After a restart, the inputs of the rules in the kernel are unknown, and any gateway may be new. So this adds the
+    /// planned entries, and removes only those that open a target to everybody and are no longer wanted.
+    fn narrow_pinned_rules(&self) -> Result<u64, BpfError> {
+        let mut program = PolicyProgram::open(&self.pins, &self.datapath_pins)?;
+        let Tables { rules, ranges, .. } = &self.tables;
+        let added = program.rules.add(rules)?.writes() + program.ranges.add(ranges)?.writes();
+
+        let mut kept = program.rules.get_all().clone();
+        kept.retain(|key, _| key.peer() != FOREIGN || rules.contains_key(key));
+        Ok(added + program.rules.sync(&kept)?.writes())
+    }
+
+    /// Rewrites the rules of the last pass for the gateways that `intent` adds.
+    fn rewrite_last_rules(&mut self, intent: &Intent) -> Result<u64, BpfError> {
         let Some(program) = self
             .program
             .as_mut()
@@ -33,6 +72,7 @@ impl Guards {
             &node_addresses(&interim, &self.facts),
             &further_node_addresses(&interim, &self.facts),
             &self.kept_ports,
+            &self.port_hosts,
         );
         self.is_written = false;
 

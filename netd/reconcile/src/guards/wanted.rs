@@ -9,12 +9,12 @@ use std::{
 use model::{EndpointId, Intent, Map, Name, spec::PolicyMode};
 use netd_agent::endpoints::Endpoint;
 use policy::{
-    Port, RuleSet,
-    lower::Local,
+    Party, Port, RuleSet, calls,
+    lower::{Caller, Local},
     modes::{self, Modes},
 };
 
-/// Returns the endpoints whose policy mode is not `off`, by their [`Endpoint::guard_number`].
+/// Returns the endpoints that have a mode or whose calls are judged, by their [`Endpoint::guard_number`].
 pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> BTreeMap<u64, Local> {
     // A shortcut for clusters without policy. It scans the services, so it pays only if they are fewer than endpoints.
     if endpoints.len() > intent.services.len() && !modes::are_used(intent) {
@@ -33,6 +33,7 @@ pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> 
             .push(&endpoint.network);
     }
 
+    let callers = find_callers(intent, endpoints);
     let mut locals = BTreeMap::new();
     for (id, endpoint) in endpoints {
         let modes = modes::of_endpoint(
@@ -44,7 +45,8 @@ pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> 
         let Some(network) = intent.networks.get(&endpoint.network) else {
             continue;
         };
-        if modes == Modes::OFF || network.vni != endpoint.vni {
+        let caller = callers.get(&*endpoint.netns);
+        if (modes == Modes::OFF && caller.is_none()) || network.vni != endpoint.vni {
             continue;
         }
 
@@ -54,6 +56,7 @@ pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> 
             v4: network.v4(endpoint.offset),
             v6: network.v6(endpoint.offset).map(IpAddr::V6),
             modes,
+            caller: caller.cloned(),
             mapped: endpoint
                 .mapped_ports()
                 .map(|(_, port)| Port::new(port.proto, port.target))
@@ -62,6 +65,39 @@ pub(super) fn locals(intent: &Intent, endpoints: &Map<EndpointId, Endpoint>) -> 
         locals.insert(endpoint.guard_number(id), local);
     }
     locals
+}
+
+/// Finds the tasks whose calls of published ports are judged, by their namespaces. A call may leave by any interface.
+fn find_callers<'a>(intent: &Intent, endpoints: &'a Map<EndpointId, Endpoint>) -> BTreeMap<&'a Path, Caller> {
+    let judged = calls::judged_networks(intent);
+    let mut callers = BTreeMap::new();
+    if judged.is_empty() {
+        return callers;
+    }
+
+    for endpoint in endpoints.values() {
+        let Some((name, network)) = intent.network_by_vni(endpoint.vni) else {
+            continue;
+        };
+        let caller = callers.entry(&*endpoint.netns).or_insert(Caller {
+            mode: PolicyMode::Off,
+            sides: Vec::new(),
+        });
+        caller.mode = caller.mode.max(judged.get(name).copied().unwrap_or(PolicyMode::Off));
+
+        let mut addresses = vec![IpAddr::V4(network.v4(endpoint.offset))];
+        addresses.extend(network.v6(endpoint.offset).map(IpAddr::V6));
+        caller.sides.push(Party {
+            service: endpoint.service.clone(),
+            network: Some(name.clone()),
+            addresses,
+            is_node: false,
+        });
+        // The order of the endpoints' ids must not give the tasks of one service different classes.
+        caller.sides.sort();
+    }
+    callers.retain(|_, caller| caller.mode != PolicyMode::Off);
+    callers
 }
 
 /// Returns the endpoints that may reach nothing outside the cluster. Their DNS queries must not be forwarded either,

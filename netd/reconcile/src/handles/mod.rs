@@ -105,7 +105,10 @@ impl DatapathHandles {
     /// Tells the sweep which ports the host's rules forward, if these rules have changed.
     fn report_changed_ports(&mut self, sweep: &mut ConntrackSweep) {
         let changed = match self {
-            DatapathHandles::Ebpf(ebpf) => ebpf.take_changed_ports(),
+            DatapathHandles::Ebpf(ebpf) => {
+                ebpf.report_filtered_ports(sweep);
+                ebpf.take_changed_ports()
+            }
             DatapathHandles::Ipvs(ipvs) => ipvs.take_changed_ports(),
         };
         if let Some(ports) = changed {

@@ -133,7 +133,10 @@ impl KernelHandles {
             self.foreign_chains.set_bypassing(&observed_host.ingress_devices);
         }
 
-        match self.guards.prepare_for_gateways(intent) {
+        match self
+            .guards
+            .prepare_for_gateways(intent, facts, endpoints, &self.stopping, &host)
+        {
             Ok(writes) => outcome.writes += writes,
             Err(e) => outcome.problems.push(chain(&e)),
         }
@@ -141,6 +144,8 @@ impl KernelHandles {
         let devices = veth_prefixes(self.chosen.datapath, &observed_host.ingress_devices);
         let phase = host.protection.phase;
         let (uplink, _) = observed_host.underlay.clone().unwrap_or_default();
+        let required = self.required_traffic(intent, phase, vtep, uplink, devices);
+        let has_synced_chains = self.follow_forwarding_rules(intent, &required, outcome);
         let mut pass = PassInputs {
             inputs,
             intent,
@@ -178,7 +183,8 @@ impl KernelHandles {
 
         self.nat64
             .pass(&mut self.rtnl, desired::nat64::is_active(intent, &pass.host), outcome);
-        self.guards.pass(intent, facts, endpoints, &self.stopping, outcome);
+        self.guards
+            .pass(intent, facts, endpoints, &self.stopping, &pass.host, outcome);
         // After the guards, so that a new endpoint gets no copy that its policy would deny.
         if let Some(groups) = self.datapath.groups() {
             self.multicast.pass(groups, &pass, result.is_err(), outcome);
@@ -188,8 +194,9 @@ impl KernelHandles {
             self.task_reserved_ports
                 .follow(&published, endpoints, &outcome.attached, &mut outcome.problems);
 
-        let required = self.required_traffic(intent, phase, vtep, uplink, devices);
-        outcome.writes += self.foreign_chains.sync(required)?;
+        if !has_synced_chains {
+            outcome.writes += self.foreign_chains.sync(required)?;
+        }
         outcome.obstacles = self.foreign_chains.obstacles().to_vec();
         outcome.warnings.extend_from_slice(&outcome.obstacles);
 
@@ -198,6 +205,38 @@ impl KernelHandles {
             outcome.writes += self.encryption.remove()?;
         }
         result
+    }
+
+    /// Under `protection=strict`, tells the data path which ports the host's forwarding rules concern.
+    ///
+    /// Returns whether that has synced other programs' chains. A second sync in this pass could consume a change of which
+    /// the data path would never hear.
+    fn follow_forwarding_rules(
+        &mut self,
+        intent: &Intent,
+        required: &RequiredTraffic,
+        outcome: &mut PassOutcome,
+    ) -> bool {
+        // With IPVS and nf_tables, every client passes those rules anyway.
+        let always_hold = matches!(&self.datapath, DatapathHandles::Ipvs(ipvs) if !ipvs.uses_shared_chains());
+        let must_read = intent.fields.cluster.strict_protection && !always_hold;
+        self.foreign_chains.set_strict(must_read);
+        if must_read {
+            match self.foreign_chains.sync(required.clone()) {
+                Ok(writes) => outcome.writes += writes,
+                Err(e) => outcome.problems.push(chain(&e)),
+            }
+        }
+
+        let concerned = self.foreign_chains.concerned();
+        match &mut self.datapath {
+            DatapathHandles::Ebpf(ebpf) => ebpf.set_concerned_ports(&concerned),
+            DatapathHandles::Ipvs(_) if concerned.is_empty() => {}
+            DatapathHandles::Ipvs(_) => outcome.warnings.push(
+                "the rules in DOCKER-USER guard no published port on this node, because IPVS needs nf_tables for that; try: netctl service update NAME --allow-from SUBNET".to_owned(),
+            ),
+        }
+        must_read
     }
 
     /// Reads the host's devices and addresses, unless they are cached for this tunnel address.
@@ -375,8 +414,13 @@ impl KernelHandles {
         phase: EncryptionPhase,
         vtep: IpAddr,
         uplink: String,
-        devices: Vec<String>,
+        mut devices: Vec<String>,
     ) -> RequiredTraffic {
+        let filters_ports = self.chosen.datapath == Datapath::Ebpf && intent.fields.cluster.strict_protection;
+        if filters_ports && !devices.iter().any(|prefix| overlay::names::FILTER.starts_with(prefix)) {
+            devices.push(overlay::names::FILTER.to_owned());
+        }
+
         let in_shared_chains = match &self.datapath {
             DatapathHandles::Ebpf(_) => false,
             DatapathHandles::Ipvs(ipvs) => ipvs.uses_shared_chains(),
@@ -395,7 +439,8 @@ impl KernelHandles {
                 .map(|port| (Family::of(vtep), port))
                 .collect(),
             uplink,
-            forwards_ports: self.chosen.datapath == Datapath::Ipvs,
+            yields_to_user_chain: intent.fields.cluster.strict_protection,
+            forwards_ports: self.chosen.datapath == Datapath::Ipvs || filters_ports,
         }
     }
 }

@@ -57,13 +57,23 @@ impl Ipvs {
         let losing = self
             .port_destinations
             .networks_that_lose_clients(&destinations, &lowered);
-        let (after_host, mut before_host) = desired::sandbox_rules(desired, &lowered)
-            .into_iter()
-            .filter(|(vni, _)| sandboxes_present.contains(vni))
-            .partition(|(vni, _)| losing.contains(vni));
+        let mut sandbox_rules = desired::sandbox_rules(desired, &lowered);
+        sandbox_rules.retain(|vni, _| sandboxes_present.contains(vni));
+        let barred = match extent {
+            Extent::All => self.find_unknown_marks(pass.intent, &sandbox_rules),
+            Extent::Additions => Vec::new(),
+        };
+        let behind_bar = barred
+            .iter()
+            .filter_map(|vni| sandbox_rules.remove_entry(vni))
+            .collect();
+        let (after_host, mut before_host) = sandbox_rules.into_iter().partition(|(vni, _)| losing.contains(vni));
 
         let final_rules = self.retain_closing_ports(&mut before_host, &pass.host.addresses);
         self.apply_sandboxes(before_host, &mut lowered, extent, outcome);
+        self.mark_opening_ports(&after_host, &pass.host.addresses, extent, outcome);
+        self.bar_networks(&barred, &host_rules, outcome);
+        self.apply_sandboxes(behind_bar, &mut lowered, extent, outcome);
         let host_writes = self.host.apply(host_rules, extent, |host| host.rules());
         // Even if the host's rules have failed, the other services of these networks must follow their tasks.
         self.apply_sandboxes(after_host, &mut lowered, extent, outcome);
@@ -72,7 +82,7 @@ impl Ipvs {
         if extent == Extent::All {
             self.port_destinations = destinations;
         }
-        self.unmark_closed_ports(final_rules, extent, outcome);
+        self.write_sandbox_rules(final_rules, extent, outcome);
         Ok(outline)
     }
 

@@ -10,6 +10,8 @@ pub(super) struct NamespaceFirewall<T> {
     pub(super) firewall: Firewall,
     /// The input of the installed rules; `None` forces a resync.
     pub(super) installed: Option<T>,
+    /// What `installed` was before a resync.
+    former: Option<T>,
     /// Set at the start and by each write, until the sweep of stale flows has heard of it.
     pub(super) has_changed: bool,
     /// The same for a write over unknown rules, which may have misled any flow.
@@ -21,6 +23,7 @@ impl<T: PartialEq> NamespaceFirewall<T> {
         Ok(NamespaceFirewall {
             firewall: Firewall::open(netns)?,
             installed: None,
+            former: None,
             has_changed: true,
             was_repaired: false,
         })
@@ -47,16 +50,27 @@ impl<T: PartialEq> NamespaceFirewall<T> {
             None => self.firewall.apply(&rules(&wanted))?,
         };
         self.installed = Some(wanted);
+        self.former = None;
         self.has_changed |= wrote;
         self.was_repaired |= wrote && was_unknown;
         Ok(u64::from(wrote))
+    }
+
+    /// Makes the next write compare the rules with the kernel's.
+    pub(super) fn invalidate(&mut self) {
+        self.former = self.installed.take().or(self.former.take());
+    }
+
+    /// The input of the last write. Unlike `installed`, it outlasts a resync.
+    pub(super) fn last_written(&self) -> Option<&T> {
+        self.installed.as_ref().or(self.former.as_ref())
     }
 
     /// Forgets the installed rules and returns true if another program has changed them, or if the check fails.
     pub(super) fn invalidate_if_changed(&mut self) -> bool {
         let changed = self.firewall.changed().unwrap_or(true);
         if changed {
-            self.installed = None;
+            self.invalidate();
         }
         changed
     }

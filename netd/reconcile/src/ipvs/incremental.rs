@@ -222,11 +222,12 @@ impl Ipvs {
             let final_rules = self.retain_closing_ports(&mut before_host, &now.host.addresses);
             self.apply_changed_sandboxes(before_host, &mut before, &mut after, outcome)
                 .ok()?;
+            self.mark_opening_ports(&after_host, &now.host.addresses, Extent::All, outcome);
             outcome.writes += self.host.apply(host_rules, Extent::All, |host| host.rules()).ok()?;
             self.port_destinations = destinations;
             self.apply_changed_sandboxes(after_host, &mut before, &mut after, outcome)
                 .ok()?;
-            self.unmark_closed_ports(final_rules, Extent::All, outcome);
+            self.write_sandbox_rules(final_rules, Extent::All, outcome);
         } else {
             // `before` and `after` differ in backends alone, so they have the same networks.
             for vni in Vec::from_iter(after.networks.keys().copied()) {

@@ -35,6 +35,8 @@ pub(crate) struct ConntrackSweep {
     /// The view that was last applied.
     view: Option<ViewInputs>,
     ports: ForwardedPorts,
+    /// See [`HostTranslations::filtered`].
+    filtered: Option<ForwardedPorts>,
     /// The addresses of the local endpoints and VIPs that have gone.
     released: BTreeSet<IpAddr>,
     /// See [`HostTranslations::moved_clients`].
@@ -52,6 +54,19 @@ impl ConntrackSweep {
     /// Notes that the host's rules were written, and which ports they forward now.
     pub(crate) fn note_ports(&mut self, ports: ForwardedPorts) {
         self.ports = ports;
+        self.schedule();
+    }
+
+    /// Notes the ports that eBPF leads through the host's firewall.
+    ///
+    /// After a change of the host's rules it sweeps at once.
+    /// The entries of a port that is no longer filtered miss packets from now on, and would find their
+    /// connections invalid if the port came back, as it does when fail2ban restarts.
+    pub(crate) fn note_filtered_ports(&mut self, ports: ForwardedPorts, has_new_rules: bool) {
+        self.filtered = Some(ports);
+        if has_new_rules {
+            self.sweep();
+        }
         self.schedule();
     }
 
@@ -73,7 +88,7 @@ impl ConntrackSweep {
             self.released.extend(old.difference(&new));
             acquired.extend(new.difference(&old));
         }
-        // With eBPF, no new entry of conntrack has a VIP.
+        // With eBPF, only the entries of filtered ports have a VIP, and they go with their ports.
         if now.host.datapath == Datapath::Ipvs {
             for (_, old, new) in before.intent.services.diff(&now.intent.services) {
                 let old = service_addresses(old);
@@ -200,6 +215,7 @@ impl ConntrackSweep {
         let addresses = host.addresses.iter().map(|address| (*address).into());
         let mut translations = HostTranslations {
             ports: self.ports.clone(),
+            filtered: self.filtered.clone(),
             local: addresses.chain(host.local_routes.keys().copied()).collect(),
             subnets: intent.networks.values().flat_map(|network| network.subnets()).collect(),
             released: self.released.clone(),
@@ -207,8 +223,8 @@ impl ConntrackSweep {
             ..HostTranslations::default()
         };
 
-        // With eBPF, no port of the host leads to a VIP.
-        if host.datapath == Datapath::Ipvs {
+        // With eBPF, only filtered ports lead to a VIP.
+        if host.datapath == Datapath::Ipvs || self.filtered.is_some() {
             add_vips(&mut translations, view);
         }
         for endpoint in endpoints.values() {

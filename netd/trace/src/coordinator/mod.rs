@@ -66,6 +66,7 @@ pub async fn trace(agent: &Agent, nodes: &impl Nodes, request: &TraceRequest) ->
         hops.extend(group::trace(view, nodes, request, &source, address).await?);
     } else if let Some(address) = found.address {
         destination::ensure_traceable(address, &source)?;
+        destination::refuse_closed_metadata(view.intent, address)?;
         let to = SocketAddr::new(address, lookup.port(address)?);
         if let Source::Client(client) = source
             && found.node.is_none()

@@ -5,6 +5,7 @@
 
 pub(super) mod clock;
 mod profile;
+mod strict;
 
 use std::path::Path;
 use std::time::Duration;
@@ -62,6 +63,9 @@ pub(super) fn inside(programs: &Path, effort: Effort, extra: &Extra) -> anyhow::
                     .inspect_err(|_| eprintln!("{}", side.lab.tail(20)))?;
                 for &rules in extra.rules.iter().filter(|_| is_netd(contender)) {
                     figures.extend(with_policy(&side, &plain, tunnel, effort, rules)?);
+                }
+                if extra.strict && is_netd(contender) {
+                    figures.extend(strict::compare_rules(&side, contender, tunnel, effort)?);
                 }
                 Ok(plain)
             })?);

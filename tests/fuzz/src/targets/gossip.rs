@@ -102,6 +102,7 @@ fn sample_rows() -> Vec<Row> {
         namespace_fault: None,
         unlisted_ports: Vec::new(),
         has_bound_target: false,
+        is_beside_gateway: false,
         extras: Default::default(),
     };
     let mut extended = endpoint.clone();

@@ -6,7 +6,7 @@ use super::{
     container,
     options::Options,
     placement::{self, Node},
-    port_addresses, prefer,
+    prefer,
     wire::{Port, Spec},
 };
 
@@ -48,8 +48,6 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
 
     warnings.extend(super::label_warnings(spec));
     warnings.extend(prefer::misplaced_label(spec));
-    warnings.extend(port_addresses::misplaced_label(spec));
-    warnings.extend(stored.and_then(|stored| port_addresses::opened_port_warning(&stored.spec, spec)));
     Doubts { serious, warnings }
 }
 

@@ -8,18 +8,17 @@ use std::collections::BTreeSet;
 use model::{
     Name, Release, ServiceSpec,
     data_sharing::SHARE_LABEL,
-    egress::LABEL as EGRESS,
+    egress::{self, LABEL as EGRESS},
     format::FINISH_COMMAND,
     spec::{Egress, MountKind, VolumePolicy},
     units,
 };
+use netd_guards::labels::{ALLOW_FROM, has_labelled_allow_list, parse_allow_list};
 
 use super::labels::{find_label, joined_service, unquoted};
 use crate::{Error, Result};
 
 const VOLUMES: &str = "netd.volumes";
-/// The label that sets a service's allow list.
-pub const ALLOW_FROM: &str = "netd.allow-from";
 const STOP_WHEN_CUT_OFF: &str = "netd.stop-when-cut-off";
 /// The prefix of the label that sets the owner of a tmpfs. The rest of the key is the mount's target.
 const TMPFS_OWNER: &str = "netd.tmpfs-owner.";
@@ -40,6 +39,9 @@ pub(super) fn apply_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>)
         let is_changed = wanted != stored.and_then(|stored| find_label(stored, &[&key]));
 
         let text = wanted.map(|(_, text)| text);
+        if text.is_none() && stored.is_some_and(|stored| is_overridden_guard(stored, &key)) {
+            continue;
+        }
         if is_changed {
             apply_label(spec, &key, text)?;
         } else if is_unapplied_protection(spec, &key) {
@@ -48,6 +50,21 @@ pub(super) fn apply_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>)
         }
     }
     Ok(())
+}
+
+/// Whether netctl has replaced the guard that the label `key` had set. The label's removal must then not lift it.
+fn is_overridden_guard(stored: &ServiceSpec, key: &str) -> bool {
+    match key {
+        ALLOW_FROM => !has_labelled_allow_list(stored),
+        EGRESS => {
+            let mut labelled = stored.clone();
+            let text = find_label(stored, &[key]).map(|(_, text)| text);
+            let is_valid = apply_label(&mut labelled, key, text).is_ok();
+            egress::resolve_gateway_in_stack(&mut labelled, |name| egress::gateway_of(stored) == Some(name));
+            !is_valid || labelled.fields.egress != stored.fields.egress
+        }
+        _ => false,
+    }
 }
 
 /// Whether `key` is a label that protects data or traffic, and its field is unset.
@@ -69,10 +86,11 @@ fn apply_label(spec: &mut ServiceSpec, key: &str, text: Option<String>) -> Resul
     let value = unquoted(text.as_deref().unwrap_or_default().trim());
     // These two labels have error messages of their own. `set_field` ignores them.
     if key == ALLOW_FROM {
-        spec.traffic.allow_from = parse_subnets(if text.is_none() { "all" } else { value })?;
+        spec.traffic.allow_from = parse_allow_list(if text.is_none() { "all" } else { value })?;
     } else if key == "netd.allow-link-local" {
-        spec.fields.allow_link_local =
+        let addresses =
             model::link_local::parse(value).map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
+        model::link_local::set(&mut spec.fields, &addresses);
     }
 
     set_field(spec, key, value).map_err(|form| {
@@ -175,42 +193,6 @@ fn parse_bool(text: &str) -> Result<bool, &'static str> {
 
 fn parse_duration_ms(text: &str) -> Result<u64, &'static str> {
     units::parse_time(text).ok_or("a time such as 20s")
-}
-
-/// Whether the service's allow list is the one that its label names. netctl can set another one.
-pub fn has_labelled_allow_list(spec: &ServiceSpec) -> bool {
-    let Some((_, text)) = find_label(spec, &[ALLOW_FROM]) else {
-        return false;
-    };
-    parse_subnets(unquoted(text.trim())).is_ok_and(|labelled| labelled == spec.traffic.allow_from)
-}
-
-/// Parses the value of `netd.allow-from`. The empty set allows all clients.
-fn parse_subnets(text: &str) -> Result<BTreeSet<ipnet::IpNet>> {
-    if text.eq_ignore_ascii_case("all") {
-        return Ok(BTreeSet::new());
-    }
-    // An unset variable in a stack file must not open the ports.
-    if text.split(',').all(|word| word.trim().is_empty()) {
-        return Err(Error::invalid_argument(
-            "label netd.allow-from is empty; name subnets, or all",
-        ));
-    }
-    text.split(',')
-        .flat_map(str::split_whitespace)
-        .map(parse_subnet_or_address)
-        .collect()
-}
-
-fn parse_subnet_or_address(word: &str) -> Result<ipnet::IpNet> {
-    let parsed = word
-        .parse()
-        .or_else(|_| word.parse::<std::net::IpAddr>().map(Into::into));
-    parsed.map_err(|_| {
-        Error::invalid_argument(format!(
-            "label netd.allow-from: \"{word:.80}\" is neither a subnet nor an address"
-        ))
-    })
 }
 
 fn parse_joined_service(text: &str) -> Result<Option<Name>, &'static str> {

@@ -1,8 +1,9 @@
 //! Warnings for the labels of a service that have no effect.
 
 use model::ServiceSpec;
+use netd_guards::port_addresses;
 
-use super::{convert, field_labels, port_addresses};
+use super::{convert, field_labels};
 use crate::Labelled;
 
 /// Names each unknown `netd.*` label, and each known one with a wrong value.
@@ -12,6 +13,7 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     let container_labels = &spec.run().container_labels;
     let only_of_containers = container_labels.keys().filter(|key| !spec.labels.contains_key(*key));
     let mut warnings = Labelled::Service.warnings(spec.labels.keys().chain(only_of_containers));
+    warnings.extend(port_addresses::misplaced_label(spec));
 
     for mount in &spec.run().mounts {
         for key in mount.labels.keys().filter(|key| key.starts_with("netd.")) {

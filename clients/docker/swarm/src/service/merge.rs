@@ -27,7 +27,7 @@ pub(super) fn merge(stored: &ServiceSpec, shown: &ServiceSpec, wanted: &ServiceS
     // A changed list was replaced as a whole. Restore the parts that the client could not see: the ports' addresses,
     // the implicit network, and some security options.
     if PortList::of(shown) != PortList::of(wanted) {
-        on_same_addresses(&PortList::of(wanted), &PortList::of(stored)).store(&mut spec);
+        on_same_addresses(&PortList::of(wanted), stored).store(&mut spec);
     }
     if shown.networks != wanted.networks && stored.networks.len() > 1 {
         spec.networks
@@ -66,15 +66,28 @@ fn apply_difference(target: &mut Value, shown: &Value, wanted: &Value) {
 
 /// Binds the `wanted` ports to their stored addresses. A port that netctl has restricted must not open on all
 /// addresses.
-fn on_same_addresses(wanted: &PortList, stored: &PortList) -> PortList {
+fn on_same_addresses(wanted: &PortList, stored: &ServiceSpec) -> PortList {
     let mut bound: BTreeMap<_, Vec<PublishAddress>> = BTreeMap::new();
-    for old in stored.expanded() {
+    // A port whose published number changes is recognised by its target. A label speaks for its own ports.
+    let bound_by_flag = netd_guards::port_addresses::bound_without_label(stored);
+    let mut renumbered: BTreeMap<_, Vec<PublishAddress>> = BTreeMap::new();
+    let remaining = BTreeSet::from_iter(wanted.expanded().map(|port| port_identity(&port)));
+    for old in PortList::of(stored).expanded() {
         bound.entry(port_identity(&old)).or_default().push(old.on);
+        if !remaining.contains(&port_identity(&old)) && bound_by_flag.contains(&old) {
+            let addresses = renumbered.entry((old.target, old.proto)).or_default();
+            if !addresses.contains(&old.on) {
+                addresses.push(old.on);
+            }
+        }
     }
 
     let mut ports = Vec::new();
     for port in wanted.expanded() {
-        match bound.get(&port_identity(&port)) {
+        match bound
+            .get(&port_identity(&port))
+            .or(renumbered.get(&(port.target, port.proto)))
+        {
             Some(addresses) => ports.extend(addresses.iter().map(|on| PortSpec { on: *on, ..port })),
             None => ports.push(port),
         }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use model::{
     ApiError, Code, Name, PublishMode, Release, ServiceSpec,
-    api::{ChangeAnswer, Replace, ServiceInfo},
+    api::{Replace, ServiceAnswer, ServiceInfo},
     format,
 };
 use netd_client::Client;
+use netd_guards::admission;
 use serde_json::Value;
 
 use super::{
@@ -20,7 +21,7 @@ use super::{
     doubts::{self, Doubts},
     field_labels,
     named_orders::SentOrders,
-    networks, port_addresses, render, request,
+    networks, render, request,
     wire::Spec,
 };
 use crate::{
@@ -85,13 +86,7 @@ pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) 
         swarm.name = render::name(&stored.name, &stored.service.spec);
     }
 
-    // A client that has edited the stored specification drops the addresses on purpose. `docker stack deploy` builds
-    // its own, and never sends them.
-    let kept_label_warning = if request::is_edited_copy(body) {
-        None
-    } else {
-        port_addresses::keep_in_stack(&mut swarm, &stored.service.spec)
-    };
+    let kept_label_warning = request::keep_port_addresses(body, &mut swarm, &stored.service);
     let mut outcome = write_service(netd, &stored.name, swarm, &SentOrders::of(body), Some(&stored), options).await?;
     outcome.warnings.extend(kept_label_warning);
     Ok(outcome)
@@ -134,8 +129,11 @@ pub async fn rollback(netd: &Client, name: &str, version: Option<u64>) -> Result
     }
 
     let netd = netd.with_header("if-match", &meta.version.to_string());
-    let answer = netd.post(&format!("/v1/services/{name}/rollback"), &()).await?;
-    Ok(Outcome::new(meta.id, name, &answer))
+    let answer: ServiceAnswer = netd.post(&format!("/v1/services/{name}/rollback"), &()).await?;
+    Ok(Outcome {
+        warnings: answer.warnings.clone(),
+        ..Outcome::new(meta.id, name, &answer.into())
+    })
 }
 
 /// Removes a service and its registry credentials.
@@ -144,10 +142,11 @@ pub async fn remove(netd: &Client, info: &ServiceInfo) -> Result<Outcome> {
     let answer = removal::delete(netd, "service", &info.meta.id, &format!("/v1/services/{name}"), "").await?;
 
     let secrets = credentials_of(&service).cloned().collect();
-    let warnings = Vec::from_iter(credentials::release(netd, &name, secrets).await);
+    let mut warnings = answer.warnings.clone();
+    warnings.extend(credentials::release(netd, &name, secrets).await);
     Ok(Outcome {
         warnings,
-        ..Outcome::new(meta.id, name, &answer)
+        ..Outcome::new(meta.id, name, &answer.into())
     })
 }
 
@@ -181,6 +180,7 @@ async fn write_service(
     let mut warnings = [doubts.serious, doubts.warnings].concat();
 
     if let Some(deployment) = &options.deployment {
+        deployment.keep_guards_of_pruned(name, &mut spec, stored.map(|stored| &stored.service.spec))?;
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
     }
     let mut network_warnings = networks::prepare(netd, &spec, &networks).await?;
@@ -201,6 +201,17 @@ async fn write_service(
         secrets.extend(credentials_of(&stored.service).cloned());
     }
 
+    let mut lifted = stored.map_or_else(Vec::new, |stored| {
+        admission::warn_of_change(name, &stored.service.spec, &spec)
+    });
+    if !lifted.is_empty()
+        && cluster_format(netd)
+            .await
+            .is_ok_and(|format| format >= admission::RELEASE)
+    {
+        lifted.clear();
+    }
+
     // Unused credentials are released after a failure too, so that a refused request leaves no secret behind.
     let result = send_with_mount_fallback(netd, name, spec, stored, options, &mut warnings).await;
     warnings.extend(check::warnings(&swarm));
@@ -211,6 +222,12 @@ async fn write_service(
         Ok(answer) => answer,
         Err(refusal) => return Err(translate_refusal(netd, &swarm.name, refusal).await),
     };
+    // A leader of release 0.5 sends no warnings.
+    warnings.extend(if answer.warnings.is_empty() {
+        lifted
+    } else {
+        answer.warnings.clone()
+    });
     let id = match stored {
         Some(stored) => stored.meta.id.clone(),
         None => fetch_service(netd, name.as_str(), None).await?.meta.id,
@@ -218,7 +235,7 @@ async fn write_service(
     Ok(Outcome {
         created: stored.is_none(),
         warnings,
-        ..Outcome::new(id, name, &answer)
+        ..Outcome::new(id, name, &answer.into())
     })
 }
 
@@ -322,7 +339,7 @@ async fn send_with_mount_fallback(
     stored: Option<&ServiceInfo>,
     options: &Options,
     warnings: &mut Vec<String>,
-) -> Result<ChangeAnswer, ApiError> {
+) -> Result<ServiceAnswer, ApiError> {
     // Any `Invalid` may be about a mount. If it has another cause, the second attempt fails too.
     let refusal = match send_spec(netd, name, spec.clone(), stored, options, MountCheck::Run).await {
         Err(e) if e.code == Code::Invalid && options.lenient && !spec.run().mounts.is_empty() => e,
@@ -344,7 +361,7 @@ async fn send_spec(
     stored: Option<&ServiceInfo>,
     options: &Options,
     mount_check: MountCheck,
-) -> Result<ChangeAnswer, ApiError> {
+) -> Result<ServiceAnswer, ApiError> {
     let mut query = match mount_check {
         MountCheck::Run => format!("resolve_image={}", options.resolve_image),
         MountCheck::Skip => format!("resolve_image={}&check_mounts=false", options.resolve_image),

@@ -34,6 +34,24 @@ pub fn translate(body: &Value) -> Result<(Name, ServiceSpec, Vec<String>)> {
     ))
 }
 
+/// Like [`translate`], for an update of `stored` through Docker's API.
+pub fn translate_update(body: &Value, stored: &Service) -> Result<ServiceSpec> {
+    let mut swarm = parse_with_network_names(body)?;
+    keep_port_addresses(body, &mut swarm, stored);
+    build_spec(&check::parse_name(&swarm.name)?, &swarm, Some(stored), &[])
+}
+
+/// Keeps the addresses of a stack's ports, and returns a warning if that was necessary.
+///
+/// A client that has edited the stored specification drops the addresses on purpose. `docker stack deploy` builds its
+/// own, and never sends them.
+pub(super) fn keep_port_addresses(body: &Value, swarm: &mut Spec, stored: &Service) -> Option<String> {
+    if is_edited_copy(body) {
+        return None;
+    }
+    port_addresses::keep_in_stack(swarm, &stored.spec)
+}
+
 /// Parses a body whose networks are given by name. All but `host` and `bridge` count as overlays, and need not exist.
 pub(super) fn parse_with_network_names(body: &Value) -> Result<Spec> {
     let mut swarm = parse_body(body)?;
@@ -85,7 +103,7 @@ pub(super) fn build_spec(name: &Name, swarm: &Spec, stored: Option<&Service>, no
         spec = merge_update(name, swarm, &spec, stored, nodes)?;
     }
 
-    port_addresses::apply(&mut spec, stored_spec)?;
+    netd_guards::port_addresses::apply(&mut spec, stored_spec)?;
     host_access::apply_labels(&mut spec, stored_spec)?;
     field_labels::apply_labels(&mut spec, stored_spec)?;
     set_newer_fields(&mut spec, swarm, stored);

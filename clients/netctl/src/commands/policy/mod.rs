@@ -20,7 +20,6 @@ use crate::{
     CommandResult,
     context::{Context, ListArgs, WaitArgs},
     output::{Format, stderr},
-    progress::Progress,
     wait,
 };
 
@@ -101,7 +100,8 @@ async fn change_rules(cx: &Context, args: &RuleArgs, kind: RuleChange) -> Comman
     let changed: ChangeAnswer = cx.client.post("/v1/policy/rules", &change).await?;
 
     if !args.wait.detach {
-        wait::until_applied(cx, &args.wait, changed.revision, &mut Progress::new(cx.out)).await?;
+        let owners = Vec::from_iter(rules.iter().cloned().map(model::api::GuardOwner::Rule));
+        wait::until_enforced(cx, &args.wait, changed.revision, &owners).await?;
         check_effect(&fetch_policy(cx).await?, &rules, kind)?;
     }
 

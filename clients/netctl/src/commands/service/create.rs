@@ -4,10 +4,7 @@
 //! attaches.
 
 use clap::Args;
-use model::{
-    ApiError, Code, Name, PortSpec, ServiceSpec,
-    api::{ChangeAnswer, Preview},
-};
+use model::{ApiError, Code, Name, PortSpec, ServiceSpec, api::Preview};
 
 use super::{dry_run, flags::SpecFlags, publish, push_flags::PushFlags, registry::RegistryFlags, wait_and_report};
 use crate::{
@@ -72,6 +69,8 @@ fn no_command_note(name: &Name) -> String {
 
 pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
     let mut spec = build_spec(&args)?;
+    // A leader of release 0.5 would store these labels without effect.
+    netd_guards::labels::apply_narrowing_labels(&mut spec, &ServiceSpec::default())?;
     super::orders::fit_to_format(cx, &mut spec).await?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
     if !spec.has_tasks() && args.flags.asks_for_tasks() {
@@ -90,7 +89,8 @@ pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
     args.registry.store_credentials(cx, &mut spec).await?;
     let path = format!("/v1/services/{}{}", args.name, args.registry.query());
     // The header makes the request fail if the service exists.
-    let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
+    let answer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;
+    let changed = super::guard_changes::print_warnings(answer);
 
     args.registry.compare_image(cx, &args.name, &spec).await;
     let automatic_ports = if spec.publish.iter().any(PortSpec::is_auto) {
@@ -104,6 +104,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
     let sentence = format!("service {} created{automatic_ports}", args.name);
     crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(&args.name)).await;
     super::udp_replies::warn_of_lost_replies(cx, &args.name).await;
+    crate::wait::until_service_guarded(cx, &args.wait, changed.revision, &args.name).await?;
     wait_and_report(cx, &args.wait, &args.name, &changed, &sentence).await
 }
 

@@ -5,12 +5,9 @@ use model::ServiceSpec;
 use netd_swarm::Labelled;
 
 /// Labels that stand for a flag in stack files and in Docker's API.
-const FLAG_LABELS: [(&str, &str); 7] = [
-    ("netd.allow-from", "--allow-from"),
+const FLAG_LABELS: [(&str, &str); 4] = [
     ("netd.allow-link-local", "--allow-link-local"),
-    ("netd.egress", "--egress"),
     ("netd.gateway", "--gateway"),
-    ("netd.publish.address", "--publish ADDRESS:PORT"),
     ("netd.stop-when-cut-off", "--stop-when-cut-off"),
     ("netd.volumes", "--volumes"),
 ];
@@ -30,17 +27,13 @@ pub(super) fn notes_for_change(before: &ServiceSpec, after: &ServiceSpec) -> Vec
         }
     }
 
-    if after.traffic.allow_from.is_empty() && !before.traffic.allow_from.is_empty() {
-        notes.push("without an allow list, every client reaches the published ports".to_owned());
-    }
-
     if has_open_ports_despite_policy(after) && !has_open_ports_despite_policy(before) {
-        notes.push("policy leaves published ports open to every client and task; --allow-from limits them".to_owned());
+        notes.push("policy leaves published ports open to clients from outside; --allow-from limits them".to_owned());
     }
     notes
 }
 
-/// Network policy does not cover published ports. Only an allow list limits their clients.
+/// Only an allow list limits the outside clients of published ports. The leader warns of the tasks that call them.
 fn has_open_ports_despite_policy(spec: &ServiceSpec) -> bool {
     policy::modes::of_service(spec).policy_in == Some(model::spec::PolicyMode::Enforce)
         && spec.traffic.allow_from.is_empty()
@@ -52,12 +45,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_in_place_of_the_allow_list_is_noted_once() {
-        let (mut listed, mut labelled) = (ServiceSpec::default(), ServiceSpec::default());
-        listed.traffic.allow_from.insert("192.0.2.0/24".parse().unwrap());
-        labelled.labels.insert("netd.allow-from".into(), "192.0.2.0/24".into());
-        let notes = notes_for_change(&listed, &labelled);
-        assert!(notes[0].ends_with("use --allow-from") && notes[1].contains("every client"));
+    fn a_label_in_place_of_a_flag_is_noted_once() {
+        let mut labelled = ServiceSpec::default();
+        labelled.labels.insert("netd.volumes".into(), "stay".into());
+        let notes = notes_for_change(&ServiceSpec::default(), &labelled);
+        assert!(notes[0].ends_with("use --volumes"));
         assert!(notes_for_change(&labelled, &labelled).is_empty());
     }
 }

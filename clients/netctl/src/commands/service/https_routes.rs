@@ -7,13 +7,17 @@ use std::collections::BTreeSet;
 
 use model::{
     ApiError, Code, Name, Proto, ServiceSpec,
-    api::{ChangeAnswer, ProxyView, ServiceView},
+    api::{ChangeAnswer, ServiceView},
     https::{self as routes, PROXY, RouteKey, routes_of},
     spec::HttpsRouteSpec,
 };
+use netd_guards::admission::{self, GUARD_LOST, SideEffects};
 use serde_json::{Value, json};
 
-use super::route_flags::RouteFlags;
+use super::{
+    guard_changes::{print_warnings, wait_for_proxy},
+    route_flags::RouteFlags,
+};
 use crate::{
     CommandResult,
     commands::https,
@@ -51,7 +55,7 @@ pub(super) async fn publish(
     refuse_contradicting_label(&view, &key, Some(&route))?;
     for holder in &holders {
         refuse_contradicting_label(holder, &key, None)?;
-        refuse_losing_allow_list(holder, &view, &key)?;
+        check_move(holder, &view, &key, &route)?;
     }
     if let Some(port) = route.port.filter(|_| !holders.is_empty()) {
         view = wait_for_listener(cx, &view.name, port, wait).await?;
@@ -59,9 +63,16 @@ pub(super) async fn publish(
     }
 
     // A moving route is added first and removed second, so that the proxy has it at every moment.
-    store_route(cx, &view, &key, Some(&route), !holders.is_empty()).await?;
+    let query = if holders.is_empty() { "" } else { "?take_routes=true" };
+    let mut changed = match store_route(cx, &view, &key, Some(&route), query).await {
+        // The user has typed `--password-secret none`. A leader of release 0.5 neither refuses nor knows the parameter.
+        Err(refusal) if refusal.reason == GUARD_LOST && !holders.is_empty() && flags.removes_password() => {
+            store_route(cx, &view, &key, Some(&route), "?take_routes=true&lift_guards=true").await?
+        }
+        result => result?,
+    };
     for holder in &holders {
-        store_route(cx, holder, &key, None, false).await?;
+        changed = store_route(cx, holder, &key, None, "").await?;
     }
     warn_without_listener(&view, &route);
 
@@ -70,6 +81,7 @@ pub(super) async fn publish(
         let sentence = format!("{}; not waiting for its certificate", https::describe_target(&state));
         return cx.out.print_result(&sentence, view.name.as_str(), &state);
     }
+    wait::until_service_guarded(cx, wait, changed.revision, &view.name).await?;
     let state = https::wait_until_served(cx, wait, &state).await?;
     cx.out
         .print_result(&https::describe_route(&state), view.name.as_str(), &state)
@@ -88,8 +100,9 @@ pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wa
     }
 
     refuse_contradicting_label(&view, &key, None)?;
-    let changed = store_route(cx, &view, &key, None, false).await?;
+    let changed = store_route(cx, &view, &key, None, "").await?;
     if !wait.detach {
+        wait::until_service_guarded(cx, wait, changed.revision, &view.name).await?;
         wait_for_proxy(cx, wait, changed.revision, &format!("https://{key}")).await?;
     }
 
@@ -98,18 +111,6 @@ pub(super) async fn unpublish(cx: &Context, service: Option<&str>, url: &str, wa
         view.name.as_str(),
         &changed,
     )
-}
-
-/// Waits until all tasks of the proxy have loaded `revision`, which removes the route that `what` names.
-pub(crate) async fn wait_for_proxy(cx: &Context, wait: &WaitArgs, revision: u64, what: &str) -> CommandResult {
-    let mut poller = Poller::new(wait.timeout);
-    while cx.client.get::<ProxyView>("/v1/https/proxy").await?.revision < revision {
-        if !poller.wait().await {
-            let message = format!("{what} is removed, but a task of {PROXY} may still serve it");
-            return Err(wait::not_converged(message, "netctl status"));
-        }
-    }
-    Ok(())
 }
 
 fn route_of(view: &ServiceView, key: &RouteKey) -> Option<HttpsRouteSpec> {
@@ -188,20 +189,19 @@ async fn wait_for_listener(cx: &Context, service: &Name, port: u16, wait: &WaitA
     }
 }
 
-/// Fails if a move would open the route to everybody. An allow list belongs to its service, and does not move along.
-fn refuse_losing_allow_list(holder: &ServiceView, taker: &ServiceView, key: &RouteKey) -> CommandResult {
-    let has_list = |view: &ServiceView| !view.service.spec.traffic.allow_from.is_empty();
-    if has_list(holder) && !has_list(taker) {
-        return Err(ApiError::new(
-            Code::Conflict,
-            format!(
-                "{} admits only its allow list to https://{key}, but {} admits everybody",
-                holder.name, taker.name
-            ),
-            "give the new service a list with --allow-from, or first lift that of the old one",
-        ));
-    }
-    Ok(())
+/// Fails if a move would cost the route its allow list, which belongs to its service and does not move along.
+///
+/// A leader of release 0.5 would not refuse that. `route` has the holder's password, unless the user has changed it.
+fn check_move(holder: &ServiceView, taker: &ServiceView, key: &RouteKey, route: &HttpsRouteSpec) -> CommandResult {
+    let [held, taken] = [holder, taker].map(|view| {
+        let mut spec = view.service.spec.clone();
+        routes::set_route(&mut spec, key, route.clone());
+        spec
+    });
+    let mut without_route = taken.clone();
+    routes::remove_route(&mut without_route, key);
+    let before = netd_guards::intent_of([(&holder.name, &held), (&taker.name, &without_route)]);
+    admission::admit_service(&before, &taker.name, &taken, SideEffects::Refuse).map(drop)
 }
 
 fn warn_without_listener(view: &ServiceView, route: &HttpsRouteSpec) {
@@ -265,13 +265,13 @@ fn refuse_contradicting_label(view: &ServiceView, key: &RouteKey, wanted: Option
     Ok(())
 }
 
-/// Sets a route, or removes it for `None`. With `is_taken`, another service may have it too.
+/// Sets a route, or removes it for `None`. `query` is empty or begins with `?`.
 async fn store_route(
     cx: &Context,
     view: &ServiceView,
     key: &RouteKey,
     route: Option<&HttpsRouteSpec>,
-    is_taken: bool,
+    query: &str,
 ) -> Result<ChangeAnswer, ApiError> {
     let before = &view.service.spec;
     let mut after = before.clone();
@@ -280,9 +280,11 @@ async fn store_route(
         None => routes::remove_route(&mut after, key),
     }
 
-    let query = if is_taken { "?take_routes=true" } else { "" };
     let path = format!("/v1/services/{}{query}", view.name);
-    cx.client.patch(&path, &route_patch(before, &after, key)).await
+    cx.client
+        .patch(&path, &route_patch(before, &after, key))
+        .await
+        .map(print_warnings)
 }
 
 /// Returns the merge patch (RFC 7396) that turns the route `key` of `before` into that of `after`.

@@ -7,6 +7,7 @@
 pub(crate) mod create;
 mod dry_run;
 pub(crate) mod flags;
+mod guard_changes;
 mod guard_notes;
 mod help;
 mod https_routes;
@@ -23,7 +24,7 @@ mod udp_replies;
 mod update;
 
 pub(super) use flags::Pair;
-pub(super) use https_routes::wait_for_proxy;
+pub(super) use guard_changes::{SpecChange, print_warnings, wait_for_proxy};
 pub(super) use remove::wait_for_tasks_to_end;
 
 use std::str::FromStr;

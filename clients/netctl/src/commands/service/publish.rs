@@ -276,10 +276,7 @@ pub(super) async fn unpublish(cx: &Context, ports: Ports) -> CommandResult {
     }
 
     let answer: PublishAnswer = cx.client.post("/v1/unpublish", &ports.request()?).await?;
-    if !ports.wait.detach {
-        let mut progress = Progress::new(cx.out);
-        wait::until_applied(cx, &ports.wait, answer.revision, &mut progress).await?;
-    }
+    wait::until_service_guarded(cx, &ports.wait, answer.revision, &answer.service).await?;
     let sentence = format!("{} no longer leads to {}", port_label(answer.port), answer.service);
     cx.out.print_result(&sentence, answer.service.as_str(), &answer)
 }

@@ -1,9 +1,6 @@
 //! `netctl service rm`: removes a service, and waits until its tasks have drained and stopped.
 
-use model::{
-    ApiError, Code, Name,
-    api::{ChangeAnswer, EndingTask},
-};
+use model::{ApiError, Code, Name, api::EndingTask};
 
 use crate::{
     CommandResult,
@@ -13,17 +10,19 @@ use crate::{
 };
 
 pub(super) async fn run(cx: &Context, name: &Name, wait: &WaitArgs) -> CommandResult {
-    let changed: ChangeAnswer = cx
+    let answer = cx
         .client
         .with_header("if-match", "*")
         .delete(&format!("/v1/services/{name}"))
         .await?;
+    let changed = super::guard_changes::print_warnings(answer);
 
     if !wait.detach {
         let mut progress = Progress::new(cx.out);
         wait::until_applied(cx, wait, changed.revision, &mut progress).await?;
         wait_for_tasks_to_end(cx, name, wait, &mut progress).await?;
     }
+    wait::until_service_guarded(cx, wait, changed.revision, name).await?;
     cx.out.print_result(&changed.message, name.as_str(), &changed)
 }
 

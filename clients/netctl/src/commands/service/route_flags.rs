@@ -41,6 +41,10 @@ pub(crate) struct RouteFlags {
 }
 
 impl RouteFlags {
+    pub(super) fn removes_password(&self) -> bool {
+        self.password_secret.as_deref() == Some("none")
+    }
+
     /// Changes `route` as the flags say. `port` is the one in the URL, if the user has written one.
     pub(super) fn apply(&self, route: &mut HttpsRouteSpec, port: Option<u16>) -> Result<(), ApiError> {
         match self.redirect.as_deref() {

@@ -9,10 +9,12 @@ use model::{
     api::{ChangeAnswer, Preview, Replace, ServiceView},
     spec::PortList,
 };
+use netd_guards::admission;
 
 use super::{
     dry_run,
     flags::{FileListFlags, SpecFlags},
+    guard_changes::{SpecChange, print_warnings_or},
     list_flags::{self, ListFlags, PortChange},
     push_flags::PushFlags,
     registry::RegistryFlags,
@@ -85,6 +87,8 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
     let path = format!("/v1/services/{}", args.name);
     let view: ServiceView = cx.client.get(&path).await?;
     let (mut spec, notes) = apply_flags(&args, view.service.spec.clone())?;
+    // A leader of release 0.5 would store these labels without effect.
+    netd_guards::labels::apply_narrowing_labels(&mut spec, &view.service.spec)?;
     super::orders::fit_to_format(cx, &mut spec).await?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
 
@@ -101,9 +105,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
         force_restart(&mut spec, view.service.changed);
     }
     args.registry.store_credentials(cx, &mut spec).await?;
-    let path = format!("{path}/update{}", args.registry.query());
-    let body = Replace::new(&view.service, spec.clone());
-    let answer: ChangeAnswer = cx.client.post(&path, &body).await?;
+    let answer = replace_spec(cx, &view, &spec, args.registry.query(), &args.wait).await?;
 
     args.registry.compare_image(cx, &args.name, &spec).await;
     let sentence = format!("service {} updated", args.name);
@@ -123,10 +125,36 @@ pub(super) async fn change_ports(
     let mut spec = view.service.spec.clone();
     change.flags(ports).apply(name, &mut spec)?;
 
-    let body = Replace::new(&view.service, spec);
-    let answer: ChangeAnswer = cx.client.post(&format!("{path}/update"), &body).await?;
+    let answer = replace_spec(cx, &view, &spec, "", wait).await?;
     let sentence = format!("service {name} updated");
     wait_for_rollout(cx, wait, name, &answer, &sentence, RolloutTarget::Update).await
+}
+
+/// Stores `spec`, and waits until its guards hold. `query` is empty or begins with `?`.
+async fn replace_spec(
+    cx: &Context,
+    view: &ServiceView,
+    spec: &ServiceSpec,
+    query: &str,
+    wait: &WaitArgs,
+) -> Result<ChangeAnswer, ApiError> {
+    let name = &view.name;
+    let before = &view.service.spec;
+    let body = Replace::new(&view.service, spec.clone());
+    let answer = cx
+        .client
+        .post(&format!("/v1/services/{name}/update{query}"), &body)
+        .await?;
+    let answer = print_warnings_or(cx, answer, admission::warn_of_change(name, before, spec)).await;
+
+    let change = SpecChange {
+        name,
+        before,
+        after: spec,
+        revision: answer.revision,
+    };
+    change.wait_until_enforced(cx, wait).await?;
+    Ok(answer)
 }
 
 /// Forces replacement of the tasks by making the spec differ from that at `revision`.
@@ -181,38 +209,38 @@ pub(crate) struct Rollback {
 }
 
 pub(super) async fn rollback(cx: &Context, args: Rollback) -> CommandResult {
-    let before = cx
+    let name = &args.name;
+    let view: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
+    let answer = cx
         .client
-        .get::<ServiceView>(&format!("/v1/services/{}", args.name))
-        .await;
-    let path = format!("/v1/services/{}/rollback", args.name);
-    let answer: ChangeAnswer = cx.client.post(&path, &serde_json::json!({})).await?;
+        .post(&format!("/v1/services/{name}/rollback"), &serde_json::json!({}))
+        .await?;
 
-    if let Ok(ServiceView { service, .. }) = before
-        && let Some(previous) = service.previous
-    {
-        note_side_effects_of_rollback(&service.spec, &previous);
-    }
+    let current = &view.service.spec;
+    let previous = view.service.previous.as_deref().unwrap_or(current);
+    let lifted = admission::admit_rollback(&netd_guards::intent_of([(name, current)]), name, previous);
+    let answer = print_warnings_or(cx, answer, lifted).await;
+    note_removed_routes(current, previous);
+
+    let change = SpecChange {
+        name,
+        before: current,
+        after: previous,
+        revision: answer.revision,
+    };
+    change.wait_until_enforced(cx, &args.wait).await?;
     let sentence = format!("service {} rolled back", args.name);
     wait_for_rollout(cx, &args.wait, &args.name, &answer, &sentence, RolloutTarget::Rollback).await
 }
 
-/// Points out that a rollback also reverts policy modes and public names.
-fn note_side_effects_of_rollback(current: &ServiceSpec, previous: &ServiceSpec) {
-    if policy::modes::of_service(previous) != policy::modes::of_service(current) {
-        stderr("note: the last change set a mode of policy, so this rollback undoes that\n");
-    }
-
+/// Points out that a rollback also removes the routes that the last change has added.
+fn note_removed_routes(current: &ServiceSpec, previous: &ServiceSpec) {
     let previous_routes = model::https::routes_of(previous);
-    for (key, route) in model::https::routes_of(current) {
-        match previous_routes.get(&key) {
-            None => stderr(&format!(
+    for key in model::https::routes_of(current).keys() {
+        if !previous_routes.contains_key(key) {
+            stderr(&format!(
                 "note: the last change added https://{key}, so this rollback removes it\n"
-            )),
-            Some(before) if before.password.is_none() && route.password.is_some() => stderr(&format!(
-                "warning: the last change gave https://{key} its password, so this rollback removes that\n"
-            )),
-            Some(_) => {}
+            ));
         }
     }
 }

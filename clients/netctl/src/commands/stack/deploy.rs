@@ -22,6 +22,7 @@ use super::{
     ended::Ended,
     file_versions,
     files::Files,
+    guards,
     inventory::{Inventory, stack_of},
     older_release,
     plan::{Digest, Plan, PlannedService, Planner, force_restart, image_of, name_of},
@@ -479,9 +480,9 @@ async fn wait_for_services(
     services: &[ServiceInfo],
     revision: u64,
 ) -> Result<(usize, usize), ApiError> {
-    let progress = &mut Progress::new(cx.out);
-    wait::until_applied(cx, args, revision, progress).await?;
+    guards::wait_until_enforced(cx, args, plan, services, revision).await?;
 
+    let progress = &mut Progress::new(cx.out);
     let mut healthy = 0;
     let mut wanted = 0;
     for info in services {

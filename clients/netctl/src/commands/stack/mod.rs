@@ -17,6 +17,7 @@ mod dry_run;
 mod ended;
 mod file_versions;
 mod files;
+mod guards;
 mod inventory;
 mod list;
 mod older_release;

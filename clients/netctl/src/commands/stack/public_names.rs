@@ -11,7 +11,6 @@ use model::{
     https::{self, PROXY, RouteKey},
     spec::{HttpsRouteSpec, PortList},
 };
-use netd_swarm::service::{ALLOW_FROM, has_labelled_allow_list};
 use serde_json::json;
 
 use crate::{CommandResult, shell_words};
@@ -109,70 +108,6 @@ pub(super) fn check_conflicts(untouched: &[NamedSpec<'_>], planned: &[NamedSpec<
     Ok(())
 }
 
-/// Fails if `taker` would serve a route without the password that `publish` has given it on another service.
-///
-/// That also happens if `taker` succeeds one of the `pruned` services, and a wider route of its own gets the requests.
-pub(super) fn check_passwords(
-    name: &Name,
-    taker: &ServiceSpec,
-    deployed: &[ServiceInfo],
-    pruned: &[&ServiceInfo],
-) -> CommandResult {
-    let wanted = https::routes_of(taker);
-    for holder in deployed.iter().filter(|holder| holder.name != *name) {
-        let is_pruned = pruned.iter().any(|info| info.name == holder.name);
-        let is_succeeded = is_pruned && shares_route(taker, &holder.service.spec);
-        let labelled = https::routes_from_labels(&holder.service.spec).unwrap_or_default();
-
-        for (key, route) in https::routes_of(&holder.service.spec) {
-            let successor = if is_succeeded {
-                let covering = wanted.iter().filter(|(wider, _)| wider.covers(&key.name, &key.path));
-                covering
-                    .min_by_key(|(wider, _)| wider.precedence())
-                    .map(|(_, route)| route)
-            } else {
-                wanted.get(&key)
-            };
-            let would_be_open = successor.is_some_and(|successor| successor.password.is_none());
-            if would_be_open && route.password.is_some() && !labelled.contains_key(&key) {
-                return Err(ApiError::new(
-                    Code::Conflict,
-                    format!(
-                        "service {name}: https://{key} has a password on {}, and would lose it",
-                        holder.name
-                    ),
-                    format!("list it in netd.https and add the label netd.https.password.{key}, or first unpublish it"),
-                ));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Fails if `taker` admits everybody to a route that `--allow-from` has closed on another service.
-///
-/// A list from a label does not count, since the file itself then says who gets in.
-pub(super) fn check_allow_lists(name: &Name, taker: &ServiceSpec, deployed: &[ServiceInfo]) -> CommandResult {
-    if !taker.traffic.allow_from.is_empty() {
-        return Ok(());
-    }
-
-    for holder in deployed.iter().filter(|holder| holder.name != *name) {
-        let spec = &holder.service.spec;
-        if !spec.traffic.allow_from.is_empty() && !has_labelled_allow_list(spec) && shares_route(taker, spec) {
-            return Err(ApiError::new(
-                Code::Conflict,
-                format!(
-                    "service {name} admits everybody, but would take a route from {}, which has an allow list",
-                    holder.name
-                ),
-                format!("add the label {ALLOW_FROM}, or first lift that list with --allow-from all"),
-            ));
-        }
-    }
-    Ok(())
-}
-
 /// Returns a note for each route that `publish` has given to one of the `pruned` services, and that none of the `kept`
 /// ones takes over.
 pub(super) fn note_lost_routes(pruned: &[&ServiceInfo], kept: &[&ServiceSpec]) -> Vec<String> {
@@ -254,40 +189,6 @@ mod tests {
     }
 
     #[test]
-    fn a_published_route_does_not_lose_its_password_to_a_label() {
-        let guarded = json!({"a.test": {"port": 80, "password": "staff"}});
-        let services = [deployed("old", spec_with(guarded.clone()))];
-        let taker = "new".parse().unwrap();
-
-        assert!(check_passwords(&taker, &spec_with(guarded), &services, &[]).is_ok());
-        let refusal = check_passwords(&taker, &spec_with(json!({"a.test": {"port": 80}})), &services, &[]);
-        assert!(refusal.unwrap_err().message.contains("has a password on old"));
-    }
-
-    #[test]
-    fn a_rename_does_not_leave_a_guarded_path_to_a_wider_route() {
-        let open = json!({"port": 80});
-        let guarded = json!({"port": 80, "password": "staff"});
-        let services = [deployed(
-            "old",
-            spec_with(json!({"a.test": open, "a.test/admin": guarded})),
-        )];
-
-        for (routes, is_pruned, is_accepted) in [
-            (json!({"a.test": open}), true, false),
-            (json!({"a.test": guarded}), true, true),
-            (json!({"a.test": open, "a.test/admin": guarded}), true, true),
-            (json!({"b.test": open}), true, true),
-            // The old service stays, and keeps the path.
-            (json!({"a.test": open}), false, true),
-        ] {
-            let pruned = Vec::from_iter(services.iter().filter(|_| is_pruned));
-            let checked = check_passwords(&"new".parse().unwrap(), &spec_with(routes.clone()), &services, &pruned);
-            assert_eq!(checked.is_ok(), is_accepted, "{routes}");
-        }
-    }
-
-    #[test]
     fn the_interrupted_move_of_another_stack_is_no_conflict() {
         let names: [Name; 2] = ["old", "new"].map(|name| name.parse().unwrap());
         let spec = spec_with(json!({"a.test": {"port": 80}}));
@@ -295,27 +196,6 @@ mod tests {
 
         assert!(check_conflicts(&services, &[]).is_ok());
         assert!(check_conflicts(&services[..1], &services[1..]).is_err());
-    }
-
-    #[test]
-    fn a_route_does_not_lose_an_allow_list_that_no_label_has_set() {
-        let open = spec_with(json!({"a.test": {"port": 80}}));
-        let mut closed = open.clone();
-        closed.traffic.allow_from.insert("192.0.2.0/24".parse().unwrap());
-        let mut labelled = closed.clone();
-        labelled.labels.insert(ALLOW_FROM.into(), "192.0.2.0/24".into());
-        let mut closed_despite_label = closed.clone();
-        closed_despite_label.labels.insert(ALLOW_FROM.into(), "all".into());
-
-        for (holder, taker, is_accepted) in [
-            (&closed, &open, false),
-            (&closed, &closed, true),
-            (&labelled, &open, true),
-            (&closed_despite_label, &open, false),
-        ] {
-            let checked = check_allow_lists(&"new".parse().unwrap(), taker, &[deployed("old", holder.clone())]);
-            assert_eq!(checked.is_ok(), is_accepted);
-        }
     }
 
     #[test]

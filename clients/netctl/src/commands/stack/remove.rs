@@ -113,5 +113,11 @@ pub(super) async fn remove_objects(
             Err(error) => errors.push(with_object_name("network", &info.name)(error)),
         }
     }
+
+    let services = objects.services.iter();
+    let owners = Vec::from_iter(services.map(|info| model::api::GuardOwner::Service(info.name.clone())));
+    if !owners.is_empty() {
+        errors.extend(wait::until_enforced(cx, wait, report.revision, &owners).await.err());
+    }
     combine_errors(errors)
 }

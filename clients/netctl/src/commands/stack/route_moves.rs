@@ -6,7 +6,7 @@
 
 use model::{
     Name, ServiceSpec,
-    api::{ChangeAnswer, ServiceInfo},
+    api::ServiceInfo,
     https::LABEL,
     spec::{PortList, Resources},
 };
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     CommandResult,
-    commands::service::wait_for_proxy,
+    commands::service::{print_warnings, wait_for_proxy},
     context::{Context, WaitArgs},
 };
 
@@ -74,7 +74,7 @@ pub(super) async fn release_routes(cx: &Context, args: &WaitArgs, holder: &Servi
     let path = format!("/v1/services/{}?resolve_image=false&check_mounts=false", holder.name);
     // The service's label overrides those of its containers, whose removal would replace its tasks.
     let patch = json!({"labels": {LABEL: "none"}, "https": null, "https_routes": null});
-    let changed: ChangeAnswer = cx.client.patch(&path, &patch).await?;
+    let changed = print_warnings(cx.client.patch(&path, &patch).await?);
     wait_for_proxy(cx, args, changed.revision, &format!("a route of {}", holder.name)).await
 }
 

@@ -8,8 +8,8 @@
 use ebpf_abi::{
     C_EP_OUTSIDE, C_EP_REPLY, C_EP_ROUTED, C_EP_SERVICE, C_NO_WAY_OUT, CFG_EARLY, D_CHECKSUM, D_INTERNAL, D_MALFORMED,
     D_METADATA, D_NO_ENDPOINT, D_NO_ROUTE, D_NO_TARGET, D_NOT_GATEWAY, D_NOT_IP, D_NOT_UNICAST, D_SPOOF, EP_BACKEND,
-    EP_EGRESS, EP_EXTRA, EP_INTERNAL, EXTRA_DESTINATION, EpAddrKey, EpCfg, EpExtraKey, NodeCfg, ROUTE_LOCAL,
-    ROUTE_NODE, ROUTE_VIP, RouteVal, gateway::kind,
+    EP_EGRESS, EP_EXTRA, EP_INTERNAL, EP_METADATA_CLOSED, EXTRA_DESTINATION, EpAddrKey, EpCfg, EpExtraKey, NodeCfg,
+    ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RouteVal, gateway::kind, metadata::is_metadata,
 };
 
 use crate::{
@@ -136,6 +136,13 @@ pub(crate) fn run(skb: Skb) -> i32 {
         }
         Some(route) => return forward_in_network(skb, cfg, endpoint, &packet, parsed, route),
         None => {
+            if endpoint.flags & EP_METADATA_CLOSED != 0
+                && is_to_ipv6_metadata(&packet)
+                && !is_opened_link_local(skb, &packet, parsed)
+            {
+                return drop_packet(D_METADATA);
+            }
+
             // A service's way out wins over the task's own routes.
             let is_restricted = endpoint.flags & EP_EGRESS != 0 && egress::leaves_cluster(skb, &packet);
             if is_restricted || gateway::has_next_hop(skb) {
@@ -267,6 +274,12 @@ fn drop_if_forbidden(skb: Skb, packet: &Packet, parsed: Parsed) -> Option<i32> {
     // connect from 240.0.0.0/8.
     (destination >> 29 == 7 && destination >> 24 != 240 || destination >> 24 == 127 || destination >> 24 == 0)
         .then(|| drop_packet(D_NOT_UNICAST))
+}
+
+/// Whether the destination is a cloud's IPv6 metadata address. In the subnet of a network, it is an ordinary one.
+#[inline(never)]
+fn is_to_ipv6_metadata(packet: &Packet) -> bool {
+    is_metadata(&packet.flow.daddr) && !in_pools(&packet.flow.daddr)
 }
 
 /// Whether the endpoint's service has opened the link-local destination, or the packet is a query to a DNS server

@@ -9,7 +9,7 @@ use ebpf_abi::{CFG_DIRECT, D_NOT_MEMBER, D_SPOOF_WIRE, NodeCfg, REV_OUTSIDE, und
 use crate::{
     balance::{Origin, Picked, find_service, pick_backend},
     counters::drop_packet,
-    detour, direct_tunnel,
+    detour, direct_tunnel, fib, filtered_ports, fragments,
     hooks::{forward, overlay},
     icmp_answer, icmp_error, link_layer,
     maps::config,
@@ -53,9 +53,24 @@ pub(crate) fn run(skb: Skb) -> i32 {
         return NEXT;
     }
 
+    // The host has put the fragments of an accepted datagram in order.
+    if filtered_ports::is_accepted(skb) {
+        fragments::forget_reordering(skb, NO_NETWORK);
+    }
+
     let mut packet = Packet::default();
     match parse(skb, 0, &mut packet) {
         Parsed::Ports => {}
+        // This hook has answered an accepted packet with an error, which has crossed the veth backwards.
+        Parsed::Icmp if filtered_ports::is_accepted(skb) => {
+            return fib::route(
+                skb,
+                packet.proto_and_family(),
+                &packet.flow.saddr,
+                &packet.flow.daddr,
+                0,
+            );
+        }
         Parsed::Icmp if masqueraded::may_be_error(skb, &packet) => return detour::start(skb, &packet),
         Parsed::Icmp => return icmp_error::to_service(skb, cfg, &packet, NO_NETWORK),
         _ => return NEXT,
@@ -78,7 +93,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
         masqueraded::note_request(&packet);
         return NEXT;
     };
-    if proxy_ports::is_reserved(service) {
+    if proxy_ports::is_reserved(service) || filtered_ports::needs_host_verdict(skb, &packet, service) {
         return NEXT;
     }
     // The other fragments have no ports, and go to the host anyway.

@@ -189,6 +189,8 @@ impl Cluster {
             gateways: Default::default(),
             egress: Default::default(),
             nat64: false,
+            closed_metadata: Default::default(),
+            filters_ports: false,
             protection: Default::default(),
             node: Some(OverlayNode {
                 singles: Default::default(),

@@ -34,6 +34,7 @@ fn filter(pools: &[&str], outside: &[&str]) -> Filter {
     let nets = |l: &[&str]| overlay::merge_into_ranges(l.iter().map(|n| n.parse::<IpNet>().unwrap()));
     Filter {
         nat64: false,
+        filters_ports: false,
         pools: nets(pools),
         claimed: nets(pools),
         foreign_devices: Default::default(),

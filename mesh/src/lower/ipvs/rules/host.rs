@@ -57,10 +57,12 @@ pub struct HostRules {
     pub ranges: BTreeSet<PublishedRange>,
     /// The device that leads to the translator between IPv6 and IPv4, if this node has one.
     pub nat64_device: Option<String>,
-    /// A task's address, and a link-local address that it may reach.
-    pub open_link_local: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
+    /// The clouds' IPv6 metadata addresses, if they are closed to tasks.
+    pub closed_metadata: BTreeSet<IpAddr>,
+    /// A task's address, and a link-local or metadata address that it may reach.
+    pub open_link_local: BTreeSet<(IpAddr, IpAddr)>,
     /// The same for the tasks' link-local DNS servers, of which only port 53 is open.
-    pub link_local_resolvers: BTreeSet<(Ipv4Addr, Ipv4Addr)>,
+    pub link_local_resolvers: BTreeSet<(IpAddr, IpAddr)>,
     /// Set if the HTTPS proxy has an endpoint on this node.
     pub proxy: Option<ProxyRules>,
     /// The tasks that leave from an egress address of this node.
@@ -165,11 +167,19 @@ const LINK_LOCAL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 0, 0), 1
 const OPENED: &str = "opened";
 /// List of the link-local DNS servers of single tasks.
 const RESOLVERS: &str = "resolvers";
+/// List of the closed IPv6 metadata addresses.
+const METADATA: &str = "metadata";
 const DNS_PORT: u16 = 53;
 
 const SOURCE: ListKey = ListKey {
     from: true,
     to: false,
+    transport: false,
+    port: false,
+};
+const DESTINATION: ListKey = ListKey {
+    from: false,
+    to: true,
     transport: false,
     port: false,
 };
@@ -182,12 +192,12 @@ const PORT: ListKey = ListKey {
 const ADDRESS_AND_PORT: ListKey = ListKey { to: true, ..PORT };
 
 /// Builds a list that matches packets by their source and destination.
-fn pair_list(pairs: &BTreeSet<(Ipv4Addr, Ipv4Addr)>) -> List {
+fn pair_list(pairs: &BTreeSet<(IpAddr, IpAddr)>) -> List {
     let mut list = List::new(ListKey { to: true, ..SOURCE }, ValueKind::Nothing);
     for &(task, to) in pairs {
-        let entry = ListEntry::new(Family::V4)
-            .with_source(IpAddr::from(task).into())
-            .with_destination(to.into());
+        let entry = ListEntry::new(Family::of(to))
+            .with_source(task.into())
+            .with_destination(to);
         list.entries.insert(entry, ListValue::Present);
     }
     list
@@ -295,6 +305,15 @@ impl HostRules {
             [To(LINK_LOCAL.into()), In(self.network_devices())],
             Action::Drop,
         );
+        if !self.closed_metadata.is_empty() {
+            rules.lists.insert(METADATA, destination_list(&self.closed_metadata));
+            rules.add(
+                Raw,
+                Prerouting,
+                [In(self.network_devices()), Listed(METADATA)],
+                Action::Drop,
+            );
+        }
     }
 
     /// Drops disallowed sources before DNAT, so that no process on the host answers instead.
@@ -587,6 +606,16 @@ fn source_list(sources: Vec<IpNet>) -> List {
     let mut list = List::new(SOURCE, ValueKind::Nothing);
     for source in sources {
         let entry = ListEntry::new(Family::of(source.addr())).with_source(source);
+        list.entries.insert(entry, ListValue::Present);
+    }
+    list
+}
+
+/// A list that matches packets to any of `addresses`.
+fn destination_list(addresses: &BTreeSet<IpAddr>) -> List {
+    let mut list = List::new(DESTINATION, ValueKind::Nothing);
+    for address in addresses {
+        let entry = ListEntry::new(Family::of(*address)).with_destination(*address);
         list.entries.insert(entry, ListValue::Present);
     }
     list

@@ -187,6 +187,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         namespace_fault: None,
         unlisted_ports: Vec::new(),
         has_bound_target: false,
+        is_beside_gateway: false,
         extras: Default::default(),
     })
 }

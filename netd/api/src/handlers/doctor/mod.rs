@@ -9,6 +9,7 @@ mod floating;
 mod nat64;
 mod networks;
 mod own_host;
+mod protection;
 mod safety;
 mod services;
 pub(crate) mod step;
@@ -72,11 +73,12 @@ pub(crate) async fn examine(
     let size = netd_doctor::size::examine(member.intent().nodes.len(), endpoints);
 
     let examination = Examination::begin(&daemon, &caller, &nodes).await?;
-    let (links, hosts, workers, services) = tokio::join!(
+    let (links, hosts, workers, services, effects_of_strict) = tokio::join!(
         examination.links(),
         examination.hosts(),
         workers::examine(&member),
-        services::examine(&member)
+        services::examine(&member),
+        protection::list_effects(&member)
     );
 
     let mut findings = [
@@ -90,7 +92,7 @@ pub(crate) async fn examine(
         services,
     ]
     .concat();
-    findings.extend(safety::examine_cluster(&member, &findings));
+    findings.extend(safety::examine_cluster(&member, effects_of_strict, &findings));
     Ok(Answer(netd_doctor::report(findings)))
 }
 

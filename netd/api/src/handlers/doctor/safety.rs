@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use model::{
-    NodeId, Release,
+    NodeId,
     api::{EngineSettings, Finding, NodeHealth, RunnerRequest},
     format,
     intent::Role,
@@ -19,7 +19,11 @@ use netd_lifecycle::{ClusterMember, Daemon};
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Checks the cluster's settings and its number of managers. Does not repeat a warning of `other_findings`.
-pub(super) fn examine_cluster(member: &ClusterMember, other_findings: &[Finding]) -> Vec<Finding> {
+pub(super) fn examine_cluster(
+    member: &ClusterMember,
+    effects_of_strict: Vec<String>,
+    other_findings: &[Finding],
+) -> Vec<Finding> {
     let intent = member.intent();
     let facts = member.facts();
 
@@ -39,7 +43,8 @@ pub(super) fn examine_cluster(member: &ClusterMember, other_findings: &[Finding]
         // An older format stores `worker-access` elsewhere. Then only the check `workers` reports it.
         settings: cluster::settings::views(&intent, intent.fields.cluster.worker_access),
         has_chosen_nat64: intent.fields.cluster.nat64.is_some(),
-        has_format_0_5: format::of(&intent) >= Release(0, 5),
+        format: format::of(&intent),
+        effects_of_strict,
         nodes: intent.nodes.len(),
         managers,
         promotable,

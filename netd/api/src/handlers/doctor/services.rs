@@ -1,8 +1,8 @@
 //! The doctor's checks `https` and `images`, which show the problems that the leader has with certificates and
-//! with pushed images.
+//! with pushed images, and its warnings about open databases and about `--egress`.
 
 use model::api::Finding;
-use netd_doctor::{Check, assign_to_node};
+use netd_doctor::{Check, assign_to_node, databases};
 use netd_lifecycle::ClusterMember;
 
 use crate::handlers::leader_problems;
@@ -23,6 +23,18 @@ pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
     }
     if let Ok(problems) = &problems {
         findings.extend(problems.images.iter().map(|text| Check::IMAGES.problem(text)));
+    }
+
+    for (name, service) in &member.intent().services {
+        for warning in databases::open_port_warnings(name, service) {
+            let (reason, fix) = model::hint::split(&warning);
+            findings.push(Check::DATABASES.warning(reason, fix));
+        }
+    }
+    for reason in cluster::address_claims::describe_unconfirmed(&member.intent()) {
+        let fix =
+            "if that address is not the worker's own, remove the node; otherwise let such tasks call services by name";
+        findings.push(Check::WORKERS.warning(reason, fix));
     }
 
     assign_to_node(findings, &member.hostname, Some(member.me))

@@ -16,6 +16,7 @@ use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeCall};
 use policy::{Route, RuleSet, edges, frozen, modes};
 
+use super::client_facts::describe_client;
 use crate::{
     ApiState,
     handlers::trace::RemoteNodes,
@@ -174,11 +175,24 @@ pub(crate) async fn check(
         _ => None,
     };
 
+    let me = member.me;
     let verdict = run_blocking(move || {
         let frozen = frozen::find_guards(&intent, outage::frozen_endpoints(&facts));
         let service_at = |address| view::service_at(&intent, &facts, address).cloned();
         let of_nodes = view::trusted_addresses::trusted_node_addresses(&intent, &facts, None);
-        let rules = current_rules(&intent, &facts).with_node_addresses(of_nodes);
+
+        let client = describe_client(&intent, &facts, &question);
+        let mut hosts = view::port_hosts::find_port_hosts(&intent, &facts);
+        // Only a task's own node judges its calls at the addresses that the node has by a route.
+        if intent.fields.cluster.strict_protection && client.nodes.contains(&me) {
+            let routes = netd_agent::host::local_routes().map_err(|e| ApiError::internal("the host's routes", e))?;
+            hosts.add(me, routes.into_keys());
+        }
+
+        let rules = current_rules(&intent, &facts)
+            .with_node_addresses(of_nodes)
+            .with_port_hosts(hosts)
+            .with_client_facts(client);
         rules.check(&question, service_at, &frozen, &route.unwrap_or(Route::Unknown))
     });
     Ok(Answer(verdict.await??))

@@ -19,7 +19,7 @@ use model::{
 
 use super::{
     change::AddressChange,
-    refusals,
+    pause, refusals,
     space::{AddressSpace, offsets_of},
 };
 use crate::ipam::{BLOCK_QUARANTINE_MS, QUARANTINE_MS};
@@ -53,6 +53,7 @@ impl Allocator<'_> {
             AddressChange::Open => {}
             AddressChange::MoveVip { from, to } => self.move_vip_if_possible(*from, *to),
             AddressChange::Recall(blocks) => self.recall_blocks(blocks),
+            AddressChange::EndQuarantine(_) if self.paused_for().is_some() => {}
             AddressChange::EndQuarantine(applied) => {
                 self.remove_grants(|grant| grant.is_quarantined() && grant.since <= *applied)
             }
@@ -85,9 +86,22 @@ impl Allocator<'_> {
         }
     }
 
+    /// The node for which the network's quarantines are [paused](pause).
+    pub(super) fn paused_for(&self) -> Option<NodeId> {
+        pause::find_pause(self.intent, self.space.name).map(|(node, _)| node)
+    }
+
+    /// Refuses to give a released address to another holder during a pause.
+    fn check_not_paused(&self, offset: u32) -> Result<(), ApiError> {
+        match self.paused_for() {
+            Some(node) => Err(refusals::address_still_trusted(self.intent, &self.space, offset, node)),
+            None => Ok(()),
+        }
+    }
+
     /// Frees the addresses whose time in quarantine is over.
     pub(crate) fn expire_quarantines(&mut self) {
-        let now = self.now_ms;
+        let now = pause::quarantine_clock(self.intent, self.space.network.vni, self.now_ms);
         self.remove_grants(|grant| matches!(grant.owner, Owner::Quarantine(until) if until <= now));
     }
 
@@ -103,9 +117,11 @@ impl Allocator<'_> {
         self.ledger.grants.insert(offset, Grant { owner, node, since });
     }
 
-    /// Releases an address. Only one that netd may choose by itself needs a quarantine; any other is free at once.
+    /// Releases an address. Only one that netd may choose by itself needs a quarantine; any other is free at once,
+    /// except during a pause.
     pub(crate) fn quarantine(&mut self, offset: u32, duration_ms: u64) {
-        if self.space.is_dynamic(offset) {
+        let may_be_trusted = self.paused_for().is_some() && self.ledger.grants.contains_key(&offset);
+        if self.space.is_dynamic(offset) || may_be_trusted {
             self.grant(offset, Owner::Quarantine(self.now_ms.saturating_add(duration_ms)), None);
         } else {
             self.ledger.grants.remove(&offset);
@@ -144,7 +160,12 @@ impl Allocator<'_> {
     /// The error for a network without a free address.
     pub(crate) fn exhausted_error(&self) -> ApiError {
         let quarantined = self.ledger.grants.values().filter(|grant| grant.is_quarantined());
-        refusals::network_full(&self.space, quarantined.count(), self.blocks.len())
+        let mut error = refusals::network_full(&self.space, quarantined.count(), self.blocks.len());
+        if let Some(node) = self.paused_for() {
+            let host = refusals::hostname(self.intent, node);
+            error.message += &format!("; none is reused until netd runs on {host}, whose policy still trusts them");
+        }
+        error
     }
 
     /// Whether a node is marked as down, or has left the cluster.
@@ -164,7 +185,8 @@ impl Allocator<'_> {
             .ok_or_else(|| self.exhausted_error())
     }
 
-    /// Checks that an offset which a user asks for is valid and has no holder. A quarantine is no obstacle.
+    /// Checks that an offset which a user asks for is valid and has no holder. A quarantine is no obstacle,
+    /// unless it is paused.
     fn check_free(&self, offset: u32) -> Result<(), ApiError> {
         self.space.check_fixed(offset)?;
         if let Some(node) = self.blocks.get(&(offset / BLOCK)) {
@@ -173,7 +195,8 @@ impl Allocator<'_> {
 
         match self.ledger.grants.get(&offset) {
             Some(grant) if !grant.is_quarantined() => Err(self.in_use_error(offset, &grant.owner)),
-            _ => Ok(()),
+            Some(_) => self.check_not_paused(offset),
+            None => Ok(()),
         }
     }
 

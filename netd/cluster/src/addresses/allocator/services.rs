@@ -100,6 +100,9 @@ impl Allocator<'_> {
         match grant.map(|grant| (grant.owner, grant.node)) {
             Some((Owner::Fixed(owner, _), _)) if owner == *service => {}
             Some((Owner::Task(owner, slot), Some(node))) if !self.intent.holds(&owner, node, slot) => {
+                if owner != *service {
+                    self.check_not_paused(offset)?;
+                }
                 self.set_owner(offset, Owner::Fixed(service.clone(), None));
             }
             Some((Owner::Task(owner, slot), _)) if owner == *service => {

@@ -42,6 +42,7 @@ fn set_task(view: &mut ChangingView, service: &str, node: u8, state: Option<Endp
         namespace_fault: None,
         unlisted_ports: Vec::new(),
         has_bound_target: false,
+        is_beside_gateway: false,
         extras: Default::default(),
     });
     let row = Row {

@@ -67,6 +67,7 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             namespace_fault: None,
             unlisted_ports: Vec::new(),
             has_bound_target: false,
+            is_beside_gateway: false,
             extras: EndpointExtras {
                 aliases: [names(allowed), names(refused)].concat().try_into().unwrap(),
                 ..EndpointExtras::default()

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::{
-    addresses::{AddressChange, AddressRequest, AddressSpace, InUse, Observed, Returned, SlotRule, Step, Want},
+    addresses::{AddressChange, AddressRequest, AddressSpace, InUse, Observed, Returned, SlotRule, Step, Want, pause},
     outside_peers::{self, PeerReport},
     rows::Facts,
 };
@@ -403,4 +403,83 @@ fn the_addresses_of_outside_machines_are_given_out_last() {
         );
     }
     assert!(last_octets.ends_with(&[2, 0x13]), "{last_octets:?}");
+}
+
+impl Cluster {
+    /// Records that the netd of node 2 has stopped, or that it is back.
+    fn set_paused(&mut self, is_paused: bool) {
+        let mut intent = (*self.log.state.intent()).clone();
+        intent.fields.cluster.format = Some(model::Release(0, 6));
+        let trusting = is_paused.then_some((self.vni, NodeId(2))).into_iter().collect();
+        let now_ms = self.log.state.now_ms();
+        if !is_paused {
+            let planned = pause::plan_record(&intent, &trusting, |_| false, now_ms);
+            assert_eq!(planned, None, "a new leader keeps the pause");
+        }
+
+        let patch = pause::plan_record(&intent, &trusting, |_| true, now_ms).unwrap();
+        self.log.ok(Command::SetFields { patch, command: None });
+    }
+}
+
+#[test]
+fn no_vip_is_reused_during_a_pause() {
+    // The larger network begins with pools, and changes to a ledger during the pause.
+    for (cidr, capacity) in [("10.77.0.0/28", 14), ("10.77.0.0/24", 254)] {
+        let mut cluster = Cluster::new(2, cidr, json!({}));
+        let idle = |service: &str| on_app(service, json!({"replicas": 0}));
+        cluster.run(idle("before")).unwrap();
+        cluster.run(idle("during")).unwrap();
+        let released = cluster.log.service("before").vips[&name("app")].v4;
+        let offset = u32::from(released.octets()[3]);
+
+        cluster.log.ok(Command::RemoveService { name: name("before") });
+        cluster.set_paused(true);
+        cluster.log.time += 2 * QUARANTINE_MS;
+        cluster.log.ok(Command::RemoveService { name: name("during") });
+        cluster.log.time += 2 * QUARANTINE_MS;
+        cluster.log.ok(idle("first"));
+        for number in 3..capacity {
+            cluster.run(idle(&format!("s{number}"))).unwrap();
+        }
+
+        cluster
+            .apply(cluster.change(AddressChange::EndQuarantine(u64::MAX)))
+            .unwrap();
+        for (command, cause) in [
+            (idle("heir"), "none is reused until netd runs on"),
+            (cluster.take(NodeId(1), Want::Any), "none is reused until netd runs on"),
+            (cluster.take(NodeId(1), Want::At(offset)), "is withheld"),
+        ] {
+            let refusal = format!("{:?}", cluster.run(command).unwrap_err());
+            assert!(refusal.contains(cause), "{cidr}: {refusal}");
+        }
+
+        cluster.set_paused(false);
+        cluster.run(idle("heir")).unwrap();
+    }
+}
+
+#[test]
+fn no_block_is_reused_during_a_pause() {
+    let mut cluster = Cluster::new(2, "10.77.0.0/24", json!({}));
+    let node = NodeId(1);
+    let vni = cluster.vni;
+    for _ in 1..16 {
+        cluster.log.ok(Command::AssignBlock { node, vni });
+    }
+
+    cluster.set_paused(true);
+    for block in [3, 4] {
+        cluster.log.ok(Command::ReleaseBlocks {
+            node,
+            vni,
+            blocks: vec![block],
+        });
+        cluster.log.time += 2 * BLOCK_QUARANTINE_MS;
+        cluster.log.no(Command::AssignBlock { node, vni });
+    }
+
+    cluster.set_paused(false);
+    assert_eq!(cluster.log.ok(Command::AssignBlock { node, vni }), Applied::Block(3));
 }

@@ -19,6 +19,7 @@ use cluster::{
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
 use model::{
     EndpointId, EndpointState, Intent, Map, Name, NodeId, Proto, PublishAddress, PublishMode, Release, Vni,
+    api::NodeHealth,
     intent::{BLOCK, Network, PublishedPort, Service, Vip},
     row::{Ipv4Ports, listens},
     spec::{Lb, Locality},
@@ -69,6 +70,9 @@ pub(super) struct Draft {
     bound_to_address: BTreeSet<BackendId>,
     /// The backends whose node is too old to report such a binding.
     binding_unknown: BTreeSet<BackendId>,
+    /// For each backend whose netd is stopped, [`model::EndpointRow::is_beside_gateway`]. A stopped netd
+    /// moves no default route, so its rows count instead of the intent.
+    frozen_routes: BTreeMap<BackendId, bool>,
     /// The service's `reply_networks` as they would be without an egress gateway, and as release 0.5 orders them.
     order_ignoring_gateway: Vec<Vni>,
     /// The backends of a sticky service that listen on a TCP port.
@@ -94,6 +98,7 @@ pub(super) struct DraftEntry {
     listening_on_udp: bool,
     bound_to_address: bool,
     binding_unknown: bool,
+    frozen_route: Option<bool>,
     sticky_over_tcp: bool,
     withheld: bool,
 }
@@ -113,6 +118,7 @@ impl Draft {
             listening_on_udp: self.listening_on_udp.contains(id),
             bound_to_address: self.bound_to_address.contains(id),
             binding_unknown: self.binding_unknown.contains(id),
+            frozen_route: self.frozen_routes.get(id).copied(),
             sticky_over_tcp: self.sticky_over_tcp.contains(id),
             withheld: self.withheld.contains(id),
         }
@@ -121,6 +127,8 @@ impl Draft {
     /// Makes [`Self::entry`] return `entry` again.
     pub(super) fn restore(&mut self, id: &BackendId, entry: DraftEntry) {
         self.remove(id);
+        self.frozen_routes
+            .extend(entry.frozen_route.map(|value| (id.clone(), value)));
         let service = &mut self.service;
         service.backends.extend(entry.backend.map(|value| (id.clone(), value)));
         service.others.extend(entry.others.map(|value| (id.clone(), value)));
@@ -163,6 +171,7 @@ impl Draft {
         self.listening_on_udp.remove(id);
         self.bound_to_address.remove(id);
         self.binding_unknown.remove(id);
+        self.frozen_routes.remove(id);
         self.service.keeps_udp_flows.remove(id);
         self.sticky_over_tcp.remove(id);
     }
@@ -182,6 +191,9 @@ impl Draft {
         let is_bound_to_first = bound.any(|backend| first_networks.contains(&Some(backend.vni)));
         if is_bound_to_first || !self.binding_unknown.is_empty() {
             service.reply_networks = self.order_ignoring_gateway;
+        } else if let Some(beside_gateway) = frozen_gateway_networks(&service, &self.frozen_routes) {
+            service.reply_networks = self.order_ignoring_gateway;
+            service.reply_networks.sort_by_key(|vni| !beside_gateway.contains(vni));
         }
 
         // IPVS remembers a sticky client for each mark. Its TCP and UDP must reach the same task, so they share one.
@@ -280,6 +292,7 @@ impl<'a> MeshInputs<'a> {
             listening_on_udp: BTreeSet::new(),
             bound_to_address: BTreeSet::new(),
             binding_unknown: BTreeSet::new(),
+            frozen_routes: BTreeMap::new(),
             order_ignoring_gateway,
             sticky_over_tcp: BTreeSet::new(),
             prefer: service.spec.fields.prefer.clone(),
@@ -364,6 +377,9 @@ impl<'a> MeshInputs<'a> {
         }
         if draft.service.reply_networks.len() > 1 && cannot_report_binding(facts, endpoint.node) {
             draft.binding_unknown.insert(id.clone());
+        }
+        if draft.service.reply_networks.len() > 1 && has_frozen_routes(facts, endpoint.node) {
+            draft.frozen_routes.insert(id.clone(), endpoint.row.is_beside_gateway);
         }
         if keeps_udp_flows(endpoint) {
             draft.service.keeps_udp_flows.insert(id.clone());
@@ -513,6 +529,26 @@ fn reply_networks<'a>(intent: &'a Intent, service: &Service) -> Vec<&'a Network>
 
     let names = networks_by_default_route(intent, service).into_iter();
     names.filter_map(|name| intent.networks.get(name)).collect()
+}
+
+pub(super) fn has_frozen_routes(facts: &Facts, node: NodeId) -> bool {
+    facts.health.get(&node) == Some(&NodeHealth::DaemonDown)
+}
+
+/// The networks on which the tasks have last reported their gateway, if netd is stopped on the nodes of all of them.
+///
+/// A published port leads to one network for the whole service, so any task that follows the intent takes precedence.
+fn frozen_gateway_networks(
+    service: &mesh::MeshService,
+    frozen_routes: &BTreeMap<BackendId, bool>,
+) -> Option<BTreeSet<Vni>> {
+    let mut networks = BTreeSet::new();
+    for (id, backend) in &service.backends {
+        if *frozen_routes.get(id)? {
+            networks.insert(backend.vni);
+        }
+    }
+    (!service.backends.is_empty()).then_some(networks)
 }
 
 pub(crate) fn publishes_udp(service: &Service) -> bool {

@@ -205,6 +205,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         namespace_fault: None,
         unlisted_ports: Vec::new(),
         has_bound_target: false,
+        is_beside_gateway: false,
         extras: Default::default(),
     };
     let ports = |state, on: &[u16]| served_ports(&intent, &row(state, on)).map(Vec::from_iter);
@@ -317,6 +318,7 @@ fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
             namespace_fault: None,
             unlisted_ports: Vec::new(),
             has_bound_target: false,
+            is_beside_gateway: false,
             extras: Default::default(),
         };
         remote_target_port(&service, &row, &port)

@@ -18,7 +18,10 @@ use cluster::{
 use model::{EndpointId, Intent, Map, Name, Shared, proxy_reach};
 use netd_agent::endpoints::Endpoint;
 
-use super::{HostFacts, balancing::MeshInputs};
+use super::{
+    HostFacts,
+    balancing::{self, MeshInputs},
+};
 
 pub(crate) use follower::MeshFollower;
 pub(crate) use vips::ChangedVips;
@@ -81,6 +84,7 @@ impl ViewInputs {
     pub(crate) fn has_same_devices(&self, before: &ViewInputs) -> bool {
         self.has_same_host(before)
             && self.host.egress == before.host.egress
+            && self.intent.fields.cluster.strict_protection == before.intent.fields.cluster.strict_protection
             && self.opens_same_link_local(before)
             && self.has_same_gateways(before)
     }
@@ -100,10 +104,10 @@ impl ViewInputs {
         before.intent.services.diff(&self.intent.services).all(|(_, old, new)| {
             let old = old
                 .into_iter()
-                .flat_map(|service| &service.spec.fields.allow_link_local);
+                .flat_map(|service| model::link_local::opened(&service.spec.fields));
             let new = new
                 .into_iter()
-                .flat_map(|service| &service.spec.fields.allow_link_local);
+                .flat_map(|service| model::link_local::opened(&service.spec.fields));
             old.eq(new)
         })
     }
@@ -120,11 +124,12 @@ impl ViewInputs {
         (self.host.same(&before.host) || stripped(&self.host) == stripped(&before.host))
             && self.intent.networks == before.intent.networks
             && model::format::of(&self.intent) == model::format::of(&before.intent)
+            && self.intent.fields.cluster.strict_protection == before.intent.fields.cluster.strict_protection
             && super::nat64::has_same_settings(&before.intent, &self.intent)
             && proxy_reach::is_on(&before.intent) == proxy_reach::is_on(&self.intent)
     }
 
-    /// The services whose definition differs in the log.
+    /// The services whose definition differs in the log, or whose UDP ports may lead to another network.
     fn redefined_services(&self, before: &ViewInputs) -> BTreeSet<Name> {
         let mut services = changed_services(&before.intent, &self.intent);
 
@@ -140,6 +145,18 @@ impl ViewInputs {
                     .gateway()
                     .is_some_and(|gateway| changed_gateways.contains(gateway))
                 {
+                    services.insert(name.clone());
+                }
+            }
+        }
+
+        // While a netd is stopped, its tasks keep the default routes that they had.
+        let has_stopped_or_returned = |node: &model::NodeId| {
+            balancing::has_frozen_routes(&before.facts, *node) != balancing::has_frozen_routes(&self.facts, *node)
+        };
+        if !before.facts.health.same(&self.facts.health) && self.intent.nodes.keys().any(has_stopped_or_returned) {
+            for (name, service) in &self.intent.services {
+                if service.spec.networks.len() > 1 && balancing::publishes_udp(service) {
                     services.insert(name.clone());
                 }
             }

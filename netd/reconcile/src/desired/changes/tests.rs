@@ -63,6 +63,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
         namespace_fault: None,
         unlisted_ports: Vec::new(),
         has_bound_target: false,
+        is_beside_gateway: false,
         extras: Default::default(),
     };
     row(2, RowKey::Endpoint(id.parse().unwrap()), RowBody::Endpoint(body))
@@ -450,7 +451,24 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
     gateway.spec.fields.gateway = true;
     gateway.spec.networks = vec![name("back")];
 
-    // A node of 0.5 could not report that.
+    // A stopped netd has not moved its task's default route, and its rows name no gateway.
+    for (health, expected) in [
+        (NodeHealth::Ready, 4098),
+        (NodeHealth::DaemonDown, 4097),
+        (NodeHealth::Ready, 4098),
+    ] {
+        let mut now = before.clone();
+        Arc::make_mut(&mut now.facts).health.insert(NodeId(2), health);
+
+        let change = follower.follow(&now).unwrap();
+        assert_eq!(
+            change.after.services[&2].reply_networks[0].get(),
+            expected,
+            "{health:?}"
+        );
+    }
+
+    // A node of 0.5 could not report a bound address.
     for (version, expected) in [("0.5.0", 4097), ("0.6.0", 4098)] {
         let (key, mut member) = node(2);
         let RowBody::Node(body) = &mut member.body else {

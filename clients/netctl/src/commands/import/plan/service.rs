@@ -9,9 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::{
-    Name, NodeId, PortRange, PortSpec, PublishMode, ServiceSpec, bypass::Bypass, row::Datapath, spec::PortList,
-};
+use model::{Name, NodeId, PortRange, PortSpec, ServiceSpec, bypass::Bypass, spec::PortList};
 use serde_json::Value;
 
 use super::inputs::{Inputs, hostname};
@@ -392,21 +390,6 @@ fn firewall_notes(inputs: Inputs, original: &Original, spec: &ServiceSpec) -> Ve
             "after the import, {bypass}. Its trial ports are open at once. To give the copy --allow-from {list} from \
              its start, first run in the swarm: docker service update --label-add netd.allow-from={list} {}",
             original.name
-        ));
-    }
-
-    let has_ipvs = inputs
-        .cluster
-        .nodes
-        .iter()
-        .any(|node| node.datapath == Some(Datapath::Ipvs));
-    let is_renumbered = |port: &&PortSpec| port.mode == PublishMode::Ingress && port.published != port.target;
-    if let Some(PortSpec { published, target, .. }) = spec.publish.iter().find(is_renumbered)
-        && has_ipvs
-    {
-        notes.push(format!(
-            "if a rule in DOCKER-USER guards it by --dport {published}, make that -m conntrack --ctorigdstport \
-             {published}: with IPVS, --dport sees {target}"
         ));
     }
     notes

@@ -32,8 +32,8 @@ pub(super) struct TrafficFlags {
     /// Checked when a connection starts. A node's connections to itself and tasks on the service's networks are exempt.
     #[arg(long, value_name = "CIDR|all", value_delimiter = ',')]
     allow_from: Vec<Source>,
-    /// Let the tasks reach this address in 169.254.0.0/16, such as a cloud's service for credentials; may be repeated;
-    /// default: none.
+    /// Let the tasks reach this address in 169.254.0.0/16, such as a cloud's service for credentials, or this IPv6
+    /// address of a cloud's metadata; may be repeated; default: none.
     #[arg(long, value_name = "IP|none")]
     allow_link_local: Vec<String>,
     /// Let other tasks route through these tasks or their VIP, and let these send from addresses outside the cluster,
@@ -186,14 +186,14 @@ impl TrafficFlags {
             spec.fields.egress = model::spec::Egress::parse_or_none(&text)?;
         }
         if !self.allow_link_local.is_empty() {
-            spec.fields.allow_link_local =
-                model::link_local::parse(&self.allow_link_local.join(",")).map_err(|why| {
-                    ApiError::new(
-                        Code::Invalid,
-                        format!("--allow-link-local: {why}"),
-                        "name single addresses in 169.254.0.0/16, or none",
-                    )
-                })?;
+            let addresses = model::link_local::parse(&self.allow_link_local.join(",")).map_err(|why| {
+                ApiError::new(
+                    Code::Invalid,
+                    format!("--allow-link-local: {why}"),
+                    format!("{}, or none", model::link_local::HINT),
+                )
+            })?;
+            model::link_local::set(&mut spec.fields, &addresses);
         }
 
         if !self.prefer.is_empty() {

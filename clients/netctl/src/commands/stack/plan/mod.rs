@@ -264,10 +264,18 @@ impl<'a> Planner<'a> {
             .any(|planned| model::https::has_routes(&planned.spec))
         {
             public_names::check_conflicts(&specs, &planned_specs)?;
-            for planned in &plan.services {
-                public_names::check_passwords(&planned.name, &planned.spec, &self.cluster.services, &plan.pruned)?;
-                public_names::check_allow_lists(&planned.name, &planned.spec, &self.cluster.services)?;
-            }
+        }
+        let deployed = netd_guards::intent_of(
+            self.cluster
+                .services
+                .iter()
+                .map(|info| (&info.name, &info.service.spec)),
+        );
+        netd_guards::admission::admit_deployment(&deployed, &planned_specs, plan.pruned.iter().map(|info| &info.name))?;
+        let created = plan.services.iter().filter(|planned| planned.stored.is_none());
+        let created = Vec::from_iter(created.map(PlannedService::spec));
+        for info in &plan.pruned {
+            netd_guards::renames::check_pruned(&info.name, &info.service.spec, &created)?;
         }
 
         sort_for_deployment(&mut plan.services)?;

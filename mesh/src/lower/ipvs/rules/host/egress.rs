@@ -12,9 +12,9 @@ use ipnet::IpNet;
 use super::{
     super::{
         super::Family,
-        rule::{Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, ValueKind},
+        rule::{Action, Device, Hook, List, ListEntry, ListValue, Match, Rules, TableName, ValueKind},
     },
-    LINK_LOCAL, SOURCE, source_list,
+    LINK_LOCAL, SOURCE, destination_list, source_list,
 };
 
 /// The list of the source that each client gets.
@@ -23,13 +23,6 @@ const SOURCES: &str = "egress";
 const BARRED: &str = "barred";
 /// The list of the nodes' addresses.
 const NODES: &str = "nodes";
-
-const DESTINATION: ListKey = ListKey {
-    from: false,
-    to: true,
-    transport: false,
-    port: false,
-};
 
 /// The input for the rules. Without `sources` and `barred` there are none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -58,7 +51,7 @@ impl EgressRules {
         }
         rules.lists.insert(SOURCES, sources);
 
-        rules.lists.insert(NODES, self.node_list());
+        rules.lists.insert(NODES, destination_list(&self.node_addresses));
 
         let stays_inside = [
             Match::Out(overlay_devices),
@@ -82,7 +75,7 @@ impl EgressRules {
         }
         let barred = self.barred.iter().copied().map(IpNet::from);
         rules.lists.insert(BARRED, source_list(barred.collect()));
-        rules.lists.insert(NODES, self.node_list());
+        rules.lists.insert(NODES, destination_list(&self.node_addresses));
 
         let from_network = || Match::In(overlay_devices.clone());
         for stays_inside in [Match::Translated, Match::To(LINK_LOCAL.into()), Match::Listed(NODES)] {
@@ -99,14 +92,5 @@ impl EgressRules {
             [from_network()],
             Action::DropBy(BARRED),
         );
-    }
-
-    fn node_list(&self) -> List {
-        let mut nodes = List::new(DESTINATION, ValueKind::Nothing);
-        for address in &self.node_addresses {
-            let entry = ListEntry::new(Family::of(*address)).with_destination(*address);
-            nodes.entries.insert(entry, ListValue::Present);
-        }
-        nodes
     }
 }

@@ -152,6 +152,8 @@ pub enum Expression {
     },
     /// Writes a register into the TCP or UDP port at this offset, and corrects the checksum.
     SetPort(u32, Register),
+    /// Writes a register into the address at this offset of the IP header, and corrects the checksums.
+    SetAddress(Family, u32, Register),
     /// Loads a flag of the socket that would get the packet: one byte.
     Socket(SocketKey, Register),
     /// Masks a register in place.
@@ -236,6 +238,10 @@ pub enum FlowKey {
     Direction,
     /// Destination of the first packet.
     FirstDestination(Family),
+    /// Destination port of the first packet.
+    FirstDestinationPort,
+    /// Source of the replies, which is the destination after DNAT.
+    ReplySource(Family),
 }
 
 /// The header from whose start a payload offset counts.

@@ -7,10 +7,10 @@ use proptest::prelude::*;
 use super::{super::super::MARK_BASE, *};
 
 /// A table as iptables-restore --noflush reads it: chains with their rules.
-type Held = BTreeMap<String, Vec<String>>;
+pub(super) type Held = BTreeMap<String, Vec<String>>;
 
 /// Imitates iptables-restore, including its refusal of invalid commands.
-fn restore(held: &mut Held, input: &str) {
+pub(super) fn restore(held: &mut Held, input: &str) {
     for line in input.lines() {
         if let Some(chain) = line.strip_prefix(':') {
             held.insert(chain.split(' ').next().unwrap().to_owned(), Vec::new());

@@ -1,3 +1,4 @@
+mod allow_lists;
 mod change;
 mod proxy;
 
@@ -45,6 +46,7 @@ fn host() -> HostRules {
         nat64_device: None,
         open_link_local: Default::default(),
         link_local_resolvers: Default::default(),
+        closed_metadata: Default::default(),
         proxy: None,
         egress: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),

@@ -1,0 +1,78 @@
+//! Waits until a change that narrows access holds wherever traffic is served.
+//!
+//! A node whose netd is stopped applies no change, and commands do not wait for it. But its kernel still serves, so a
+//! command that has closed something must not report success while that node lacks the guard.
+
+use std::time::Duration;
+
+use model::{
+    Name,
+    api::{Convergence, GuardOwner},
+};
+
+use super::{Poller, not_converged, note_absent_nodes, poll_until_converged};
+use crate::{
+    CommandResult,
+    context::{Context, WaitArgs},
+    progress::Progress,
+};
+
+/// How long to wait for such a node. In this time a restarting netd is back, or a host that shuts down is found dead.
+const STOPPED_NODE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Like [`until_enforced`], for the guards of one service.
+pub(crate) async fn until_service_guarded(cx: &Context, args: &WaitArgs, revision: u64, name: &Name) -> CommandResult {
+    until_enforced(cx, args, revision, &[GuardOwner::Service(name.clone())]).await
+}
+
+/// Waits until every living node has applied `revision`, and no other node serves without a guard of `owners`.
+/// With `--detach`, it returns at once.
+pub(crate) async fn until_enforced(
+    cx: &Context,
+    args: &WaitArgs,
+    revision: u64,
+    owners: &[GuardOwner],
+) -> CommandResult {
+    if args.detach {
+        return Ok(());
+    }
+
+    let mut progress = Progress::new(cx.out);
+    let mut convergence = poll_until_converged(cx, args, revision, &mut progress).await?;
+    let mut poller = Poller::new(args.timeout.min(STOPPED_NODE_TIMEOUT));
+    while let Err(error) = check_guards(&convergence, owners) {
+        progress.set_status("waiting for a node that still serves without its netd");
+        if !poller.wait().await {
+            return Err(error);
+        }
+        convergence = poll_until_converged(cx, args, revision, &mut progress).await?;
+    }
+
+    note_absent_nodes(&convergence, &mut progress);
+    Ok(())
+}
+
+/// Fails if a node still serves without a guard of `owners`.
+pub(super) fn check_guards(convergence: &Convergence, owners: &[GuardOwner]) -> CommandResult {
+    let mut lines = Vec::new();
+    let mut remedies = Vec::new();
+    for node in convergence.nodes.iter().filter(|node| node.still_serves) {
+        for missing in &node.missing_guards {
+            if missing.owners.iter().any(|owner| owners.contains(owner)) {
+                lines.push(node.describe_missing(missing));
+                remedies.push(node.remedy());
+            }
+        }
+    }
+    if lines.is_empty() {
+        return Ok(());
+    }
+
+    remedies.dedup();
+    let message = format!(
+        "accepted as revision {}, but {}",
+        convergence.revision,
+        lines.join("\n")
+    );
+    Err(not_converged(message, &remedies.join("\n")))
+}

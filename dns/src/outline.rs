@@ -1,0 +1,190 @@
+//! Tells outside names from those of the cluster while netd is down.
+//!
+//! The cluster goes on changing meanwhile, so no list of its names would stay complete. A name is therefore
+//! *withheld*, which means neither forwarded nor denied, if it has a form that a new service could take. An
+//! [`Outline`] holds the little that this decision needs. It does not change when a service's tasks come and go.
+
+use ipnet::IpNet;
+use model::{Map, Vni};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    answer::reply_with_error,
+    lookup::{LookupResult, is_alias_with_dot, look_up},
+    name_buffer::{NameBuffer, split_alias_key},
+    ports::parse_decimal,
+    table::{Label, NameTable, NetworkNames, View},
+    wire::{Query, Transport, rcode, rtype},
+};
+
+/// The length of the id in a container's name, `SERVICE.SLOT.ID`.
+const TASK_ID_LENGTH: usize = 25;
+/// Top-level domains that are unlikely names for a new service. So `58.com` does not count as a slot.
+const COMMON_DOMAINS: [&[u8]; 3] = [b"com", b"net", b"org"];
+/// A service that is newer than the outline is assumed to have no higher slot. So `360.cn` is an outside name.
+const MAX_NEW_SLOT: u32 = 99;
+
+/// A [`NameTable`] without addresses, and without those names of endpoints that their form gives away.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Outline {
+    networks: Vec<Network>,
+    subnets: Vec<IpNet>,
+    services: Vec<String>,
+    aliases: Vec<(Vni, String)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Network {
+    name: String,
+    vni: Vni,
+    internal: bool,
+}
+
+impl Outline {
+    pub fn new(table: &NameTable) -> Outline {
+        let networks = table.by_vni.iter().map(|(vni, network)| Network {
+            name: to_text(&network.name),
+            vni: *vni,
+            internal: network.internal,
+        });
+        let of_endpoints = table.aliases.keys().filter(|key| looks_foreign(key));
+        let aliases = of_endpoints
+            .chain(table.service_aliases.keys())
+            .filter_map(|key| split_alias_key(key));
+
+        Outline {
+            networks: networks.collect(),
+            subnets: table.subnets.clone(),
+            services: table.services.keys().map(|name| to_text(name)).collect(),
+            aliases: aliases.map(|(vni, alias)| (vni, to_text(alias))).collect(),
+        }
+    }
+
+    /// Whether two versions of a table may have different outlines. The cost is that of their difference.
+    pub fn differs(old: &NameTable, new: &NameTable) -> bool {
+        old.by_vni != new.by_vni
+            || old.subnets != new.subnets
+            || added_or_removed(&old.services, &new.services).next().is_some()
+            || added_or_removed(&old.service_aliases, &new.service_aliases)
+                .next()
+                .is_some()
+            || added_or_removed(&old.aliases, &new.aliases).any(|key| looks_foreign(key))
+    }
+
+    /// Builds a table from which [`crate::answer()`] can serve the queries that [`withhold`] lets pass.
+    pub fn into_table(self) -> NameTable {
+        let mut table = NameTable::default();
+        for Network { name, vni, internal } in self.networks {
+            let name = Label::from(name.as_bytes());
+            table.networks.insert(name.clone(), vni);
+            table.by_vni.insert(vni, NetworkNames { name, internal });
+        }
+        table.subnets = self.subnets;
+
+        for name in self.services {
+            table.services.or_default(name.as_bytes().into());
+        }
+        for (vni, alias) in self.aliases {
+            let key = NameBuffer::alias_key(vni, &[alias.as_bytes()]);
+            table.aliases.or_default((*key).into());
+        }
+        table
+    }
+}
+
+fn to_text(name: &[u8]) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}
+
+fn added_or_removed<'a, V: Clone + PartialEq>(
+    old: &'a Map<Label, V>,
+    new: &'a Map<Label, V>,
+) -> impl Iterator<Item = &'a Label> {
+    old.diff(new)
+        .filter(|(_, before, after)| before.is_none() || after.is_none())
+        .map(|(key, ..)| key)
+}
+
+/// Whether the alias in a key has the form of an outside name.
+fn looks_foreign(key: &[u8]) -> bool {
+    split_alias_key(key).is_some_and(|(_, alias)| {
+        let labels = Vec::from_iter(alias.split(|byte| *byte == b'.'));
+        labels.len() > 1 && !is_container_name(&labels)
+    })
+}
+
+fn is_container_name(labels: &[&[u8]]) -> bool {
+    matches!(labels, [.., _service, _slot, id] if id.len() == TASK_ID_LENGTH)
+}
+
+/// Returns whether `query` may concern a name of the cluster, and if so writes SERVFAIL into `out`.
+///
+/// `table` must be from [`Outline::into_table`].
+pub fn withhold(table: &NameTable, view: &View, query: &[u8], transport: Transport, out: &mut Vec<u8>) -> bool {
+    match Query::parse(query) {
+        Ok(query) if may_concern_cluster(table, view, &query) => {
+            out.clear();
+            reply_with_error(&query, transport, rcode::SERVFAIL, out);
+            true
+        }
+        _ => false,
+    }
+}
+
+fn may_concern_cluster(table: &NameTable, view: &View, query: &Query<'_>) -> bool {
+    let labels = Vec::from_iter(query.name.labels());
+    match look_up(table, view, &query.name, query.qtype) {
+        LookupResult::Localhost | LookupResult::LocalhostPointer => false,
+        // The cluster has only the addresses and the MX record of an alias that is a public name.
+        LookupResult::Alias(_) => {
+            matches!(query.qtype, rtype::A | rtype::AAAA | rtype::MX) || !is_alias_with_dot(table, view, &query.name)
+        }
+        // A resolver in the task must find the zones of top-level domains, and the keys of all zones.
+        LookupResult::Foreign => match query.qtype {
+            rtype::DS | rtype::DNSKEY if table.forwards(view) => false,
+            rtype::NS | rtype::SOA if labels.len() == 1 && table.forwards(view) => false,
+            _ => has_cluster_form(table, view, &labels),
+        },
+        _ => true,
+    }
+}
+
+/// Whether a name that the table lacks has one of the forms in [`crate::lookup`].
+fn has_cluster_form(table: &NameTable, view: &View, labels: &[&[u8]]) -> bool {
+    let Some((last, unqualified)) = labels.split_last() else {
+        return false;
+    };
+    if has_unqualified_form(table, view, labels) {
+        return true;
+    }
+
+    match table.networks.get(*last) {
+        Some(vni) if view.networks.contains(vni) => has_unqualified_form(table, view, unqualified),
+        // The task cannot resolve a new service there, so a network `dev` of others must not hide `go.dev`.
+        Some(_) => unqualified
+            .last()
+            .is_some_and(|name| table.services.contains_key(*name)),
+        None => false,
+    }
+}
+
+fn has_unqualified_form(table: &NameTable, view: &View, labels: &[&[u8]]) -> bool {
+    let after_prefix = match labels {
+        [_] | [[b'_', ..], b"_tcp" | b"_udp" | b"_sctp", _] => return true,
+        _ if is_container_name(labels) => return true,
+        [slot, name] if parse_decimal(slot).is_some_and(|slot| slot > MAX_NEW_SLOT) => {
+            return table.services.contains_key(*name) || table.has_alias(name);
+        }
+        [b"tasks", rest @ ..] => rest,
+        [slot, rest @ ..] if parse_decimal(slot).is_some() => rest,
+        _ => return false,
+    };
+
+    match after_prefix {
+        [service] => !COMMON_DOMAINS.contains(service) || table.services.contains_key(*service),
+        alias => {
+            let mut keys = view.networks.iter().map(|vni| NameBuffer::alias_key(*vni, alias));
+            keys.any(|key| table.aliases.contains_key(&*key))
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The decisions while netd is down.
+
+use super::*;
+use crate::outline::{Outline, withhold};
+
+fn table_with_aliases(aliases: &[&str]) -> NameTable {
+    let mut intent = intent();
+    let web = intent.services.get_mut(&"web".parse::<model::Name>().unwrap()).unwrap();
+    let aliases = aliases.iter().map(|alias| (*alias).to_owned()).collect();
+    web.spec.fields.literal_aliases.insert("app".parse().unwrap(), aliases);
+    NameTable::new(&intent, &endpoints())
+}
+
+#[test]
+fn only_names_that_the_cluster_could_have_are_withheld() {
+    let table = Outline::new(&table_with_aliases(&["shop.example.org", "cache"])).into_table();
+    for (name, qtype, expected) in [
+        ("www.example.org", RecordType::A, false),
+        ("www.example.app", RecordType::A, false),
+        ("58.com", RecordType::A, false),
+        ("360.cn", RecordType::A, false),
+        ("360.web", RecordType::A, true),
+        ("360.cache.app", RecordType::A, true),
+        ("0.pool.example.org", RecordType::A, false),
+        ("_sip._udp.example.org", RecordType::SRV, false),
+        ("1.2.0.192.in-addr.arpa", RecordType::PTR, false),
+        ("org", RecordType::NS, false),
+        ("new.db", RecordType::A, false),
+        ("shop.example.org", RecordType::TXT, false),
+        ("shop.example.org", RecordType::A, true),
+        ("pg.db", RecordType::A, true),
+        ("new", RecordType::A, true),
+        ("New.App", RecordType::A, true),
+        ("_http._tcp.new", RecordType::SRV, true),
+        ("99.9.77.10.in-addr.arpa", RecordType::PTR, true),
+    ] {
+        let query = query(name, qtype, None);
+        let is_withheld = withhold(&table, &view(&[APP]), &query, Transport::Udp, &mut Vec::new());
+        assert_eq!(is_withheld, expected, "{name} {qtype}");
+    }
+}
+
+#[test]
+fn a_query_that_passes_gets_what_a_running_netd_would_give_after_further_changes() {
+    const CONTAINER: &str = "web.1.0123456789abcdefghijklmno";
+    let outdated = Outline::new(&table_with_aliases(&["example.org"])).into_table();
+    let current = table_with_aliases(&["example.org", "new", CONTAINER]);
+
+    let mut queries = Vec::new();
+    for name in ["web", "pg", "new", "example.org", "other.org", "localhost", CONTAINER] {
+        for prefix in ["", "tasks.", "1.", "9.", "_80._tcp.", "www."] {
+            for suffix in ["", ".app", ".db", ".secret", ".org"] {
+                let types = [RecordType::A, RecordType::SRV, RecordType::TXT, RecordType::DS];
+                queries.extend(types.map(|qtype| query(&format!("{prefix}{name}{suffix}"), qtype, None)));
+            }
+        }
+    }
+
+    for view in [view(&[]), view(&[APP]), view(&[DB, APP]), view(&[SECRET])] {
+        for query in &queries {
+            if !withhold(&outdated, &view, query, Transport::Udp, &mut Vec::new()) {
+                let [seen, expected] = [&outdated, &current].map(|table| ask(table, &view, query, Transport::Udp, 0));
+                assert_eq!(seen, expected, "{view:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn tasks_leave_the_outline_unchanged() {
+    assert!(!Outline::differs(&table(), &NameTable::new(&intent(), [])));
+    assert!(Outline::differs(&table(), &table_with_aliases(&["example.org"])));
+    assert!(Outline::differs(&NameTable::default(), &table()));
+}

@@ -1,0 +1,212 @@
+//! Selects the published ports whose clients the eBPF data path leads through the host's forwarding rules.
+//!
+//! A port number is *concerned* if one of those rules may apply to it. A published port with such a number is
+//! *filtered*. See docs/design/filtered-ports.md.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    ops::RangeInclusive,
+};
+
+use ebpf_abi::filtered_ports::PortBit;
+use model::Proto;
+
+use crate::{
+    desired::{DesiredMesh, MeshService, vip_addresses},
+    family::Family,
+};
+
+/// The port numbers to which the host's rules may apply. The ranges are sorted, and do not overlap.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ConcernedPorts(BTreeMap<(Family, Proto), Vec<RangeInclusive<u16>>>);
+
+impl ConcernedPorts {
+    pub fn all() -> Self {
+        let mut all = ConcernedPorts::default();
+        for family in Family::ALL {
+            for proto in [Proto::Tcp, Proto::Udp, Proto::Sctp] {
+                all.insert(family, proto, 0..=u16::MAX);
+            }
+        }
+        all
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn insert(&mut self, family: Family, proto: Proto, ports: RangeInclusive<u16>) {
+        let ranges = self.0.entry((family, proto)).or_default();
+        ranges.push(ports);
+        ranges.sort_by_key(|range| *range.start());
+        ranges.dedup_by(|next, range| {
+            let touches = *next.start() <= range.end().saturating_add(1);
+            if touches {
+                *range = *range.start()..=*range.end().max(next.end());
+            }
+            touches
+        });
+    }
+
+    pub fn contains(&self, family: Family, proto: Proto, port: u16) -> bool {
+        self.parts_of(family, proto, port..=port).next().is_some()
+    }
+
+    fn parts_of(
+        &self,
+        family: Family,
+        proto: Proto,
+        ports: RangeInclusive<u16>,
+    ) -> impl Iterator<Item = RangeInclusive<u16>> {
+        let ranges = self.0.get(&(family, proto)).into_iter().flatten();
+        ranges
+            .map(move |range| *range.start().max(ports.start())..=*range.end().min(ports.end()))
+            .filter(|part| !part.is_empty())
+    }
+
+    /// Adds the ports in host mode whose targets are concerned, since rules see such a port by its target. Returns
+    /// whether that has added any.
+    pub fn add_host_mode_ports(&mut self, mesh: &DesiredMesh) -> bool {
+        let mut has_grown = false;
+        for port in mesh
+            .services
+            .values()
+            .flat_map(|service| &service.ports)
+            .filter(|port| port.host)
+        {
+            for family in Family::ALL {
+                if self.contains(family, port.proto, port.target) && !self.contains(family, port.proto, port.published)
+                {
+                    self.insert(family, port.proto, port.published..=port.published);
+                    has_grown = true;
+                }
+            }
+        }
+        has_grown
+    }
+
+    /// Returns the filtered ports of the services in `mesh`.
+    pub fn select(&self, mesh: &DesiredMesh) -> BTreeSet<FilteredPort> {
+        let mut selected = BTreeSet::new();
+        if self.is_empty() {
+            return selected;
+        }
+        for service in mesh.services.values() {
+            for family in Family::ALL {
+                self.select_single_ports(service, family, &mut selected);
+                self.select_ranges(service, family, &mut selected);
+            }
+        }
+        selected
+    }
+
+    fn select_single_ports(&self, service: &MeshService, family: Family, selected: &mut BTreeSet<FilteredPort>) {
+        for port in service
+            .ports
+            .iter()
+            .filter(|port| self.contains(family, port.proto, port.published))
+        {
+            // Translated clients pass the host's rules on their way to the translator.
+            if family == Family::V6 && service.translates_port(port) {
+                continue;
+            }
+            let Some(to) = choose_destination(service, family, port.host) else {
+                continue;
+            };
+
+            // The rule that restores a port cannot correct SCTP's checksum.
+            let shows_target = port.host && port.proto != Proto::Sctp;
+            selected.extend(
+                split_addresses(port.on.as_ref(), family)
+                    .into_iter()
+                    .map(|on| FilteredPort {
+                        proto: port.proto,
+                        first: port.published,
+                        last: port.published,
+                        on,
+                        to,
+                        target: Some(if shows_target { port.target } else { port.published }),
+                    }),
+            );
+        }
+    }
+
+    fn select_ranges(&self, service: &MeshService, family: Family, selected: &mut BTreeSet<FilteredPort>) {
+        for range in service
+            .ranges
+            .iter()
+            .flat_map(|range| service.native_parts(range, family))
+        {
+            let Some(to) = choose_destination(service, family, range.host) else {
+                continue;
+            };
+            for part in self.parts_of(family, range.proto, range.first..=range.last) {
+                selected.extend(
+                    split_addresses(range.on.as_ref(), family)
+                        .into_iter()
+                        .map(|on| FilteredPort {
+                            proto: range.proto,
+                            first: *part.start(),
+                            last: *part.end(),
+                            on,
+                            to,
+                            target: None,
+                        }),
+                );
+            }
+        }
+    }
+}
+
+/// A filtered port or range, in one address family.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FilteredPort {
+    pub proto: Proto,
+    pub first: u16,
+    pub last: u16,
+    /// The address of the node on which it is published. `None` means all.
+    pub on: Option<IpAddr>,
+    /// The destination that the host's rules see. It has no effect on the choice of a backend.
+    pub to: IpAddr,
+    /// The port that they see. `None` for a range, which keeps its numbers.
+    pub target: Option<u16>,
+}
+
+/// Returns the cells of the array `filtered_ports` that are not zero.
+pub fn encode_bitmap(ports: &BTreeSet<FilteredPort>) -> BTreeMap<u32, u32> {
+    let mut cells = BTreeMap::new();
+    for port in ports {
+        for number in port.first..=port.last {
+            let bit = PortBit::new(port.to.is_ipv6(), port.proto.number().into(), number);
+            *cells.entry(bit.cell).or_default() |= bit.mask;
+        }
+    }
+    cells
+}
+
+/// Chooses [`FilteredPort::to`]: a VIP, or else a backend. Returns `None` if the host keeps the port for lack of one.
+fn choose_destination(service: &MeshService, family: Family, host_mode: bool) -> Option<IpAddr> {
+    let mut in_reach = service
+        .backends
+        .values()
+        .filter(|backend| !host_mode || backend.is_local());
+    let backend = in_reach.find_map(|backend| backend.address(family));
+    if backend.is_none() && (host_mode || family == Family::V6) {
+        return None;
+    }
+
+    let mut vips = Vec::from_iter(&service.vips);
+    vips.sort_by_key(|(vni, _)| service.reply_rank(**vni));
+    let mut addresses = vips.into_iter().flat_map(|(_, vip)| vip_addresses(vip));
+    addresses.find(|address| Family::of(*address) == family).or(backend)
+}
+
+/// Lists the values of [`FilteredPort::on`] for a port. No client from the wire reaches a loopback address.
+fn split_addresses(on: Option<&BTreeSet<IpAddr>>, family: Family) -> Vec<Option<IpAddr>> {
+    let Some(addresses) = on else { return vec![None] };
+    let reachable = addresses
+        .iter()
+        .filter(|address| Family::of(**address) == family && !address.is_loopback());
+    reachable.copied().map(Some).collect()
+}

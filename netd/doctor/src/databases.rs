@@ -1,0 +1,92 @@
+//! Warns of a database's well-known port that is published to everybody. `netctl status` shows the same warning.
+//!
+//! That is rarely meant: `docker stack deploy` drops the address from `127.0.0.1:5432:5432` before netd sees it.
+
+use model::{Name, PortSpec, Proto, PublishAddress, hint, intent::Service, spec::PortList};
+
+/// Default TCP ports. Those that other programs often use too, such as 9000, are left out.
+const DATABASES: &[(u16, &str)] = &[
+    (1433, "SQL Server"),
+    (1521, "Oracle"),
+    (2379, "etcd"),
+    (3306, "MySQL"),
+    (5432, "PostgreSQL"),
+    (5984, "CouchDB"),
+    (6379, "Redis"),
+    (6432, "PgBouncer"),
+    (7687, "Neo4j"),
+    (9042, "Cassandra"),
+    (9200, "Elasticsearch"),
+    (11211, "Memcached"),
+    (26257, "CockroachDB"),
+    (27017, "MongoDB"),
+];
+
+/// A wider range, as for passive FTP, includes such a port only by chance.
+const MAX_RANGE_PORTS: usize = 16;
+
+/// Returns a warning with a hint for each such port of a service.
+///
+/// A bound address or any allow list ends the warning, even a list that admits everybody.
+pub fn open_port_warnings(name: &Name, service: &Service) -> Vec<String> {
+    if !service.spec.traffic.allow_from.is_empty() {
+        return Vec::new();
+    }
+
+    let mut ports = PortList::of(&service.spec);
+    ports.ranges.retain(|range| range.numbers().len() <= MAX_RANGE_PORTS);
+    ports
+        .expanded()
+        .filter_map(|port| describe_if_open(name, port))
+        .collect()
+}
+
+fn describe_if_open(name: &Name, port: PortSpec) -> Option<String> {
+    if port.proto != Proto::Tcp || port.on != PublishAddress::All {
+        return None;
+    }
+    let (_, database) = DATABASES.iter().find(|(number, _)| *number == port.target)?;
+
+    let entry = if port.is_auto() {
+        format!("127.0.0.1:auto:{}", port.target)
+    } else {
+        format!("127.0.0.1:{}", port.published)
+    };
+    let message = format!("{name} publishes {port}, the port of {database}, to everybody");
+    let advice = format!(
+        "add {entry} to its label netd.publish.address, or name its clients in netd.allow-from; 0.0.0.0/0,::/0 there keeps it open"
+    );
+    Some(hint::inline(&message, &advice))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_database_without_a_guard_gets_a_warning() {
+        for (ports, allow_from, entry) in [
+            ("5432:5432", "", Some("127.0.0.1:5432")),
+            ("15432:5432", "", Some("127.0.0.1:15432")),
+            ("auto:6379", "", Some("127.0.0.1:auto:6379")),
+            ("27017-27019", "", Some("127.0.0.1:27017")),
+            ("20000-29999", "", None),
+            ("127.0.0.1:5432:5432", "", None),
+            ("5432:5432/udp", "", None),
+            ("5432:80", "", None),
+            ("5432:5432", "192.0.2.0/24", None),
+            ("5432:5432", "0.0.0.0/0", None),
+        ] {
+            let mut service = Service::default();
+            ports.parse::<PortList>().unwrap().store(&mut service.spec);
+            service.spec.traffic.allow_from = allow_from.parse().into_iter().collect();
+
+            let warnings = open_port_warnings(&"db".parse().unwrap(), &service);
+            assert_eq!(warnings.len(), usize::from(entry.is_some()), "{ports}: {warnings:?}");
+            if let Some(entry) = entry {
+                assert!(warnings[0].contains(entry), "{warnings:?}");
+                entry.parse::<PortList>().unwrap();
+            }
+        }
+    }
+}

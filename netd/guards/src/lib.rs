@@ -1,0 +1,30 @@
+//! Keeps closed what a user has closed (docs/design/guards.md). This package does no I/O.
+//!
+//! A *guard* is whatever narrows access: an allow list, a bound address, a password, a mode of policy. [`lost_guards`]
+//! compares two states of the cluster, and names each guard of the first that the second lacks. The other modules
+//! apply that one comparison:
+//!
+//! - [`admission`] refuses a request that would lose a guard as a side effect, and warns of those that it removes.
+//! - [`rollback`] computes the specification to which a failed update returns.
+//! - [`absent_nodes`] finds the guards that a node has missed while its netd was away.
+//!
+//! [`labels`] and [`port_addresses`] read the labels that set guards, and [`renames`] protects those that no label has set.
+
+#![forbid(unsafe_code)]
+
+pub mod absent_nodes;
+pub mod admission;
+mod allow_list;
+mod compare;
+mod guard;
+pub mod labels;
+pub mod port_addresses;
+mod ports;
+pub mod renames;
+pub mod rollback;
+mod routes;
+#[cfg(test)]
+mod tests;
+
+pub use compare::{added_guards, intent_of, lost_guards, with_service};
+pub use guard::{Guard, LostGuard};

@@ -1,0 +1,248 @@
+//! Decides when the intent is written to disk, and which revision this node may acknowledge.
+//!
+//! A node that restarts without managers programs its kernel from the saved intent. So a change that may narrow
+//! access is written at once, while the reconciler applies it, and acknowledged afterwards. All other changes, such as
+//! placements, are acknowledged at once and written in batches.
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use model::{Intent, intent::Service};
+use netd_manager::Manager;
+use netd_sync::watch;
+use netd_util::IgnorePoison;
+
+use crate::intent_file::{self, IntentFile};
+
+/// Minimum interval between writes of the last view on a worker.
+const SAVE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The same on a manager.
+const MANAGER_SAVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pause after a failed write. The next change of the intent may be days away.
+const RETRY_AFTER: Duration = Duration::from_secs(2);
+
+/// The longest time for which a write holds an acknowledgement back.
+const SLOW_WRITE: Duration = Duration::from_secs(5);
+
+/// Keeps the last intent on disk, so that the node can reboot without managers. Sets `durable` to the newest revision
+/// that needs no further write before it is acknowledged.
+pub(crate) async fn keep_intent_saved(
+    state_dir: PathBuf,
+    intent: watch::Receiver<Arc<Intent>>,
+    manager: watch::Receiver<Option<Arc<Manager>>>,
+    problem: watch::Sender<Option<String>>,
+    durable: watch::Sender<u64>,
+) {
+    let on_disk = intent_file::read(&state_dir).unwrap_or_default();
+    let saver = Saver {
+        saved_revision: watch::Sender::new(on_disk.revision),
+        urgent_revision: watch::Sender::new(0),
+        examined: watch::Sender::new(on_disk),
+        problem,
+    };
+
+    tokio::select! {
+        () = saver.examine_changes(intent, durable) => {}
+        () = saver.write_changes(state_dir, manager) => {}
+    }
+}
+
+struct Saver {
+    /// The intent to write. Only examined ones reach the disk. If a port opened and closed between two examinations,
+    /// the disk could otherwise get the open port, and nothing would hurry the next write.
+    examined: watch::Sender<Arc<Intent>>,
+    /// The newest revision whose acknowledgement waits for its write.
+    urgent_revision: watch::Sender<u64>,
+    saved_revision: watch::Sender<u64>,
+    problem: watch::Sender<Option<String>>,
+}
+
+impl Saver {
+    async fn examine_changes(&self, mut intent: watch::Receiver<Arc<Intent>>, durable: watch::Sender<u64>) {
+        loop {
+            let current = intent.borrow_and_update().clone();
+            let is_urgent = may_narrow_access(&self.examined.send_replace(current.clone()), &current);
+            if is_urgent {
+                self.urgent_revision.send_replace(current.revision);
+                self.wait_until_saved(current.revision).await;
+            }
+            durable.send_replace(current.revision);
+
+            if intent.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Gives up if the disk fails or is too slow, which the status then reports. Revisions are acknowledged in order,
+    /// so one full disk would otherwise fail every later command in the cluster.
+    async fn wait_until_saved(&self, revision: u64) {
+        let mut saved = self.saved_revision.subscribe();
+        let mut problem = self.problem.subscribe();
+        tokio::select! {
+            biased;
+            _ = saved.wait_for(|saved| *saved == revision) => {}
+            _ = problem.wait_for(Option::is_some) => {}
+            () = tokio::time::sleep(SLOW_WRITE) => {
+                let seconds = SLOW_WRITE.as_secs();
+                self.problem.send_replace(Some(format!("the disk has not saved the cluster's changes within {seconds} s, so a restart without managers could miss them; try: cat /proc/pressure/io")));
+            }
+        }
+    }
+
+    async fn write_changes(&self, state_dir: PathBuf, manager: watch::Receiver<Option<Arc<Manager>>>) {
+        let folder = state_dir.display().to_string();
+        let disk = Arc::new(Mutex::new(IntentFile::new(state_dir)));
+        let mut intent = self.examined.subscribe();
+        let mut urgent = self.urgent_revision.subscribe();
+
+        loop {
+            let saved_revision = *self.saved_revision.borrow();
+            if intent
+                .wait_for(|intent| intent.revision != saved_revision)
+                .await
+                .is_err()
+            {
+                return;
+            }
+            let current = intent.borrow().clone();
+            let revision = current.revision;
+
+            let disk = disk.clone();
+            // After a panic, the next write is a full one.
+            let done = netd_sync::spawn_blocking(move || disk.lock().ignore_poison().write(&current));
+            if let Ok(Err(e)) = done.await {
+                tracing::warn!("cannot save the last view: {e}");
+                self.problem.send_replace(Some(format!("cannot save the cluster's changes, so a restart without managers would miss them: {e}; try: df -h {folder}")));
+                tokio::time::sleep(RETRY_AFTER).await;
+                continue;
+            }
+            self.problem.send_if_modified(|problem| problem.take().is_some());
+            self.saved_revision.send_replace(revision);
+
+            tokio::select! {
+                () = pause_between_writes(&intent, &manager) => {}
+                _ = urgent.wait_for(|urgent| *urgent > revision) => {}
+            }
+        }
+    }
+}
+
+/// Pauses to coalesce a burst of changes.
+///
+/// A manager pauses longer, since its disk is busy with the Raft log, which holds everything. With autolock it
+/// does not: a locked manager cannot read its log, and needs this file.
+async fn pause_between_writes(intent: &watch::Receiver<Arc<Intent>>, manager: &watch::Receiver<Option<Arc<Manager>>>) {
+    let written_at = tokio::time::Instant::now();
+    loop {
+        tokio::time::sleep(SAVE_INTERVAL).await;
+        let is_due = written_at.elapsed() >= MANAGER_SAVE_INTERVAL;
+        if is_due || manager.borrow().is_none() || intent.borrow().settings.autolock {
+            return;
+        }
+    }
+}
+
+/// Whether a node that went back from `new` to `old` might admit more.
+///
+/// This compares whole groups of settings, so that it covers those that are added to them later. A needless `true`
+/// only costs a write.
+fn may_narrow_access(old: &Intent, new: &Intent) -> bool {
+    let has_lost_node = old.nodes != new.nodes && old.nodes.keys().any(|id| !new.nodes.contains_key(id));
+    let mut services = old.services.diff(&new.services);
+
+    has_lost_node
+        || old.networks != new.networks
+        || old.settings != new.settings
+        || old.trust != new.trust
+        || old.fields.cluster != new.fields.cluster
+        || old.fields.networks != new.fields.networks
+        || old.fields.nodes != new.fields.nodes
+        || services.any(|(_, before, after)| may_narrow_service(before, after))
+}
+
+fn may_narrow_service(old: Option<&Service>, new: Option<&Service>) -> bool {
+    match (old, new) {
+        (Some(old), Some(new)) => {
+            let mut scaled = old.spec.clone();
+            scaled.replicas = new.spec.replicas;
+            scaled != new.spec || old.ports != new.ports
+        }
+        // Its tasks outlive a restart of netd, and would lose their way out or their modes of policy.
+        (None, Some(new)) => {
+            new.spec.fields != Default::default() || new.spec.labels.keys().any(|key| key.starts_with("netd."))
+        }
+        (_, None) => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn intent_with(revision: u64, change: impl FnOnce(&mut Service)) -> Arc<Intent> {
+        let mut service = Service::default();
+        change(&mut service);
+        Arc::new(Intent {
+            revision,
+            services: [("web".parse().unwrap(), service)].into_iter().collect(),
+            ..Intent::default()
+        })
+    }
+
+    #[test]
+    fn scaling_and_plain_new_services_wait_for_no_write() {
+        let empty = Arc::<Intent>::default();
+        let plain = intent_with(1, |_| ());
+        let scaled = intent_with(2, |web| web.spec.replicas = 9);
+        let restricted = intent_with(3, |web| web.spec.fields.egress = Some("vpn".parse().unwrap()));
+
+        for (old, new, expected) in [
+            (&empty, &plain, false),
+            (&plain, &scaled, false),
+            (&empty, &restricted, true),
+            (&plain, &restricted, true),
+            (&plain, &empty, true),
+        ] {
+            assert_eq!(
+                may_narrow_access(old, new),
+                expected,
+                "{} to {}",
+                old.revision,
+                new.revision
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn each_way_out_is_on_disk_before_it_may_be_acknowledged() {
+        let directory = std::env::temp_dir().join(format!("netd-intent-saver-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        let intent = watch::Sender::default();
+        let durable = watch::Sender::new(0);
+        netd_sync::spawn(keep_intent_saved(
+            directory.clone(),
+            intent.subscribe(),
+            watch::Sender::new(None).subscribe(),
+            watch::Sender::new(None),
+            durable.clone(),
+        ));
+
+        for revision in 1..=5 {
+            let gateway = format!("vpn{revision}").parse().unwrap();
+            intent.send_replace(intent_with(revision, |web| web.spec.fields.egress = Some(gateway)));
+            durable
+                .subscribe()
+                .wait_for(|durable| *durable == revision)
+                .await
+                .unwrap();
+            assert_eq!(intent_file::read(&directory).unwrap().revision, revision);
+        }
+        std::fs::remove_dir_all(directory).unwrap();
+    }
+}

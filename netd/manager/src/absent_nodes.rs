@@ -1,0 +1,176 @@
+//! Tracks the guards that nodes miss while their netd is away. [`netd_guards::absent_nodes`] decides.
+//!
+//! Every manager does this, because the node that stops may be the leader. The results are saved, since a restarted
+//! manager no longer knows the states from which they came.
+
+use std::{
+    collections::BTreeMap,
+    path::Path,
+    sync::{Mutex, MutexGuard, Weak},
+    time::{Duration, Instant},
+};
+
+use cluster::{rows::Facts, view};
+use model::{
+    Intent, NodeId,
+    api::{Convergence, MissingGuard, NodeHealth},
+    verdict::Fault,
+};
+use netd_guards::absent_nodes::{AbsentNodes, DETECTION_TIME, Presence, Workload};
+use netd_util::IgnorePoison;
+use tokio::time::sleep;
+
+use crate::{Manager, is_living};
+
+/// The file's name in the state directory.
+pub const FILE: &str = "missing-guards.json";
+
+/// The least time between two rounds, which batches a burst of changes.
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(200);
+
+type GuardsByNode = BTreeMap<NodeId, Vec<MissingGuard>>;
+
+pub(crate) struct GuardTracker {
+    started: Instant,
+    absent: Mutex<AbsentNodes>,
+    save_problem: Mutex<Option<String>>,
+}
+
+impl GuardTracker {
+    pub(crate) fn load(state_dir: &Path) -> GuardTracker {
+        GuardTracker {
+            started: Instant::now(),
+            absent: Mutex::new(AbsentNodes::restore(read_file(state_dir))),
+            save_problem: Mutex::default(),
+        }
+    }
+
+    fn absent(&self) -> MutexGuard<'_, AbsentNodes> {
+        self.absent.lock().ignore_poison()
+    }
+
+    /// Why the last write of [`FILE`] has failed.
+    pub(crate) fn problem(&self) -> Option<String> {
+        self.save_problem.lock().ignore_poison().clone()
+    }
+}
+
+/// A missing or damaged file counts as empty.
+fn read_file(state_dir: &Path) -> GuardsByNode {
+    let json = std::fs::read(state_dir.join(FILE)).unwrap_or_default();
+    serde_json::from_slice(&json).unwrap_or_default()
+}
+
+/// Whether a node that applies no changes still forwards traffic.
+fn still_serves(intent: &Intent, facts: &Facts, node: NodeId) -> bool {
+    match facts.health.get(&node) {
+        // A node also counts as down if its tasks are gone, while its kernel answers and forwards to other nodes.
+        Some(NodeHealth::Down) => {
+            let fault = facts.verdicts.get(&node).and_then(|verdict| verdict.fault);
+            fault.is_some_and(Fault::means_node_down)
+        }
+        // Gossip has no opinion on a node that died before this manager started.
+        Some(NodeHealth::Unknown) | None => intent.nodes.get(&node).is_some_and(|node| !node.down),
+        Some(_) => true,
+    }
+}
+
+fn workload_of(facts: &Facts, node: NodeId) -> Workload {
+    let mut workload = Workload::default();
+    for endpoint in view::endpoints_of(facts, node) {
+        workload.has_endpoints = true;
+        workload.services.extend(endpoint.row.service.clone());
+    }
+    workload
+}
+
+impl Manager {
+    /// Like [`Manager::progress`], but also says which absent nodes still serve, and which guards they lack.
+    pub fn progress_with_guards(&self, revision: u64, intent: &Intent, facts: &Facts, me: NodeId) -> Convergence {
+        let mut progress = self.progress(revision, intent, facts, me);
+        let mut missing = self.missing_guards(facts);
+        for node in progress.nodes.iter_mut().filter(|node| !node.living) {
+            node.still_serves = still_serves(intent, facts, node.id);
+            node.missing_guards = missing.remove(&node.id).unwrap_or_default();
+        }
+        progress
+    }
+
+    /// Observes the cluster, and returns the guards that each absent node lacks, unless its host is dead.
+    fn missing_guards(&self, facts: &Facts) -> GuardsByNode {
+        let intent = self.node.intent();
+        // A manager that has just been promoted or restored may have no view yet.
+        if intent.nodes.is_empty() {
+            return GuardsByNode::new();
+        }
+
+        let reports = if self.leads() {
+            self.dispatcher.snapshot()
+        } else {
+            BTreeMap::new()
+        };
+        let mut presence = BTreeMap::new();
+        for &node in intent.nodes.keys() {
+            let report = reports.get(&node);
+            let is_present =
+                node == self.node.me || is_living(facts, node, report.is_some_and(|received| received.connected));
+            // Each stream begins with an empty report.
+            let applied = report
+                .map(|received| received.report.applied)
+                .filter(|applied| *applied > 0);
+            presence.insert(node, Presence { is_present, applied });
+        }
+
+        let mut absent = self.guard_tracker.absent();
+        absent.observe(self.guard_tracker.started.elapsed(), &intent, &presence);
+        absent
+            .nodes()
+            .filter(|node| presence.get(node).is_some_and(|presence| !presence.is_present))
+            .filter(|node| still_serves(&intent, facts, *node))
+            .map(|node| (node, absent.missing_guards(node, &intent, &workload_of(facts, node))))
+            .filter(|(_, missing)| !missing.is_empty())
+            .collect()
+    }
+}
+
+/// Follows the intent and the nodes' health until the manager stops, and keeps [`FILE`] current.
+pub(crate) async fn run(weak: Weak<Manager>) {
+    let Some(manager) = weak.upgrade() else { return };
+    let mut intents = manager.known.watch();
+    let mut facts = manager.node.facts.clone();
+    let state_dir = manager.node.state_dir.clone();
+    let mut saved = read_file(&state_dir);
+    drop(manager);
+
+    while let Some(manager) = weak.upgrade() {
+        let missing = manager.missing_guards(&manager.node.facts());
+        let mut problem = None;
+        if missing != saved {
+            match write_file(&state_dir, &missing).await {
+                Ok(()) => saved = missing,
+                Err(e) => {
+                    problem = Some(format!(
+                        "cannot write {FILE}, so a restart would forget the guards that stopped nodes lack: {e}; try: df {}",
+                        state_dir.display()
+                    ));
+                }
+            }
+        }
+        let needs_timer = problem.is_some() || manager.guard_tracker.absent().awaits_timeout();
+        *manager.guard_tracker.save_problem.lock().ignore_poison() = problem;
+        drop(manager);
+
+        sleep(MIN_ROUND_INTERVAL).await;
+        tokio::select! {
+            changed = intents.changed() => if changed.is_err() { return },
+            changed = facts.changed() => if changed.is_err() { return },
+            () = sleep(DETECTION_TIME), if needs_timer => {}
+        }
+    }
+}
+
+async fn write_file(state_dir: &Path, missing: &GuardsByNode) -> std::io::Result<()> {
+    let path = state_dir.join(FILE);
+    let json = serde_json::to_vec(missing)?;
+    netd_sync::spawn_blocking(move || netd_config::write_atomic(&path, &json, 0o600)).await?
+}
