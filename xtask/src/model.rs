@@ -27,7 +27,7 @@ pub struct Args {
     /// Run in a guest, on IPVS. Default: eBPF on this machine's kernel.
     #[arg(long, value_enum)]
     lane: Option<Lane>,
-    /// `table` or `walk`, and its flags. `table --help` and `walk --help` list them.
+    /// `table`, `walk` or `tour`, and its flags. `table --help` and `walk --help` list them.
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     mode: Vec<String>,
 }

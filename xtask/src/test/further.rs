@@ -38,6 +38,7 @@ pub(super) fn run(args: &Args, report: &Report) -> anyhow::Result<()> {
     };
     beside(in_guests, || {
         report.check("model on eBPF", || run_xtask("model table"));
+        report.check("model's tour", || run_xtask("model tour --quick --shrink 0"));
         report.check("further stories", || run_stories(&shared, &all, args, report));
     });
     report.check("stories that run alone", || run_stories(&alone, &all, args, report));

@@ -21,8 +21,10 @@ struct Cli {
 enum Mode {
     /// A fixed table of clusters, which has every valid pair of features.
     Table(table::Args),
-    /// Random changes, drains and kills of netd, under open flows.
+    /// Random changes, rollbacks, drains and stops of netd, under open flows.
     Walk(walk::Args),
+    /// A short, fixed walk through strict protection, both kinds of rollback, and a stopped netd.
+    Tour(walk::TourArgs),
 }
 
 fn main() -> ExitCode {
@@ -30,6 +32,7 @@ fn main() -> ExitCode {
     let result = match &cli.mode {
         Mode::Table(args) => table::run(args, &cli.options),
         Mode::Walk(args) => walk::run(args, &cli.options),
+        Mode::Tour(args) => walk::run_tour(args, &cli.options),
     };
     match result {
         Ok(()) => {

@@ -54,6 +54,12 @@ impl Checker {
         Ok(())
     }
 
+    pub(super) fn close_flows(&mut self, flows: &mut Vec<Flow>) -> Result<()> {
+        flows
+            .drain(..)
+            .try_for_each(|flow| self.rig.round().close_flow(&flow.opened))
+    }
+
     /// Closes the flows that the change from `before` to the present model concerns, and checks all others.
     pub(super) fn check_flows(&mut self, flows: &mut Vec<Flow>, before: &Model) -> Result<Vec<Mismatch>> {
         let after = self.rig.model.clone();

@@ -27,6 +27,10 @@ pub(super) enum Symptom {
     WrongAddresses,
     /// A packet passed during a change, although the cluster forbids it before and after.
     LeakDuringChange,
+    /// A packet passed after the command that forbids it had ended, and no exit code excuses that.
+    LeakAfterCommand,
+    /// A new task has the rights of a removed one.
+    InheritedRights,
     BrokenFlow,
     WrongTunnel,
     TraceDisagrees,

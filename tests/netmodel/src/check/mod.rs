@@ -2,9 +2,9 @@
 
 mod flows;
 mod judge;
-mod known_faults;
 mod mismatch;
 mod packets;
+mod promises;
 mod shrink;
 pub mod table;
 mod tools;
@@ -62,14 +62,19 @@ struct Totals {
     traces: usize,
     policy_checks: usize,
     probes_during_changes: usize,
+    /// The forbidden probes that were sent as soon as a command had ended.
+    probes_after_commands: usize,
+    /// The commands that have exited with 0 while a netd was stopped, and those that have exited with 3.
+    done_while_stopped: usize,
+    lacking_while_stopped: usize,
+    /// The forbidden probes that have passed a stopped node after a command had named that node.
+    passed_stopped_node: usize,
     /// An open flow counts once for each command that it has outlasted.
     surviving_flows: usize,
     /// The probes that were sent, by the rule that decides them.
     by_rule: BTreeMap<&'static str, usize>,
     /// The mismatches that did not show again, by their kind.
     vanished: BTreeMap<String, usize>,
-    /// The mismatches of known faults, by the name of their exception.
-    excused: BTreeMap<&'static str, usize>,
     /// The kinds of mismatches that were shrunk.
     shrunk: usize,
 }
@@ -101,8 +106,8 @@ impl Checker {
         let cases = self.select(candidates, effort.probes);
         let mut mismatches = self.check_packets(&cases)?;
 
-        // Where the packets go wrong, the tools may rightly disagree with the model.
-        if mismatches.is_empty() {
+        // Where the packets go wrong, the tools may rightly disagree with the model. They cannot ask a stopped netd.
+        if mismatches.is_empty() && self.rig.model.stopped.is_none() {
             mismatches.extend(self.check_wire(&cases)?);
             mismatches.extend(self.check_traces(&cases, effort.traces)?);
             mismatches.extend(self.check_policy_answers(effort.policy_checks)?);
@@ -176,15 +181,18 @@ impl Checker {
         );
         if totals.probes_during_changes > 0 {
             println!(
-                "{} forbidden probes during changes; open flows outlasted a command {} times",
-                totals.probes_during_changes, totals.surviving_flows
+                "{} forbidden probes during changes, and {} right after them; open flows outlasted a command {} times",
+                totals.probes_during_changes, totals.probes_after_commands, totals.surviving_flows
+            );
+        }
+        if totals.done_while_stopped + totals.lacking_while_stopped > 0 {
+            println!(
+                "while a netd was stopped, {} commands exited with 0 and {} with 3; {} probes passed a guard that it lacked",
+                totals.done_while_stopped, totals.lacking_while_stopped, totals.passed_stopped_node
             );
         }
         for (kind, count) in &totals.vanished {
             println!("{count} did not show again: {kind}");
-        }
-        for (exception, count) in &totals.excused {
-            println!("{count} under the known fault: {exception}");
         }
     }
 }
@@ -192,6 +200,6 @@ impl Checker {
 /// Prints the commands that make `cluster` from a new one.
 fn print_commands(cluster: &Cluster) {
     for step in commands::steps(&Cluster::default(), cluster) {
-        println!("    netctl {}", step.command);
+        println!("    {}", step.action);
     }
 }

@@ -73,7 +73,11 @@ impl Checker {
             is_general || Subject::of(&rig.model, probe) == wanted.subject
         });
         let found = match wanted.symptom {
-            Symptom::NotAtRest | Symptom::BrokenFlow | Symptom::LeakDuringChange => Vec::new(),
+            Symptom::NotAtRest
+            | Symptom::BrokenFlow
+            | Symptom::LeakDuringChange
+            | Symptom::LeakAfterCommand
+            | Symptom::InheritedRights => Vec::new(),
             Symptom::WrongTunnel => Vec::from_iter(self.check_wire(&candidates)?),
             Symptom::TraceDisagrees => self.check_traces(&candidates, TRACES)?,
             Symptom::PolicyCheckDisagrees => self.check_policy_answers(usize::MAX)?,

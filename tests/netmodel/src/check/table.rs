@@ -19,7 +19,7 @@ pub struct Args {
 }
 
 pub fn run(args: &Args, options: &Options) -> Result<()> {
-    let all = table::clusters();
+    let all = table::first_clusters(args.clusters.iter().copied().max().unwrap_or(usize::MAX));
     let numbers = if args.clusters.is_empty() {
         Vec::from_iter(1..=all.len())
     } else {
@@ -29,16 +29,12 @@ pub fn run(args: &Args, options: &Options) -> Result<()> {
     ensure!(
         numbers.iter().all(is_in_table),
         "--clusters: the table has the clusters 1 to {}",
-        all.len()
+        table::clusters().len()
     );
 
     let chosen = Vec::from_iter(numbers.iter().map(|number| all[number - 1].clone()));
     let (covered, valid) = table::coverage(&chosen);
-    println!(
-        "{} of {} clusters, with {covered} of {valid} pairs",
-        chosen.len(),
-        all.len()
-    );
+    println!("clusters {numbers:?}, with {covered} of {valid} pairs");
 
     let effort = Effort {
         candidates: usize::MAX,

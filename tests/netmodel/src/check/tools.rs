@@ -7,14 +7,14 @@ use rand::seq::SliceRandom;
 use serde_json::json;
 
 use super::Checker;
-use super::known_faults::POLICY_CHECK_MISSES_PUBLISHED_PORTS;
 use super::mismatch::{Mismatch, Subject, Symptom};
 use crate::plan::probes::Case;
 use crate::rig::api::{self, PolicyAnswer, Trace};
 use crate::rig::{MANAGER, Rig};
-use crate::spec::machines::{INTERNET, OUTSIDE_PORTS};
+use crate::spec::machines::{INTERNET, METADATA, OUTSIDE_PORTS};
 use crate::spec::{
-    Connection, Family, GATEWAY_IS_CLOSED, Model, Node, Outcome, Place, Probe, Protocol, ServiceId, Source,
+    Connection, Family, GATEWAY_IS_CLOSED, Model, Node, Outcome, Place, Prediction, Probe, Protocol,
+    REFUSED_BY_STRICT_PROTECTION, ServiceId, Source,
 };
 
 /// A node takes part in 8 traces at a time.
@@ -50,7 +50,7 @@ impl Checker {
         Ok(mismatches)
     }
 
-    /// Asks up to `count` questions about two services, or about a service and the outside.
+    /// Asks up to `count` questions about a service's calls to another one, to the outside, or to a published port.
     pub(super) fn check_policy_answers(&mut self, count: usize) -> Result<Vec<Mismatch>> {
         let mut questions = questions(&self.rig.model);
         questions.shuffle(&mut self.random);
@@ -64,24 +64,17 @@ impl Checker {
             let body = json!({ "from": from, "to": to });
             let answer: PolicyAnswer = api::post(self.rig.host(MANAGER), "/v1/policy/check", &body)?;
 
-            let passes = question.passes_directly(model);
-            if answer.passes != passes {
+            if let Some(expected) = question.find_fault(model, &answer) {
                 mismatches.push(Mismatch {
                     symptom: Symptom::PolicyCheckDisagrees,
                     rule: "policy check says whether a connection would pass",
                     subject: question.subject(),
                     details: [
                         format!("netctl policy check {from} {to}"),
-                        if passes { "it passes" } else { "it is denied" }.to_owned(),
+                        expected.to_owned(),
                         answer.why,
                     ],
                 });
-            } else if !passes && question.passes_by_published_port(model) {
-                *self
-                    .totals
-                    .excused
-                    .entry(POLICY_CHECK_MISSES_PUBLISHED_PORTS)
-                    .or_default() += 1;
             }
         }
         Ok(mismatches)
@@ -98,6 +91,11 @@ fn trace_request(case: &Case) -> Option<serde_json::Value> {
     else {
         return None;
     };
+    // netd refuses to trace a metadata service.
+    if METADATA.contains(connection.to.ip()) {
+        return None;
+    }
+
     let from = match connection.client {
         Place::Task(task) => task.to_string(),
         Place::Host(node) => node.to_string(),
@@ -160,6 +158,8 @@ struct Question {
 enum Server {
     Service(ServiceId),
     Outside(IpAddr),
+    /// The address of a node. The question's port is a published one.
+    Node(IpAddr),
 }
 
 fn questions(model: &Model) -> Vec<Question> {
@@ -179,6 +179,29 @@ fn questions(model: &Model) -> Vec<Question> {
                 }));
             }
         }
+        questions.extend(questions_about_published_ports(model, client));
+    }
+    questions
+}
+
+/// Only the calls that all tasks of `client` may make, or that strict protection refuses. `policy check` does not
+/// claim to know the other guards of a port.
+fn questions_about_published_ports(model: &Model, client: ServiceId) -> Vec<Question> {
+    let mut questions = Vec::new();
+    let others = model.cluster.services.iter().filter(|(id, _)| **id != client);
+    for ports in others.flat_map(|(_, service)| &service.ports) {
+        for address in Node(2).first_addresses().iter() {
+            let question = Question {
+                client,
+                server: Server::Node(address),
+                protocol: ports.protocol,
+                port: *ports.published.end(),
+            };
+            let is_decided = question
+                .predictions(model, SocketAddr::new(address, question.port))
+                .all(|prediction| prediction.outcome.is_answered() || prediction.rule == REFUSED_BY_STRICT_PROTECTION);
+            questions.extend(is_decided.then_some(question));
+        }
     }
     questions
 }
@@ -187,14 +210,16 @@ impl Question {
     fn destination(&self) -> String {
         match self.server {
             Server::Service(service) => format!("{service}:{}/{}", self.port, self.protocol),
-            Server::Outside(address) => format!("{}/{}", SocketAddr::new(address, self.port), self.protocol),
+            Server::Outside(address) | Server::Node(address) => {
+                format!("{}/{}", SocketAddr::new(address, self.port), self.protocol)
+            }
         }
     }
 
     fn subject(&self) -> Subject {
         let (server, family) = match self.server {
             Server::Service(service) => (Some(service), None),
-            Server::Outside(address) => (None, Some(Family::of(address))),
+            Server::Outside(address) | Server::Node(address) => (None, Some(Family::of(address))),
         };
         Subject {
             client: Some(self.client),
@@ -204,28 +229,46 @@ impl Question {
         }
     }
 
-    /// Whether the model answers a connection from a task of the client to `to`.
-    fn is_answered(&self, model: &Model, to: SocketAddr) -> bool {
+    /// If `answer` is wrong, returns what it should have said.
+    fn find_fault(&self, model: &Model, answer: &PolicyAnswer) -> Option<&'static str> {
+        let passes = self.passes_directly(model);
+        if answer.passes != passes {
+            return Some(if passes { "it passes" } else { "it is denied" });
+        }
+
+        let mut strict = model.clone();
+        strict.cluster.strict = true;
+        let evades_policy = self.passes_by_published_port(model) && !self.passes_by_published_port(&strict);
+        (evades_policy && !answer.why.contains("protection=strict"))
+            .then_some("it is denied, but a published port stays open without protection=strict")
+    }
+
+    /// Predicts the connection from each task of the client to `to`, except that of a task to its own address.
+    fn predictions(&self, model: &Model, to: SocketAddr) -> impl Iterator<Item = Prediction> {
         let tasks = model.placement.tasks_of(self.client).map(|(task, _)| task);
-        let mut others = tasks.filter(|task| model.placement.task_at(to.ip()) != Some(*task));
-        others.any(|task| {
-            let connection = Connection {
+        let others = tasks.filter(move |task| model.placement.task_at(to.ip()) != Some(*task));
+        others.map(move |task| {
+            model.predict(&Probe::Connection(Connection {
                 client: Place::Task(task),
                 source: Source::Any,
                 to,
                 protocol: self.protocol,
-            };
-            // `policy check` ends at a gateway, since it cannot know what the gateway's program does.
-            let prediction = model.predict(&Probe::Connection(connection));
-            prediction.outcome.is_answered() || prediction.rule == GATEWAY_IS_CLOSED
+            }))
         })
+    }
+
+    /// Whether the model answers a connection from a task of the client to `to`.
+    fn is_answered(&self, model: &Model, to: SocketAddr) -> bool {
+        // `policy check` ends at a gateway, since it cannot know what the gateway's program does.
+        self.predictions(model, to)
+            .any(|prediction| prediction.outcome.is_answered() || prediction.rule == GATEWAY_IS_CLOSED)
     }
 
     /// Two services may share several networks. `policy check` calls a connection denied if one of them denies it.
     fn passes_directly(&self, model: &Model) -> bool {
         let is_answered = |address| self.is_answered(model, SocketAddr::new(address, self.port));
         let service = match self.server {
-            Server::Outside(address) => return is_answered(address),
+            Server::Outside(address) | Server::Node(address) => return is_answered(address),
             Server::Service(service) => service,
         };
 
@@ -246,6 +289,11 @@ impl Question {
         let Server::Service(service) = self.server else {
             return false;
         };
+        // A task that reaches itself at its own node evades no policy.
+        if service == self.client {
+            return false;
+        }
+
         let ports = model.cluster.services[&service].ports.iter();
         let mut ports = ports.filter(|ports| ports.protocol == self.protocol && ports.targets().contains(&self.port));
         ports.any(|ports| {

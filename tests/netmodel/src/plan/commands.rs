@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use super::Action;
+use crate::spec::machines::METADATA;
 use crate::spec::{
     Binding, Cluster, Egress, Network, NetworkId, Node, Party, PolicyMode, PublishMode, PublishedPorts, Rule,
     RulePorts, Service, ServiceId,
@@ -11,14 +13,24 @@ use crate::spec::{
 pub const AGENT: &str = "/run/netmodel-agent";
 
 /// These flags keep updates short. No prediction depends on them.
-const QUICK_UPDATES: &str = "--update-parallelism 0 --update-monitor 0s --drain-timeout 200ms";
+const QUICK_UPDATES: &str =
+    "--update-parallelism 0 --update-monitor 0s --rollback-parallelism 0 --rollback-monitor 0s --drain-timeout 200ms";
 
-/// One command, and the cluster that the user has asked for once it has run.
+/// These flags replace a service's program by one that fails. The rollback restores the former values.
+const FAIL_AND_ROLL_BACK: &str = "--update-monitor 60s --update-failure-action rollback -- /bin/false";
+
+/// One action, and the cluster that the user has asked for once it has run.
 #[derive(Debug, Clone)]
 pub struct Step {
-    /// The words after `netctl`. None of them contains a space, and `''` is an empty one.
-    pub command: String,
+    pub action: Action,
     pub cluster: Cluster,
+}
+
+impl Step {
+    fn netctl(command: String, cluster: Cluster) -> Step {
+        let action = Action::Netctl(command);
+        Step { action, cluster }
+    }
 }
 
 /// The commands that turn `from` into `to`. A network, and the nodes of a service, cannot change.
@@ -39,6 +51,31 @@ pub fn steps(from: &Cluster, to: &Cluster) -> Vec<Step> {
     script.steps
 }
 
+/// An update of the service `id` to `new` that fails, and then the update that lifts the guards which it has left.
+pub fn fail_and_restore(cluster: &Cluster, id: ServiceId, new: &Service) -> Vec<Step> {
+    let old = &cluster.services[&id];
+    let kept = cluster.service_after_rollback(id, new);
+    let flags = changed_options(old, new).join(" ");
+    let mut steps = vec![Step {
+        action: Action::FailingUpdate(format!("service update {id} {flags} {FAIL_AND_ROLL_BACK}")),
+        cluster: cluster.with_service(id, kept.clone()),
+    }];
+
+    if kept != *old {
+        steps.push(Step::netctl(update_service(id, &kept, old), cluster.clone()));
+    }
+    steps
+}
+
+/// An update of the service `id` to `new`, and then the explicit rollback that undoes all of it.
+pub fn update_and_undo(cluster: &Cluster, id: ServiceId, new: &Service) -> Vec<Step> {
+    let update = update_service(id, &cluster.services[&id], new);
+    vec![
+        Step::netctl(update, cluster.with_service(id, new.clone())),
+        Step::netctl(format!("service rollback {id}"), cluster.clone()),
+    ]
+}
+
 struct Script {
     cluster: Cluster,
     steps: Vec<Step>,
@@ -47,8 +84,7 @@ struct Script {
 impl Script {
     /// Records the command for a change that the caller has just made to [`Script::cluster`].
     fn push(&mut self, command: String) {
-        let cluster = self.cluster.clone();
-        self.steps.push(Step { command, cluster });
+        self.steps.push(Step::netctl(command, self.cluster.clone()));
     }
 
     fn change_settings(&mut self, to: &Cluster) {
@@ -60,6 +96,18 @@ impl Script {
         if self.cluster.nat64 != to.nat64 {
             self.cluster.nat64 = to.nat64;
             self.push(format!("cluster update nat64={}", on_or_off(to.nat64)));
+        }
+        if self.cluster.has_ban != to.has_ban {
+            self.cluster.has_ban = to.has_ban;
+            self.steps.push(Step {
+                action: Action::SetBan(to.has_ban),
+                cluster: self.cluster.clone(),
+            });
+        }
+        if self.cluster.strict != to.strict {
+            self.cluster.strict = to.strict;
+            let protection = if to.strict { "strict" } else { "standard" };
+            self.push(format!("cluster update protection={protection}"));
         }
     }
 
@@ -147,19 +195,8 @@ fn create_network(name: NetworkId, network: &Network) -> String {
 
 fn create_service(id: ServiceId, service: &Service) -> String {
     let plain = Service {
-        networks: Vec::new(),
         replicas: 1,
-        nodes: BTreeSet::new(),
-        listeners: Vec::new(),
-        ports: Vec::new(),
-        allow_from: Vec::new(),
-        masquerade: false,
-        dnsrr: false,
-        alias: None,
-        policy_in: None,
-        policy_out: None,
-        egress: Egress::Node,
-        gateway: false,
+        ..Service::default()
     };
     format!(
         "service create {id} {QUICK_UPDATES} {}",
@@ -172,6 +209,15 @@ fn update_service(id: ServiceId, old: &Service, new: &Service) -> String {
 }
 
 fn changed_flags(id: ServiceId, old: &Service, new: &Service) -> String {
+    let mut flags = changed_options(old, new);
+    if old.listeners != new.listeners || old.gateway != new.gateway {
+        flags.push(format!("-- {}", program(id, new)));
+    }
+    flags.join(" ")
+}
+
+/// The flags for all changes except that of the program.
+fn changed_options(old: &Service, new: &Service) -> Vec<String> {
     let mut flags = Vec::new();
     if old.networks != new.networks {
         flags.extend(new.networks.iter().map(|network| format!("--network {network}")));
@@ -198,10 +244,26 @@ fn changed_flags(id: ServiceId, old: &Service, new: &Service) -> String {
     if old.gateway != new.gateway {
         flags.push(format!("--gateway={}", new.gateway));
     }
-    if old.listeners != new.listeners || old.gateway != new.gateway {
-        flags.push(format!("-- {}", program(id, new)));
+    if old.label_rules != new.label_rules {
+        flags.push(label_flag(&new.label_rules));
     }
-    flags.join(" ")
+    match (old.opens_metadata, new.opens_metadata) {
+        (false, true) => flags.extend(METADATA.iter().map(|address| format!("--allow-link-local {address}"))),
+        (true, false) => flags.push("--allow-link-local none".to_owned()),
+        _ => {}
+    }
+    flags
+}
+
+fn label_flag(rules: &BTreeSet<Rule>) -> String {
+    if rules.is_empty() {
+        return "--label-rm netd.allow.from".to_owned();
+    }
+
+    let clients = rules
+        .iter()
+        .map(|rule| party_word(rule.client) + &ports_suffix(rule.ports));
+    format!("--label netd.allow.from={}", Vec::from_iter(clients).join(","))
 }
 
 fn placement_flags(nodes: &BTreeSet<Node>) -> Vec<String> {
@@ -310,19 +372,30 @@ fn mode(mode: Option<PolicyMode>) -> &'static str {
 
 /// A rule as netctl takes it, such as `s1 s2:80/tcp`.
 pub fn rule_words(rule: &Rule) -> String {
-    let party = |party| match party {
+    format!(
+        "{} {}{}",
+        party_word(rule.client),
+        party_word(rule.server),
+        ports_suffix(rule.ports)
+    )
+}
+
+fn party_word(party: Party) -> String {
+    match party {
         Party::Service(id) => id.to_string(),
         Party::Network(name) => format!("network:{name}"),
         Party::Nodes => "nodes".to_owned(),
         Party::Outside => "outside".to_owned(),
         Party::Range(range) => range.to_string(),
-    };
-    let ports = match rule.ports {
+    }
+}
+
+fn ports_suffix(ports: RulePorts) -> String {
+    match ports {
         RulePorts::All => String::new(),
         RulePorts::AllOf(protocol) => format!("/{protocol}"),
         RulePorts::One(protocol, port) => format!(":{port}/{protocol}"),
-    };
-    format!("{} {}{ports}", party(rule.client), party(rule.server))
+    }
 }
 
 #[cfg(test)]
@@ -333,7 +406,10 @@ mod tests {
     use crate::spec::tests::recipe;
 
     fn commands(from: &Cluster, to: &Cluster) -> Vec<String> {
-        steps(from, to).into_iter().map(|step| step.command).collect()
+        steps(from, to)
+            .into_iter()
+            .map(|step| step.action.to_string())
+            .collect()
     }
 
     #[test]
@@ -350,6 +426,9 @@ mod tests {
     fn an_update_names_only_what_changes() {
         let before = recipe(&[], &[&[HostPorts]]).cluster();
         let after = recipe(&[], &[&[HostPorts, EgressByIpv4AddressOnly]]).cluster();
-        assert_eq!(commands(&before, &after), ["service update s0 --egress 198.18.0.11"]);
+        assert_eq!(
+            commands(&before, &after),
+            ["netctl service update s0 --egress 198.18.0.11"]
+        );
     }
 }

@@ -62,6 +62,13 @@ pub enum Feature {
     PolicyInByService,
     PolicyInByNetwork,
 
+    NoRuleLabel,
+    RuleLabelForTcp,
+    RuleLabelForUdp,
+
+    ClosedMetadata,
+    OpenMetadata,
+
     PolicyOutOfNetwork,
     PolicyOutToServices,
     PolicyOutToNodes,
@@ -90,12 +97,19 @@ pub enum Feature {
     NoNetworkPolicy,
     NetworkPolicyIn,
     NetworkPolicyOut,
+
+    StandardProtection,
+    StrictProtection,
+
+    NoBan,
+    /// A host has rules in `DOCKER-USER`.
+    Ban,
 }
 
 /// Features that exclude each other. The first one is the default, to which shrinking returns.
 pub(super) type Group = &'static [Feature];
 
-const NETWORKS: Group = &[
+pub(super) const NETWORKS: Group = &[
     Ipv4Network,
     DualStackNetwork,
     InternalNetwork,
@@ -116,6 +130,15 @@ const BINDINGS: Group = &[
 ];
 const ALLOW_LISTS: Group = &[NoAllowList, Ipv4AllowList, DualStackAllowList];
 const SOURCES: Group = &[PreservedSource, MasqueradedSource];
+const POLICIES_IN: Group = &[
+    PolicyInOfNetwork,
+    PolicyInOff,
+    PolicyInAudit,
+    PolicyInByService,
+    PolicyInByNetwork,
+];
+const RULE_LABELS: Group = &[NoRuleLabel, RuleLabelForTcp, RuleLabelForUdp];
+const METADATA_ACCESS: Group = &[ClosedMetadata, OpenMetadata];
 const POLICIES_OUT: Group = &[
     PolicyOutOfNetwork,
     PolicyOutToServices,
@@ -130,6 +153,9 @@ const WAYS_OUT: Group = &[
     EgressByGateway,
     EgressByGatewayOnOtherNetwork,
 ];
+const GATEWAYS: Group = &[NoGateway, Gateway];
+const NETWORK_POLICIES: Group = &[NoNetworkPolicy, NetworkPolicyIn, NetworkPolicyOut];
+const PROTECTIONS: Group = &[StandardProtection, StrictProtection];
 
 pub(super) const SERVICE_GROUPS: &[Group] = &[
     NETWORKS,
@@ -143,24 +169,38 @@ pub(super) const SERVICE_GROUPS: &[Group] = &[
     SOURCES,
     &[Vip, Dnsrr],
     &[NoAlias, SharedAlias],
-    &[
-        PolicyInOfNetwork,
-        PolicyInOff,
-        PolicyInAudit,
-        PolicyInByService,
-        PolicyInByNetwork,
-    ],
+    POLICIES_IN,
+    RULE_LABELS,
+    METADATA_ACCESS,
     POLICIES_OUT,
     WAYS_OUT,
-    &[NoGateway, Gateway],
+    GATEWAYS,
 ];
 
 pub(super) const CLUSTER_GROUPS: &[Group] = &[
     &[NoEncryption, Encryption],
     &[Nat64, NoNat64],
     &[NoFloatingAddresses, FloatingAddresses],
-    &[NoNetworkPolicy, NetworkPolicyIn, NetworkPolicyOut],
+    NETWORK_POLICIES,
+    PROTECTIONS,
+    &[NoBan, Ban],
 ];
+
+/// The groups that narrow or widen access to a service, or from it.
+pub(super) const SERVICE_GUARDS: &[Group] = &[
+    PUBLISH_MODES,
+    PORT_SHAPES,
+    PORT_PROTOCOLS,
+    BINDINGS,
+    ALLOW_LISTS,
+    POLICIES_IN,
+    RULE_LABELS,
+    METADATA_ACCESS,
+    POLICIES_OUT,
+    WAYS_OUT,
+    GATEWAYS,
+];
+pub(super) const CLUSTER_GUARDS: &[Group] = &[NETWORK_POLICIES, PROTECTIONS];
 
 /// The groups that change what a service does as a client.
 pub(super) const CLIENT_GROUPS: &[Group] = &[NETWORKS, POLICIES_OUT, WAYS_OUT];
@@ -187,6 +227,13 @@ const REFUSED: &[(Feature, Feature)] = &[
 impl Feature {
     pub fn is_about_ports(self) -> bool {
         PORT_GROUPS.iter().any(|group| group.contains(&self))
+    }
+
+    pub fn is_about_guards(self) -> bool {
+        SERVICE_GUARDS
+            .iter()
+            .chain(CLUSTER_GUARDS)
+            .any(|group| group.contains(&self))
     }
 
     pub fn is_refused_with(self, other: Feature) -> bool {
@@ -259,6 +306,11 @@ impl Features {
         let group = groups.find(|group| group.contains(&feature));
         let replaced = group.map_or(Features::default(), |group| Features::all(&[group]));
         self.without(replaced).union(Features::from_iter([feature]))
+    }
+
+    /// Adds each of `changes` in place of the feature of its group.
+    pub fn with_all(self, changes: Features) -> Features {
+        changes.iter().fold(self, Features::with)
     }
 
     /// Leaves out the features that have no effect beside the others.

@@ -8,7 +8,7 @@ use rand::seq::SliceRandom;
 
 use super::Random;
 use super::layout::{ALIAS, Ports};
-use crate::spec::machines::{GROUPS, HOST_PORT, INTERNET, LOOPBACK, NEIGHBOUR, OUTSIDE_PORTS};
+use crate::spec::machines::{GROUPS, HOST_PORT, INTERNET, LOOPBACK, METADATA, NEIGHBOUR, OUTSIDE_PORTS};
 use crate::spec::{
     BaseName, Connection, Family, Lookup, Model, Multicast, Name, Node, Place, Prediction, Prefix, Probe, Protocol,
     ServiceId, Source, TaskId,
@@ -49,6 +49,7 @@ pub fn all(model: &Model, random: &mut Random) -> Vec<Probe> {
             probes.extend(multicasts(model, task));
         }
     }
+    probes.retain(|probe| !model.needs_stopped_daemon(probe));
     probes
 }
 
@@ -163,6 +164,7 @@ fn destinations(model: &Model) -> Vec<SocketAddr> {
     }
     add(&of_nodes, &[HOST_PORT, 80]);
     add(&Vec::from_iter(INTERNET.iter().chain(NEIGHBOUR.iter())), &OUTSIDE_PORTS);
+    add(&Vec::from_iter(METADATA.iter()), &OUTSIDE_PORTS);
 
     // The ports of a service that does not exist show what its removal has left.
     for service in (0..super::SERVICES).map(ServiceId) {
@@ -181,12 +183,13 @@ fn destinations(model: &Model) -> Vec<SocketAddr> {
     destinations
 }
 
-/// Leaves out the connections that never reach a node.
+/// Leaves out the connections that never reach a node. Only hosts and tasks call the metadata service.
 fn can_call(client: Place, address: IpAddr) -> bool {
     let is_outside = INTERNET.contains(address) || NEIGHBOUR.contains(address);
     match client {
         Place::Host(_) => true,
         Place::Task(_) => !address.is_loopback(),
+        _ if METADATA.contains(address) => false,
         Place::Container => !address.is_loopback() && address.is_ipv4(),
         Place::Neighbour | Place::Internet => !address.is_loopback() && !is_outside,
     }

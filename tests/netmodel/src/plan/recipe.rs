@@ -69,6 +69,8 @@ impl Recipe {
         let mut cluster = Cluster {
             encryption: self.settings.has(Encryption),
             nat64: self.settings.has(Nat64),
+            strict: self.settings.has(StrictProtection),
+            has_ban: self.settings.has(Ban),
             ..Cluster::default()
         };
         if self.settings.has(FloatingAddresses) {
@@ -76,10 +78,7 @@ impl Recipe {
         }
 
         for (&id, &features) in &self.services {
-            let mut service = service(id, features);
-            let nodes = self.pinned.get(&id).into_iter().flatten();
-            service.nodes = nodes.copied().take(service.replicas.into()).collect();
-
+            let service = self.changed_service(id, Features::default());
             let networks = service.networks.iter().map(|&name| (name, layout::network(name)));
             cluster.networks.extend(networks);
             cluster.rules.extend(rules(id, features));
@@ -91,6 +90,14 @@ impl Recipe {
         cluster.rules.retain(|rule| exists(rule.client) && exists(rule.server));
         self.add_network_policy(&mut cluster);
         cluster
+    }
+
+    /// The service `id` as it would be with `changes`.
+    pub(super) fn changed_service(&self, id: ServiceId, changes: Features) -> Service {
+        let mut service = service(id, self.services[&id].with_all(changes));
+        let nodes = self.pinned.get(&id).into_iter().flatten();
+        service.nodes = nodes.copied().take(service.replicas.into()).collect();
+        service
     }
 
     fn add_network_policy(&self, cluster: &mut Cluster) {
@@ -148,6 +155,8 @@ fn service(id: ServiceId, features: Features) -> Service {
         alias: features.has(SharedAlias).then_some(ALIAS),
         policy_in: choose(features, &policies_in),
         policy_out: (!features.has(PolicyOutOfNetwork)).then_some(PolicyMode::Enforce),
+        label_rules: label_rules(id, features),
+        opens_metadata: features.has(OpenMetadata),
         egress: egress(features),
         gateway: features.has(Gateway),
     }
@@ -281,6 +290,18 @@ fn rules(id: ServiceId, features: Features) -> Vec<Rule> {
         rules.push(rule(own, internet, One(Udp, 81)));
     }
     rules
+}
+
+/// The two labels have one rule in common, which a rollback from one to the other keeps.
+fn label_rules(id: ServiceId, features: Features) -> BTreeSet<Rule> {
+    let Some(protocol) = choose(features, &[(RuleLabelForTcp, Tcp), (RuleLabelForUdp, Udp)]) else {
+        return BTreeSet::new();
+    };
+
+    let client = Party::Service(ServiceId((id.0 + 5) % SERVICES));
+    [One(Tcp, 80), One(protocol, 81)]
+        .map(|ports| rule(client, Party::Service(id), ports))
+        .into()
 }
 
 fn rule(client: Party, server: Party, ports: RulePorts) -> Rule {

@@ -19,14 +19,27 @@ use crate::spec::{Node, ServiceId};
 
 /// The number of candidates among which the search chooses each cluster.
 const CANDIDATES: usize = 4;
+/// The last pairs are hard to fit together, so from this many on, the search has [`LATE_CANDIDATES`].
+const FEW_PAIRS: u32 = 100;
+const LATE_CANDIDATES: usize = 24;
 
 /// The clusters of the table. Every call returns the same ones.
 pub fn clusters() -> Vec<Recipe> {
+    first_clusters(usize::MAX)
+}
+
+/// Ends the search after `limit` clusters, since the last ones take long to find in an emulated guest.
+pub fn first_clusters(limit: usize) -> Vec<Recipe> {
     let mut random = Random::seed_from_u64(0);
     let mut missing = Pairs::all_valid();
     let mut table = Vec::new();
-    while missing.count() > 0 {
-        let candidates = (0..CANDIDATES).map(|_| fill_cluster(&missing, &mut random));
+    while missing.count() > 0 && table.len() < limit {
+        let count = if missing.count() > FEW_PAIRS {
+            CANDIDATES
+        } else {
+            LATE_CANDIDATES
+        };
+        let candidates = (0..count).map(|_| fill_cluster(&missing, &mut random));
         if let Some((mut recipe, rest)) = candidates.min_by_key(|(_, rest)| rest.count())
             && rest.count() < missing.count()
         {

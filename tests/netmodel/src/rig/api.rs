@@ -19,7 +19,14 @@ pub struct Status {
     pub revision: u64,
     pub applied: u64,
     pub services: Vec<ServiceView>,
+    pub nodes: Vec<NodeView>,
     pub problems: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub struct NodeView {
+    pub hostname: String,
+    pub health: String,
 }
 
 #[derive(Debug, Deserialize)]

@@ -3,11 +3,13 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use lab::{Lab, Options, wireguard::provide_wireguard};
+use lab::{Host, Lab, Options, wireguard::provide_wireguard};
 
 use super::host;
 use crate::plan::commands::AGENT;
-use crate::spec::machines::{CONTAINER, CONTAINER_HOST, HOST_PORT, OUTSIDE_PORTS};
+use crate::spec::machines::{
+    BANNED_TCP_PORTS, CONTAINER, CONTAINER_HOST, FIREWALL_HOST, HOST_PORT, METADATA, NEIGHBOUR, OUTSIDE_PORTS,
+};
 use crate::spec::{Family, Node, Place};
 
 /// The namespace of the plain container.
@@ -29,6 +31,25 @@ iptables-legacy -w -t nat -A POSTROUTING -s 172.17.0.0/16 ! -o docker0 -j MASQUE
 const ROUTE_SUBNETS: &str = r#"
 ip route add 10.200.0.0/14 via "$1"
 ip route add fd77::/16 via "$2"
+"#;
+
+/// Gives the router the addresses `$1` and `$2`. Fails if it has a default route, by which a probe could leave the lab.
+const MOCK_METADATA: &str = r#"
+test -z "$(ip route show default; ip -6 route show default)"
+ip address add "$1" dev lo
+ip address add "$2" dev lo nodad
+"#;
+
+/// Makes an empty `DOCKER-USER` with the program `$1`.
+const RESET_DOCKER_USER: &str = r#"
+if "$1" -w -N DOCKER-USER; then "$1" -w -I FORWARD -j DOCKER-USER; fi
+"$1" -w -F DOCKER-USER
+"#;
+
+/// Bans the client `$2` from the TCP ports `$3`, and from all of UDP. Its replies to tasks still pass.
+const BAN_CLIENT: &str = r#"
+"$1" -w -A DOCKER-USER -i eth0 -s "$2" -p tcp --dport "$3" -j DROP
+"$1" -w -A DOCKER-USER -s "$2" -p udp -m conntrack --ctstate NEW -j DROP
 "#;
 
 /// The machines that have an agent, with the name under which it reports.
@@ -76,7 +97,30 @@ pub(super) fn furnish(lab: &Lab) -> Result<()> {
         outside.script(ROUTE_SUBNETS, &[&v4.unwrap_or_default(), &v6.unwrap_or_default()])?;
     }
 
+    let metadata = Vec::from_iter(METADATA.iter().map(|address| address.to_string()));
+    lab.switch().script(MOCK_METADATA, &[&metadata[0], &metadata[1]])?;
+
     places().try_for_each(|(place, name)| start_agent(lab, place, &name))
+}
+
+pub(super) fn has_nf_tables(host: &Host) -> Result<bool> {
+    let rules = "add table ip probe; add chain ip probe forward { type filter hook forward priority 0; }";
+    Ok(host.run(&["nft", "--check", rules])?.success())
+}
+
+pub(super) fn set_ban(lab: &Lab, has_ban: bool) -> Result<()> {
+    let host = host(lab, FIREWALL_HOST);
+    let variant = if has_nf_tables(host)? { "nft" } else { "legacy" };
+    let ports = format!("{}:{}", BANNED_TCP_PORTS.start(), BANNED_TCP_PORTS.end());
+
+    for (program, client) in ["iptables", "ip6tables"].into_iter().zip(NEIGHBOUR.iter()) {
+        let program = format!("{program}-{variant}");
+        host.script(RESET_DOCKER_USER, &[&program])?;
+        if has_ban {
+            host.script(BAN_CLIENT, &[&program, &client.to_string(), &ports])?;
+        }
+    }
+    Ok(())
 }
 
 fn start_agent(lab: &Lab, place: Place, name: &str) -> Result<()> {

@@ -1,5 +1,6 @@
 //! A real cluster in a lab, with an agent in every task and on every machine.
 
+mod actions;
 mod agents;
 pub mod api;
 mod leftovers;
@@ -11,21 +12,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use lab::{Host, Lab};
+use lab::{Host, Lab, eventually};
 use serde_json::{Value, json};
 
+use crate::plan::Action;
 use crate::plan::commands::{self, Step};
-use crate::spec::{Cluster, Model, Node, Rule};
+pub use crate::spec::machines::MANAGER;
+use crate::spec::{Cluster, Exit, Model, Node, Rule, Service, ServiceId};
 pub use agents::AgentId;
 use agents::Agents;
 pub use round::{Heard, Observation, Round};
 
-/// The node whose netctl and API the rig uses. It is the only manager.
-pub const MANAGER: Node = Node(1);
-
 /// The longest time from the end of a command until the cluster is at rest.
 const REST_LIMIT: Duration = Duration::from_secs(90);
 const REST_POLL: Duration = Duration::from_millis(100);
+const PAUSE_BETWEEN_ROUNDS: Duration = Duration::from_millis(20);
 
 pub struct Rig {
     /// The cluster that has been asked for, and the placement from the last time that it was at rest.
@@ -47,6 +48,7 @@ impl Rig {
         let mut rig = Rig {
             model: Model {
                 uses_ipvs: host(&lab, MANAGER).data_path()? == "ipvs",
+                lacks_nf_tables: !machines::has_nf_tables(host(&lab, MANAGER))?,
                 ..Model::default()
             },
             agents,
@@ -82,6 +84,10 @@ impl Rig {
 
     /// Removes all services and creates those of `cluster`, so that no flow or task of the former ones remains.
     pub fn rebuild(&mut self, cluster: &Cluster) -> Result<()> {
+        if let Some(node) = self.model.stopped.take() {
+            self.host(node).start_netd()?;
+        }
+
         let emptied = Cluster {
             services: Default::default(),
             ..self.model.cluster.clone()
@@ -105,19 +111,23 @@ impl Rig {
     }
 
     fn take_steps_quickly(&mut self, to: &Cluster) -> Result<()> {
-        for Step { command, cluster } in commands::steps(&self.model.cluster, to) {
-            let mut command = command.replacen("service rm", "service rm --detach", 1);
-            // On a guest's one slow CPU, a dozen tasks at once would exceed netd's time limit for an attach.
-            if std::env::var_os("NETD_LANE").is_none() {
-                command = command.replacen("service create", "service create --detach", 1);
+        for Step { mut action, cluster } in commands::steps(&self.model.cluster, to) {
+            if let Action::Netctl(command) = &mut action {
+                *command = command.replacen("service rm", "service rm --detach", 1);
+                // On a guest's one slow CPU, a dozen tasks at once would exceed netd's time limit for an attach.
+                if !is_in_guest() {
+                    *command = command.replacen("service create", "service create --detach", 1);
+                }
             }
-            netctl(self.host(MANAGER), &command)?;
+            actions::run(&self.lab, &action, None)?;
             self.model.cluster = cluster;
         }
         Ok(())
     }
 
     /// Waits until the cluster is as the user has asked and `status` is clean, and reads the placement.
+    ///
+    /// That cannot happen while a netd is stopped. This function then returns at once, and the placement stays.
     pub fn wait_for_rest(&mut self) -> Result<()> {
         let start = Instant::now();
         while !self.has_come_to_rest(start)? {
@@ -129,6 +139,10 @@ impl Rig {
     /// Like [`Rig::wait_for_rest`], but checks only once. Fails if the time since `start` has run out.
     fn has_come_to_rest(&mut self, start: Instant) -> Result<bool> {
         self.agents.take_news();
+        if self.model.stopped.is_some() {
+            return Ok(true);
+        }
+
         match rest::read_placement(&self.lab, &self.agents, &self.model.cluster) {
             Ok(placement) => {
                 self.model.placement = placement;
@@ -139,29 +153,61 @@ impl Rig {
         }
     }
 
-    /// Runs `action`, after which the user has asked for `cluster`. Calls `meanwhile` again and again, until the
-    /// cluster is at rest. The model stays the former one until then.
-    pub fn change(
-        &mut self,
-        action: &Action,
-        cluster: &Cluster,
-        mut meanwhile: impl FnMut(&mut Round<'_>) -> Result<()>,
-    ) -> Result<()> {
-        let before = self.model.clone();
-        std::thread::scope(|scope| {
-            let running = scope.spawn(|| action.run(&self.lab));
+    /// Runs `action`, and calls `meanwhile` again and again until it has ended. The model keeps the former cluster.
+    pub fn act(&mut self, action: &Action, mut meanwhile: impl FnMut(&mut Round<'_>) -> Result<()>) -> Result<Exit> {
+        let exit = std::thread::scope(|scope| {
+            let running = scope.spawn(|| actions::run(&self.lab, action, self.model.stopped));
             while !running.is_finished() {
-                meanwhile(&mut Round::new(&mut self.agents, &before))?;
+                meanwhile(&mut Round::new(&mut self.agents, &self.model))?;
+                std::thread::sleep(PAUSE_BETWEEN_ROUNDS);
             }
             running.join().map_err(|_| anyhow::anyhow!("the action has panicked"))?
         })?;
 
+        match action {
+            Action::StopDaemon(node, _) => self.model.stopped = Some(*node),
+            Action::StartDaemon(_) => self.model.stopped = None,
+            _ => {}
+        }
+        Ok(exit)
+    }
+
+    /// Calls `meanwhile` again and again, with the former model, until `cluster` is at rest.
+    pub fn settle(&mut self, cluster: &Cluster, mut meanwhile: impl FnMut(&mut Round<'_>) -> Result<()>) -> Result<()> {
+        let before = self.model.clone();
         self.model.cluster = cluster.clone();
+
         let start = Instant::now();
         while !self.has_come_to_rest(start)? {
             meanwhile(&mut Round::new(&mut self.agents, &before))?;
+            std::thread::sleep(PAUSE_BETWEEN_ROUNDS);
         }
         Ok(())
+    }
+
+    /// Adds a service for the duration of `check`. The cluster need not be at rest.
+    pub fn with_service<T>(
+        &mut self,
+        id: ServiceId,
+        service: Service,
+        check: impl FnOnce(&mut Rig) -> Result<T>,
+    ) -> Result<T> {
+        let before = self.model.clone();
+        self.take_steps_quickly(&before.cluster.with_service(id, service))?;
+        eventually(&format!("the tasks of {id}"), REST_LIMIT, || {
+            self.agents.take_news();
+            rest::read_new_service(&self.lab, &self.agents, &mut self.model, id).map(|()| true)
+        })?;
+
+        let result = check(self)?;
+        self.take_steps_quickly(&before.cluster)?;
+        self.model = before;
+        Ok(result)
+    }
+
+    pub fn living_agents(&mut self) -> BTreeSet<AgentId> {
+        self.agents.take_news();
+        self.agents.living().map(|(id, _)| id).collect()
     }
 
     pub fn round(&mut self) -> Round<'_> {
@@ -178,41 +224,10 @@ impl Rig {
     }
 }
 
-/// Something that an operator does.
-#[derive(Debug, Clone)]
-pub enum Action {
-    Netctl(String),
-    KillDaemon(Node),
-}
-
-impl Action {
-    fn run(&self, lab: &Lab) -> Result<()> {
-        match self {
-            Action::Netctl(command) => netctl(host(lab, MANAGER), command),
-            Action::KillDaemon(node) => {
-                host(lab, *node).kill_netd()?;
-                host(lab, *node).start_netd().map(drop)
-            }
-        }
-    }
-}
-
-impl std::fmt::Display for Action {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Action::Netctl(command) => write!(f, "netctl {command}"),
-            Action::KillDaemon(node) => write!(f, "# kill netd on {node}, and start it again"),
-        }
-    }
-}
-
 fn host(lab: &Lab, node: Node) -> &Host {
     &lab.nodes()[usize::from(node.0 - 1)]
 }
 
-fn netctl(host: &Host, command: &str) -> Result<()> {
-    let words = command.split(' ').map(|word| if word == "''" { "" } else { word });
-    host.run(&Vec::from_iter(["netctl"].into_iter().chain(words)))?
-        .ok()
-        .map(drop)
+fn is_in_guest() -> bool {
+    std::env::var_os("NETD_LANE").is_some()
 }

@@ -14,6 +14,10 @@ pub use super::machines::{Addresses, ByFamily, Family, Node};
 pub struct Cluster {
     pub encryption: bool,
     pub nat64: bool,
+    /// `protection=strict`.
+    pub strict: bool,
+    /// Whether [one host](super::machines::FIREWALL_HOST) bans the neighbour in `DOCKER-USER`.
+    pub has_ban: bool,
     pub floating: BTreeSet<IpAddr>,
     pub networks: BTreeMap<NetworkId, Network>,
     pub services: BTreeMap<ServiceId, Service>,
@@ -26,11 +30,28 @@ impl Default for Cluster {
         Cluster {
             encryption: false,
             nat64: true,
+            strict: false,
+            has_ban: false,
             floating: BTreeSet::new(),
             networks: BTreeMap::new(),
             services: BTreeMap::new(),
             rules: BTreeSet::new(),
         }
+    }
+}
+
+impl Cluster {
+    /// This cluster, with `service` in place of the one that has `id`.
+    pub fn with_service(&self, id: ServiceId, service: Service) -> Cluster {
+        let mut cluster = self.clone();
+        cluster.services.insert(id, service);
+        cluster
+    }
+
+    /// The rules of `netctl policy allow`, and those of the services' labels.
+    pub fn all_rules(&self) -> impl Iterator<Item = &Rule> {
+        let of_labels = self.services.values().flat_map(|service| &service.label_rules);
+        self.rules.iter().chain(of_labels)
     }
 }
 
@@ -66,7 +87,7 @@ impl fmt::Display for ServiceId {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Service {
     /// In the order of the flags `--network`.
     pub networks: Vec<NetworkId>,
@@ -86,6 +107,10 @@ pub struct Service {
     /// `None`: the mode of the network.
     pub policy_in: Option<PolicyMode>,
     pub policy_out: Option<PolicyMode>,
+    /// The label `netd.allow.from`. The server of each rule is this service.
+    pub label_rules: BTreeSet<Rule>,
+    /// Whether `--allow-link-local` names the addresses of [the metadata service](super::machines::METADATA).
+    pub opens_metadata: bool,
     pub egress: Egress,
     /// The program of a gateway masquerades what it forwards to the outside.
     pub gateway: bool,
@@ -170,15 +195,16 @@ pub enum Binding {
     Uplink,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Egress {
     /// Each task leaves from its own node.
+    #[default]
     Node,
     Addresses(Addresses),
     Gateway(ServiceId),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PolicyMode {
     Off,
     Audit,

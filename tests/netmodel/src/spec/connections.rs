@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::machines::{CONTAINER, CONTAINER_HOST, HOST_PORT, INTERNET, NEIGHBOUR, OUTSIDE_PORTS};
+use super::machines::{CONTAINER, CONTAINER_HOST, HOST_PORT, INTERNET, METADATA, NEIGHBOUR, OUTSIDE_PORTS};
 use super::policy::{End, Flow};
 use super::{Arrival, Connection, Family, Model, NetworkId, Node, Place, Prediction, Source, TaskId};
 
@@ -105,7 +105,7 @@ impl Model {
         let (address, port) = (connection.to.ip(), connection.to.port());
         let server = if NEIGHBOUR.contains(address) {
             Place::Neighbour
-        } else if INTERNET.contains(address) {
+        } else if INTERNET.contains(address) || METADATA.contains(address) {
             Place::Internet
         } else {
             return Prediction::blocked("nobody has that address");

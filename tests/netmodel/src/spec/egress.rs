@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use ipnet::IpNet;
 
 use super::connections::ranges_of;
+use super::machines::METADATA;
 use super::policy::{End, Flow};
 use super::{Egress, Family, Model, NetworkId, Protocol, ServiceId, TaskId};
 
@@ -48,10 +49,46 @@ impl Model {
             protocol,
             port: to.port(),
         };
-        if !self.may_leave(task.service, flow) {
+        let is_metadata = METADATA.contains(to.ip());
+        if is_metadata && (family == Family::V4 || self.cluster.strict) {
+            return self.way_to_metadata(task, network, family);
+        }
+
+        let is_opened = is_metadata && self.service(task.service).opens_metadata;
+        if !is_opened && !self.may_leave(task.service, flow) {
             return Err("policy-out needs a rule for the outside address");
         }
-        self.way_out_after_policy(task, to, protocol)
+
+        let mut way = self.way_out_after_policy(task, to, protocol)?;
+        if is_metadata {
+            way.rule = "without strict protection, the metadata service's IPv6 address is like any outside one";
+        }
+        Ok(way)
+    }
+
+    /// An opened address needs no rule of policy, and `--egress` does not apply to it. `network` has the task's
+    /// default route.
+    fn way_to_metadata(&self, task: TaskId, network: NetworkId, family: Family) -> Result<WayOut, &'static str> {
+        let (closed, opened) = match family {
+            Family::V4 => (
+                "link-local addresses are closed",
+                "--allow-link-local opens a link-local address",
+            ),
+            Family::V6 => (
+                "strict protection closes the metadata service over IPv6",
+                "--allow-link-local opens the metadata service over IPv6",
+            ),
+        };
+        if !self.service(task.service).opens_metadata {
+            return Err(closed);
+        }
+        if self.is_internal(network) {
+            return Err("a default route on an internal network leads to no link-local address");
+        }
+        Ok(WayOut {
+            rule: opened,
+            sources: ranges_of(self.task(task).node.addresses(family)),
+        })
     }
 
     /// The part of [`Model::way_out`] that follows the task's own `--policy-out`.

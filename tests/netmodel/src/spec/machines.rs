@@ -4,6 +4,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +69,11 @@ pub const NEIGHBOUR: Addresses = on_link(101);
 /// A machine behind the link's router.
 pub const INTERNET: Addresses =
     Addresses::both(Ipv4Addr::new(198, 19, 0, 1), Ipv6Addr::new(0xfd19, 0, 0, 0, 0, 0, 0, 1));
+/// A mock of a cloud's metadata service. The router has these addresses itself, and no route that leaves the lab.
+pub const METADATA: Addresses = Addresses::both(
+    Ipv4Addr::new(169, 254, 7, 7),
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+);
 /// The nodes' resolver, on the router.
 pub const RESOLVER: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 0, 1));
 /// The addresses that a cluster may have as floating ones.
@@ -77,6 +83,13 @@ pub const LOOPBACK: Addresses = Addresses::both(Ipv4Addr::LOCALHOST, Ipv6Addr::L
 /// A container on a bridge of [`CONTAINER_HOST`], which masquerades it as Docker does. netd does not know it.
 pub const CONTAINER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 17, 0, 2));
 pub const CONTAINER_HOST: Node = Node(2);
+
+/// The node whose netctl and API the rig uses. It is the only manager.
+pub const MANAGER: Node = Node(1);
+
+/// The host that may ban [`NEIGHBOUR`] in `DOCKER-USER`: from [`BANNED_TCP_PORTS`], and from all of UDP.
+pub const FIREWALL_HOST: Node = Node(3);
+pub const BANNED_TCP_PORTS: RangeInclusive<u16> = 8000..=8099;
 
 /// The port on which each node's host has a program of its own.
 pub const HOST_PORT: u16 = 7000;

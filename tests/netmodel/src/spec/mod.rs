@@ -7,11 +7,13 @@
 //! |---|---|
 //! | `connections` | sorts a connection by its destination |
 //! | `overlay` | tasks' addresses and VIPs: publishing.md, and the guides on networks and gateways |
-//! | `published` | publishing.md, ipv6-clients.md, cluster-address.md |
-//! | `egress` | egress.md |
+//! | `published` | publishing.md, ipv6-clients.md, cluster-address.md, host-firewall.md |
+//! | `egress` | egress.md, link-local.md |
 //! | `policy` | policy.md |
 //! | `names` | names.md |
 //! | `multicast` | multicast.md |
+//! | `rollback` | what an automatic rollback keeps: guards.md |
+//! | `promises` | what a command's exit code promises, also while a netd is stopped: guards.md |
 
 mod cluster;
 mod connections;
@@ -24,7 +26,9 @@ mod placement;
 mod policy;
 mod prediction;
 mod probe;
+mod promises;
 mod published;
+mod rollback;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -33,14 +37,20 @@ pub use egress::GATEWAY_IS_CLOSED;
 pub use placement::*;
 pub use prediction::*;
 pub use probe::*;
+pub use promises::{Exit, Promises};
+pub use published::REFUSED_BY_STRICT_PROTECTION;
 
 /// A cluster at rest: every task is ready, and every node has applied the last change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Model {
     pub cluster: Cluster,
     pub placement: Placement,
-    /// The nodes' data path. It decides only what a host reaches besides its own tasks.
+    /// The nodes' data path. It decides only what a host reaches besides its own tasks, and where its firewall applies.
     pub uses_ipvs: bool,
+    /// The kernel has only iptables-legacy.
+    pub lacks_nf_tables: bool,
+    /// The node whose netd has stopped since. It serves as before, except for some names.
+    pub stopped: Option<Node>,
 }
 
 impl Model {

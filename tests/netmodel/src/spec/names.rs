@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use super::machines::{INTERNET, RESOLVER};
 use super::{
-    BaseName, Egress, Family, Lookup, Model, Name, NetworkId, Outcome, Prediction, Prefix, Protocol, ServiceId,
+    BaseName, Egress, Family, Lookup, Model, Name, NetworkId, Outcome, Prediction, Prefix, Probe, Protocol, ServiceId,
 };
 
 impl Model {
@@ -40,6 +40,22 @@ impl Model {
         resolved(rule, addresses)
     }
 
+    /// Whether the probe asks a stopped netd for a name that the kernel's table never has.
+    pub fn needs_stopped_daemon(&self, probe: &Probe) -> bool {
+        let Probe::Lookup(lookup) = probe else {
+            return false;
+        };
+        let is_slot_of_alias = matches!(
+            lookup.name,
+            Name::Cluster {
+                prefix: Prefix::Slot(_),
+                base: BaseName::Alias(_),
+                ..
+            }
+        );
+        is_slot_of_alias && self.stopped == Some(self.task(lookup.client).node)
+    }
+
     fn services_named(&self, name: BaseName, network: NetworkId) -> impl Iterator<Item = ServiceId> {
         self.cluster.services.iter().filter_map(move |(id, service)| {
             let has_name = match name {
@@ -70,6 +86,9 @@ impl Model {
     /// netd may pass such a name on to the resolvers. They do not know it either, if the query reaches them.
     fn predict_unknown_name(&self, lookup: &Lookup) -> Prediction {
         let rule = "a task resolves only the names of its own networks";
+        if self.stopped == Some(self.task(lookup.client).node) {
+            return Prediction::blocked("without netd, an unknown name gets no address, and perhaps no answer");
+        }
         match self.predict_foreign_name(lookup).outcome {
             Outcome::Blocked => Prediction::blocked(rule),
             _ => no_such_name(rule),
@@ -92,6 +111,9 @@ impl Model {
         }
         if service.networks.iter().all(|network| self.is_internal(network)) {
             return no_such_name("foreign names do not exist for a task with only internal networks");
+        }
+        if self.stopped == Some(self.task(lookup.client).node) {
+            return resolved("foreign names resolve while netd is stopped", addresses);
         }
         resolved("the node's resolvers answer for foreign names", addresses)
     }

@@ -9,6 +9,8 @@ use super::{
     ServiceId, Source, TaskId,
 };
 
+pub(super) const DENIED_AT_CLIENT: &str = "policy-out needs a rule for the server";
+pub(super) const DENIED_AT_SERVER: &str = "policy-in needs a rule for the client";
 const WRONG_REPLY_SOURCE: &str = "a UDP server on 0.0.0.0 answers the outside from the address of its default route";
 
 /// The task that a connection reaches, after a VIP has chosen one.
@@ -98,10 +100,10 @@ impl Model {
         };
         let is_to_own_vip = to.by_vip && client.service == to.task.service;
         if !is_to_own_vip && !self.may_leave(client.service, flow) {
-            return Prediction::blocked("policy-out needs a rule for the server");
+            return Prediction::blocked(DENIED_AT_CLIENT);
         }
         if !self.may_enter(to.task.service, to.network, flow) {
-            return Prediction::blocked("policy-in needs a rule for the client");
+            return Prediction::blocked(DENIED_AT_SERVER);
         }
 
         let is_published = self

@@ -53,7 +53,7 @@ impl Model {
 
     /// One rule satisfies both the client's `--policy-out` and the server's `--policy-in`.
     fn has_rule(&self, flow: Flow) -> bool {
-        self.cluster.rules.iter().any(|rule| {
+        self.cluster.all_rules().any(|rule| {
             covers_port(rule.ports, flow)
                 && self.matches(rule.client, flow.client)
                 && self.matches(rule.server, flow.server)

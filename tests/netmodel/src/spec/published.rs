@@ -5,12 +5,18 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net};
 
 use super::connections::ranges_of;
-use super::machines::CONTAINER_HOST;
+use super::machines::{BANNED_TCP_PORTS, CONTAINER_HOST, FIREWALL_HOST};
 use super::policy::{End, Flow};
 use super::{
-    Arrival, Binding, Connection, Family, Model, NetworkId, Node, Place, Prediction, PublishMode, Service, ServiceId,
-    TaskId,
+    Arrival, Binding, Connection, Family, Model, NetworkId, Node, Outcome, Place, Prediction, Protocol, PublishMode,
+    Service, ServiceId, TaskId,
 };
+
+pub(super) const NOT_PUBLISHED: &str = "the port is not published";
+pub(super) const BOUND_ELSEWHERE: &str = "a port that is published on one address or device answers only there";
+pub(super) const NOT_LISTED: &str = "--allow-from excludes the client";
+pub const REFUSED_BY_STRICT_PROTECTION: &str =
+    "under strict protection, a neighbour needs a rule for a published port of any node";
 
 /// The addresses under which tasks see the clients that NAT64 has translated.
 const TRANSLATED_CLIENTS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(240, 64, 0, 0), 12);
@@ -41,11 +47,11 @@ impl Model {
             Some((*id, service, ports))
         });
         let Some((id, service, ports)) = published else {
-            return Prediction::blocked("the port is not published");
+            return Prediction::blocked(NOT_PUBLISHED);
         };
 
         if !is_bound_to(ports.binding, address) {
-            return Prediction::blocked("a port that is published on one address or device answers only there");
+            return Prediction::blocked(BOUND_ELSEWHERE);
         }
         if address.is_loopback() && address.is_ipv6() {
             return Prediction::blocked("no published port answers at [::1]");
@@ -66,7 +72,7 @@ impl Model {
             is_translated,
         };
         if !self.passes_allow_list(&request) {
-            return Prediction::blocked("--allow-from excludes the client");
+            return Prediction::blocked(NOT_LISTED);
         }
 
         let tasks = self.placement.tasks_of(id);
@@ -75,10 +81,75 @@ impl Model {
         if backends.is_empty() {
             return Prediction::blocked("a port of mode host answers only on a node with a task");
         }
+        if self.is_refused_by_strict_protection(&request) {
+            return Prediction::blocked(REFUSED_BY_STRICT_PROTECTION);
+        }
+
         let choices = backends
             .iter()
             .map(|(task, _)| self.predict_at_backend(&request, *task));
-        Prediction::one_of(choices.collect())
+        self.apply_ban(&request, ports.mode, Prediction::one_of(choices.collect()))
+    }
+
+    /// Whether the client is a task that the server's policy denies on each network that they share. A task that shares
+    /// none stays a client from outside.
+    fn is_refused_by_strict_protection(&self, request: &Request<'_>) -> bool {
+        let Place::Task(client) = request.connection.client else {
+            return false;
+        };
+        let server = self.service(request.service);
+        let calls_itself = client.service == request.service && server.replicas == 1;
+        if !self.cluster.strict || calls_itself {
+            return false;
+        }
+
+        let networks = self.service(client.service).networks.iter();
+        let mut shared = networks.filter(|network| server.networks.contains(network)).peekable();
+        shared.peek().is_some()
+            && shared.all(|network| {
+                let flow = Flow {
+                    client: End::Member(client.service, network),
+                    server: End::Member(request.service, network),
+                    protocol: request.connection.protocol,
+                    port: request.target,
+                };
+                !self.may_enter(request.service, network, flow)
+            })
+    }
+
+    /// Applies the rules in `DOCKER-USER` to `unbanned`, the prediction for a host without them.
+    fn apply_ban(&self, request: &Request<'_>, mode: PublishMode, unbanned: Prediction) -> Prediction {
+        let connection = request.connection;
+        if !self.cluster.has_ban || request.node != FIREWALL_HOST || !unbanned.outcome.is_answered() {
+            return unbanned;
+        }
+
+        // `--dport` matches the published port. In mode host it matches the target, unless the client is translated.
+        let port = if mode == PublishMode::Host && !request.is_translated {
+            request.target
+        } else {
+            connection.to.port()
+        };
+        let is_banned_port = connection.protocol == Protocol::Udp || BANNED_TCP_PORTS.contains(&port);
+        let (rule, outcome) = if connection.client != Place::Neighbour || !is_banned_port {
+            (
+                "DOCKER-USER changes nothing for other clients and ports",
+                unbanned.outcome,
+            )
+        } else if self.lacks_nf_tables {
+            let arrivals = unbanned.outcome.arrivals().to_vec();
+            ("DOCKER-USER need not hold without nf_tables", Outcome::Open(arrivals))
+        } else if self.uses_ipvs || request.is_translated {
+            (
+                "DOCKER-USER holds with IPVS, and for translated clients",
+                Outcome::Blocked,
+            )
+        } else if self.cluster.strict {
+            ("under strict protection, DOCKER-USER holds with eBPF", Outcome::Blocked)
+        } else {
+            ("without strict protection, eBPF bypasses DOCKER-USER", unbanned.outcome)
+        };
+        Prediction { rule, outcome }
     }
 
     /// The nodes on which a floating address may stay.

@@ -60,7 +60,7 @@ fn model(recipe: &Recipe) -> Model {
     Model {
         cluster,
         placement,
-        uses_ipvs: false,
+        ..Model::default()
     }
 }
 
@@ -174,12 +174,7 @@ fn connections_follow_the_manual() {
     ];
 
     for (services, client, to, expected) in examples {
-        let probe = Probe::Connection(Connection {
-            client: *client,
-            source: Source::Any,
-            to: to.parse().unwrap(),
-            protocol: Protocol::Tcp,
-        });
+        let probe = call(*client, to);
         let outcome = model(&recipe(&[], services)).predict(&probe).outcome.to_string();
         assert!(outcome.contains(expected), "{services:?}: {probe}: {outcome}");
     }
@@ -201,4 +196,102 @@ fn the_table_meets_every_kind_of_outcome_in_its_first_cluster() {
     assert!(count(|outcome| *outcome == Outcome::Blocked) > 50);
     assert!(count(|outcome| matches!(outcome, Outcome::Copied(copies) if !copies.is_empty())) > 0);
     assert!(count(|outcome| matches!(outcome, Outcome::Resolved(addresses) if !addresses.is_empty())) > 0);
+}
+
+fn call(client: Place, to: &str) -> Probe {
+    Probe::Connection(Connection {
+        client,
+        source: Source::Any,
+        to: to.parse().unwrap(),
+        protocol: Protocol::Tcp,
+    })
+}
+
+#[test]
+fn strict_protection_closes_three_holes_and_nothing_else() {
+    let services: &[&[Feature]] = &[
+        &[DualStackNetwork, IngressPorts, PolicyInByService],
+        &[DualStackNetwork, OpenMetadata],
+        &[DualStackNetwork],
+    ];
+    let standard = model(&recipe(&[Ban], services));
+    let strict = model(&recipe(&[Ban, StrictProtection], services));
+
+    for (client, to, passes_strict) in [
+        (task(2), "198.18.0.12:8001", false),
+        (task(2), "198.18.0.12:8000", true),
+        (Place::Neighbour, "198.18.0.13:8000", false),
+        (Place::Neighbour, "198.18.0.12:8000", true),
+        (Place::Internet, "198.18.0.13:8000", true),
+        (task(2), "[fd00:ec2::254]:80", false),
+        (task(1), "[fd00:ec2::254]:80", true),
+    ] {
+        let probe = call(client, to);
+        assert!(standard.predict(&probe).outcome.is_answered(), "{probe}");
+        assert_eq!(strict.predict(&probe).outcome.is_answered(), passes_strict, "{probe}");
+    }
+}
+
+#[test]
+fn an_automatic_rollback_keeps_the_guards_of_both_specifications() {
+    let examples: &[[&[Feature]; 3]] = &[
+        [
+            &[IngressPorts],
+            &[IngressPorts, Ipv4AllowList],
+            &[IngressPorts, Ipv4AllowList],
+        ],
+        [
+            &[IngressPorts, OnLoopback],
+            &[HostPorts, TcpAndUdpPorts],
+            &[HostPorts, OnLoopback],
+        ],
+        [&[IngressPorts], &[IngressPorts, UdpPorts], &[]],
+        [&[Gateway, PolicyOutToNodes], &[OpenMetadata], &[PolicyOutToNodes]],
+        [&[EgressByNodeAddress], &[], &[EgressByNodeAddress]],
+        [
+            &[RuleLabelForTcp],
+            &[PolicyInByService, RuleLabelForUdp],
+            &[PolicyInByService, RuleLabelForUdp],
+        ],
+    ];
+
+    let id = ServiceId(0);
+    for example in examples {
+        let [one, other, kept] = example.map(|features| recipe(&[], &[features]).cluster());
+        for (old, new) in [(&one, &other), (&other, &one)] {
+            assert_eq!(
+                old.service_after_rollback(id, &new.services[&id]),
+                kept.services[&id],
+                "{example:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn only_exit_code_3_excuses_a_leak_and_only_one_that_no_running_node_can_stop() {
+    let narrowed = recipe(&[], &[&[IngressPorts, Ipv4AllowList]]).cluster();
+    let heard = machines::NEIGHBOUR.v4.map(|source| (task(0), source));
+
+    // The only backend is on n1.
+    for (stopped, exit, to, is_excused) in [
+        (Node(1), Exit::NodeLacksChange, "198.18.0.11:8000", true),
+        (Node(1), Exit::Done, "198.18.0.11:8000", false),
+        (Node(1), Exit::NodeLacksChange, "198.18.0.12:8000", false),
+        (Node(2), Exit::NodeLacksChange, "198.18.0.12:8000", false),
+    ] {
+        let mut promises = Promises::new(Model {
+            stopped: Some(stopped),
+            ..model(&recipe(&[], &[&[IngressPorts]]))
+        });
+        promises.record(&narrowed, exit);
+
+        let probe = call(Place::Neighbour, to);
+        assert_eq!(promises.limit(&probe).unwrap().outcome, Outcome::Blocked);
+        assert_eq!(
+            promises.excuses(&probe, heard),
+            is_excused,
+            "{stopped}, {exit:?}: {probe}"
+        );
+    }
 }

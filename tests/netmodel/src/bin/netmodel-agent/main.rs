@@ -88,7 +88,7 @@ fn become_gateway(service: ServiceId) -> Result<()> {
     let (office4, office6) = (service.office(Family::V4), service.office(Family::V6));
     for line in [
         "iptables-legacy -w -t nat -A POSTROUTING -d 198.18.0.0/15 -j MASQUERADE".to_owned(),
-        "ip6tables-legacy -w -t nat -A POSTROUTING -d fd18::/64,fd19::/64 -j MASQUERADE".to_owned(),
+        "ip6tables-legacy -w -t nat -A POSTROUTING -d fd18::/64,fd19::/64,fd00:ec2::254 -j MASQUERADE".to_owned(),
         format!("ip address replace {office4} dev lo"),
         format!("ip address replace {office6} dev lo nodad"),
         // The kernel adds the address's own route from a work queue, which takes minutes in a busy guest.
