@@ -19,7 +19,7 @@ use rand::seq::SliceRandom;
 use crate::plan::probes::{self, Case};
 use crate::plan::{Random, Recipe, commands};
 use crate::rig::Rig;
-use crate::spec::{Cluster, Probe};
+use crate::spec::{Cluster, Exit, Probe};
 use mismatch::Mismatch;
 
 /// A run fails if more than one in so many probes shows a mismatch that does not repeat.
@@ -64,9 +64,10 @@ struct Totals {
     probes_during_changes: usize,
     /// The forbidden probes that were sent as soon as a command had ended.
     probes_after_commands: usize,
-    /// The commands that have exited with 0 while a netd was stopped, and those that have exited with 3.
-    done_while_stopped: usize,
-    lacking_while_stopped: usize,
+    /// Further such probes, whose client or server was a new task. The model cannot judge them without its place.
+    unjudged_probes: usize,
+    /// How each command has ended while a netd was stopped.
+    exits_while_stopped: Vec<Exit>,
     /// The forbidden probes that have passed a stopped node after a command had named that node.
     passed_stopped_node: usize,
     /// An open flow counts once for each command that it has outlasted.
@@ -185,10 +186,20 @@ impl Checker {
                 totals.probes_during_changes, totals.probes_after_commands, totals.surviving_flows
             );
         }
-        if totals.done_while_stopped + totals.lacking_while_stopped > 0 {
+        if totals.unjudged_probes > 0 {
+            println!(
+                "{} further probes met a new task, and were not judged",
+                totals.unjudged_probes
+            );
+        }
+        let exits = &totals.exits_while_stopped;
+        if !exits.is_empty() {
+            let done = exits.iter().filter(|exit| **exit == Exit::Done).count();
             println!(
                 "while a netd was stopped, {} commands exited with 0 and {} with 3; {} probes passed a guard that it lacked",
-                totals.done_while_stopped, totals.lacking_while_stopped, totals.passed_stopped_node
+                done,
+                exits.len() - done,
+                totals.passed_stopped_node
             );
         }
         for (kind, count) in &totals.vanished {

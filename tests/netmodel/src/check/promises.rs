@@ -68,13 +68,16 @@ impl Checker {
 
     /// Sends the probes of [`Checker::choose_forbidden`] once. None may pass without an excuse.
     pub(super) fn check_forbidden(&mut self, unrest: &Unrest, cases: &[Case]) -> Result<Vec<Mismatch>> {
-        self.totals.probes_after_commands += cases.len();
-
         let mut mismatches = Vec::new();
         for (case, observed) in cases.iter().zip(self.rig.round().probe(cases)?) {
             let mut agents = observed.heard.iter().map(|heard| heard.agent).chain(observed.client);
-            let is_known = agents.all(|agent| unrest.known_agents.contains(&agent));
-            if !is_known || judge(&case.prediction.outcome, &observed).is_none() {
+            if !agents.all(|agent| unrest.known_agents.contains(&agent)) {
+                self.totals.unjudged_probes += 1;
+                continue;
+            }
+
+            self.totals.probes_after_commands += 1;
+            if judge(&case.prediction.outcome, &observed).is_none() {
                 continue;
             }
 
@@ -95,10 +98,7 @@ impl Checker {
             let forbidden = self.choose_forbidden(unrest, &step.cluster);
             let exit = self.rig.act(&step.action, |_| Ok(()))?;
             println!("    {}: {exit:?}", step.action);
-            match exit {
-                Exit::Done => self.totals.done_while_stopped += 1,
-                Exit::NodeLacksChange => self.totals.lacking_while_stopped += 1,
-            }
+            self.totals.exits_while_stopped.push(exit);
 
             unrest.promises.record(&step.cluster, exit);
             self.rig.model = unrest.promises.latest().clone();

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use rand::SeedableRng;
 
 use super::flows::Flow;
@@ -93,6 +93,13 @@ pub fn run_tour(args: &TourArgs, options: &Options) -> Result<()> {
     {
         bail!("netd differs from the model; to repeat: cargo xtask model tour");
     }
+
+    let exits = &checker.totals.exits_while_stopped;
+    ensure!(
+        exits.starts_with(&tour::EXITS_WHILE_STOPPED),
+        "while a netd was stopped, the commands ended as {exits:?}, but the first must end as {:?}",
+        tour::EXITS_WHILE_STOPPED
+    );
     checker.finish()
 }
 

@@ -3,7 +3,7 @@
 use super::Feature::{self, *};
 use super::walk::{Operation, Walk};
 use super::{Features, Signal};
-use crate::spec::{Node, ServiceId};
+use crate::spec::{Exit, Node, ServiceId};
 
 const STOPPED: Node = Node(2);
 
@@ -15,6 +15,9 @@ const DATABASE: ServiceId = ServiceId(1);
 const CLIENT: ServiceId = ServiceId(2);
 /// Its task is on [`STOPPED`], and resolves no foreign names.
 const SHUT_IN: ServiceId = ServiceId(3);
+
+/// How the first commands after the stop must end. The stopped node is not the leader, so netd knows its guards exactly.
+pub const EXITS_WHILE_STOPPED: [Exit; 2] = [Exit::Done, Exit::NodeLacksChange];
 
 /// The cluster at which the tour begins.
 pub fn start() -> Walk {

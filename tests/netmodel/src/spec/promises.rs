@@ -50,12 +50,7 @@ impl Promises {
             .vips
             .retain(|(service, _), _| cluster.services.contains_key(service));
 
-        self.by_holder.clear();
-        for node in Node::ALL {
-            let mut moved = model.clone();
-            moved.placement.holders.values_mut().for_each(|holder| *holder = node);
-            self.by_holder.push(moved);
-        }
+        self.by_holder = Vec::from(Node::ALL.map(|node| model.with_holder(node)));
         self.commands.push((model, exit));
     }
 
@@ -122,20 +117,36 @@ impl Promises {
     }
 
     fn was_reported_as_lacking(&self, probe: &Probe) -> bool {
+        if self.calls_floating_address(probe) {
+            Node::ALL
+                .into_iter()
+                .any(|holder| self.was_forbidden_with_exit_3(|model| model.with_holder(holder).predict(probe)))
+        } else {
+            self.was_forbidden_with_exit_3(|model| model.predict(probe))
+        }
+    }
+
+    /// The last command that has taken a probe from passing to forbidden decides. `predict` judges that probe.
+    fn was_forbidden_with_exit_3(&self, predict: impl Fn(&Model) -> Prediction) -> bool {
+        let mut is_reported = false;
         let mut lacks_any = false;
         for (before, (after, exit)) in self.models().zip(&self.commands) {
             let is_lacking = *exit == Exit::NodeLacksChange;
             lacks_any |= is_lacking;
 
-            // A command that lifts one guard may leave a probe to another one, which the node has lacked before.
-            let former = before.predict(probe);
-            let uncovers_guard = lacks_any && former.outcome == Outcome::Blocked;
-            if (is_lacking || uncovers_guard) && (former != after.predict(probe) || self.calls_floating_address(probe))
-            {
-                return true;
+            let (former, next) = (predict(before), predict(after));
+            if former == next {
+                continue;
+            }
+            match (former.outcome == Outcome::Blocked, next.outcome == Outcome::Blocked) {
+                (false, true) => is_reported = is_lacking,
+                // A command that lifts one guard may leave a probe to another one, which the node has lacked before.
+                (true, _) => is_reported |= lacks_any,
+                // The probe may have got a new way out, or lost a name.
+                (false, false) => is_reported |= is_lacking,
             }
         }
-        false
+        is_reported
     }
 
     pub fn calls_floating_address(&self, probe: &Probe) -> bool {
@@ -221,6 +232,13 @@ impl Promises {
 }
 
 impl Model {
+    /// This model with all floating addresses on `node`.
+    fn with_holder(&self, node: Node) -> Model {
+        let mut moved = self.clone();
+        moved.placement.holders.values_mut().for_each(|holder| *holder = node);
+        moved
+    }
+
     /// Whether another node may have to block `probe` in `after` than in this model. Nodes apply a change independently,
     /// so one may lift its guard before the other has its own.
     pub fn may_hand_over(&self, after: &Model, probe: &Probe) -> bool {

@@ -295,3 +295,23 @@ fn only_exit_code_3_excuses_a_leak_and_only_one_that_no_running_node_can_stop() 
         );
     }
 }
+
+#[test]
+fn the_last_command_that_forbids_a_probe_decides_on_its_excuse() {
+    let open = recipe(&[], &[&[IngressPorts]]);
+    let narrowed = recipe(&[], &[&[IngressPorts, Ipv4AllowList]]).cluster();
+    let heard = machines::NEIGHBOUR.v4.map(|source| (task(0), source));
+    let probe = call(Place::Neighbour, "198.18.0.11:8000");
+
+    for (last_exit, is_excused) in [(Exit::Done, false), (Exit::NodeLacksChange, true)] {
+        let mut promises = Promises::new(Model {
+            stopped: Some(Node(1)),
+            ..model(&open)
+        });
+        promises.record(&narrowed, Exit::NodeLacksChange);
+        promises.record(&open.cluster(), Exit::Done);
+        promises.record(&narrowed, last_exit);
+
+        assert_eq!(promises.excuses(&probe, heard), is_excused, "{last_exit:?}");
+    }
+}
