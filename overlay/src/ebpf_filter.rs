@@ -49,7 +49,7 @@ pub(crate) fn add_veth(host: &mut WantedNamespace, abilities: Abilities) {
     for (destination, gateway) in FILTER_DESTINATIONS.into_iter().zip(GATEWAYS) {
         if destination.is_ipv4() || abilities.ipv6 {
             let route = Route::unicast(FILTER, Some(gateway), None);
-            host.routes.insert(RouteKey::main(destination.into()), route);
+            host.routes.insert(RouteKey::local(destination.into()), route);
             // This is the MAC of the sending end itself. So the peer ignores the frames that its program does not take.
             host.neighbours.insert((FILTER.to_owned(), gateway), MAC);
         }

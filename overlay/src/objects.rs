@@ -23,6 +23,8 @@ use crate::{
 
 /// The kernel's `RT_TABLE_MAIN`.
 pub(crate) const MAIN_TABLE: u32 = 254;
+/// The kernel's `RT_TABLE_LOCAL`.
+const LOCAL_TABLE: u32 = 255;
 
 /// A network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -104,6 +106,11 @@ impl RouteKey {
     /// The key of a route in the table `main`.
     pub(crate) fn main(to: IpNet) -> Self {
         RouteKey { table: MAIN_TABLE, to }
+    }
+
+    /// The key of a route in the table `local`, which the kernel consults before the host's own policy rules.
+    pub(crate) fn local(to: IpNet) -> Self {
+        RouteKey { table: LOCAL_TABLE, to }
     }
 }
 

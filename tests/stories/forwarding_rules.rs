@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
-use tests::{address_kept, create_app_network, create_web, fetch_whole, in_lab, load::Load, tally};
+use tests::{address_kept, by_ipvs, create_app_network, create_web, fetch_whole, in_lab, load::Load, tally};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -118,6 +118,11 @@ fn rules_match_in_both_families_and_kinds_of_iptables() {
         let client = lab.client()?;
         let tools = ["iptables-nft", "ip6tables-nft", "iptables-legacy", "ip6tables-legacy"];
         set_up(lab, &tools)?;
+        if !by_ipvs() {
+            // The way through the host depends neither on its tracking of `lo`, nor on its policy rules.
+            let tuning = "iptables-nft -t raw -A PREROUTING -i lo -j NOTRACK; ip rule add to 240.80.0.1 prohibit";
+            n1.script(tuning, &[])?;
+        }
 
         let v4 = (client.v4().to_string(), n1.at(8080));
         let v6 = (client.v6().to_string(), n1.at_v6(8080));

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! table inet netd-filter {
+//!   chain early    { prerouting, before raw;        meta mark COPY ct zone set 0 }
 //!   chain copies   { prerouting, before conntrack;  meta mark COPY tcp sport 8080 ip saddr set VIP }
 //!   chain tracked  { prerouting, behind conntrack;  meta mark COPY drop; ct state invalid tcp dport 8080 drop }
 //!   chain ports    { prerouting, nat;               tcp dport 8080 dnat to VIP }
@@ -47,20 +48,32 @@ use super::{
 };
 
 /// The table `inet netd-filter`, in the namespace of the thread that has opened it.
-pub struct FilterTable(Nft);
+pub struct FilterTable {
+    nft: Nft,
+    /// Whether the kernel may have conntrack's zones. Few hosts need the rule that uses them.
+    has_zones: bool,
+}
 
 impl FilterTable {
     pub fn open() -> Result<Self, FirewallError> {
-        Nft::open_named(FILTER_TABLE, Unmarked::Adopt).map(FilterTable)
+        let nft = Nft::open_named(FILTER_TABLE, Unmarked::Adopt)?;
+        Ok(FilterTable { nft, has_zones: true })
     }
 
     /// Makes the table serve `ports`, or removes it if there are none. Returns whether that needed a write.
     pub fn apply(&mut self, ports: &BTreeSet<FilteredPort>) -> Result<bool, FirewallError> {
-        self.0.apply(build_table(ports))
+        match self.nft.apply(build_table(ports, self.has_zones)) {
+            Err(FirewallError::Missing { .. }) if self.has_zones => {
+                let wrote = self.nft.apply(build_table(ports, false))?;
+                self.has_zones = false;
+                Ok(wrote)
+            }
+            result => result,
+        }
     }
 
     pub fn exists(&mut self) -> Result<bool, FirewallError> {
-        Ok(self.0.observe()?.is_some())
+        Ok(self.nft.observe()?.is_some())
     }
 }
 
@@ -68,6 +81,7 @@ impl FilterTable {
 #[derive(Clone, Copy)]
 struct Chain(&'static str, TableName, Hook, i32);
 
+const EARLY: Chain = Chain("early", TableName::Filter, Hook::Prerouting, -LATE);
 const COPIES: Chain = Chain(
     "copies",
     TableName::Filter,
@@ -149,7 +163,7 @@ const LAYOUTS: [Layout; 2] = [
     },
 ];
 
-fn build_table(ports: &BTreeSet<FilteredPort>) -> NftTable {
+fn build_table(ports: &BTreeSet<FilteredPort>, has_zones: bool) -> NftTable {
     let mut table = NftTable::default();
     for (layout, routed_destination) in LAYOUTS.iter().zip(FILTER_DESTINATIONS) {
         let of_family = Vec::from_iter(ports.iter().filter(|port| Family::of(port.to) == layout.family));
@@ -161,6 +175,11 @@ fn build_table(ports: &BTreeSet<FilteredPort>) -> NftTable {
             table: &mut table,
             layout,
         };
+        if has_zones {
+            // Many hosts exempt `lo` from conntrack. Such a rule skips a packet that already has a zone.
+            let set_default_zone = [Expression::Load(0, vec![0; 2]), Expression::SetZone(0)];
+            builder.add(EARLY, "keep copies tracked", &[&is_copy(), &set_default_zone]);
+        }
         builder.add(TRACKED, "drop copies", &[&is_copy(), &[DROP]]);
         builder.add_single_ports(&of_family, true);
         builder.add_single_ports(&of_family, false);
@@ -343,7 +362,7 @@ impl Builder<'_> {
         ];
         self.add(DIVERT, "choose the veth", &[&has_dnat(), &divert]);
 
-        // A policy rule of the host may choose a routing table that lacks the veth's route.
+        // The veth's route may be missing, or the host may have put a policy rule before the table `local`.
         let is_misrouted = [
             layout.load_address(layout.destination, 0),
             equal(&octets(routed_destination)),

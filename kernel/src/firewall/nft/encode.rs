@@ -284,6 +284,7 @@ pub(super) fn new_rule(table: &str, chain: &str, rule: &NftRule) -> Part {
         | Expression::DestinationAddress(..) => Some(("CONFIG_NFT_NAT", "nft_nat")),
         Expression::WayBack(_) | Expression::DestinationType(_) => Some(("CONFIG_NFT_FIB_INET", "nft_fib_inet")),
         Expression::NoTrack | Expression::Flow(..) => Some(("CONFIG_NFT_CT", "nft_ct")),
+        Expression::SetZone(_) => Some(("CONFIG_NF_CONNTRACK_ZONES", "nft_ct")),
         Expression::Duplicate(..) => Some(("CONFIG_NFT_DUP_IPV4 and CONFIG_NFT_DUP_IPV6", "nft_dup_ipv4")),
         Expression::Socket(..) => Some(("CONFIG_NFT_SOCKET", "nft_socket")),
         _ => None,

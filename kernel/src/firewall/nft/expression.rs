@@ -213,6 +213,11 @@ pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
                 .be32(NFTA_DUP_SREG_DEV, register(*device));
         }),
         Expression::NoTrack => write_named(writer, "notrack", |_| {}),
+        Expression::SetZone(from) => write_named(writer, "ct", |writer| {
+            writer
+                .be32(NFTA_CT_KEY, NFT_CT_ZONE)
+                .be32(NFTA_CT_SREG, register(*from));
+        }),
         Expression::Verdict(verdict) => write_named(writer, "immediate", |writer| {
             let code = match verdict {
                 Verdict::Accept => NF_ACCEPT,

@@ -200,6 +200,8 @@ pub enum Expression {
     /// the family `inet` cannot have it.
     Duplicate(Register, Register),
     NoTrack,
+    /// Sets the zone in which conntrack will look the packet up: two bytes.
+    SetZone(Register),
     Verdict(Verdict),
 }
 
