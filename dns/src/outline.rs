@@ -1,8 +1,8 @@
 //! Tells outside names from those of the cluster while netd is down.
 //!
-//! The cluster goes on changing meanwhile, so no list of its names would stay complete. A name is therefore
-//! *withheld*, which means neither forwarded nor denied, if it has a form that a new service could take. An
-//! [`Outline`] holds the little that this decision needs. It does not change when a service's tasks come and go.
+//! The names of known services and aliases are *withheld*, which means neither forwarded nor denied. The cluster goes
+//! on changing meanwhile, so a name that a new service could take is withheld too, unless it could be a public one.
+//! An [`Outline`] holds the little that this decision needs. It does not change when ordinary tasks come and go.
 
 use ipnet::IpNet;
 use model::{Map, Vni};
@@ -13,16 +13,14 @@ use crate::{
     lookup::{LookupResult, is_alias_with_dot, look_up},
     name_buffer::{NameBuffer, split_alias_key},
     ports::parse_decimal,
-    table::{Label, NameTable, NetworkNames, View},
+    table::{Label, NameTable, NetworkNames, View, may_be_top_level_domain},
     wire::{Query, Transport, rcode, rtype},
 };
 
 /// The length of the id in a container's name, `SERVICE.SLOT.ID`.
 const TASK_ID_LENGTH: usize = 25;
-/// Top-level domains that are unlikely names for a new service. So `58.com` does not count as a slot.
-const COMMON_DOMAINS: [&[u8]; 3] = [b"com", b"net", b"org"];
-/// A service that is newer than the outline is assumed to have no higher slot. So `360.cn` is an outside name.
-const MAX_NEW_SLOT: u32 = 99;
+/// The length of a container's short id, which is its default host name.
+const SHORT_ID_LENGTH: usize = 12;
 
 /// A [`NameTable`] without addresses, and without those names of endpoints that their form gives away.
 #[derive(Debug, Serialize, Deserialize)]
@@ -105,16 +103,20 @@ fn added_or_removed<'a, V: Clone + PartialEq>(
         .map(|(key, ..)| key)
 }
 
-/// Whether the alias in a key has the form of an outside name.
+/// Whether the alias in a key could pass for an outside name, alone or with a network as its suffix.
 fn looks_foreign(key: &[u8]) -> bool {
     split_alias_key(key).is_some_and(|(_, alias)| {
         let labels = Vec::from_iter(alias.split(|byte| *byte == b'.'));
-        labels.len() > 1 && !is_container_name(&labels)
+        !is_container_name(&labels)
     })
 }
 
 fn is_container_name(labels: &[&[u8]]) -> bool {
-    matches!(labels, [.., _service, _slot, id] if id.len() == TASK_ID_LENGTH)
+    match labels {
+        [id] => id.len() == SHORT_ID_LENGTH && id.iter().all(u8::is_ascii_hexdigit),
+        [.., _service, _slot, id] => id.len() == TASK_ID_LENGTH,
+        _ => false,
+    }
 }
 
 /// Returns whether `query` may concern a name of the cluster, and if so writes SERVFAIL into `out`.
@@ -149,42 +151,42 @@ fn may_concern_cluster(table: &NameTable, view: &View, query: &Query<'_>) -> boo
     }
 }
 
-/// Whether a name that the table lacks has one of the forms in [`crate::lookup`].
+/// Whether a name that the table lacks has one of the forms in [`crate::lookup`]. If the task could mean a public
+/// name, such as `go.dev` on a network `dev`, only the forms of known services and aliases count.
 fn has_cluster_form(table: &NameTable, view: &View, labels: &[&[u8]]) -> bool {
     let Some((last, unqualified)) = labels.split_last() else {
         return false;
     };
-    if has_unqualified_form(table, view, labels) {
+    let may_be_outside = table.forwards(view) && could_be_public(labels);
+    let has_form = |name: &[&[u8]], networks: &[Vni]| {
+        let base = strip_form_prefix(name);
+        let is_service = matches!(base, [service] if !may_be_outside || table.services.contains_key(*service));
+        let mut keys = networks.iter().map(|vni| NameBuffer::alias_key(*vni, base));
+        is_service || is_container_name(name) || keys.any(|key| table.aliases.contains_key(&*key))
+    };
+    if has_form(labels, &view.networks[..]) {
         return true;
     }
 
     match table.networks.get(*last) {
-        Some(vni) if view.networks.contains(vni) => has_unqualified_form(table, view, unqualified),
-        // The task cannot resolve a new service there, so a network `dev` of others must not hide `go.dev`.
-        Some(_) => unqualified
-            .last()
-            .is_some_and(|name| table.services.contains_key(*name)),
+        Some(vni) if view.networks.contains(vni) => has_form(unqualified, &[*vni]),
+        // The task can resolve neither an alias nor a new service there.
+        Some(_) => matches!(strip_form_prefix(unqualified), [service] if table.services.contains_key(*service)),
         None => false,
     }
 }
 
-fn has_unqualified_form(table: &NameTable, view: &View, labels: &[&[u8]]) -> bool {
-    let after_prefix = match labels {
-        [_] | [[b'_', ..], b"_tcp" | b"_udp" | b"_sctp", _] => return true,
-        _ if is_container_name(labels) => return true,
-        [slot, name] if parse_decimal(slot).is_some_and(|slot| slot > MAX_NEW_SLOT) => {
-            return table.services.contains_key(*name) || table.has_alias(name);
-        }
-        [b"tasks", rest @ ..] => rest,
-        [slot, rest @ ..] if parse_decimal(slot).is_some() => rest,
-        _ => return false,
-    };
-
-    match after_prefix {
-        [service] => !COMMON_DOMAINS.contains(service) || table.services.contains_key(*service),
-        alias => {
-            let mut keys = view.networks.iter().map(|vni| NameBuffer::alias_key(*vni, alias));
-            keys.any(|key| table.aliases.contains_key(&*key))
-        }
+/// Returns the service or alias in `tasks.NAME`, `3.NAME` or `_80._tcp.NAME`, and any other name unchanged.
+fn strip_form_prefix<'a>(labels: &'a [&'a [u8]]) -> &'a [&'a [u8]] {
+    match labels {
+        [[b'_', ..], b"_tcp" | b"_udp" | b"_sctp", _] => &labels[2..],
+        [b"tasks", _, ..] => &labels[1..],
+        [slot, _, ..] if parse_decimal(slot).is_some() => &labels[1..],
+        _ => labels,
     }
+}
+
+/// Whether the last two labels have the form of a domain that somebody could register.
+fn could_be_public(labels: &[&[u8]]) -> bool {
+    matches!(labels, [.., domain, last] if may_be_top_level_domain(last) && !domain.contains(&b'_'))
 }

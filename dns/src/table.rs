@@ -303,7 +303,7 @@ fn alias_pointers(row: &EndpointRow) -> impl Iterator<Item = (IpAddr, Pointer)> 
 }
 
 /// Whether a label could be a public top-level domain: those are alphabetic, or internationalised.
-fn may_be_top_level_domain(label: &[u8]) -> bool {
+pub(crate) fn may_be_top_level_domain(label: &[u8]) -> bool {
     label.iter().all(u8::is_ascii_alphabetic) || label.starts_with(b"xn--")
 }
 

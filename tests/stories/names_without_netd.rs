@@ -49,8 +49,13 @@ fn a_clean_stop_leaves_no_gap(n1: &Host) -> Result<()> {
     expect_answer(n1, "own", FROM_OWN_SERVER)?;
     expect_answer(n1, "shut", "NXDOMAIN")?;
 
-    // A new service could have these names. The resolver would answer or deny each of them.
-    for name in ["new", "new.app", "tasks.new", "-x 10.77.0.99"] {
+    for name in ["cash.app", "tasks.io"] {
+        let seen = ask(n1, "open", name)?;
+        ensure!(seen.contains(FROM_HOSTS_SERVER), "{seen}");
+    }
+
+    // A known or a new service could have these names. The resolver would answer or deny each of them.
+    for name in ["new", "own.app", "tasks.shop_new", "-x 10.77.0.99"] {
         let seen = ask(n1, "open", &format!("+tcp {name}"))?;
         ensure!(matches!(rcode_in(&seen), "no answer" | "SERVFAIL"), "{seen}");
     }

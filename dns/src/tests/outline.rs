@@ -12,7 +12,7 @@ fn table_with_aliases(aliases: &[&str]) -> NameTable {
 }
 
 #[test]
-fn only_names_that_the_cluster_could_have_are_withheld() {
+fn only_known_names_and_those_that_cannot_be_public_are_withheld() {
     let table = Outline::new(&table_with_aliases(&["shop.example.org", "cache"])).into_table();
     for (name, qtype, expected) in [
         ("www.example.org", RecordType::A, false),
@@ -30,7 +30,14 @@ fn only_names_that_the_cluster_could_have_are_withheld() {
         ("shop.example.org", RecordType::A, true),
         ("pg.db", RecordType::A, true),
         ("new", RecordType::A, true),
-        ("New.App", RecordType::A, true),
+        ("Web.App", RecordType::A, true),
+        ("tasks.cache", RecordType::A, true),
+        ("cash.app", RecordType::A, false),
+        ("tasks.io", RecordType::A, false),
+        ("1.new.app", RecordType::A, false),
+        ("shop_new.app", RecordType::A, true),
+        ("tasks.new-1", RecordType::A, true),
+        ("0123456789ab.app", RecordType::A, true),
         ("_http._tcp.new", RecordType::SRV, true),
         ("99.9.77.10.in-addr.arpa", RecordType::PTR, true),
     ] {
@@ -44,10 +51,11 @@ fn only_names_that_the_cluster_could_have_are_withheld() {
 fn a_query_that_passes_gets_what_a_running_netd_would_give_after_further_changes() {
     const CONTAINER: &str = "web.1.0123456789abcdefghijklmno";
     let outdated = Outline::new(&table_with_aliases(&["example.org"])).into_table();
-    let current = table_with_aliases(&["example.org", "new", CONTAINER]);
+    // The new aliases cannot be part of a public domain.
+    let current = table_with_aliases(&["example.org", "a_b", CONTAINER]);
 
     let mut queries = Vec::new();
-    for name in ["web", "pg", "new", "example.org", "other.org", "localhost", CONTAINER] {
+    for name in ["web", "pg", "a_b", "example.org", "other.org", "localhost", CONTAINER] {
         for prefix in ["", "tasks.", "1.", "9.", "_80._tcp.", "www."] {
             for suffix in ["", ".app", ".db", ".secret", ".org"] {
                 let types = [RecordType::A, RecordType::SRV, RecordType::TXT, RecordType::DS];
