@@ -97,8 +97,11 @@ fn a_stack_keeps_its_address_and_its_range() {
             !said.success() && said.all().contains("without the allow list of shop_db"),
             "{said:?}"
         );
+        // Docker's deployment is interrupted after its first step, and repeated.
+        docker(n1, "service rm shop_db")?.ok()?;
         docker(n1, &prune)?.ok()?;
         ensure!(inspect_service(n1, "shop_store")?.service.spec.traffic.allow_from.len() == 1);
+        ensure!(n1.netctl("status")?.stdout.contains("the allow list of shop_db"));
         Ok(())
     });
 }

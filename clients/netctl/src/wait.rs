@@ -30,7 +30,7 @@ use crate::{
     progress::Progress,
 };
 
-pub(crate) use guards::{until_enforced, until_service_guarded};
+pub(crate) use guards::{until_enforced, until_service_guarded, warn_of_missing_guards};
 
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);

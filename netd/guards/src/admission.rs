@@ -39,7 +39,9 @@ pub fn admit_service(
     if side_effects != SideEffects::Accept {
         refuse_side_effects(intent, &next, &BTreeSet::from([name]), &losses, side_effects)?;
     }
-    Ok(warn_of_surprises(&next, &losses))
+    let mut warnings = warn_of_surprises(&next, &losses);
+    warnings.extend(spec_of(intent, name).and_then(|stored| warn_of_replaced_port(stored, spec, &losses)));
+    Ok(warnings)
 }
 
 /// Returns the warnings of [`admit_service`], as far as the service alone tells them. This is for a client whose
@@ -217,6 +219,7 @@ impl Handover<'_> {
                 let password_in = |spec| routes_of(spec).remove(route)?.password;
                 !self.holder_keeps(route) || self.successor_before.and_then(password_in) != password_in(self.successor)
             }
+            Guard::RouteAllowList { route, .. } if self.holder_keeps(route) => false,
             Guard::AllowList(_) | Guard::RouteAllowList { .. } => {
                 let list = &self.successor.traffic.allow_from;
                 !list.is_empty()
@@ -245,8 +248,11 @@ impl Handover<'_> {
 
         match guard {
             Guard::AllowList(_) | Guard::RouteAllowList { .. } => labels::has_labelled_allow_list(self.holder_before),
-            Guard::Password { route, .. } => {
-                routes_from_labels(self.holder_before).is_ok_and(|routes| routes.contains_key(route))
+            Guard::Password { route, secret, .. } => {
+                let labelled = routes_from_labels(self.holder_before).unwrap_or_default();
+                labelled
+                    .get(route)
+                    .is_some_and(|labelled| labelled.password.as_ref() == Some(secret))
             }
             Guard::BoundPort { bound, .. } => {
                 let by_flag = port_addresses::bound_without_label(self.holder_before);
@@ -298,4 +304,17 @@ fn warn_of_surprises(next: &Intent, losses: &[LostGuard]) -> Vec<String> {
         warnings.push(format!("this change lifts {loss}{consequence}"));
     }
     warnings
+}
+
+/// Warns if a change removes a bound port and adds an open one. That may be the same port with other numbers.
+fn warn_of_replaced_port(stored: &ServiceSpec, spec: &ServiceSpec, losses: &[LostGuard]) -> Option<String> {
+    let opened = losses.iter().find_map(|loss| match loss.guard {
+        Guard::ClosedPort(place) if place.range.on == PublishAddress::All => Some(place),
+        _ => None,
+    })?;
+    let removed = crate::ports::places_beyond(stored, spec);
+    let bound = removed.iter().find(|place| place.range.on != PublishAddress::All)?;
+    Some(format!(
+        "this change removes the bound port {bound}, and opens {opened} on all addresses"
+    ))
 }

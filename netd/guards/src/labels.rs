@@ -6,7 +6,12 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
-use model::{ApiError, Code, ServiceSpec, egress::LABEL as EGRESS, spec::Egress, text::unquoted};
+use model::{
+    ApiError, Code, ServiceSpec,
+    egress::{LABEL as EGRESS, gateway_of, resolve_gateway_in_stack},
+    spec::Egress,
+    text::unquoted,
+};
 pub(crate) use policy::labels::label_value;
 
 use crate::port_addresses;
@@ -27,7 +32,7 @@ pub fn apply_narrowing_labels(spec: &mut ServiceSpec, stored: &ServiceSpec) -> R
     if let Some(text) = label_value(spec, EGRESS)
         && Some(text) != label_value(stored, EGRESS)
         && spec.fields.egress == stored.fields.egress
-        && let Some(egress) = Egress::parse_or_none(&unquoted(text.trim()).to_ascii_lowercase())?
+        && let Some(egress) = parse_egress(text)?
     {
         spec.fields.egress = Some(egress);
     }
@@ -66,6 +71,21 @@ fn apply_allow_from(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Result<Opti
 pub fn has_labelled_allow_list(spec: &ServiceSpec) -> bool {
     let labelled = label_value(spec, ALLOW_FROM).and_then(|text| parse_allow_list(text).ok());
     labelled.is_some_and(|list| list == spec.traffic.allow_from)
+}
+
+/// Whether the service's way out is the one that its label names.
+pub fn has_labelled_egress(spec: &ServiceSpec) -> bool {
+    let Some(Ok(named)) = label_value(spec, EGRESS).map(parse_egress) else {
+        return false;
+    };
+    let mut labelled = spec.clone();
+    labelled.fields.egress = named;
+    resolve_gateway_in_stack(&mut labelled, |name| gateway_of(spec) == Some(name));
+    labelled.fields.egress == spec.fields.egress
+}
+
+fn parse_egress(text: &str) -> Result<Option<Egress>, ApiError> {
+    Ok(Egress::parse_or_none(&unquoted(text.trim()).to_ascii_lowercase())?)
 }
 
 /// Parses the value of [`ALLOW_FROM`]. The empty set allows all clients.

@@ -8,7 +8,8 @@
 //! - [`rollback`] computes the specification to which a failed update returns.
 //! - [`absent_nodes`] finds the guards that a node has missed while its netd was away.
 //!
-//! [`labels`] and [`port_addresses`] read the labels that set guards, and [`renames`] protects those that no label has set.
+//! [`labels`] and [`port_addresses`] read the labels that set guards. [`renames`] and [`released`] protect those that
+//! no label has set.
 
 #![forbid(unsafe_code)]
 
@@ -20,6 +21,7 @@ mod guard;
 pub mod labels;
 pub mod port_addresses;
 mod ports;
+pub mod released;
 pub mod renames;
 pub mod rollback;
 mod routes;

@@ -4,7 +4,9 @@
 //! and the creation of another.
 
 use model::{
-    ApiError, Code, Name, PortSpec, PublishAddress, ServiceSpec, egress,
+    ApiError, Code, Name, PortSpec, PublishAddress, ServiceSpec,
+    data_sharing::Program,
+    egress,
     https::{routes_from_labels, routes_of},
     spec::{PolicyMode, PortList},
 };
@@ -13,81 +15,114 @@ use policy::coverage::Direction;
 use crate::{
     Guard, LostGuard,
     admission::GUARD_LOST,
-    labels::{has_labelled_allow_list, label_value},
+    labels::{ALLOW_FROM, has_labelled_allow_list, has_labelled_egress, label_value},
     port_addresses,
     ports::{self, Place},
 };
 
-/// Refuses a deployment that removes the service `name` with such guards, unless one of the `created` services has
-/// guards of the same kinds.
+/// Refuses a deployment that removes the service `name` with such guards, and creates a successor without them.
+///
+/// If none of the `created` services looks like its successor, any of them may be one, so one must have the guards.
 pub fn check_pruned(name: &Name, pruned: &ServiceSpec, created: &[&ServiceSpec]) -> Result<(), ApiError> {
-    let lacking = created
-        .iter()
-        .map(|new| inherit_guards(pruned, &mut ServiceSpec::clone(new)));
-    let fewest = lacking.min_by_key(Vec::len).unwrap_or_default();
-    if fewest.is_empty() {
+    let lacked_by = |new: &&ServiceSpec| inherit_guards(pruned, &mut ServiceSpec::clone(new));
+    let successors = created.iter().filter(|new| is_successor(pruned, new));
+    let lacking = successors
+        .map(lacked_by)
+        .max_by_key(Vec::len)
+        .or_else(|| created.iter().map(lacked_by).min_by_key(Vec::len))
+        .unwrap_or_default();
+    if lacking.is_empty() {
         return Ok(());
     }
 
-    let guards = Vec::from_iter(
-        fewest
-            .into_iter()
-            .map(|guard| LostGuard::of_service(name, guard).to_string()),
-    );
     let message = format!(
         "if {name} is renamed, its successor would run without {}",
-        guards.join(", and ")
+        describe_guards(name, lacking)
     );
-    let hint = format!("set that with a label in the file, or first run: netctl service rm {name}");
+    let hint = format!("set that with a label in the file, or first lift it from {name}");
     Err(ApiError::new(Code::Conflict, message, hint)
         .because(GUARD_LOST)
         .about("service", name))
 }
 
+/// Names guards of the service `name` for a message.
+pub(crate) fn describe_guards(name: &Name, guards: Vec<Guard>) -> String {
+    let names = guards
+        .into_iter()
+        .map(|guard| LostGuard::of_service(name, guard).to_string());
+    Vec::from_iter(names).join(", and ")
+}
+
+/// Whether `new` takes a port or a route of `old`, or runs its program.
+pub(crate) fn is_successor(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    takes_over(old, new) || Program::of(new).survives_rename_as(&Program::of(old))
+}
+
 /// Whether `new` takes a port or a route of `old`.
-pub fn takes_over(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+pub(crate) fn takes_over(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let released = ports::places_of(old);
     let takes_port = ports::places_of(new)
         .iter()
         .any(|place| !ports::find_taken(&released, place).is_empty());
     let wanted = routes_from_labels(new).unwrap_or_default();
-    takes_port || routes_of(old).keys().any(|key| wanted.contains_key(key))
+    let takes_route = routes_of(old).keys().any(|key| wanted.contains_key(key));
+    takes_port || takes_route
 }
 
-/// Gives `new` each guard that a flag has given to `old`, unless it has its own of that kind. Returns those guards.
-pub fn inherit_guards(old: &ServiceSpec, new: &mut ServiceSpec) -> Vec<Guard> {
+/// Gives `new` each guard that a flag has given to `old`, and returns those guards.
+///
+/// As without a rename, only a new or changed label replaces such a guard.
+pub(crate) fn inherit_guards(old: &ServiceSpec, new: &mut ServiceSpec) -> Vec<Guard> {
     let mut inherited = inherit_addresses(old, new);
 
     let list = &old.traffic.allow_from;
-    let has_own_list = !new.traffic.allow_from.is_empty() || has_labelled_allow_list(new);
-    if !list.is_empty() && !has_labelled_allow_list(old) && !has_own_list {
+    let lacks_list = crate::allow_list::is_widened(list, &new.traffic.allow_from);
+    if lacks_list && !has_labelled_allow_list(old) && !has_new_label(old, new, ALLOW_FROM) {
         new.traffic.allow_from.clone_from(list);
         inherited.push(Guard::AllowList(list.clone()));
     }
 
-    let own_modes = policy::modes::of_service(new);
-    for (direction, by_flag, field) in [
-        (Direction::In, old.fields.policy_in, &mut new.fields.policy_in),
-        (Direction::Out, old.fields.policy_out, &mut new.fields.policy_out),
+    for (direction, by_flag) in [
+        (Direction::In, old.fields.policy_in),
+        (Direction::Out, old.fields.policy_out),
     ] {
-        if by_flag == Some(PolicyMode::Enforce) && direction.select(&own_modes).is_none() {
-            *field = by_flag;
+        let lacks_mode =
+            by_flag == Some(PolicyMode::Enforce) && direction.select(&policy::modes::of_service(new)) != by_flag;
+        if lacks_mode && !has_new_label(old, new, direction.mode_label()) {
+            match direction {
+                Direction::In => new.fields.policy_in = by_flag,
+                Direction::Out => new.fields.policy_out = by_flag,
+            }
             inherited.push(Guard::Mode(direction, PolicyMode::Enforce));
         }
     }
 
-    let is_in_file = label_value(old, egress::LABEL).is_some() || label_value(new, egress::LABEL).is_some();
-    if !is_in_file && new.fields.egress.is_none() {
-        new.fields.egress.clone_from(&old.fields.egress);
-        inherited.extend(old.fields.egress.clone().map(Guard::Egress));
+    if let Some(way_out) = &old.fields.egress
+        && new.fields.egress != old.fields.egress
+        && !has_labelled_egress(old)
+        && !has_new_label(old, new, egress::LABEL)
+    {
+        new.fields.egress = Some(way_out.clone());
+        inherited.push(Guard::Egress(way_out.clone()));
     }
     inherited
+}
+
+pub(crate) fn has_new_label(old: &ServiceSpec, new: &ServiceSpec, key: &str) -> bool {
+    label_value(new, key).is_some_and(|value| Some(value) != label_value(old, key))
+}
+
+/// Whether `new` opens all its ports on purpose, with an empty label. Any other value speaks only for its own ports.
+pub(crate) fn declines_addresses(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let label = label_value(new, port_addresses::LABEL);
+    has_new_label(old, new, port_addresses::LABEL)
+        && label.is_some_and(|text| model::text::unquoted(text).trim().is_empty())
 }
 
 /// Binds each open port of `new` that has the number or the target of a bound port of `old`.
 fn inherit_addresses(old: &ServiceSpec, new: &mut ServiceSpec) -> Vec<Guard> {
     let by_flag = port_addresses::bound_without_label(old);
-    if by_flag.is_empty() || new.labels.contains_key(port_addresses::LABEL) {
+    if by_flag.is_empty() || declines_addresses(old, new) {
         return Vec::new();
     }
 

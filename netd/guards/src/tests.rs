@@ -8,7 +8,9 @@ use serde_json::{Value, json};
 use crate::{
     absent_nodes::{AbsentNodes, Presence, Workload},
     admission::{self, SideEffects},
-    intent_of, labels, renames, rollback,
+    intent_of, labels,
+    released::{DeployRequest, ReleaseRecord, protect_successor},
+    renames, rollback,
 };
 
 fn name(text: &str) -> Name {
@@ -178,11 +180,64 @@ fn a_renamed_service_needs_the_guards_that_flags_have_set() {
     let old = spec(guarded("127.0.0.1:80"));
     let mut new = spec(json!({"ports": "81:80"}));
     assert!(renames::check_pruned(&name("old"), &old, &[]).is_ok());
-    assert!(renames::check_pruned(&name("old"), &old, &[&new]).is_err());
+    assert!(renames::check_pruned(&name("old"), &old, &[&new, &old]).is_err());
 
     renames::inherit_guards(&old, &mut new);
     assert_eq!(new, spec(guarded("127.0.0.1:81:80")));
     assert!(renames::check_pruned(&name("old"), &old, &[&new]).is_ok());
+}
+
+#[test]
+fn a_later_request_gets_or_declines_the_guards_that_a_service_has_released() {
+    let in_stack = |mut json: Value| {
+        json["labels"][STACK_LABEL] = json!("shop");
+        spec(json)
+    };
+    let listed = json!({"ports": "80", "allow_from": ["10.0.0.0/8"]});
+    let open = json!({"ports": "80"});
+    let site = |password: &str| json!({"labels": {"netd.https": "a.test=80", "netd.https.password": password}});
+
+    // The old service, the new one, whether that exists already, and whether it inherits. `None` is a refusal.
+    for (old, new, exists, inherits) in [
+        (listed.clone(), open.clone(), false, Some(true)),
+        (listed.clone(), open.clone(), true, None),
+        (
+            listed.clone(),
+            json!({"ports": "80", "labels": {"netd.allow-from": "all"}}),
+            true,
+            Some(false),
+        ),
+        (listed, json!({"ports": "81"}), false, Some(false)),
+        (
+            json!({"ports": "127.0.0.1:80", "labels": {"netd.publish.address": "127.0.0.1"}}),
+            open.clone(),
+            false,
+            Some(true),
+        ),
+        (json!({"ports": "127.0.0.1:80"}), open, false, Some(true)),
+        (
+            routes(&[("a.test", "staff")]),
+            json!({"labels": {"netd.https": "a.test=80"}}),
+            false,
+            None,
+        ),
+        (routes(&[("a.test", "staff")]), site("none"), false, Some(false)),
+        (routes(&[("a.test", "staff")]), site("new"), false, Some(false)),
+    ] {
+        let row = format!("from {old} to {new}");
+        let before = intent_of([(&name("old"), &in_stack(old))]);
+        let record = ReleaseRecord::for_change(&before, &name("old"), None, 0).unwrap();
+        let record: ReleaseRecord = serde_json::from_value(json!(record)).unwrap();
+        assert!(record.is_valid(&before, 3600) && !record.is_valid(&before, 30 * 24 * 3600));
+
+        let now = intent_of(exists.then_some((&name("new"), &in_stack(json!({})))));
+        let request = DeployRequest {
+            now: 3600,
+            omits_addresses: true,
+        };
+        let result = protect_successor(&now, vec![record], &name("new"), &mut in_stack(new), request);
+        assert_eq!(result.ok().map(|warning| warning.is_some()), inherits, "{row}");
+    }
 }
 
 #[test]

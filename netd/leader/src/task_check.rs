@@ -24,9 +24,16 @@ pub struct CheckQuery {
     take_routes: Option<bool>,
     /// Whether a route may lose the password or the allow list that it has on the other service. Default: false.
     lift_guards: Option<bool>,
+    /// Whether the client has dropped the addresses of a stack file's ports, as `docker stack deploy` does. A renamed
+    /// service then keeps those of its predecessor. Default: false.
+    omits_addresses: Option<bool>,
 }
 
 impl CheckQuery {
+    pub fn omits_addresses(self) -> bool {
+        self.omits_addresses == Some(true)
+    }
+
     /// Whether the client insists on a change that costs another service's guard.
     pub fn lifts_guards(self) -> bool {
         self.lift_guards == Some(true)

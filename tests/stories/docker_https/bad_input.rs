@@ -107,7 +107,7 @@ fn a_stack_comes_and_goes(lab: &Lab, n1: &Host, pebble: &Pebble) -> Result<()> {
     refused(
         n1,
         &format!("{deploy} --prune"),
-        &["side_blog, which has an allow list"],
+        &["without the allow list of side_blog"],
     )?;
     answers("403")?;
     ok(n1, "service update side_blog --allow-from all")?;

@@ -155,7 +155,6 @@ pub(crate) async fn remove(api: &Api, reference: &str) -> Answer {
     let info = find(&cluster, reference)?;
     service::remove(&api.netd, info).await?;
     sync(api).await;
-    api.deployments.note_removal(api.client_pid, info);
     api.removed.add(&cluster, info);
     Ok(Response::empty(200))
 }

@@ -7,11 +7,11 @@
 //! back its task. If such a service is written later in the deployment, that note is withdrawn, and the task starts.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use model::{Name, STACK_LABEL, ServiceSpec, api::ServiceInfo};
+use model::{Name, STACK_LABEL};
 use netd_client::Client;
 use netd_swarm::{
     Filters, json,
@@ -36,7 +36,6 @@ struct Key {
 struct Progress {
     key: Key,
     written: BTreeSet<Name>,
-    pruned: BTreeMap<Name, ServiceSpec>,
 }
 
 #[derive(Clone, Default)]
@@ -57,37 +56,14 @@ impl StackDeployments {
         };
 
         let mut deployments = self.lock();
-        let position = deployments.iter().position(|progress| progress.key == key);
-        // With `--prune`, the command lists the services a second time, between its removals and its first write.
-        let unfinished = position
-            .and_then(|position| deployments.remove(position))
-            .filter(|progress| progress.written.is_empty());
+        deployments.retain(|progress| progress.key != key);
         if deployments.len() == MAX_DEPLOYMENTS {
             deployments.pop_front();
         }
         deployments.push_back(Progress {
             key,
             written: BTreeSet::new(),
-            pruned: unfinished.map(|progress| progress.pruned).unwrap_or_default(),
         });
-    }
-
-    /// Remembers a removed service, if its client has begun a deployment of its stack.
-    pub(crate) fn note_removal(&self, pid: Option<i32>, removed: &ServiceInfo) {
-        let stack = removed.service.spec.labels.get(STACK_LABEL);
-        let mut deployments = self.lock();
-        let mut of_client = deployments.iter_mut().filter(|progress| progress.key.pid == pid);
-        if let Some(progress) = of_client.find(|progress| Some(&progress.key.stack) == stack) {
-            progress
-                .pruned
-                .insert(removed.name.clone(), removed.service.spec.clone());
-        }
-    }
-
-    fn pruned_by(&self, key: &Key) -> BTreeMap<Name, ServiceSpec> {
-        let deployments = self.lock();
-        let progress = deployments.iter().find(|progress| progress.key == *key);
-        progress.map(|progress| progress.pruned.clone()).unwrap_or_default()
     }
 
     /// Returns the deployment that the create or update with this `body` belongs to, if any.
@@ -115,7 +91,6 @@ impl StackDeployments {
         Some(Arc::new(Deployment {
             in_file,
             not_in_file,
-            pruned: self.pruned_by(&key),
             ..Deployment::default()
         }))
     }

@@ -204,6 +204,10 @@ fn print_role_changes(cx: &Context, answers: &[RoleAnswer], role: &str, has_wait
 
 pub(crate) async fn remove(cx: &Context, args: Remove) -> CommandResult {
     let mut progress = Progress::new(cx.out);
+    if args.force {
+        wait::warn_of_missing_guards(cx).await;
+    }
+
     let mut answers: Vec<ChangeAnswer> = Vec::new();
     for node in &args.nodes {
         progress.set_status(&format!("removing {node}"));

@@ -52,6 +52,22 @@ pub(crate) async fn until_enforced(
     Ok(())
 }
 
+/// Names the guards that nodes lack, before one of them is removed. Nobody tracks those of a removed node.
+pub(crate) async fn warn_of_missing_guards(cx: &Context) {
+    // Without a leader, the removal itself reports the error.
+    let Ok(convergence) = cx.client.get::<Convergence>("/v1/convergence?revision=0").await else {
+        return;
+    };
+    for node in &convergence.nodes {
+        for missing in &node.missing_guards {
+            let message = node.describe_missing(missing);
+            crate::output::stderr(&format!(
+                "warning: {message}. Its removal does not end that, so shut that host down\n"
+            ));
+        }
+    }
+}
+
 /// Fails if a node still serves without a guard of `owners`.
 pub(super) fn check_guards(convergence: &Convergence, owners: &[GuardOwner]) -> CommandResult {
     let mut lines = Vec::new();

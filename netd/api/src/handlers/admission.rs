@@ -9,7 +9,7 @@ use netd_https::{check::TakenRoutes, open_paths};
 use netd_leader::task_check::CheckQuery;
 use netd_lifecycle::ClusterMember;
 
-use super::{egress, https};
+use super::{egress, https, released_guards};
 use crate::compat::gateway_mark;
 
 /// Applies the labels of `spec`, and checks who may reach the service and what it may reach. Returns warnings.
@@ -24,6 +24,9 @@ pub(super) async fn admit(
 ) -> Result<Vec<String>, ApiError> {
     let manager = member.manager()?;
     let mut warnings = admit_options(member, name, spec, base).await?;
+    if query.may_be_of_deployment() && !query.lifts_guards() {
+        warnings.extend(released_guards::protect_successor(&manager, name, spec, query)?);
+    }
     port_addresses::check_for_mistyped_port(spec, base)?;
     https::admit(&manager, name, spec, query.taken_routes()).await?;
 

@@ -31,6 +31,7 @@ pub(crate) mod placement;
 pub(crate) mod policy;
 pub(crate) mod ports;
 pub(crate) mod recovery;
+mod released_guards;
 pub(crate) mod service_update;
 pub(crate) mod services;
 pub(crate) mod settings;

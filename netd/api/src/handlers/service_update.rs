@@ -196,6 +196,9 @@ async fn prepare_replacement(
         .await?;
     stay_all::prepare_service(daemon, name, stored, &spec).await?;
     find_new_volumes(daemon, name, &spec, Some(&stored.spec)).await?;
+    if query.may_be_of_deployment() {
+        super::released_guards::record(&*member.manager()?, name, Some(&spec)).await?;
+    }
 
     Ok(Command::ReplaceService {
         name: name.clone(),

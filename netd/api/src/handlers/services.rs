@@ -380,8 +380,11 @@ pub(crate) async fn remove(
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
     let warnings = netd_guards::admission::admit_removal(&member.intent(), &name);
-    let command = Command::RemoveService { name: name.clone() };
-    let Changed { revision, applied, .. } = commit(&member, &condition, async { Ok(command) }).await?;
+    let prepare = async {
+        super::released_guards::record(&*member.manager()?, &name, None).await?;
+        Ok(Command::RemoveService { name: name.clone() })
+    };
+    let Changed { revision, applied, .. } = commit(&member, &condition, prepare).await?;
     Ok(Answer(ServiceAnswer {
         revision,
         message: match applied {

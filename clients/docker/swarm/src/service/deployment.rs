@@ -14,7 +14,6 @@ use model::{
     task_data::may_be_kept_for,
 };
 use netd_client::Client;
-use netd_guards::renames;
 use serde_json::json;
 
 /// What the client knows about the deployment that a create or an update belongs to.
@@ -26,48 +25,9 @@ pub struct Deployment {
     pub not_in_file: BTreeMap<Name, ServiceSpec>,
     /// The services that `--share-data` allows beside those of the file.
     pub may_share: BTreeMap<Name, ServiceSpec>,
-    /// The services that `docker stack deploy --prune` has just removed.
-    pub pruned: BTreeMap<Name, ServiceSpec>,
 }
 
 impl Deployment {
-    /// Gives a renamed service the guards that flags had given to its pruned predecessor. Refuses `spec` if it would
-    /// still take a port or a route without its guards, such as a password.
-    ///
-    /// netctl refuses such a rename before its first change. Here the predecessor is removed already.
-    pub(super) fn keep_guards_of_pruned(
-        &self,
-        name: &Name,
-        spec: &mut ServiceSpec,
-        stored: Option<&ServiceSpec>,
-    ) -> Result<(), ApiError> {
-        if self.pruned.is_empty() {
-            return Ok(());
-        }
-
-        // This label may stand for addresses in the file that Docker's client never sends.
-        let mut pruned = self.pruned.clone();
-        for old in pruned.values_mut() {
-            old.labels.remove(netd_guards::port_addresses::LABEL);
-            if stored.is_none()
-                && (renames::takes_over(old, spec) || Program::of(spec).survives_rename_as(&Program::of(old)))
-            {
-                renames::inherit_guards(old, spec);
-            }
-        }
-        let before = netd_guards::intent_of(pruned.iter().chain(stored.map(|stored| (name, stored))));
-
-        let mut routed = spec.clone();
-        model::https::follow_labels(&mut routed, &stored.cloned().unwrap_or_default())?;
-        netd_guards::admission::admit_deployment(&before, &[(name, &routed)], pruned.keys()).map_err(|refusal| {
-            ApiError {
-                hint: "set that guard with a label; the old service is removed, so a second deployment is not refused"
-                    .into(),
-                ..refusal
-            }
-        })
-    }
-
     /// Updates the relations in `spec`, the next specification of the service `name`.
     pub(super) fn annotate(&self, name: &Name, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
         self.record_replaced(name, spec, stored);

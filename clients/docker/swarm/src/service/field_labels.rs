@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use model::{
     Name, Release, ServiceSpec,
     data_sharing::SHARE_LABEL,
-    egress::{self, LABEL as EGRESS},
+    egress::LABEL as EGRESS,
     format::FINISH_COMMAND,
     spec::{Egress, MountKind, VolumePolicy},
     units,
 };
-use netd_guards::labels::{ALLOW_FROM, has_labelled_allow_list, parse_allow_list};
+use netd_guards::labels::{ALLOW_FROM, has_labelled_allow_list, has_labelled_egress, parse_allow_list};
 
 use super::labels::{find_label, joined_service, unquoted};
 use crate::{Error, Result};
@@ -56,13 +56,7 @@ pub(super) fn apply_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>)
 fn is_overridden_guard(stored: &ServiceSpec, key: &str) -> bool {
     match key {
         ALLOW_FROM => !has_labelled_allow_list(stored),
-        EGRESS => {
-            let mut labelled = stored.clone();
-            let text = find_label(stored, &[key]).map(|(_, text)| text);
-            let is_valid = apply_label(&mut labelled, key, text).is_ok();
-            egress::resolve_gateway_in_stack(&mut labelled, |name| egress::gateway_of(stored) == Some(name));
-            !is_valid || labelled.fields.egress != stored.fields.egress
-        }
+        EGRESS => !has_labelled_egress(stored),
         _ => false,
     }
 }

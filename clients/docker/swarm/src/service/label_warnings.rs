@@ -1,4 +1,4 @@
-//! Warnings for the labels of a service that have no effect.
+//! Warnings for the labels of a service that have no effect, and for guards that it has got without a label.
 
 use model::ServiceSpec;
 use netd_guards::port_addresses;
@@ -14,6 +14,11 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     let only_of_containers = container_labels.keys().filter(|key| !spec.labels.contains_key(*key));
     let mut warnings = Labelled::Service.warnings(spec.labels.keys().chain(only_of_containers));
     warnings.extend(port_addresses::misplaced_label(spec));
+    if let Some(guards) = spec.annotations.get(netd_guards::released::INHERITED_GUARDS) {
+        warnings.push(format!(
+            "it has taken over from another service, and got guards that no label names: {guards:.1000}"
+        ));
+    }
 
     for mount in &spec.run().mounts {
         for key in mount.labels.keys().filter(|key| key.starts_with("netd.")) {

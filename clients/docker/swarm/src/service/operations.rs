@@ -180,7 +180,6 @@ async fn write_service(
     let mut warnings = [doubts.serious, doubts.warnings].concat();
 
     if let Some(deployment) = &options.deployment {
-        deployment.keep_guards_of_pruned(name, &mut spec, stored.map(|stored| &stored.service.spec))?;
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
     }
     let mut network_warnings = networks::prepare(netd, &spec, &networks).await?;
@@ -366,6 +365,13 @@ async fn send_spec(
         MountCheck::Run => format!("resolve_image={}", options.resolve_image),
         MountCheck::Skip => format!("resolve_image={}&check_mounts=false", options.resolve_image),
     };
+    let is_docker_stack_deploy = options.lenient && options.deployment.is_some();
+    if is_docker_stack_deploy
+        && !model::spec::PortList::of(&spec).is_empty()
+        && cluster_format(netd).await? >= admission::RELEASE
+    {
+        query.push_str("&omits_addresses=true");
+    }
     if options.take_routes {
         query.push_str("&take_routes=true");
     }

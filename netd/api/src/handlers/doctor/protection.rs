@@ -1,6 +1,7 @@
 //! Finds out what the setting `protection=strict` would change in this cluster, for the doctor's check `safety`.
+//! Once it is set, the check `workers` names the addresses that it distrusts.
 
-use model::{Name, bypass::Bypass, link_local};
+use model::{Intent, Name, bypass::Bypass, link_local};
 use netd_lifecycle::ClusterMember;
 use policy::{End, identity::has_unconfirmed_address};
 
@@ -15,12 +16,8 @@ pub(super) async fn list_effects(member: &ClusterMember) -> Vec<String> {
 
     let mut effects = Vec::new();
     let rules = policy::RuleSet::new(&intent);
-    let has_rule_for_nodes = rules
-        .rules
-        .iter()
-        .any(|(rule, _)| rule.from == End::Nodes || rule.to == End::Nodes);
     for (id, node) in &intent.nodes {
-        if has_rule_for_nodes && has_unconfirmed_address(&intent, *id) {
+        if has_unconfirmed_address(&intent, *id) && has_rule_for_nodes(&rules) {
             effects.push(format!(
                 "the rules for `nodes` would not cover the unconfirmed address of {}",
                 node.hostname
@@ -59,6 +56,34 @@ pub(super) async fn list_effects(member: &ClusterMember) -> Vec<String> {
         ));
     }
     effects
+}
+
+/// Describes each worker's address that strict protection leaves out of `nodes`, if a rule of policy names those.
+///
+/// A node behind NAT is left out, because other nodes do not reach its address anyway.
+pub(super) fn describe_uncovered_addresses(intent: &Intent) -> Vec<String> {
+    if !intent.fields.cluster.strict_protection || !has_rule_for_nodes(&policy::RuleSet::new(intent)) {
+        return Vec::new();
+    }
+
+    let mut lines = Vec::new();
+    for (id, node) in intent.nodes.iter().filter(|(id, _)| !intent.fields.is_behind_nat(**id)) {
+        if let Some(claimed) = node.machine.address
+            && let Some(source) = intent.fields.node(*id).connects_from
+            && has_unconfirmed_address(intent, *id)
+        {
+            lines.push(format!(
+                "the confined worker {} names {claimed} as its address but connects from {source}, so the rules for `nodes` do not cover {claimed}",
+                node.hostname
+            ));
+        }
+    }
+    lines
+}
+
+fn has_rule_for_nodes(rules: &policy::RuleSet<'_>) -> bool {
+    let mut rules = rules.rules.iter();
+    rules.any(|(rule, _)| rule.from == End::Nodes || rule.to == End::Nodes)
 }
 
 fn join_names<'a>(names: impl IntoIterator<Item = &'a Name>) -> String {

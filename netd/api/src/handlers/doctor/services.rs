@@ -1,5 +1,5 @@
 //! The doctor's checks `https` and `images`, which show the problems that the leader has with certificates and
-//! with pushed images, and its warnings about open databases and about `--egress`.
+//! with pushed images, and its warnings about open databases and about workers' unconfirmed addresses.
 
 use model::api::Finding;
 use netd_doctor::{Check, assign_to_node, databases};
@@ -34,6 +34,10 @@ pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
     for reason in cluster::address_claims::describe_unconfirmed(&member.intent()) {
         let fix =
             "if that address is not the worker's own, remove the node; otherwise let such tasks call services by name";
+        findings.push(Check::WORKERS.warning(reason, fix));
+    }
+    for reason in super::protection::describe_uncovered_addresses(&member.intent()) {
+        let fix = "if that address is not the worker's own, remove the node; otherwise add rules that name the address";
         findings.push(Check::WORKERS.warning(reason, fix));
     }
 
