@@ -90,7 +90,7 @@ impl Saver {
             _ = problem.wait_for(Option::is_some) => {}
             () = tokio::time::sleep(SLOW_WRITE) => {
                 let seconds = SLOW_WRITE.as_secs();
-                self.problem.send_replace(Some(format!("the disk has not saved the cluster's changes within {seconds} s, so a restart without managers could miss them; try: cat /proc/pressure/io")));
+                self.problem.send_replace(Some(format!("the disk has not saved the cluster's changes within {seconds} s, so a restart without managers could miss them; hint: see /proc/pressure/io")));
             }
         }
     }
