@@ -24,7 +24,7 @@ use crate::{
 /// The kernel's `RT_TABLE_MAIN`.
 pub(crate) const MAIN_TABLE: u32 = 254;
 /// The kernel's `RT_TABLE_LOCAL`.
-const LOCAL_TABLE: u32 = 255;
+pub(crate) const LOCAL_TABLE: u32 = 255;
 
 /// A network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

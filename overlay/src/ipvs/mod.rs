@@ -39,15 +39,14 @@ use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
     names, nat64,
     objects::{
-        Link, LinkKind, Ns, Route, RouteKey, RouteKind, Rule, Sandbox, Sysctl, Tunnel, WantedNamespace, WantedObjects,
+        LOCAL_TABLE, Link, LinkKind, Ns, Route, RouteKey, RouteKind, Rule, Sandbox, Sysctl, Tunnel, WantedNamespace,
+        WantedObjects,
     },
     protection::{Protection, TunnelKind, inner_address, inner_address_of},
     tc_filter::FilterAction,
     vpn_routes,
 };
 
-/// `RT_TABLE_LOCAL`.
-const LOCAL_TABLE: u32 = 255;
 /// The sysctl that lets Linux find a packet's socket before it routes the packet, in both families.
 pub const EARLY_DEMUX: &str = "net/ipv4/ip_early_demux";
 /// The host's end of its veth to a sandbox, `fe80::a`.

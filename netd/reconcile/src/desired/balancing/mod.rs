@@ -4,6 +4,8 @@
 //! nodes gossip and from this node's own endpoints. Finishing it applies the rules that compare backends with each
 //! other. `MeshFollower` keeps the drafts between passes, so that it can replace a single backend.
 
+mod udp_replies;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -12,24 +14,24 @@ use std::{
 use cluster::{
     rows::Facts,
     view::{
-        EndpointFact, ServiceSelection, distance, egress::networks_by_default_route, endpoints, endpoints_at,
-        is_usable, kept_ports::ports_kept_by, node_row, remote_target_port, some_translate_early,
+        EndpointFact, ServiceSelection, distance, endpoints, endpoints_at, is_usable, kept_ports::ports_kept_by,
+        node_row, remote_target_port, some_translate_early,
     },
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
 use model::{
-    EndpointId, EndpointState, Intent, Map, Name, NodeId, Proto, PublishAddress, PublishMode, Release, Vni,
-    api::NodeHealth,
+    EndpointId, EndpointState, Intent, Map, Name, NodeId, Proto, PublishAddress, PublishMode, Vni,
     intent::{BLOCK, Network, PublishedPort, Service, Vip},
     row::{Ipv4Ports, listens},
     spec::{Lb, Locality},
 };
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
 
+use self::udp_replies::{
+    cannot_report_binding, first_of_each_family, frozen_gateway_networks, networks_with_internal_last, reply_networks,
+};
+pub(crate) use self::udp_replies::{has_frozen_routes, publishes_udp};
 use super::{HostFacts, nat64, port_mappings, proxy, routed_addresses, underlay};
-
-/// The first release whose nodes report [`model::EndpointRow::has_bound_target`].
-const REPORTS_BOUND_TARGETS: Release = Release(0, 6);
 
 /// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
 /// ready. So the first packet from another node finds them.
@@ -519,65 +521,6 @@ fn local_backend_marks(intent: &Intent, me: NodeId, service: &mesh::MeshService)
         Some((id.clone(), network.offset(backend.v4?)?))
     });
     marks.collect()
-}
-
-/// Computes [`mesh::MeshService::reply_networks`]. TCP replies from the address that was asked, so it needs none.
-fn reply_networks<'a>(intent: &'a Intent, service: &Service) -> Vec<&'a Network> {
-    if !publishes_udp(service) {
-        return Vec::new();
-    }
-
-    let names = networks_by_default_route(intent, service).into_iter();
-    names.filter_map(|name| intent.networks.get(name)).collect()
-}
-
-pub(super) fn has_frozen_routes(facts: &Facts, node: NodeId) -> bool {
-    facts.health.get(&node) == Some(&NodeHealth::DaemonDown)
-}
-
-/// The networks on which the tasks have last reported their gateway, if netd is stopped on the nodes of all of them.
-///
-/// A published port leads to one network for the whole service, so any task that follows the intent takes precedence.
-fn frozen_gateway_networks(
-    service: &mesh::MeshService,
-    frozen_routes: &BTreeMap<BackendId, bool>,
-) -> Option<BTreeSet<Vni>> {
-    let mut networks = BTreeSet::new();
-    for (id, backend) in &service.backends {
-        if *frozen_routes.get(id)? {
-            networks.insert(backend.vni);
-        }
-    }
-    (!service.backends.is_empty()).then_some(networks)
-}
-
-pub(crate) fn publishes_udp(service: &Service) -> bool {
-    let of_ports = service.ports.values().map(|port| port.spec.proto);
-    let of_ranges = service.spec.fields.port_ranges.iter().map(|range| range.proto);
-    of_ports.chain(of_ranges).any(|proto| proto == Proto::Udp)
-}
-
-/// A service's networks in the order of release 0.5, which ignores egress gateways.
-fn networks_with_internal_last(intent: &Intent, service: &Service) -> Vec<Vni> {
-    let names = service.spec.networks.iter();
-    let mut networks = Vec::from_iter(names.filter_map(|name| intent.networks.get(name)));
-    networks.sort_by_key(|network| network.internal);
-    networks.iter().map(|network| network.vni).collect()
-}
-
-/// The first of `networks`, and the first of them that has IPv6.
-fn first_of_each_family(intent: &Intent, networks: &[Vni]) -> [Option<Vni>; 2] {
-    let has_ipv6 = |vni: &Vni| {
-        intent
-            .network_by_vni(*vni)
-            .is_some_and(|(_, network)| network.subnet6.is_some())
-    };
-    [networks.first().copied(), networks.iter().copied().find(has_ipv6)]
-}
-
-fn cannot_report_binding(facts: &Facts, node: NodeId) -> bool {
-    let release = node_row(facts, node).and_then(|row| Release::read(&row.version));
-    release.is_some_and(|release| release < REPORTS_BOUND_TARGETS)
 }
 
 /// A node's balancing weight, from its label.
