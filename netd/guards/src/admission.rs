@@ -44,6 +44,13 @@ pub fn admit_service(
     Ok(warnings)
 }
 
+/// Whether passwords are the only guards of other services that go if the service `name` gets `spec`.
+pub fn costs_only_passwords(intent: &Intent, name: &Name, spec: &ServiceSpec) -> bool {
+    let losses = lost_guards(intent, &with_completed_moves(intent, name, spec));
+    let mut of_others = losses.iter().filter(|loss| loss.successor.is_some());
+    of_others.all(|loss| matches!(loss.guard, Guard::Password { .. }))
+}
+
 /// Returns the warnings of [`admit_service`], as far as the service alone tells them. This is for a client whose
 /// leader may run release 0.5, which sends none.
 pub fn warn_of_change(name: &Name, stored: &ServiceSpec, spec: &ServiceSpec) -> Vec<String> {
@@ -81,8 +88,8 @@ pub fn admit_rollback(intent: &Intent, name: &Name, previous: &ServiceSpec) -> V
 
 /// Refuses a deployment that would lose a guard as a side effect. It stores `written`, and removes `removed`.
 ///
-/// The leader gets a deployment as single requests. By the time that a renamed service arrives, it has forgotten the
-/// guards of the old one. So the client that knows the whole deployment applies the same rule to all of it.
+/// The leader gets a deployment as single requests. It can refuse a renamed service only after the old one is removed.
+/// So a client that knows the whole deployment applies the same rule to all of it, before its first change.
 pub fn admit_deployment<'a>(
     intent: &Intent,
     written: &[(&Name, &ServiceSpec)],
@@ -219,6 +226,7 @@ impl Handover<'_> {
                 let password_in = |spec| routes_of(spec).remove(route)?.password;
                 !self.holder_keeps(route) || self.successor_before.and_then(password_in) != password_in(self.successor)
             }
+            // While both services have the route, a change of one list does not speak for the other.
             Guard::RouteAllowList { route, .. } if self.holder_keeps(route) => false,
             Guard::AllowList(_) | Guard::RouteAllowList { .. } => {
                 let list = &self.successor.traffic.allow_from;

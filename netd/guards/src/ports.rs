@@ -112,7 +112,15 @@ pub(crate) fn find_taken(released: &[Place], opened: &Place) -> Vec<Place> {
 
 /// Returns the ports of `spec`, with their targets, as far as `other` publishes them too.
 pub(crate) fn intersect(spec: &ServiceSpec, other: &ServiceSpec) -> PortList {
-    let limits = places_of(other);
+    restrict_to(spec, &places_of(other))
+}
+
+/// Returns the ports of `spec`, with their targets, as far as `other` does not publish them.
+pub(crate) fn subtract(spec: &ServiceSpec, other: &ServiceSpec) -> PortList {
+    restrict_to(spec, &places_beyond(spec, other))
+}
+
+fn restrict_to(spec: &ServiceSpec, limits: &[Place]) -> PortList {
     let mut common = PortList::default();
 
     for port in &spec.publish {

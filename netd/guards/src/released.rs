@@ -3,10 +3,16 @@
 //! A deployment first removes a service or takes a port from it, and then stores the successor. It may also fail in
 //! between, and be repeated by another client. So the leader keeps a record of a stack's service that has *released*
 //! its guarded ports and routes, and gives the successor the guards that the stack's file does not have.
+//!
+//! A port or a route has the guards of its last holder. So it leaves the record when another service holds it.
+
+use std::collections::BTreeMap;
 
 use model::{
     ApiError, Intent, Name, STACK_LABEL, ServiceSpec, Vni,
+    egress::is_in_stack_of,
     https::{follow_labels, remove_route, routes_from_labels, routes_of},
+    intent::Service,
     text::unquoted,
 };
 use serde::{Deserialize, Serialize};
@@ -17,8 +23,8 @@ use crate::{
     port_addresses, ports, renames,
 };
 
-/// The annotation that names the guards which a service has inherited, until its next deployment. `docker stack deploy`
-/// shows no warning of a new service, so `netctl status` reads them there.
+/// The annotation that names the guards which a service has inherited. `docker stack deploy` shows no warning of a new
+/// service, so `netctl status` reads them there.
 pub const INHERITED_GUARDS: &str = "netd.stack.inherited-guards";
 
 /// How long a failed deployment may take to be repeated: a week.
@@ -36,60 +42,95 @@ pub struct DeployRequest {
 }
 
 /// A service as it was before it released a port or a route. The managers store this as JSON.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ReleaseRecord {
     service: Name,
     /// The revision of `spec`.
     revision: u64,
+    /// It has only the released ports and routes that no service has held since.
     spec: ServiceSpec,
-    /// Its networks. When all are gone, the stack has been removed, and its guards with it.
+    /// Whether the service was removed, and none has replaced it. One with its name or program may then do so.
+    awaits_successor: bool,
+    /// Its stack's own networks, or else all of its networks. When they are gone, the stack has been removed, and its
+    /// guards with it.
     networks: Vec<Vni>,
     /// In seconds since 1970.
     released_at: u64,
 }
 
+/// The records, by the name and the revision of their services.
+pub type ReleaseRecords = BTreeMap<String, ReleaseRecord>;
+
+/// Brings `records` up to date, before the service `name` gets the specification `next`, or is removed for `None`.
+pub fn record_change(records: &mut ReleaseRecords, intent: &Intent, name: &Name, next: Option<&ServiceSpec>, now: u64) {
+    let Some(service) = intent.services.get(name) else {
+        return;
+    };
+
+    for record in records.values_mut() {
+        record.yield_to(name, &service.spec);
+    }
+    if let Some(record) = ReleaseRecord::for_change(intent, name, service, next, now) {
+        records.insert(format!("{name}.{}", record.revision), record);
+    }
+    records.retain(|_, record| record.is_valid(intent, now));
+}
+
 impl ReleaseRecord {
-    /// Returns the record to store before the service `name` gets the specification `next`, or is removed for `None`.
-    /// Most changes need none.
-    pub fn for_change(intent: &Intent, name: &Name, next: Option<&ServiceSpec>, now: u64) -> Option<ReleaseRecord> {
-        let service = intent.services.get(name)?;
-        let stored = &service.spec;
-        if !stored.labels.contains_key(STACK_LABEL) || next.is_some_and(|next| !releases_any(stored, next)) {
+    /// Returns the record for a change of `service`. Most changes need none.
+    fn for_change(
+        intent: &Intent,
+        name: &Name,
+        service: &Service,
+        next: Option<&ServiceSpec>,
+        now: u64,
+    ) -> Option<ReleaseRecord> {
+        if !service.spec.labels.contains_key(STACK_LABEL) {
             return None;
         }
 
-        let mut spec = stored.clone();
+        // These two can be large, and have no guards.
+        let mut spec = service.spec.clone();
         spec.annotations.clear();
         spec.env.clear();
+        if let Some(next) = next {
+            remove_ports_and_routes(&mut spec, next);
+        }
 
-        let networks = stored
-            .networks
-            .iter()
-            .filter_map(|network| intent.networks.get(network));
         has_guard_beyond_file(&spec).then(|| ReleaseRecord {
             service: name.clone(),
             revision: service.changed,
-            spec,
-            networks: networks.map(|network| network.vni).collect(),
+            awaits_successor: next.is_none(),
+            networks: networks_of_stack(intent, &spec),
             released_at: now,
+            spec,
         })
     }
 
     /// Whether the record still counts.
-    pub fn is_valid(&self, intent: &Intent, now: u64) -> bool {
+    fn is_valid(&self, intent: &Intent, now: u64) -> bool {
         let exists = |vni: &Vni| {
             intent
                 .network_by_vni(*vni)
                 .is_some_and(|(name, _)| !intent.fields.is_removed(name))
         };
-        now < self.released_at.saturating_add(LIFETIME_SECS)
+        let has_ports_or_routes = !ports::places_of(&self.spec).is_empty() || !routes_of(&self.spec).is_empty();
+        (self.awaits_successor || has_ports_or_routes)
+            && now < self.released_at.saturating_add(LIFETIME_SECS)
             && (self.networks.is_empty() || self.networks.iter().any(exists))
     }
 
-    /// Whether the service `name` with `spec` is the recorded one, or has taken over from it. Its guards are then the
-    /// newer ones.
-    pub fn is_superseded_by(&self, name: &Name, spec: &ServiceSpec) -> bool {
-        self.is_of_stack(spec) && (self.service == *name || renames::takes_over(&self.spec, spec))
+    /// Gives up what the stored service `name` has taken over, since the guards of its `spec` are the newer ones.
+    fn yield_to(&mut self, name: &Name, spec: &ServiceSpec) {
+        let has_same_name = self.service == *name;
+        if !self.is_of_stack(spec) || !(has_same_name || renames::takes_over(&self.spec, spec)) {
+            return;
+        }
+
+        if has_same_name || renames::runs_program_of(&self.spec, spec) {
+            self.awaits_successor = false;
+        }
+        remove_ports_and_routes(&mut self.spec, spec);
     }
 
     fn is_of_stack(&self, spec: &ServiceSpec) -> bool {
@@ -100,11 +141,19 @@ impl ReleaseRecord {
         if !self.is_of_stack(spec) || self.spec.job.is_some() != spec.job.is_some() {
             return false;
         }
-        if intent.services.contains_key(&self.service) {
-            return self.service != *name && renames::takes_over(&self.spec, spec);
+        // A request speaks for the guards of the service that it changes.
+        if self.service == *name && intent.services.contains_key(name) {
+            return false;
         }
+
         let is_recent = now < self.released_at.saturating_add(SAME_PROGRAM_SECS);
-        self.is_superseded_by(name, spec) || (is_recent && renames::is_successor(&self.spec, spec))
+        self.is_taken_over_by(name, spec)
+            || (self.awaits_successor && is_recent && renames::runs_program_of(&self.spec, spec))
+    }
+
+    /// Whether a service takes the name, a port or a route of this record.
+    fn is_taken_over_by(&self, name: &Name, spec: &ServiceSpec) -> bool {
+        (self.awaits_successor && self.service == *name) || renames::takes_over(&self.spec, spec)
     }
 
     /// Returns the recorded specification, with the guards that can pass to `successor`.
@@ -133,10 +182,6 @@ impl ReleaseRecord {
     ) -> Result<(), ApiError> {
         let stored = intent.services.get(name).map(|stored| &stored.spec);
         drop_guards_that_labels_replace(&mut old, spec);
-        // The successor may have a route already. It must not look as if the record still served that.
-        for key in stored.map(routes_of).unwrap_or_default().keys() {
-            remove_route(&mut old, key);
-        }
         let mut routed = spec.clone();
         follow_labels(&mut routed, &stored.cloned().unwrap_or_default())?;
 
@@ -156,36 +201,46 @@ impl ReleaseRecord {
     }
 }
 
-/// Applies the valid `records` to a service that a deployment stores. Returns a warning if it inherits a guard.
+/// Applies `records` to a service that a deployment stores. Returns a warning if it inherits a guard.
 ///
 /// An existing service inherits nothing, and none inherits a password. Such a request is refused instead.
 pub fn protect_successor(
     intent: &Intent,
-    mut records: Vec<ReleaseRecord>,
+    records: ReleaseRecords,
     name: &Name,
     spec: &mut ServiceSpec,
     request: DeployRequest,
 ) -> Result<Option<String>, ApiError> {
-    spec.annotations.remove(INHERITED_GUARDS);
-    records.retain(|record| record.applies_to(intent, name, spec, request.now));
+    let mut records = Vec::from_iter(records.into_values());
+    records.retain(|record| record.is_valid(intent, request.now) && record.applies_to(intent, name, spec, request.now));
+    // A stored record yields to a service only at that service's next change.
+    records.retain_mut(|record| {
+        for (holder, service) in &intent.services {
+            record.yield_to(holder, &service.spec);
+        }
+        record.applies_to(intent, name, spec, request.now)
+    });
     // The same program says least about who the predecessor is.
-    if records.iter().any(|record| record.is_superseded_by(name, spec)) {
-        records.retain(|record| record.is_superseded_by(name, spec));
+    if records.iter().any(|record| record.is_taken_over_by(name, spec)) {
+        records.retain(|record| record.is_taken_over_by(name, spec));
     }
-    // A later record replaces the list and the way out of an earlier one.
+    // Of several ways out, the newest holds.
     records.sort_by_key(|record| record.revision);
 
     let mut inherited = Vec::new();
-    for record in records {
-        let old = record.predecessor_of(intent, spec, request);
-        if !intent.services.contains_key(name) {
+    if !intent.services.contains_key(name) {
+        for record in &records {
+            let old = record.predecessor_of(intent, spec, request);
             inherited.push(renames::describe_guards(
                 &record.service,
                 renames::inherit_guards(&old, spec),
             ));
         }
-        record.check_takeover(intent, old, name, spec)?;
     }
+    for record in &records {
+        record.check_takeover(intent, record.predecessor_of(intent, spec, request), name, spec)?;
+    }
+
     inherited.retain(|guards| !guards.is_empty());
     if inherited.is_empty() {
         return Ok(None);
@@ -197,9 +252,33 @@ pub fn protect_successor(
     Ok(Some(warning))
 }
 
-fn releases_any(stored: &ServiceSpec, next: &ServiceSpec) -> bool {
-    let kept_routes = routes_of(next);
-    !ports::places_beyond(stored, next).is_empty() || routes_of(stored).keys().any(|key| !kept_routes.contains_key(key))
+/// Removes [`INHERITED_GUARDS`] from `spec` if it changes a guard that no label names in `stored`, or labels one.
+pub fn drop_outdated_note(spec: &mut ServiceSpec, stored: &ServiceSpec) {
+    let keeps_guards = |spec: &ServiceSpec| {
+        renames::options_without_label(spec) == renames::options_without_label(stored)
+            && port_addresses::bound_without_label(spec) == port_addresses::bound_without_label(stored)
+    };
+    if spec.annotations.contains_key(INHERITED_GUARDS) && !keeps_guards(spec) {
+        spec.annotations.remove(INHERITED_GUARDS);
+    }
+}
+
+/// Removes from `spec` the ports and routes that `holder` has.
+fn remove_ports_and_routes(spec: &mut ServiceSpec, holder: &ServiceSpec) {
+    ports::subtract(spec, holder).store(spec);
+    for key in routes_of(holder).keys() {
+        remove_route(spec, key);
+    }
+}
+
+/// Computes [`ReleaseRecord::networks`]. An external network outlives the stack.
+fn networks_of_stack(intent: &Intent, spec: &ServiceSpec) -> Vec<Vni> {
+    let has_own = spec.networks.iter().any(|name| is_in_stack_of(name, spec));
+    let names = spec
+        .networks
+        .iter()
+        .filter(|name| !has_own || is_in_stack_of(name, spec));
+    names.filter_map(|name| Some(intent.networks.get(name)?.vni)).collect()
 }
 
 /// Whether the service has a guard that a deployment of its file might not set again.
@@ -212,7 +291,7 @@ fn has_guard_beyond_file(spec: &ServiceSpec) -> bool {
         || ports::places_of(spec)
             .iter()
             .any(|place| place.range.on != model::PublishAddress::All)
-        || !renames::inherit_guards(spec, &mut ServiceSpec::default()).is_empty()
+        || !renames::options_without_label(spec).is_empty()
 }
 
 /// Removes from `old` each kind of guard on which the file of `new` has an opinion, be it "none".

@@ -54,8 +54,12 @@ pub(crate) fn describe_guards(name: &Name, guards: Vec<Guard>) -> String {
 }
 
 /// Whether `new` takes a port or a route of `old`, or runs its program.
-pub(crate) fn is_successor(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    takes_over(old, new) || Program::of(new).survives_rename_as(&Program::of(old))
+fn is_successor(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    takes_over(old, new) || runs_program_of(old, new)
+}
+
+pub(crate) fn runs_program_of(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    Program::of(new).survives_rename_as(&Program::of(old))
 }
 
 /// Whether `new` takes a port or a route of `old`.
@@ -64,9 +68,16 @@ pub(crate) fn takes_over(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     let takes_port = ports::places_of(new)
         .iter()
         .any(|place| !ports::find_taken(&released, place).is_empty());
-    let wanted = routes_from_labels(new).unwrap_or_default();
+    let mut wanted = routes_of(new);
+    wanted.extend(routes_from_labels(new).unwrap_or_default());
     let takes_route = routes_of(old).keys().any(|key| wanted.contains_key(key));
     takes_port || takes_route
+}
+
+/// Lists the allow list, the modes of policy and the way out that flags have given to `spec`. These are the guards
+/// that a successor without ports and labels would inherit.
+pub(crate) fn options_without_label(spec: &ServiceSpec) -> Vec<Guard> {
+    inherit_guards(spec, &mut ServiceSpec::default())
 }
 
 /// Gives `new` each guard that a flag has given to `old`, and returns those guards.
@@ -78,7 +89,12 @@ pub(crate) fn inherit_guards(old: &ServiceSpec, new: &mut ServiceSpec) -> Vec<Gu
     let list = &old.traffic.allow_from;
     let lacks_list = crate::allow_list::is_widened(list, &new.traffic.allow_from);
     if lacks_list && !has_labelled_allow_list(old) && !has_new_label(old, new, ALLOW_FROM) {
-        new.traffic.allow_from.clone_from(list);
+        // A list without a label is from another predecessor, whose ports must stay closed too.
+        new.traffic.allow_from = if has_labelled_allow_list(new) {
+            list.clone()
+        } else {
+            crate::allow_list::intersect(list, &new.traffic.allow_from)
+        };
         inherited.push(Guard::AllowList(list.clone()));
     }
 

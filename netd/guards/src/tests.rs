@@ -9,9 +9,11 @@ use crate::{
     absent_nodes::{AbsentNodes, Presence, Workload},
     admission::{self, SideEffects},
     intent_of, labels,
-    released::{DeployRequest, ReleaseRecord, protect_successor},
+    released::{DeployRequest, ReleaseRecords, protect_successor, record_change},
     renames, rollback,
 };
+
+mod successions;
 
 fn name(text: &str) -> Name {
     text.parse().unwrap()
@@ -33,6 +35,11 @@ fn spec(mut json: Value) -> ServiceSpec {
     }
     https::follow_labels(&mut spec, &ServiceSpec::default()).unwrap();
     spec
+}
+
+fn in_stack(mut json: Value) -> ServiceSpec {
+    json["labels"][STACK_LABEL] = json!("shop");
+    spec(json)
 }
 
 /// A specification with these routes, each with the secret of its password or "".
@@ -189,10 +196,6 @@ fn a_renamed_service_needs_the_guards_that_flags_have_set() {
 
 #[test]
 fn a_later_request_gets_or_declines_the_guards_that_a_service_has_released() {
-    let in_stack = |mut json: Value| {
-        json["labels"][STACK_LABEL] = json!("shop");
-        spec(json)
-    };
     let listed = json!({"ports": "80", "allow_from": ["10.0.0.0/8"]});
     let open = json!({"ports": "80"});
     let site = |password: &str| json!({"labels": {"netd.https": "a.test=80", "netd.https.password": password}});
@@ -226,16 +229,30 @@ fn a_later_request_gets_or_declines_the_guards_that_a_service_has_released() {
     ] {
         let row = format!("from {old} to {new}");
         let before = intent_of([(&name("old"), &in_stack(old))]);
-        let record = ReleaseRecord::for_change(&before, &name("old"), None, 0).unwrap();
-        let record: ReleaseRecord = serde_json::from_value(json!(record)).unwrap();
-        assert!(record.is_valid(&before, 3600) && !record.is_valid(&before, 30 * 24 * 3600));
+        let mut records = ReleaseRecords::new();
+        record_change(&mut records, &before, &name("old"), None, 0);
+        let records: ReleaseRecords = serde_json::from_value(json!(records)).unwrap();
+        assert_eq!(records.len(), 1, "{row}");
 
         let now = intent_of(exists.then_some((&name("new"), &in_stack(json!({})))));
         let request = DeployRequest {
             now: 3600,
             omits_addresses: true,
         };
-        let result = protect_successor(&now, vec![record], &name("new"), &mut in_stack(new), request);
+        let a_month_later = DeployRequest {
+            now: 30 * 24 * 3600,
+            ..request
+        };
+        let expired = protect_successor(
+            &now,
+            records.clone(),
+            &name("new"),
+            &mut in_stack(new.clone()),
+            a_month_later,
+        );
+        assert_eq!(expired.unwrap(), None, "{row}");
+
+        let result = protect_successor(&now, records, &name("new"), &mut in_stack(new), request);
         assert_eq!(result.ok().map(|warning| warning.is_some()), inherits, "{row}");
     }
 }

@@ -39,6 +39,15 @@ impl CheckQuery {
         self.lift_guards == Some(true)
     }
 
+    /// Returns this query with `lift_guards=true`.
+    #[must_use]
+    pub fn lifting_guards(self) -> CheckQuery {
+        CheckQuery {
+            lift_guards: Some(true),
+            ..self
+        }
+    }
+
     /// What to do about an HTTPS route that another service has.
     pub fn taken_routes(self) -> TakenRoutes {
         match self.take_routes {

@@ -3,7 +3,7 @@
 use model::{ApiError, Name, ServiceSpec};
 use netd_guards::{
     admission::{self, SideEffects},
-    labels, port_addresses,
+    labels, port_addresses, released,
 };
 use netd_https::{check::TakenRoutes, open_paths};
 use netd_leader::task_check::CheckQuery;
@@ -23,10 +23,22 @@ pub(super) async fn admit(
     query: CheckQuery,
 ) -> Result<Vec<String>, ApiError> {
     let manager = member.manager()?;
-    let mut warnings = admit_options(member, name, spec, base).await?;
+    let mut warnings = labels::apply_narrowing_labels(spec, base)?;
+    released::drop_outdated_note(spec, base);
+
+    let mut inheritance = None;
     if query.may_be_of_deployment() && !query.lifts_guards() {
-        warnings.extend(released_guards::protect_successor(&manager, name, spec, query)?);
+        inheritance = released_guards::protect_successor(&manager, name, spec, query)?;
     }
+    if let Err(mut refusal) = admit_options(member, name, spec).await {
+        // The cause may be a guard that the client has not sent.
+        if let Some(inheritance) = inheritance {
+            refusal.message = format!("{}; {inheritance}, unless a label replaces that", refusal.message);
+        }
+        return Err(refusal);
+    }
+    warnings.extend(inheritance);
+
     port_addresses::check_for_mistyped_port(spec, base)?;
     https::admit(&manager, name, spec, query.taken_routes()).await?;
 
@@ -48,21 +60,16 @@ pub(super) async fn admit(
 /// take from another, and before its secrets exist.
 pub(super) async fn preview(member: &ClusterMember, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     let stored = member.intent().services.get(name).map(|stored| stored.spec.clone());
-    admit_options(member, name, spec, &stored.unwrap_or_default()).await?;
+    labels::apply_narrowing_labels(spec, &stored.unwrap_or_default())?;
+    admit_options(member, name, spec).await?;
     https::preview(&*member.manager()?, name, spec, TakenRoutes::Refuse).await
 }
 
-async fn admit_options(
-    member: &ClusterMember,
-    name: &Name,
-    spec: &mut ServiceSpec,
-    base: &ServiceSpec,
-) -> Result<Vec<String>, ApiError> {
-    let warnings = labels::apply_narrowing_labels(spec, base)?;
+async fn admit_options(member: &ClusterMember, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     gateway_mark::check(&member.intent(), name, spec)?;
     egress::admit(member, name, spec).await?;
     policy::admission::admit_service(&member.intent(), name, spec)?;
-    Ok(warnings)
+    Ok(())
 }
 
 /// Returns the `base` of [`admit`] for a request that creates `spec`, while the service may be `stored` already.

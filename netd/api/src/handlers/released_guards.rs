@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use cluster::state::{Command, Secret};
-use model::{ApiError, Intent, Name, ServiceSpec};
-use netd_guards::released::{self, DeployRequest, ReleaseRecord};
+use model::{ApiError, Name, ServiceSpec};
+use netd_guards::released::{self, DeployRequest, ReleaseRecords};
 use netd_leader::task_check::CheckQuery;
 use netd_manager::Manager;
 use netd_util::clock::unix_secs;
@@ -12,17 +12,21 @@ use netd_util::clock::unix_secs;
 /// The start of each record's key. The name and the revision of its service follow.
 const KEY_PREFIX: &str = "released-guards.";
 
-/// Reads all records by their keys. One that no longer counts is `None`.
-fn read_records(manager: &Manager, intent: &Intent) -> BTreeMap<String, Option<ReleaseRecord>> {
+fn read_records(manager: &Manager) -> ReleaseRecords {
     let stored = manager.store.with(|state| {
-        let records = state.secrets().iter().filter(|(key, _)| key.starts_with(KEY_PREFIX));
-        Vec::from_iter(records.map(|(key, json)| (key.clone(), json.clone())))
+        let secrets = state.secrets().iter();
+        Vec::from_iter(secrets.filter_map(|(key, json)| Some((key.strip_prefix(KEY_PREFIX)?.to_owned(), json.clone()))))
     });
 
-    let mut records = BTreeMap::new();
+    let mut records = ReleaseRecords::new();
     for (key, Secret(json)) in stored {
-        let record = serde_json::from_slice::<ReleaseRecord>(&json).ok();
-        records.insert(key, record.filter(|record| record.is_valid(intent, unix_secs())));
+        match serde_json::from_slice(&json) {
+            Ok(record) => {
+                records.insert(key, record);
+            }
+            // The log has checksums, so a later release has written this record. It stays for a leader of that release.
+            Err(e) => tracing::warn!("cannot read the released guards {key}: {e}"),
+        }
     }
     records
 }
@@ -31,19 +35,17 @@ fn read_records(manager: &Manager, intent: &Intent) -> BTreeMap<String, Option<R
 /// Outdated records are deleted on that occasion.
 pub(super) async fn record(manager: &Manager, name: &Name, next: Option<&ServiceSpec>) -> Result<(), ApiError> {
     let intent = manager.store.intent().borrow().clone();
-    let Some(service) = intent.services.get(name) else {
-        return Ok(());
-    };
+    let stored = read_records(manager);
+    let mut records = stored.clone();
+    released::record_change(&mut records, &intent, name, next, unix_secs());
 
     let mut secrets = BTreeMap::new();
-    for (key, record) in read_records(manager, &intent) {
-        if record.is_none_or(|record| next.is_none() && record.is_superseded_by(name, &service.spec)) {
-            secrets.insert(key, None);
-        }
+    for key in stored.keys().filter(|key| !records.contains_key(*key)) {
+        secrets.insert(format!("{KEY_PREFIX}{key}"), None);
     }
-    if let Some(record) = ReleaseRecord::for_change(&intent, name, next, unix_secs()) {
-        let json = serde_json::to_vec(&record).map_err(|e| ApiError::internal("recording released guards", e))?;
-        secrets.insert(format!("{KEY_PREFIX}{name}.{}", service.changed), Some(Secret(json)));
+    for (key, record) in records.iter().filter(|(key, record)| stored.get(*key) != Some(record)) {
+        let json = serde_json::to_vec(record).map_err(|e| ApiError::internal("recording released guards", e))?;
+        secrets.insert(format!("{KEY_PREFIX}{key}"), Some(Secret(json)));
     }
 
     if !secrets.is_empty() {
@@ -62,7 +64,7 @@ pub(super) fn protect_successor(
     query: CheckQuery,
 ) -> Result<Option<String>, ApiError> {
     let intent = manager.store.intent().borrow().clone();
-    let records = read_records(manager, &intent).into_values().flatten().collect();
+    let records = read_records(manager);
     let request = DeployRequest {
         now: unix_secs(),
         omits_addresses: query.omits_addresses(),

@@ -32,7 +32,7 @@ use tokio::{sync::Mutex, time::timeout};
 use super::{admission, named_orders, services::unknown_service};
 use crate::{
     ApiState,
-    compat::older_client,
+    compat::{older_client, route_move},
     forward::change::commit,
     http::{
         answer::{Answer, Fail, parse_segment},
@@ -67,6 +67,7 @@ pub(crate) async fn patch(
     path: Path<String>,
     IfMatch(condition): IfMatch,
     Query(query): Query<CheckQuery>,
+    headers: HeaderMap,
     Body(ServicePatch(patch)): Body<ServicePatch>,
 ) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
@@ -89,6 +90,8 @@ pub(crate) async fn patch(
             merge_patch(&mut spec, &patch);
             let mut spec = decode(spec.to_string().as_bytes())?;
             named_orders::record(&member.intent(), &patch, &mut spec);
+            let intent = member.manager()?.store.intent().borrow().clone();
+            let query = route_move::complete_query(query, &headers, &intent, &name, &spec);
             prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings).await
         };
         let result = commit(&member, &condition, prepare).await;

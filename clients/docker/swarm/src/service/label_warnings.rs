@@ -15,9 +15,7 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     let mut warnings = Labelled::Service.warnings(spec.labels.keys().chain(only_of_containers));
     warnings.extend(port_addresses::misplaced_label(spec));
     if let Some(guards) = spec.annotations.get(netd_guards::released::INHERITED_GUARDS) {
-        warnings.push(format!(
-            "it has taken over from another service, and got guards that no label names: {guards:.1000}"
-        ));
+        warnings.push(format!("it has inherited guards that no label names: {guards:.1000}"));
     }
 
     for mount in &spec.run().mounts {

@@ -365,6 +365,7 @@ async fn send_spec(
         MountCheck::Run => format!("resolve_image={}", options.resolve_image),
         MountCheck::Skip => format!("resolve_image={}&check_mounts=false", options.resolve_image),
     };
+    // Only netd-docker-api is lenient. A leader of release 0.5 would refuse the parameter.
     let is_docker_stack_deploy = options.lenient && options.deployment.is_some();
     if is_docker_stack_deploy
         && !model::spec::PortList::of(&spec).is_empty()
