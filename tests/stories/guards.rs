@@ -107,13 +107,34 @@ fn a_stopped_leader_fails_each_command_that_it_lacks_and_a_dead_one_none() {
             Ok(n2.netctl("status")?.stdout.contains(open_port))
         })?;
 
+        ensure!(!n2.netctl("node rm --force other")?.all().contains(open_port));
+
+        println!("step: the managers say so if they have lost that record");
+        for manager in [n2, n3] {
+            manager.stop_netd()?;
+            std::fs::write(manager.folder().join("state/missing-guards.json"), "{")?;
+        }
+        for manager in [n2, n3] {
+            manager.start_netd()?;
+        }
+        wait_for_health(n2, n1, NodeHealth::DaemonDown)?;
+        eventually("status to name the file", LIMIT, || {
+            Ok(n2.netctl("status")?.stdout.contains("cannot read missing-guards.json"))
+        })?;
+        expect(
+            n2,
+            "service update web --allow-from 192.0.2.0/25 --timeout 4s",
+            3,
+            "n1 still serves",
+        )?;
+
         println!("step: the host dies");
         n1.cut()?;
         for manager in [n2, n3] {
             wait_for_health(manager, n1, NodeHealth::Down)?;
         }
         expect(n2, "service unpublish web 80", 0, "(n1) is down")?;
-        ensure!(!n2.netctl("status")?.stdout.contains(open_port));
+        ensure!(!n2.netctl("status")?.stdout.contains("n1 still serves"));
         Ok(())
     });
 }

@@ -33,15 +33,16 @@ type GuardsByNode = BTreeMap<NodeId, Vec<MissingGuard>>;
 pub(crate) struct GuardTracker {
     started: Instant,
     absent: Mutex<AbsentNodes>,
-    save_problem: Mutex<Option<String>>,
+    file_problem: Mutex<Option<String>>,
 }
 
 impl GuardTracker {
     pub(crate) fn load(state_dir: &Path) -> GuardTracker {
         GuardTracker {
             started: Instant::now(),
-            absent: Mutex::new(AbsentNodes::restore(read_file(state_dir))),
-            save_problem: Mutex::default(),
+            // `run` reports a file that cannot be read.
+            absent: Mutex::new(AbsentNodes::restore(read_file(state_dir).unwrap_or_default())),
+            file_problem: Mutex::default(),
         }
     }
 
@@ -49,16 +50,18 @@ impl GuardTracker {
         self.absent.lock().ignore_poison()
     }
 
-    /// Why the last write of [`FILE`] has failed.
+    /// Why [`FILE`] could not be read or written.
     pub(crate) fn problem(&self) -> Option<String> {
-        self.save_problem.lock().ignore_poison().clone()
+        self.file_problem.lock().ignore_poison().clone()
     }
 }
 
-/// A missing or damaged file counts as empty.
-fn read_file(state_dir: &Path) -> GuardsByNode {
-    let json = std::fs::read(state_dir.join(FILE)).unwrap_or_default();
-    serde_json::from_slice(&json).unwrap_or_default()
+/// A missing file counts as empty.
+fn read_file(state_dir: &Path) -> std::io::Result<GuardsByNode> {
+    match std::fs::read(state_dir.join(FILE)) {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(GuardsByNode::new()),
+        json => Ok(serde_json::from_slice(&json?)?),
+    }
 }
 
 /// Whether a node that applies no changes still forwards traffic.
@@ -139,15 +142,25 @@ pub(crate) async fn run(weak: Weak<Manager>) {
     let mut intents = manager.known.watch();
     let mut facts = manager.node.facts.clone();
     let state_dir = manager.node.state_dir.clone();
-    let mut saved = read_file(&state_dir);
+    let contents = read_file(&state_dir);
+    let mut read_problem = contents.as_ref().err().map(|e| {
+        format!("cannot read {FILE}, so a node whose netd is stopped may lack guards that are not named: {e}; try: netctl node ls")
+    });
+    let mut saved = contents.ok();
     drop(manager);
 
     while let Some(manager) = weak.upgrade() {
+        let has_view = !manager.node.intent().nodes.is_empty();
         let missing = manager.missing_guards(&manager.node.facts());
-        let mut problem = None;
-        if missing != saved {
+        // The lost contents matter until every node has caught up.
+        if has_view && manager.guard_tracker.absent().nodes().next().is_none() {
+            read_problem = None;
+        }
+
+        let mut problem = read_problem.clone();
+        if saved.as_ref() != Some(&missing) {
             match write_file(&state_dir, &missing).await {
-                Ok(()) => saved = missing,
+                Ok(()) => saved = Some(missing),
                 Err(e) => {
                     problem = Some(format!(
                         "cannot write {FILE}, so a restart would forget the guards that stopped nodes lack: {e}; try: df {}",
@@ -157,7 +170,7 @@ pub(crate) async fn run(weak: Weak<Manager>) {
             }
         }
         let needs_timer = problem.is_some() || manager.guard_tracker.absent().awaits_timeout();
-        *manager.guard_tracker.save_problem.lock().ignore_poison() = problem;
+        *manager.guard_tracker.file_problem.lock().ignore_poison() = problem;
         drop(manager);
 
         sleep(MIN_ROUND_INTERVAL).await;

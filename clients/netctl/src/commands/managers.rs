@@ -205,7 +205,7 @@ fn print_role_changes(cx: &Context, answers: &[RoleAnswer], role: &str, has_wait
 pub(crate) async fn remove(cx: &Context, args: Remove) -> CommandResult {
     let mut progress = Progress::new(cx.out);
     if args.force {
-        wait::warn_of_missing_guards(cx).await;
+        wait::warn_of_missing_guards(cx, &args.nodes).await;
     }
 
     let mut answers: Vec<ChangeAnswer> = Vec::new();

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use model::{
-    Name,
+    Name, NodeId,
     api::{Convergence, GuardOwner},
 };
 
@@ -52,13 +52,24 @@ pub(crate) async fn until_enforced(
     Ok(())
 }
 
-/// Names the guards that nodes lack, before one of them is removed. Nobody tracks those of a removed node.
-pub(crate) async fn warn_of_missing_guards(cx: &Context) {
+/// Names the guards that `nodes` lack, before they are removed. Nobody tracks those of a removed node.
+pub(crate) async fn warn_of_missing_guards(cx: &Context, nodes: &[String]) {
     // Without a leader, the removal itself reports the error.
     let Ok(convergence) = cx.client.get::<Convergence>("/v1/convergence?revision=0").await else {
         return;
     };
     for node in &convergence.nodes {
+        let is_named = |text: &String| {
+            let is_hostname = convergence.nodes.iter().any(|other| other.hostname == *text);
+            if is_hostname {
+                node.hostname == *text
+            } else {
+                NodeId::certain(text).or(text.parse().ok()) == Some(node.id)
+            }
+        };
+        if !nodes.iter().any(is_named) {
+            continue;
+        }
         for missing in &node.missing_guards {
             let message = node.describe_missing(missing);
             crate::output::stderr(&format!(
