@@ -14,12 +14,10 @@ const CLIENT_OF_0_5: &str = "netd-client/0.5.0";
 fn move_without_password(host: &Host, user_agent: &str) -> anyhow::Result<String> {
     let route = r#"{"https": {"shop.test": {"port": 8080}}}"#;
     let url = "http://netd/v1/services/next?take_routes=true";
-    let socket = host.socket();
-    let curl = format!(
-        "curl -s --unix-socket {} -A {user_agent} -X PATCH -d '{route}' '{url}'",
-        socket.display()
-    );
-    Ok(host.sh(&curl)?.stdout)
+    let socket = host.socket().display().to_string();
+    let curl = ["curl", "-s", "--unix-socket", &socket, "-A", user_agent];
+    let request = ["-X", "PATCH", "-d", route, url];
+    Ok(host.run(&[&curl[..], &request].concat())?.stdout)
 }
 
 #[test]
