@@ -13,7 +13,7 @@ use std::{
 use cluster::{
     floating::{
         Eligibility,
-        moved::{self, MovePlanner, MoveStep, RunEnd, RunFailure, Situation},
+        moved::{self, MovePlanner, MoveStep, Rivals, RunEnd, RunFailure, Situation},
         record_move_command,
     },
     state::{Command, State},
@@ -204,6 +204,12 @@ impl Leader {
             let (intent, tag) = store.with(|state| (state.intent(), state.tag(&ObjectKey::Cluster)));
             let stored = intent.fields.cluster.address_moves.get(&address);
             if stored.cloned().unwrap_or_default() != *before {
+                return Ok(());
+            }
+
+            // All addresses plan from the same intent, so two of them may have chosen the same free node.
+            let rivals = Rivals::of(&intent.fields.cluster, address);
+            if after.chosen.is_some_and(|node| rivals.occupant(node).is_some()) {
                 return Ok(());
             }
 

@@ -156,6 +156,7 @@ fn change_fields(intent: &Intent, change: impl FnOnce(&mut ClusterFields)) -> Co
     let before = &*intent.fields.cluster;
     let mut after = before.clone();
     change(&mut after);
+    moved::restart_separated(before, &mut after);
     Command::SetFields {
         patch: ObjectPatch::Cluster(Patch::between(before, &after)),
         command: None,

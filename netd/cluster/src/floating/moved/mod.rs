@@ -8,12 +8,14 @@
 //! | `check` | the leader | admits the job |
 //! | `situation` | the leader | reduces the intent and the facts to what the plan needs |
 //! | `plan` | the leader | chooses the holder, and when a run starts and ends |
+//! | `rivals` | the leader | keeps translated addresses on different nodes |
 //! | `run` | the leader | makes the service of a run |
 //! | `node` | every node | says whether the node has the address, and what it gossips |
 
 mod check;
 mod node;
 mod plan;
+mod rivals;
 mod run;
 mod situation;
 #[cfg(test)]
@@ -24,6 +26,8 @@ pub use check::check_release;
 pub use node::{NodePart, should_have};
 pub(super) use plan::restarted;
 pub use plan::{MovePlanner, MoveStep, RunEnd, after_failure, after_success};
+pub use rivals::Rivals;
+pub(super) use rivals::restart_separated;
 pub use run::{RunFailure, run_spec};
 pub use situation::Situation;
 

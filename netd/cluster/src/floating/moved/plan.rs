@@ -214,6 +214,7 @@ fn find_trouble(situation: &Situation) -> Option<Trouble> {
         Fitness::Unable => Some(Trouble::Unable),
         Fitness::Stopped => Some(Trouble::Stopped),
         Fitness::Leaving => Some(Trouble::Leaving),
+        Fitness::Fit | Fitness::KeepsOnly if situation.shares_node => Some(Trouble::Leaving),
         Fitness::Fit | Fitness::KeepsOnly if !chosen.is_prepared => Some(Trouble::Unprepared),
         Fitness::Fit | Fitness::KeepsOnly => standbys(situation)
             .any(|standby| outdoes(standby, chosen))
@@ -272,6 +273,11 @@ fn judge_run(situation: &Situation, run: &OpenRun, age: Duration) -> Option<RunE
 fn start_run(situation: &Situation) -> Option<MoveStep> {
     let chosen = situation.chosen()?;
     if !chosen.is_prepared || chosen.fitness == Fitness::Dead {
+        return None;
+    }
+
+    // The run would take the node from the other address.
+    if situation.shares_node {
         return None;
     }
 

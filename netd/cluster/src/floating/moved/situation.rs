@@ -10,7 +10,7 @@ use model::{
     reasons::{AddressPenalty, v0_4},
 };
 
-use super::run::eligible_managers;
+use super::{Rivals, run::eligible_managers};
 use crate::{
     address_runs::{purpose, run_name},
     floating::Eligibility,
@@ -30,7 +30,7 @@ const MANAGERS_THAT_SURVIVE_A_DEATH: usize = 3;
 pub(super) enum Fitness {
     /// It may take the address.
     Fit,
-    /// It may keep the address, but not take it. It is paused, or the leader has no clear verdict on it.
+    /// It may keep the address, but not take it. It is paused, has a rival address, or the leader has no clear verdict on it.
     KeepsOnly,
     /// It works, but is drained, outside the constraints, or has been asked to hand the address over.
     Leaving,
@@ -83,6 +83,8 @@ pub struct Situation {
     /// Some living node has not said yet whether it could hold the address.
     pub(super) awaits_reports: bool,
     pub(super) run: Option<OpenRun>,
+    /// The same node is chosen for one of the [`Rivals`].
+    pub(super) shares_node: bool,
     /// An earlier run may not have ended yet.
     pub(super) is_fenced: bool,
     /// The managers that could run the job now, the best first. Empty while no run is needed.
@@ -111,10 +113,19 @@ impl Situation {
         let with_rows = rows.into_iter().map(|(id, row)| (id, Some(row)));
         let all = with_rows.chain(silent.iter().map(|id| (*id, None)));
 
+        let rivals = Rivals::of(cluster, address);
+        let mut nodes = observer.rate_nodes(all, eligibility);
+        for node in &mut nodes {
+            if node.fitness == Fitness::Fit && rivals.occupant(node.id).is_some() {
+                node.fitness = Fitness::KeepsOnly;
+            }
+        }
+
         let writers = intent.register().writers.get(&run_name(address));
         Some(Situation {
             timeout: Duration::from_millis(mover.timeout_ms),
-            nodes: observer.rate_nodes(all, eligibility),
+            nodes,
+            shares_node: !rivals.on_same_node().is_empty(),
             awaits_reports: silent.iter().any(|id| observer.health(*id) == NodeHealth::Ready),
             run: observer.find_run(address, mover),
             is_fenced: writers.is_some_and(|writers| !writers.fences.is_empty()),

@@ -13,7 +13,7 @@ use model::{
     reasons::Problem,
 };
 
-use super::eligibility::Eligibility;
+use super::{eligibility::Eligibility, moved::Rivals};
 use crate::{
     rows::Facts,
     view::holders::{address_rows, has_address, holder},
@@ -34,12 +34,14 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
     let eligibility = Eligibility::new(intent, spec);
     let holder = holder(intent, facts, address);
     let mover = intent.fields.cluster.address_movers.get(&address);
+    let rivals = Rivals::of(&intent.fields.cluster, address);
 
     let nodes = address_rows(facts, address).into_iter().filter_map(|(id, row)| {
         let health = facts.health.get(&id);
         let is_holder = holder == Some(id);
         let is_down = matches!(health, Some(NodeHealth::Down | NodeHealth::DaemonDown));
-        let is_excluded = is_down || !eligibility.may_take(id);
+        let rival = rivals.occupant(id);
+        let is_excluded = is_down || rival.is_some() || !eligibility.may_take(id);
         let violates_constraints = eligibility.availability(id).is_none();
 
         let state = if is_holder && violates_constraints {
@@ -59,7 +61,10 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
             hostname: intent.nodes.get(&id)?.hostname.clone(),
             mac: row.mac,
             state,
-            why: exclusion.map(str::to_owned).or_else(|| row.obstacle.clone()),
+            why: exclusion
+                .map(str::to_owned)
+                .or_else(|| rival.map(|rival| format!("it has the translated address {rival}")))
+                .or_else(|| row.obstacle.clone()),
         })
     });
 

@@ -9,6 +9,7 @@ use model::{
 
 use super::describe_vacancy;
 use crate::{
+    floating::moved::Rivals,
     rows::Facts,
     view::{egress, holders::address_rows, is_forwarding},
 };
@@ -40,6 +41,13 @@ pub(super) fn complete_view(intent: &Intent, facts: &Facts, mover: &AddressMover
 fn find_problem(intent: &Intent, view: &AddressView, mover: &AddressMover, progress: &MoveProgress) -> Option<String> {
     let address = view.address;
     let job = &mover.job;
+    if let Some(rival) = Rivals::of(&intent.fields.cluster, address).on_same_node().first() {
+        let problem = Problem::new(
+            format!("the address {address} shares its node with {rival}, and a provider translates only one to a host"),
+            "add a node that may hold one of them, or widen their constraints",
+        );
+        return Some(problem.to_string());
+    }
     if let Some(target) = view.moving_to()
         && let Some(failure) = &progress.failure
     {

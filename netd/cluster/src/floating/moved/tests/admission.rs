@@ -25,7 +25,7 @@ use crate::{
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 7));
 
 /// The manager h1, the worker h2, and the job `mover`.
-fn cluster() -> (Intent, Facts) {
+pub(super) fn cluster() -> (Intent, Facts) {
     let (mut intent, facts) = members(&["192.0.2.1", "192.0.2.2"]);
     intent.fields.cluster.format = Some(Release(0, 5));
     intent.nodes.get_mut(&NodeId(1)).unwrap().role = Role::Manager;
@@ -42,11 +42,11 @@ fn put_service(intent: &mut Intent, name: &str, mut spec: Value) {
     intent.services.insert(name.parse().unwrap(), service);
 }
 
-fn mover() -> AddressMover {
+pub(super) fn mover() -> AddressMover {
     AddressMover::new("mover".parse().unwrap())
 }
 
-fn apply(intent: &mut Intent, build: impl FnOnce(&Intent) -> Result<Command, model::ApiError>) {
+pub(super) fn apply(intent: &mut Intent, build: impl FnOnce(&Intent) -> Result<Command, model::ApiError>) {
     let Command::SetFields { patch, .. } = build(intent).unwrap() else {
         panic!("the command sets no fields");
     };
@@ -59,7 +59,7 @@ fn add(intent: &mut Intent) {
     });
 }
 
-fn report_serving(facts: &mut Facts, id: u64) {
+pub(super) fn report_serving(facts: &mut Facts, address: IpAddr, id: u64) {
     let part = NodePart {
         mac: None,
         own: format!("192.0.2.{id}").parse().unwrap(),
@@ -70,7 +70,7 @@ fn report_serving(facts: &mut Facts, id: u64) {
     };
     let row = Row {
         owner: NodeId(id),
-        key: RowKey::Address(ADDRESS),
+        key: RowKey::Address(address),
         version: 2,
         body: RowBody::Address(part.row()),
     };
@@ -78,7 +78,7 @@ fn report_serving(facts: &mut Facts, id: u64) {
         .rows
         .get_mut(&NodeId(id))
         .unwrap()
-        .insert(RowKey::Address(ADDRESS), row.into());
+        .insert(RowKey::Address(address), row.into());
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_request_without_a_job_keeps_it_and_a_removal_leaves_nothing() {
 fn a_run_is_bound_to_one_manager_and_knows_the_holder() {
     let (mut intent, mut facts) = cluster();
     add(&mut intent);
-    report_serving(&mut facts, 2);
+    report_serving(&mut facts, ADDRESS, 2);
     let labels = &mut intent.nodes.get_mut(&NodeId(2)).unwrap().labels;
     labels.insert("aws.instance-id".into(), "i-{{1}}".into());
 
@@ -216,8 +216,8 @@ fn every_address_has_a_name_for_its_runs() {
 fn the_holder_is_the_living_node_for_which_the_job_has_succeeded() {
     let (mut intent, mut facts) = cluster();
     add(&mut intent);
-    report_serving(&mut facts, 1);
-    report_serving(&mut facts, 2);
+    report_serving(&mut facts, ADDRESS, 1);
+    report_serving(&mut facts, ADDRESS, 2);
     assert_eq!(holder(&intent, &facts, ADDRESS), None);
 
     let progress = intent.fields.cluster.address_moves.entry(ADDRESS).or_default();
@@ -240,8 +240,8 @@ fn a_new_holder_changes_the_ways_out_although_no_endpoint_has_changed() {
     intent.fields.cluster.address_moves.entry(ADDRESS).or_default().holder = Some(NodeId(2));
 
     let mut now = before.clone();
-    report_serving(&mut now, 1);
+    report_serving(&mut now, ADDRESS, 1);
     assert!(!clients_may_differ((&intent, &before), (&intent, &now)));
-    report_serving(&mut now, 2);
+    report_serving(&mut now, ADDRESS, 2);
     assert!(clients_may_differ((&intent, &before), (&intent, &now)));
 }
