@@ -154,6 +154,9 @@ field_set! {
         #[since(0, 6)]
         #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
         pub paused_quarantines: BTreeMap<Name, Vec<(NodeId, u64)>>,
+        /// The setting `acme-dns-wait`, ms.
+        #[since(0, 6)]
+        pub acme_dns_wait_ms: Option<u64>,
     }
 }
 

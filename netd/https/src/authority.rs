@@ -37,6 +37,8 @@ pub(crate) struct DnsProvider {
     pub(crate) image: String,
     /// The resolvers through which lego finds the zone and waits for its record. Empty means the host's.
     pub(crate) resolvers: Vec<String>,
+    /// How long lego waits for its record. With `None`, it asks the zone's name servers until all have the record.
+    pub(crate) wait_ms: Option<u64>,
     /// A provider may need none, if it takes the credentials of the host's role in a cloud.
     pub(crate) secret: Option<UserSecret>,
 }
@@ -56,6 +58,7 @@ impl Authority {
             code,
             image: fields.acme_dns_image.as_deref().unwrap_or(DEFAULT_DNS_IMAGE).to_owned(),
             resolvers: fields.acme_dns_resolvers.clone(),
+            wait_ms: fields.acme_dns_wait_ms,
             secret: UserSecret::read(secrets, fields.acme_dns_secret.as_deref()),
         });
 
@@ -91,6 +94,9 @@ impl Authority {
         let dns = self.dns.as_ref().filter(|_| challenge == AcmeChallenge::Dns);
         if let Some(dns) = dns {
             digest.update(format!("\n{} {} {}\n", dns.code, dns.image, dns.resolvers.join(",")).as_bytes());
+            if let Some(wait_ms) = dns.wait_ms {
+                digest.update(&wait_ms.to_be_bytes());
+            }
         }
         for secret in self.eab_secret.iter().chain(dns.and_then(|dns| dns.secret.as_ref())) {
             digest.update(secret.name.as_bytes());

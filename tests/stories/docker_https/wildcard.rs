@@ -23,6 +23,7 @@ fn credentials(lab: &Lab, tsig_secret: &str, pause: u32) -> Result<String> {
         "DNSUPDATE_TSIG_KEY=lab \\".to_owned(),
         "DNSUPDATE_TSIG_ALGORITHM='hmac-sha256.'".to_owned(),
         format!("DNSUPDATE_TSIG_SECRET=\"{tsig_secret}\" # from keymgr"),
+        "LEGO_DISABLE_CNAME_SUPPORT=true".to_owned(),
         format!("DNSUPDATE_POLLING_INTERVAL={pause}"),
     ];
     Ok(lines.join("\r\n"))
@@ -60,7 +61,16 @@ fn wrong_settings_are_explained(lab: &Lab, n1: &Host) -> Result<()> {
     // This provider has its token in a URL, which lego prints when the request fails.
     let endpoint = format!("HTTPREQ_ENDPOINT=http://{}/hunter2", lab.client()?.at(9));
     use_provider(n1, "httpreq", "in-url", &endpoint)?;
-    refused(n1, PUBLISH, &["lego says", "$HTTPREQ_ENDPOINT/present", "refused"])?;
+    refused(
+        n1,
+        PUBLISH,
+        &[
+            "lego says",
+            "$HTTPREQ_ENDPOINT/present",
+            "refused",
+            "CNAME to balancer.test",
+        ],
+    )?;
 
     let changed_at = unix_secs();
     use_provider(n1, "rfc2136", "wrong", &credentials(lab, "d3Jvbmcta2V5", 1)?)?;
@@ -122,7 +132,7 @@ fn the_real_lego_gets_and_renews_a_wildcard_through_an_election() {
         let n1 = lab.host("n1")?;
         let client = lab.client()?;
         // No name has an address here, so the CA can reach the cluster by none.
-        start_knot(lab, "")?;
+        start_knot(lab, "*.apps CNAME balancer")?;
         let options = PebbleOptions {
             requires_binding: true,
             asks_knot: true,
@@ -145,6 +155,11 @@ fn the_real_lego_gets_and_renews_a_wildcard_through_an_election() {
         expect_answer(lab, &pebble.root, "https://b.apps.test", "b.apps.test")?;
         ensure!(pebble.counts() == counts, "the wildcard covers this name");
 
+        // The managers can no longer ask the zone's name server.
+        for node in lab.nodes() {
+            set_names(node, &format!("{} ns.test", node.v4()))?;
+        }
+        ok(n1, "cluster update acme-dns-wait=1s")?;
         use_provider(n1, "rfc2136", "fast", &credentials(lab, TSIG_SECRET, 1)?)?;
         ok(n1, "service publish web https://private.test --challenge dns")?;
         expect_answer(lab, &pebble.root, "https://private.test", "private.test")?;
@@ -153,7 +168,10 @@ fn the_real_lego_gets_and_renews_a_wildcard_through_an_election() {
         expect_renewal(n1, &pebble, WILDCARD, PUBLISH)?;
         expect_no_leftovers(lab)?;
         let records = client.sh(&format!("dig +short @{} TXT _acme-challenge.apps.test", client.v4()))?;
-        ensure!(records.ok()?.stdout.trim().is_empty(), "lego has left its record");
+        ensure!(
+            records.ok()?.stdout.trim() == "balancer.test.",
+            "lego has left its record"
+        );
         Ok(())
     });
 }

@@ -190,7 +190,7 @@ pub(super) fn set_route_fields(host: &Host) -> anyhow::Result<()> {
     host.netctl(
         "cluster update trusted-proxies=192.0.2.0/24 site-update-order=start-first acme-dns-provider=rfc2136 \
          acme-dns-secret=dns acme-dns-image=lego:7 acme-dns-resolvers=192.0.2.53:53 acme-eab-secret=account \
-         https-access-log=off",
+         https-access-log=off acme-dns-wait=2m",
     )?
     .ok()?;
 

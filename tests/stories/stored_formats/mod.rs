@@ -163,6 +163,7 @@ fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
         "the rollback is lost: {spec:?}"
     );
     wait_for_stored_intent(host, r#""strict_protection":true"#)?;
+    wait_for_stored_intent(host, r#""acme_dns_wait_ms":120000"#)?;
     wait_for_stored_intent(host, r#""access_log_off":true"#)
 }
 

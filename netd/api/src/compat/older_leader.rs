@@ -25,7 +25,7 @@ const SETTINGS_OF_0_5: [&str; 8] = [
     "acme-dns-resolvers",
     "acme-eab-secret",
 ];
-const SETTINGS_OF_0_6: [&str; 2] = ["protection", "https-access-log"];
+const SETTINGS_OF_0_6: [&str; 3] = ["protection", "https-access-log", "acme-dns-wait"];
 
 /// Fails if `req` uses a feature that the leader's release lacks.
 pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiError> {

@@ -11,6 +11,7 @@ use model::{
     https::{DEFAULT_CONSTRAINT, DEFAULT_DIRECTORY, DEFAULT_DNS_IMAGE, DEFAULT_IMAGE, DEFAULT_IMAGE_BEFORE_0_5},
     spec::VolumePolicy,
     text::unquoted,
+    units::{parse_time, show_time},
 };
 
 use super::dns_resolvers;
@@ -19,6 +20,8 @@ use crate::placement::constraint::Constraint;
 
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 const MAX_WORD_BYTES: usize = 512;
+/// `netctl service publish` waits a little longer than the upper limit for a DNS challenge.
+const DNS_WAIT_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=600_000;
 
 pub(super) struct Setting {
     pub(super) key: &'static str,
@@ -298,6 +301,25 @@ pub(super) const TABLE: &[Setting] = &[
         },
         show: |fields| Some(dns_resolvers::show(&fields.acme_dns_resolvers)),
         check: |_, _| Ok(()),
+    },
+    Setting {
+        key: "acme-dns-wait",
+        range: "1s to 10m, or auto",
+        default: "auto",
+        example: "2m",
+        help: "how long lego waits for its record to spread; with auto it asks the zone's name servers",
+        set: |fields, value| {
+            fields.acme_dns_wait_ms = match parse_word(value, "auto", |_| true)? {
+                Some(time) => Some(parse_time(&time).filter(|ms| DNS_WAIT_RANGE_MS.contains(ms))?),
+                None => None,
+            };
+            Some(())
+        },
+        show: |fields| Some(fields.acme_dns_wait_ms.map_or_else(|| "auto".to_owned(), show_time)),
+        check: |fields, intent| match fields.acme_dns_wait_ms {
+            Some(_) => crate::upgrade::require(intent, Release(0, 6), "the setting acme-dns-wait"),
+            None => Ok(()),
+        },
     },
     Setting {
         key: "https-access-log",

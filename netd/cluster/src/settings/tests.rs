@@ -34,6 +34,10 @@ fn settings_are_read_as_people_type_them() {
         ),
         ("acme-dns-resolvers", "", Some("system")),
         ("acme-dns-resolvers", "192.0.2.1:0", None),
+        ("acme-dns-wait", "120", Some("2m")),
+        ("acme-dns-wait", "Auto", Some("auto")),
+        ("acme-dns-wait", "0s", None),
+        ("acme-dns-wait", "11m", None),
         ("acme-directory", "http://ca.test/dir", None),
         (
             "acme-ca",
@@ -78,6 +82,9 @@ fn a_value_must_fit_the_cluster() {
         ("encryption", "on", true),
         ("encryption-port", "4789", false),
         ("node-grace", "20s", true),
+        // The upgrade of this cluster is not finished.
+        ("acme-dns-wait", "2m", false),
+        ("acme-dns-wait", "auto", true),
     ] {
         assert_eq!(
             parse(key, value).unwrap().command(&intent).is_ok(),

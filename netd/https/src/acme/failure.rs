@@ -227,7 +227,9 @@ pub(crate) fn advice_for_problem(kind: &str) -> &'static str {
         }
         "caa" => "let the domain's CAA record allow this CA",
         "rejectedIdentifier" => "use a public name, or a certificate of your own",
-        "rateLimited" => "netd keeps trying, and waits longer each time",
+        "rateLimited" => {
+            "netd keeps trying, and waits longer each time; if one domain has many names, publish its wildcard, whose certificate serves them all"
+        }
         "invalidContact" | "unsupportedContact" => "netctl cluster update acme-email=ADDRESS",
         "externalAccountRequired" => "netctl cluster update acme-eab-secret=SECRET",
         _ => "",
@@ -263,7 +265,7 @@ mod tests {
             (Method::GET, 503, "", Some(5), Some(5), false, "its own"),
             (Method::GET, 503, "rateLimited", Some(600), None, false, "its own"),
             (Method::GET, 404, "", None, None, false, "acme-directory"),
-            (Method::POST, 429, "rateLimited", None, None, false, "keeps trying"),
+            (Method::POST, 429, "rateLimited", None, None, false, "wildcard"),
             (Method::POST, 403, "caa", None, None, true, "CAA"),
         ] {
             let error = error(method, status, kind, retry_after);

@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 
 use hyper::Uri;
 use model::{ApiError, Code, Name, ServiceSpec};
-pub use output::{explain_failure, read_certificate};
+pub use output::{explain_failure, explain_timeout, read_certificate};
 use serde_json::json;
 
 use crate::{
@@ -37,6 +37,10 @@ const ACCOUNT_NAME: &str = "netd@netd.invalid";
 /// their variable contains one of [`SECRET_WORDS`].
 const MIN_MASKED_BYTES: usize = 6;
 const SECRET_WORDS: [&str; 4] = ["KEY", "PASS", "SECRET", "TOKEN"];
+/// How long the CA may take to sign. lego's default of 30 s is too short for some CAs. It polls 60 times in this span.
+const ISSUANCE_TIMEOUT_SECS: u32 = 600;
+/// Route 53 is global, but AWS's library insists on a region. It prefers the user's `AWS_REGION` to this variable.
+const EXPORT_DEFAULT_REGION: &str = "export AWS_DEFAULT_REGION=\"${AWS_DEFAULT_REGION:-us-east-1}\"\n";
 
 /// Returns the name of the job that gets the certificate for `key`. By it, a new leader finds its predecessor's job.
 pub fn job_name(key: &str) -> Name {
@@ -99,7 +103,7 @@ impl DnsOrder<'_> {
             "registration": {"body": {"status": "valid"}, "uri": self.account_url},
         });
 
-        let mut env = export_lines(&variables);
+        let mut env = provider_environment(&self.provider()?.code, &variables);
         let mut files = vec![
             ("mask.awk".to_owned(), include_str!("mask.awk").to_owned()),
             ("masks".to_owned(), mask_lines(&variables)),
@@ -135,9 +139,11 @@ impl DnsOrder<'_> {
             // lego insists on this flag if the CA requires a binding, even for an account that is bound already.
             "--eab".to_owned(),
             "--csr=request.csr".to_owned(),
+            format!("--cert.timeout={ISSUANCE_TIMEOUT_SECS}"),
             format!("--dns={}", dns.code),
         ];
         arguments.extend(dns.resolvers.iter().map(|address| format!("--dns.resolvers={address}")));
+        arguments.extend(dns.wait_ms.map(|wait_ms| format!("--dns.propagation-wait={wait_ms}ms")));
 
         // Only `renew` tells the CA which certificate is replaced. With negative days, it renews in any case.
         let verb: &[&str] = match self.replaced {
@@ -170,6 +176,12 @@ pub(crate) fn missing_provider(name: &str) -> ApiError {
         format!("a certificate for {kind}{name} needs a DNS challenge, and the cluster has no DNS provider"),
         "netctl cluster update acme-dns-provider=PROVIDER acme-dns-secret=SECRET",
     )
+}
+
+/// Returns shell commands that export the user's variables, and the defaults that the provider `code` needs.
+fn provider_environment(code: &str, variables: &Variables) -> String {
+    let defaults = if code == "route53" { EXPORT_DEFAULT_REGION } else { "" };
+    export_lines(variables) + defaults
 }
 
 /// Returns shell commands that export the variables. Within single quotes, a shell interprets nothing.

@@ -6,6 +6,9 @@ use std::{
 use super::*;
 use crate::{acme::generate_certificate_key, authority::UserSecret, certificate::tests::certificate};
 
+const CNAME: &str =
+    "2026/01/02 03:04:05 [INFO] Found CNAME entry for \"_acme-challenge.a.test.\": \"lb.cloud.example.\"\n";
+
 #[test]
 fn the_job_gets_no_key_of_a_certificate_and_its_specification_no_secret() {
     let dns = DnsProvider {
@@ -13,6 +16,7 @@ fn the_job_gets_no_key_of_a_certificate_and_its_specification_no_secret() {
             name: "dns".into(),
             content: Some(b"API_TOKEN=hunter2".to_vec()),
         }),
+        wait_ms: Some(90_000),
         ..DnsProvider::default()
     };
     let authority = Authority {
@@ -31,6 +35,10 @@ fn the_job_gets_no_key_of_a_certificate_and_its_specification_no_secret() {
 
     let spec = serde_json::to_string(&order.container("/input").unwrap()).unwrap();
     assert!(!spec.contains("hunter2") && !spec.contains("PRIVATE"), "{spec}");
+    assert!(
+        spec.contains("--cert.timeout=600") && spec.contains("--dns.propagation-wait=90000ms"),
+        "{spec}"
+    );
 
     let input = order.input().unwrap();
     let mut with_keys = Vec::new();
@@ -93,11 +101,53 @@ fn a_failure_has_the_reason_of_lego_and_a_hint() {
             "lego says: unrecognized DNS provider: cloud;",
             "lego dnshelp",
         ),
+        (
+            format!("{CNAME}{obtain}[*.a.test] acme: error presenting token: dnsupdate: failed to insert"),
+            "lego says: acme: error presenting token",
+            "CNAME to lb.cloud.example; if the TXT record does not belong there, add LEGO_DISABLE_CNAME_SUPPORT=true",
+        ),
+        (
+            format!(
+                "{obtain}[*.a.test] propagation: time limit exceeded: last error: \
+                 authoritative nameservers: DNS call error: read udp"
+            ),
+            "lego says: propagation",
+            "acme-dns-wait=2m",
+        ),
+        (
+            format!("{obtain}*.a.test: certificate: time limit exceeded"),
+            "lego says",
+            "the CA is slow",
+        ),
         ("lego: line 0: lego: not found".into(), "lego says", "acme-dns-image"),
         (String::new(), "lego has failed: killed", "acme-dns-image"),
     ] {
         let failure = explain_failure(&Vec::from_iter(stderr.lines().map(str::to_owned)), "killed");
         assert!(failure.why.starts_with(start), "{failure:?}");
         assert!(model::hint::split(&failure.why).1.contains(hint), "{failure:?}");
+    }
+}
+
+#[test]
+fn a_job_that_sleeps_at_a_rate_limit_has_the_reason_of_the_ca() {
+    let refusal = "2026/01/02 03:04:05 [WARN] retry: acme: error: 429 :: urn:ietf:params:acme:error:rateLimited :: \
+                   too many certificates";
+    let failure = explain_timeout(&[CNAME.into(), refusal.into()], "lego's job has not ended");
+    let (reason, hint) = model::hint::split(&failure.why);
+    assert!(reason.ends_with("too many certificates"), "{reason}");
+    assert!(hint.contains("wildcard") && !hint.contains("CNAME"), "{hint}");
+}
+
+#[test]
+fn route_53_gets_a_region_unless_the_user_names_one() {
+    for (code, given, region) in [
+        ("route53", None, "us-east-1"),
+        ("route53", Some("cn-north-1"), "cn-north-1"),
+        ("rfc2136", None, ""),
+    ] {
+        let variables = Variables::from_iter(given.map(|region| ("AWS_DEFAULT_REGION".to_owned(), region.to_owned())));
+        let script = provider_environment(code, &variables) + "printf %s \"$AWS_DEFAULT_REGION\"";
+        let output = Command::new("sh").env_clear().args(["-c", &script]).output().unwrap();
+        assert_eq!(output.stdout, region.as_bytes());
     }
 }

@@ -142,9 +142,10 @@ impl Orderer {
             self.start_lego(&job_name, &key, &record).await?;
         }
 
-        let output = job::wait(&self.member, &self.manager, &job_name, LEGO_DEADLINES)
-            .await
-            .map_err(explain_job_error)?;
+        let output = match job::wait(&self.member, &self.manager, &job_name, LEGO_DEADLINES).await {
+            Ok(output) => output,
+            Err(error) => return Err(self.explain_job_error(&job_name, error).await.into()),
+        };
         for line in &output.stderr {
             tracing::debug!("lego for {}: {line}", self.name);
         }
@@ -152,6 +153,18 @@ impl Orderer {
             return Err(lego::explain_failure(&output.stderr, &output.message).into());
         }
         Ok(lego::read_certificate(&output.stdout, &self.name, &key)?)
+    }
+
+    async fn explain_job_error(&self, job_name: &Name, error: JobError) -> OrderFailure {
+        let account = format!("lego's job {error}");
+        match error {
+            JobError::NotStarted(_) => OrderFailure::new(&account, LEGO_START_ADVICE),
+            JobError::Removed | JobError::OutputLost(_) => OrderFailure::new(&account, "netd keeps trying"),
+            JobError::TimedOut(_) => {
+                let (_, lines) = job::report(&self.member, &self.manager, job_name).await;
+                lego::explain_timeout(&Vec::from_iter(lines.into_iter().map(|line| line.line)), &account)
+            }
+        }
     }
 
     async fn start_lego(&self, job_name: &Name, key: &str, record: &OrderRecord) -> Result<(), OrderFailure> {
@@ -204,13 +217,4 @@ impl Orderer {
     async fn update(&self, change: impl FnOnce(&mut OrderRecord)) -> Result<OrderRecord, ApiError> {
         update_record(&self.manager, &self.name, change).await
     }
-}
-
-fn explain_job_error(error: JobError) -> OrderFailure {
-    let advice = match error {
-        JobError::NotStarted(_) => LEGO_START_ADVICE,
-        JobError::TimedOut(_) => "if the managers see a private copy of the name's zone, set acme-dns-resolvers",
-        JobError::Removed | JobError::OutputLost(_) => "netd keeps trying",
-    };
-    OrderFailure::new(&format!("lego's job {error}"), advice)
 }
