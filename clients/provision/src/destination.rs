@@ -47,9 +47,45 @@ impl fmt::Display for Destination {
     }
 }
 
+/// The hosts in one argument, which may come from `$(cat hosts.txt)`.
+///
+/// A shell does not split at the carriage returns of a file from Windows, and keeps its byte order mark. So an empty
+/// line becomes an argument without a host.
+#[derive(Debug, Clone)]
+pub(crate) struct HostArgument(pub(crate) Vec<Destination>);
+
+impl FromStr for HostArgument {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text.is_empty() {
+            return Err("the host is empty");
+        }
+        let lines = text.split(['\r', '\n', '\u{feff}']).map(str::trim);
+        let hosts = lines.filter(|line| !line.is_empty()).map(str::parse);
+        hosts.collect::<Result<_, _>>().map(HostArgument)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_argument_may_have_the_marks_of_a_file_from_windows() {
+        for (text, hosts) in [
+            ("\u{feff}root@n2\r", Some("root@n2")),
+            ("\r", Some("")),
+            ("n2 \r\n\r\nn3:22\r", Some("n2 n3:22")),
+            ("", None),
+            ("\u{feff}-v", None),
+            ("#n2\r", None),
+        ] {
+            let parsed = text.parse::<HostArgument>().ok();
+            let found = parsed.map(|hosts| Vec::from_iter(hosts.0.iter().map(Destination::to_string)).join(" "));
+            assert_eq!(found.as_deref(), hosts, "{text:?}");
+        }
+    }
 
     #[test]
     fn a_destination_is_never_an_option_or_a_command() {

@@ -4,13 +4,16 @@ use std::net::{IpAddr, SocketAddr};
 
 use model::{ApiError, Code};
 
-use crate::{destination::Destination, package::Package};
+use crate::{
+    destination::{Destination, HostArgument},
+    package::Package,
+};
 
 #[derive(Debug, Default, clap::Args)]
 pub struct Options {
     /// Hosts to log in to with ssh. A user other than root needs sudo.
     #[arg(required = true, value_name = "[USER@]HOST[:PORT]")]
-    pub(crate) hosts: Vec<Destination>,
+    pub(crate) hosts: Vec<HostArgument>,
     /// Make the hosts managers.
     #[arg(long)]
     pub(crate) manager: bool,
@@ -41,6 +44,10 @@ pub struct Options {
 }
 
 impl Options {
+    pub(crate) fn destinations(&self) -> Vec<&Destination> {
+        self.hosts.iter().flat_map(|argument| &argument.0).collect()
+    }
+
     /// Lists the flags that take a value and are passed on, each with the user's value if there is one.
     pub(crate) fn join_values(&self) -> [(&'static str, Option<String>); 4] {
         [
@@ -67,15 +74,26 @@ impl Options {
 
     /// Refuses one address for several hosts, and packages that cannot be read.
     pub(crate) fn check(&self) -> Result<(), ApiError> {
+        if !self.hosts.is_empty() && self.destinations().is_empty() {
+            return Err(ApiError::new(
+                Code::Invalid,
+                "the list of hosts has only empty lines",
+                "name each host as [USER@]HOST[:PORT]",
+            ));
+        }
+
         for (flag, value) in self.join_values() {
             let value = value.unwrap_or_default();
             let address = value
                 .parse()
                 .or_else(|_| value.parse().map(|socket: SocketAddr| socket.ip()));
-            if self.hosts.len() > 1 && address.is_ok_and(|ip: IpAddr| !ip.is_unspecified()) {
+            if self.destinations().len() > 1 && address.is_ok_and(|ip: IpAddr| !ip.is_unspecified()) {
                 return Err(ApiError::new(
                     Code::Invalid,
-                    format!("{flag} {value} fits only one of the {} hosts", self.hosts.len()),
+                    format!(
+                        "{flag} {value} fits only one of the {} hosts",
+                        self.destinations().len()
+                    ),
                     "name a device, such as eth1, or add the hosts one by one",
                 ));
             }

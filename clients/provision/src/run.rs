@@ -53,7 +53,7 @@ impl<'a> Run<'a> {
 
         let mut hosts = Vec::new();
         let mut shells = BTreeMap::new();
-        for destination in &options.hosts {
+        for destination in options.destinations() {
             user.progress(&format!("{destination}: log in ..."));
             let observed = match observe_as_root(destination, options, user).await {
                 Ok((shell, host)) => {

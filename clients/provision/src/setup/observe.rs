@@ -30,7 +30,7 @@ pub(super) async fn observe(
 
     if observed.first_host.is_member() {
         let cluster = Cluster::observe(client).await?;
-        if !options.hosts.is_empty() {
+        if !options.destinations().is_empty() {
             cluster.check_reachable()?;
         }
         let addresses: Vec<AddressView> = client.get("/v1/addresses").await?;
@@ -43,7 +43,7 @@ pub(super) async fn observe(
     }
 
     let mut shells = vec![Some(first_shell)];
-    for destination in &options.hosts {
+    for destination in options.destinations() {
         user.progress(&format!("{destination}: log in ..."));
         let (shell, host) = match observe_as_root(destination, options, user).await {
             // Users list all their hosts, including the one that they are on.

@@ -9,7 +9,11 @@ use ::cluster::settings::SettingsChange;
 use model::{ApiError, Code, fields::ClusterFields};
 use netd_doctor::safety::ENCRYPTION;
 
-use crate::{destination::Destination, options::Options, package::Package};
+use crate::{
+    destination::{Destination, HostArgument},
+    options::Options,
+    package::Package,
+};
 
 pub(super) const EMAIL_KEY: &str = "acme-email";
 pub(super) const DATA_PATH_PORT_KEY: &str = "data-path-port";
@@ -18,7 +22,7 @@ pub(super) const DATA_PATH_PORT_KEY: &str = "data-path-port";
 pub struct SetupOptions {
     /// Further hosts, to log in to with ssh. A user other than root needs sudo.
     #[arg(value_name = "[USER@]HOST[:PORT]")]
-    pub(super) hosts: Vec<Destination>,
+    pub(super) hosts: Vec<HostArgument>,
     /// Your contact at Let's Encrypt, which HTTPS needs. With it you accept their terms.
     #[arg(long, value_name = "ADDRESS", value_parser = parse_email)]
     pub(super) email: Option<String>,
@@ -121,6 +125,10 @@ impl Request<'_> {
 }
 
 impl SetupOptions {
+    pub(super) fn destinations(&self) -> Vec<&Destination> {
+        self.hosts.iter().flat_map(|argument| &argument.0).collect()
+    }
+
     fn settings_of_flags(&self) -> BTreeMap<String, String> {
         let mut settings = BTreeMap::new();
         if let Some(email) = &self.email {
@@ -171,7 +179,7 @@ impl SetupOptions {
     fn check(&self) -> Result<(), ApiError> {
         for value in [&self.advertise_addr, &self.listen_addr].into_iter().flatten() {
             let is_loopback = value == "lo" || literal_address(value).is_some_and(|ip| ip.is_loopback());
-            if is_loopback && !self.hosts.is_empty() {
+            if is_loopback && !self.destinations().is_empty() {
                 return Err(ApiError::new(
                     Code::Invalid,
                     format!("other hosts cannot reach this one at {value}"),
