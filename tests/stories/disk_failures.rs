@@ -21,6 +21,10 @@ fn a_full_disk_is_told_and_recovers_and_a_failing_one_ends_the_daemon() {
         n1.sh(&format!("mount -t tmpfs -o size=24m none {raft}"))?.ok()?;
         n1.start_netd()?;
         n1.init_cluster()?;
+        eventually("a warning before any write fails", SETTLED, || {
+            let screen = n1.netctl("status")?.ok()?.stdout;
+            Ok(screen.contains(&format!("warning: n1: the disk of {raft} is full")))
+        })?;
         n1.netctl("network create kept")?.ok()?;
         n1.start_runner()?;
         n1.netctl("network create small --subnet 10.81.0.0/29")?.ok()?;

@@ -294,6 +294,7 @@ pub(crate) fn convergence() -> Convergence {
         datapath: String::new(),
         still_serves: false,
         missing_guards: Vec::new(),
+        disk_warning: None,
     };
     Convergence {
         revision: 42,

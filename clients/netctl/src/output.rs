@@ -8,6 +8,7 @@
 //! and commands print through them. They cannot tell a foreign line break from netctl's own: pass foreign text
 //! through [`paint`], a [`Cell`] or [`escape::line`] first.
 
+mod closed_pipe;
 mod column_widths;
 
 use std::{
@@ -16,6 +17,7 @@ use std::{
 };
 
 use clap::ValueEnum;
+pub(crate) use closed_pipe::while_stdout_is_read;
 use console::Term;
 use model::{ApiError, Code, NodeId};
 use netd_util::escape;
@@ -109,13 +111,8 @@ pub(crate) fn json_line(answer: &impl Serialize) -> Result<String, ApiError> {
 /// Writes to standard output, with control characters escaped. A reader that went away (`netctl ... | head`) is no
 /// error.
 pub(crate) fn stdout(text: &str) -> Result<(), ApiError> {
-    stdout_if_open(text).map(drop)
-}
-
-/// Like [`stdout`], but returns `false` if the reader has closed the pipe.
-pub(crate) fn stdout_if_open(text: &str) -> Result<bool, ApiError> {
     let is_own_color = |code: &str| [GREEN, YELLOW, RED, RESET].contains(&code) && io::stdout().is_terminal();
-    write_stdout(&escape::lines_with_colors(text, is_own_color))
+    stdout_unescaped(&escape::lines_with_colors(text, is_own_color))
 }
 
 /// Writes the user's own data, such as a stack file. A pipe or a file gets it unchanged, and a terminal escaped.
@@ -129,10 +126,6 @@ pub(crate) fn stdout_data(text: &str) -> Result<(), ApiError> {
 
 /// Writes text with sequences for the terminal. The caller must have escaped all foreign text in it.
 pub(crate) fn stdout_unescaped(text: &str) -> Result<(), ApiError> {
-    write_stdout(text).map(drop)
-}
-
-fn write_stdout(text: &str) -> Result<bool, ApiError> {
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(e) if e.kind() != io::ErrorKind::BrokenPipe => Err(ApiError::new(
@@ -140,7 +133,7 @@ fn write_stdout(text: &str) -> Result<bool, ApiError> {
             format!("cannot write to standard output: {e}"),
             "df -h",
         )),
-        written => Ok(written.is_ok()),
+        _ => Ok(()),
     }
 }
 

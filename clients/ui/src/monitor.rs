@@ -84,7 +84,7 @@ impl Monitor {
             return Err(ApiError::new(
                 Code::NoCluster,
                 "this node is in no cluster",
-                "netctl cluster init",
+                "netctl setup",
             ));
         }
 

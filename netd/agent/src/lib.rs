@@ -143,6 +143,8 @@ pub struct Agent {
     pub to_manager: DispatcherClient,
     /// Why the last intent is not on disk.
     pub save_problem: watch::Sender<Option<String>>,
+    /// Set while the disk of the state directory or of the log is low on space.
+    pub disk_warning: watch::Sender<Option<String>>,
     /// The newest revision that this node may acknowledge: a restart would undo no narrowing of access up to it.
     pub durable_revision: watch::Sender<u64>,
     /// While this node leads: the nodes without a stream to it.
@@ -272,6 +274,7 @@ impl Agent {
             datapath,
             to_manager,
             save_problem: watch::Sender::new(None),
+            disk_warning: watch::Sender::new(None),
             durable_revision: watch::Sender::new(0),
             streamless: watch::Sender::default(),
             reported_problems: watch::Sender::default(),
@@ -301,6 +304,7 @@ impl Agent {
         self.spawn_with(encryption::follow_probes);
         self.spawn_with(|agent| async move { agent.datapath.wake_on_changes(&agent.view, &agent.endpoints).await });
         self.spawn_with(|agent| async move { node_report::send_reports(&agent).await });
+        self.spawn_with(|agent| async move { node_report::watch_disk_space(&agent).await });
         self.spawn_with(|agent| async move {
             agent
                 .names

@@ -21,6 +21,22 @@ const REPORT_DELAY: Duration = Duration::from_millis(5);
 const PAUSE_PER_TASK: Duration = Duration::from_micros(500);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
+const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Keeps [`Agent::disk_warning`] current. A quiet node writes nothing, so no failed write would reveal a full disk.
+pub(crate) async fn watch_disk_space(agent: &Agent) {
+    loop {
+        let dirs = [agent.config.node.state_dir.clone(), agent.config.log_dir()];
+        let measured = netd_sync::spawn_blocking(move || netd_config::disk_space::find_warning(&dirs)).await;
+        if let Ok(warning) = measured
+            && warning != *agent.disk_warning.borrow()
+        {
+            agent.disk_warning.send_replace(warning);
+        }
+        tokio::time::sleep(DISK_SPACE_INTERVAL).await;
+    }
+}
+
 /// Sends a report whenever one of its inputs changes. Every part of the agent contributes to it.
 pub(crate) async fn send_reports(agent: &Agent) {
     let mut reconciled = agent.datapath.status_changes();
@@ -32,6 +48,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
     let mut encryption_wait = agent.tasks.encryption_wait.subscribe();
     let mut sweep_problem = agent.endpoints.sweep_problem.subscribe();
     let mut save_problem = agent.save_problem.subscribe();
+    let mut disk_warning = agent.disk_warning.subscribe();
     let mut durable = agent.durable_revision.subscribe();
     let mut observed = agent.reported_problems.subscribe();
     let runners = agent.tasks.runners();
@@ -64,6 +81,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
         agent.to_manager.report(NodeReport {
             applied,
             problems,
+            disk_warning: disk_warning.borrow_and_update().clone(),
             reasons: TaskReasons::default(),
             tasks: report.current.clone(),
             past: report.past.clone(),
@@ -93,6 +111,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
             changed = dns_problems.changed() => changed,
             changed = sweep_problem.changed() => changed,
             changed = save_problem.changed() => changed,
+            changed = disk_warning.changed() => changed,
             changed = observed.changed() => changed,
             changed = addresses.changed() => changed,
             changed = reconciled.changed() => changed,

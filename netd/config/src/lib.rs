@@ -8,6 +8,7 @@
 mod access;
 mod address_name;
 mod atomic_file;
+pub mod disk_space;
 mod dns;
 pub mod failures;
 mod help;

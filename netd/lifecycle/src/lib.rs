@@ -107,7 +107,7 @@ fn no_cluster() -> ApiError {
     ApiError::new(
         Code::NoCluster,
         "this node is in no cluster",
-        "netctl cluster init\nnetctl cluster join TOKEN ADDR",
+        "netctl setup\nnetctl cluster join TOKEN ADDR",
     )
 }
 

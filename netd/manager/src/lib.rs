@@ -432,6 +432,7 @@ impl Manager {
                     living,
                     still_serves: false,
                     missing_guards: Vec::new(),
+                    disk_warning: report.and_then(|received| received.report.disk_warning.clone()),
                     applied: report.map_or(0, |received| received.report.applied),
                     problems,
                     seen_by_leader,

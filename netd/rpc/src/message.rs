@@ -139,6 +139,9 @@ pub struct NodeReport {
     /// netd-run has not been connected for longer than a restart takes. Release 0.4 does not report this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_netd_run: bool,
+    /// Set while a disk with netd's files is low on space. Release 0.5 does not report this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_warning: Option<String>,
     /// Its Docker engine, once netd-run has described it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<Box<EngineDescription>>,

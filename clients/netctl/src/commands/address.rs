@@ -16,6 +16,7 @@ use model::{
 use super::managers::node_path_segment;
 use crate::{
     CommandResult,
+    commands::batch,
     context::{Context, ListArgs, WaitArgs, parse_duration},
     output::{self, Cell, Column, Table, Tone, cell, column},
     progress::Progress,
@@ -142,10 +143,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             cx.out.print_object(&address.to_string(), &view)
         }
         Verb::Rm { addresses, wait } => {
-            for address in addresses {
-                remove(cx, address, &wait).await?;
-            }
-            Ok(())
+            batch::remove_each(&addresses, async |address| remove(cx, *address, &wait).await).await
         }
         Verb::Handover => hand_over(cx).await,
     }

@@ -18,7 +18,7 @@ use model::{
 
 use crate::{
     CommandResult,
-    commands::{address, managers::node_path_segment, volume},
+    commands::{address, batch, managers::node_path_segment, volume},
     context::{Context, WaitArgs},
     output::counted,
     progress::Progress,
@@ -245,7 +245,7 @@ async fn apply_change(
     }
 
     let mut answers: Vec<ChangeAnswer> = Vec::new();
-    for node in nodes {
+    batch::change_each(nodes, async |node| {
         let path = node_path(node)?;
         // Access has a route of its own. Of two responses, the later has the revision that covers both changes.
         let mut answer = None;
@@ -256,7 +256,9 @@ async fn apply_change(
             answer = Some(cx.client.put(&format!("{path}/access"), access).await?);
         }
         answers.extend(answer);
-    }
+        Ok(())
+    })
+    .await?;
 
     let drains = change.availability == Some(Availability::Drain);
     if !args.detach {

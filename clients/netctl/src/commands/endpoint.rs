@@ -14,6 +14,7 @@ use model::{
 
 use crate::{
     CommandResult,
+    commands::batch,
     context::{Context, ListArgs, parse_duration},
     output::{Cell, Column, Table, Tone, cell, column, optional_cell, stderr, wide},
 };
@@ -63,8 +64,9 @@ pub(crate) enum Verb {
     /// Detach a namespace; it is deleted only if netd created it.
     #[command(visible_alias = "remove", after_help = "Example:\n  netctl endpoint rm db")]
     Rm {
-        /// Endpoint id.
-        id: EndpointId,
+        /// Endpoint ids.
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<EndpointId>,
         /// Also remove the endpoint of a task, which then has no network.
         #[arg(long)]
         force: bool,
@@ -147,7 +149,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             cx.out
                 .print_result(&format!("endpoint {id} is not draining"), id.as_str(), &view)
         }
-        Verb::Rm { id, force } => remove(cx, &id, force).await,
+        Verb::Rm { ids, force } => batch::remove_each(&ids, async |id| remove(cx, id, force).await).await,
     }
 }
 

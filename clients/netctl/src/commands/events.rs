@@ -75,11 +75,8 @@ pub(crate) async fn run(cx: &Context, args: EventArgs) -> CommandResult {
             return Ok(());
         }
 
-        if let Some(event) = line.object.filter(|event| args.selects(event, live))
-            && !output::stdout_if_open(&format_event(cx.out.format, &event)?)?
-        {
-            // As in `netctl events | head`.
-            return Ok(());
+        if let Some(event) = line.object.filter(|event| args.selects(event, live)) {
+            output::stdout(&format_event(cx.out.format, &event)?)?;
         }
     }
 }

@@ -18,6 +18,7 @@ use model::{
 use super::service::Pair;
 use crate::{
     CommandResult,
+    commands::batch,
     context::{Context, ListArgs},
     output::{Column, Table, cell, column},
 };
@@ -96,11 +97,11 @@ pub(crate) async fn run(cx: &Context, kind: FileKind, verb: Verb) -> CommandResu
             cx.out.print_object(&view.name, &view)
         }
         Verb::Rm { names } => {
-            for name in names {
-                let changed: ChangeAnswer = cx.client.with_header("if-match", "*").delete(&path(&name)).await?;
-                cx.out.print_result(&changed.message, &name.to_string(), &changed)?;
-            }
-            Ok(())
+            batch::remove_each(&names, async |name| {
+                let changed: ChangeAnswer = batch::delete_existing(cx, &kind.to_string(), name).await?;
+                cx.out.print_result(&changed.message, &name.to_string(), &changed)
+            })
+            .await
         }
     }
 }

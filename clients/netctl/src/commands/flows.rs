@@ -142,7 +142,7 @@ pub(crate) async fn run(cx: &Context, args: FlowArgs) -> CommandResult {
     let first: Flows = cx.client.get(&path).await?;
     note_new_gaps(&Flows::default(), &first);
     if !args.total {
-        return follow_rates(cx, &args, &path, first).await;
+        return output::while_stdout_is_read(follow_rates(cx, &args, &path, first)).await;
     }
 
     let all = first.nodes.values().flat_map(|node| &node.rows);
@@ -152,7 +152,7 @@ pub(crate) async fn run(cx: &Context, args: FlowArgs) -> CommandResult {
     output::stdout(&text)
 }
 
-/// Prints a table of rates at each interval, until `--count` is reached or standard output is closed.
+/// Prints a table of rates at each interval, until `--count` is reached.
 async fn follow_rates(cx: &Context, args: &FlowArgs, path: &str, mut previous: Flows) -> CommandResult {
     let mut denied = fetch_denials(cx, args).await?;
     let mut denied_at = tokio::time::Instant::now();
@@ -188,9 +188,7 @@ async fn follow_rates(cx: &Context, args: &FlowArgs, path: &str, mut previous: F
         if matches!(cx.out.format, Format::Table | Format::Wide) {
             text = format!("{}, per second\n{text}\n", timestamps::rfc3339(unix_ms()));
         }
-        if !output::stdout_if_open(&text)? {
-            break;
-        }
+        output::stdout(&text)?;
         previous = current;
     }
     Ok(())

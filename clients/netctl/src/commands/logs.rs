@@ -88,6 +88,14 @@ pub(super) struct Page {
 pub(super) async fn print_pages(
     cx: &Context,
     follow: bool,
+    next_page: impl AsyncFnMut() -> Result<Page, ApiError>,
+) -> CommandResult {
+    output::while_stdout_is_read(poll_pages(cx, follow, next_page)).await
+}
+
+async fn poll_pages(
+    cx: &Context,
+    follow: bool,
     mut next_page: impl AsyncFnMut() -> Result<Page, ApiError>,
 ) -> CommandResult {
     let mut printed_notes = BTreeSet::new();

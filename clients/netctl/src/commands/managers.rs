@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     CommandResult,
+    commands::batch,
     context::{Context, ListArgs, WaitArgs, parse_duration},
     output::{Cell, Column, Format, Table, Tone, cell, column, optional_cell, stderr, wide},
     progress::Progress,
@@ -92,11 +93,11 @@ async fn change_role(cx: &Context, node: &str, role: Role, force: bool) -> Resul
 
 pub(crate) async fn promote(cx: &Context, args: Promote) -> CommandResult {
     let mut progress = Progress::new(cx.out);
-    let mut answers = Vec::new();
-    for node in &args.nodes {
+    let answers = batch::change_each(&args.nodes, async |node| {
         progress.set_status(&format!("promoting {node}"));
-        answers.push(change_role(cx, node, Role::Manager, false).await?);
-    }
+        change_role(cx, node, Role::Manager, false).await
+    })
+    .await?;
 
     if !args.wait.detach {
         let ids = answers.iter().map(|answer| answer.node).collect();
@@ -168,11 +169,11 @@ fn describe_promotion(member: &MemberView) -> String {
 
 pub(crate) async fn demote(cx: &Context, args: Demote) -> CommandResult {
     let mut progress = Progress::new(cx.out);
-    let mut answers = Vec::new();
-    for node in &args.nodes {
+    let answers = batch::change_each(&args.nodes, async |node| {
         progress.set_status(&format!("demoting {node}"));
-        answers.push(change_role(cx, node, Role::Worker, args.force).await?);
-    }
+        change_role(cx, node, Role::Worker, args.force).await
+    })
+    .await?;
 
     if !args.wait.detach
         && let Some(revision) = answers.iter().map(|answer| answer.revision).max()
@@ -208,20 +209,28 @@ pub(crate) async fn remove(cx: &Context, args: Remove) -> CommandResult {
         wait::warn_of_missing_guards(cx, &args.nodes).await;
     }
 
+    let mut removed = Vec::new();
     let mut answers: Vec<ChangeAnswer> = Vec::new();
-    for node in &args.nodes {
+    let requests = batch::remove_each(&args.nodes, async |node| {
         progress.set_status(&format!("removing {node}"));
         let path = format!("/v1/nodes/{}?force={}", node_path_segment(node)?, args.force);
         answers.push(cx.client.delete(&path).await?);
-    }
+        removed.push(node.clone());
+        Ok(())
+    });
+    let requested = requests.await;
+    let Some(revision) = answers.iter().map(|answer| answer.revision).max() else {
+        return requested;
+    };
 
     if !args.wait.detach
-        && let Some(revision) = answers.iter().map(|answer| answer.revision).max()
+        && let Err(error) = wait::until_applied(cx, &args.wait, revision, &mut progress).await
     {
-        wait::until_applied(cx, &args.wait, revision, &mut progress).await?;
+        return batch::join_errors(requested.err().into_iter().chain([error]));
     }
     let lines: Vec<&str> = answers.iter().map(|answer| answer.message.as_str()).collect();
-    cx.out.print_result(&lines.join("\n"), &args.nodes.join("\n"), &answers)
+    cx.out.print_result(&lines.join("\n"), &removed.join("\n"), &answers)?;
+    requested
 }
 
 pub(crate) async fn transfer(cx: &Context, args: TransferArgs) -> CommandResult {

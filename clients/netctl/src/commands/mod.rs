@@ -6,11 +6,13 @@
 mod address;
 mod availability;
 mod backup;
+mod batch;
 mod cluster;
 mod collisions;
 pub(crate) mod completion;
 mod datapath;
 mod dial_stdio;
+mod dns_providers;
 mod doctor;
 mod encryption;
 mod endpoint;
@@ -190,7 +192,7 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Discover(args) => cluster::discover(&context, args).await,
         Noun::Flows(args) => flows::run(&context, args).await,
         Noun::Forward(args) => forward::run(&context, args).await,
-        Noun::Events(args) => events::run(&context, args).await,
+        Noun::Events(args) => crate::output::while_stdout_is_read(events::run(&context, args)).await,
         Noun::Doctor(args) => doctor::run(&context, args).await,
         Noun::DialStdio => dial_stdio::run(&context).await,
         Noun::Status(args) => status::run(&context, args).await,

@@ -16,6 +16,7 @@ use model::{
 use super::service::Pair;
 use crate::{
     CommandResult,
+    commands::batch,
     context::{Context, ListArgs, WaitArgs},
     output::{Column, Table, cell, column, optional_cell, wide},
     progress::Progress,
@@ -53,11 +54,12 @@ pub(crate) enum Verb {
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Remove a network that nothing is attached to.
+    /// Remove networks that nothing is attached to.
     #[command(visible_alias = "remove", after_help = "Example:\n  netctl network rm app")]
     Rm {
-        /// Name.
-        name: Name,
+        /// Names.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<Name>,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -149,11 +151,13 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             modes,
             wait,
         } => update(cx, &name, subnet_add, &modes, &wait).await,
-        Verb::Rm { name, wait } => {
-            let path = format!("/v1/networks/{name}");
-            let changed: ChangeAnswer = cx.client.with_header("if-match", "*").delete(&path).await?;
-            wait_unless_detached(cx, &wait, &changed).await?;
-            cx.out.print_result(&changed.message, name.as_str(), &changed)
+        Verb::Rm { names, wait } => {
+            batch::remove_each(&names, async |name| {
+                let changed: ChangeAnswer = batch::delete_existing(cx, "network", name).await?;
+                wait_unless_detached(cx, &wait, &changed).await?;
+                cx.out.print_result(&changed.message, name.as_str(), &changed)
+            })
+            .await
         }
     }
 }

@@ -36,7 +36,7 @@ pub(crate) fn parse_setting(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Prepares settings for a request: unique keys, with certificate files inlined.
+/// Prepares settings for a request: unique keys, with certificate files inlined. Warns of an unknown DNS provider.
 pub(crate) fn prepare_settings(pairs: Vec<(String, String)>) -> Result<BTreeMap<String, String>, ApiError> {
     let mut settings = BTreeMap::new();
     for (key, value) in pairs {
@@ -52,6 +52,11 @@ pub(crate) fn prepare_settings(pairs: Vec<(String, String)>) -> Result<BTreeMap<
                 format!("{key}=VALUE once"),
             ));
         }
+    }
+
+    let provider = settings.get("acme-dns-provider");
+    if let Some(warning) = provider.and_then(|code| super::dns_providers::find_warning(code)) {
+        output::stderr(&format!("warning: {warning}\n"));
     }
     Ok(settings)
 }

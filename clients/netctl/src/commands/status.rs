@@ -37,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) async fn run(cx: &Context, args: StatusArgs) -> CommandResult {
     if args.watch {
-        watch_status(cx).await
+        output::while_stdout_is_read(watch_status(cx)).await
     } else {
         print_status(cx).await
     }
@@ -91,6 +91,7 @@ async fn watch_status(cx: &Context) -> CommandResult {
 struct Extras {
     omitted_backends: u64,
     policy_warnings: Vec<String>,
+    disk_warnings: Vec<String>,
     addresses: Vec<AddressView>,
     https: Vec<model::api::HttpsView>,
     upgrade: Option<String>,
@@ -109,6 +110,7 @@ async fn fetch_summary(cx: &Context) -> Result<StatusSummary, ApiError> {
             status: cx.client.get("/v1/status").await?,
             omitted_backends: 0,
             policy_warnings: Vec::new(),
+            disk_warnings: Vec::new(),
         })
     };
     if matches!(cx.out.format, Format::Json) {
@@ -138,6 +140,7 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
         status,
         omitted_backends,
         policy_warnings,
+        disk_warnings,
     } = summary.map_err(|e| names::with_table_age(e, cx.client.target()))?;
     let has_names = status
         .services
@@ -151,6 +154,7 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
     let extras = Extras {
         omitted_backends,
         policy_warnings,
+        disk_warnings,
         addresses: address::fetch_addresses(cx).await?,
         https: match status.converged {
             Some(_) if has_names => cx.client.get("/v1/https").await.unwrap_or_default(),
@@ -202,7 +206,7 @@ fn render(status: &Status, extras: &Extras, out: Output) -> Result<String, ApiEr
 fn render_screen(status: &Status, extras: &Extras, out: Output) -> Result<String, ApiError> {
     let mut text = String::new();
     if status.me.is_none() {
-        text.push_str("this node is in no cluster\ntry: netctl cluster init\ntry: netctl cluster join TOKEN ADDR\n");
+        text.push_str("this node is in no cluster\ntry: netctl setup\ntry: netctl cluster join TOKEN ADDR\n");
         append_problems(&mut text, status, extras, out);
         return Ok(text);
     }
@@ -277,6 +281,7 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
         .filter_map(|view| datapath::bypass_warning(view, &extras.bypassed))
         .chain(extras.collisions.iter().cloned())
         .chain(extras.policy_warnings.iter().cloned())
+        .chain(extras.disk_warnings.iter().cloned())
         .chain(open_paths)
         .chain(open_databases)
     {

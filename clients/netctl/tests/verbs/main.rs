@@ -1,6 +1,8 @@
 //! Runs the netctl binary against a mock netd, and checks requests, output and exit codes.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod closed_pipe;
+mod several_names;
 mod ssh;
 
 use std::{

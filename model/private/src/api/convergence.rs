@@ -49,6 +49,10 @@ pub struct NodeProgress {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub missing_guards: Vec<MissingGuard>,
+    /// Set while a disk with netd's files is low on space.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub disk_warning: Option<String>,
 }
 
 impl NodeProgress {

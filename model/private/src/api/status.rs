@@ -61,4 +61,8 @@ pub struct StatusSummary {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub policy_warnings: Vec<String>,
+    /// The nodes whose disks are low on space.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub disk_warnings: Vec<String>,
 }

@@ -155,6 +155,7 @@ fn the_findings_of_the_leader_are_told_from_those_of_the_node() {
         seen_by_leader: vec![REWORDED.into()],
         still_serves: false,
         missing_guards: Vec::new(),
+        disk_warning: None,
     };
     assert_eq!(Vec::from_iter(node.leader_findings()), [old, REWORDED]);
 }

@@ -24,6 +24,8 @@ use crate::{
 
 /// A summary lists all backends up to this number.
 const MAX_LISTED_BACKENDS: usize = 1000;
+/// A summary describes so many full disks, and names as many further nodes.
+const MAX_LISTED_DISKS: usize = 5;
 
 pub(crate) async fn healthz() -> Answer<Liveness> {
     Answer(Liveness {
@@ -47,10 +49,16 @@ pub(crate) async fn readyz(State(daemon): State<ApiState>) -> Result<Answer<Live
 }
 
 pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Status>, Fail> {
+    let (status, _) = read_status(&daemon).await?;
+    Ok(Answer(status))
+}
+
+/// Returns the status, and the warnings about disks.
+async fn read_status(daemon: &ApiState) -> Result<(Status, Vec<String>), Fail> {
     let member = match daemon.cluster() {
         Ok(member) => member,
         Err(e) if e.code == Code::Locked => return Err(e.into()),
-        Err(_) => return Ok(Answer(standalone_status(&daemon))),
+        Err(_) => return Ok((standalone_status(daemon), Vec::new())),
     };
     let intent = member.intent();
     let reconciled = member.reconciled();
@@ -58,10 +66,11 @@ pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Stat
     let converged = progress.as_ref().map(|progress| progress.converged);
     // This also refreshes the problems about colliding addresses.
     let counters = member.datapath().read_counters().await;
-    let mut problems = local_problems(&daemon, &member);
+    let mut problems = local_problems(daemon, &member);
     problems.extend(cluster_problems(&member, &intent, progress.as_ref()).await);
+    let disk_warnings = list_disk_warnings(&member, progress.as_ref());
 
-    Ok(Answer(Status {
+    let status = Status {
         me: Some(member.me),
         cluster: intent.cluster.clone(),
         revision: intent.revision,
@@ -77,7 +86,26 @@ pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Stat
         names: Some(member.names().server().status().await),
         encryption: member.encryption(),
         problems,
-    }))
+    };
+    Ok((status, disk_warnings))
+}
+
+/// Lists the living nodes that are low on space. Without a leader, this node knows only its own disk.
+fn list_disk_warnings(member: &ClusterMember, progress: Option<&Convergence>) -> Vec<String> {
+    let Some(progress) = progress else {
+        return Vec::from_iter(member.disk_warning.borrow().clone());
+    };
+
+    let living = progress.nodes.iter().filter(|node| node.living);
+    let mut low = living.filter_map(|node| Some((&node.hostname, node.disk_warning.as_ref()?)));
+    let described = low.by_ref().take(MAX_LISTED_DISKS);
+    let mut warnings = Vec::from_iter(described.map(|(hostname, warning)| format!("{hostname}: {warning}")));
+
+    let others = netd_util::text::list_at_most(low.map(|(hostname, _)| hostname), MAX_LISTED_DISKS);
+    if !others.is_empty() {
+        warnings.push(format!("space is also low on {others}"));
+    }
+    warnings
 }
 
 /// Returns the status of a node that is in no cluster.
@@ -160,11 +188,12 @@ fn frozen_policy(intent: &model::Intent, facts: &cluster::rows::Facts) -> Vec<St
 /// Returns the status. In a large cluster, it omits the backends of healthy services.
 pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {
     let intent = daemon.cluster().ok().map(|member| member.intent());
-    let Answer(mut status) = status(daemon).await?;
+    let (mut status, disk_warnings) = read_status(&daemon).await?;
     let omitted_backends = omit_backends(&mut status.services);
     Ok(Answer(StatusSummary {
         status,
         omitted_backends,
+        disk_warnings,
         policy_warnings: intent
             .map(|intent| policy::all_bypass_warnings(&intent))
             .unwrap_or_default(),

@@ -11,15 +11,15 @@ use std::{
 };
 
 use model::api::Finding;
-use netd_config::Config;
-use nix::{fcntl::OFlag, sys::statvfs::statvfs};
+use netd_config::{
+    Config,
+    disk_space::{self, FULL_BELOW_MIB, LOW_BELOW_MIB},
+};
+use nix::fcntl::OFlag;
 
 use super::remedy::Remedy;
 use crate::check::Check;
 
-/// The log grows by whole segments and needs room for a snapshot, so a disk is full before it reaches zero.
-const FULL_BELOW_MIB: u64 = 32;
-const LOW_BELOW_MIB: u64 = 256;
 /// A slower sync earns a warning, since each change of the cluster waits for one.
 const SLOW_SYNC: Duration = Duration::from_millis(50);
 const STALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -69,17 +69,9 @@ pub(super) fn examine(config: &Config) -> Vec<Finding> {
 
 /// Returns one finding for each file system. A missing directory is measured at its nearest ancestor.
 fn measure(dirs: &[PathBuf]) -> Vec<Finding> {
-    let mut dirs: Vec<&Path> = dirs
-        .iter()
-        .filter_map(|path| path.ancestors().find(|path| path.exists()))
-        .collect();
-    dirs.dedup_by_key(|dir| fs::metadata(dir).map(|metadata| metadata.dev()).ok());
-
-    let findings = dirs.into_iter().map(|dir| match statvfs(dir) {
-        Ok(disk) => {
-            let free_mib = (disk.blocks_available() * disk.fragment_size()) >> 20;
-            judge(dir, free_mib, median_sync_time(dir))
-        }
+    let dirs = disk_space::one_per_file_system(dirs);
+    let findings = dirs.into_iter().map(|dir| match disk_space::free_mib(dir) {
+        Ok(free_mib) => judge(dir, free_mib, median_sync_time(dir)),
         Err(e) => Check::DISK.unobserved(&e),
     });
     findings.collect()

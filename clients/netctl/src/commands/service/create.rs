@@ -83,6 +83,7 @@ pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
     }
     crate::commands::collisions::warn_of_fixed_addresses(cx, &spec).await;
     if args.dry_run {
+        dry_run::check_secrets_of_routes(cx, &ServiceSpec::default(), &spec).await?;
         return dry_run::print_preview(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }
 

@@ -4,8 +4,9 @@
 //! would get.
 
 use model::{
-    Name,
-    api::{PlacementView, Preview},
+    ApiError, Code, Name, ServiceSpec,
+    api::{FileView, PlacementView, Preview},
+    https::{follow_labels, has_dormant_labels, routes_of},
     intent::SlotSet,
 };
 
@@ -16,6 +17,32 @@ use crate::{
 };
 
 const MAX_SLOT_RANGES: usize = 8;
+
+/// Fails if a route that `spec` adds or changes names a secret that does not exist.
+///
+/// The leader's preview accepts that, because a stack previews its services before it creates their secrets.
+pub(super) async fn check_secrets_of_routes(cx: &Context, before: &ServiceSpec, spec: &ServiceSpec) -> CommandResult {
+    let mut spec = spec.clone();
+    follow_labels(&mut spec, before)?;
+    let old_routes = routes_of(before);
+    let mut routes = routes_of(&spec);
+    routes.retain(|key, route| old_routes.get(key) != Some(route));
+    if routes.is_empty() || has_dormant_labels(&spec, before) {
+        return Ok(());
+    }
+
+    let secrets: Vec<FileView> = cx.client.get("/v1/secrets").await?;
+    for (key, route) in routes {
+        for (option, name) in [("password", route.password), ("certificate", route.certificate)] {
+            if name.is_some_and(|name| !secrets.iter().any(|secret| secret.name == name)) {
+                // The name is not repeated, because a user may have typed the password itself in its place.
+                let message = format!("https://{key}: the {option} must be the name of an existing secret");
+                return Err(ApiError::new(Code::Invalid, message, "netctl secret ls"));
+            }
+        }
+    }
+    Ok(())
+}
 
 /// Prints the placement that a change would produce.
 pub(super) async fn print_preview(cx: &Context, name: &Name, change: &Preview) -> CommandResult {

@@ -39,7 +39,7 @@ use model::{
 
 use crate::{
     CommandResult,
-    commands::logs,
+    commands::{batch, logs},
     context::{Context, ListArgs, WaitArgs},
     output::{Cell, Column, Table, Tone, cell, column, optional, optional_cell, wide},
     progress::Progress,
@@ -116,11 +116,12 @@ pub(crate) enum Verb {
         after_help = "Example:\n  netctl service rebalance web --budget 5 --dry-run\n  netctl service rebalance web --budget 5\n\nA node that joins is given new tasks, and none that run: this moves some."
     )]
     Rebalance(rebalance::RebalanceArgs),
-    /// Remove a service. Its tasks are drained and stopped; the command waits until they have ended.
+    /// Remove services. Their tasks are drained and stopped; the command waits until they have ended.
     #[command(visible_alias = "remove", after_help = "Example:\n  netctl service rm web")]
     Rm {
-        /// Service name.
-        name: Name,
+        /// Service names.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<Name>,
         #[command(flatten)]
         wait: WaitArgs,
     },
@@ -151,6 +152,12 @@ struct Inspected {
 pub(crate) struct ScaleTo {
     name: Name,
     replicas: u32,
+}
+
+impl std::fmt::Display for ScaleTo {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}={}", self.name, self.replicas)
+    }
 }
 
 impl FromStr for ScaleTo {
@@ -206,7 +213,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
         }
         Verb::Scale { targets, wait, .. } => scale(cx, &targets, &wait).await,
         Verb::Rebalance(args) => rebalance::run(cx, args).await,
-        Verb::Rm { name, wait } => remove::run(cx, &name, &wait).await,
+        Verb::Rm { names, wait } => remove::run(cx, &names, &wait).await,
         Verb::Publish(ports) => publish::publish(cx, ports).await,
         Verb::Unpublish(ports) => publish::unpublish(cx, ports).await,
     }
@@ -214,14 +221,14 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
 
 /// Sends all requests before waiting, so that the services scale concurrently.
 async fn scale(cx: &Context, targets: &[ScaleTo], wait: &WaitArgs) -> CommandResult {
-    let mut changes = Vec::new();
-    for target in targets {
+    let changes = batch::change_each(targets, async |target| {
         let body = Scale {
             replicas: target.replicas,
         };
         let path = format!("/v1/services/{}/scale", target.name);
-        changes.push(cx.client.post::<ChangeAnswer>(&path, &body).await?);
-    }
+        cx.client.post::<ChangeAnswer>(&path, &body).await
+    })
+    .await?;
 
     for (target, changed) in targets.iter().zip(&changes) {
         wait_and_report(

@@ -1,22 +1,35 @@
-//! `netctl service rm`: removes a service, and waits until its tasks have drained and stopped.
+//! `netctl service rm`: removes services, and waits until their tasks have drained and stopped.
 
-use model::{ApiError, Code, Name, api::EndingTask};
+use model::{
+    ApiError, Code, Name,
+    api::{ChangeAnswer, EndingTask},
+};
 
 use crate::{
     CommandResult,
+    commands::batch,
     context::{Context, WaitArgs},
     progress::Progress,
     wait::{self, Poller},
 };
 
-pub(super) async fn run(cx: &Context, name: &Name, wait: &WaitArgs) -> CommandResult {
-    let answer = cx
-        .client
-        .with_header("if-match", "*")
-        .delete(&format!("/v1/services/{name}"))
-        .await?;
-    let changed = super::guard_changes::print_warnings(answer);
+/// Sends all requests before waiting, so that the services stop concurrently.
+pub(super) async fn run(cx: &Context, names: &[Name], wait: &WaitArgs) -> CommandResult {
+    let mut removed = Vec::new();
+    let requests = batch::remove_each(names, async |name| {
+        let answer = batch::delete_existing(cx, "service", name).await?;
+        removed.push((name.clone(), super::guard_changes::print_warnings(answer)));
+        Ok(())
+    });
+    let mut errors = Vec::from_iter(requests.await.err());
 
+    for (name, changed) in removed {
+        errors.extend(wait_and_report(cx, &name, changed, wait).await.err());
+    }
+    batch::join_errors(errors)
+}
+
+async fn wait_and_report(cx: &Context, name: &Name, changed: ChangeAnswer, wait: &WaitArgs) -> CommandResult {
     if !wait.detach {
         let mut progress = Progress::new(cx.out);
         wait::until_applied(cx, wait, changed.revision, &mut progress).await?;

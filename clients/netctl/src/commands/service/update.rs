@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     CommandResult,
+    commands::batch,
     context::{Context, WaitArgs},
     output::stderr,
     progress::Progress,
@@ -98,6 +99,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
     }
     crate::commands::collisions::warn_of_fixed_addresses(cx, &spec).await;
     if args.dry_run {
+        dry_run::check_secrets_of_routes(cx, &view.service.spec, &spec).await?;
         return dry_run::print_preview(cx, &args.name, &Preview::Spec(Box::new(spec))).await;
     }
 
@@ -173,8 +175,7 @@ pub(crate) struct Restart {
 
 /// Sends all requests before waiting, so that the services restart concurrently.
 pub(super) async fn restart(cx: &Context, args: Restart) -> CommandResult {
-    let mut changes = Vec::new();
-    for name in &args.names {
+    let changes = batch::change_each(&args.names, async |name| {
         let path = format!("/v1/services/{name}");
         let view: ServiceView = cx.client.get(&path).await?;
         let mut spec = view.service.spec.clone();
@@ -190,8 +191,9 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> CommandResult {
             .client
             .post(&format!("{path}/update"), &Replace::new(&view.service, spec))
             .await?;
-        changes.push(answer);
-    }
+        Ok(answer)
+    })
+    .await?;
 
     for (name, answer) in args.names.iter().zip(&changes) {
         let sentence = format!("service {name} restarted");

@@ -21,7 +21,7 @@ use model::Name;
 use crate::{
     CommandResult,
     context::{Context, parse_duration},
-    output::Format,
+    output::{Format, while_stdout_is_read},
 };
 
 const EXAMPLES: &str = "\
@@ -56,7 +56,7 @@ pub(crate) async fn run(cx: &Context, args: TopArgs) -> CommandResult {
     if is_interactive && args.count.is_none() && matches!(cx.out.format, Format::Table | Format::Wide) {
         screen::run(readings, args.sort, cx.out.color).await
     } else {
-        plain::run(readings, args.sort, args.count, cx.out.format).await
+        while_stdout_is_read(plain::run(readings, args.sort, args.count, cx.out.format)).await
     }
 }
 

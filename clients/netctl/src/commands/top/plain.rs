@@ -16,7 +16,7 @@ use crate::{
     timestamps,
 };
 
-/// Prints `count` readings, or goes on until standard output is closed.
+/// Prints `count` readings, or goes on for ever.
 ///
 /// With a `count`, a failed reading is an error. Without one, it is a note, so that netd may restart.
 pub(super) async fn run(mut readings: Readings, order: Order, count: Option<u64>, format: Format) -> CommandResult {
@@ -43,9 +43,7 @@ pub(super) async fn run(mut readings: Readings, order: Order, count: Option<u64>
         }
 
         let text = render(&overview, order, format, printed == 0);
-        if !output::stdout_if_open(&text)? {
-            break;
-        }
+        output::stdout(&text)?;
         printed += 1;
     }
     Ok(())

@@ -19,6 +19,7 @@ pub(super) use moves::{move_all_from, prepare_drain, warn_of_kept_volumes};
 
 use crate::{
     CommandResult,
+    commands::batch,
     context::{Context, ListArgs, WaitArgs},
     progress::Progress,
     wait,
@@ -62,9 +63,9 @@ pub(crate) enum Verb {
         after_help = "Examples:\n  netctl volume rm shop_data --node n2\n  netctl volume rm shop_data --node n2 --forget"
     )]
     Rm {
-        /// Volume name.
-        #[arg(value_parser = parse_volume_name)]
-        name: String,
+        /// Volume names. Several need --node.
+        #[arg(required = true, value_name = "NAME", value_parser = parse_volume_name)]
+        names: Vec<String>,
         /// Node id (@2) or host name; default: the source of the volume's move.
         #[arg(long)]
         node: Option<String>,
@@ -126,17 +127,30 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
         Verb::Inspect { name } => list::inspect(cx, &name).await,
         Verb::Move(args) => moves::run(cx, args).await,
         Verb::Use { name, node, wait } => use_copy(cx, &name, node, &wait).await,
-        Verb::Rm { name, node, forget } => {
-            let mut progress = Progress::new(cx.out);
-            progress.set_status(&format!("deleting {name}"));
-            let client = cx.client.clone().with_timeout(REMOVAL_TIMEOUT);
-            let answer: ChangeAnswer = client
-                .post(&format!("/v1/volumes/{name}/remove"), &RemoveVolume { node, forget })
-                .await?;
-            drop(progress);
-            cx.out.print_result(&answer.message, &name, &answer)
-        }
+        Verb::Rm { names, node, forget } => remove(cx, &names, &RemoveVolume { node, forget }).await,
     }
+}
+
+async fn remove(cx: &Context, names: &[String], request: &RemoveVolume) -> CommandResult {
+    // In `volume rm data n2`, the user has forgotten the flag. That must not delete another node's copy.
+    if names.len() > 1 && request.node.is_none() {
+        let message = "several volumes are removed only from a node that --node names";
+        return Err(model::ApiError::new(
+            model::Code::Ambiguous,
+            message,
+            "netctl volume rm NAME --node NODE",
+        ));
+    }
+
+    let client = cx.client.clone().with_timeout(REMOVAL_TIMEOUT);
+    batch::remove_each(names, async |name| {
+        let mut progress = Progress::new(cx.out);
+        progress.set_status(&format!("deleting {name}"));
+        let answer: ChangeAnswer = client.post(&format!("/v1/volumes/{name}/remove"), request).await?;
+        drop(progress);
+        cx.out.print_result(&answer.message, name, &answer)
+    })
+    .await
 }
 
 /// Sends a volume's tasks to the copy on `node`, and waits until they are ready there.
