@@ -278,6 +278,16 @@ pub fn validate_secrets(
     Ok(())
 }
 
+/// Returns a warning for each doubtful secret with passwords that a new or changed route of `spec` names.
+pub fn password_warnings(intent: &Intent, secrets: &dyn Secrets, service: &Name, spec: &ServiceSpec) -> Vec<String> {
+    let routes = new_routes(intent, service, spec).into_values();
+    let names = BTreeSet::from_iter(routes.filter_map(|route| route.password));
+    names
+        .iter()
+        .filter_map(|secret| password::find_warning(secrets, secret))
+        .collect()
+}
+
 /// Fails if `secret` is the name that a stack file gives a secret, which exists only with the stack's name before it.
 fn check_stack_prefix(secrets: &dyn Secrets, spec: &ServiceSpec, key: &RouteKey, secret: &str) -> Result<(), ApiError> {
     let Some(stack) = spec.labels.get(STACK_LABEL) else {

@@ -76,6 +76,38 @@ pub(crate) fn read_users(secrets: &dyn Secrets, secret: &str) -> Result<Vec<User
     parse_users(bytes, secret).map_err(|why| ApiError::new(Code::Invalid, format!("the secret {secret} {why}"), hint))
 }
 
+/// Warns of the lines in a valid secret that seem to have quotes or a comment. The format has neither, so they are
+/// part of what the user must type.
+pub(crate) fn find_warning(secrets: &dyn Secrets, secret: &str) -> Option<String> {
+    let text = model::text::decode(secrets.of_users(secret)?).ok()?;
+    let doubtful = user_lines(&text).filter(|(_, line)| has_quotes_or_comment(line));
+    let numbers = netd_util::text::list_at_most(doubtful.map(|(number, _)| number), MAX_USERS);
+    (!numbers.is_empty()).then(|| {
+        model::hint::inline(
+            &format!(
+                "the secret {secret} has quotes or a comment in line {numbers}, \
+                 which count as part of the user or the password"
+            ),
+            "if you do not mean that, use a new secret without them",
+        )
+    })
+}
+
+fn has_quotes_or_comment(line: &str) -> bool {
+    const QUOTES: [char; 7] = ['"', '\'', '“', '”', '„', '‘', '’'];
+
+    let (name, password) = line.split_once(':').unwrap_or_default();
+    let mut parts = [line, name.trim(), password.trim()].into_iter();
+    parts.any(|part| part.starts_with(QUOTES) && part.ends_with(QUOTES))
+        || line.split_whitespace().any(|word| word.starts_with('#'))
+}
+
+/// Returns the trimmed lines that are neither empty nor comments, with their numbers.
+fn user_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = (1..).zip(text.lines().map(str::trim));
+    lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
 /// Checks the content of a secret, and returns the number of its users.
 pub fn count_users(bytes: &[u8]) -> Result<usize, UsersError> {
     Ok(parse_users(bytes, "")?.len())
@@ -86,12 +118,7 @@ fn parse_users(bytes: &[u8], secret: &str) -> Result<Vec<User>, UsersError> {
     let mut users = Vec::new();
     let mut names = BTreeSet::new();
 
-    for (number, line) in (1..).zip(text.lines()) {
-        let line = line.trim();
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-
+    for (number, line) in user_lines(&text) {
         let pair = line.split_once(':').map(|(name, text)| (name.trim(), text.trim()));
         let (name, password) = pair
             .filter(|(name, password)| !name.is_empty() && !password.is_empty())
@@ -185,6 +212,26 @@ mod tests {
             "\u{feff}# The staff\n ann : s3: {x} \n\nbö: two\n",
         ] {
             assert!(parse_users(text.as_bytes(), "staff").unwrap() == plain, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn quotes_and_comments_stay_in_the_password_with_a_warning() {
+        for (line, password, is_doubtful) in [
+            ("ann:\"s3\"", "\"s3\"", true),
+            ("ann: “s3”", "“s3”", true),
+            ("'ann:s3'", "s3'", true),
+            ("'ann':s3", "s3", true),
+            ("ann:s3\t# boss", "s3\t# boss", true),
+            ("ann:#s3#'x", "#s3#'x", false),
+        ] {
+            let secrets = BTreeMap::from([("staff", format!("# 'staff'\n{line}"))]);
+            let hash = read_users(&secrets, "staff").unwrap()[0].hash().unwrap();
+            assert!(bcrypt::verify(password, &hash).unwrap(), "{line}");
+
+            let warning = find_warning(&secrets, "staff").unwrap_or_default();
+            assert_eq!(warning.contains("in line 2,"), is_doubtful, "{line}");
+            assert!(!warning.contains("s3"), "{warning}");
         }
     }
 

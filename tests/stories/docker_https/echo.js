@@ -6,8 +6,24 @@ const http = require("node:http");
 const http2 = require("node:http2");
 const https = require("node:https");
 
+const tries = new Map();
+
+/** Counts a request for a path that ends in /drop/N, and says whether it is one of the first N for that path. */
+function shouldDrop(request) {
+  const limit = /\/drop\/(\d+)$/.exec(request.url)?.[1];
+  if (!limit) {
+    return false;
+  }
+  tries.set(request.url, (tries.get(request.url) ?? 0) + 1);
+  return tries.get(request.url) <= Number(limit);
+}
+
 /** Returns the body of a POST. Answers anything else with the service, the request's target and its headers. */
 function echo(request, response) {
+  if (shouldDrop(request)) {
+    request.socket.destroy();
+    return;
+  }
   response.setHeader("X-Powered-By", "echo");
   if (request.method === "POST") {
     const chunks = [];

@@ -55,6 +55,11 @@ fn the_longest_prefix_of_whole_segments_wins(lab: &Lab, n1: &Host, pebble: &Pebb
         &[
             ("https://shop.test/api/a%2Fb?c=1", "api got /a%2Fb?c=1\n"),
             ("https://shop.test/api", "api got /\n"),
+            ("https://shop.test/api/https://b.test/a", "api got /https:/b.test/a\n"),
+            (
+                "https://shop.test/api/https:%2F%2Fb.test",
+                "api got /https:%2F%2Fb.test\n",
+            ),
             ("https://shop.test/api/", "<x-forwarded-prefix: /api>"),
             ("https://shop.test/apiary", "site got /apiary\n"),
             ("https://shop.test/api/docs/1", "site got /api/docs/1\n"),
@@ -120,7 +125,10 @@ fn redirects_keep_the_rest_of_the_url(lab: &Lab, n1: &Host, pebble: &Pebble) -> 
 
 fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Result<()> {
     let users = n1.folder().join("users");
-    fs::write(&users, format!("ann:{PASSWORD}\r\n{{env.HOME}}:other\r\n"))?;
+    fs::write(
+        &users,
+        format!("ann:{PASSWORD}\r\n{{env.HOME}}:other\r\nbob:'quoted'\r\n"),
+    )?;
     ok(n1, &format!("secret create staff {}", users.display()))?;
     let publish = "service publish site https://shop.test/admin=8080";
     expect_refusal(n1, &format!("{publish} --password-secret ann:typed"), "existing secret")?;
@@ -130,6 +138,10 @@ fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Resu
             "{publish} --password-secret staff --header X-Note:{{env.PATH}} --header X-Powered-By: --header Cache-Control:max-age=60"
         ),
     )?;
+    let preview =
+        "service update api --dry-run --label-add netd.https=shop.test/y=8080 --label-add netd.https.password";
+    expect_refusal(n1, &format!("{preview}=absent"), "existing secret")?;
+    ok(n1, &format!("{preview}=staff"))?;
     expect_refusal(n1, "secret rm staff", "in use by: site")?;
 
     let as_ann = format!("-u ann:{PASSWORD} -H X-Forwarded-User:bob https://shop.test/admin/a");
@@ -191,6 +203,62 @@ fn passwords_and_headers_are_data(lab: &Lab, n1: &Host, pebble: &Pebble) -> Resu
     Ok(())
 }
 
+/// Expects the secret `staff`. No other request uses this route, so Go has no idle connection, on which it would repeat
+/// a request by itself.
+fn an_unanswered_get_has_one_more_try(lab: &Lab, n1: &Host, pebble: &Pebble) -> Result<()> {
+    let options = "--strip-prefix --password-secret staff --header X-Note:1 --header Cache-Control:max-age=60";
+    let warnings = n1
+        .netctl(&format!("service publish api https://shop.test/x=8080 {options}"))?
+        .ok()?
+        .stderr;
+    ensure!(warnings.contains("quotes or a comment in line 3"), "{warnings}");
+
+    let requests = [
+        ("", "x/get/drop/1", 200),
+        ("-I", "head/drop/1", 200),
+        ("", "always/drop/2", 502),
+        ("-X POST", "post/drop/1", 502),
+        ("-X GET -d body", "body/drop/1", 502),
+        (
+            "-X GET -d body --http1.1 -H Transfer-Encoding:chunked",
+            "chunks/drop/1",
+            502,
+        ),
+        ("-u ann:wrong", "stranger/drop/0", 401),
+    ];
+    for (flags, path, status) in requests {
+        let curl = format!("curl -gsSi -m 20 --cacert {} -u ann:{PASSWORD} {flags}", pebble.root);
+        let response = lab.client()?.sh(&format!("{curl} https://shop.test/x/{path}"))?.ok()?;
+        let seen = response.stdout.to_lowercase();
+        ensure!(
+            seen.split(' ').nth(1) == Some(status.to_string().as_str()),
+            "{path}: {seen}"
+        );
+        ensure!(seen.matches("x-note:").count() == 1, "{path}: {seen}");
+        ensure!(seen.contains("cache-control") == (status == 200), "{path}: {seen}");
+        if status == 200 && flags.is_empty() {
+            ensure!(seen.contains(&format!("api got /{path}\n")), "{seen}");
+            ensure!(
+                seen.contains("<x-forwarded-user: ann>") && !seen.contains("authorization"),
+                "{seen}"
+            );
+        }
+    }
+
+    // The figures of a route come from these lines.
+    lab::eventually("one line for each request", super::SOON, || {
+        let log = ok(n1, "https logs -o wide")?;
+        let lines = Vec::from_iter(log.lines().filter(|line| line.contains("route=shop.test/x ")));
+        ensure!(lines.len() == requests.len(), "{lines:#?}");
+        for (line, (_, path, status)) in lines.iter().zip(requests) {
+            ensure!(line.contains(path) && line.contains(&format!(" {status} ")), "{line}");
+            ensure!(line.contains("error=") == (status != 200), "{line}");
+        }
+        Ok(true)
+    })
+    .map(drop)
+}
+
 fn the_upstream_speaks_grpc_or_tls(lab: &Lab, n1: &Host, pebble: &Pebble) -> Result<()> {
     ok(
         n1,
@@ -250,6 +318,7 @@ fn the_real_caddy_routes_by_path_for_curl_and_the_real_grpcurl() {
         a_client_cannot_claim_another_origin(lab, n1, &pebble)?;
         redirects_keep_the_rest_of_the_url(lab, n1, &pebble)?;
         passwords_and_headers_are_data(lab, n1, &pebble)?;
+        an_unanswered_get_has_one_more_try(lab, n1, &pebble)?;
         the_upstream_speaks_grpc_or_tls(lab, n1, &pebble)?;
         a_site_without_tasks_answers_at_once(lab, n1, &pebble)?;
         ok(n1, "status").map(drop)

@@ -52,6 +52,7 @@ pub(super) async fn admit(
     };
     warnings.extend(admission::admit_service(&intent, name, spec, side_effects)?);
     warnings.extend(policy::bypass_warnings(&intent, name, spec));
+    warnings.extend(https::password_warnings(&manager, name, spec));
     warnings.extend(open_paths::warnings_for_change(&intent, name, spec));
     Ok(warnings)
 }

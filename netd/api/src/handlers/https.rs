@@ -152,6 +152,15 @@ pub(crate) async fn admit(
     check_secrets(manager, name, spec)
 }
 
+/// Warns of passwords that are probably not what the user has meant.
+pub(super) fn password_warnings(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Vec<String> {
+    if !has_routes(spec) {
+        return Vec::new();
+    }
+    let stored = Stored::read(manager);
+    check::password_warnings(&stored.intent, &stored, name, spec)
+}
+
 /// Checks that the routes of a service's previous specification are still valid.
 pub(crate) async fn admit_rollback(manager: &Manager, name: &Name, previous: &ServiceSpec) -> Result<(), ApiError> {
     // The general check does not print an unknown secret's name, since the user may have typed a password there.

@@ -14,6 +14,7 @@ mod password;
 mod reload;
 mod reverse_proxy;
 mod route;
+mod second_try;
 mod telemetry;
 #[cfg(test)]
 mod tests;

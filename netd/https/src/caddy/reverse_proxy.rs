@@ -7,6 +7,7 @@ use model::{
 };
 use serde_json::{Value, json};
 
+use super::second_try;
 use crate::upstream::Upstream;
 
 /// The address of the client, as a trusted front proxy has told it, or else the peer of the connection.
@@ -54,6 +55,18 @@ pub(super) fn drop_lookalike_headers() -> Value {
 }
 
 pub(super) fn handler(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSpec, upstream: &Upstream) -> Value {
+    // The idle connections may lead to the task that has just failed.
+    let new_connection = Upstream {
+        addresses: upstream.addresses.clone(),
+        keep_alive: false,
+    };
+    second_try::combine(
+        single_try(key, spec, service, upstream),
+        single_try(key, spec, service, &new_connection),
+    )
+}
+
+fn single_try(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSpec, upstream: &Upstream) -> Value {
     json!({
         "handler": "reverse_proxy",
         "upstreams": Value::from_iter(upstream.addresses.iter().map(|address| json!({"dial": address}))),
@@ -62,8 +75,7 @@ pub(super) fn handler(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSp
         "load_balancing": {
             "try_duration": format!("{}ms", wait_for_task_ms(service)),
             "try_interval": "250ms",
-            // A request that has reached a task may be what killed it, so it gets one more try.
-            "retry_match": [{"method": ["GET", "HEAD"], "vars": {"{http.reverse_proxy.retries}": ["0"]}}],
+            "retry_match": second_try::mark_unanswered(),
         },
         // Otherwise each new route would close all WebSockets.
         "stream_close_delay": "8760h",

@@ -86,7 +86,10 @@ fn a_broken_route_answers_503_and_leaves_the_others_alone() {
                 .map(|route| route["handle"].as_array().unwrap().last().unwrap().clone()),
         );
         assert_eq!(last_handlers[0]["status_code"], 503, "{broken}");
-        assert_eq!(last_handlers[1]["handler"], "reverse_proxy", "{broken}");
+        assert_eq!(
+            last_handlers[1]["routes"][0]["handle"][0]["handler"], "reverse_proxy",
+            "{broken}"
+        );
     }
 }
 
@@ -175,7 +178,7 @@ fn a_stacks_secret_is_suggested_under_its_full_name() {
 fn only_a_service_with_tasks_answers_503_at_zero_replicas() {
     for (task, handler) in [
         (json!({"command": ["true"]}), "static_response"),
-        (json!({}), "reverse_proxy"),
+        (json!({}), "subroute"),
     ] {
         let mut spec = json!({"networks": ["app"], "replicas": 0, "https_routes": {"a.test": {"port": 80}}});
         spec.as_object_mut().unwrap().extend(task.as_object().unwrap().clone());
