@@ -23,6 +23,7 @@ use crate::{
     floating::{AddressMover, AddressSpec, MoveProgress},
     ledger::Ledger,
     register::{Recovery, Register, UnnamedVolumes},
+    replica_files::ReplicaFiles,
     spec::{Ipam, PolicyMode, VolumePolicy},
 };
 
@@ -154,6 +155,10 @@ field_set! {
         #[since(0, 6)]
         #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
         pub paused_quarantines: BTreeMap<Name, Vec<(NodeId, u64)>>,
+        /// Where the files of each replica are, by `STACK/SERVICE/SLOT`. Only the log writes it, as it does `register`.
+        #[since(0, 6)]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub replica_files: Map<String, ReplicaFiles>,
         /// The setting `acme-dns-wait`, ms.
         #[since(0, 6)]
         pub acme_dns_wait_ms: Option<u64>,
@@ -249,6 +254,7 @@ impl ClusterFields {
         ClusterFields {
             register: Register::default(),
             unnamed_volumes: Map::new(),
+            replica_files: Map::new(),
             ..self.clone()
         }
     }

@@ -25,6 +25,7 @@ mod outage;
 pub mod proxy_port;
 pub mod register;
 mod release;
+pub mod replica_files;
 pub mod row;
 pub mod settings;
 pub mod spec;

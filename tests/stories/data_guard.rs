@@ -1,8 +1,9 @@
-//! The node that starts a task keeps two copies of one program off the same files. These tasks are processes.
+//! The node that starts a task keeps a second writer off its files. These tasks are processes.
 
 use anyhow::{Result, ensure};
 use lab::{Host, Lab, eventually};
 use model::api::{TaskState, TaskView};
+use model::handover::Deployment;
 use serde_json::json;
 use tests::containers::crash;
 use tests::managers::SETTLED;
@@ -11,6 +12,13 @@ use tests::{inspect_service, tasks_of};
 /// Holds a lock in `/mnt` until a second after its stop signal. It leaves the file `overlap` if another task has the lock.
 const WRITER: &str = "exec 9>/mnt/lock; flock -n 9 || touch /mnt/overlap
     trap 'sleep 1; kill $!; exit' TERM; sleep 86400 9>&- & wait";
+
+/// Sends a request about a service. Its arguments are the user agent, the method, the rest of the path, and the body.
+const SEND: &str =
+    r#"curl -sS --fail-with-body --unix-socket /run/netd/netd.sock -A $1 -X $2 "http://netd/v1/services/$3" -d "$4""#;
+
+/// Twins in a stack wait under every setting.
+const IN_STACK: &str = "--label com.docker.stack.namespace=shop";
 
 /// Creates the directory `data` and the link `link` to it, and returns their parent.
 fn create_directory(host: &Host) -> Result<String> {
@@ -85,6 +93,9 @@ fn a_copy_waits_over_restarts_and_starts_when_the_other_has_ended() {
         let n1 = lab.host("n1")?;
         let parent = create_directory(n1)?;
 
+        start_twins_with_a_warning(n1, &parent)?;
+        n1.netctl("cluster update volumes=stay-all")?.ok()?;
+
         // The names are in the opposite order of the ages.
         create_writer(n1, "old", &format!("{parent}/data"), "")?;
         create_writer(n1, "new", &format!("{parent}/link/"), "--restart-max-attempts 1")?;
@@ -119,8 +130,67 @@ fn a_copy_waits_over_restarts_and_starts_when_the_other_has_ended() {
         check_no_overlap(n1)?;
 
         create_writer(n1, "twin", &format!("{parent}/data"), "--env A=1")?;
-        runs(n1, "twin").map(drop)
+        runs(n1, "twin")?;
+
+        n1.netctl("cluster update protection=strict")?.ok()?;
+        hand_over(n1, &parent)
     });
+}
+
+/// With the default settings, a script may run one program twice on the same files.
+fn start_twins_with_a_warning(host: &Host, parent: &str) -> Result<()> {
+    host.script("mkdir $1/spool", &[parent])?;
+    for name in ["first", "second"] {
+        create_writer(host, name, &format!("{parent}/spool"), "")?;
+        runs(host, name)?;
+    }
+
+    eventually("status to warn, and to succeed", SETTLED, || {
+        Ok(host
+            .netctl("status")?
+            .ok()?
+            .all()
+            .contains("second.1 runs beside first.1"))
+    })?;
+    let report = host.netctl("doctor -o json")?.all();
+    ensure!(report.contains("second writes to the same files"), "{report}");
+
+    host.netctl("service rm first second --detach")?.ok().map(drop)
+}
+
+/// Each service has other variables, so none is the twin of another.
+fn hand_over(host: &Host, parent: &str) -> Result<()> {
+    host.script("mkdir $1/v16", &[parent])?;
+    let files = format!("{parent}/v16");
+    create_writer(host, "db", &files, "")?;
+    runs(host, "db")?;
+
+    // A new writer waits for one that gives the files up.
+    host.netctl("service update db --detach --mount-rm /mnt -- sleep 86400")?
+        .ok()?;
+    create_writer(host, "former", &files, "--env A=1")?;
+    runs(host, "former")?;
+
+    // It also waits for one that has left the file. Stack files need containers, so this writes what a client would.
+    let former = inspect_service(host, "former")?;
+    let mut spec = former.service.spec.clone();
+    spec.env.insert("A".into(), "2".into());
+    spec.command.insert(0, "env".into());
+    let deployment = Deployment {
+        siblings: [(former.name, former.service)].into(),
+        ..Deployment::default()
+    };
+    deployment.annotate(&"renamed".parse()?, &mut spec, None);
+    host.script(SEND, &["curl", "PUT", "renamed", &serde_json::to_string(&spec)?])?;
+
+    waits(host, "renamed", "waits for former.1, which still writes")?;
+    host.netctl("service rm former --detach")?.ok()?;
+    runs(host, "renamed")?;
+    ensure!(
+        !host.folder().join("v16/overlap").exists(),
+        "two tasks have written at once"
+    );
+    Ok(())
 }
 
 #[test]
@@ -133,8 +203,8 @@ fn a_pair_from_before_the_upgrade_keeps_starting() {
         let data = format!("{}/data", create_directory(n1)?);
 
         // The guard works before the upgrade is finished.
-        create_writer(n1, "one", &data, "")?;
-        create_writer(n1, "two", &data, "")?;
+        create_writer(n1, "one", &data, IN_STACK)?;
+        create_writer(n1, "two", &data, IN_STACK)?;
         waits(n1, "two", "waits for one.1")?;
 
         // A node of release 0.4 has no such file, so the next start is that of an upgrade.
@@ -144,7 +214,7 @@ fn a_pair_from_before_the_upgrade_keeps_starting() {
         reboot(n1)?;
         let pair = [runs_anew(n1, &before)?, runs(n1, "two")?];
 
-        create_writer(n1, "three", &data, "")?;
+        create_writer(n1, "three", &data, IN_STACK)?;
         waits(n1, "three", "runs the same program")?;
         n1.netctl("service restart two")?.ok()?;
 
@@ -208,8 +278,7 @@ fn a_deployment_by_netctl_0_3_keeps_the_volume_and_the_pin() {
             "command": ["sleep", "86400"],
             "run": {"mounts": [{"source": "0f".repeat(32), "target": "/data"}]},
         });
-        let send = r#"curl -sS --fail-with-body --unix-socket /run/netd/netd.sock -A $1 -X $2 "http://netd/v1/services/$3" -d "$4""#;
-        n1.script(send, &["curl", "PUT", "shop_db?resolve_image=false", &spec.to_string()])?;
+        n1.script(SEND, &["curl", "PUT", "shop_db?resolve_image=false", &spec.to_string()])?;
         let stored = inspect_service(n1, "shop_db")?.service;
 
         // This is what the file alone says.
@@ -219,7 +288,7 @@ fn a_deployment_by_netctl_0_3_keeps_the_volume_and_the_pin() {
         let update = json!({"spec": spec, "seen": stored.changed, "whole": true}).to_string();
 
         n1.script(
-            send,
+            SEND,
             &[
                 "netd-client/0.3.0",
                 "POST",
@@ -231,7 +300,7 @@ fn a_deployment_by_netctl_0_3_keeps_the_volume_and_the_pin() {
         ensure!(deployed.spec == stored.spec, "{:?}", deployed.spec);
 
         // `service update` removes them only on request.
-        n1.script(send, &["netd-client/0.3.0", "POST", "shop_db/update", &update])?;
+        n1.script(SEND, &["netd-client/0.3.0", "POST", "shop_db/update", &update])?;
         let edited = inspect_service(n1, "shop_db")?.service.spec;
         ensure!(edited.placement.constraints.is_empty(), "{edited:?}");
         Ok(())

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use lab::{Host, Lab, REGISTRY_PASSWORD, eventually};
+use lab::{Engine, Host, Lab, REGISTRY_PASSWORD, eventually};
 use tests::containers::{form_docker_cluster, in_task, wait_for_containers};
 use tests::load::{Load, releases};
 use tests::{SERVICE, all_answered, homes, in_lab, known, no_problems, tasks_of};
@@ -199,7 +199,7 @@ fn an_image_that_was_built_here_needs_no_registry() {
         let image = format!("{registry}/web:1");
         n1.docker_login(&registry)?;
         push(n1, &image, "pushed")?;
-        n1.import_image(&image, &[], &["ENV BUILT=here"])?;
+        n1.import_image(&image, &["ip"], &["ENV BUILT=here"])?;
         let create =
             format!("service create web --with-registry-auth --restart-delay 1ms --image {image} -- sleep 900");
         n1.netctl(&create)?.ok()?;
@@ -212,6 +212,13 @@ fn an_image_that_was_built_here_needs_no_registry() {
         eventually("the image that was built here", SOON, runs_own)?;
 
         let restart = || n1.script("docker kill $(docker ps -q)", &[]);
+
+        // On containerd's store, BuildKit labels a base image as if it had pulled it. The older client needs no buildx.
+        let build = r#"printf 'FROM %s\nWORKDIR /child\n' $2 | DOCKER_BUILDKIT=1 $1/docker build -q -t child -"#;
+        n1.script(build, &[&Engine::V20.programs()?.to_string_lossy(), &image])?;
+        restart()?;
+        eventually("the same image after a build on top of it", SOON, runs_own)?;
+
         server.cut()?;
         restart()?;
         let took = eventually("a restart without the registry", Duration::from_secs(10), runs_own)?;

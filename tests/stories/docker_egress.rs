@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use lab::Host;
 use model::api::ServiceInfo;
-use tests::containers::form_docker_cluster;
+use tests::docker_api::{docker, form_cluster};
 use tests::{in_lab, tasks_of};
 
 use crate::egress::is_refused;
@@ -13,10 +13,11 @@ const GATEWAY: &str = "netd.gateway: 'true'";
 #[test]
 fn stacks_choose_their_way_out() {
     in_lab("egress-stack", 1, |lab| {
-        form_docker_cluster(lab, true)?;
+        form_cluster(lab)?;
         let stack = Stack(lab.host("n1")?);
         stack.bad_files_change_nothing()?;
         stack.gateways_come_first_and_go_last()?;
+        stack.docker_removes_a_gateway_only_with_its_stack()?;
         stack.users_outside_keep_the_stack()
     });
 }
@@ -121,6 +122,17 @@ impl Stack<'_> {
         Ok(())
     }
 
+    fn docker_removes_a_gateway_only_with_its_stack(&self) -> Result<()> {
+        is_refused(self.0, "service rm shop_a-vpn", "is the way out of shop_app")?;
+        let refused = docker(self.0, "service rm shop_a-vpn")?;
+        ensure!(refused.stderr.contains("is the way out of shop_app"), "{refused:?}");
+
+        // The command goes by name, so the gateway comes first.
+        docker(self.0, "stack rm --detach=false shop")?.ok()?;
+        self.has("")?;
+        self.deploy(&[("app", "front", "netd.egress: a-vpn"), ("a-vpn", "front", GATEWAY)])
+    }
+
     fn users_outside_keep_the_stack(&self) -> Result<()> {
         let create = "service create guest --network shop_front --egress shop_a-vpn -- sleep 1000";
         self.0.netctl(create)?.ok()?;
@@ -144,6 +156,9 @@ impl Stack<'_> {
         )?;
         self.0.netctl("address rm 203.0.113.7")?.ok()?;
 
+        // A process goes with its stack, although Docker's clients do not see it.
+        let process = "service create shop_process --label com.docker.stack.namespace=shop --detach -- sleep 1000";
+        self.0.netctl(process)?.ok()?;
         self.0.netctl("stack rm shop")?.ok()?;
         self.has("")
     }

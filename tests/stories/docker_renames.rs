@@ -7,12 +7,11 @@ use lab::{Host, Lab, Output, eventually};
 use model::api::TaskState;
 use serde_json::{Value, json};
 use tests::containers::in_task;
-use tests::docker_api::{docker, form_cluster};
-use tests::postgres::{self, Client};
+use tests::docker_api::{Tool, form_cluster};
+use tests::stores::{Client, Store};
 use tests::tasks_of;
 
 const LIMIT: Duration = Duration::from_secs(90);
-const FILE: &str = "/run/stack.yml";
 
 /// A service and its renamed self exist together, so they take turns on two ports. The client writes to both.
 const PORTS: [u16; 2] = [5432, 5433];
@@ -23,27 +22,9 @@ const SERVER: &str = "test -e /data/postmaster.pid && touch /data/overlap
     trap 'sleep 1; kill -INT $$server; wait $$server; exit' TERM
     sh /start & server=$$!; wait";
 
-#[derive(Debug, Clone, Copy)]
-enum Tool {
-    Netctl,
-    Docker,
-}
-
-impl Tool {
-    fn run(self, manager: &Host, line: &str) -> Result<Output> {
-        match self {
-            Tool::Netctl => manager.netctl(line),
-            Tool::Docker => docker(manager, line),
-        }
-    }
-
-    fn deploy(self, manager: &Host, stack: &str, services: Value, flags: &str) -> Result<()> {
-        let file = json!({"version": "3.8", "services": services, "volumes": {"data": {"name": "pgdata"}}});
-        manager.script(r#"printf %s "$2" >$1"#, &[FILE, &file.to_string()])?;
-
-        let line = format!("stack deploy -c {FILE} --detach=true --resolve-image never {flags} {stack}");
-        self.run(manager, &line)?.ok().map(drop)
-    }
+fn deploy_services(manager: &Host, tool: Tool, stack: &str, services: Value, flags: &str) -> Result<()> {
+    let file = json!({"version": "3.8", "services": services, "volumes": {"data": {"name": "pgdata"}}});
+    tool.deploy(manager, stack, &file, flags)?.ok().map(drop)
 }
 
 #[derive(Debug, Clone, Default)]
@@ -71,8 +52,9 @@ impl Database {
             "volumes": ["data:/data"],
             "stop_grace_period": "60s",
         });
-        tool.deploy(
+        deploy_services(
             manager,
+            tool,
             &self.stack_name(),
             json!({format!("db{}", self.service): service}),
             flags,
@@ -88,15 +70,15 @@ fn no_rename_loses_a_committed_row() {
 fn rename_in_every_way(lab: &Lab) -> Result<()> {
     form_cluster(lab)?;
     for node in lab.nodes() {
-        postgres::import_image(node, "lab:1", "postgres:0")?;
+        Store::Postgres.import_image(node, "lab:1", "postgres:0", &[])?;
         node.docker("tag postgres:0 postgres:1")?.ok()?;
     }
 
     let manager = lab.host("n1")?;
     let mut database = Database::default();
     database.deploy(manager, Tool::Netctl, "")?;
-    let servers = PORTS.map(|port| format!("host={} port={port}", manager.v4()));
-    let client = Client::start(lab.client()?, &servers)?;
+    let servers = PORTS.map(|port| manager.at(port));
+    let client = Client::start(lab.client()?, Store::Postgres, &servers)?;
     client.check("the first deployment")?;
 
     for tool in [Tool::Netctl, Tool::Docker] {
@@ -187,12 +169,14 @@ fn wait_until_running(manager: &Host, service: &str) -> Result<()> {
 }
 
 fn wait_until_held_back(manager: &Host, service: &str) -> Result<()> {
+    wait_for_message(manager, service, "runs the same program")
+}
+
+fn wait_for_message(manager: &Host, service: &str, words: &str) -> Result<()> {
     eventually(&format!("{service} to wait"), LIMIT, || {
         let tasks = tasks_of(manager, service)?;
         ensure!(
-            tasks
-                .iter()
-                .any(|task| task.desired && task.message.contains("runs the same program")),
+            tasks.iter().any(|task| task.desired && task.message.contains(words)),
             "{tasks:?}"
         );
         Ok(true)
@@ -218,12 +202,14 @@ fn similar_services_share_a_volume_if_the_file_or_a_flag_says_so() {
         form_cluster(lab)?;
         let n1 = lab.host("n1")?;
 
+        n1.netctl("cluster update volumes=stay-all protection=strict")?.ok()?;
+
         // Docker's client writes services in any order. Each round has a chance to create the new one before it has
         // updated the others, which are then thought to have left the file for a moment.
         let mut services = json!({});
         for role in ["web", "mail", "cron", "backup"] {
             services[role] = idler(role);
-            Tool::Docker.deploy(n1, "app", services.clone(), "")?;
+            deploy_services(n1, Tool::Docker, "app", services.clone(), "")?;
             wait_until_running(n1, &format!("app_{role}"))?;
         }
 
@@ -254,13 +240,110 @@ fn similar_services_share_a_volume_if_the_file_or_a_flag_says_so() {
         n1.netctl("service rm copy")?.ok()?;
 
         services["twin"] = idler("web");
-        Tool::Netctl.deploy(n1, "app", services.clone(), "")?;
+        deploy_services(n1, Tool::Netctl, "app", services.clone(), "")?;
         wait_until_held_back(n1, "app_twin")?;
-        Tool::Netctl.deploy(n1, "app", services.clone(), "--share-data")?;
+        deploy_services(n1, Tool::Netctl, "app", services.clone(), "--share-data")?;
         wait_until_running(n1, "app_twin")?;
 
         // The permission outlasts the flag.
-        Tool::Docker.deploy(n1, "app", services, "")?;
+        deploy_services(n1, Tool::Docker, "app", services, "")?;
         n1.netctl("service restart app_twin app_web")?.ok().map(drop)
+    });
+}
+
+/// Holds a lock until two seconds after its stop signal. It leaves the file `overlap` if another task has the lock.
+const LOCKER: &str = "mkdir /data/lock || touch /data/overlap
+    trap 'sleep 2; rmdir /data/lock; exit' TERM; sleep 86400 & wait";
+
+/// A stack of [`LOCKER`]s, whose commands differ so that none resembles another.
+struct Lockers<'a> {
+    manager: &'a Host,
+    tool: Tool,
+    stack: &'a str,
+    /// The type that its volumes claim. All are directories of the lab, which every node reaches.
+    file_system: &'a str,
+}
+
+impl Lockers<'_> {
+    /// Each service is given as its name, its volume and its node.
+    fn deploy(&self, services: &[[&str; 3]], flags: &str) -> Result<Output> {
+        let mut file = json!({"version": "3.8"});
+        for [name, volume, node] in services {
+            let directory = self.manager.folder().join(self.stack).join(volume);
+            std::fs::create_dir_all(&directory)?;
+            file["volumes"][volume] =
+                json!({"driver_opts": {"type": self.file_system, "o": "bind", "device": directory}});
+            file["services"][name] = json!({
+                "image": "lab:1",
+                "command": ["sh", "-c", LOCKER, name],
+                "volumes": [format!("{volume}:/data")],
+                "deploy": {"placement": {"constraints": [format!("node.hostname=={node}")]}},
+            });
+        }
+        self.tool.deploy(self.manager, self.stack, &file, flags)
+    }
+
+    /// Passes the volume `v16` from service to service, between n1 and `other_node`.
+    fn hand_over(&self, other_node: &str) -> Result<()> {
+        let Lockers { manager, stack, .. } = *self;
+        let [db, pg, old, last] = ["db", "pg", "old", "last"].map(|name| format!("{stack}_{name}"));
+        self.deploy(&[["db", "v16", "n1"]], "")?.ok()?;
+        wait_until_running(manager, &db)?;
+
+        let renamed = [["pg", "v16", other_node]];
+        if self.tool == Tool::Netctl {
+            let refusal = self.deploy(&renamed, "--only pg")?;
+            ensure!(
+                !refusal.success() && refusal.all().contains("the file hands"),
+                "{}",
+                refusal.all()
+            );
+        }
+        self.deploy(&renamed, "")?.ok()?;
+        wait_for_message(manager, &pg, &format!("`netctl service rm {db}`"))?;
+        manager.netctl(&format!("service rm {db} --detach"))?.ok()?;
+        wait_until_running(manager, &pg)?;
+
+        // A major upgrade, and its rollback to files that now have another writer.
+        self.deploy(&[["pg", "v17", other_node], ["old", "v16", "n1"]], "")?
+            .ok()?;
+        wait_until_running(manager, &old)?;
+        wait_until_running(manager, &pg)?;
+        manager.netctl(&format!("service rollback {pg} --detach"))?.ok()?;
+        wait_for_message(manager, &pg, &format!("waits for {old}.1, which still writes"))?;
+
+        manager.netctl(&format!("service rm {pg} --detach"))?.ok()?;
+        self.deploy(&[["last", "v16", other_node]], "--prune")?.ok()?;
+        wait_until_running(manager, &last)?;
+
+        let overlap = manager.folder().join(stack).join("v16/overlap");
+        ensure!(!overlap.exists(), "two tasks have written at once");
+        Ok(())
+    }
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn files_are_handed_over_on_one_node_and_on_shared_storage() {
+    tests::in_lab("renames-handover", 2, |lab| {
+        form_cluster(lab)?;
+        let manager = lab.host("n1")?;
+        manager
+            .netctl("cluster update volumes=stay-all protection=strict")?
+            .ok()?;
+
+        for (tool, stack, file_system, other_node) in [
+            (Tool::Netctl, "local", "none", "n1"),
+            (Tool::Docker, "shared", "nfs", "n2"),
+        ] {
+            let lockers = Lockers {
+                manager,
+                tool,
+                stack,
+                file_system,
+            };
+            lockers.hand_over(other_node).context(stack)?;
+        }
+        Ok(())
     });
 }

@@ -95,6 +95,10 @@ fn traffic_outlives_daemons_and_leaves_dead_nodes() {
         );
         address_kept(client, None, &format!("--to {to} -n 100"))?;
 
+        // A change does not wait for the task that the dead node cannot stop.
+        let scaled = n1.netctl("service scale web=2 --timeout 20s")?.ok()?;
+        ensure!(scaled.stderr.contains("is down and was not waited for"), "{scaled:?}");
+
         // 5. It returns.
         victim.power_on()?;
         n1.sees_ready(3, Duration::from_secs(30))?;

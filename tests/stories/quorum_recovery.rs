@@ -3,10 +3,26 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use lab::eventually;
+use lab::{Host, eventually};
 use model::intent::Role;
 use tests::managers::{SETTLED, all_reached, form, leader, quorum, voters};
 use tests::{address_kept, create_web, in_cluster, in_lab, list_nodes, running, status};
+
+/// Breaks what a recovery needs, one thing at a time. The manager could not start again with any of these faults.
+fn failed_preparations_stop_nothing(survivor: &Host) -> anyhow::Result<()> {
+    for file in ["identity/log.key", "raft/log-0000000000000001", "node.json"] {
+        let path = survivor.folder().join("state").join(file);
+        let aside = survivor.folder().join("aside");
+        std::fs::rename(&path, &aside)?;
+        std::fs::write(&path, "damaged")?;
+        let refused = survivor.netctl("cluster init --force-new")?;
+        std::fs::rename(&aside, &path)?;
+
+        ensure!(refused.code == 1, "{file}: {refused:?}");
+        ensure!(voters(survivor)?.len() == 3, "{file}: {refused:?}");
+    }
+    Ok(())
+}
 
 #[test]
 fn a_survivor_goes_on_alone() {
@@ -51,6 +67,7 @@ fn a_survivor_goes_on_alone() {
         let own = || n1.processes("lab-tool serve --port 80");
         let before = own()?;
         ensure!(!before.is_empty(), "no task runs on n1");
+        failed_preparations_stop_nothing(n1)?;
         let said = n1.netctl("cluster init --force-new")?.ok()?;
         ensure!(
             said.stdout.contains("n2 (@2)") && said.stdout.contains("n3 (@3)"),
@@ -111,8 +128,10 @@ fn a_backup_brings_a_cluster_back() {
         // Restore is refused on this node, with a wrong key, from a damaged file, and while the cluster lives.
         let refused = n1.netctl(&format!("cluster restore {file} --key-file {key}"))?;
         ensure!(refused.stderr.contains("in cluster"), "{}", refused.stderr);
-        let refused = n4.netctl(&format!("cluster restore {file} --key-file {file}"))?;
-        ensure!(refused.stderr.contains("not the passphrase"), "{}", refused.stderr);
+        for host in [n1, n4] {
+            let refused = host.netctl(&format!("cluster restore {file} --key-file {file}"))?;
+            ensure!(refused.stderr.contains("not the passphrase"), "{}", refused.stderr);
+        }
         let mut bad = octets.clone();
         bad[octets.len() / 2] ^= 1;
         std::fs::write(n4.folder().join("bad"), bad)?;
@@ -130,6 +149,18 @@ fn a_backup_brings_a_cluster_back() {
         n1.kill_netd()?;
         std::fs::remove_dir_all(n1.folder().join("state"))?;
         n1.start_netd()?;
+
+        // A restore that fails at its last step, the start of the member, can be repeated.
+        let hold_port = "import socket, time; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 7946)); print('bound', flush=True); time.sleep(600)";
+        let mut holder = n1.spawn("holder", &["python3", "-c", hold_port])?;
+        holder.line("bound", SETTLED)?;
+        let failed = n1.netctl(&format!(
+            "cluster restore {file} --key-file {key} --advertise-addr {}",
+            n1.v4()
+        ))?;
+        ensure!(failed.stderr.contains("7946") && status(n1)?.me.is_none(), "{failed:?}");
+        holder.kill();
+
         let said = n1
             .netctl(&format!(
                 "cluster restore {file} --key-file {key} --advertise-addr {}",

@@ -7,6 +7,7 @@
 //!
 //! [`nodes_progress`], [`service_progress`] and [`rollout_progress`] evaluate the responses, without I/O.
 
+mod dead_nodes;
 mod guards;
 mod job;
 
@@ -14,8 +15,9 @@ use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
 use model::{
     ApiError, Code, EndpointId, Name, NodeId,
-    api::{BackendView, Convergence, NodeProgress, ServiceView, TaskState, TaskView},
+    api::{AwaitedNodes, BackendView, Convergence, NodeProgress, ServiceView, TaskState, TaskView},
     intent::RolloutState,
+    reasons::BackendReason,
     spec::Mode,
 };
 use netd_util::{Backoff, IgnorePoison};
@@ -30,6 +32,7 @@ use crate::{
     progress::Progress,
 };
 
+pub(crate) use dead_nodes::{Required, awaited_nodes, check_tasks_ended};
 pub(crate) use guards::{until_enforced, until_service_guarded, warn_of_missing_guards};
 
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -162,6 +165,33 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
         wanted,
         lag,
     }
+}
+
+/// Like [`service_progress`], for a wait: it leaves out the backends on dead nodes, and the `excused` replicas.
+fn progress_on_living_nodes(
+    mut service: ServiceView,
+    tasks: &[TaskView],
+    excused: Option<&AwaitedNodes>,
+) -> ServiceProgress {
+    // A dead node cannot announce the end of its tasks, so their backends stay listed until it returns.
+    let is_needed = |backend: &BackendView| {
+        let mut placed_there = tasks.iter().filter(|task| task.desired && task.node == backend.node);
+        placed_there.any(|task| Some(task.slot) == backend.slot)
+    };
+    service
+        .backends
+        .retain(|backend| !backend.has_reason(BackendReason::NodeDown) || is_needed(backend));
+
+    let Some(excused) = excused else {
+        return service_progress(&service, tasks);
+    };
+    service.service.problem = None;
+    service.service.spec.replicas = service.service.spec.replicas.saturating_sub(excused.tasks);
+    service.wanted = service.wanted.saturating_sub(excused.tasks);
+
+    let mut progress = service_progress(&service, tasks);
+    progress.wanted += excused.tasks as usize;
+    progress
 }
 
 fn runs_as_desired(task: &TaskView) -> bool {
@@ -324,10 +354,8 @@ pub(crate) async fn until_applied(
     Ok(nodes_progress(&convergence))
 }
 
-/// Names the nodes that were not waited for, and the guards that they lack. A command that waits twice says it once.
+/// Names the nodes that were not waited for, and the guards that they lack.
 fn note_absent_nodes(convergence: &Convergence, progress: &mut Progress) {
-    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-
     let dead = nodes_progress(convergence).dead;
     let mut notes = Vec::from_iter(
         dead.iter()
@@ -348,9 +376,16 @@ fn note_absent_nodes(convergence: &Convergence, progress: &mut Progress) {
     }
 
     for note in notes {
-        if PRINTED.lock().ignore_poison().insert(note.clone()) {
-            progress.note(&note);
-        }
+        note_once(&note, progress);
+    }
+}
+
+/// Prints `note`, unless an earlier wait of this command has.
+fn note_once(note: &str, progress: &mut Progress) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+    if PRINTED.lock().ignore_poison().insert(note.to_owned()) {
+        progress.note(note);
     }
 }
 
@@ -413,7 +448,18 @@ pub(crate) async fn service_ready(
     name: &Name,
     progress: &mut Progress,
 ) -> Result<ServiceProgress, ApiError> {
-    poll_service(cx, args, name, progress, None).await
+    service_ready_with(cx, args, name, Required::All, progress).await
+}
+
+/// Like [`service_ready`], but only warns of replicas that wait for a dead node and are not `required`.
+pub(crate) async fn service_ready_with(
+    cx: &Context,
+    args: &WaitArgs,
+    name: &Name,
+    required: Required,
+    progress: &mut Progress,
+) -> Result<ServiceProgress, ApiError> {
+    poll_service(cx, args, name, required, progress, None).await
 }
 
 /// Like [`service_ready`], but new tasks must also survive the service's update monitoring period.
@@ -426,7 +472,37 @@ pub(crate) async fn service_steady(
     name: &Name,
     progress: &mut Progress,
 ) -> Result<ServiceProgress, ApiError> {
-    poll_service(cx, args, name, progress, Some(WatchedTasks::default())).await
+    service_steady_with(cx, args, name, Required::All, progress).await
+}
+
+/// Like [`service_steady`], but only warns of replicas that wait for a dead node and are not `required`.
+pub(crate) async fn service_steady_with(
+    cx: &Context,
+    args: &WaitArgs,
+    name: &Name,
+    required: Required,
+    progress: &mut Progress,
+) -> Result<ServiceProgress, ApiError> {
+    poll_service(cx, args, name, required, progress, Some(WatchedTasks::default())).await
+}
+
+/// Evaluates one poll of a service. If it is done without some replicas, warns of those.
+pub(crate) async fn judge_service(
+    cx: &Context,
+    service: ServiceView,
+    tasks: &[TaskView],
+    required: Required,
+    progress: &mut Progress,
+) -> Result<ServiceProgress, ApiError> {
+    let name = service.name.clone();
+    let excused = dead_nodes::find_excused(cx, &service, required).await?;
+    let readiness = progress_on_living_nodes(service, tasks, excused.as_ref());
+    if readiness.done
+        && let Some(excused) = &excused
+    {
+        note_once(&dead_nodes::warning(&name, readiness.wanted, excused), progress);
+    }
+    Ok(readiness)
 }
 
 /// Polls a service until it is ready. With `watched`, its new tasks must also stay up.
@@ -434,22 +510,25 @@ async fn poll_service(
     cx: &Context,
     args: &WaitArgs,
     name: &Name,
+    required: Required,
     progress: &mut Progress,
     mut watched: Option<WatchedTasks>,
 ) -> Result<ServiceProgress, ApiError> {
     let mut poller = Poller::new(args.timeout);
     loop {
-        let polled = read_service_and_tasks(cx, name).await.map(|(service, tasks)| {
+        let poll = async {
+            let (service, tasks) = read_service_and_tasks(cx, name).await?;
             let stability = watched
                 .as_mut()
                 .map(|watched| watched.record(Instant::now(), &service, &tasks));
-            (
-                service_progress(&service, &tasks),
-                stability.unwrap_or(Stability::Stable),
-            )
-        });
+            let readiness = judge_service(cx, service, &tasks, required, progress).await?;
+            Ok::<_, ApiError>((readiness, stability.unwrap_or(Stability::Stable)))
+        };
+        let polled = poll.await;
         let timeout_error = match polled {
-            Ok((readiness, _)) if readiness.job => return job::until_completed(cx, args, name, progress).await,
+            Ok((readiness, _)) if readiness.job => {
+                return job::until_completed(cx, args, name, required, progress).await;
+            }
             Ok((
                 _,
                 Stability::Crashing {

@@ -22,6 +22,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(25 * 3600);
 /// How long a drain is tried while netd is away: a restart of it takes less.
 const DRAIN_RETRY_PERIOD: Duration = Duration::from_secs(10);
 const DRAIN_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A request that netd has held for so long shows that it was back.
+const MIN_UPTIME: Duration = Duration::from_secs(1);
+/// Ends a drain that a crashing netd would begin again for ever.
+const MAX_OUTAGES: u32 = 10;
 
 /// How long a restart waits for a netd that hangs.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -92,8 +96,9 @@ impl Netd {
 
         let client = self.client.clone().with_timeout(DRAIN_TIMEOUT);
         let path = format!("/v1/endpoints/{id}/drain");
-        let mut retry_until = None;
+        let mut outages = Outages::default();
         loop {
+            let sent_at = Instant::now();
             let body = EndpointDrain {
                 timeout_ms: Some(timeout_ms),
             };
@@ -102,9 +107,7 @@ impl Netd {
                 Err(e) => e,
             };
 
-            // The period begins at the first failure, since netd may restart late in a long drain.
-            let retry_until = *retry_until.get_or_insert(Instant::now() + DRAIN_RETRY_PERIOD);
-            if !error.retryable || Instant::now() >= retry_until {
+            if !error.retryable || !outages.allows_retry(sent_at, Instant::now()) {
                 return tracing::warn!("{id}: stopped without a drain: {error}");
             }
             sleep(DRAIN_RETRY_DELAY).await;
@@ -121,5 +124,50 @@ impl Netd {
         if let Err(e) = client.post::<serde_json::Value>(&path, &EndpointDrain::default()).await {
             tracing::debug!("{id}: takes no connections until it is killed: {e}");
         }
+    }
+}
+
+/// The absences of netd during one drain. Each gets the whole [`DRAIN_RETRY_PERIOD`].
+#[derive(Default)]
+struct Outages {
+    count: u32,
+    retry_until: Option<Instant>,
+}
+
+impl Outages {
+    /// Records a failed request, and returns whether to send another.
+    fn allows_retry(&mut self, sent_at: Instant, failed_at: Instant) -> bool {
+        let was_back = (MIN_UPTIME..DRAIN_TIMEOUT).contains(&(failed_at - sent_at));
+        if was_back || self.retry_until.is_none() {
+            self.count += 1;
+            self.retry_until = Some(failed_at + DRAIN_RETRY_PERIOD);
+        }
+        self.count <= MAX_OUTAGES && Some(failed_at) < self.retry_until
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_outlasts_each_restart_but_no_lasting_outage() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+
+        let mut outages = Outages::default();
+        for (sent, failed, retries) in [
+            (0, 30, true),
+            (32, 32, true),
+            (33, 90, true),
+            (99, 99, true),
+            (100, 100, false),
+        ] {
+            assert_eq!(outages.allows_retry(at(sent), at(failed)), retries, "at {failed} s");
+        }
+
+        let mut crashes = Outages::default();
+        let retries = (0..100).take_while(|round| crashes.allows_retry(at(round * 5), at(round * 5 + 3)));
+        assert_eq!(retries.count(), MAX_OUTAGES as usize);
     }
 }

@@ -27,8 +27,8 @@ pub enum BpfError {
     },
     /// A pinned map has another type or other keys, so its entries cannot be copied.
     #[error(
-        "the pinned map {path} has {found}, this netd needs {wanted}: it was left by another version; hint: stop the \
-         services of this node, `netctl cluster leave`, or remove the folder {folder}",
+        "the pinned map {path} has {found}, this netd needs {wanted}: it was left by another version; hint: use that \
+         version, or remove the folder {folder}, which interrupts this node's connections",
         path = path.display(), folder = path.parent().unwrap_or(path).display()
     )]
     Shape {
@@ -39,7 +39,7 @@ pub enum BpfError {
     /// The pinned maps have another ABI version.
     #[error(
         "the maps below {path} have layout {found}, but this netd needs {wanted}; hint: use the version of netd that made \
-         them, or `netctl cluster leave` and join again",
+         them, or reboot the host",
         path = path.display()
     )]
     Abi { path: PathBuf, found: u32, wanted: u32 },

@@ -1,9 +1,6 @@
-//! Recognises services that may run the same program on the same files, as a renamed service and its former self do.
+//! The terms of the rules for two writers: which mounts hold data, what a program is, and who may share files.
 //!
-//! Two such tasks on one node, for example two databases on one volume, could destroy each other's data.
-//!
-//! These functions see only specifications. The final decision is netd-run's, because only a node knows which paths
-//! are the same directory and which tasks run. docs/design/data-guard.md has the whole design.
+//! [`crate::handover`] and [`crate::rivalry`] build on these. docs/design/data-guard.md has the whole design.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,7 +47,7 @@ const SERVER_SUFFIXES: [&str; 7] = ["", "d", "d_safe", "d-safe", "-server", "-fo
 pub enum Relation {
     /// Similar services that were in the stack, but not in its file, when this service was deployed.
     Replaces,
-    /// Similar services that `netctl stack deploy --share-data` has allowed beside this one.
+    /// Services that `netctl stack deploy --share-data` has allowed beside this one.
     SharesWith,
 }
 
@@ -68,17 +65,14 @@ impl Relation {
         text.split(',').filter_map(|name| name.parse().ok()).collect()
     }
 
-    /// The annotation's value for `services`. An empty list has no annotation.
-    pub fn value(services: &BTreeSet<Name>) -> Option<String> {
-        let names: Vec<&str> = services.iter().map(Name::as_str).collect();
-        (!names.is_empty()).then(|| names.join(","))
-    }
-
+    /// Stores the list. An empty one has no annotation.
     pub fn write(self, spec: &mut ServiceSpec, services: &BTreeSet<Name>) {
-        match Relation::value(services) {
-            Some(value) => spec.annotations.insert(self.annotation().to_owned(), value),
-            None => spec.annotations.remove(self.annotation()),
-        };
+        if services.is_empty() {
+            spec.annotations.remove(self.annotation());
+        } else {
+            let names = Vec::from_iter(services.iter().map(Name::as_str));
+            spec.annotations.insert(self.annotation().to_owned(), names.join(","));
+        }
     }
 }
 
@@ -119,6 +113,42 @@ pub fn written_mounts(run: &RunSpec) -> impl Iterator<Item = &Mount> {
     run.mounts.iter().filter(|mount| !mount.read_only && holds_data(mount))
 }
 
+/// The volume or path of a mount, with its subpath. Empty for an unnamed volume.
+pub fn source_of(mount: &Mount) -> String {
+    match mount.subpath.as_deref() {
+        Some(subpath) if !mount.source.is_empty() => format!("{}/{subpath}", mount.source),
+        _ => mount.source.clone(),
+    }
+}
+
+/// The [sources](source_of) of the [`written_mounts`].
+pub fn written_sources(run: &RunSpec) -> BTreeSet<String> {
+    written_mounts(run).map(source_of).collect()
+}
+
+/// The directory, export or device that the driver options of a volume name. A renamed stack gives its volumes new
+/// names, but their options still lead to the same files.
+pub fn device_of(options: &BTreeMap<String, String>) -> Option<String> {
+    let option = |key: &str| options.get(key).map_or("", String::as_str);
+    let device = option("device");
+    if device.is_empty() || option("type") == "tmpfs" {
+        return None;
+    }
+
+    // NFS takes `addr=SERVER` with `:/EXPORT`, or `SERVER:/EXPORT` alone.
+    let address = option("o").split(',').find_map(|flag| flag.strip_prefix("addr="));
+    let server = address.filter(|_| device.starts_with(':')).unwrap_or_default();
+    Some(format!("{server}{device}"))
+}
+
+/// The variables that the user has given to a service.
+///
+/// Templates stay unexpanded, since `{{.Service.Name}}` would make a renamed service look like another program.
+pub fn user_variables(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &String)> {
+    let all = spec.env.iter();
+    all.filter(|(key, _)| *key != ServiceSpec::RESTART && *key != ServiceSpec::RULES)
+}
+
 /// What a task executes, without the version of its image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Program<'a> {
@@ -144,6 +174,9 @@ impl<'a> Program<'a> {
     /// Whether a rename of its service could turn `self` into `other`, together with a change of its options.
     ///
     /// They may also differ in the name of a pushed image, because a build names the image after its service.
+    ///
+    /// This is a guess, which `protection=strict` does not need. Under other settings it decides which tasks wait, so a
+    /// change would either stop or endanger services that work with release 0.5.
     pub fn survives_rename_as(&self, other: &Program<'_>) -> bool {
         let is_same_image = self.repository == other.repository || (self.is_pushed() && other.is_pushed());
         is_same_image && self.entrypoint == other.entrypoint && self.has_same_role_as(other)
@@ -232,13 +265,8 @@ fn split_repository(reference: &str) -> (&str, &str) {
     }
 }
 
-/// Whether two services could be copies of each other on some node, whatever their environments are.
-pub fn are_similar(first: &ServiceSpec, second: &ServiceSpec) -> bool {
-    Program::of(first).survives_rename_as(&Program::of(second)) && may_write_same_files(first.run(), second.run())
-}
-
 /// Whether both write at one target to sources that could be the same files.
-pub fn may_write_same_files(first: &RunSpec, second: &RunSpec) -> bool {
+pub(crate) fn may_write_same_files(first: &RunSpec, second: &RunSpec) -> bool {
     written_mounts(first).any(|mount| {
         written_mounts(second)
             .any(|theirs| Path::new(&mount.target) == Path::new(&theirs.target) && may_have_same_source(mount, theirs))
@@ -249,7 +277,7 @@ pub fn may_write_same_files(first: &RunSpec, second: &RunSpec) -> bool {
 ///
 /// Only the node can tell: a path may lead through a link, and a volume may be another name of a directory or of a
 /// server's export. Two volumes that a stack creates without options are known to differ by their names alone.
-fn may_have_same_source(first: &Mount, second: &Mount) -> bool {
+pub fn may_have_same_source(first: &Mount, second: &Mount) -> bool {
     first.source == second.source || !(is_plain_volume(first) && is_plain_volume(second))
 }
 
@@ -303,6 +331,10 @@ mod tests {
             ..Mount::default()
         });
         spec
+    }
+
+    fn are_similar(one: &ServiceSpec, other: &ServiceSpec) -> bool {
+        Program::of(one).survives_rename_as(&Program::of(other))
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! What a runner needs to keep two copies of one program off the same files.
+//! What a runner needs to keep a second writer off the files of a task.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -28,4 +28,40 @@ pub struct DataWriter {
     pub shares_with: BTreeSet<Name>,
     /// Whether the service had a similar one beside it before release 0.5. Two such services may share their files.
     pub is_older_sharer: bool,
+    /// The service's stack, if it has one.
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub stack: Option<String>,
+    /// Whether the service is a job.
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub is_job: bool,
+    /// Whether a copy of the task waits only if both belong to stacks, as with `volumes=move` and `stay`.
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub guards_only_stacks: bool,
+    /// Whether all rules for data hold, as with `volumes=stay-all` and `protection=strict`.
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub is_strict: bool,
+    /// The source of each of `run.mounts`, with its subpath, before its templates were expanded.
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub sources: Vec<String>,
+    /// Those of `sources` that an update, which has not reached this task yet, takes from the service.
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub gives_up: BTreeSet<String>,
+    /// Services of the same stack whose files this one may have taken over.
+    #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, Handover>", extend("x-since" = "0.6")))]
+    pub takes_over: BTreeMap<Name, Handover>,
+}
+
+/// The sources that a service and a sibling in its stack have not been deployed with together. The two must not write to
+/// the same files through any of them.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Handover {
+    /// Whether the stack's file lacked the sibling.
+    pub has_left_file: bool,
+    /// Sources that the service has gained.
+    pub ours: BTreeSet<String>,
+    /// Sources of the sibling that may be the same files.
+    pub theirs: BTreeSet<String>,
 }

@@ -35,7 +35,7 @@ pub use crate::caller_role::CallerRole;
 pub use addresses::*;
 pub use attachments::*;
 pub use cluster::*;
-pub use data_writer::DataWriter;
+pub use data_writer::{DataWriter, Handover};
 pub use datapath::*;
 pub use device_list::DeviceList;
 pub use docker_network::*;

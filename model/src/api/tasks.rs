@@ -398,6 +398,10 @@ pub struct TaskDetails {
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub unnamed_volumes: BTreeMap<String, crate::register::UnnamedVolume>,
+    /// The files that the task must not start without. Only netd-run gets this. A change of them needs no new task.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub expected_files: Vec<crate::replica_files::ExpectedFiles>,
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use crate::{
     ledger::{Grant, Ledger},
     map::Map,
     register::{UnnamedVolumes, VolumeMove, VolumeRecord, Writers},
+    replica_files::ReplicaFiles,
     settings::ClusterSettings,
 };
 
@@ -61,6 +62,8 @@ pub struct FieldsDelta {
     register: RegisterDelta,
     #[serde(skip_serializing_if = "is_default")]
     unnamed_volumes: BTreeMap<Name, Option<UnnamedVolumes>>,
+    #[serde(skip_serializing_if = "is_default")]
+    replica_files: BTreeMap<String, Option<ReplicaFiles>>,
 }
 
 /// The register is large and changes often, so it does not travel with the other fields of the cluster.
@@ -110,6 +113,7 @@ impl FieldsDelta {
                 writers: changes(&had.writers, &has.writers),
             },
             unnamed_volumes: changes(&old.cluster.unnamed_volumes, &new.cluster.unnamed_volumes),
+            replica_files: changes(&old.cluster.replica_files, &new.cluster.replica_files),
             networks,
             nodes: changes(&old.nodes, &new.nodes),
             ledgers: old
@@ -124,10 +128,14 @@ impl FieldsDelta {
         if let Some(mut cluster) = self.cluster {
             cluster.register = to.cluster.register.clone();
             cluster.unnamed_volumes = to.cluster.unnamed_volumes.clone();
+            cluster.replica_files = to.cluster.replica_files.clone();
             to.cluster = cluster;
         }
         if !self.unnamed_volumes.is_empty() {
             take(&mut to.cluster.unnamed_volumes, self.unnamed_volumes);
+        }
+        if !self.replica_files.is_empty() {
+            take(&mut to.cluster.replica_files, self.replica_files);
         }
         if !is_default(&self.register) {
             let register = &mut to.cluster.register;

@@ -32,6 +32,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(15);
 /// The `instance` of a stream that the manager does not check for coming from a copy of the node.
 const NO_INSTANCE: u64 = 0;
 
+const UNANSWERED_HINT: &str =
+    "repeat the command; if it fails again, check the MTU of the link, and on that manager: netctl status";
+
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// No manager answers, or its CA does not match the token.
@@ -39,12 +42,31 @@ pub enum JoinError {
     Connect { addr: SocketAddr, why: String },
     #[error("the manager refuses: {0}")]
     Refused(ApiError),
+    /// A manager has accepted the connection, but has not answered on it.
+    #[error("the manager has not answered: {0}; hint: {UNANSWERED_HINT}")]
+    Unanswered(String),
     /// The response is invalid.
     #[error("the manager's answer cannot be used: {0}; hint: run the same version of netd on all nodes")]
     Answer(String),
     /// A certificate cannot be made or used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
+}
+
+impl JoinError {
+    fn timed_out() -> JoinError {
+        JoinError::Unanswered(format!("it was silent for {} s", ANSWER_TIMEOUT.as_secs()))
+    }
+
+    /// Tells a refusal and a broken connection from an answer that cannot be read. Only the last suggests another release.
+    fn of_stream(error: std::io::Error) -> JoinError {
+        use std::io::ErrorKind::{InvalidData, Other};
+        match error.downcast::<ApiError>() {
+            Ok(refusal) => JoinError::Refused(refusal),
+            Err(e) if matches!(e.kind(), InvalidData | Other) => JoinError::Answer(e.to_string()),
+            Err(e) => JoinError::Unanswered(format!("the connection broke off ({})", e.kind())),
+        }
+    }
 }
 
 impl From<JoinError> for ApiError {
@@ -55,6 +77,11 @@ impl From<JoinError> for ApiError {
                 Code::Unavailable,
                 format!("no manager of this cluster at {addr}: {why}"),
                 "take both from a manager: netctl cluster token worker",
+            ),
+            JoinError::Unanswered(why) => ApiError::new(
+                Code::Unavailable,
+                format!("the manager has not answered: {why}"),
+                UNANSWERED_HINT,
             ),
             JoinError::Answer(_) => ApiError::new(Code::Internal, e.to_string(), ""),
             JoinError::Identity(e) => e.into(),
@@ -97,8 +124,8 @@ pub async fn join(
     let tls = Tls::new(&credentials, key)?;
     let (keys, intent) = timeout(ANSWER_TIMEOUT, fetch_keys_and_intent(&tls, addr))
         .await
-        .map_err(|_| JoinError::Answer("the gossip keys did not arrive in time".into()))?
-        .map_err(|e| JoinError::Answer(e.to_string()))?;
+        .map_err(|_| JoinError::timed_out())?
+        .map_err(JoinError::of_stream)?;
     credentials.gossip = keys;
     Ok(Joined {
         credentials,
@@ -183,8 +210,8 @@ async fn exchange<T: DeserializeOwned>(stream: &mut TlsStream<TcpStream>, reques
     };
     timeout(ANSWER_TIMEOUT, round_trip)
         .await
-        .map_err(|_| JoinError::Answer("it did not arrive in time".into()))?
-        .map_err(|e| JoinError::Answer(e.to_string()))?
+        .map_err(|_| JoinError::timed_out())?
+        .map_err(JoinError::of_stream)?
         .map_err(JoinError::Refused)
 }
 
@@ -239,6 +266,27 @@ async fn fetch_keys_and_intent(
             }
             ToNode::Refused(e) => return Err(std::io::Error::other(e)),
             _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Error, ErrorKind};
+
+    use super::*;
+
+    #[test]
+    fn only_an_unreadable_answer_blames_the_version() {
+        let refusal = ApiError::new(Code::Forbidden, "removed", "");
+        for (error, code) in [
+            (JoinError::timed_out(), Code::Unavailable),
+            (JoinError::of_stream(ErrorKind::UnexpectedEof.into()), Code::Unavailable),
+            (JoinError::of_stream(Error::other(refusal)), Code::Forbidden),
+            (JoinError::of_stream(ErrorKind::InvalidData.into()), Code::Internal),
+        ] {
+            assert_eq!(error.to_string().contains("version"), code == Code::Internal, "{error}");
+            assert_eq!(ApiError::from(error).code, code);
         }
     }
 }

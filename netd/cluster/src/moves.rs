@@ -170,13 +170,27 @@ fn is_placed(intent: &Intent, name: &Name, slot: u32) -> bool {
 }
 
 fn find_stopping_tasks(intent: &Intent, facts: &Facts, name: &Name) -> Stopping {
+    let mut found = Stopping::default();
+    for (slot, node) in attached_slots(intent, facts, name) {
+        if !intent.holds(name, node, slot) {
+            found.by_slot.insert(slot, node);
+            if found.removed.is_none() && !is_placed(intent, name, slot) {
+                found.removed = Some(Predecessor { slot, node });
+            }
+        }
+    }
+    found
+}
+
+/// The slots of a service that have an endpoint on a living node, each with that node. The service may be removed.
+pub(crate) fn attached_slots(intent: &Intent, facts: &Facts, name: &Name) -> Vec<(u32, NodeId)> {
     // A task's endpoint is named `SERVICE.SLOT`, so those of one service are adjacent among a node's rows.
     // No slot has the number 0.
     let before_first = RowKey::Endpoint(EndpointId::task(name, 0));
     let prefix = format!("{name}.");
     let of_service = |key: &RowKey| matches!(key, RowKey::Endpoint(id) if id.as_str().starts_with(&prefix));
 
-    let mut found = Stopping::default();
+    let mut found = Vec::new();
     for (&node, rows) in &facts.rows {
         if intent.nodes.get(&node).is_none_or(|entry| entry.down) {
             continue;
@@ -185,13 +199,8 @@ fn find_stopping_tasks(intent: &Intent, facts: &Facts, name: &Name) -> Stopping 
             .after(Some(before_first.clone()))
             .take_while(|(key, _)| of_service(key))
         {
-            if let RowBody::Endpoint(endpoint) = &row.body
-                && let Some(slot) = endpoint.slot.filter(|slot| !intent.holds(name, node, *slot))
-            {
-                found.by_slot.insert(slot, node);
-                if found.removed.is_none() && !is_placed(intent, name, slot) {
-                    found.removed = Some(Predecessor { slot, node });
-                }
+            if let RowBody::Endpoint(endpoint) = &row.body {
+                found.extend(endpoint.slot.map(|slot| (slot, node)));
             }
         }
     }

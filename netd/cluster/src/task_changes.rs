@@ -10,7 +10,15 @@ use model::{
     intent::{ObjectKey, ObjectRecord, Service, SlotSet},
 };
 
-use crate::{placement::slots, recovery::EPOCH, view::each_difference, volumes::MAX_SLOTS};
+use crate::{
+    placement::slots,
+    recovery::EPOCH,
+    view::each_difference,
+    volumes::{
+        MAX_SLOTS,
+        replica_files::{service_entries, stack_of},
+    },
+};
 
 /// The services that differ in more than their number of replicas.
 ///
@@ -63,6 +71,8 @@ pub fn changed_slots(before: &Intent, now: &Intent, node: NodeId) -> Option<BTre
     services.extend(before.leaving.diff(&now.leaving).map(|(name, ..)| name.clone()));
     services.extend(before.jobs.diff(&now.jobs).map(|(name, ..)| name.clone()));
 
+    services.extend(siblings_with_files(before, now, node));
+
     let mut changed = BTreeSet::new();
     let mut add = |name: &Name, slots: SlotSet| changed.extend(slots.iter().map(|slot| (name.clone(), slot)));
     for name in &services {
@@ -77,6 +87,26 @@ pub fn changed_slots(before: &Intent, now: &Intent, node: NodeId) -> Option<BTre
         add(name, leaving.get(&node).cloned().unwrap_or_default());
     }
     Some(changed)
+}
+
+/// The services on `node` whose stack has a changed service with recorded files. The files that a task expects depend
+/// on which of them the other replicas of its stack mount.
+fn siblings_with_files(before: &Intent, now: &Intent, node: NodeId) -> Vec<Name> {
+    let changed = before.services.diff(&now.services).map(|(name, ..)| name);
+    let placed = before.placements.diff(&now.placements).map(|(name, ..)| name);
+    let stacks = BTreeSet::from_iter(changed.chain(placed).filter_map(|name| {
+        let stack = stack_of(&now.services.get(name).or(before.services.get(name))?.spec);
+        (!stack.is_empty() && !service_entries(now, stack, name).is_empty()).then_some(stack)
+    }));
+    if stacks.is_empty() {
+        return Vec::new();
+    }
+
+    let siblings = now
+        .services
+        .iter()
+        .filter(|(name, service)| stacks.contains(stack_of(&service.spec)) && now.slots(name, node).is_some());
+    siblings.map(|(name, _)| name.clone()).collect()
 }
 
 /// The slots of a service that `node` holds in one of the two intents, and not in the other.

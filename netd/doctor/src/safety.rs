@@ -6,9 +6,10 @@
 
 use model::{
     Release,
-    api::{DoctorVerdict, EngineSettings, Finding, SettingView},
+    api::{DoctorVerdict, EngineSettings, Finding, LeftBehind, SettingView},
     format::FINISH_COMMAND,
 };
+use netd_util::text::and_more_in_parens;
 
 use crate::check::Check;
 
@@ -189,6 +190,18 @@ impl SafeSetting {
         let caution = self.caution.map(|text| format!(" ({text})")).unwrap_or_default();
         Check::SAFETY.warning(format!("{key} is {current}, so {risk}{caution}"), fix.join("\n"))
     }
+}
+
+/// Warns of the services that write to the files of another one, because no rule for data holds them back.
+pub fn judge_unguarded_writers(notices: &[LeftBehind]) -> Option<Finding> {
+    let services = and_more_in_parens(notices.first()?.service.to_string(), notices.len() - 1);
+    Some(Check::SAFETY.warning(
+        format!(
+            "{services} writes to the same files as a twin or a predecessor, which destroys a database; \
+             twins outside stacks wait only with volumes=stay-all, and other pairs also need protection=strict"
+        ),
+        "netctl status",
+    ))
 }
 
 /// Warns if the cluster has too few managers, and enough workers to change that.

@@ -10,12 +10,14 @@
 //! - [`addresses`] chooses the holders of the floating addresses that a job moves, and runs that job.
 //! - [`task_check`] and [`network_check`] validate a service or network against the hosts before it enters the
 //!   log. The API uses them for clients' requests, and the HTTPS controller for the proxy.
+//! - [`deployments`] records each stack's last deployment, so that it can be undone.
 //! - [`job`] runs one container to its end on a manager, for a controller that needs another program.
 //!
 //! Each of the first three has a module `controller` with the loop, and a module `plan` with decisions that need
 //! no clock and no I/O.
 
 pub mod addresses;
+pub mod deployments;
 #[cfg(test)]
 mod fixtures;
 pub mod https;

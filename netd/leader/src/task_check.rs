@@ -27,9 +27,19 @@ pub struct CheckQuery {
     /// Whether the client has dropped the addresses of a stack file's ports, as `docker stack deploy` does. A renamed
     /// service then keeps those of its predecessor. Default: false.
     omits_addresses: Option<bool>,
+    /// A number that all requests of one deployment of a stack share. `netctl stack rollback` undoes them together.
+    pub deployment: Option<u64>,
 }
 
 impl CheckQuery {
+    /// Returns a query with only this parameter.
+    pub fn resolving_image(resolve_image: Option<bool>) -> CheckQuery {
+        CheckQuery {
+            resolve_image,
+            ..CheckQuery::default()
+        }
+    }
+
     pub fn omits_addresses(self) -> bool {
         self.omits_addresses == Some(true)
     }
@@ -166,7 +176,7 @@ pub fn check_new_host_access(member: &ClusterMember, name: &Name, spec: &Service
 }
 
 /// Extracts the parts of `spec` that a node checks.
-fn build_check(spec: &ServiceSpec) -> TaskCheck {
+pub(crate) fn build_check(spec: &ServiceSpec) -> TaskCheck {
     let mut check = TaskCheck {
         run: Box::new(spec.run().clone()),
         limits: spec.limits,

@@ -1,10 +1,6 @@
 //! Implements `netctl cluster advertise`, which moves a running member to another address.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use cluster::view::node_row;
 use futures_util::{StreamExt, stream};
@@ -13,10 +9,9 @@ use model::{
     api::{AdvertiseAnswer, ClusterAdvertise},
 };
 use netd_agent::address::{AddressFlags, NodeAddress};
-use netd_identity::Credentials;
 use tokio::time::timeout;
 
-use crate::{ClusterMember, Daemon, join, member::MemberStart, resolve};
+use crate::{ClusterMember, Daemon, join, resolve};
 
 /// Longest wait for the other nodes. Gossip informs the rest later.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,16 +40,11 @@ impl Daemon {
         }
         let managers = resolve::resolve(request.manager.as_slice(), self.config.cluster.listen.port()).await?;
 
-        self.restarting.store(true, Ordering::Release);
-        self.cluster.send_replace(None);
-        member.stop().await;
-        drop(member);
+        self.suspend_member(member).await?;
         let member = match self.resume_at(&new).await {
             Ok(member) => member,
             Err(error) => {
-                if let Err(e) = self.resume_at(&old).await {
-                    let _ = self.fatal.try_send(e.message);
-                }
+                self.resume_at(&old).await.map_err(|e| self.exit_for_restart(e))?;
                 return Err(error);
             }
         };
@@ -75,9 +65,7 @@ impl Daemon {
     /// Saves these address settings, and starts the member with them.
     async fn resume_at(self: &Arc<Self>, addressing: &NodeAddress) -> Result<Arc<ClusterMember>, ApiError> {
         addressing.save(&self.config)?;
-        let credentials =
-            Credentials::load(&self.vault)?.ok_or_else(|| ApiError::internal("this node's identity", "it is gone"))?;
-        self.start_member(credentials, MemberStart::FromDisk).await
+        self.resume_member().await
     }
 }
 

@@ -158,6 +158,9 @@ impl Daemon {
     /// Restores a backup, with this node as the only manager.
     pub async fn restore(self: &Arc<Self>, request: Restore) -> Result<AloneAnswer, ApiError> {
         let _guard = self.membership_lock.lock().await;
+
+        // The backup is checked first, so that nobody leaves a cluster for a file that cannot be restored.
+        let (_, mut state) = open_backup(&request).await?;
         if let Some(member) = self.cluster_now() {
             return Err(ApiError::new(
                 Code::Conflict,
@@ -166,14 +169,15 @@ impl Daemon {
                     member.intent().cluster,
                     member.me
                 ),
-                "netctl cluster leave",
+                "restore on another host\nif this node's tasks and its state of the cluster may be deleted: netctl cluster leave",
             )
             .because("exists")
             .about("cluster", "self"));
         }
 
+        // A locked manager and the copy of a node have no running member, but a log that the restore would delete.
+        self.ensure_no_cluster()?;
         self.ensure_host_usable().await?;
-        let (_, mut state) = open_backup(&request).await?;
         let (addressing, addresses) = self.choose_restore_addresses(&request).await?;
         let rpc = addresses.rpc;
 

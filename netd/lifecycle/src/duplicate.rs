@@ -38,8 +38,7 @@ impl Daemon {
             return false;
         };
 
-        let advice =
-            "if this host is the copy: netctl cluster leave\notherwise stop the other host, and restart netd here";
+        let advice = "if this host is the original, stop the other one, and restart netd here\nif this host is the copy: netctl cluster leave";
         self.set_problem(PROBLEM_KEY, Some(hint::inline(&refusal.message, advice)));
         self.duplicate.send_replace(Some(ApiError {
             hint: advice.to_owned(),

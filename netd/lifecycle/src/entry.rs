@@ -62,7 +62,7 @@ impl Daemon {
                     member.intent().cluster,
                     member.me
                 ),
-                "netctl status\nnetctl cluster leave",
+                "netctl status\nif this node's tasks and its state of that cluster may be deleted: netctl cluster leave",
             )
             .because("exists")
             .about("cluster", "self")),

@@ -28,7 +28,7 @@ fn ensure_no_other_nodes(count: usize) -> Result<(), ApiError> {
         return Ok(());
     }
     let message = format!("this node is the only manager, and {count} other nodes would be left without one");
-    let hint = "netctl node promote NODE\nnetctl cluster leave --force";
+    let hint = "netctl node promote NODE\nif the cluster is to end, with all its services and secrets: netctl cluster leave --force";
     Err(ApiError::new(Code::Conflict, message, hint)
         .because("quorum")
         .about("node", "self"))
@@ -96,7 +96,7 @@ impl Daemon {
             ApiError::new(
                 Code::Unavailable,
                 format!("no manager could be notified: {e}"),
-                "netctl cluster leave --force",
+"netctl status\nif the managers are gone for good, or have removed this node: netctl cluster leave --force",
             )
         })
     }

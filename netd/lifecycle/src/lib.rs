@@ -32,6 +32,7 @@ mod reachability;
 mod recover;
 mod renew;
 mod resolve;
+mod restart;
 mod role;
 mod survivors;
 mod unlock;
@@ -260,6 +261,7 @@ impl Daemon {
         }
         if let Some(member) = self.cluster_now() {
             problems.extend(member.announce_problem());
+            problems.extend(member.manager_now().and_then(|manager| manager.store.repaired_damage()));
             problems.extend(member.tasks().runner_problems());
         }
         problems.extend(self.audit.problem());

@@ -1,17 +1,13 @@
 //! Recovers a cluster that has lost the majority of its managers, from the Raft log of a surviving one.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use cluster::state::NewNode;
 use model::{ApiError, Code, Intent, NodeId, api::AloneAnswer, intent::Role};
-use netd_identity::Credentials;
-use netd_manager::store::Store;
+use netd_manager::store::{Store, StoreError};
 use tokio::time::timeout;
 
-use crate::{Daemon, log_dir, member::MemberStart};
+use crate::{Daemon, log_dir};
 
 /// How long the other managers have to show that there is a majority.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -23,6 +19,15 @@ pub(crate) fn other_managers(intent: &Intent, me: Option<NodeId>) -> Vec<String>
         .iter()
         .filter(|(id, node)| node.role == Role::Manager && Some(**id) != me);
     managers.map(|(id, node)| format!("{} ({id})", node.hostname)).collect()
+}
+
+/// Runs a step of the recovery that blocks on the disk.
+async fn run_on_log(step: impl FnOnce() -> Result<(), StoreError> + Send + 'static) -> Result<(), ApiError> {
+    const OUTCOME: &str = "the recovery has failed, and this manager runs as before";
+    let result = netd_sync::spawn_blocking(step)
+        .await
+        .map_err(|e| ApiError::internal(OUTCOME, e))?;
+    result.map_err(|e| ApiError::internal(OUTCOME, e))
 }
 
 impl Daemon {
@@ -53,23 +58,23 @@ impl Daemon {
         };
         drop(manager);
 
-        tracing::warn!(?former, "the cluster was re-created with this node as its only manager");
-        // Local tasks keep running, so watchers must not see empty assignments.
-        self.restarting.store(true, Ordering::Release);
-        self.cluster.send_replace(None);
-        member.stop().await;
-        drop(member);
-
         let dir = self.config.log_dir();
         let key = log_dir::log_key(&self.vault)?;
-        let rebuilt = netd_sync::spawn_blocking(move || Store::recover(&dir, key, &me));
-        let rebuilt = rebuilt.await.map_err(|e| ApiError::internal("the log", e))?;
+        let rehearsal = run_on_log({
+            let dir = dir.clone();
+            let me = me.clone();
+            move || Store::rehearse_recovery(&dir, key, &me)
+        });
+        rehearsal.await?;
 
-        // Resume even after a failure: the old log is unchanged.
-        let credentials =
-            Credentials::load(&self.vault)?.ok_or_else(|| ApiError::internal("this node's identity", "it is gone"))?;
-        let member = self.start_member(credentials, MemberStart::FromDisk).await?;
-        rebuilt.map_err(|e| ApiError::internal("the log", e))?;
+        self.suspend_member(member).await?;
+        let rebuilt = run_on_log(move || Store::recover(&dir, key, &me)).await;
+
+        // Resume even after a failure, which leaves the old log in place.
+        let member = self.resume_member().await.map_err(|e| self.exit_for_restart(e))?;
+        rebuilt?;
+
+        tracing::warn!(?former, "the cluster was re-created with this node as its only manager");
         Ok(AloneAnswer {
             cluster: member.intent().cluster.clone(),
             node: member.me,

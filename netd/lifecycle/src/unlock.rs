@@ -10,14 +10,10 @@ use std::{
 };
 
 use model::{ApiError, Code, api::ClusterUnlock};
-use netd_identity::{Credentials, IdentityError, LockedNode, UnlockKey};
+use netd_identity::{IdentityError, LockedNode, UnlockKey};
 use netd_util::IgnorePoison;
 
-use crate::{
-    Daemon,
-    locked::LockedManager,
-    member::{ClusterMember, MemberStart},
-};
+use crate::{Daemon, locked::LockedManager, member::ClusterMember};
 
 /// The rate limiter counts all unlock attempts under this address: the socket has only one user.
 const LOCAL_CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -58,20 +54,9 @@ impl Daemon {
         if let Some(subsystems) = self.locked.lock().await.take() {
             subsystems.stop().await;
         }
-        let credentials = Credentials::load(&self.vault)?.ok_or_else(|| {
-            ApiError::internal(
-                "this node's credentials",
-                "they are missing; hint: restore the state directory, or begin anew: netctl cluster leave --force",
-            )
-        })?;
-        if let Err(e) = self.start_member(credentials, MemberStart::FromDisk).await {
-            // Neither locked nor running: exit, so that a restart comes up locked.
-            let _ = self
-                .fatal
-                .send(format!("unlocked, but not in the cluster: {}", e.message))
-                .await;
-            return Err(e);
-        }
+
+        // After a failure, the daemon is neither locked nor running. A restart comes up locked.
+        self.resume_member().await.map_err(|e| self.exit_for_restart(e))?;
         Ok(())
     }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use cluster::{
     job,
+    node_monitor::OutageTimers,
     placement::slots,
     state::{Command, JobEnds},
 };
@@ -101,8 +102,13 @@ fn is_new_end(intent: &Intent, name: &Name, node: NodeId, slot: u32, status: &Ta
     }
 }
 
-/// Ends the slots of a dead node that may run only once, unless it has reported that they never began.
-pub(crate) async fn record_lost(manager: &Manager, intent: &Intent, node: NodeId) -> Result<(), ApiError> {
+/// Ends the slots of a dead node that may run only once, unless it is known that they never began.
+pub(crate) async fn record_lost(
+    manager: &Manager,
+    intent: &Intent,
+    node: NodeId,
+    outages: &OutageTimers,
+) -> Result<(), ApiError> {
     let report = manager.dispatcher.snapshot().remove(&node);
     let mut ends = Ends::default();
     let at_most_once = intent.tasks_on(node).filter(|(name, service, slot)| {
@@ -115,8 +121,9 @@ pub(crate) async fn record_lost(manager: &Manager, intent: &Intent, node: NodeId
             .and_then(|r| r.report.tasks.get(&EndpointId::task(name, slot)));
         let began = match status {
             Some(status) => status.state > TaskState::Accepted,
-            // A node whose report lacks the task died before it got it. Without any report, assume that it ran.
-            None => report.is_none(),
+            // A node whose report lacks the task died before it got it. There is no report of one that died before
+            // this leader's election, so it may have run whatever it had by then.
+            None => report.is_none() && !outages.is_undelivered(node, name, slot),
         };
         if began {
             ends.add(name.clone(), service.generation, node, slot, TaskState::Orphaned);

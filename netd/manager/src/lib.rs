@@ -107,6 +107,8 @@ pub use task_check::{ResolvedImage, without_binds};
 
 /// How long a living node has to answer a question.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a question to a silent node waits for gossip's verdict. Gossip takes up to 5 s to confirm a death.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(7);
 /// How often the wait for a node's answer checks whether that node has died.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest wait for a leader to carry a command out.
@@ -513,11 +515,24 @@ impl Manager {
     }
 
     async fn ask_while_living(&self, node: NodeId, ask: NodeQuery) -> Option<(NodeId, Result<NodeAnswer, String>)> {
-        let mut answer = pin!(self.dispatcher.ask(node, ask, QUERY_TIMEOUT));
+        let answer = async {
+            let verdict_due = tokio::time::Instant::now() + VERDICT_TIMEOUT;
+            let answer = self.dispatcher.ask(node, ask, QUERY_TIMEOUT).await;
+            if answer.is_err() {
+                tokio::time::sleep_until(verdict_due).await;
+            }
+            (node, answer.map_err(|e| e.to_string()))
+        };
+        self.while_living(node, answer).await
+    }
+
+    /// Waits for a node's `answer`. Returns `None` once the node is found dead, or without its netd.
+    async fn while_living<T>(&self, node: NodeId, answer: impl Future<Output = T>) -> Option<T> {
+        let mut answer = pin!(answer);
         loop {
             // Polled, because a wait on the facts would wake one future for each node at each change.
             if let Ok(answer) = tokio::time::timeout(LIVENESS_CHECK_INTERVAL, answer.as_mut()).await {
-                return Some((node, answer.map_err(|e| e.to_string())));
+                return Some(answer);
             }
 
             let health = self.node.facts().health.get(&node).copied();

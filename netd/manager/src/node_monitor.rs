@@ -150,7 +150,10 @@ impl MonitorState {
             idle: &idle,
         };
         let actions = self.monitor.handle_health(elapsed, intent, view);
-        failed.note("mark a node as up or down", mark_nodes(manager, intent, actions).await);
+        failed.note(
+            "mark a node as up or down",
+            mark_nodes(manager, intent, &self.outages, actions).await,
+        );
 
         // A fence delays the successor of a task whose node is cut off, until that task must have stopped.
         let expired = self
@@ -374,7 +377,12 @@ async fn record_hostnames(manager: &Manager, intent: &Intent, facts: &Facts) -> 
 }
 
 /// Records in the log which nodes may have tasks.
-async fn mark_nodes(manager: &Manager, intent: &Intent, actions: Vec<MonitorAction>) -> Result<(), ApiError> {
+async fn mark_nodes(
+    manager: &Manager,
+    intent: &Intent,
+    outages: &OutageTimers,
+    actions: Vec<MonitorAction>,
+) -> Result<(), ApiError> {
     let decided = Instant::now();
     for action in actions {
         match action {
@@ -386,7 +394,7 @@ async fn mark_nodes(manager: &Manager, intent: &Intent, actions: Vec<MonitorActi
             MonitorAction::SetDown { .. } if decided.elapsed() > CHECK_INTERVAL => {}
             MonitorAction::SetDown { node, down } => {
                 if down {
-                    jobs::record_lost(manager, intent, node).await?;
+                    jobs::record_lost(manager, intent, node, outages).await?;
                 }
                 manager.propose(Command::SetNodeDown { node, down }).await?;
             }

@@ -42,6 +42,8 @@ enum Outcome {
     Fits(ResolvedImage),
     /// No node has agreed, and at least one was silent or could not tell.
     Unsure,
+    /// No node has agreed, and one was found dead before it could answer.
+    Absent,
     /// Every node with a runner has refused. Holds the first refusal by hostname, or `None` if none has a runner.
     Refused(Option<NodeRefusal>),
 }
@@ -71,7 +73,17 @@ impl Manager {
         }
 
         let living = BTreeSet::from_iter(self.living(&intent, &self.node.facts(), self.node.me));
+        let all = intent.nodes.iter().map(|(id, node)| (*id, node));
+        let managers = all
+            .filter(|(id, node)| node.role == Role::Manager && living.contains(id))
+            .collect();
+        let has_absent_nodes = nodes.iter().any(|(id, _)| !living.contains(id));
         nodes.retain(|(id, _)| living.contains(id));
+        let stored = intent.services.get(name);
+        if has_absent_nodes && stored.is_some_and(|stored| stored.spec.run().mounts == spec.run().mounts) {
+            // An absent node may be the only one with the sources of these binds.
+            task = without_binds(&task);
+        }
         if task.registry_auth.is_some() {
             // Nodes are asked from the end of the list, so the credentials go to managers first.
             nodes.sort_by_key(|(_, node)| node.role == Role::Manager);
@@ -80,20 +92,20 @@ impl Manager {
         let (trusted, others) = nodes.into_iter().partition(|(id, node)| {
             is_trusted(&task, node.role, self.access_of(*id), intent.slots(name, *id).is_some())
         });
-        let all = intent.nodes.iter().map(|(id, node)| (*id, node));
-        let managers = all
-            .filter(|(id, node)| node.role == Role::Manager && living.contains(id))
-            .collect();
-        self.ask_in_turn(&task, trusted, others, managers).await
+        self.ask_in_turn(&task, trusted, others, managers, has_absent_nodes)
+            .await
     }
 
     /// If no `trusted` node fits, the `others` decide, and any of the `managers` gives the digest.
+    ///
+    /// `has_absent_nodes` says that further nodes are eligible, but cannot be asked.
     async fn ask_in_turn(
         &self,
         task: &TaskCheck,
         trusted: Nodes<'_>,
         others: Nodes<'_>,
         managers: Nodes<'_>,
+        has_absent_nodes: bool,
     ) -> Result<ResolvedImage, ApiError> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
         let of_trusted = self.first_fit(trusted, task.clone(), deadline).await;
@@ -101,8 +113,14 @@ impl Manager {
             return Ok(image);
         }
 
-        // The managers only resolve the image on behalf of the `others`, so they need not have the task's binds.
-        let managers = if others.is_empty() { Vec::new() } else { managers };
+        // The managers only resolve the image on behalf of other nodes, so they need not have the task's binds. Without
+        // them, a service that belongs on a dead node would lose its digest, which counts as a new image.
+        let resolves_for_absent = checks_image(task) && (has_absent_nodes || matches!(of_trusted, Outcome::Absent));
+        let managers = if resolves_for_absent || !others.is_empty() {
+            managers
+        } else {
+            Vec::new()
+        };
         let (of_others, of_managers) = tokio::join!(
             self.first_fit(others, without_credentials(task), deadline),
             self.first_fit(managers, without_binds(task), deadline)
@@ -116,6 +134,7 @@ impl Manager {
         let mut in_flight = FuturesUnordered::new();
         let mut refusals = Vec::new();
         let mut unsure = false;
+        let mut has_lost_node = false;
 
         loop {
             while in_flight.len() < MAX_IN_FLIGHT.min(FIRST_IN_FLIGHT + refusals.len())
@@ -125,15 +144,19 @@ impl Manager {
                 let query = query.clone();
                 let hostname = node.hostname.clone();
                 // The dispatcher forgets a query only when `ask` ends. Spawning lets it end after an early return.
-                in_flight.push(netd_sync::spawn(async move {
-                    (hostname, dispatcher.ask(id, query, CHECK_TIMEOUT).await)
-                }));
+                let answer =
+                    netd_sync::spawn(async move { (hostname, dispatcher.ask(id, query, CHECK_TIMEOUT).await) });
+                in_flight.push(self.while_living(id, answer));
             }
 
             let Ok(answer) = timeout_at(deadline, in_flight.next()).await else {
                 return Outcome::Unsure;
             };
-            match answer {
+            if matches!(answer, Some(None)) {
+                has_lost_node = true;
+                continue;
+            }
+            match answer.flatten() {
                 Some(Ok((hostname, Ok(NodeAnswer::Verdict(CheckAnswer { verdict, platforms }))))) => match verdict {
                     CheckVerdict::Fits { image: pinned } => return Outcome::Fits(ResolvedImage { pinned, platforms }),
                     CheckVerdict::Refused { why } => refusals.push(NodeRefusal { hostname, why }),
@@ -143,6 +166,7 @@ impl Manager {
                 Some(Ok((_, Ok(NodeAnswer::NotHere)))) => {}
                 // The query has failed, which says nothing about the task.
                 Some(_) => unsure = true,
+                None if has_lost_node => return Outcome::Absent,
                 None if unsure => return Outcome::Unsure,
                 None => return Outcome::Refused(refusals.into_iter().min()),
             }
@@ -160,7 +184,7 @@ fn conclude(trusted: Outcome, others: Outcome, managers: Outcome) -> Result<Reso
     }
     match managers {
         Outcome::Fits(image) => Ok(image),
-        Outcome::Unsure | Outcome::Refused(_) => Ok(ResolvedImage::default()),
+        Outcome::Unsure | Outcome::Absent | Outcome::Refused(_) => Ok(ResolvedImage::default()),
     }
 }
 

@@ -188,6 +188,20 @@ impl Project {
         true
     }
 
+    /// Returns the service that `edit` would change.
+    pub fn edited_service(&self, edit: &Edit) -> Option<&Service> {
+        let mut services = self.files.get(&edit.stack)?.services.iter();
+        services.find_map(|(name, service)| (first_name(name) == edit.service).then_some(service))
+    }
+
+    /// Whether a file has two databases on one source.
+    pub fn has_twins(&self) -> bool {
+        self.files.values().any(|file| {
+            let services = Vec::from_iter(file.services.values());
+            (1..services.len()).any(|last| services[..last].iter().any(|other| are_twins(services[last], other)))
+        })
+    }
+
     fn copy_first_file(&self, edit: &Edit) -> Option<StackFile> {
         if self.files.contains_key(&edit.stack) {
             return None;

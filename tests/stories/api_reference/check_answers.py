@@ -137,12 +137,18 @@ def run_service():
     call("POST /v1/tasks/web.1/exec", {"command": ["sh"], "tty": {"rows": 24, "columns": 80}}, status=400)
     call("POST /v1/tasks/web/forward/80", {"wait_ms": 100, "check": True}, status=400)
     call("POST /v1/services/web/logs", {"tail": 1})
-    call("PATCH /v1/services/web", {"env": {"A": "1"}})
+    stack = {"com.docker.stack.namespace": "shop"}
+    call("PATCH /v1/services/web?deployment=1", {"env": {"A": "1"}, "labels": stack})
+    before = call("GET /v1/stacks/shop/deployment")["services"]["web"]["before"]
+    call("POST /v1/services/web/check", before)
+    call("POST /v1/stacks/shop/deployment/close")
+    call("GET /v1/images/rollbacks")
     read_everything()
     call("POST /v1/services/web/rollback")
     call("POST /v1/services/web/preview", {"replicas": 2})
     call("POST /v1/services/web/scale", {"replicas": 0})
     call("GET /v1/services/web/ending")
+    call("GET /v1/services/web/awaited-nodes")
     call("DELETE /v1/endpoints/web.1")
     web = wait("GET /v1/services/web", lambda web: web["rollout"]["state"].endswith("completed"))
     call("POST /v1/services/web/update", {"spec": web["spec"], "seen": web["changed"]})
@@ -196,6 +202,7 @@ def move_volume():
     call("DELETE /v1/volumes/rows/move")
     call("POST /v1/volumes/rows/use", {"node": "n1"})
     call("POST /v1/volumes/rows/remove", {"node": "n2"})
+    call("POST /v1/volumes/release", {"service": "db", "path": "/mnt"})
     call("POST /v1/volumes/declared", {"image": "web"}, status=503)
     image = f"netd.invalid/web:{64 * '0'}"
     call("POST /v1/images/upload", {"name": image, "platform": "linux/amd64"}, status=400)

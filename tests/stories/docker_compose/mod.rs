@@ -2,6 +2,7 @@
 
 mod data;
 mod database_life;
+mod dead_hosts;
 mod foreign;
 mod image_volumes;
 mod keys;

@@ -55,7 +55,37 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     scene.prints("shop_db.1", LOG, "db 1 start stop db 2 start stop db 2 db 2 start")?;
     let services = scene.manager.netctl("service ls -q")?.ok()?.stdout;
     ensure!(!services.contains("pre-start"), "{services}");
+    the_old_tasks_return_without_a_step(&scene).context("the ways back")?;
     a_file_without_the_failed_step_clears_its_job(&scene)
+}
+
+fn the_old_tasks_return_without_a_step(scene: &Scene) -> Result<()> {
+    let read_and_clear = format!("{LOG} $RELEASE; : >/data/log");
+    scene.prints("shop_db.1", ": >/data/log", "")?;
+    push_release(scene, 3)?;
+    scene.deploy("--only db")?.ok()?;
+    scene.manager.netctl("stack rollback shop")?.ok()?;
+    scene.prints("shop_db.1", &read_and_clear, "stop db 3 start stop start 2")?;
+
+    for hint in ["netctl stack rollback shop", "netctl service scale shop_db=1"] {
+        // The second attempt finds the service stopped.
+        for _ in 0..2 {
+            says(&scene.deploy("--env-file bad.env")?, &["shop_db does not run", hint])?;
+        }
+        scene.shell(hint)?.ok()?;
+        scene.prints("shop_db.1", &read_and_clear, "stop db 3 db 3 start 2")?;
+    }
+
+    // Another service's fault is found before the database stops.
+    scene.write(
+        "faulty.yaml",
+        "services: {web: {image: $IMAGE-absent, depends_on: [db]}}",
+    )?;
+    says(
+        &scene.deploy("-c compose.yaml -c faulty.yaml")?,
+        &["has changed no service"],
+    )?;
+    scene.prints("shop_db.1", &read_and_clear, "2")
 }
 
 fn a_file_without_the_failed_step_clears_its_job(scene: &Scene) -> Result<()> {

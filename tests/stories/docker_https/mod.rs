@@ -7,6 +7,7 @@ mod guards;
 mod guide;
 mod many_stacks;
 mod one_task;
+mod releases;
 mod routes;
 pub(crate) mod traffic;
 mod under_load;

@@ -255,8 +255,10 @@ fn an_unanswered_get_has_one_more_try(lab: &Lab, n1: &Host, pebble: &Pebble) -> 
             ensure!(line.contains("error=") == (status != 200), "{line}");
         }
         Ok(true)
-    })
-    .map(drop)
+    })?;
+
+    // `status` would report the route as failing.
+    ok(n1, "service unpublish https://shop.test/x -d").map(drop)
 }
 
 fn the_upstream_speaks_grpc_or_tls(lab: &Lab, n1: &Host, pebble: &Pebble) -> Result<()> {

@@ -155,6 +155,7 @@ fn a_faulty_or_lost_image_stops_no_task_and_an_unused_one_goes() {
         ok(n1, "service create web --init --build=/run/shop")?;
         n1.script(BUILD, &["1", "two"])?;
         let name = n1.netctl("image push shop:1 -q")?.ok()?.stdout;
+        n1.docker("container prune -f")?.ok()?;
         n1.docker(&format!("rmi {}", name.trim()))?.ok()?;
         ok(n1, &format!("service update web -d --image {}", name.trim()))?;
         status_says(n1, "push it again")?;
@@ -166,12 +167,22 @@ fn a_faulty_or_lost_image_stops_no_task_and_an_unused_one_goes() {
         ok(n1, "image push shop:1")?;
         all_run(n1, 1, "two")?;
 
+        // The label replaces the previous specification, so only the record of the deployment names the first image.
+        for version in ["three", "four"] {
+            n1.script(BUILD, &["1", version])?;
+            n1.script(
+                "echo 'services: {web: {image: shop:1, deploy: {replicas: 0}}}' | netctl stack deploy --push -c - blog",
+                &[],
+            )?;
+        }
+        ok(n1, "service update blog_web --label later=1")?;
+
         n1.kill_runner()?;
         let _runner = n1.spawn("runner", &["netd-run", "--keep-images", "2s", "--log-dir", "/run/logs"])?;
         eventually("the unused image to go", SOON, || {
             Ok(!pushed_tags(n1)?.iter().any(|tag| tag.contains("forged")))
         })?;
-        ensure!(pushed_tags(n1)?.len() == 2, "a rollback needs its image");
+        ensure!(pushed_tags(n1)?.len() == 4, "a rollback needs its image");
         Ok(())
     });
 }
@@ -187,6 +198,15 @@ fn a_pruned_image_of_a_rollback_is_a_problem_until_the_user_gives_it_up() {
         n1.script(BUILD, &["1", "two"])?;
         ok(n1, "service update web --push")?;
 
+        // Of an image's two tags, a prune may remove netd's.
+        for (number, image) in pushed_tags(n1)?.iter().enumerate() {
+            n1.docker(&format!("tag {image} version:{number}"))?.ok()?;
+        }
+        n1.docker("image prune -af")?.ok()?;
+        ok(n1, "service rollback web")?;
+        all_run(n1, 1, "one")?;
+
+        // This prune also removes the container that keeps the image.
         n1.docker("system prune -af")?.ok()?;
         status_says(n1, "web cannot roll back")?;
         ok(n1, "service restart web")?;

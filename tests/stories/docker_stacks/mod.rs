@@ -7,6 +7,7 @@ pub(crate) mod cluster;
 mod life_cycle;
 mod netctl;
 mod recorder;
+mod releases;
 mod same_requests;
 
 #[test]
@@ -24,4 +25,10 @@ fn each_file_deploys_scales_updates_and_goes() {
 #[ignore = "lane docker"]
 fn netctl_manages_a_stack() {
     tests::in_lab("stack-netctl", 2, netctl::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_release_is_prepared_and_undone() {
+    tests::in_lab("stack-releases", 1, releases::story);
 }

@@ -128,7 +128,10 @@ impl Shop<'_> {
         self.lists("services shop", "shop_db\nshop_web\n")?;
         self.lists("ps shop --filter wanted=yes", "shop_db.1\nshop_web.1\n")?;
         ensure!(!self.worker.netctl("stack ps absent")?.success());
-        self.refuses_at_once("secrets: {key: {file: shop.yml}}", "give it a new name")?;
+        self.deploy("secrets: {key: {file: shop.yml}}", "")?.ok()?;
+        ensure!(in_task(self.manager, "shop_db.1", "cat /run/secrets/key")?.contains("services:"));
+        self.worker.netctl("stack rollback shop")?.ok()?;
+        ensure!(in_task(self.manager, "shop_db.1", "cat /run/secrets/key")? == "first");
         self.refuses_at_once("services: {web: {deploy: {mode: global}}}", "mode change")
     }
 

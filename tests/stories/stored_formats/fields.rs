@@ -245,6 +245,18 @@ pub(crate) fn annotate(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Leaves the record of an open deployment, which has replaced an image.
+pub(super) fn record_deployment(host: &Host) -> anyhow::Result<()> {
+    for (id, method, image) in [(1, "PUT", "blog:1"), (2, "PATCH", "blog:2")] {
+        let spec =
+            json!({"replicas": 0, "runner": "mine", "labels": {model::STACK_LABEL: "blog"}, "run": {"image": image}});
+        let path = format!("/v1/services/blog_web?resolve_image=false&deployment={id}");
+        let (status, answer) = http(&host.socket(), method, &path, None, &spec.to_string())?;
+        ensure!(status == 200, "{answer}");
+    }
+    Ok(())
+}
+
 /// Sets `protection=strict`, and lets an update roll back with its guards.
 pub(super) fn set_guards(host: &Host) -> anyhow::Result<()> {
     for line in [

@@ -162,6 +162,8 @@ fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
         spec.env.is_empty() && spec.traffic.allow_from.len() == 1,
         "the rollback is lost: {spec:?}"
     );
+    let plan = host.netctl("stack rollback blog --dry-run")?.ok()?.stdout;
+    ensure!(plan.contains("run.image"), "the deployment is lost: {plan}");
     wait_for_stored_intent(host, r#""strict_protection":true"#)?;
     wait_for_stored_intent(host, r#""acme_dns_wait_ms":120000"#)?;
     wait_for_stored_intent(host, r#""access_log_off":true"#)

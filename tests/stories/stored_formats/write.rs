@@ -10,8 +10,8 @@ use serde_json::json;
 use tests::{in_lab, managers::http};
 
 use super::fields::{
-    annotate, begin_job, record_outage, set_access_fields, set_container_fields, set_data_fields, set_egress_fields,
-    set_fields, set_fields_of_format_5, set_guards, set_network_fields, set_route_fields,
+    annotate, begin_job, record_deployment, record_outage, set_access_fields, set_container_fields, set_data_fields,
+    set_egress_fields, set_fields, set_fields_of_format_5, set_guards, set_network_fields, set_route_fields,
 };
 use super::fixture::{
     ALL_DATA, CLUSTER, FIELDS, FILES_AND_JOBS, KEY, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD, RECORDS, RECOVERY,
@@ -86,6 +86,7 @@ fn write() {
         n1.netctl("service update device --gateway --detach")?.ok()?;
         n1.netctl("cluster update volumes=stay-all")?.ok()?;
         set_guards(n1)?;
+        record_deployment(n1)?;
         let labels = r#"{"labels":{"late":"yes"},"annotations":{"late":"too"}}"#;
         ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);
         let mut said = json!({});

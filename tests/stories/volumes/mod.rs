@@ -3,6 +3,8 @@
 mod image_volumes;
 mod moves;
 mod placement;
+mod preparation;
+mod rules;
 mod scene;
 mod stay_all;
 
@@ -30,4 +32,10 @@ fn a_process_stays_with_all_its_data() {
 #[ignore = "lane docker"]
 fn a_container_stays_with_the_volumes_of_its_image() {
     tests::in_lab("volumes-of-images", 2, image_volumes::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_move_stops_no_task_before_its_target_is_ready() {
+    tests::in_lab("volumes-preparation", 2, preparation::story);
 }

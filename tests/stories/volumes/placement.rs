@@ -66,5 +66,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     refuses(n1, "service scale stays=1", "on n2 has been deleted")?;
     n1.netctl("volume rm stays --node n2 --forget")?.ok()?;
     n1.netctl("service scale stays=1")?.ok()?;
-    n1.netctl("status")?.ok().map(drop)
+    n1.netctl("status")?.ok()?;
+
+    super::rules::steps(lab)
 }

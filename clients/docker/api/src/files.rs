@@ -3,7 +3,7 @@
 //! Reads come from the in-memory mirror of the cluster, and writes go to netd. All routes need a manager.
 
 use model::api::{FileInfo, FileKind};
-use netd_swarm::{Filters, Result, file, lookup, parse_version};
+use netd_swarm::{Filters, Result, file, file_versions, lookup, parse_version};
 use serde_json::{Value, json};
 
 use crate::{
@@ -54,6 +54,7 @@ fn matches(filters: &Filters, info: &FileInfo) -> bool {
 pub(crate) async fn list(api: &Api, kind: FileKind, request: Request) -> Answer {
     let cluster = api.mirror.manager().await?;
     let filters = Filters::parse(request.query.text("filters"), &["id", "label", "name", "names"])?;
+    api.deployments.note_file_listing(api.client_pid, &filters);
     let wanted: Vec<_> = visible_files(&cluster, kind)
         .filter(|info| matches(&filters, info))
         .collect();
@@ -76,7 +77,9 @@ pub(crate) async fn inspect(api: &Api, kind: FileKind, reference: &str) -> Answe
 
 pub(crate) async fn create(api: &Api, kind: FileKind, mut request: Request) -> Answer {
     api.mirror.manager().await?;
-    let outcome = file::create(&api.netd, kind, &request.json().await?).await?;
+    let body = request.json().await?;
+    file_versions::refuse_replaced(&api.netd, kind, &body).await?;
+    let outcome = file::create(&api.netd, kind, &body).await?;
     sync(api, kind).await;
     Ok(Response::json(201, &json!({"ID": outcome.id})))
 }
@@ -84,7 +87,9 @@ pub(crate) async fn create(api: &Api, kind: FileKind, mut request: Request) -> A
 pub(crate) async fn update(api: &Api, kind: FileKind, mut request: Request, reference: &str) -> Answer {
     let version = parse_version(kind.noun(), request.query.text("version"))?;
     let info = find(api, kind, reference).await?;
-    file::update(&api.netd, kind, &info.name, &request.json().await?, Some(version)).await?;
+    let body = request.json().await?;
+    file_versions::refuse_replaced(&api.netd, kind, &body).await?;
+    file::update(&api.netd, kind, &info.name, &body, Some(version)).await?;
     sync(api, kind).await;
     Ok(Response::empty(200))
 }

@@ -105,12 +105,15 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     let mut body = request.json().await?;
     let options = Options {
         deployment: api.deployments.of_request(api.client_pid, &cluster, &body),
+        deployment_id: api.deployments.id_of_request(api.client_pid, &body),
         ..default_options(&request)
     };
     resolve_local(api, &mut body).await?;
 
-    let outcome = service::create(&api.netd, &body, &options).await?;
+    let mut outcome = service::create(&api.netd, &body, &options).await?;
     sync(api).await;
+    let failures = stack_deployments::confirm_in_file(api, options.deployment.as_deref(), &outcome.id).await;
+    outcome.warnings.extend(failures);
     Ok(Response::json(
         201,
         &json!({"ID": outcome.id, "Warnings": warnings(&outcome)}),
@@ -132,28 +135,33 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
     let cluster = api.mirror.manager().await?;
     let updated = &find(&cluster, reference)?.name;
     let name = updated.as_str();
+    options.deployment_id = api.deployments.id_of_request(api.client_pid, &body);
     options.deployment = api.deployments.of_request(api.client_pid, &cluster, &body);
     resolve_local(api, &mut body).await?;
 
-    let mut outcome = match request.query.text("rollback") {
+    let outcome = match request.query.text("rollback") {
         "" | "none" => service::update(&api.netd, name, &body, &options).await,
         "previous" => service::rollback(&api.netd, name, options.version).await,
         other => return Err(Error::invalid(format!("unrecognized rollback option {other}"))),
     };
-    if let (Ok(outcome), Some(deployment)) = (&mut outcome, &options.deployment) {
-        let failures = stack_deployments::confirm_in_file(&api.netd, &cluster, deployment, updated).await;
-        outcome.warnings.extend(failures);
-    }
 
     // Catch up after a failure too: a client whose update was out of sequence reads the service again.
     sync(api).await;
-    Ok(Response::ok(&json!({"Warnings": warnings(&outcome?)})))
+    let mut outcome = outcome?;
+    let failures = stack_deployments::confirm_in_file(api, options.deployment.as_deref(), &outcome.id).await;
+    outcome.warnings.extend(failures);
+    Ok(Response::ok(&json!({"Warnings": warnings(&outcome)})))
 }
 
 pub(crate) async fn remove(api: &Api, reference: &str) -> Answer {
     let cluster = api.mirror.manager().await?;
     let info = find(&cluster, reference)?;
-    service::remove(&api.netd, info).await?;
+    if api.deployments.has_listed_stack_of(api.client_pid, &info.service.spec) {
+        let deployment_id = api.deployments.id_of_removal(api.client_pid, &info.service.spec);
+        service::remove_with_stack(&api.netd, info, deployment_id).await?;
+    } else {
+        service::remove(&api.netd, info).await?;
+    }
     sync(api).await;
     api.removed.add(&cluster, info);
     Ok(Response::empty(200))

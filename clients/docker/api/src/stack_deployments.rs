@@ -3,16 +3,20 @@
 //! The command lists the stack's services by their label. It then creates or updates each service of the file, in any
 //! order. So a listing begins a deployment, and each write by the same process adds a service to the file's known part.
 //!
-//! A new service at first counts as the replacement of each similar service that has not been written yet, which holds
-//! back its task. If such a service is written later in the deployment, that note is withdrawn, and the task starts.
+//! A service that gains a source at first takes each sibling that has not been written yet for one that has left the
+//! file, which may hold back its task. If that sibling is written later in the deployment, it is confirmed.
+//!
+//! With `--prune`, the command first lists the services and removes some, and then lists them again. `docker stack rm`
+//! begins alike, but lists the stack's secrets before it removes anything.
 
 use std::{
     collections::{BTreeSet, VecDeque},
+    hash::{BuildHasher, RandomState},
     sync::{Arc, Mutex, MutexGuard},
+    time::{Duration, Instant},
 };
 
 use model::{Name, STACK_LABEL};
-use netd_client::Client;
 use netd_swarm::{
     Filters, json,
     service::{self, Deployment},
@@ -20,10 +24,15 @@ use netd_swarm::{
 use netd_util::IgnorePoison;
 use serde_json::Value;
 
-use crate::mirror::Cluster;
+use crate::{
+    api::Api,
+    mirror::{Cluster, Kind},
+};
 
 /// Nothing marks the end of a deployment, so the oldest ones are forgotten.
 const MAX_DEPLOYMENTS: usize = 1024;
+/// The longest pause between the requests of `--prune`. The user of a dashboard removes a listed service later.
+const MAX_PRUNING_PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Key {
@@ -32,10 +41,31 @@ struct Key {
     stack: String,
 }
 
+impl Key {
+    /// Returns `None` unless the filters of a list select one stack.
+    fn of_listing(pid: Option<i32>, filters: &Filters) -> Option<Key> {
+        let [label] = filters.values("label") else {
+            return None;
+        };
+        let stack = label.strip_prefix(STACK_LABEL)?.strip_prefix('=')?.to_owned();
+        Some(Key { pid, stack })
+    }
+}
+
 /// One deployment, and the services that it has created or updated so far.
 struct Progress {
     key: Key,
     written: BTreeSet<Name>,
+    /// The number under which the leader records it.
+    id: u64,
+    /// The time of its last request, unless it can no longer be pruning.
+    pruning_at: Option<Instant>,
+}
+
+impl Progress {
+    fn may_be_pruning(&self) -> bool {
+        self.written.is_empty() && self.pruning_at.is_some_and(|at| at.elapsed() < MAX_PRUNING_PAUSE)
+    }
 }
 
 #[derive(Clone, Default)]
@@ -44,16 +74,14 @@ pub(crate) struct StackDeployments(Arc<Mutex<VecDeque<Progress>>>);
 impl StackDeployments {
     /// Begins a deployment if `filters`, those of a list of services, select one stack.
     pub(crate) fn note_listing(&self, pid: Option<i32>, filters: &Filters) {
-        let [label] = filters.values("label") else {
+        let Some(key) = Key::of_listing(pid, filters) else {
             return;
         };
-        let Some((STACK_LABEL, stack)) = label.split_once('=') else {
-            return;
-        };
-        let key = Key {
-            pid,
-            stack: stack.to_owned(),
-        };
+        let continued = self.with_progress(pid, &key.stack, |progress| {
+            progress.may_be_pruning().then_some(progress.id)
+        });
+        // Any reader of JSON keeps 53 bits of a number.
+        let id = continued.unwrap_or_else(|| RandomState::new().hash_one(&key.stack) >> 11);
 
         let mut deployments = self.lock();
         deployments.retain(|progress| progress.key != key);
@@ -63,6 +91,8 @@ impl StackDeployments {
         deployments.push_back(Progress {
             key,
             written: BTreeSet::new(),
+            id,
+            pruning_at: Some(Instant::now()),
         });
     }
 
@@ -78,21 +108,19 @@ impl StackDeployments {
             pid,
             stack: json::field(body, "Labels")[STACK_LABEL].as_str()?.to_owned(),
         };
-        let in_file = self.note_write(&key, &name)?;
+        let written = self.note_write(&key, &name)?;
 
-        let not_in_file = cluster
-            .services
-            .values()
-            .filter(|info| {
-                info.service.spec.labels.get(STACK_LABEL) == Some(&key.stack) && !in_file.contains(&info.name)
-            })
-            .map(|info| (info.name.clone(), info.service.spec.clone()))
-            .collect();
-        Some(Arc::new(Deployment {
-            in_file,
-            not_in_file,
-            ..Deployment::default()
-        }))
+        let mut deployment = Deployment::default();
+        for info in cluster.services.values() {
+            if info.name == name || info.service.spec.labels.get(STACK_LABEL) != Some(&key.stack) {
+                continue;
+            }
+            if written.contains(&info.name) {
+                deployment.in_file.insert(info.name.clone(), info.service.spec.clone());
+            }
+            deployment.siblings.insert(info.name.clone(), info.service.clone());
+        }
+        Some(Arc::new(deployment))
     }
 
     /// Adds `service` to a deployment, and returns all of its services so far. `None`: no deployment has begun.
@@ -103,31 +131,82 @@ impl StackDeployments {
         Some(progress.written.clone())
     }
 
+    /// Whether this process has listed the service's stack, as `docker stack rm` does before its removals.
+    pub(crate) fn has_listed_stack_of(&self, pid: Option<i32>, spec: &model::ServiceSpec) -> bool {
+        let stack = spec.labels.get(STACK_LABEL);
+        self.lock()
+            .iter()
+            .any(|progress| progress.key.pid == pid && Some(&progress.key.stack) == stack)
+    }
+
+    /// Notes a list of secrets or configs. If it selects a stack, the removals that follow are those of `stack rm`.
+    pub(crate) fn note_file_listing(&self, pid: Option<i32>, filters: &Filters) {
+        if let Some(key) = Key::of_listing(pid, filters) {
+            self.with_progress(pid, &key.stack, |progress| progress.pruning_at.take());
+        }
+    }
+
+    /// Returns the number of the deployment that the create or update with this `body` belongs to, if any.
+    pub(crate) fn id_of_request(&self, pid: Option<i32>, body: &Value) -> Option<u64> {
+        let stack = json::field(body, "Labels")[STACK_LABEL].as_str()?;
+        self.with_progress(pid, stack, |progress| Some(progress.id))
+            .filter(|_| !service::is_edited_copy(body))
+    }
+
+    /// Returns the number of the deployment that prunes this service, or `None` for any other removal.
+    pub(crate) fn id_of_removal(&self, pid: Option<i32>, spec: &model::ServiceSpec) -> Option<u64> {
+        self.with_progress(pid, spec.labels.get(STACK_LABEL)?, |progress| {
+            progress.pruning_at = progress.may_be_pruning().then(Instant::now);
+            progress.pruning_at.map(|_| progress.id)
+        })
+    }
+
+    fn with_progress<T>(
+        &self,
+        pid: Option<i32>,
+        stack: &str,
+        visit: impl FnOnce(&mut Progress) -> Option<T>,
+    ) -> Option<T> {
+        self.lock()
+            .iter_mut()
+            .find(|progress| progress.key.pid == pid && progress.key.stack == stack)
+            .and_then(visit)
+    }
+
     fn lock(&self) -> MutexGuard<'_, VecDeque<Progress>> {
         self.0.lock().ignore_poison()
     }
 }
 
-/// Withdraws the claim to replace `updated` from the services that this deployment wrote earlier. Returns a warning
-/// for each failure.
+/// Confirms the service with the id `written` to those that this deployment wrote earlier. The mirror must have the
+/// write. Returns a warning for each failure.
 ///
 /// The client has finished with those services, so a new version of them fails none of its requests.
-pub(crate) async fn confirm_in_file(
-    netd: &Client,
-    cluster: &Cluster,
-    deployment: &Deployment,
-    updated: &Name,
-) -> Vec<String> {
+pub(crate) async fn confirm_in_file(api: &Api, deployment: Option<&Deployment>, written: &str) -> Vec<String> {
+    let Some(deployment) = deployment else {
+        return Vec::new();
+    };
+    let cluster = api.mirror.manager().await.ok();
+    let find = |reference: &str| cluster.as_ref()?.docker_tasks().service(reference).ok();
+    let Some(sibling) = find(written) else {
+        return vec!["other services may wait for this one until you deploy again".to_owned()];
+    };
+
     let mut warnings = Vec::new();
-    for name in deployment.in_file.iter().filter(|name| *name != updated) {
-        let Ok(earlier) = cluster.docker_tasks().service(name.as_str()) else {
+    for name in deployment.in_file.keys() {
+        let Some(earlier) = find(name.as_str()) else {
             continue;
         };
-        if let Err(e) = service::withdraw_replacement(netd, earlier, updated).await {
-            warnings.push(format!(
-                "{name} may wait for {updated} until you deploy again: {}",
-                e.message
-            ));
+        match service::confirm_sibling(&api.netd, earlier, sibling).await {
+            // The next confirmation builds on this one.
+            Ok(true) => {
+                api.mirror.sync(&[Kind::Services]).await;
+            }
+            Ok(false) => {}
+            Err(e) => warnings.push(format!(
+                "{name} may wait for {} until you deploy again: {}",
+                sibling.name, e.message
+            )),
         }
     }
     warnings

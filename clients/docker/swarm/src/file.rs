@@ -12,7 +12,7 @@ use netd_client::Client;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::{Error, Outcome, Result, json, removal, time};
+use crate::{Error, Outcome, Result, file_versions::VERSION_OF_LABEL, json, removal, time};
 
 /// The name prefix of the secrets that hold registry credentials.
 pub(crate) const HIDDEN_PREFIX: &str = "netd.registry-auth.";
@@ -130,7 +130,12 @@ pub async fn update(netd: &Client, kind: FileKind, name: &str, body: &Value, ver
     check_unchanged(netd, kind, &stored, &spec).await?;
 
     // The patch removes every stored label, except those that the body sets again.
-    let removed = stored.labels.into_keys().map(|key| (key, None));
+    // A stack file that names a version does not know its mark.
+    let removed = stored
+        .labels
+        .into_keys()
+        .filter(|key| key != VERSION_OF_LABEL)
+        .map(|key| (key, None));
     let labels = removed
         .chain(spec.labels.into_iter().map(|(key, value)| (key, Some(value))))
         .collect();
@@ -152,7 +157,7 @@ async fn check_unchanged(netd: &Client, kind: FileKind, stored: &FileView, spec:
         let name = &stored.name;
         return Err(Error::invalid_argument(format!(
             "only updates to Labels are allowed: the {kind} {name} cannot change. For new content, give it a new name, \
-             in a stack file with `name: {name}-2`"
+             in a stack file with `name: {name}-2`, or use `netctl stack deploy`"
         )));
     }
     Ok(())

@@ -13,6 +13,7 @@
 pub mod cluster;
 mod error;
 pub mod file;
+pub mod file_versions;
 mod filters;
 mod ids;
 pub mod json;

@@ -222,9 +222,12 @@ fn node_path(node: &str) -> Result<String, ApiError> {
 
 /// Adds what the user can do with the `paused` nodes, after the data of `node` has not moved.
 fn with_recovery_hint(mut error: ApiError, node: &str, paused: &[String]) -> ApiError {
-    error.hint.push_str(&format!(
-        "\nto leave the remaining volumes there: netctl node drain {node}\n{node} takes no new tasks now; repeat the drain, or: netctl node activate {}",
+    error.message.push_str(&format!(
+        "\n{node} takes no new tasks until you run: netctl node activate {}",
         paused.join(" ")
+    ));
+    error.hint.push_str(&format!(
+        "\nif its services may stop, or start elsewhere without their data: netctl node drain {node}"
     ));
     error
 }

@@ -239,7 +239,8 @@ fn print_sole_manager(cx: &Context, answer: &AloneAnswer) -> CommandResult {
     );
     if !answer.former.is_empty() {
         sentence.push_str(&format!(
-            "\nformer managers are workers now: {}\nto promote them again: netctl node promote NODE",
+            "\nformer managers are workers now: {}\nto promote them again: netctl node promote NODE\n\
+             if one is lost for good: netctl node rm NODE",
             answer.former.join(", ")
         ));
     }

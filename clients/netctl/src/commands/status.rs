@@ -146,10 +146,6 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
         .services
         .iter()
         .any(|view| model::https::has_routes(&view.service.spec));
-    let has_volume_policies = status
-        .services
-        .iter()
-        .any(|view| view.service.spec.fields.volumes.is_some());
 
     let extras = Extras {
         omitted_backends,
@@ -162,11 +158,7 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
         },
         upgrade: upgrade::reminder(cx).await?,
         outages: node::fetch_outages(cx).await,
-        left_data: if has_volume_policies {
-            super::volume::notes_on_left_data(cx, |_| true).await
-        } else {
-            String::new()
-        },
+        left_data: super::volume::notes_on_left_data(cx, |_| true).await,
         collisions: collisions::fetch_warnings(cx, status.converged.is_some()).await,
         // Only the leader knows, and the status says so if that is away.
         bypassed: match status.converged {

@@ -8,7 +8,7 @@ use model::{
     api::{ServiceView, TaskState, TaskView},
 };
 
-use super::{Poller, ServiceProgress, not_converged, read_service_and_tasks, task_summary};
+use super::{Poller, Required, ServiceProgress, judge_service, not_converged, read_service_and_tasks, task_summary};
 use crate::{
     context::{Context, WaitArgs},
     progress::Progress,
@@ -57,14 +57,19 @@ pub(super) async fn until_completed(
     cx: &Context,
     args: &WaitArgs,
     name: &Name,
+    required: Required,
     spinner: &mut Progress,
 ) -> Result<ServiceProgress, ApiError> {
     let mut poller = Poller::new(args.timeout);
     let mut completed_before = 0;
     loop {
-        let timeout_error = match read_service_and_tasks(cx, name).await {
-            Ok((job, tasks)) => {
-                let status = progress(&job, &tasks);
+        let poll = async {
+            let (job, tasks) = read_service_and_tasks(cx, name).await?;
+            Ok::<_, ApiError>((judge_service(cx, job, &tasks, required, spinner).await?, tasks))
+        };
+        let polled = poll.await;
+        let timeout_error = match polled {
+            Ok((status, tasks)) => {
                 if status.done {
                     return Ok(status);
                 }

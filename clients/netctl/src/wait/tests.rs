@@ -175,3 +175,74 @@ fn only_a_serving_node_without_a_guard_of_the_command_fails_it() {
         assert_eq!(result.err().map(|error| error.code.exit()), fails.then_some(3));
     }
 }
+
+/// Two ready replicas, and the backend that the second one has left on the dead node gamma.
+fn after_a_death() -> (ServiceView, Vec<TaskView>) {
+    let mut service = fixture::service();
+    for backend in &mut service.backends {
+        (backend.in_use, backend.why) = (true, None);
+    }
+    service.backends.push(BackendView {
+        node: NodeId(3),
+        in_use: false,
+        reason: Some(BackendReason::NodeDown),
+        ..service.backends[1].clone()
+    });
+    (service, fixture::tasks())
+}
+
+#[test]
+fn a_replaced_task_is_waited_for_unless_its_node_is_dead() {
+    let (mut service, tasks) = after_a_death();
+    assert!(progress_on_living_nodes(service.clone(), &tasks, None).done);
+
+    service.backends[2].reason = Some(BackendReason::Other);
+    assert!(!progress_on_living_nodes(service, &tasks, None).done);
+}
+
+#[test]
+fn excused_replicas_do_not_excuse_the_others() {
+    let (mut service, mut tasks) = after_a_death();
+    service.service.spec.replicas = 3;
+    let excused = AwaitedNodes {
+        tasks: 1,
+        hostnames: vec!["gamma".into()],
+    };
+    assert!(!progress_on_living_nodes(service.clone(), &tasks, None).done);
+
+    let progress = progress_on_living_nodes(service.clone(), &tasks, Some(&excused));
+    assert_eq!((progress.done, progress.ready, progress.wanted), (true, 2, 3));
+
+    tasks[0].state = TaskState::Failed;
+    assert!(!progress_on_living_nodes(service, &tasks, Some(&excused)).done);
+}
+
+#[test]
+fn a_deployment_needs_a_dead_node_only_for_what_it_changes() {
+    let before = fixture::service().service.spec;
+    // (replicas, new variable, replicas that wait, succeeds)
+    for (replicas, variable, tasks, succeeds) in [
+        (2, None, 2, true),
+        (1, None, 1, true),
+        (2, Some(model::ServiceSpec::RESTART), 2, true),
+        (2, Some("FIX"), 1, true),
+        (2, Some("FIX"), 2, false),
+        (3, None, 1, false),
+    ] {
+        let mut after = before.clone();
+        after.replicas = replicas;
+        after.env.extend(variable.map(|key| (key.to_owned(), "1".to_owned())));
+        let awaited = AwaitedNodes {
+            tasks,
+            hostnames: Vec::new(),
+        };
+
+        let required = Required::for_change(Some(&before), &after);
+        assert_eq!(
+            required.excuses(&after, &awaited),
+            succeeds,
+            "{replicas} {variable:?} {tasks}"
+        );
+        assert!(!Required::for_change(None, &after).excuses(&after, &awaited));
+    }
+}

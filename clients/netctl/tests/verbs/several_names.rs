@@ -4,6 +4,13 @@ use serde_json::{Value, json};
 
 use super::{Netd, error};
 
+fn upgraded_netd() -> Netd {
+    let netd = Netd::new();
+    let upgrade = json!({"release": "0.6.0", "format": "0.6", "finished": true, "waits_for": []});
+    netd.on("GET /v1/cluster/upgrade", &[(200, upgrade)]);
+    netd
+}
+
 fn accepted() -> (u16, Value) {
     (200, json!({"revision": 7, "message": "accepted"}))
 }
@@ -18,7 +25,7 @@ fn rm_goes_on_after_an_unknown_name_and_returns_to_one_that_was_in_use() {
         ("node rm -d", "DELETE /v1/nodes/NAME?force=false"),
         ("volume rm --node beta", "POST /v1/volumes/NAME/remove"),
     ] {
-        let netd = Netd::new();
+        let netd = upgraded_netd();
         let in_use = (409, error("conflict", "it is in use", ""));
         netd.on(&request.replace("NAME", "used"), &[in_use.clone(), accepted()]);
         netd.on(&request.replace("NAME", "kept"), &[in_use]);
@@ -38,7 +45,7 @@ fn rm_goes_on_after_an_unknown_name_and_returns_to_one_that_was_in_use() {
 
 #[test]
 fn rm_does_not_suggest_creating_what_it_misses() {
-    let netd = Netd::new();
+    let netd = upgraded_netd();
     let missing = error("not_found", "there is no service nope", "netctl service create nope");
     netd.on("DELETE /v1/services/nope", &[(404, missing)]);
     assert_eq!(
@@ -49,14 +56,14 @@ fn rm_does_not_suggest_creating_what_it_misses() {
 
 #[test]
 fn a_node_without_its_flag_removes_no_volume() {
-    let netd = Netd::new();
+    let netd = upgraded_netd();
     assert_eq!(netd.run("volume rm data beta").code, 2);
     assert_eq!(netd.count("POST /v1/volumes/data/remove"), 0);
 }
 
 #[test]
 fn a_change_that_stops_halfway_says_how_far_it_has_come() {
-    let netd = Netd::new();
+    let netd = upgraded_netd();
     netd.on("POST /v1/services/a/scale", &[accepted()]);
     netd.on("POST /v1/nodes/a", &[accepted()]);
     for (line, account) in [

@@ -119,7 +119,7 @@ impl Planner<'_> {
 
         if *cluster != self.cluster.id {
             return Err(format!(
-                "it is in another cluster, {cluster}; hint: run `netctl cluster leave` there"
+                "it is in another cluster, {cluster}; hint: if that cluster no longer needs it, run `netctl cluster leave` there"
             ));
         }
 

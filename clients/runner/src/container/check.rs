@@ -254,7 +254,7 @@ impl Engine {
                 .await
                 .ok(),
             // It was built or imported here, and never pushed.
-            Some(image) if !self.is_from_registry(&image).await => None,
+            Some(image) if !self.is_from_registry(&image, reference, auth).await => None,
             Some(_) => self.pin_digest(reference, auth).await.ok(),
             None => Some(self.pin_digest(reference, auth).await?),
         };

@@ -4,7 +4,8 @@
 //! A network that the cluster defines is created in the node's Docker when a task first needs it. A label on
 //! this local copy holds the cluster's id of the network.
 
-use model::api::{Assignment, DockerNetwork};
+use ipnet::IpNet;
+use model::api::{Assignment, DockerNetwork, NetworkInfo};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -89,15 +90,22 @@ impl Engine {
                 }
             },
         };
-        if self.create_local_copy(network, config).await.is_ok() {
-            return Ok(());
+        match self.create_local_copy(network, config).await {
+            Err(DockerError::Refused { .. }) => {}
+            result => return result,
         }
 
-        // The copy of a network that the cluster has removed may still hold the subnet or the parent device.
-        // Removing all our copies with this driver is safe, because Docker refuses for those in use.
-        let driver = network.body(None)["Driver"].take();
+        // Docker refuses to remove a network with a running container, but not one whose task is about to start. So
+        // only the copies that may have caused the refusal go.
+        let wanted = network.body(config);
+        let defined: Option<Vec<NetworkInfo>> = self.shared.netd.get("/v1/networks").await.ok();
+        let is_obsolete = |id: &str| {
+            defined
+                .as_ref()
+                .is_some_and(|all| all.iter().all(|info| info.meta.id != id))
+        };
         for local in &existing {
-            if local["Driver"] == driver && DockerNetwork::owner(local).is_some() {
+            if may_be_in_the_way(local, &wanted, is_obsolete) {
                 let _ = self.remove_network(local).await;
             }
         }
@@ -131,6 +139,58 @@ impl Engine {
     }
 }
 
+/// Whether `local` is netd's copy of a network that the cluster has removed, or one with a device or subnet of `wanted`.
+fn may_be_in_the_way(local: &Value, wanted: &Value, is_obsolete: impl Fn(&str) -> bool) -> bool {
+    let Some(id) = DockerNetwork::owner(local).filter(|_| local["Driver"] == wanted["Driver"]) else {
+        return false;
+    };
+
+    let shares_device = ["parent", "com.docker.network.bridge.name"]
+        .into_iter()
+        .any(|key| local["Options"][key].is_string() && local["Options"][key] == wanted["Options"][key]);
+    let shares_addresses =
+        list_subnets(local).any(|held| list_subnets(wanted).any(|new| held.contains(&new) || new.contains(&held)));
+    is_obsolete(id) || shares_device || shares_addresses
+}
+
+fn list_subnets(network: &Value) -> impl Iterator<Item = IpNet> {
+    let pools = network["IPAM"]["Config"].as_array().into_iter().flatten();
+    pools.filter_map(|pool| pool["Subnet"].as_str()?.parse().ok())
+}
+
 fn refusal(message: String) -> DockerError {
     DockerError::refused(400, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn network(owner: Option<&str>, parent: &str, subnet: &str) -> Value {
+        json!({
+            "Driver": "macvlan",
+            "Labels": {DockerNetwork::LABEL: owner},
+            "Options": {"parent": parent},
+            "IPAM": {"Config": [{"Subnet": subnet}]},
+        })
+    }
+
+    #[test]
+    fn a_failed_creation_spares_unrelated_networks() {
+        let wanted = network(Some("new"), "eth0", "10.1.0.0/24");
+        for (owner, parent, subnet, expected) in [
+            (Some("defined"), "eth1", "10.2.0.0/24", false),
+            (Some("removed"), "eth1", "10.2.0.0/24", true),
+            (Some("defined"), "eth0", "10.2.0.0/24", true),
+            (Some("defined"), "eth1", "10.1.0.0/16", true),
+            (None, "eth0", "10.1.0.0/24", false),
+        ] {
+            let local = network(owner, parent, subnet);
+            assert_eq!(
+                may_be_in_the_way(&local, &wanted, |id| id == "removed"),
+                expected,
+                "{local}"
+            );
+        }
+    }
 }

@@ -50,7 +50,7 @@ pub(super) enum Refresh {
 
 impl Refresh {
     /// Whether to pull `reference` again. An id or a digest always names the same image, so it needs no pull.
-    async fn applies(self, engine: &Engine, reference: &str, local: &Image) -> bool {
+    async fn applies(self, engine: &Engine, reference: &str, auth: Option<&[u8]>, local: &Image) -> bool {
         let abbreviates_id = reference.len() >= SHORT_ID_LEN && local.id.contains(reference);
         let is_id = abbreviates_id || reference.starts_with("sha256:");
         let has_digest = reference.contains('@');
@@ -60,8 +60,8 @@ impl Refresh {
 
         match self {
             Refresh::Never => false,
-            Refresh::IfPulled => engine.is_from_registry(local).await,
-            Refresh::AlsoBuiltHere => reference.contains('/') || engine.is_from_registry(local).await,
+            Refresh::IfPulled => engine.is_from_registry(local, reference, auth).await,
+            Refresh::AlsoBuiltHere => reference.contains('/') || engine.is_from_registry(local, reference, auth).await,
         }
     }
 }
@@ -126,7 +126,7 @@ impl ImageConfig {
 }
 
 /// Splits a reference into its repository and its digest or tag. Without either, Docker would pull all tags.
-fn split_reference(reference: &str) -> (&str, &str) {
+pub(super) fn split_reference(reference: &str) -> (&str, &str) {
     if let Some((tagged, digest)) = reference.split_once('@') {
         return (split_reference(tagged).0, digest);
     }
@@ -250,7 +250,7 @@ impl Engine {
         let requested_at = Instant::now();
         let name = without_digest(reference);
         match self.local_image(reference).await? {
-            Some(image) if !refresh.applies(self, reference, &image).await => return Ok(image),
+            Some(image) if !refresh.applies(self, reference, auth, &image).await => return Ok(image),
             Some(_) => {}
             None => progress(format!("{PULLING} {name}")),
         }
@@ -260,7 +260,7 @@ impl Engine {
         let mut last_pull = lock.lock().await;
         let was_pulled_meanwhile = last_pull.is_some_and(|began| began >= requested_at);
         let local = match self.local_image(reference).await? {
-            Some(image) if was_pulled_meanwhile || !refresh.applies(self, reference, &image).await => {
+            Some(image) if was_pulled_meanwhile || !refresh.applies(self, reference, auth, &image).await => {
                 return Ok(image);
             }
             local => local,

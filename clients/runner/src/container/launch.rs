@@ -26,6 +26,7 @@ use super::{
     runtime::{EngineInfo, NO_WRAPPER},
 };
 use crate::{
+    data::check_expected_files,
     docker::{DockerError, Refusal},
     process,
     task::CheckRules,
@@ -96,6 +97,8 @@ enum StartError {
     Unavailable(String),
     /// This node runs no containers until somebody changes it.
     Unfit(&'static str),
+    /// A volume of the image must not start empty.
+    AwaitsFiles(String),
     /// Counts towards the restart policy.
     Failed(String),
 }
@@ -200,6 +203,11 @@ impl Engine {
             let obstacle = match self.try_launch(name, start, this_try, stop, delay).await {
                 Ok(launched) => return Ok(launched),
                 Err(StartError::Failed(why)) => return Err(why),
+                Err(StartError::AwaitsFiles(why)) => Delay {
+                    why,
+                    reason: Some(TaskReason::AwaitsData),
+                    move_away: false,
+                },
                 Err(StartError::Unavailable(_)) if self.is_absent() => Delay::unfit_node(NO_DOCKER),
                 Err(StartError::Unavailable(why)) => {
                     let outage = away_since.get_or_insert_with(Instant::now).elapsed();
@@ -277,6 +285,14 @@ impl Engine {
         };
         let (info, image) = prepared?;
         let start = &with_named_volumes(start, &image);
+
+        // The check before this start could not see the volumes of an image that had yet to be pulled.
+        let task = &start.order.task;
+        if model::data_rules::may_hold_update(&task.details.expected_files) {
+            check_expected_files(self, None, task)
+                .await
+                .map_err(StartError::AwaitsFiles)?;
+        }
 
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
         self.create_and_start(name, start, this_try, &info).await?;

@@ -8,11 +8,11 @@ use std::{
     io::{self, ErrorKind},
     os::unix::fs::MetadataExt,
     path::Path,
-    time::Instant,
+    time::{Instant, UNIX_EPOCH},
 };
 
 use anyhow::Context;
-use model::api::DataStore;
+use model::{api::DataStore, replica_files::DirectoryId};
 
 /// The unit of `st_blocks`, in bytes: stat(2).
 const BLOCK: u64 = 512;
@@ -23,6 +23,7 @@ pub(super) fn examine(path: &Path) -> anyhow::Result<Option<DataStore>> {
         Ok(DataStore {
             path: Some(path.canonicalize()?.display().to_string()),
             empty: is_empty(path)?,
+            directory: identify_directory(path)?,
             ..DataStore::default()
         })
     };
@@ -50,6 +51,17 @@ fn is_external(path: &Path) -> io::Result<bool> {
         return Ok(true);
     }
     super::network_file_systems::is_shared(&path.canonicalize()?)
+}
+
+/// A single file gets no id, because editors replace it with each change.
+fn identify_directory(path: &Path) -> io::Result<Option<DirectoryId>> {
+    let metadata = fs::metadata(path)?;
+    let born = metadata
+        .created()
+        .ok()
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let born_ns = born.and_then(|born| u64::try_from(born.as_nanos()).ok());
+    Ok(metadata.is_dir().then(|| DirectoryId::new(metadata.ino(), born_ns)))
 }
 
 fn is_empty(path: &Path) -> io::Result<bool> {

@@ -42,6 +42,17 @@ pub(super) struct Volume {
 }
 
 impl Volume {
+    /// Describes the volume that Docker would create for `mount`, if that is only a name for a directory or a device.
+    pub(super) fn for_device(mount: &model::spec::Mount) -> Option<Volume> {
+        mount.driver_options.contains_key("device").then(|| Volume {
+            name: mount.source.clone(),
+            driver: mount.driver.clone().unwrap_or_else(|| "local".to_owned()),
+            mountpoint: PathBuf::new(),
+            options: Some(mount.driver_options.clone()),
+            labels: None,
+        })
+    }
+
     fn option(&self, key: &str) -> &str {
         self.options
             .as_ref()

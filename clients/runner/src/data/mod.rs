@@ -9,6 +9,7 @@ mod arrival;
 mod digest;
 mod disk;
 mod engine;
+mod expected;
 pub(crate) mod keep;
 mod network_file_systems;
 mod volume;
@@ -20,6 +21,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
+pub(crate) use expected::check_expected_files;
 use model::{
     ApiError, Code,
     api::{DataSearch, DataStore, DataUser, MAX_RUNNER_LINE, NodeData},

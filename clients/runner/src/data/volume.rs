@@ -315,7 +315,10 @@ impl Volume {
             bail!(ApiError::new(
                 Code::Conflict,
                 message,
-                format!("on that node: docker rm {}", user.name)
+                format!(
+                    "if you need neither the container nor these files, on that node: docker rm {}",
+                    user.name
+                )
             ));
         }
 

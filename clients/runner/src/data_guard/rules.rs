@@ -1,24 +1,24 @@
 //! Decides whether a task may start on its volumes and binds, so that two programs do not corrupt the same
 //! files. This module does no I/O.
 //!
-//! A task waits in two cases:
+//! A task waits in three cases:
 //!
 //! 1. A task of a removed service still runs on its data.
-//! 2. It is a copy of another service's task, which runs or comes first. A copy has the same program, writes to the same
-//!    files at the same target, and either has the same environment or has replaced the other in a stack's file.
+//! 2. It is new to the files, and their writer is stopping or giving them up. This needs strict protection.
+//! 3. It has a *rival* that runs or comes first: a twin, or the other side of a handover. [`Rivalry`] judges that.
 //!
 //! The caller first gets [`list_questions`] answered, and then calls [`find_conflict`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    path::Path,
 };
 
 use model::{
     EndpointId, Name,
-    api::{Assignment, DataWriter},
-    data_sharing::{self, Program, SHARE_LABEL, written_mounts},
+    api::Assignment,
+    data_sharing::{self, Program, may_have_same_source, written_mounts},
+    rivalry::{Access, Overlap, Rivalry, RivalryKind},
     spec::Mount,
 };
 
@@ -30,6 +30,8 @@ pub(crate) enum Stage {
     Upcoming,
     /// It has passed the check, and may have processes.
     Active,
+    /// It may have processes, and is being stopped for its successor in the same slot.
+    Replaced,
     /// It may have processes, but is no longer assigned to this node.
     Unassigned,
 }
@@ -39,8 +41,10 @@ pub(crate) enum Stage {
 pub(crate) struct Writer<'a> {
     pub(crate) task: &'a Assignment,
     pub(crate) stage: Stage,
-    /// Its slot has passed the check before, and has not had to wait for a copy since.
+    /// Its slot has passed the check before, and has not had to wait for a rival since.
     pub(crate) is_incumbent: bool,
+    /// The task that its slot has started last, since the host booted.
+    pub(crate) last_started: Option<&'a Assignment>,
 }
 
 /// A service's name, and the identity that tells it from an earlier service of that name.
@@ -80,6 +84,10 @@ impl Findings {
         found.unwrap_or_else(|| Location::as_spelled(&source))
     }
 
+    fn compare(&self, task: &Assignment, ours: &Mount, other: &Assignment, theirs: &Mount) -> Option<Overlap> {
+        self.locate(task, ours).overlap(&self.locate(other, theirs))
+    }
+
     /// Whether the task's service counts as removed. In doubt it does, since that only delays a start.
     fn is_removed(&self, task: &Assignment) -> bool {
         self.exists.get(&service_key(task)) != Some(&true)
@@ -89,41 +97,30 @@ impl Findings {
 /// Why a task must not start yet. Its text is the task's message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Conflict {
-    RemovedService {
+    /// The wait ends by itself.
+    Stopping { other: EndpointId, source: Source },
+    /// The wait lasts until the user decides, or until an update reaches the other task.
+    Rival {
         other: EndpointId,
         source: Source,
-    },
-    Copy {
-        other: EndpointId,
-        source: Source,
-        /// The one of the two services that is probably left over from a rename.
-        leftover: Name,
+        rivalry: Rivalry,
     },
 }
 
 impl Conflict {
-    pub(crate) fn is_copy(&self) -> bool {
-        matches!(self, Conflict::Copy { .. })
+    pub(crate) fn is_rival(&self) -> bool {
+        matches!(self, Conflict::Rival { .. })
     }
 }
 
 impl fmt::Display for Conflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Conflict::RemovedService { other, source } => write!(
+            Conflict::Stopping { other, source } => write!(
                 f,
                 "waits for {other}, which is stopping and still uses {source}; hint: it starts when that task has ended"
             ),
-            Conflict::Copy {
-                other,
-                source,
-                leftover,
-            } => write!(
-                f,
-                "waits for {other}, which runs the same program on {source}; \
-                 hint: after a rename, run `netctl service rm {leftover}`; \
-                 if both may write there, add the label {SHARE_LABEL}=true"
-            ),
+            Conflict::Rival { other, source, rivalry } => write!(f, "waits for {other}, {}", rivalry.explain(source)),
         }
     }
 }
@@ -131,11 +128,12 @@ impl fmt::Display for Conflict {
 /// Lists what [`find_conflict`] needs to know. Most tasks have no possible rival, and so no question.
 pub(crate) fn list_questions(candidate: &Assignment, writers: &[Writer<'_>]) -> Questions {
     let mut questions = Questions::default();
-    for other in of_other_services(candidate, writers) {
-        // The two cases of the module's comment. Both depend on where the sources of the two tasks lead.
-        let may_be_removed = other.stage == Stage::Unassigned && data_mounts(other.task).next().is_some();
-        let is_possible_rival = may_be_removed || may_be_copies(candidate, other.task);
-        if !is_possible_rival {
+    for other in writers {
+        // The three cases of the module's comment. All depend on where the sources of the two tasks lead.
+        let is_foreign = !is_same_service(candidate, other.task);
+        let may_be_removed = is_foreign && other.stage == Stage::Unassigned && data_mounts(other.task).next().is_some();
+        let may_hand_over = !ending_accesses(candidate, other).is_empty();
+        if !(may_be_removed || may_hand_over || (is_foreign && may_be_rivals(candidate, other.task))) {
             continue;
         }
 
@@ -155,28 +153,29 @@ pub(crate) fn list_questions(candidate: &Assignment, writers: &[Writer<'_>]) -> 
 pub(crate) fn find_conflict(candidate: &Writer<'_>, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
     let task = candidate.task;
     find_removed_service(task, writers, findings)
-        .or_else(|| find_active_copy(task, writers, findings))
-        .or_else(|| find_preceding_copy(candidate, writers, findings))
+        .or_else(|| find_ending_writer(candidate, writers, findings))
+        .or_else(|| find_active_rival(task, writers, findings))
+        .or_else(|| find_preceding_rival(candidate, writers, findings))
 }
 
-/// Finds a copy that does not run yet, but has its turn before `candidate`.
+/// Finds a rival that does not run yet, but has its turn before `candidate`.
 ///
-/// A copy keeps its turn while it restarts or is updated, and has the first turn after a reboot. Otherwise the two
+/// A rival keeps its turn while it restarts or is updated, and has the first turn after a reboot. Otherwise the two
 /// services would take the data from each other.
-fn find_preceding_copy(candidate: &Writer<'_>, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
+fn find_preceding_rival(candidate: &Writer<'_>, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
     let task = candidate.task;
     of_other_services(task, writers)
         .filter(|other| other.stage == Stage::Upcoming && precedence(other) < precedence(candidate))
         .find_map(|other| {
-            let conflict = compare_copies(task, other.task, findings)?;
-            // A copy that must itself wait for an active task holds up nobody.
-            let is_blocked = find_active_copy(other.task, writers, findings).is_some();
+            let conflict = compare_tasks(task, other.task, findings)?;
+            // A rival that must itself wait for an active task holds up nobody.
+            let is_blocked = find_active_rival(other.task, writers, findings).is_some();
             if is_blocked { None } else { Some(conflict) }
         })
 }
 
-/// Returns the key by which upcoming copies take turns: the incumbent first, then the older service.
-/// The order is total, so two copies never wait for each other.
+/// Returns the key by which upcoming rivals take turns: the incumbent first, then the older service.
+/// The order is total, so two rivals never wait for each other.
 fn precedence<'a>(writer: &Writer<'a>) -> (bool, (u64, u32), &'a Name) {
     (!writer.is_incumbent, creation(writer.task), &writer.task.service)
 }
@@ -194,12 +193,11 @@ fn find_removed_service(task: &Assignment, writers: &[Writer<'_>], findings: &Fi
 
     for other in removed {
         for theirs in data_mounts(other.task) {
-            let their_location = findings.locate(other.task, theirs);
             for ours in written_mounts(&task.run) {
                 // A mere reader of a parent directory, such as a backup program, is no reason to wait.
-                let location = findings.locate(task, ours);
-                if location.is_same(&their_location) || (!theirs.read_only && location.overlaps(&their_location)) {
-                    return Some(Conflict::RemovedService {
+                let overlap = findings.compare(task, ours, other.task, theirs);
+                if overlap == Some(Overlap::Same) || (!theirs.read_only && overlap.is_some()) {
+                    return Some(Conflict::Stopping {
                         other: other.task.id.clone(),
                         source: Source::of(task, ours),
                     });
@@ -210,83 +208,137 @@ fn find_removed_service(task: &Assignment, writers: &[Writer<'_>], findings: &Fi
     None
 }
 
-/// Finds a copy of `task` that may have processes.
-fn find_active_copy(task: &Assignment, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
-    of_other_services(task, writers)
-        .filter(|other| other.stage != Stage::Upcoming)
-        .find_map(|other| compare_copies(task, other.task, findings))
+/// Finds a task that is about to stop writing to files which are new to the service of `candidate`.
+fn find_ending_writer(candidate: &Writer<'_>, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
+    let task = candidate.task;
+    for ours in written_mounts(&task.run).filter(|mount| is_new_writer(candidate, mount, writers)) {
+        for other in writers {
+            let ending = ending_accesses(task, other);
+            if !ending
+                .iter()
+                .any(|theirs| findings.compare(task, ours, other.task, theirs.mount).is_some())
+            {
+                continue;
+            }
+
+            let source = Source::of(task, ours);
+            if other.stage != Stage::Active {
+                return Some(Conflict::Stopping {
+                    other: other.task.id.clone(),
+                    source,
+                });
+            }
+            // Its update may be paused, so the user needs a way out.
+            let rivalry = Rivalry {
+                kind: RivalryKind::GaveUp,
+                is_enforced: true,
+                leftover: other.task.service.clone(),
+            };
+            return Some(Conflict::Rival {
+                other: other.task.id.clone(),
+                source,
+                rivalry,
+            });
+        }
+    }
+    None
 }
 
-/// Returns the conflict if the tasks are copies of each other.
-fn compare_copies(task: &Assignment, other: &Assignment, findings: &Findings) -> Option<Conflict> {
-    if !may_be_copies(task, other) {
-        return None;
+/// Whether neither the last task in the slot of `candidate`, nor a running replica, writes to the source of `mount`.
+fn is_new_writer(candidate: &Writer<'_>, mount: &Mount, writers: &[Writer<'_>]) -> bool {
+    let running = writers
+        .iter()
+        .filter(|other| other.stage == Stage::Active)
+        .map(|other| other.task);
+    !running
+        .chain(candidate.last_started)
+        .any(|other| is_same_service(candidate.task, other) && writes_to(other, mount))
+}
+
+/// The accesses of `other` that are about to end, and for which `task` waits if it is a new writer.
+fn ending_accesses<'a>(task: &Assignment, other: &Writer<'a>) -> Vec<Access<'a>> {
+    let (Some(ours), Some(theirs)) = (&task.details.data_writer, &other.task.details.data_writer) else {
+        return Vec::new();
+    };
+    if !(ours.is_strict || theirs.is_strict) || other.task.id == task.id {
+        return Vec::new();
     }
 
-    let shared = written_mounts(&task.run).find(|ours| {
-        let location = findings.locate(task, ours);
-        written_mounts(&other.run)
-            .filter(|theirs| Path::new(&theirs.target) == Path::new(&ours.target))
-            .any(|theirs| location.is_same(&findings.locate(other, theirs)))
-    })?;
+    match other.stage {
+        Stage::Replaced | Stage::Unassigned => list_accesses(other.task),
+        Stage::Active if !ours.is_job && !theirs.gives_up.is_empty() && !is_same_service(task, other.task) => {
+            let mut accesses = list_accesses(other.task);
+            accesses.retain(|access| theirs.gives_up.contains(&access.source));
+            accesses
+        }
+        Stage::Active | Stage::Upcoming => Vec::new(),
+    }
+}
 
-    Some(Conflict::Copy {
+/// Finds a rival of `task` that may have processes.
+fn find_active_rival(task: &Assignment, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
+    of_other_services(task, writers)
+        .filter(|other| other.stage != Stage::Upcoming)
+        .find_map(|other| compare_tasks(task, other.task, findings))
+}
+
+/// Returns the conflict if the tasks are rivals under a rule that holds.
+fn compare_tasks(task: &Assignment, other: &Assignment, findings: &Findings) -> Option<Conflict> {
+    let (mount, rivalry) = find_rivalry(task, other, |ours, theirs| findings.compare(task, ours, other, theirs))?;
+    Some(Conflict::Rival {
         other: other.id.clone(),
-        source: Source::of(task, shared),
-        leftover: probable_leftover(task, other).service.clone(),
+        source: Source::of(task, mount),
+        rivalry,
     })
 }
 
-/// Picks the copy that a rename has probably left behind: the one recorded as replaced, or else the older one.
-fn probable_leftover<'a>(task: &'a Assignment, other: &'a Assignment) -> &'a Assignment {
-    if replaces(task, other) {
-        return other;
-    }
-    if replaces(other, task) {
-        return task;
-    }
-    if creation(other) < creation(task) { other } else { task }
+/// Checks everything that makes two tasks rivals, except where their sources lead.
+fn may_be_rivals(task: &Assignment, other: &Assignment) -> bool {
+    find_rivalry(task, other, |ours, theirs| {
+        may_have_same_source(ours, theirs).then_some(Overlap::Same)
+    })
+    .is_some()
 }
 
-/// Checks everything that makes two tasks copies, except where their sources lead.
-fn may_be_copies(task: &Assignment, other: &Assignment) -> bool {
-    // A netd before 0.5 let any two services share data, and sends no `data_writer`. Its tasks must keep starting.
-    let (Some(ours), Some(theirs)) = (&task.details.data_writer, &other.details.data_writer) else {
-        return false;
-    };
+fn find_rivalry<'a>(
+    task: &'a Assignment,
+    other: &Assignment,
+    compare: impl Fn(&Mount, &Mount) -> Option<Overlap>,
+) -> Option<(&'a Mount, Rivalry)> {
+    let their_accesses = list_accesses(other);
+    list_accesses(task).into_iter().find_map(|ours| {
+        let rivalry = their_accesses
+            .iter()
+            .filter_map(|theirs| Rivalry::find(&ours, theirs, compare(ours.mount, theirs.mount)?))
+            .find(|rivalry| rivalry.is_enforced)?;
+        Some((ours.mount, rivalry))
+    })
+}
 
-    // Pairs from before the upgrade to 0.5 are exempt. Only 0.5 records renames, so a renamed pair is newer,
-    // even if a node that was upgraded late lists it as older.
-    let is_rename = replaces(task, other) || replaces(other, task);
-    let is_older_pair = ours.is_older_sharer && theirs.is_older_sharer && !is_rename;
-    if allows_sharing_with(ours, &other.service) || allows_sharing_with(theirs, &task.service) || is_older_pair {
-        return false;
+fn list_accesses(task: &Assignment) -> Vec<Access<'_>> {
+    match &task.details.data_writer {
+        Some(writer) => Access::list(
+            &task.service,
+            Program::new(&task.run, &task.command),
+            writer,
+            &task.run.mounts,
+        ),
+        // A netd before 0.5 let any two services share data, and sends no `data_writer`. Its tasks must keep starting.
+        None => Vec::new(),
     }
-
-    let our_program = Program::new(&task.run, &task.command);
-    let their_program = Program::new(&other.run, &other.command);
-    let is_same_program = if is_rename {
-        our_program.survives_rename_as(&their_program)
-    } else {
-        our_program == their_program && ours.environment == theirs.environment
-    };
-    is_same_program && data_sharing::may_write_same_files(&task.run, &other.run)
 }
 
-fn allows_sharing_with(writer: &DataWriter, other: &Name) -> bool {
-    writer.shares_with_all || writer.shares_with.contains(other)
-}
-
-fn replaces(task: &Assignment, other: &Assignment) -> bool {
-    let description = task.details.data_writer.as_deref();
-    description.is_some_and(|writer| writer.replaces.contains(&other.service))
+fn writes_to(task: &Assignment, mount: &Mount) -> bool {
+    written_mounts(&task.run).any(|own| own.source == mount.source && own.subpath == mount.subpath)
 }
 
 /// Returns the writers of other services. The replicas of one service share their data on purpose.
 fn of_other_services<'w, 'a>(task: &'w Assignment, writers: &'w [Writer<'a>]) -> impl Iterator<Item = &'w Writer<'a>> {
-    writers
-        .iter()
-        .filter(move |other| other.task.service != task.service || other.task.identity != task.identity)
+    writers.iter().filter(move |other| !is_same_service(task, other.task))
+}
+
+fn is_same_service(task: &Assignment, other: &Assignment) -> bool {
+    task.service == other.service && task.identity == other.identity
 }
 
 fn service_key(task: &Assignment) -> ServiceKey {

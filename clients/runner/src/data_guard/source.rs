@@ -11,6 +11,8 @@ use std::{
 
 use model::{
     api::Assignment,
+    data_sharing::device_of,
+    rivalry::Overlap,
     spec::{Mount, MountKind},
 };
 
@@ -83,27 +85,14 @@ impl Location {
         location
     }
 
-    /// Adds the directory, export or device that the volume's options name. A renamed stack gives its volumes new
-    /// names, but their options still lead to the same files.
+    /// Adds the directory, export or device that the volume's options name.
     fn add_device(&mut self, volume: &DockerVolume) {
-        let option = |key: &str| volume.options.get(key).map_or("", String::as_str);
-        let device = option("device");
-        if device.is_empty() || option("type") == "tmpfs" {
-            return;
-        }
-
-        let flags: Vec<&str> = option("o").split(',').collect();
-        if flags.contains(&"bind") || flags.contains(&"rbind") {
-            self.path = Some(Path::new(device).join(&volume.subpath));
+        let files = device_of(&volume.options).map(|device| Path::new(&device).join(&volume.subpath));
+        let flags = volume.options.get("o").map_or("", String::as_str);
+        if flags.split(',').any(|flag| matches!(flag, "bind" | "rbind")) {
+            self.path = files;
         } else {
-            // NFS takes `addr=SERVER` with `:/EXPORT`, or `SERVER:/EXPORT` alone.
-            let address = flags.iter().find_map(|flag| flag.strip_prefix("addr="));
-            let server = if device.starts_with(':') {
-                address.unwrap_or_default()
-            } else {
-                ""
-            };
-            self.device = Some(Path::new(&format!("{server}{device}")).join(&volume.subpath));
+            self.device = files;
         }
     }
 
@@ -112,10 +101,15 @@ impl Location {
         is_same_inode || self.paired_names(other).any(|(ours, theirs)| ours == theirs)
     }
 
-    /// Whether they are the same, or one contains the other.
-    pub(super) fn overlaps(&self, other: &Location) -> bool {
+    /// Returns `None` if they have no files in common.
+    pub(super) fn overlap(&self, other: &Location) -> Option<Overlap> {
+        if self.is_same(other) {
+            return Some(Overlap::Same);
+        }
         let mut names = self.paired_names(other);
-        self.is_same(other) || names.any(|(ours, theirs)| ours.starts_with(theirs) || theirs.starts_with(ours))
+        names
+            .any(|(ours, theirs)| ours.starts_with(theirs) || theirs.starts_with(ours))
+            .then_some(Overlap::Nested)
     }
 
     fn paired_names<'a>(&'a self, other: &'a Location) -> impl Iterator<Item = (&'a Path, &'a Path)> {

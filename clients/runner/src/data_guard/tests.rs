@@ -4,6 +4,7 @@ use std::{fs, os::unix::net::UnixListener};
 
 use model::{
     api::{Assignment, DataWriter},
+    data_rules::DataRules,
     spec::Mount,
 };
 use proptest::prelude::*;
@@ -47,6 +48,7 @@ fn writer(task: &Assignment, stage: Stage) -> Writer<'_> {
         task,
         stage,
         is_incumbent: stage != Stage::Upcoming,
+        last_started: None,
     }
 }
 
@@ -185,6 +187,124 @@ fn ordinary_sharing_starts() {
     ];
     for (name, change) in cases {
         assert!(!waits_after(*change), "{name}");
+    }
+}
+
+/// Records that `new` has taken its first source from `old`, which has left the file.
+fn take_over(old: &Assignment, new: &mut Assignment) {
+    let handover = json!({"has_left_file": true, "ours": [new.run.mounts[0].source]});
+    description(new)
+        .takes_over
+        .insert(old.service.clone(), serde_json::from_value(handover).unwrap());
+}
+
+#[test]
+fn each_rule_holds_from_its_setting_on() {
+    use DataRules::{Move, StayAll, Strict};
+
+    // Both services begin as twins in one stack.
+    let cases: &[(&str, Option<DataRules>, Change)] = &[
+        ("twins in a stack", Some(Move), |_, _| {}),
+        ("a renamed stack", Some(Move), |_, new| {
+            description(new).stack = Some("store".into())
+        }),
+        ("a renamed service", Some(Move), replace_with_other_environment),
+        ("one twin outside stacks", Some(StayAll), |_, new| {
+            description(new).stack = None
+        }),
+        ("twins outside stacks", Some(StayAll), |old, new| {
+            description(old).stack = None;
+            description(new).stack = None;
+        }),
+        ("twins at two paths", Some(Strict), |_, new| {
+            new.run.mounts[0].target = "/db".into()
+        }),
+        ("staging beside production", Some(Strict), |_, new| {
+            description(new).stack = Some("staging".into());
+            description(new).environment = "other".into();
+        }),
+        ("a rename with another repository", Some(Strict), |old, new| {
+            new.run.image = Some("postgis".into());
+            take_over(old, new);
+        }),
+        ("a rename that mounts the parent directory", Some(Strict), |old, new| {
+            old.run.mounts = vec![bind("/srv/db/data")];
+            new.run.mounts = vec![bind("/srv/db")];
+            take_over(old, new);
+        }),
+        ("a rename with a volume for each slot", Some(Strict), |old, new| {
+            new.run.image = Some("postgis".into());
+            new.run.mounts[0].source = "data{{.Task.Slot}}".into();
+            take_over(old, new);
+            description(new).sources = vec!["data{{.Task.Slot}}".into()];
+            new.run.mounts[0].source = "data1".into();
+            old.run.mounts[0].source = "data1".into();
+        }),
+        ("a web server and its worker", None, |_, new| {
+            description(new).environment = "other".into()
+        }),
+        ("a sidecar from its own file, with the label", None, |old, new| {
+            take_over(old, new);
+            description(new).shares_with_all = true;
+        }),
+    ];
+
+    for (name, holds_from, change) in cases {
+        for rules in [Move, StayAll, Strict] {
+            let mut old = postgres("db", 1);
+            let mut new = postgres("postgres", 2);
+            for task in [&mut old, &mut new] {
+                description(task).stack = Some("shop".into());
+                description(task).guards_only_stacks = rules == Move;
+                description(task).is_strict = rules == Strict;
+            }
+            change(&mut old, &mut new);
+
+            let must_wait = holds_from.is_some_and(|first| rules >= first);
+            for (starting, running) in [(&new, &old), (&old, &new)] {
+                let found = conflict(starting, &[writer(running, Stage::Active)]);
+                assert_eq!(found.is_some(), must_wait, "{name} under {rules:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn only_a_new_writer_waits_for_one_that_ends() {
+    for (stage, gives_up, is_job, waits) in [
+        (Stage::Replaced, false, false, true),
+        (Stage::Unassigned, false, false, true),
+        (Stage::Active, true, false, true),
+        (Stage::Active, false, false, false),
+        (Stage::Replaced, false, true, true),
+        (Stage::Active, true, true, false),
+    ] {
+        let mut old = postgres("db", 1);
+        description(&mut old)
+            .gives_up
+            .extend(gives_up.then(|| "data".to_owned()));
+        let mut findings = Findings::default();
+        findings
+            .exists
+            .insert((old.service.clone(), old.identity.clone()), true);
+
+        for (is_strict, has_run) in [(true, false), (true, true), (false, false)] {
+            let mut new = postgres("old", 2);
+            description(&mut new).shares_with_all = true;
+            description(&mut new).is_job = is_job;
+            description(&mut new).is_strict = is_strict;
+            let candidate = Writer {
+                last_started: has_run.then_some(&new),
+                ..writer(&new, Stage::Upcoming)
+            };
+
+            let found = find_conflict(&candidate, &[writer(&old, stage)], &findings);
+            assert_eq!(
+                found.is_some(),
+                waits && is_strict && !has_run,
+                "{stage:?} {candidate:?}"
+            );
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use model::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::pins;
 use crate::{
     container::Engine,
     docker::{Docker, DockerError, escape},
@@ -32,7 +33,7 @@ pub(super) struct Inspected {
     architecture: String,
     size: u64,
     created: String,
-    config: Value,
+    pub(super) config: Value,
     #[serde(rename = "RootFS")]
     pub(super) root: Root,
 }
@@ -45,11 +46,11 @@ pub(super) struct Root {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Container {
+pub(super) struct Container {
     image: String,
     #[serde(rename = "ImageID")]
-    image_id: String,
-    labels: Option<BTreeMap<String, String>>,
+    pub(super) image_id: String,
+    pub(super) labels: Option<BTreeMap<String, String>>,
 }
 
 /// Returns `None` if Docker lacks the image.
@@ -86,8 +87,11 @@ pub(crate) async fn list(engine: &Engine) -> Result<NodeImages, ApiError> {
 }
 
 async fn list_pushed(docker: &Docker) -> Result<BTreeMap<String, ImageFacts>, DockerError> {
+    let mut tags = list_pushed_tags(docker).await?;
+    pins::restore_tags(docker, &mut tags).await?;
+
     let mut images = BTreeMap::new();
-    for tag in list_pushed_tags(docker).await? {
+    for tag in tags {
         if pushed_image::digest(&tag).is_some()
             && let Some(image) = inspect(docker, &tag).await?
         {

@@ -4,6 +4,7 @@
 //! Its name contains its digest. docs/design/images.md has the design.
 
 mod inventory;
+mod pins;
 mod receive;
 mod send;
 mod unused;

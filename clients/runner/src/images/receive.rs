@@ -25,6 +25,7 @@ use tokio::{
 
 use super::{
     inventory::{ListedImage, inspect},
+    pins,
     send::{DOCKER_IDLE_TIMEOUT, export_image, to_api_error},
 };
 use crate::{
@@ -73,6 +74,7 @@ pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixS
             let bytes = loaded??;
             tracing::info!("received {bytes} bytes of layers for {name}");
         }
+        with_keepalive(&mut answers, pins::add(engine.docker(), name)).await?;
         anyhow::Ok(Done {})
     };
 

@@ -33,6 +33,7 @@ impl Supervisor {
 
         match action {
             TaskAction::Attach(body) => self.attach(id.clone(), body),
+            TaskAction::CheckFiles(order) => self.check_files(id.clone(), order),
             TaskAction::CheckData => self.check_data(id, Inspection::default()),
             TaskAction::Start { order, restarts } => self.start(id.clone(), *order, restarts),
             TaskAction::Drain { timeout_ms } => self.drain(id, timeout_ms),

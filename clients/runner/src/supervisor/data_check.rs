@@ -9,10 +9,11 @@ use model::EndpointId;
 
 use super::{Supervisor, slot::TaskSlot};
 use crate::{
+    data::check_expected_files,
     data_guard::{self, Conflict, Inspection, Questions, Stage, Writer},
     docker::DockerError,
     messages::{SupervisorMessage, send},
-    task::{DataWait, TaskEvent},
+    task::{DataWait, TaskEvent, TaskOrder},
     unnamed_volumes::with_kept_volumes,
 };
 
@@ -29,7 +30,14 @@ impl TaskSlot {
         let active = match self.task.current() {
             Some(order) if is_active => {
                 let is_assigned = assigned.is_some_and(|next| next.identity == order.task.identity);
-                Some((&order.task, if is_assigned { Stage::Active } else { Stage::Unassigned }))
+                let stage = if !is_assigned {
+                    Stage::Unassigned
+                } else if self.task.is_outdated() {
+                    Stage::Replaced
+                } else {
+                    Stage::Active
+                };
+                Some((&order.task, stage))
             }
             _ => None,
         };
@@ -39,11 +47,37 @@ impl TaskSlot {
             task,
             stage,
             is_incumbent: self.data_check.is_incumbent,
+            last_started: self.order.as_ref().map(|order| &order.task),
         })
     }
 }
 
 impl Supervisor {
+    /// Answers a task's `CheckFiles`.
+    pub(super) fn check_files(&mut self, id: EndpointId, order: Box<TaskOrder>) {
+        // The previous netd-run has checked the start of an adopted container.
+        let is_adopted = self
+            .slots
+            .get(&id)
+            .is_some_and(|slot| slot.container.is_some() && slot.task.current() == Some(&*order));
+        if is_adopted {
+            return self.feed(&id, TaskEvent::FilesChecked(order, Ok(())));
+        }
+
+        let engine = self.engine.clone();
+        let process_volumes = self.processes.volume_folder();
+        let sender = self.sender.clone();
+        netd_sync::spawn(async move {
+            let result = check_expected_files(&engine, Some(&process_volumes), &order.task).await;
+            tracing::debug!(task = %id, ?result, "checked the expected files");
+            send(
+                &sender,
+                SupervisorMessage::Task(id, TaskEvent::FilesChecked(order, result)),
+            )
+            .await;
+        });
+    }
+
     /// Answers a task's `CheckData`. If `inspection` leaves questions open, this runs again with a new one.
     pub(super) fn check_data(&mut self, id: &EndpointId, inspection: Inspection) {
         let Some(slot) = self.slots.get(id).filter(|slot| slot.task.awaits_data()) else {
@@ -81,10 +115,12 @@ impl Supervisor {
             return self.spawn_inspection(id, questions);
         }
 
+        let last_started = slot.order.as_ref().map(|order| with_kept_volumes(&order.task));
         let candidate = Writer {
             task: &task,
             stage: Stage::Upcoming,
             is_incumbent: slot.data_check.is_incumbent,
+            last_started: last_started.as_deref(),
         };
         let conflict = data_guard::find_conflict(&candidate, &writers, &inspection.findings);
         match (conflict, inspection.docker_error) {
@@ -111,8 +147,8 @@ impl Supervisor {
     fn wait_for_rival(&mut self, id: &EndpointId, conflict: &Conflict) {
         tracing::debug!(task = %id, "{id}: {conflict}");
         if let Some(slot) = self.slots.get_mut(id) {
-            // Of two copies of a program, the *incumbent* starts first. A task that has had to yield loses that rank.
-            if conflict.is_copy() {
+            // Of two rivals, the *incumbent* starts first. A task that has had to yield loses that rank.
+            if conflict.is_rival() {
                 slot.data_check.is_incumbent = false;
             }
             slot.data_check.docker_failed_at = None;
@@ -138,6 +174,7 @@ impl Supervisor {
             .unnamed_volumes
             .clone_from(&current.task.details.unnamed_volumes);
         details.data_writer.clone_from(&current.task.details.data_writer);
+        details.expected_files.clone_from(&current.task.details.expected_files);
         if details != recorded.task.details {
             recorded.task.details = details;
             self.save_running(id);

@@ -4,13 +4,13 @@
 
 use std::time::Duration;
 
-use model::{api::TaskState, data_sharing::written_mounts};
+use model::{api::TaskState, data_sharing::written_mounts, reasons::TaskReason};
 
 use super::{DataWait, Phase, Task, TaskAction, TaskOrder};
 use crate::unnamed_volumes::with_kept_volumes;
 
 /// Interval at which a waiting task asks again.
-const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Task {
     pub(crate) fn awaits_data(&self) -> bool {
@@ -53,7 +53,10 @@ impl Task {
 
     pub(super) fn check_data(&mut self, out: &mut Vec<TaskAction>) {
         self.phase = Phase::AwaitingData { check_at: None };
-        out.push(TaskAction::CheckData);
+        out.push(match self.order_with_expected_files() {
+            Some(order) => TaskAction::CheckFiles(Box::new(order.clone())),
+            None => TaskAction::CheckData,
+        });
     }
 
     pub(super) fn on_data_checked(&mut self, now: Duration, result: Result<(), DataWait>, out: &mut Vec<TaskAction>) {
@@ -68,6 +71,7 @@ impl Task {
                 self.open_attempt();
 
                 let mut status = self.status(TaskState::Preparing, &wait.why, None);
+                status.reason = Some(TaskReason::AwaitsData);
                 status.exhausted = wait.move_away;
                 self.report_if_changed(status, out);
             }

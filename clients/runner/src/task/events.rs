@@ -66,6 +66,8 @@ pub(crate) enum TaskEvent {
     },
     /// Attaching failed, with the reason.
     NotAttached(AttachFailure),
+    /// The files that this assignment expects are there, or why its task must wait.
+    FilesChecked(Box<TaskOrder>, Result<(), String>),
     /// Whether the task may start on its volumes and binds.
     DataChecked(Result<(), DataWait>),
     /// The start takes long.
@@ -196,6 +198,8 @@ pub(crate) struct AdoptedTask {
 pub(crate) enum TaskAction {
     /// Request the endpoint from netd. Answered by `Attached` or `NotAttached`.
     Attach(EndpointCreate),
+    /// Check the files that this assignment expects. Answered by `FilesChecked`.
+    CheckFiles(Box<TaskOrder>),
     /// Check that no other task is in the way on its volumes and binds. Answered by `DataChecked`.
     CheckData,
     /// Start the command in the endpoint's namespace. Answered by `Started` or `NotStarted`.

@@ -70,8 +70,9 @@ fn lasting_details(order: &TaskOrder) -> TaskDetails {
     let mut details = (*order.task.details).clone();
     details.keeps_unnamed_volumes = false;
     details.unnamed_volumes.clear();
-    // It only decides when a task may start.
+    // These only decide when a task may start.
     details.data_writer = None;
+    details.expected_files.clear();
     details
 }
 

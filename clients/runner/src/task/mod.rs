@@ -19,6 +19,7 @@ mod check_rules;
 mod checks;
 mod data_wait;
 mod events;
+mod files_wait;
 mod follow;
 mod interruption;
 mod lease;
@@ -42,6 +43,7 @@ use netd_util::Backoff;
 pub(crate) use check_rules::CheckRules;
 use checks::Checks;
 pub(crate) use events::{AdoptedTask, AttachFailure, DataWait, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
+use files_wait::HeldUpdate;
 use follow::Trial;
 use lease::Lease;
 use policy::RestartPolicy;
@@ -123,6 +125,8 @@ pub(crate) struct Task {
     id: EndpointId,
     /// netd's latest assignment; `None` if the task is not assigned here.
     wanted: Option<TaskOrder>,
+    /// A newer assignment, whose task would start without its files.
+    held_update: Option<Box<HeldUpdate>>,
     /// The assignment that the endpoint and process were created for.
     current: Option<TaskOrder>,
     phase: Phase,
@@ -164,6 +168,7 @@ impl Task {
         Task {
             id,
             wanted: None,
+            held_update: None,
             current: None,
             phase: Phase::Idle,
             attach_backoff: ATTACH_BACKOFF,
@@ -189,6 +194,11 @@ impl Task {
 
     /// When `TaskEvent::Tick` is due.
     pub(crate) fn next_timer(&self) -> Option<Duration> {
+        let of_update = self.held_update.as_ref().and_then(|held| held.check_at);
+        self.timer_of_phase().into_iter().chain(of_update).min()
+    }
+
+    fn timer_of_phase(&self) -> Option<Duration> {
         match self.phase {
             Phase::AttachPause { until } | Phase::Pause { until } | Phase::DetachPause { until } => Some(until),
             Phase::Ending { kill_at, .. } | Phase::Stopping { kill_at, .. } => Some(kill_at),
@@ -237,9 +247,11 @@ impl Task {
         let mut out = Vec::new();
         self.report_exit_during_shutdown(now, &event, &mut out);
         match event {
-            TaskEvent::Assigned(order) => self.on_assigned(now, *order, &mut out),
+            TaskEvent::Assigned(order) => self.accept_or_hold(now, *order, &mut out),
+            TaskEvent::FilesChecked(order, result) => self.on_files_checked(now, *order, result, &mut out),
             TaskEvent::Unassigned => {
                 self.wanted = None;
+                self.held_update = None;
                 self.reconcile(now, &mut out);
             }
             TaskEvent::HostStops => self.stop_with_host(now, &mut out),
@@ -277,7 +289,7 @@ impl Task {
     }
 
     /// Whether the current task must be replaced or removed to match the assignment.
-    fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         match (&self.current, &self.wanted) {
             (Some(current), Some(wanted)) => {
                 // Only a running task can be updated in place.
@@ -352,6 +364,7 @@ impl Task {
     }
 
     fn tick(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
+        self.recheck_held_update(now, out);
         match &mut self.phase {
             Phase::AttachPause { until } if *until <= now => self.attach_or_forget(now, out),
             Phase::Pause { until } if *until <= now => self.end_pause(now, out),
@@ -486,7 +499,7 @@ impl Task {
         if !self.may_start(now) {
             return self.await_lease(out);
         }
-        if self.writes_data() {
+        if self.writes_data() || self.order_with_expected_files().is_some() {
             return self.check_data(out);
         }
         self.launch(out);

@@ -47,6 +47,18 @@ impl Task {
             }
 
             (Phase::AwaitingData { .. }, TaskEvent::DataChecked(result)) => self.on_data_checked(now, result, out),
+            // The pulled image has a volume that must not start empty. The start is cancelled, and the next one waits in
+            // `AwaitingData`, where it sees changes of the assignment.
+            (
+                Phase::Starting,
+                TaskEvent::Delayed {
+                    why,
+                    reason: Some(TaskReason::AwaitsData),
+                    ..
+                },
+            ) => {
+                self.interruption = Some(why);
+            }
             (Phase::Starting, TaskEvent::Delayed { why, reason, move_away }) => {
                 self.report_delay(&why, reason, move_away, out)
             }

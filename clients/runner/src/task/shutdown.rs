@@ -10,6 +10,7 @@ impl Task {
     /// Drains and stops the task, as if it were no longer assigned.
     pub(super) fn stop_with_host(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         self.host_stops = true;
+        self.held_update = None;
         // A task that has ended for good is left alone, so that it keeps its record.
         if self.final_status.is_none() {
             self.wanted = None;

@@ -103,6 +103,7 @@ impl Task {
             status.reason = trial.reason;
         }
 
+        self.mark_if_held(&mut status);
         self.mark_if_paused(&mut status);
         self.report_if_changed(status, out);
     }

@@ -104,6 +104,7 @@ fn words(actions: &[TaskAction]) -> Vec<String> {
     let word = |a: &TaskAction| {
         Some(match a {
             TaskAction::Attach(_) => "attach".to_owned(),
+            TaskAction::CheckFiles(_) => "check files".to_owned(),
             TaskAction::CheckData => "check data".to_owned(),
             TaskAction::Start { restarts, .. } => format!("start {restarts}"),
             TaskAction::Drain { .. } => "drain".to_owned(),

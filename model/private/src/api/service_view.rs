@@ -70,6 +70,18 @@ pub struct ServiceView {
     pub ways_out: Vec<WayOutView>,
 }
 
+/// The tasks of a service that wait for nodes which are down. `GET /v1/services/NAME/awaited-nodes` returns this.
+///
+/// It is empty unless the return of those nodes would give every task a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct AwaitedNodes {
+    /// Number of tasks that no other node can take.
+    pub tasks: u32,
+    /// Host names of the nodes.
+    pub hostnames: Vec<String>,
+}
+
 /// The orders in which the tasks of a service with an HTTPS route are replaced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

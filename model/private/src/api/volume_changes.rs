@@ -45,7 +45,7 @@ pub struct RecordedCopy {
     pub unnamed_target: Option<String>,
 }
 
-/// A task that goes on without a volume which it had on another node. `GET /v1/volumes/left-behind` lists them.
+/// A task that goes on without files which it or its predecessor had. `GET /v1/volumes/left-behind` lists them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct LeftBehind {
@@ -57,7 +57,7 @@ pub struct LeftBehind {
     pub node: NodeId,
     /// Names the volume and its node, with the commands to return to it or to give it up.
     pub message: String,
-    /// Whether the service itself says `move`, so that this is no problem of the cluster.
+    /// Whether this is only a note, and no problem of the cluster, as when the service itself says `move`.
     pub accepted: bool,
 }
 
@@ -127,6 +127,20 @@ pub struct RemoveVolume {
     pub node: Option<String>,
     /// Deletes no file. Tasks only stop waiting for the copy, as is needed when its node is lost.
     pub forget: bool,
+}
+
+/// `POST /v1/volumes/release`: lets tasks go on without the files that a service has had at a path. Deletes nothing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ReleaseFiles {
+    /// The service that has written them. It may have been removed.
+    pub service: Name,
+    /// Their path inside its tasks.
+    pub path: String,
+    /// Id or host name of their node. Default: all nodes.
+    #[serde(default)]
+    pub node: Option<String>,
 }
 
 /// `POST /v1/services/NAME/homes`: says where the volumes of slots are, before they first run.

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use released_model::{ApiError, Name, NodeId};
+use released_model::{ApiError, Name, NodeId, replica_files::DirectoryId};
 use serde::{Deserialize, Serialize};
 
 /// `POST /v1/volumes/search`: the data to look for.
@@ -110,6 +110,10 @@ pub struct DataStore {
     pub external: bool,
     /// Whether it is known to hold no data: an empty folder or file, a socket or a device.
     pub empty: bool,
+    /// Tells it from a later directory at the same path. Absent for anything but a directory.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub directory: Option<DirectoryId>,
     /// Its space on disk in bytes; null if it was not measured, or had too many files for the time.
     pub bytes: Option<u64>,
     /// The tasks and containers that mount it, stopped ones included.

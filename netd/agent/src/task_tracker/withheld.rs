@@ -37,6 +37,8 @@ pub enum Withheld {
     Unencrypted,
     /// Its data is being moved or is in doubt, or another task may still write to it.
     Data,
+    /// A task of another service is in its way on shared storage.
+    SharedStorage,
 }
 
 impl TaskTracker {
@@ -83,6 +85,11 @@ impl TaskTracker {
         let begun = assigned || self.has_live_endpoint(id);
         if self.data_wait(intent, id, begun).is_some() {
             return Some(if leaving { Withheld::Leaving } else { Withheld::Data });
+        }
+
+        // An update may bring the slot to other files, so its new task is checked like a first one.
+        if !leaving && (!begun || self.awaits_update(intent, id)) && self.shared_storage_wait(intent, id).is_some() {
+            return Some(Withheld::SharedStorage);
         }
 
         // The remaining reasons only delay a start. They stop no task that has begun.
@@ -132,6 +139,17 @@ impl TaskTracker {
             )));
         }
         volumes::hold_reason(intent, &name, intent.services.get(&name)?, slot, me)
+    }
+
+    /// Whether the slot's runner has last reported a task of another generation than the one that is due.
+    fn awaits_update(&self, intent: &Intent, id: &EndpointId) -> bool {
+        let reported = self.statuses.borrow().status_or_untaken(id).generation;
+        reported != 0 && reported != slot_generation(intent, id)
+    }
+
+    fn shared_storage_wait(&self, intent: &Intent, id: &EndpointId) -> Option<volumes::Hold> {
+        let (name, slot) = id.slot()?;
+        volumes::find_shared_writer(intent, &self.view.facts(), &name, slot, self.view.me())
     }
 
     fn has_wrong_address(&self, intent: &Intent, id: &EndpointId, service: &Service) -> bool {
@@ -188,7 +206,10 @@ impl TaskTracker {
                 TaskState::Shutdown,
                 "not started, since it may have ended here; try: netctl status".to_owned(),
             ),
-            Some(Withheld::Data) => match self.data_wait(intent, id, begun) {
+            Some(Withheld::Data | Withheld::SharedStorage) => match self
+                .data_wait(intent, id, begun)
+                .or_else(|| self.shared_storage_wait(intent, id))
+            {
                 Some(volumes::Hold::Waiting(message)) => {
                     reason = Some(TaskReason::AwaitsData);
                     (status.state, message)

@@ -5,6 +5,7 @@
 
 use axum::extract::State;
 use model::{
+    ApiError,
     api::{
         AdvertiseAnswer, AloneAnswer, Backup, BackupAnswer, CaRotate, ClusterAdvertise, ClusterInit, ClusterInitAnswer,
         ClusterJoin, ClusterJoined, ClusterLeave, ClusterRenew, ClusterUnlock, CustodyView, Discover, Discovered, Done,
@@ -33,7 +34,7 @@ pub(crate) async fn init(
     State(daemon): State<ApiState>,
     Body(req): Body<ClusterInit>,
 ) -> Result<Answer<ClusterInitAnswer>, Fail> {
-    Ok(Answer(daemon.init(req).await?))
+    Ok(Answer(run_to_end(async move { daemon.init(req).await }).await?))
 }
 
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -56,7 +57,7 @@ pub(crate) async fn advertise(
     State(daemon): State<ApiState>,
     Body(req): Body<ClusterAdvertise>,
 ) -> Result<Answer<AdvertiseAnswer>, Fail> {
-    Ok(Answer(daemon.advertise(req).await?))
+    Ok(Answer(run_to_end(async move { daemon.advertise(req).await }).await?))
 }
 
 pub(crate) async fn discover(
@@ -65,12 +66,12 @@ pub(crate) async fn discover(
 ) -> Result<Answer<Discovered>, Fail> {
     let addresses = discover::find(&req.url, &daemon.discover_context())
         .await
-        .map_err(model::ApiError::from)?;
+        .map_err(ApiError::from)?;
     Ok(Answer(Discovered { addresses }))
 }
 
 pub(crate) async fn leave(State(daemon): State<ApiState>, Body(req): Body<ClusterLeave>) -> Result<Answer<Done>, Fail> {
-    daemon.leave(req.force).await?;
+    run_to_end(async move { daemon.leave(req.force).await }).await?;
     Ok(Answer(Done {}))
 }
 
@@ -129,7 +130,7 @@ pub(crate) async fn unlock(
     State(daemon): State<ApiState>,
     Body(req): Body<ClusterUnlock>,
 ) -> Result<Answer<Done>, Fail> {
-    daemon.unlock(req).await?;
+    run_to_end(async move { daemon.unlock(req).await }).await?;
     Ok(Answer(Done {}))
 }
 
@@ -297,9 +298,19 @@ pub(crate) async fn transfer(
     Ok(Answer(TransferAnswer { leader }))
 }
 
+/// Finishes a change of membership even if the client disconnects, which cancels its handler. Ctrl-C could otherwise
+/// leave the member stopped, or its state half written.
+async fn run_to_end<T: Send + 'static>(
+    change: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+) -> Result<T, ApiError> {
+    netd_sync::spawn(change)
+        .await
+        .map_err(|e| ApiError::internal("the change of membership", e))?
+}
+
 /// Makes this manager the only one, after the majority was lost.
 pub(crate) async fn recover(State(daemon): State<ApiState>) -> Result<Answer<AloneAnswer>, Fail> {
-    Ok(Answer(daemon.recover().await?))
+    Ok(Answer(run_to_end(async move { daemon.recover().await }).await?))
 }
 
 pub(crate) async fn backup(
@@ -315,5 +326,5 @@ pub(crate) async fn restore(
     State(daemon): State<ApiState>,
     Body(req): Body<Restore>,
 ) -> Result<Answer<AloneAnswer>, Fail> {
-    Ok(Answer(daemon.restore(req).await?))
+    Ok(Answer(run_to_end(async move { daemon.restore(req).await }).await?))
 }

@@ -183,7 +183,7 @@ async fn check_routes_and_secrets(manager: &Manager, name: &Name, spec: &Service
     check_secrets(manager, name, spec)
 }
 
-fn check_secrets(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+pub(super) fn check_secrets(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     if !has_routes(spec) {
         return Ok(());
     }

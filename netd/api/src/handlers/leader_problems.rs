@@ -1,15 +1,15 @@
-//! Fetches the problems of HTTPS and of pushed images, for `netctl status` and `netctl doctor`.
+//! Fetches the problems of HTTPS, pushed images and pending moves, for `netctl status` and `netctl doctor`.
 //!
 //! Only the leader runs these controllers, so other nodes ask it at the internal route [`PATH`].
 
 use axum::extract::State;
 use model::ApiError;
-use netd_leader::images;
+use netd_leader::{images, volumes::pending_moves};
 use netd_lifecycle::ClusterMember;
 use netd_manager::Manager;
 use serde::{Deserialize, Serialize};
 
-use super::https;
+use super::{https, volumes::moves::describe_failure};
 use crate::{
     ApiState,
     forward::stream_query::query_leader,
@@ -24,12 +24,17 @@ pub(crate) const PATH: &str = "/internal/problems";
 pub(crate) struct LeaderProblems {
     pub(crate) https: Vec<String>,
     pub(crate) images: Vec<String>,
+    pub(crate) moves: Vec<String>,
 }
 
 fn collect(member: &ClusterMember, manager: &Manager) -> LeaderProblems {
     LeaderProblems {
         https: https::problems(member, manager),
         images: images::problems(member),
+        moves: pending_moves::list(member)
+            .iter()
+            .filter_map(|(name, pending)| describe_failure(&member.intent(), name, pending))
+            .collect(),
     }
 }
 

@@ -261,7 +261,9 @@ fn prepare_removal(member: &ClusterMember, node_name: &str, force: bool) -> Resu
     }
 
     if id == member.me || (!force && member.facts().health.get(&id) == Some(&NodeHealth::Ready)) {
-        let hint = format!("netctl node rm --force {id}\non that node: netctl cluster leave");
+        let hint = format!(
+            "netctl node drain {id} --move-volumes\nthen, on that node: netctl cluster leave\nif you need no data from it: netctl node rm --force {id}"
+        );
         let error = ApiError::new(Code::Conflict, format!("{id} is alive"), hint);
         return Err(Fail(error.because("wrong_state").about("node", id)));
     }

@@ -7,7 +7,7 @@ use axum::extract::{Path, State};
 use cluster::state::{Applied, Command, Proposal};
 use model::{
     ApiError, Name, NodeId,
-    api::{NodePlacement, PlacementView, Preview, Rebalance, Rebalanced},
+    api::{AwaitedNodes, NodePlacement, PlacementView, Preview, Rebalance, Rebalanced},
 };
 use netd_leader::task_check;
 
@@ -90,4 +90,23 @@ pub(crate) async fn preview(
         moved: preview.moves.iter().map(|moved| moved.slots.len()).sum(),
         problem: preview.problem,
     }))
+}
+
+/// Says which tasks of a service have no node only because nodes are down.
+pub(crate) async fn awaited_nodes(
+    State(daemon): State<ApiState>,
+    path: Path<String>,
+) -> Result<Answer<AwaitedNodes>, Fail> {
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    if !member.intent().services.contains_key(&name) {
+        return Err(super::services::unknown_service(&member, &name));
+    }
+
+    let store = member.manager()?.store.clone();
+    let awaited = netd_sync::spawn_blocking(move || {
+        let copy = store.with(|state| state.may_await_nodes(&name).then(|| state.clone()));
+        copy.map(|state| state.awaited_nodes(&name)).unwrap_or_default()
+    });
+    Ok(Answer(awaited.await.map_err(|e| ApiError::internal("a preview", e))?))
 }

@@ -19,6 +19,7 @@ use model::{
     intent::Service,
 };
 use netd_leader::{
+    deployments::{self, Retraction, ServiceWrite},
     task_check::{self, CheckQuery},
     volumes::{find_new_volumes, stay_all},
 };
@@ -29,7 +30,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::{sync::Mutex, time::timeout};
 
-use super::{admission, named_orders, services::unknown_service};
+use super::{admission, deployments::retract_if_refused, named_orders, services::unknown_service};
 use crate::{
     ApiState,
     compat::{older_client, route_move},
@@ -84,6 +85,7 @@ pub(crate) async fn patch(
     };
     loop {
         let mut warnings = Vec::new();
+        let mut retraction = Retraction::default();
         let prepare = async {
             let stored = read_service(&member, &name).await?;
             let mut spec = to_client_json(&stored.spec);
@@ -92,10 +94,10 @@ pub(crate) async fn patch(
             named_orders::record(&member.intent(), &patch, &mut spec);
             let intent = member.manager()?.store.intent().borrow().clone();
             let query = route_move::complete_query(query, &headers, &intent, &name, &spec);
-            prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings).await
+            prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await
         };
         let result = commit(&member, &condition, prepare).await;
-        match result {
+        match retract_if_refused(&member, retraction, result).await {
             Err(Fail(e)) if e.reason == "changed" && tries_left > 1 => tries_left -= 1,
             result => return Ok(describe_outcome(&name, &result?, warnings)),
         }
@@ -114,6 +116,7 @@ pub(crate) async fn replace(
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
     let mut warnings = Vec::new();
+    let mut retraction = Retraction::default();
     let prepare = async {
         let stored = read_service_at_least(&member, &name, req.seen).await?;
         if stored.changed != req.seen {
@@ -136,12 +139,21 @@ pub(crate) async fn replace(
             if query.is_of_older_deployment(release) {
                 older_client::keep_data(&name, &stored.spec, &mut spec)?;
             }
+            // Such a client's deployment is not recorded, so a rollback would undo the one before it.
+            if let Some(stack) = spec
+                .labels
+                .get(model::STACK_LABEL)
+                .filter(|_| query.may_be_of_deployment())
+            {
+                deployments::forget(&*member.manager()?, stack).await?;
+            }
         }
 
         named_orders::record(&member.intent(), &json["spec"], &mut spec);
-        prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings).await
+        prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await
     };
-    let changed = commit(&member, &condition, prepare).await?;
+    let result = commit(&member, &condition, prepare).await;
+    let changed = retract_if_refused(&member, retraction, result).await?;
     Ok(describe_outcome(&name, &changed, warnings))
 }
 
@@ -175,7 +187,7 @@ async fn read_service_at_least(member: &ClusterMember, name: &Name, seen: u64) -
 
 /// Completes and checks a new specification, and returns the command that stores it.
 ///
-/// This may itself write to the log: the hosts' used ports, and where the service's data is.
+/// This may itself write to the log: the hosts' used ports, where the service's data is, and its deployment.
 async fn prepare_replacement(
     daemon: &ApiState,
     name: &Name,
@@ -183,6 +195,7 @@ async fn prepare_replacement(
     mut spec: ServiceSpec,
     query: CheckQuery,
     warnings: &mut Vec<String>,
+    retraction: &mut Retraction,
 ) -> Result<Command, Fail> {
     let member = &daemon.cluster()?;
     stay_all::complete_policy(&mut spec, Some(&stored.spec));
@@ -202,6 +215,7 @@ async fn prepare_replacement(
     if query.may_be_of_deployment() {
         super::released_guards::record(&*member.manager()?, name, Some(&spec)).await?;
     }
+    *retraction = deployments::record(&*member.manager()?, query.deployment, name, ServiceWrite::Store(&spec)).await?;
 
     Ok(Command::ReplaceService {
         name: name.clone(),

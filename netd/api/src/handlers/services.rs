@@ -14,7 +14,7 @@ use cluster::{
     placement::slots,
     rollout::Rollouts,
     rows::Facts,
-    state::{Applied, Command, etag},
+    state::{Applied, Command, check_gateway_removal, etag},
     view,
 };
 use model::{
@@ -23,11 +23,13 @@ use model::{
         BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Scale, ServiceAnswer, ServiceView,
         TaskView,
     },
+    data_rules::DataRules,
     intent::{ObjectKey, Service, SlotSet},
     reasons::FailingReason,
     spec::Mode,
 };
 use netd_leader::{
+    deployments::{self, Retraction, ServiceWrite},
     task_check,
     volumes::{find_new_volumes, stay_all},
 };
@@ -35,7 +37,11 @@ use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use netd_peer::Caller;
 
-use super::{admission, https, named_orders};
+use super::{
+    admission,
+    deployments::{DeploymentQuery, retract_if_refused},
+    https, named_orders,
+};
 use crate::{
     ApiState,
     feed::{self, Resource, Sources},
@@ -74,12 +80,18 @@ async fn fetch_stall_reasons<'n>(
         .unwrap_or_default()
 }
 
-/// For services with missing tasks, adds the task reports that only the leader holds. Without a leader, adds nothing.
+/// For services with missing tasks or a held update, adds the task reports that only the leader holds. Without a
+/// leader, adds nothing.
 async fn add_task_failures(member: &ClusterMember, intent: &Intent, views: &mut [ServiceView]) {
-    if views
+    let lacks_tasks = views
         .iter()
-        .all(|view| view.ready + view.complete + view.failed >= view.wanted)
-    {
+        .any(|view| view.ready + view.complete + view.failed < view.wanted);
+    // The old tasks stay ready while their nodes hold an update back for its files.
+    let may_hold_update = views.iter().any(|view| {
+        let is_updating = view.service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
+        is_updating && DataRules::of(intent, &view.service.spec) >= DataRules::StayAll
+    });
+    if !lacks_tasks && !may_hold_update {
         return;
     }
 
@@ -87,7 +99,9 @@ async fn add_task_failures(member: &ClusterMember, intent: &Intent, views: &mut 
         .await
         .unwrap_or_default();
     for view in views {
-        if let Some(report) = trouble.remove(&view.name) {
+        if let Some(report) = trouble.remove(&view.name)
+            && (lacks_tasks || report.awaits_data)
+        {
             if let Some(failing) = report.reason() {
                 view.failing = Some(failing);
                 view.failing_reason = report.failing_reason;
@@ -256,6 +270,7 @@ pub(crate) async fn create(
     let manager = member.manager()?;
 
     let mut warnings = Vec::new();
+    let mut retraction = Retraction::default();
     let prepare = async {
         let stored = manager
             .store
@@ -278,6 +293,9 @@ pub(crate) async fn create(
         }
         manager.check_ranges_free(&name, &spec, &[]).await?;
         find_new_volumes(&daemon, &name, &spec, stored.as_ref()).await?;
+        if stored.is_none() {
+            retraction = deployments::record(&manager, query.deployment, &name, ServiceWrite::Store(&spec)).await?;
+        }
 
         Ok(Command::CreateService {
             name: name.clone(),
@@ -285,7 +303,8 @@ pub(crate) async fn create(
         })
     };
 
-    let Changed { revision, applied, .. } = commit(&member, &condition, prepare).await?;
+    let result = commit(&member, &condition, prepare).await;
+    let Changed { revision, applied, .. } = retract_if_refused(&member, retraction, result).await?;
     Ok(Answer(ServiceAnswer {
         revision,
         message: match applied {
@@ -344,11 +363,13 @@ pub(crate) async fn scale(
     State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
+    Query(query): Query<DeploymentQuery>,
     Body(req): Body<Scale>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
 
+    let mut retraction = Retraction::default();
     let prepare = async {
         let intent = member.intent();
         // Additional replicas may have volumes of their own.
@@ -359,32 +380,51 @@ pub(crate) async fn scale(
             spec.replicas = req.replicas;
             find_new_volumes(&daemon, &name, &spec, Some(&stored.spec)).await?;
         }
+        let write = ServiceWrite::Scale(req.replicas);
+        retraction = deployments::record(&*member.manager()?, query.deployment, &name, write).await?;
         Ok(Command::Scale {
             name: name.clone(),
             replicas: req.replicas,
         })
     };
 
-    let Changed { revision, .. } = commit(&member, &condition, prepare).await?;
+    let result = commit(&member, &condition, prepare).await;
+    let Changed { revision, .. } = retract_if_refused(&member, retraction, result).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("service {name}: {} replicas", req.replicas),
     }))
 }
 
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RemovalQuery {
+    /// Whether the service may go although it is the gateway of others in its stack. Their connections to the outside
+    /// are then refused. Default: false.
+    with_stack: Option<bool>,
+    /// The number of the stack's deployment that prunes the service. `netctl stack rollback` then creates it again.
+    deployment: Option<u64>,
+}
+
 pub(crate) async fn remove(
     State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
     path: Path<String>,
+    Query(query): Query<RemovalQuery>,
 ) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
     let warnings = netd_guards::admission::admit_removal(&member.intent(), &name);
+    let mut retraction = Retraction::default();
     let prepare = async {
+        check_gateway_removal(&member.intent(), &name, query.with_stack == Some(true))
+            .map_err(model::ApiError::from)?;
         super::released_guards::record(&*member.manager()?, &name, None).await?;
+        retraction = deployments::record(&*member.manager()?, query.deployment, &name, ServiceWrite::Remove).await?;
         Ok(Command::RemoveService { name: name.clone() })
     };
-    let Changed { revision, applied, .. } = commit(&member, &condition, prepare).await?;
+    let result = commit(&member, &condition, prepare).await;
+    let Changed { revision, applied, .. } = retract_if_refused(&member, retraction, result).await?;
     Ok(Answer(ServiceAnswer {
         revision,
         message: match applied {

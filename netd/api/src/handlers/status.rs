@@ -162,6 +162,7 @@ async fn cluster_problems(member: &ClusterMember, intent: &Intent, progress: Opt
     {
         problems.extend(of_leader.https);
         problems.extend(of_leader.images);
+        problems.extend(of_leader.moves);
     }
     if let Some(leader) = member.leading()
         && let Ok(custody) = leader.key_status()

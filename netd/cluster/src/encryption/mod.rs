@@ -86,7 +86,7 @@ fn reason_to_wait(
 
     let Some(report) = report else {
         return Some(format!(
-            "{name} does not report to the leader; hint: start it, or remove it: netctl node rm {name}"
+            "{name} does not report to the leader; hint: start it, or if it is gone for good: netctl node rm {name}"
         ));
     };
     if report.phase != phase || report.port != port {

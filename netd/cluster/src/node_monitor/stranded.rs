@@ -9,15 +9,15 @@
 //! - [`evacuable_slots`]: the task may well be running, on a node whose tunnel reaches no peer. It must leave
 //!   neither data nor a result behind.
 //!
-//! During an update, a slot keeps its old specification, its *template*, until the update reaches it. Only
-//! [`is_rejected`] judges the report of a particular task, and so reads the template. The others read the service's
-//! newest specification, which the slot is to run in the end.
+//! During an update, a slot keeps its old specification, its *template*, until the update reaches it. A slot
+//! moves with its template, so that decides whether it has data.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use model::{
     EndpointId, Intent, Name, NodeId, Outage, RowKey, ServiceSpec,
     api::{TaskState, TaskStatus},
+    intent::Service,
     reasons::TaskReason,
     spec::{Mode, MountKind},
     verdict::{Condition, Verdict},
@@ -119,7 +119,8 @@ pub fn unstarted(
 
         for (name, service, slot) in intent.tasks_on(node) {
             let spec = &service.spec;
-            let Some(obstacle) = StartObstacle::find(&verdict, outage, spec) else {
+            let (template, _generation) = service.template(slot);
+            let Some(obstacle) = StartObstacle::find(&verdict, outage, template) else {
                 continue;
             };
             let task = EndpointId::task(name, slot);
@@ -131,9 +132,10 @@ pub fn unstarted(
                 StartObstacle::Stuck if spec.job.is_some() => false,
                 StartObstacle::Stuck | StartObstacle::NoRunner => is_new(node, &task),
             };
-            let may_start_elsewhere = is_second_run_harmless(spec) || has_never_begun();
+            let may_start_elsewhere =
+                (is_second_run_harmless(spec) && is_second_run_harmless(template)) || has_never_begun();
             let lacks_endpoint = !rows.contains_key(&RowKey::Endpoint(task));
-            if lacks_endpoint && may_start_elsewhere && is_unpinned_replica(intent, name, spec, slot, node) {
+            if lacks_endpoint && may_start_elsewhere && is_unpinned_replica(intent, name, template, slot, node) {
                 found.push((name.clone(), node, slot));
             }
         }
@@ -162,7 +164,7 @@ pub(super) fn has_bound_slot(intent: &Intent, node: NodeId) -> bool {
     intent.tasks_on(node).any(|(name, service, slot)| {
         let spec = &service.spec;
         let is_constrained = !spec.placement.constraints.is_empty();
-        spec.mode == Mode::Replicated && (is_constrained || !moves_without_data_loss(intent, name, spec, slot, node))
+        spec.mode == Mode::Replicated && (is_constrained || !moves_without_data_loss(intent, name, service, slot, node))
     })
 }
 
@@ -174,14 +176,21 @@ pub(super) fn evacuable_slots(intent: &Intent, node: NodeId) -> impl Iterator<It
         .tasks_on(node)
         .filter(move |(name, service, slot)| {
             let spec = &service.spec;
-            !job::can_complete(spec) && moves_without_data_loss(intent, name, spec, *slot, node)
+            !job::can_complete(spec) && moves_without_data_loss(intent, name, service, *slot, node)
         })
         .map(move |(name, _, slot)| (name.clone(), node, slot))
 }
 
-/// Like [`is_unpinned_replica`], for a task that is taken to have run, and so to have written to its bind mounts.
-fn moves_without_data_loss(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: NodeId) -> bool {
-    !writes_to_bind(spec) && is_unpinned_replica(intent, name, spec, slot, node)
+/// Like [`is_unpinned_replica`], for a task that is taken to have run, and so to have written to its mounts.
+fn moves_without_data_loss(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> bool {
+    let (template, _generation) = service.template(slot);
+    [template, &service.spec].into_iter().all(|spec| {
+        // The register lists a volume only some time after the task has begun.
+        let writes_to_volume = volumes::slot_mounts(intent, name, spec, slot)
+            .iter()
+            .any(|mount| mount.writes);
+        !writes_to_volume && !writes_to_bind(spec) && is_unpinned_replica(intent, name, spec, slot, node)
+    })
 }
 
 /// Whether a slot of a replicated service is placed on `node`, and no volume pins it there. A slot never leaves a
@@ -205,4 +214,36 @@ fn writes_to_bind(spec: &ServiceSpec) -> bool {
         .mounts
         .iter()
         .any(|mount| mount.kind == MountKind::Bind && !mount.read_only)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::example_intent;
+
+    #[test]
+    fn a_slot_keeps_its_bind_until_the_update_reaches_it() {
+        let mut intent = example_intent();
+        let service = intent.services.get_mut(&"web".parse::<Name>().unwrap()).unwrap();
+        let mut old = service.spec.clone();
+        old.run_mut().mounts =
+            serde_json::from_value(json!([{"type": "bind", "source": "/srv", "target": "/srv"}])).unwrap();
+        let pending = model::intent::Pending {
+            spec: Box::new(old),
+            generation: 0,
+            slots: [2].into_iter().collect(),
+        };
+        service.rollout = Some(model::intent::Rollout {
+            state: model::intent::RolloutState::Updating,
+            pending: vec![pending],
+            surge: Default::default(),
+            message: String::new(),
+        });
+
+        assert!(has_bound_slot(&intent, NodeId(1)));
+        let moving = evacuable_slots(&intent, NodeId(1)).filter(|(name, ..)| name.as_str() == "web");
+        assert_eq!(Vec::from_iter(moving.map(|(.., slot)| slot)), [1]);
+    }
 }

@@ -158,6 +158,8 @@ pub struct PlacementRequest<'a> {
     pub gpus: u64,
     /// The nodes that lack a daemon which the service needs.
     pub outages: BTreeMap<NodeId, Outage>,
+    /// Whether spreading over labels overlooks the slots on nodes that take no more, as it does up to release 0.5.
+    pub spread_ignores_full_nodes: bool,
 }
 
 impl<'a> PlacementRequest<'a> {
@@ -183,6 +185,7 @@ impl<'a> PlacementRequest<'a> {
             needs: Vec::new(),
             gpus: 0,
             outages: BTreeMap::new(),
+            spread_ignores_full_nodes: false,
         }
     }
 }

@@ -24,10 +24,14 @@ const LOAD_SCALE: u64 = 1000;
 
 /// Raises the targets by `count` slots in all. Returns the number that did not fit.
 pub(super) fn raise_targets(quotas: &mut [NodeQuota<'_>], request: &PlacementRequest<'_>, count: u32) -> u32 {
-    let with_room = (0..quotas.len())
-        .filter(|i| quotas[*i].cap > quotas[*i].current)
-        .collect();
-    spread_over_keys(quotas, with_room, &spread_keys(request), count, request, Direction::Add)
+    // A full or paused node gets no slot, but those that it has count for its zone.
+    let counts = |quota: &NodeQuota<'_>| has_room(quota) || (quota.current > 0 && !request.spread_ignores_full_nodes);
+    let nodes = (0..quotas.len()).filter(|i| counts(&quotas[*i])).collect();
+    spread_over_keys(quotas, nodes, &spread_keys(request), count, request, Direction::Add)
+}
+
+fn has_room(quota: &NodeQuota<'_>) -> bool {
+    quota.cap > quota.current
 }
 
 /// Lowers the targets by `count` slots in all.
@@ -153,11 +157,15 @@ fn node_bin(quota: &NodeQuota<'_>) -> Bin {
 /// Applies the service's strategy to one group of nodes. Returns the number of slots that did not fit.
 fn apply_strategy(
     quotas: &mut [NodeQuota<'_>],
-    nodes: Vec<usize>,
+    mut nodes: Vec<usize>,
     count: u32,
     request: &PlacementRequest<'_>,
     direction: Direction<'_>,
 ) -> u32 {
+    if matches!(direction, Direction::Add) {
+        nodes.retain(|i| has_room(&quotas[*i]));
+    }
+
     match (request.spec.strategy, direction) {
         (Strategy::Spread, _) => {
             let mut bins: Vec<Bin> = nodes.iter().map(|i| node_bin(&quotas[*i])).collect();

@@ -40,7 +40,7 @@ pub enum CodecError {
     /// Written by a newer netd.
     #[error("the command has format {0}, this netd knows {FORMAT}; hint: upgrade netd on this node")]
     Newer(u8),
-    #[error("the command cannot be read: {0}; hint: join again after: netctl cluster leave --force")]
+    #[error("the command cannot be read: {0}; hint: run the newest netd that a manager of this cluster has run")]
     Malformed(String),
     /// Beyond [`MAX_COMMAND`].
     #[error("the command has {0} bytes, more than {MAX_COMMAND}; hint: a shorter command or environment")]
@@ -433,6 +433,9 @@ impl Command {
                 ..
             } => needs(Release(0, 4), "vips"),
             Command::Addresses { .. } => needs(Release(0, 3), "ledgers"),
+            Command::Volumes(VolumeChange::Examined { .. } | VolumeChange::Release { .. }) => {
+                needs(model::data_rules::RELEASE, "replica_files")
+            }
             Command::Volumes(VolumeChange::Inventory { .. }) => needs(model::task_data::RELEASE, "unnamed_volumes"),
             Command::Meet { survivor, .. } if !survivor.unnamed.is_empty() => {
                 needs(model::task_data::RELEASE, "unnamed_volumes")

@@ -34,15 +34,20 @@ pub(super) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) ->
 }
 
 /// Refuses to remove a service that others have as their way out.
-pub(super) fn check_removal(intent: &Intent, name: &Name) -> Result<(), CommandRefusal> {
-    if !intent
-        .services
-        .get(name)
-        .is_some_and(|service| service.spec.fields.gateway)
-    {
+///
+/// `with_stack` says that the users in the gateway's own stack are about to go too. Until then their connections are
+/// refused, as they are before a stack's gateway is created.
+pub fn check_gateway_removal(intent: &Intent, name: &Name, with_stack: bool) -> Result<(), CommandRefusal> {
+    let Some(gateway) = intent.services.get(name).filter(|service| service.spec.fields.gateway) else {
         return Ok(());
+    };
+
+    let mut users = Vec::from_iter(users_of(intent, name));
+    // A manager of release 0.5 refuses the removal for every user.
+    if with_stack && model::format::of(intent) >= model::Release(0, 6) {
+        let stack = gateway.spec.labels.get(model::STACK_LABEL);
+        users.retain(|(_, user)| user.labels.get(model::STACK_LABEL) != stack || !egress::is_in_stack_of(name, user));
     }
-    let users = Vec::from_iter(users_of(intent, name));
     refuse_for_users(name, &users, "it cannot be removed")
 }
 

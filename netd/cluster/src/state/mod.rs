@@ -47,6 +47,7 @@ mod preview;
 mod privileged_tasks;
 mod refusal;
 mod replace_lost_node;
+mod replica_files;
 mod request_notes;
 mod requests;
 mod resource;
@@ -94,7 +95,7 @@ pub use command::{
     Retired, RolloutEnd, Secret,
 };
 pub use conf_change::{ConfChange, ConfStep, FOUNDER};
-pub use egress::missing_gateway;
+pub use egress::{check_gateway_removal, missing_gateway};
 pub use files::check_file;
 pub use further_subnets::check_subnet_count;
 pub use host_access::check_host_access;

@@ -90,7 +90,7 @@ impl State {
             return Err(CommandRefusal::conflict(
                 Cause::new("exists", "node", id),
                 format!("{id} ({}) is in the cluster with another role", old.hostname),
-                format!("netctl node rm {id}"),
+                format!("join with the token of its present role\nif no service has data on it: netctl node rm {id}"),
             ));
         }
         if (old.hostname != node.hostname || old.rpc != node.rpc)

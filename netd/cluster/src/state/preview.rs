@@ -3,7 +3,11 @@
 //! The change runs through the real state machine on a copy of the state, which is then dropped. So a preview has
 //! no rules of its own that could differ from those of the change.
 
-use model::{Name, ServiceSpec, intent::Placed};
+use model::{
+    Name, ServiceSpec,
+    api::AwaitedNodes,
+    intent::{Placed, SlotSet},
+};
 
 use super::{Command, CommandRefusal, State, extended_syntax};
 use crate::placement::SlotMove;
@@ -70,6 +74,62 @@ impl State {
                 .get(name)
                 .and_then(|service| service.problem.clone()),
         })
+    }
+
+    /// Whether [`State::awaited_nodes`] can find any. This needs no copy of the state.
+    pub fn may_await_nodes(&self, name: &Name) -> bool {
+        self.lacks_nodes(name) && self.intent.nodes.values().any(|node| node.down)
+    }
+
+    /// Finds the slots that have no node only because nodes are down, by previewing the return of those nodes.
+    /// This changes the state, so call it on a copy.
+    ///
+    /// The result is empty if any slot would still lack a node, so that a death never excuses another fault.
+    pub fn awaited_nodes(mut self, name: &Name) -> AwaitedNodes {
+        let before = self.copy_placement(name);
+
+        let index = self.applied + 1;
+        let intent = self.intent_mut(index);
+        let down = intent.nodes.iter().filter(|(_, node)| node.down);
+        let mut down = Vec::from_iter(down.map(|(id, node)| (*id, node.hostname.clone())));
+        for (id, _) in &down {
+            if let Some(node) = intent.nodes.get_mut(id) {
+                node.down = false;
+            }
+            if let Some(fields) = intent.fields.nodes.get_mut(id) {
+                fields.outage = None;
+            }
+        }
+
+        self.place(index, name);
+        let follows_others = self.intent.services.get(name).is_some_and(|service| {
+            let rules = &service.spec.placement;
+            !rules.near.is_empty() || !rules.after.is_empty()
+        });
+        if follows_others {
+            self.place_missing(index);
+        }
+
+        let after = self.copy_placement(name);
+        let count = |placed: &Placed| placed.values().map(SlotSet::len).sum::<u32>();
+        let tasks = count(&after).saturating_sub(count(&before));
+        if tasks == 0 || self.lacks_nodes(name) {
+            return AwaitedNodes::default();
+        }
+
+        // A service that only comes after a waiting one may get no slot on these nodes itself.
+        if down.iter().any(|(id, _)| after.contains_key(id)) {
+            down.retain(|(id, _)| after.contains_key(id));
+        }
+        let hostnames = down.into_iter().map(|(_, hostname)| hostname).collect();
+        AwaitedNodes { tasks, hostnames }
+    }
+
+    fn lacks_nodes(&self, name: &Name) -> bool {
+        self.intent
+            .services
+            .get(name)
+            .is_some_and(|service| service.problem.is_some())
     }
 
     fn copy_placement(&self, name: &Name) -> Placed {

@@ -8,6 +8,10 @@ use model::{Name, Shared, intent::Service};
 use super::State;
 use crate::fault_injection::{self, Mutant};
 use crate::placement::{NodeBoard, Refill, slots};
+use crate::volumes::{
+    self,
+    replica_files::{service_entries, stack_of},
+};
 
 impl State {
     /// Moves a service's slots off dead nodes and updates `board`. Returns whether the service gained nodes. Returns
@@ -71,6 +75,7 @@ impl State {
         }
 
         // Slots with recorded volumes follow their data.
-        !intent.register().volumes.is_empty() && crate::volumes::is_tracked(intent, name, &service.spec)
+        let is_in_register = !intent.register().volumes.is_empty() && volumes::is_tracked(intent, name, &service.spec);
+        is_in_register || !service_entries(intent, stack_of(&service.spec), name).is_empty()
     }
 }

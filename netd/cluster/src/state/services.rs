@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     Name, PublishMode, ServiceSpec,
     fields::FieldSet,
+    format, handover,
     intent::{Network, ObjectKey, PortKey, PublishedPort, Rollout, Service, Vip},
     proxy_reach::needs_vips,
 };
@@ -50,7 +51,8 @@ impl State {
     /// Removes a service, and quarantines its index, addresses and ports.
     pub(super) fn remove_service(&mut self, index: u64, name: &Name) -> Result<Applied, CommandRefusal> {
         let old = self.service(name)?.clone();
-        super::egress::check_removal(&self.intent, name)?;
+        // Only the leader knows whether the request removes a whole stack, so it checks the users within one.
+        super::egress::check_gateway_removal(&self.intent, name, true)?;
         super::moved_addresses::check_removal(&self.intent, name)?;
         self.unplace(index, name);
         self.intent_mut(index).services.remove(name);
@@ -100,6 +102,18 @@ impl State {
         if let Some(old) = &old
             && old.spec == spec
         {
+            return Ok(Applied::Service { index: old.index });
+        }
+
+        // A confirmation completes the deployment that has just changed the service. It must keep that change's
+        // rollout, and the target of its rollback.
+        if let Some(old) = &old
+            && format::of(&self.intent) >= handover::RELEASE
+            && handover::is_confirmation(&old.spec, &spec)
+        {
+            let confirmed = Service { spec, ..old.clone() };
+            self.intent_mut(index).services.insert(name.clone(), confirmed);
+            self.place_all(index, [name.clone()]);
             return Ok(Applied::Service { index: old.index });
         }
 
@@ -184,8 +198,10 @@ impl State {
     fn changes_placement_inputs(&self, old: &ServiceSpec, new: &ServiceSpec) -> bool {
         let changes_count = old.mode != new.mode || old.replicas != new.replicas || old.has_tasks() != new.has_tasks();
         let changes_rules = old.limits != new.limits || old.placement != new.placement;
+        let knows_data =
+            !self.intent.register().volumes.is_empty() || !self.intent.fields.cluster.replica_files.is_empty();
         // New mounts usually start a rollout, but a service whose tasks all wait for their data has none.
-        let changes_data = !self.intent.register().volumes.is_empty() && old.run().mounts != new.run().mounts;
+        let changes_data = knows_data && old.run().mounts != new.run().mounts;
         changes_count || changes_rules || changes_data
     }
 

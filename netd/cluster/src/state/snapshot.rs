@@ -52,7 +52,9 @@ pub enum SnapshotError {
     UnknownExtension(String),
     #[error("the snapshot holds a field or a value that this netd does not know: {0}; hint: the netd that wrote it")]
     UnknownField(String),
-    #[error("the snapshot cannot be read: {0}; try: netctl cluster restore FILE")]
+    #[error(
+        "the snapshot cannot be read: {0}; hint: run the netd that wrote it; if that fails too, go back to a backup: netctl cluster restore FILE"
+    )]
     Malformed(String),
 }
 

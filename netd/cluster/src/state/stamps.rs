@@ -14,7 +14,7 @@ use model::{
     intent::{ObjectKey, Rollout},
 };
 
-use super::{Applied, Command, CommandRefusal, Secret, State};
+use super::{Applied, Command, CommandRefusal, Secret, State, replica_files::RecordInputs};
 
 /// The name of the secret that ties log time to the leader's wall clock. It is stored as a secret because a manager
 /// of release 0.1 would stop at a new command.
@@ -53,9 +53,11 @@ impl State {
         let next_node = self.next_node;
         let before = key.as_ref().and_then(|key| self.fingerprint(key));
 
+        let record_inputs = RecordInputs::of(&self.intent);
         let applied = self.execute(index, command)?;
         if self.intent.revision == index {
             self.update_fences(index, key.as_ref());
+            self.update_replica_files(index, &record_inputs);
         }
 
         match command {

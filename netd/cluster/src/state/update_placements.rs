@@ -18,12 +18,16 @@ use model::{
     Name, NodeId, PublishMode, Shared,
     intent::{Placed, Rollout, Service, SlotSet},
     spec::{Mode, Resources},
+    task_data::is_unnamed_volume,
 };
 
 use super::{Applied, CommandRefusal, State, graceful_move};
 use crate::fault_injection::{self, Mutant};
 use crate::placement::{self, CandidateNode, NodeBoard, OtherService, PlacementPlan, PlacementRequest, slots};
-use crate::volumes::{self, Seeded};
+use crate::volumes::{
+    self, Seeded,
+    replica_files::{has_record, writes_files},
+};
 
 /// A global service's surge slot on node `n` is `GLOBAL_SURGE_BASE + n`, since its regular slot there is `n`.
 pub const GLOBAL_SURGE_BASE: u32 = 1_000_000_000;
@@ -147,6 +151,10 @@ impl PlacementRun<'_> {
     fn drop_surge_without_data(&self, placed: &mut Placed, surge: &SlotSet) {
         let intent = &self.state.intent;
         let name = self.request.service;
+        if volumes::must_stop_first(intent, name, self.service) {
+            graceful_move::extract_slots(placed, surge);
+            return;
+        }
         if !volumes::has_data_mounts(intent, name, &self.service.spec) {
             return;
         }
@@ -236,6 +244,7 @@ impl State {
         request.limits = spec.limits;
         request.add_engines(&self.intent, spec);
         request.mode = spec.mode;
+        request.spread_ignores_full_nodes = model::format::of(&self.intent) < model::Release(0, 6);
 
         for (node, fields) in &self.intent.fields.nodes {
             if let Some(outage) = fields.outage.filter(|outage| outage.affects(spec)) {
@@ -506,9 +515,36 @@ impl State {
     ///
     /// Release 0.4 places nothing then, and all managers must apply a command alike.
     pub(super) fn place_after_role_or_name_change(&mut self, index: u64, node: NodeId) {
-        if model::format::of(&self.intent) >= model::Release(0, 5) {
+        if has_record(&self.intent) {
+            let mut names = self.services_affected_by(node);
+            names.retain(|name| !self.would_be_driven_off_files(name, node));
+            self.place_all(index, names);
+        } else if model::format::of(&self.intent) >= model::Release(0, 5) {
             self.place_after_node_change(index, node);
         }
+    }
+
+    /// Whether a replica writes files on `node`, which its constraints now exclude. Whoever demotes a manager does not
+    /// mean to restart a database on an empty volume, so such a service is left alone.
+    fn would_be_driven_off_files(&self, name: &Name, node: NodeId) -> bool {
+        let intent = &*self.intent;
+        let (Some(service), Some(member)) = (intent.services.get(name), intent.nodes.get(&node)) else {
+            return false;
+        };
+        let has_files = volumes::templates(service)
+            .any(|spec| writes_files(intent, name, spec) || spec.run().mounts.iter().any(is_unnamed_volume));
+        if !has_files || service.spec.mode == Mode::Global || intent.slots(name, node).is_none() {
+            return false;
+        }
+
+        let host = CandidateNode {
+            id: node,
+            node: member,
+            others: self.load(node),
+            avoid: false,
+        };
+        let request = self.placement_request(name, service);
+        !placement::NodeCheck::new(&request).is_within_constraints(&host)
     }
 
     /// Retries unplaced slots after a node's resources were freed.
@@ -621,7 +657,8 @@ fn place_beside_data(
 ) -> (PlacementPlan, Option<String>) {
     let mut request = request.clone();
     request.replicas -= seeded.waiting.len();
-    let mut plan = placement::place(&seeded.placed, hosts, &request);
+    let mut plan = place_off_shunned_nodes(&seeded, hosts, &request)
+        .unwrap_or_else(|| placement::place(&seeded.placed, hosts, &request));
     plan.moves.retain(|moved| moved.from != volumes::NOWHERE);
     plan.wanted += seeded.waiting.len();
 
@@ -633,6 +670,25 @@ fn place_beside_data(
     );
     plan.unplaced += seeded.waiting.len();
     (plan, (!problems.is_empty()).then(|| problems.join("; ")))
+}
+
+/// Places the new slots away from the files of other stacks. Returns `None` if there are no such files, or if a slot
+/// would then have no node.
+fn place_off_shunned_nodes(
+    seeded: &Seeded,
+    hosts: &[CandidateNode<'_>],
+    request: &PlacementRequest<'_>,
+) -> Option<PlacementPlan> {
+    if seeded.shunned.is_empty() {
+        return None;
+    }
+
+    let mut hosts = hosts.to_vec();
+    for host in &mut hosts {
+        host.avoid |= seeded.shunned.contains(&host.id);
+    }
+    let plan = placement::place(&seeded.placed, &hosts, request);
+    (plan.unplaced == 0).then_some(plan)
 }
 
 /// Places a replicated service's surge slots by the service's own rules. The `existing` ones stay, unless

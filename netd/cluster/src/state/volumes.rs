@@ -23,10 +23,14 @@ impl State {
         match change {
             VolumeChange::Used { node, uses, unbound } => self.record_uses(index, *node, uses, unbound)?,
             VolumeChange::Found { node, volumes } => self.record_found(index, *node, volumes)?,
-            VolumeChange::Missing { node, volumes, seen } => self.record_missing(index, *node, volumes, *seen, &before),
+            VolumeChange::Missing { node, volumes, seen } => {
+                self.record_missing(index, *node, volumes, *seen, &before);
+                self.forget_orphaned_files(index, *node, volumes, *seen);
+            }
             VolumeChange::Forget { volume, node } => {
                 self.refuse_while_moving(volume)?;
                 self.remove_copy(index, volume, *node);
+                self.forget_files(index, volume, *node);
             }
             VolumeChange::Choose { volume, node } => self.choose_copy(index, volume, *node)?,
             VolumeChange::Homes { service, slots } => self.set_homes(index, service, slots)?,
@@ -50,6 +54,8 @@ impl State {
                 binds,
                 unbound,
             } => self.record_inventory(index, *node, unnamed, binds, unbound)?,
+            VolumeChange::Examined { node, findings, seen } => self.record_findings(index, *node, findings, *seen),
+            VolumeChange::Release { service, target, node } => self.release_files(index, service, target, *node)?,
         }
 
         if self.intent.revision != index {
@@ -153,7 +159,7 @@ impl State {
         }
     }
 
-    fn remove_copy(&mut self, index: u64, volume: &str, node: NodeId) {
+    pub(super) fn remove_copy(&mut self, index: u64, volume: &str, node: NodeId) {
         self.edit_volume(index, volume, |record| {
             record.copies.remove(&node);
         });
@@ -182,6 +188,8 @@ impl State {
 
     /// Places the services whose records differ from `before`, and those that wait.
     pub(super) fn place_volume_users(&mut self, index: u64, before: &Register) {
+        self.follow_register(index, before);
+
         let records = before
             .volumes
             .diff(&self.intent.register().volumes)

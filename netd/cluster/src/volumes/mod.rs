@@ -6,6 +6,8 @@
 //!
 //! - `scope`, `mounts` and `unnamed` decide which mounts count as a slot's data.
 //! - `data_locations` places slots by their data, and `group` finds what must move together.
+//! - `writers` and `shared_storage` look for a second writer on the same files.
+//! - `replica_files` reads the record of each replica's files, and `surge` limits start-first updates.
 //! - `inventory` lists what the leader must ask the nodes, and `notices` explains the results to users.
 
 mod data_locations;
@@ -13,21 +15,30 @@ mod group;
 mod inventory;
 mod mounts;
 mod notices;
+pub(crate) mod replica_files;
 mod scope;
+mod shared_storage;
+mod surge;
 mod unnamed;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Name, NodeId};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use data_locations::{NOWHERE, Seeded, has_data_for_surge, place_by_data};
+pub(crate) use data_locations::{NOWHERE, Seeded, place_by_data};
 pub use group::Group;
 pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses};
 pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, slot_mounts};
 pub use notices::{Hold, all_left_behind, hold_reason, left_behind, recorded_copies};
+pub use replica_files::{FileFinding, FileOutcome, FileQuestion, expected_files, file_questions};
+pub(crate) use scope::templates;
 pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};
+pub use shared_storage::find_shared_writer;
+pub(crate) use surge::{has_data_for_surge, must_stop_first};
 pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};
+pub use writers::{describe_writer, unguarded_writers};
 
 /// A change of the register. Add variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,5 +88,17 @@ pub enum VolumeChange {
         unnamed: Vec<UnnamedUse>,
         binds: Vec<Use>,
         unbound: BTreeSet<String>,
+    },
+    /// What `node` had at the sources of replicas when the leader asked at the revision `seen`. Since format 6.
+    Examined {
+        node: NodeId,
+        findings: Vec<FileFinding>,
+        seen: u64,
+    },
+    /// The operator gives up the files that `service` has had at `target`, on one node or on all. Since format 6.
+    Release {
+        service: Name,
+        target: String,
+        node: Option<NodeId>,
     },
 }

@@ -56,7 +56,7 @@ pub fn slot_mounts(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u3
         });
     }
 
-    mounts.extend(unnamed::mounted(intent, service, spec, slot));
+    mounts.extend(unnamed::mounted(intent, service, spec, slot).map(|(_target, mount)| mount));
     mounts.sort_by_key(|mount| !mount.writes);
     mounts
 }

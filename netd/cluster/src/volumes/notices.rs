@@ -17,6 +17,7 @@ use netd_util::text::and_more_in_parens;
 
 use super::{
     mounts::{contains_slot, copies, find_copy, hostname, is_bind, is_moving, is_tracked, slot_mounts},
+    replica_files::abandoned_files,
     scope::DataMount,
 };
 
@@ -123,10 +124,6 @@ pub fn left_behind(intent: &Intent, name: &Name, service: &Service) -> Option<St
 /// Every task of the cluster that goes on without some of its data.
 pub fn all_left_behind(intent: &Intent) -> Vec<LeftBehind> {
     let mut notices = Vec::new();
-    if intent.register().volumes.is_empty() {
-        return notices;
-    }
-
     for (name, service) in &intent.services {
         let abandoned = find_abandoned(intent, name, service);
         for of_slot in abandoned.chunk_by(|a, b| a.slot == b.slot) {
@@ -140,6 +137,7 @@ pub fn all_left_behind(intent: &Intent) -> Vec<LeftBehind> {
             });
         }
     }
+    notices.extend(abandoned_files(intent));
     notices
 }
 

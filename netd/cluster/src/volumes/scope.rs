@@ -38,3 +38,9 @@ pub fn is_surge(service: &Service, slot: u32) -> bool {
         .as_ref()
         .is_some_and(|rollout| rollout.surge.contains(slot))
 }
+
+/// Returns the service's newest specification, and the older ones that some of its slots still run.
+pub(crate) fn templates(service: &Service) -> impl Iterator<Item = &ServiceSpec> {
+    let pending = service.rollout.iter().flat_map(|rollout| &rollout.pending);
+    pending.map(|pending| &*pending.spec).chain([&service.spec])
+}

@@ -72,13 +72,13 @@ pub fn has_unnamed(intent: &Intent, service: &Name, spec: &ServiceSpec) -> bool 
     })
 }
 
-/// The recorded unnamed volumes that a task of `spec` mounts in this slot.
+/// The recorded unnamed volumes that a task of `spec` mounts in this slot, each with its target.
 pub(super) fn mounted<'a>(
     intent: &'a Intent,
     service: &Name,
     spec: &'a ServiceSpec,
     slot: u32,
-) -> impl Iterator<Item = DataMount> + use<'a> {
+) -> impl Iterator<Item = (&'a String, DataMount)> + use<'a> {
     // Only netd-run mounts them, not a custom runner.
     let recorded = if spec.runner.is_none() {
         unnamed_of_slot(intent, service, slot)
@@ -91,9 +91,7 @@ pub(super) fn mounted<'a>(
             None if volume.of_image && spec.run().image.is_some() => true,
             _ => return None,
         };
-        Some(DataMount {
-            source: volume.name.clone(),
-            writes,
-        })
+        let source = volume.name.clone();
+        Some((target, DataMount { source, writes }))
     })
 }

@@ -5,7 +5,7 @@
 //! streams from each other. The round also tells the manager which rollouts must wait for their image.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -14,6 +14,7 @@ use model::{
     ApiError, Code, Intent, NodeId,
     api::{ImageCopies, NodeHealth, RunnerRequest, TaskState},
     intent::Role,
+    pushed_image,
     reasons::TaskReason,
 };
 use netd_images::{
@@ -44,13 +45,15 @@ const MAX_PUSHES: usize = 256;
 /// Bounds one copy, so that a node that only pretends to make progress cannot hold its streams for ever.
 const COPY_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
-/// An image that a client has uploaded, and wants copied before a service uses it.
+/// An image that is to be copied ahead of its tasks: after an upload, or before a move.
 struct Push {
     last_requested: Instant,
     /// A random number for each upload. A change makes the scheduler ask the nodes again.
     version: u64,
     /// Whether a round has passed this upload to the scheduler.
     is_planned: bool,
+    /// The nodes that need the image although they have no task yet.
+    nodes: BTreeSet<NodeId>,
 }
 
 static STATE: MemberLocal<SharedState<ImageState>> = MemberLocal::new();
@@ -65,13 +68,30 @@ struct ImageState {
 }
 
 impl ImageState {
+    /// Adds `node` to the receivers of a push. Returns the outcome of its copy, once there is one.
+    fn poll_copy(&mut self, image: &str, node: NodeId) -> Option<Result<(), String>> {
+        let push = self.pushes.get_mut(image)?;
+        push.nodes.insert(node);
+        if !push.is_planned {
+            None
+        } else if self.copies.holds(image, node) {
+            Some(Ok(()))
+        } else if self.copies.is_lost(image) {
+            Some(Err("no living node lists it".to_owned()))
+        } else {
+            self.copies.obstacle(image, node).map(|why| Err(why.to_owned()))
+        }
+    }
+
     /// Forgets the expired pushes, and adds the others to `demands`.
     fn add_pushes(&mut self, demands: &mut BTreeMap<String, Demand>) {
         self.pushes
             .retain(|_, push| push.last_requested.elapsed() < PUSH_LIFETIME);
         for (image, push) in &mut self.pushes {
             // The combined version changes with an upload as well as with an update of a service.
-            demands.entry(image.clone()).or_default().version ^= push.version;
+            let demand = demands.entry(image.clone()).or_default();
+            demand.version ^= push.version;
+            demand.nodes.extend(&push.nodes);
             push.is_planned = true;
         }
     }
@@ -126,10 +146,30 @@ pub fn request_copies(member: &ClusterMember, image: &str, uploaded: bool) -> Re
         last_requested: Instant::now(),
         version: rand::random(),
         is_planned: false,
+        nodes: BTreeSet::new(),
     };
     state.pushes.insert(image.to_owned(), push);
     state.pushed.notify_one();
     Ok(ImageCopies::default())
+}
+
+/// Has `image` copied to `node`, and waits until it is there. Fails if a copy fails, or no node has the image.
+///
+/// It would wait for ever for a dead node, or after this node has lost the lead. The caller must watch for both.
+pub(crate) async fn provide_copy(member: &ClusterMember, image: &str, node: NodeId) -> Result<(), ApiError> {
+    // The node may have pruned the image since its last answer.
+    let mut asks_anew = true;
+    loop {
+        request_copies(member, image, std::mem::take(&mut asks_anew))?;
+        let outcome = STATE.get(member).lock().poll_copy(image, node);
+        if let Some(result) = outcome {
+            return result.map_err(|why| {
+                let message = format!("cannot copy the image {}: {why}", pushed_image::short_name(image));
+                ApiError::new(Code::Conflict, message, "netctl image ls")
+            });
+        }
+        sleep(MIN_ROUND_INTERVAL).await;
+    }
 }
 
 async fn run_rounds(daemon: &Arc<Daemon>, member: &Arc<ClusterMember>, manager: &Manager) {
@@ -147,6 +187,10 @@ async fn run_rounds(daemon: &Arc<Daemon>, member: &Arc<ClusterMember>, manager: 
         while jobs.try_join_next().is_some() {}
         let intent = intents.borrow_and_update().clone();
         let mut demands = plan::image_demands(&intent);
+        for (service, image) in crate::deployments::rollback_images(manager) {
+            let later_use = netd_images::copies::LaterUse::Rollback(service.to_string());
+            demands.entry(image).or_default().later_uses.insert(later_use);
+        }
 
         let has_work;
         let steps = {

@@ -18,6 +18,7 @@ use netd_lifecycle::{ClusterMember, Daemon};
 use tokio::time::sleep;
 
 use super::{
+    file_rounds::FileRounds,
     inventory_rounds::{InventoryRounds, needs_inventory},
     leader::Leader,
     node_inventory,
@@ -73,6 +74,7 @@ async fn run_rounds(daemon: &Arc<Daemon>, member: Arc<ClusterMember>) {
 /// Whether the register lists a volume, or a service has data that belongs there.
 fn has_volumes(intent: &Intent) -> bool {
     !intent.register().volumes.is_empty()
+        || !intent.fields.cluster.replica_files.is_empty()
         || intent.services.iter().any(|(name, service)| {
             volumes::is_tracked(intent, name, &service.spec) || needs_inventory(intent, name, service)
         })
@@ -86,6 +88,7 @@ struct Controller {
     use_poller: NodePoller<Vec<(Use, TaskState)>>,
     copy_poller: NodePoller<CopiesToCheck>,
     inventories: InventoryRounds,
+    files: FileRounds,
     /// The running moves, by the revision that began each.
     moves: BTreeMap<u64, Job>,
 }
@@ -93,7 +96,7 @@ struct Controller {
 impl Controller {
     /// Whether some task's volumes are still to be recorded.
     fn awaits_tasks(&self) -> bool {
-        !self.pending.uses.is_empty() || !self.inventories.is_idle()
+        !self.pending.uses.is_empty() || !self.inventories.is_idle() || self.files.awaits_tasks()
     }
 
     fn run_round(&mut self, leader: &Leader) {
@@ -106,6 +109,7 @@ impl Controller {
         }
 
         self.inventories.run_round(leader, &intent);
+        self.files.run_round(leader, &intent);
         self.poll_uses(leader);
         self.poll_copies(leader, &intent);
         self.run_moves(leader, &intent);

@@ -20,7 +20,7 @@ use netd_peer::{Caller, NodeCall, NodeStream, StreamRequest};
 use netd_rpc::node_stream::LocalSocket;
 use serde::de::DeserializeOwned;
 use tokio::{
-    io::{AsyncBufRead, AsyncWriteExt},
+    io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt},
     time::timeout,
 };
 
@@ -190,6 +190,11 @@ impl Leader {
             let line = format!("{}\n", serde_json::json!(request));
             stream.io.write_all(line.as_bytes()).await.map_err(connection_error)?;
             stream.io.flush().await.map_err(connection_error)?;
+
+            // netd-run sends no keepalives during a pull, so only `time_limit` bounds the wait for that response.
+            if matches!(request, RunnerRequest::DeclaredVolumes { .. }) {
+                stream.io.fill_buf().await.map_err(connection_error)?;
+            }
             Ok((read_answer(&mut stream.io).await?, stream))
         });
         let response = timeout(time_limit, exchange)

@@ -7,17 +7,22 @@
 //! - `node_inventory` compares the register with the volumes that nodes have.
 //! - [`task_inventory`] records the unnamed volumes and binds of tasks. `inventory_rounds` does that for each new
 //!   task under the policy `stay-all`, and [`stay_all`] for running tasks when the policy is turned on.
-//! - [`move_plan`] checks a move, and [`transfer`] carries it out.
+//! - `file_rounds` keeps the record of each replica's files up to date.
+//! - [`move_plan`] checks a move, and [`target_check`] gets its target ready for the tasks. It waits in
+//!   [`pending_moves`] if that takes long. [`transfer`] carries it out.
 //! - [`leader`] gives all of them access to the log and to the nodes.
 
 pub mod controller;
+mod file_rounds;
 mod inventory_rounds;
 pub mod leader;
 pub mod move_plan;
 mod node_inventory;
+pub mod pending_moves;
 mod plan;
 mod polling;
 pub mod stay_all;
+pub mod target_check;
 pub mod task_inventory;
 pub mod transfer;
 

@@ -18,10 +18,12 @@ use model::{
     spec::{Mount, MountKind},
     task_data,
 };
+use tokio::time::Instant;
 
 use super::{
     leader::{Leader, is_docker_volume, search_for},
     plan::is_unbound,
+    target_check::{self, Preparation},
 };
 
 /// If no node can take a volume, the error lists at most this many reasons.
@@ -110,6 +112,13 @@ fn possible_sources(intent: &Intent, name: &str, reports: Vec<(NodeId, NodeData)
 fn is_untrusted_claim(intent: &Intent, name: &str, node: NodeId) -> bool {
     intent.is_confined(node)
         && volumes::find_copy(intent, name, node).is_none_or(|copy| copy.state == CopyState::Unconfirmed)
+}
+
+/// A move that has passed its checks.
+pub struct PlannedMove {
+    pub entry: VolumeMove,
+    /// Set if the target is still fetching images. The move must not begin before this has succeeded.
+    pub preparation: Option<Preparation>,
 }
 
 /// Everything that a move takes from its source node.
@@ -204,14 +213,14 @@ impl<'a> Source<'a> {
     }
 
     /// Returns a move to the node with the fewest tasks among the live, active nodes that pass all checks.
-    pub async fn plan_move_to_any_node(&self) -> Result<VolumeMove, ApiError> {
+    pub async fn plan_move_to_any_node(&self, deadline: Instant) -> Result<PlannedMove, ApiError> {
         let intent = self.leader.intent();
         let facts = self.leader.member.facts();
         let targets = rank_targets(&intent, self.from, |node| is_forwarding(&facts, node));
 
         let mut refusals = Vec::new();
         for node in targets {
-            match self.plan_move_to(node).await {
+            match self.plan_move_to(node, deadline).await {
                 Ok(planned) => return Ok(planned),
                 Err(e) => refusals.push(e),
             }
@@ -232,8 +241,10 @@ impl<'a> Source<'a> {
         ))
     }
 
-    /// Checks that the node `to` can take the volumes and run their tasks, and returns the move. Changes nothing.
-    pub async fn plan_move_to(&self, to: NodeId) -> Result<VolumeMove, ApiError> {
+    /// Checks that the node `to` can take the volumes and run their tasks, and returns the move.
+    ///
+    /// The node fetches the tasks' images, for which this waits until the `deadline`. Nothing else changes.
+    pub async fn plan_move_to(&self, to: NodeId, deadline: Instant) -> Result<PlannedMove, ApiError> {
         let leader = self.leader;
         let intent = leader.intent();
         let host = leader.hostname(to);
@@ -265,8 +276,11 @@ impl<'a> Source<'a> {
             target.check_storage(&volume.facts, &facts, total_bytes)?;
         }
 
-        // The move gets its revision when it enters the log.
-        Ok(VolumeMove::new(self.from, to, names, 0))
+        Ok(PlannedMove {
+            preparation: target_check::prepare_until(leader, names.clone(), self.from, to, deadline).await?,
+            // The move gets its revision when it enters the log.
+            entry: VolumeMove::new(self.from, to, names, 0),
+        })
     }
 
     /// Returns the change of the log that begins the move to the node `to`.
@@ -313,7 +327,8 @@ impl TargetCopy<'_> {
             _ => "other data",
         };
         let message = format!("{host} has {what} under the name {name}");
-        Err(ApiError::new(Code::Conflict, message, self.removal_hint()))
+        let hint = format!("choose another node\n{}", self.removal_hint());
+        Err(ApiError::new(Code::Conflict, message, hint))
     }
 
     /// Checks that the target maps user ids like the source, and has room for the whole move.
@@ -345,7 +360,7 @@ impl TargetCopy<'_> {
 
     fn removal_hint(&self) -> String {
         let TargetCopy { name, host, .. } = self;
-        format!("to delete that: netctl volume rm {name} --node {host}")
+        format!("if you no longer need those files: netctl volume rm {name} --node {host}")
     }
 }
 
@@ -510,7 +525,7 @@ mod tests {
 
     #[test]
     fn the_target_needs_enough_room_and_the_same_user_ids() {
-        let clear_target = "an interrupted move has left files there; to delete that: netctl volume rm db --node h2";
+        let clear_target = "an interrupted move has left files there; if you no longer need those files: netctl volume rm db --node h2";
         for (state, free_bytes, remapped_root, hint) in [
             (None, MIB, None, None),
             (None, MIB, Some("1000.1000"), Some("choose another node")),

@@ -276,6 +276,6 @@ impl Transfer {
 }
 
 /// Whether `node` is dead, or has been removed from the cluster.
-fn is_lost(leader: &Leader, node: NodeId) -> bool {
+pub(crate) fn is_lost(leader: &Leader, node: NodeId) -> bool {
     !is_forwarding(&leader.member.facts(), node) || !leader.intent().nodes.contains_key(&node)
 }

@@ -61,15 +61,12 @@ impl Consul {
 
     /// Renews the current session, or creates a new one.
     async fn ensure_session(&mut self) -> Result<String, DiscoverError> {
-        if let Some(id) = self.session.take() {
+        if let Some(id) = self.session.clone() {
             let renewed = self.put(&format!("/v1/session/renew/{id}"), Vec::new()).await?;
             match renewed.status {
-                200 => {
-                    self.session = Some(id.clone());
-                    return Ok(id);
-                }
+                200 => return Ok(id),
                 // The session expired, and its key with it.
-                404 => {}
+                404 => self.session = None,
                 _ => return Err(renewed.unexpected_answer(&self.hosts.url)),
             }
         }
@@ -102,9 +99,11 @@ impl Consul {
     async fn register(&mut self, addr: &str) -> Result<Duration, DiscoverError> {
         let session = self.ensure_session().await?;
         let key = format!("{}{}", self.key_prefix(), encode_key(addr));
-        if let Some(old) = self.key.replace(key.clone()).filter(|old| *old != key) {
-            self.delete(&old).await?;
+        if let Some(old) = self.key.as_ref().filter(|old| **old != key) {
+            self.delete(old).await?;
         }
+        // The old key is remembered until it is gone, since the session would keep it alive.
+        self.key = Some(key.clone());
 
         let acquire = format!("{key}?acquire={session}");
         for _ in 0..2 {

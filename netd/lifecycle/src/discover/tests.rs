@@ -197,6 +197,7 @@ struct MockConsul {
     sessions: BTreeMap<String, Value>,
     keys: BTreeMap<String, (Vec<u8>, Option<String>)>,
     next: u32,
+    has_no_leader: bool,
 }
 
 type SharedMock = Arc<Mutex<MockConsul>>;
@@ -239,6 +240,9 @@ async fn create(State(p): State<SharedMock>, body: Bytes) -> Result<Json<Value>,
 
 async fn renew(State(p): State<SharedMock>, Path(id): Path<String>) -> Result<Json<Value>, StatusCode> {
     let p = p.lock().unwrap();
+    if p.has_no_leader {
+        return Err(StatusCode::INTERNAL_SERVER_ERROR);
+    }
     let session = p.sessions.get(&id).ok_or(StatusCode::NOT_FOUND)?;
     Ok(Json(json!([{ "ID": id, "TTL": session["TTL"] }])))
 }
@@ -324,7 +328,10 @@ async fn consul_holds_an_address_as_long_as_its_session() {
         assert_eq!(p.sessions.len(), 2);
         assert_eq!((&session["Checks"], &session["NodeChecks"]), (&json!([]), &json!([])));
     }
-    // Renews the existing session.
+    // Renews the existing session, also after a failed attempt.
+    mock.lock().unwrap().has_no_leader = true;
+    a.announce("198.51.100.1:2377").await.unwrap_err();
+    mock.lock().unwrap().has_no_leader = false;
     a.announce("198.51.100.1:2377").await.unwrap();
     assert_eq!(mock.lock().unwrap().next, 2);
     // An expired session deletes its key; the next announcement recreates both.

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{
-        Arc, RwLock,
+        Arc, OnceLock, RwLock,
         atomic::{AtomicUsize, Ordering},
         mpsc::{Receiver, RecvTimeoutError},
     },
@@ -64,6 +64,8 @@ pub(super) struct StoreShared {
     pub(super) queued: AtomicUsize,
     /// Bytes of messages queued for the thread.
     pub(super) inbound: AtomicUsize,
+    /// Describes the damage that was repaired when the log was opened.
+    pub(super) repaired_damage: OnceLock<String>,
 }
 
 /// The state that the Raft thread owns: the node, and the callers that wait for its answers.
@@ -110,7 +112,18 @@ impl<D: Disk> StoreThread<D> {
                 "truncated an incomplete log write that was never acknowledged"
             );
         }
-        StoreThread::start(found.manager, transport).map(Some)
+
+        let driver = StoreThread::start(found.manager, transport)?;
+        if let Some(name) = found.damaged_snapshot {
+            let notice = driver.shared.repaired_damage.get_or_init(|| {
+                model::hint::inline(
+                    &format!("this manager's snapshot {name} was damaged, so netd has rebuilt the state from older files, without loss"),
+                    "check the disk (dmesg) and make a backup; a restart of netd ends this notice",
+                )
+            });
+            tracing::error!("{notice}");
+        }
+        Ok(Some(driver))
     }
 
     fn start(node: RaftNode<D>, transport: RaftSender) -> Result<StoreThread<D>, StoreError> {
@@ -122,6 +135,7 @@ impl<D: Disk> StoreThread<D> {
             fatal: watch::Sender::new(None),
             queued: AtomicUsize::new(0),
             inbound: AtomicUsize::new(0),
+            repaired_damage: OnceLock::new(),
         };
         let mut driver = StoreThread {
             node,

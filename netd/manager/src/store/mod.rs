@@ -9,6 +9,7 @@
 mod driver;
 mod files;
 mod held_proposals;
+mod recovery;
 mod stall_filter;
 #[cfg(test)]
 mod tests;
@@ -21,19 +22,17 @@ use std::{
     time::Duration,
 };
 
-use cluster::state::{
-    Applied, CodecError, Command, CommandRefusal, ConfChange, InitCluster, NewNode, RequestOutcome, State,
-};
+use cluster::state::{Applied, CodecError, Command, CommandRefusal, ConfChange, InitCluster, RequestOutcome, State};
 use driver::{StoreRequest, StoreShared, StoreThread};
 use files::LogFiles;
 use model::{Code, Intent};
 use netd_raft::{
     log::Disk,
-    node::{Input, RaftNodeError, Status, salvage},
+    node::{Input, RaftNodeError, Status},
     peer::{Conf, Entry, EntryBody, Message},
 };
 use netd_sync::watch;
-use netd_util::{IgnorePoison, clock::unix_ms};
+use netd_util::IgnorePoison;
 use netd_watchdog::with_keepalive;
 use tokio::sync::oneshot;
 
@@ -56,7 +55,9 @@ pub enum StoreError {
     #[error("the log in {0} is open in another process; hint: stop the other netd, or set another state folder")]
     Locked(String),
     /// There is no log.
-    #[error("there is no log in {0}; try: netctl cluster restore FILE")]
+    #[error(
+        "there is no log in {0}; hint: check that its disk is mounted; if the log is lost, go back to a backup: netctl cluster restore FILE"
+    )]
     Missing(String),
     /// [`Store::create`] found an existing cluster.
     #[error("there is a cluster in {0} already; try: netctl status")]
@@ -169,40 +170,6 @@ impl Store {
     /// Creates a single-manager log from `state`. The directory must be empty. Blocks on the disk.
     pub fn restore(dir: &Path, log_key: [u8; 32], id: u64, state: &State) -> Result<(), StoreError> {
         StoreThread::restore(Store::files(dir)?, &log_key, id, state)
-    }
-
-    /// Atomically replaces the log with one that has the same state and only this manager; see [`State::recover_as_only_manager`]. Blocks
-    /// on the disk.
-    pub fn recover(dir: &Path, log_key: [u8; 32], me: &NewNode) -> Result<(), StoreError> {
-        let found = salvage(Store::files(dir)?, &log_key, driver::random()?)?;
-        let mut state = found.ok_or_else(|| StoreError::Missing(dir.display().to_string()))?;
-        let restart = cluster::state::Restart {
-            at_ms: unix_ms(),
-            ..Default::default()
-        };
-        let (_, id) = state
-            .recover_as_only_manager(me, restart)
-            .map_err(StoreError::Refused)?;
-
-        let mut staging = dir.as_os_str().to_owned();
-        staging.push(".anew");
-        let staging = std::path::PathBuf::from(staging);
-        match std::fs::remove_dir_all(&staging) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(directory_error(&staging, e)),
-            _ => {}
-        }
-        Store::restore(&staging, log_key, id, &state)?;
-
-        nix::fcntl::renameat2(
-            nix::fcntl::AT_FDCWD,
-            &staging,
-            nix::fcntl::AT_FDCWD,
-            dir,
-            nix::fcntl::RenameFlags::RENAME_EXCHANGE,
-        )
-        .map_err(|e| directory_error(dir, e.into()))?;
-        // `staging` now holds the old log, which is useless and full of secrets.
-        std::fs::remove_dir_all(&staging).map_err(|e| directory_error(&staging, e))
     }
 
     /// Deletes the log in a folder, if there is one. Blocks on the disk.
@@ -343,6 +310,11 @@ impl Store {
     /// The state is too large to copy for each reader, so `f` runs under its lock, and must not call this method again.
     pub fn with<T>(&self, f: impl FnOnce(&State) -> T) -> T {
         netd_sync::without_reentry("the managers' state", || f(&self.shared.state.read().ignore_poison()))
+    }
+
+    /// Describes the damage that was repaired when the log was opened, for `netctl status`.
+    pub fn repaired_damage(&self) -> Option<String> {
+        self.shared.repaired_damage.get().cloned()
     }
 
     /// Term, leader, indices, voters.

@@ -6,7 +6,7 @@ use std::{
     sync::atomic::AtomicBool,
 };
 
-use cluster::state::Secret;
+use cluster::state::{NewNode, Secret};
 use model::{Name, NodeId, ServiceSpec, intent::Role};
 use netd_raft::log::LogError;
 
@@ -378,4 +378,38 @@ async fn no_request_is_lost_between_two_batches() {
     }
     drop(asks);
     running.join().unwrap();
+}
+
+#[tokio::test]
+async fn a_damaged_snapshot_costs_no_change_and_is_reported() {
+    let dir = Dir::new("damaged-snapshot");
+    let store = Store::create(&dir.raft(), KEY, init(), discarding_sender()).unwrap();
+    let (revision, _) = store.propose(service("web")).await.unwrap();
+    store.shutdown().await;
+    let snapshot = format!("snap-{revision:016x}");
+    std::fs::write(dir.raft().join(&snapshot), "damaged").unwrap();
+
+    let store = Store::open(&dir.raft(), KEY, discarding_sender()).unwrap().unwrap();
+    store.propose(scale("web", 2)).await.unwrap();
+    assert!(store.repaired_damage().unwrap().contains(&snapshot));
+}
+
+#[tokio::test]
+async fn a_recovery_that_fails_after_its_rehearsal_leaves_the_old_log() {
+    let dir = Dir::new("late-failure");
+    let staging = dir.0.join("raft.anew");
+    let me = NewNode {
+        rpc: Some("192.0.2.1:2377".into()),
+        ..init().node
+    };
+    let store = Store::create(&dir.raft(), KEY, init(), discarding_sender()).unwrap();
+    Store::rehearse_recovery(&dir.raft(), KEY, &me).unwrap();
+    assert!(!staging.exists());
+    store.propose(service("web")).await.unwrap();
+    store.shutdown().await;
+
+    std::fs::write(&staging, "in the way").unwrap();
+    Store::recover(&dir.raft(), KEY, &me).unwrap_err();
+    let store = Store::open(&dir.raft(), KEY, discarding_sender()).unwrap().unwrap();
+    store.propose(scale("web", 2)).await.unwrap();
 }

@@ -93,6 +93,20 @@ impl Fold {
         Ok(self.last_index())
     }
 
+    /// Whether the log has every entry from the end of `snapshot` up to `index`. `None` stands for the empty state
+    /// before the first entry.
+    pub(super) fn continues(&self, snapshot: Option<&Snapshot>, index: u64) -> bool {
+        let Some(first) = self.entries.first().filter(|_| self.last_index() >= index) else {
+            return false;
+        };
+        let Some(snapshot) = snapshot else {
+            return self.conf.is_some() && first.index == 1;
+        };
+
+        let is_last_of_snapshot = |entry: &Entry| entry.index == snapshot.index && entry.term == snapshot.term;
+        first.index == snapshot.index + 1 || self.entries.iter().any(is_last_of_snapshot)
+    }
+
     /// Combines the replayed records with the newest snapshot on disk.
     pub(super) fn finish(mut self, snapshot: Option<Arc<Snapshot>>) -> Result<Start, &'static str> {
         let (conf, base) = match &snapshot {

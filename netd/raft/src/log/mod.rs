@@ -74,7 +74,7 @@ pub enum LogError {
     Newer { name: String, format: u32 },
     /// Acknowledged data is corrupt or missing.
     #[error(
-        "{name} is damaged at octet {at}: {why}; nothing was changed; hint: join again as a new manager, or try: netctl cluster restore FILE"
+        "{name} is damaged at octet {at}: {why}; nothing was changed; hint: check the disk (dmesg); if no other manager is left, move the state directory aside, start netd, and go back to a backup: netctl cluster restore FILE"
     )]
     Damaged { name: String, at: usize, why: &'static str },
     /// Intact, but sealed with another key.
@@ -127,6 +127,8 @@ pub struct Recovered {
     pub cut: u64,
     /// The Raft id of the log's owner; 0 if unknown.
     pub owner: u64,
+    /// The file name of a damaged snapshot, whose content `start` has from an older snapshot and the entries since.
+    pub damaged_snapshot: Option<String>,
 }
 
 impl<D: Disk> Log<D> {
@@ -178,7 +180,10 @@ impl<D: Disk> Log<D> {
             let is_last = position + 1 == epochs.len();
             cut = log.recover_segment(*epoch, is_last, &mut fold)?;
         }
-        let newest = log.read_newest_snapshot()?;
+        let (newest, damaged_snapshot) = match log.read_newest_snapshot() {
+            Err(damage @ LogError::Damaged { .. }) => log.fall_back_to_older_snapshot(&fold, damage)?,
+            newest => (newest?, None),
+        };
 
         log.hard = fold.hard;
         let torn_install = newest
@@ -196,8 +201,36 @@ impl<D: Disk> Log<D> {
             log.write(&Record::Installed { hard, index, term }, index)?;
         }
 
-        let owner = log.options.owner;
-        Ok(Some((log, Recovered { start, cut, owner })))
+        let recovered = Recovered {
+            start,
+            cut,
+            owner: log.options.owner,
+            damaged_snapshot,
+        };
+        Ok(Some((log, recovered)))
+    }
+
+    /// Deletes the newest snapshot, which is damaged. Returns the one before it, and the name of the deleted file.
+    ///
+    /// Fails with `damage`, and deletes nothing, unless the log has all entries between the two. It lacks them if the
+    /// newest one came from a leader or a backup.
+    fn fall_back_to_older_snapshot(
+        &mut self,
+        fold: &Fold,
+        damage: LogError,
+    ) -> Result<(Option<Arc<Snapshot>>, Option<String>), LogError> {
+        let Some(damaged_index) = self.snapshots.pop() else {
+            return Err(damage);
+        };
+        let older = match self.read_newest_snapshot() {
+            Ok(older) if fold.continues(older.as_deref(), damaged_index) => older,
+            _ => return Err(damage),
+        };
+
+        // If the file stayed, it would count as the fallback of the next snapshot, and displace the sound one.
+        let name = snapshot::name(damaged_index);
+        self.disk.remove(&name).map_err(io_error("delete", &name))?;
+        Ok((older, Some(name)))
     }
 
     fn read_newest_snapshot(&self) -> Result<Option<Arc<Snapshot>>, LogError> {

@@ -90,6 +90,8 @@ pub struct Opened<D> {
     pub manager: RaftNode<D>,
     /// Bytes discarded from a torn write, which was never acknowledged.
     pub cut: u64,
+    /// The file name of a damaged snapshot that the log could do without.
+    pub damaged_snapshot: Option<String>,
 }
 
 impl<D: Disk> RaftNode<D> {
@@ -203,6 +205,7 @@ impl<D: Disk> RaftNode<D> {
         Ok(Some(Opened {
             manager,
             cut: recovered.cut,
+            damaged_snapshot: recovered.damaged_snapshot,
         }))
     }
 

@@ -70,7 +70,9 @@ pub enum RaftError {
     #[error("a message from n{from} was refused: {why}; hint: the same netd on all managers")]
     BadMessage { from: u64, why: &'static str },
     /// The state on disk is inconsistent.
-    #[error("the log cannot be used: {0}; hint: join again after: netctl cluster leave --force")]
+    #[error(
+        "the log cannot be used: {0}; hint: if other managers still have a majority, move this log's directory aside, and start netd again"
+    )]
     BadStart(String),
     /// A `Ready` is being written. Call `RaftPeer::persisted` first.
     #[error("a write is under way; hint: repeat it when that has ended")]

@@ -38,9 +38,10 @@ mod wire;
 
 pub use credentials::credentials_of;
 pub use defaults::insert_defaults;
-pub use deployment::{Deployment, may_be_copy_of, withdraw_replacement};
+pub use deployment::confirm_sibling;
 pub use label_warnings::label_warnings;
-pub use operations::{Options, apply, create, dry_run, remove, rollback, update};
+pub use model::handover::Deployment;
+pub use operations::{Options, apply, check_on_hosts, create, dry_run, remove, remove_with_stack, rollback, update};
 pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};
 pub use request::{is_edited_copy, translate, translate_update};
 pub use udp_replies::lost_udp_replies;

@@ -7,8 +7,9 @@ use std::sync::Arc;
 
 use model::{
     ApiError, Code, Name, PublishMode, Release, ServiceSpec,
-    api::{Replace, ServiceAnswer, ServiceInfo},
+    api::{DeploymentRecord, HostCheck, Replace, ServiceAnswer, ServiceInfo},
     format,
+    handover::{self, Deployment},
 };
 use netd_client::Client;
 use netd_guards::admission;
@@ -17,7 +18,6 @@ use serde_json::Value;
 use super::{
     check,
     credentials::{self, credentials_of},
-    deployment::Deployment,
     doubts::{self, Doubts},
     field_labels,
     named_orders::SentOrders,
@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     Error, Outcome, Result,
+    file_versions::{self, Replacements},
     ids::random_id,
     json::{self, is_default},
     network, removal,
@@ -52,6 +53,10 @@ pub struct Options {
     pub deployment: Option<Arc<Deployment>>,
     /// Accepts HTTPS routes that other services still have. The caller then takes the routes from those.
     pub take_routes: bool,
+    /// The number under which the leader records the request for `netctl stack rollback`.
+    pub deployment_id: Option<u64>,
+    /// The versions of secrets that the service's routes change to, also those that no label has published.
+    pub secret_versions: Arc<Replacements>,
 }
 
 /// Whether netd checks a service's mounts before it stores the service.
@@ -118,6 +123,33 @@ pub async fn dry_run(netd: &Client, body: &Value) -> Result<(Name, ServiceSpec)>
     Ok((name, spec))
 }
 
+/// Has the hosts check the image, binds and ports of `spec`, without storing it. Needs a leader of release 0.6.
+///
+/// With `pull`, some of its nodes also pull the image.
+pub async fn check_on_hosts(
+    netd: &Client,
+    name: &Name,
+    mut spec: ServiceSpec,
+    options: &Options,
+    pull: bool,
+) -> Result<HostCheck> {
+    file_versions::replace_in_routes(&mut spec, &options.secret_versions);
+    let image = spec.run().image.clone().unwrap_or_default();
+    let stored_login = spec.run().registry_secret.clone();
+    set_registry_secret(netd, name, &image, &mut spec, None, options).await?;
+
+    let path = format!(
+        "/v1/services/{name}/check?pull={pull}&resolve_image={}",
+        options.resolve_image
+    );
+    let result = netd.post(&path, &spec).await;
+    if spec.run().registry_secret != stored_login {
+        // If this fails, netd-docker-api removes the unused login later.
+        credentials::release(netd, name, Vec::from_iter(spec.run().registry_secret.clone())).await;
+    }
+    Ok(result?)
+}
+
 /// Returns a service to its previous specification.
 pub async fn rollback(netd: &Client, name: &str, version: Option<u64>) -> Result<Outcome> {
     let ServiceInfo { name, service, meta } = fetch_service(netd, name, version).await?;
@@ -138,8 +170,29 @@ pub async fn rollback(netd: &Client, name: &str, version: Option<u64>) -> Result
 
 /// Removes a service and its registry credentials.
 pub async fn remove(netd: &Client, info: &ServiceInfo) -> Result<Outcome> {
-    let ServiceInfo { name, service, meta } = fetch_service(netd, info.name.as_str(), None).await?;
-    let answer = removal::delete(netd, "service", &info.meta.id, &format!("/v1/services/{name}"), "").await?;
+    remove_with_query(netd, info, "").await
+}
+
+/// Like [`remove`], for a client that removes a stack's services in any order: a gateway may go before its users.
+///
+/// `deployment_id` is set if a deployment prunes the service.
+pub async fn remove_with_stack(netd: &Client, info: &ServiceInfo, deployment_id: Option<u64>) -> Result<Outcome> {
+    // A leader of release 0.5 does not know the parameters.
+    if cluster_format(netd).await? < DeploymentRecord::RELEASE {
+        return remove(netd, info).await;
+    }
+    let deployment = deployment_id.map(|id| format!("&deployment={id}")).unwrap_or_default();
+    remove_with_query(netd, info, &format!("?with_stack=true{deployment}")).await
+}
+
+async fn remove_with_query(netd: &Client, info: &ServiceInfo, query: &str) -> Result<Outcome> {
+    // A stack's service may have become a process, which `fetch_service` would hide.
+    let path = format!("/v1/services/{}", info.name);
+    let ServiceInfo { name, service, meta } = match netd.get::<ServiceInfo>(&path).await {
+        Err(e) if e.code == Code::NotFound => return Err(Error::not_found("service", info.name.as_str())),
+        stored => stored?,
+    };
+    let answer = removal::delete(netd, "service", &info.meta.id, &path, query).await?;
 
     let secrets = credentials_of(&service).cloned().collect();
     let mut warnings = answer.warnings.clone();
@@ -178,9 +231,13 @@ async fn write_service(
         refuse_serious_doubts(&doubts)?;
     }
     let mut warnings = [doubts.serious, doubts.warnings].concat();
+    file_versions::replace_in_routes(&mut spec, &options.secret_versions);
 
     if let Some(deployment) = &options.deployment {
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
+        if spec.annotations.contains_key(handover::ANNOTATION) && cluster_format(netd).await? < handover::RELEASE {
+            spec.annotations.remove(handover::ANNOTATION);
+        }
     }
     let mut network_warnings = networks::prepare(netd, &spec, &networks).await?;
     let known = networks
@@ -372,6 +429,11 @@ async fn send_spec(
         && cluster_format(netd).await? >= admission::RELEASE
     {
         query.push_str("&omits_addresses=true");
+    }
+    if let Some(id) = options.deployment_id
+        && cluster_format(netd).await? >= DeploymentRecord::RELEASE
+    {
+        query.push_str(&format!("&deployment={id}"));
     }
     if options.take_routes {
         query.push_str("&take_routes=true");

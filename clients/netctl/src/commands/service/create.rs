@@ -106,7 +106,15 @@ pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
     crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(&args.name)).await;
     super::udp_replies::warn_of_lost_replies(cx, &args.name).await;
     crate::wait::until_service_guarded(cx, &args.wait, changed.revision, &args.name).await?;
-    wait_and_report(cx, &args.wait, &args.name, &changed, &sentence).await
+    wait_and_report(
+        cx,
+        &args.wait,
+        &args.name,
+        &changed,
+        &sentence,
+        crate::wait::Required::All,
+    )
+    .await
 }
 
 #[cfg(test)]

@@ -41,13 +41,18 @@ pub(super) async fn print_warnings_or(
 /// Waits until all tasks of the proxy have loaded `revision`, which removes the route that `what` names.
 pub(crate) async fn wait_for_proxy(cx: &Context, wait: &WaitArgs, revision: u64, what: &str) -> CommandResult {
     let mut poller = Poller::new(wait.timeout);
-    while cx.client.get::<ProxyView>("/v1/https/proxy").await?.revision < revision {
+    loop {
+        match cx.client.get::<ProxyView>("/v1/https/proxy").await {
+            Ok(proxy) if proxy.revision >= revision => return Ok(()),
+            Err(e) if !e.retryable => return Err(e),
+            // The change is committed, so the wait outlasts a change of the leader.
+            _ => {}
+        }
         if !poller.wait().await {
             let message = format!("{what} is removed, but a task of {PROXY} may still serve it");
             return Err(wait::not_converged(message, "netctl status"));
         }
     }
-    Ok(())
 }
 
 /// A change of one service that netd has accepted.

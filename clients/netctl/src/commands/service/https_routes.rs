@@ -59,7 +59,14 @@ pub(super) async fn publish(
     }
     if let Some(port) = route.port.filter(|_| !holders.is_empty()) {
         view = wait_for_listener(cx, &view.name, port, wait).await?;
-        wait::service_ready(cx, wait, &view.name, &mut Progress::new(cx.out)).await?;
+        wait::service_ready_with(
+            cx,
+            wait,
+            &view.name,
+            wait::Required::AtLeastOne,
+            &mut Progress::new(cx.out),
+        )
+        .await?;
     }
 
     // A moving route is added first and removed second, so that the proxy has it at every moment.

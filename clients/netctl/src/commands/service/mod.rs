@@ -32,7 +32,7 @@ use std::str::FromStr;
 use clap::Subcommand;
 use model::{
     Name,
-    api::{ChangeAnswer, Preview, Scale, ServiceView, TaskState, TaskView},
+    api::{ChangeAnswer, Preview, Scale, ServiceInfo, ServiceView, TaskState, TaskView},
     intent::{RolloutState, Service},
     spec::image::without_digest,
 };
@@ -43,7 +43,7 @@ use crate::{
     context::{Context, ListArgs, WaitArgs},
     output::{Cell, Column, Table, Tone, cell, column, optional, optional_cell, wide},
     progress::Progress,
-    wait,
+    wait::{self, Required},
     words::state_word,
 };
 
@@ -225,18 +225,23 @@ async fn scale(cx: &Context, targets: &[ScaleTo], wait: &WaitArgs) -> CommandRes
         let body = Scale {
             replicas: target.replicas,
         };
-        let path = format!("/v1/services/{}/scale", target.name);
-        cx.client.post::<ChangeAnswer>(&path, &body).await
+        let path = format!("/v1/services/{}", target.name);
+        // If this read fails, the write reports why.
+        let before = cx.client.get::<ServiceInfo>(&path).await;
+        let required = Required::for_replicas(before.map_or(0, |info| info.service.spec.replicas), target.replicas);
+        let changed: ChangeAnswer = cx.client.post(&format!("{path}/scale"), &body).await?;
+        Ok((changed, required))
     })
     .await?;
 
-    for (target, changed) in targets.iter().zip(&changes) {
+    for (target, (changed, required)) in targets.iter().zip(&changes) {
         wait_and_report(
             cx,
             wait,
             &target.name,
             changed,
             &format!("{} scaled to {}", target.name, target.replicas),
+            *required,
         )
         .await?;
     }
@@ -250,8 +255,9 @@ async fn wait_and_report(
     name: &Name,
     changed: &ChangeAnswer,
     summary: &str,
+    required: Required,
 ) -> CommandResult {
-    wait_and_report_at(cx, wait, name, changed.revision, summary, changed).await
+    wait_and_report_at(cx, wait, name, changed.revision, summary, changed, required).await
 }
 
 /// Like [`wait_and_report`], for any response type.
@@ -262,6 +268,7 @@ async fn wait_and_report_at<T: serde::Serialize>(
     revision: u64,
     summary: &str,
     changed: &T,
+    required: Required,
 ) -> CommandResult {
     if wait.detach {
         return cx.out.print_result(
@@ -273,7 +280,7 @@ async fn wait_and_report_at<T: serde::Serialize>(
 
     let mut progress = Progress::new(cx.out);
     wait::until_applied(cx, wait, revision, &mut progress).await?;
-    let readiness = wait::service_steady(cx, wait, name, &mut progress).await?;
+    let readiness = wait::service_steady_with(cx, wait, name, required, &mut progress).await?;
     drop(progress);
 
     let state = if readiness.job { "completed" } else { "healthy" };

@@ -254,7 +254,14 @@ pub(super) async fn publish(cx: &Context, PublishArgs { ports, route }: PublishA
 
     let mut progress = Progress::new(cx.out);
     let nodes = wait::until_applied(cx, &ports.wait, answer.revision, &mut progress).await?;
-    let ready = wait::service_ready(cx, &ports.wait, &answer.service, &mut progress).await?;
+    let ready = wait::service_ready_with(
+        cx,
+        &ports.wait,
+        &answer.service,
+        wait::Required::AtLeastOne,
+        &mut progress,
+    )
+    .await?;
     // The suggested command is optional: omit it if the nodes cannot be listed.
     let all_nodes: Vec<NodeView> = cx.client.get("/v1/nodes").await.unwrap_or_default();
     drop(progress);

@@ -42,7 +42,16 @@ pub(super) async fn run(cx: &Context, args: RebalanceArgs) -> CommandResult {
         1 => format!("{}: 1 task moves", args.name),
         n => format!("{}: {n} tasks move", args.name),
     };
-    wait_and_report_at(cx, &args.wait, &args.name, answer.revision, &summary, &answer).await
+    wait_and_report_at(
+        cx,
+        &args.wait,
+        &args.name,
+        answer.revision,
+        &summary,
+        &answer,
+        wait::Required::AtLeastOne,
+    )
+    .await
 }
 
 /// Moves up to the budget, and returns the total. The caller waits for the last batch.

@@ -26,7 +26,7 @@ use crate::{
     context::{Context, WaitArgs},
     output::stderr,
     progress::Progress,
-    wait::{self, RolloutTarget},
+    wait::{self, Required, RolloutTarget},
 };
 
 #[derive(Debug, Args)]
@@ -111,7 +111,17 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
 
     args.registry.compare_image(cx, &args.name, &spec).await;
     let sentence = format!("service {} updated", args.name);
-    wait_for_rollout(cx, &args.wait, &args.name, &answer, &sentence, RolloutTarget::Update).await
+    let required = Required::for_replicas(view.service.spec.replicas, spec.replicas);
+    wait_for_rollout(
+        cx,
+        &args.wait,
+        &args.name,
+        &answer,
+        &sentence,
+        RolloutTarget::Update,
+        required,
+    )
+    .await
 }
 
 /// Publishes or unpublishes several ports in one update.
@@ -129,7 +139,16 @@ pub(super) async fn change_ports(
 
     let answer = replace_spec(cx, &view, &spec, "", wait).await?;
     let sentence = format!("service {name} updated");
-    wait_for_rollout(cx, wait, name, &answer, &sentence, RolloutTarget::Update).await
+    wait_for_rollout(
+        cx,
+        wait,
+        name,
+        &answer,
+        &sentence,
+        RolloutTarget::Update,
+        Required::AtLeastOne,
+    )
+    .await
 }
 
 /// Stores `spec`, and waits until its guards hold. `query` is empty or begins with `?`.
@@ -197,7 +216,16 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> CommandResult {
 
     for (name, answer) in args.names.iter().zip(&changes) {
         let sentence = format!("service {name} restarted");
-        wait_for_rollout(cx, &args.wait, name, answer, &sentence, RolloutTarget::Update).await?;
+        wait_for_rollout(
+            cx,
+            &args.wait,
+            name,
+            answer,
+            &sentence,
+            RolloutTarget::Update,
+            Required::AtLeastOne,
+        )
+        .await?;
     }
     Ok(())
 }
@@ -232,7 +260,16 @@ pub(super) async fn rollback(cx: &Context, args: Rollback) -> CommandResult {
     };
     change.wait_until_enforced(cx, &args.wait).await?;
     let sentence = format!("service {} rolled back", args.name);
-    wait_for_rollout(cx, &args.wait, &args.name, &answer, &sentence, RolloutTarget::Rollback).await
+    wait_for_rollout(
+        cx,
+        &args.wait,
+        &args.name,
+        &answer,
+        &sentence,
+        RolloutTarget::Rollback,
+        Required::AtLeastOne,
+    )
+    .await
 }
 
 /// Points out that a rollback also removes the routes that the last change has added.
@@ -255,6 +292,7 @@ async fn wait_for_rollout(
     changed: &ChangeAnswer,
     summary: &str,
     target: RolloutTarget,
+    required: Required,
 ) -> CommandResult {
     crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(name)).await;
     super::udp_replies::warn_of_lost_replies(cx, name).await;
@@ -262,7 +300,7 @@ async fn wait_for_rollout(
         let mut progress = Progress::new(cx.out);
         wait::rolled_out(cx, wait, name, target, &mut progress).await?;
     }
-    super::wait_and_report(cx, wait, name, changed, summary).await
+    super::wait_and_report(cx, wait, name, changed, summary, required).await
 }
 
 #[cfg(test)]

@@ -10,17 +10,27 @@ use super::{
     compose::Loaded,
     inventory::Inventory,
     plan::{image_of, name_of},
+    selection::Selected,
 };
 use crate::{CommandResult, local_image};
 
 /// Fails unless each service with `build` names an image that is in a registry.
 ///
 /// Without `ask_registry`, the user vouches that the nodes have each named image.
-pub(super) async fn check_pullable(loaded: &Loaded, ask_registry: bool) -> CommandResult {
+pub(super) async fn check_pullable(
+    loaded: &Loaded,
+    is_selected: impl Fn(&str) -> bool,
+    ask_registry: bool,
+) -> CommandResult {
     let mut failed_services = Vec::new();
     let mut faults = Vec::new();
     let mut hint = String::new();
-    for (key, image) in loaded.project.built_images() {
+    for (key, image) in loaded
+        .project
+        .built_images()
+        .into_iter()
+        .filter(|(key, _)| is_selected(key))
+    {
         // Nobody can push to a name without a slash: those are Docker's official images.
         let fault = if image.is_empty() || (ask_registry && !image.contains('/')) {
             hint.push_str(&format!(
@@ -48,7 +58,7 @@ pub(super) async fn check_pullable(loaded: &Loaded, ask_registry: bool) -> Comma
 }
 
 /// Refuses to replace a pushed image by one that no node can pull. The user has probably forgotten a flag.
-pub(super) async fn check_replacements(cluster: &Inventory, wanted: &Conversion) -> CommandResult {
+pub(super) async fn check_replacements(cluster: &Inventory, wanted: &Conversion, selected: &Selected) -> CommandResult {
     for info in &cluster.services {
         if pushed_image::of_spec(&info.service.spec).is_none() {
             continue;
@@ -58,7 +68,7 @@ pub(super) async fn check_replacements(cluster: &Inventory, wanted: &Conversion)
             .requests
             .services
             .iter()
-            .find(|body| name_of(body).eq_ignore_ascii_case(info.name.as_str()));
+            .find(|body| selected.has_body(body) && name_of(body).eq_ignore_ascii_case(info.name.as_str()));
         if let Some(image) = body.map(image_of).filter(|image| pushed_image::digest(image).is_none())
             && let Some(why) = local_image::why_not_in_registry(image).await?
         {

@@ -100,13 +100,14 @@ impl Loaded {
     }
 }
 
-/// Runs `docker compose build`.
-pub(super) fn build(files: &[PathBuf], args: &ComposeArgs, project: &str) -> Result<(), ApiError> {
+/// Runs `docker compose build` for the services with these `keys`, or for all if there is none.
+pub(super) fn build(files: &[PathBuf], args: &ComposeArgs, project: &str, keys: &[String]) -> Result<(), ApiError> {
     let mut command = Plugin::find()?.command();
     crate::push::build::run(
         command
             .args(args.to_arguments(files))
-            .args([&format!("--project-name={project}"), "build"]),
+            .args([&format!("--project-name={project}"), "build"])
+            .args(keys),
     )
 }
 

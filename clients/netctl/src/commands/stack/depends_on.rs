@@ -20,7 +20,7 @@ use crate::{
     context::{Context, WaitArgs},
     output::{Format, Output, stderr},
     progress::Progress,
-    wait::{self, Poller, RolloutTarget},
+    wait::{self, Poller, Required, RolloutTarget},
 };
 
 /// A service of a deployment, and what the others wait for.
@@ -70,14 +70,23 @@ impl<'a> Step<'a> {
             let Some(dependency) = self.planned.dependency_on(&info.name) else {
                 continue;
             };
+            // The service starts no task now, and its dependency may be a job on the same dead node.
+            if self.planned.waits_for_node {
+                continue;
+            }
 
+            let required = match dependency.condition {
+                // A migration that has not run must hold its dependants back, also when the deployment is repeated.
+                Condition::Completed => Required::All,
+                Condition::Started | Condition::Healthy => other.planned.required_replicas(info),
+            };
             let cache = match dependency.condition {
                 Condition::Started => &other.started,
                 Condition::Healthy | Condition::Completed => &other.ready,
             };
             // This poller only detects Ctrl-C, which must not pass for the failure of an optional dependency.
             let mut poller = Poller::new(args.timeout);
-            let result = cache.get_or_init(|| wait_for_condition(cx, args, info, dependency.condition));
+            let result = cache.get_or_init(|| wait_for_condition(cx, args, info, dependency.condition, required));
             let Err(e) = result.await else {
                 continue;
             };
@@ -93,14 +102,20 @@ impl<'a> Step<'a> {
 
 /// Waits until `taker` is ready to serve the routes that it takes from `holder`.
 pub(super) async fn wait_for_taker(cx: &Context, args: &WaitArgs, taker: &ServiceInfo, holder: &Name) -> CommandResult {
-    let ready = wait_for_condition(cx, args, taker, Condition::Healthy).await;
+    let ready = wait_for_condition(cx, args, taker, Condition::Healthy, Required::AtLeastOne).await;
     ready.map_err(|e| {
         let message = format!("{holder} keeps its routes until {} is ready: {}", taker.name, e.message);
         ApiError::new(Code::NotConverged, message, e.hint)
     })
 }
 
-async fn wait_for_condition(cx: &Context, args: &WaitArgs, info: &ServiceInfo, condition: Condition) -> CommandResult {
+async fn wait_for_condition(
+    cx: &Context,
+    args: &WaitArgs,
+    info: &ServiceInfo,
+    condition: Condition,
+    required: Required,
+) -> CommandResult {
     if cx.out.format != Format::Name {
         let goal = match condition {
             Condition::Started => "has started",
@@ -114,11 +129,13 @@ async fn wait_for_condition(cx: &Context, args: &WaitArgs, info: &ServiceInfo, c
     let progress = &mut Progress::new(Output::new(Format::Name));
     let args = &with_time_for_health(args, &info.service.spec);
     if condition == Condition::Started {
-        return wait_until_started(cx, args, info).await;
+        return wait_until_started(cx, args, info, required, progress).await;
     }
     wait_for_rollout(cx, args, info, progress).await?;
     // For a job, this waits for its end.
-    wait::service_ready(cx, args, &info.name, progress).await.map(drop)
+    wait::service_ready_with(cx, args, &info.name, required, progress)
+        .await
+        .map(drop)
 }
 
 /// Extends the timeout by the time in which the health check may still pass, since Compose waits that long.
@@ -146,7 +163,13 @@ pub(super) async fn wait_for_rollout(
 }
 
 /// Waits until a task of the current spec has run, whether or not it has failed since.
-async fn wait_until_started(cx: &Context, args: &WaitArgs, info: &ServiceInfo) -> CommandResult {
+async fn wait_until_started(
+    cx: &Context,
+    args: &WaitArgs,
+    info: &ServiceInfo,
+    required: Required,
+    progress: &mut Progress,
+) -> CommandResult {
     let name = &info.name;
     let mut poller = Poller::new(args.timeout);
     let has_run = |task: &TaskView| {
@@ -155,17 +178,18 @@ async fn wait_until_started(cx: &Context, args: &WaitArgs, info: &ServiceInfo) -
     };
 
     loop {
-        let lag = match wait::read_service_and_tasks(cx, name).await {
-            Ok((view, tasks)) => {
-                let progress = wait::service_progress(&view, &tasks);
-                // A service may be settled without any task, as with zero replicas. The target `Rollback` accepts
-                // every completed rollout, whether it was an update or a rollback.
-                let is_settled = progress.done && wait::rollout_progress(&view, RolloutTarget::Rollback).done;
-                if is_settled || tasks.iter().any(has_run) {
-                    return Ok(());
-                }
-                progress.lag
-            }
+        let poll = async {
+            let (view, tasks) = wait::read_service_and_tasks(cx, name).await?;
+            // The target `Rollback` accepts every completed rollout, whether it was an update or a rollback.
+            let is_rolled_out = wait::rollout_progress(&view, RolloutTarget::Rollback).done;
+            let readiness = wait::judge_service(cx, view, &tasks, required, progress).await?;
+            // A service may be settled without any task, as with zero replicas.
+            let has_started = (readiness.done && is_rolled_out) || tasks.iter().any(has_run);
+            Ok::<_, ApiError>((has_started, readiness.lag))
+        };
+        let lag = match poll.await {
+            Ok((true, _)) => return Ok(()),
+            Ok((false, lag)) => lag,
             Err(e) if e.retryable => vec![e.message],
             Err(e) => return Err(e),
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::ApiError;
-use netd_swarm::service;
+use netd_swarm::{file_versions::replace_in_routes, service};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -12,17 +12,17 @@ use super::plan::{Digest, Plan, Planner, force_restart, name_of};
 use crate::{CommandResult, context::Context, output::stderr};
 
 #[derive(Serialize)]
-struct Change {
+pub(super) struct Change {
     kind: &'static str,
     name: String,
     action: &'static str,
     /// The paths of the changed fields. Their values are left out, since variables may hold passwords.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    fields: Vec<String>,
+    pub(super) fields: Vec<String>,
 }
 
 impl Change {
-    fn new(kind: &'static str, name: impl ToString, action: &'static str) -> Change {
+    pub(super) fn new(kind: &'static str, name: impl ToString, action: &'static str) -> Change {
         Change {
             kind,
             name: name.to_string(),
@@ -31,7 +31,8 @@ impl Change {
         }
     }
 
-    fn line(&self) -> String {
+    /// `auxiliary` is "would" or "will".
+    pub(super) fn line(&self, auxiliary: &str) -> String {
         let Change {
             kind,
             name,
@@ -39,7 +40,7 @@ impl Change {
             fields,
         } = self;
         let colon = if fields.is_empty() { "" } else { ": " };
-        format!("{kind} {name} would be {action}{colon}{}\n", fields.join(", "))
+        format!("{kind} {name} {auxiliary} be {action}{colon}{}\n", fields.join(", "))
     }
 }
 
@@ -72,7 +73,7 @@ pub(super) async fn print_changes(
         });
     }
 
-    let lines = String::from_iter(changes.iter().map(Change::line));
+    let lines = String::from_iter(changes.iter().map(|change| change.line("would")));
     let answer = json!({"stack": planner.stack, "objects": changes, "notes": notes});
     cx.out
         .print_result(&format!("{lines}nothing was changed"), planner.stack, &answer)
@@ -93,6 +94,7 @@ async fn service_changes(cx: &Context, plan: &Plan<'_>) -> Result<Vec<Change>, A
         if let Some(stored) = planned.stored {
             let mut body = planned.next_body(Digest::Keep);
             let (_, mut spec) = service::dry_run(&cx.client, &body).await?;
+            replace_in_routes(&mut spec, &plan.secret_versions);
             change.fields = changed_fields("", &json!(stored.service.spec), &json!(spec));
             change.action = if !change.fields.is_empty() {
                 "updated"
@@ -127,7 +129,7 @@ async fn service_changes(cx: &Context, plan: &Plan<'_>) -> Result<Vec<Change>, A
 }
 
 /// Returns the dotted paths of the fields that differ below `path`, ignoring annotations.
-fn changed_fields(path: &str, old: &Value, new: &Value) -> Vec<String> {
+pub(super) fn changed_fields(path: &str, old: &Value, new: &Value) -> Vec<String> {
     match (old, new) {
         _ if old == new || path == ".annotations" => Vec::new(),
         (Value::Object(before), Value::Object(after)) => {

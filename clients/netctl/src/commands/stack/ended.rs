@@ -36,7 +36,9 @@ impl Ended {
         let (view, tasks) = wait::read_service_and_tasks(cx, name).await?;
         let spec = &view.service.spec;
         if !tasks.is_empty() && tasks.iter().all(|task| !task.desired || task.state.is_end()) {
-            return Ok(Ended::All);
+            // Tasks that were lost with their node start by themselves when it returns.
+            let is_waiting = view.service.problem.is_some() && wait::awaited_nodes(cx, name).await?.is_some();
+            return Ok(if is_waiting { Ended::None } else { Ended::All });
         }
 
         let never_restarts = service::spec(name, spec, &())["TaskTemplate"]["RestartPolicy"]["Condition"] == "none";
@@ -69,7 +71,9 @@ impl Ended {
         };
 
         // Scale up even if scaling down has failed.
-        let scaled_down = scale::set_replicas(cx, args, name, living).await;
-        scale::set_replicas(cx, args, name, replicas).await.and(scaled_down)
+        let scaled_down = scale::set_replicas(cx, args, name, living, None).await;
+        scale::set_replicas(cx, args, name, replicas, None)
+            .await
+            .and(scaled_down)
     }
 }

@@ -1,61 +1,199 @@
-//! Versions the secrets and configs of a Compose project.
+//! Chooses the [version](netd_swarm::file_versions) of each secret and config that a deployment uses.
 //!
-//! Stored content never changes, so a changed file is stored under the next of the names `NAME`, `NAME.v2`,
-//! `NAME.v3` and so on. A hash in the name would let readers guess a secret.
+//! No version is removed before the stack is, so a rollback finds the one that it needs.
 
-use model::{ApiError, Code, api::FileKind};
+use std::collections::BTreeSet;
+
+use model::{
+    ApiError, Code,
+    api::{FileKind, FileView},
+    text::unquoted,
+};
 use netd_client::Client;
 use netd_compose::Requests;
-use netd_swarm::file;
+use netd_swarm::{
+    file,
+    file_versions::{Replacements, VERSION_OF_LABEL},
+};
 use serde_json::Value;
 
-use super::{inventory::Inventory, plan::name_of};
-use crate::CommandResult;
+use super::{
+    inventory::{Inventory, stack_of},
+    plan::{Plan, name_of},
+};
+
+/// The labels of routes whose value is the name of a secret. A route may follow after a dot.
+const ROUTE_LABELS: [&str; 2] = ["netd.https.certificate", "netd.https.password"];
+
+/// The versions that a deployment replaces.
+#[derive(Default)]
+pub(super) struct Versions {
+    pub(super) secrets: Replacements,
+    configs: Replacements,
+}
+
+impl Versions {
+    /// Returns a note for each service outside the plan that keeps a replaced version.
+    pub(super) fn note_other_users(&self, cluster: &Inventory, plan: &Plan<'_>) -> Vec<String> {
+        let mut affected = BTreeSet::from_iter(plan.services.iter().map(|planned| &planned.name));
+        affected.extend(plan.pruned.iter().chain(&plan.earlier_jobs).map(|info| &info.name));
+
+        let mut notes = Vec::new();
+        for (kind, file) in &cluster.files {
+            let replacements = match kind {
+                FileKind::Secret => &self.secrets,
+                FileKind::Config => &self.configs,
+            };
+            if replacements.contains_key(&file.name) {
+                let others = file.services.iter().filter(|user| !affected.contains(user));
+                notes.extend(others.map(|user| {
+                    format!(
+                        "{user} is not part of this deployment, and keeps other content in the {kind} {}",
+                        file.name
+                    )
+                }));
+            }
+        }
+        notes
+    }
+}
 
 /// Gives each secret and config in `requests` its versioned name, and updates the services' references.
-pub(super) async fn assign_versions(netd: &Client, cluster: &Inventory, requests: &mut Requests) -> CommandResult {
-    for (kind, bodies, list_key, name_key) in [
-        (FileKind::Secret, &mut requests.secrets, "Secrets", "SecretName"),
-        (FileKind::Config, &mut requests.configs, "Configs", "ConfigName"),
+pub(super) async fn assign_versions(
+    netd: &Client,
+    cluster: &Inventory,
+    requests: &mut Requests,
+) -> Result<Versions, ApiError> {
+    let mut versions = Versions::default();
+    for (kind, bodies, replacements) in [
+        (FileKind::Secret, &mut requests.secrets, &mut versions.secrets),
+        (FileKind::Config, &mut requests.configs, &mut versions.configs),
     ] {
-        let pointer = format!("/TaskTemplate/ContainerSpec/{list_key}");
+        // A file that has both `site` and `site.v2` means two objects.
+        let declared = BTreeSet::from_iter(bodies.iter().map(|body| name_of(body).to_owned()));
         for body in bodies {
             let name = name_of(body).to_owned();
-            choose_versioned_name(netd, cluster, kind, body).await?;
+            let of_kind = cluster
+                .files
+                .iter()
+                .filter(|(other, _)| *other == kind)
+                .map(|(_, file)| file);
+            let mut stored = Vec::from_iter(of_kind.filter(|file| version_number(&name, &file.name).is_some()));
+            stored.retain(|file| file.name == name || !declared.contains(&file.name));
 
-            let lists = requests
-                .services
-                .iter_mut()
-                .filter_map(|service| service.pointer_mut(&pointer)?.as_array_mut());
-            for reference in lists.flatten().filter(|reference| reference[name_key] == name) {
-                reference[name_key] = body["Name"].clone();
+            let chosen = match find_same_content(netd, kind, body, &stored).await? {
+                Some(same) => same,
+                None => next_name(&name, &stored, &declared),
+            };
+            // A route keeps a secret that the user has created under a name such as `staff.v2`.
+            let replaced = stored
+                .iter()
+                .filter(|file| file.name != chosen && stack_of(&file.labels).is_some());
+            replacements.extend(replaced.map(|file| (file.name.clone(), chosen.clone())));
+            if chosen == name {
+                continue;
+            }
+
+            for service in &mut requests.services {
+                rename_in_tasks(service, kind, &name, &chosen);
+                if kind == FileKind::Secret {
+                    rename_in_routes(service, &name, &chosen);
+                }
+            }
+            body["Name"] = chosen.into();
+            body["Labels"][VERSION_OF_LABEL] = name.into();
+        }
+    }
+    Ok(versions)
+}
+
+/// Returns which version of `first` has the name `other`, if any.
+fn version_number(first: &str, other: &str) -> Option<u32> {
+    match other.strip_prefix(first)? {
+        "" => Some(1),
+        suffix => suffix.strip_prefix(".v")?.parse().ok(),
+    }
+}
+
+fn next_name(first: &str, stored: &[&FileView], declared: &BTreeSet<String>) -> String {
+    if stored.is_empty() {
+        return first.to_owned();
+    }
+    let taken = stored.iter().map(|file| &file.name).chain(declared);
+    let newest = taken.filter_map(|name| version_number(first, name)).max().unwrap_or(1);
+    format!("{first}.v{}", u64::from(newest) + 1)
+}
+
+/// Returns the name of the stored version that has the content of `body`.
+async fn find_same_content(
+    netd: &Client,
+    kind: FileKind,
+    body: &Value,
+    stored: &[&FileView],
+) -> Result<Option<String>, ApiError> {
+    // Most deployments leave the content unchanged, and then need one request.
+    let mut candidates = stored.to_vec();
+    candidates.sort_by_key(|file| file.services.is_empty());
+
+    let mut body = body.clone();
+    for candidate in candidates {
+        body["Name"] = candidate.name.as_str().into();
+        // A dry run under an existing name is invalid if the content differs.
+        match file::dry_run(netd, kind, &body).await.map_err(ApiError::from) {
+            Ok(()) => return Ok(Some(candidate.name.clone())),
+            Err(e) if e.code == Code::Invalid => {}
+            Err(e) => return Err(e),
+        }
+    }
+    Ok(None)
+}
+
+fn rename_in_tasks(service: &mut Value, kind: FileKind, name: &str, version: &str) {
+    let (pointer, key) = match kind {
+        FileKind::Secret => ("/TaskTemplate/ContainerSpec/Secrets", "SecretName"),
+        FileKind::Config => ("/TaskTemplate/ContainerSpec/Configs", "ConfigName"),
+    };
+    let references = service.pointer_mut(pointer).and_then(Value::as_array_mut);
+    for reference in references
+        .into_iter()
+        .flatten()
+        .filter(|reference| reference[key] == name)
+    {
+        reference[key] = version.into();
+    }
+}
+
+fn rename_in_routes(service: &mut Value, name: &str, version: &str) {
+    for pointer in ["/Labels", "/TaskTemplate/ContainerSpec/Labels"] {
+        let labels = service.pointer_mut(pointer).and_then(Value::as_object_mut);
+        for (key, value) in labels.into_iter().flatten() {
+            let names_secret = ROUTE_LABELS.iter().any(|label| key.to_lowercase().starts_with(label));
+            if names_secret && value.as_str().map(unquoted) == Some(name) {
+                *value = version.into();
             }
         }
     }
-    Ok(())
 }
 
-/// Names `body` after the stored version with the same content, or else after the next free version.
-async fn choose_versioned_name(netd: &Client, cluster: &Inventory, kind: FileKind, body: &mut Value) -> CommandResult {
-    let name = name_of(body).to_owned();
-    let version = |other: &str| match other.strip_prefix(&name)? {
-        "" => Some(1),
-        suffix => suffix.strip_prefix(".v")?.parse::<u32>().ok(),
-    };
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
 
-    let mut newest = 0;
-    for (_, stored) in cluster.files.iter().filter(|(stored_kind, _)| *stored_kind == kind) {
-        let Some(version) = version(&stored.name) else { continue };
-        body["Name"] = stored.name.as_str().into();
-        // A dry run under an existing name is invalid if the content differs.
-        match file::dry_run(netd, kind, body).await.map_err(ApiError::from) {
-            Err(e) if e.code == Code::Invalid => newest = newest.max(u64::from(version)),
-            same_or_failed => return same_or_failed,
+    use super::*;
+
+    #[test]
+    fn only_labels_of_passwords_and_certificates_follow_a_version() {
+        for (key, value, expected) in [
+            ("netd.https.password", "key", "key.v2"),
+            ("netd.HTTPS.password.a.test/admin", "\"key\"", "key.v2"),
+            ("netd.https.certificate.a.test", "key", "key.v2"),
+            ("netd.https.password", "key2", "key2"),
+            ("owner", "key", "key"),
+        ] {
+            let service_with = |value: &str| json!({"Labels": {key: value}, "TaskTemplate": {"ContainerSpec": {"Labels": {key: value}}}});
+            let mut service = service_with(value);
+            rename_in_routes(&mut service, "key", "key.v2");
+            assert_eq!(service, service_with(expected));
         }
     }
-
-    if newest > 0 {
-        body["Name"] = format!("{name}.v{}", newest + 1).into();
-    }
-    Ok(())
 }

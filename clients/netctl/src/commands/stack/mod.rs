@@ -1,12 +1,13 @@
 //! `netctl stack`. A stack consists of the objects that bear its name in a label, as in Swarm.
 //!
-//! `list`, `remove` and `deploy` implement the verbs. A deployment goes through these stages:
+//! `list`, `remove`, `deploy` and `rollback` implement the verbs. A deployment goes through these stages:
 //!
-//! 1. read the files and images: `files`, `compose`, `built_images`, `pushed_images`;
+//! 1. read the files and images: `files`, `compose`, `selection`, `built_images`, `pushed_images`;
 //! 2. adjust the requests to the cluster's `inventory`: `data`, `file_versions`, `compose_names`, `older_release`;
 //! 3. check and order them: `plan`, `public_names`, `ways_out`, and `dry_run` to print the result;
-//! 4. apply them: `depends_on`, `pre_start`, `ended`, `scale`, `report`.
+//! 4. `apply` them: `host_checks`, `depends_on`, `pre_start`, `ended`, `scale`, `record`, `report`.
 
+mod apply;
 mod built_images;
 mod compose;
 mod compose_names;
@@ -18,6 +19,7 @@ mod ended;
 mod file_versions;
 mod files;
 mod guards;
+mod host_checks;
 mod inventory;
 mod list;
 mod older_release;
@@ -25,10 +27,13 @@ mod plan;
 mod pre_start;
 mod public_names;
 mod pushed_images;
+mod record;
 mod remove;
 mod report;
+mod rollback;
 mod route_moves;
 mod scale;
+mod selection;
 mod ways_out;
 
 use clap::Subcommand;
@@ -43,9 +48,12 @@ pub(crate) enum Verb {
     /// Create or update a stack from Compose files.
     #[command(
         visible_alias = "up",
-        after_help = "Examples:\n  netctl stack deploy -c compose.yml shop\n  netctl stack deploy -c compose.yml -c production.yml --prune shop\n  netctl stack deploy --spec compose -c compose.yaml --dry-run"
+        after_help = "Examples:\n  netctl stack deploy -c compose.yml shop\n  netctl stack deploy -c compose.yml -c production.yml --prune shop\n  netctl stack deploy -c compose.yml --only web shop\n  netctl stack deploy --spec compose -c compose.yaml --dry-run"
     )]
     Deploy(deploy::Deploy),
+    /// Undo the last deployment of a stack. Runs no job, and removes no service or data.
+    #[command(after_help = "Examples:\n  netctl stack rollback shop --dry-run\n  netctl stack rollback shop")]
+    Rollback(rollback::Rollback),
     /// List the stacks.
     #[command(visible_alias = "list", after_help = "Example:\n  netctl stack ls")]
     Ls(ListArgs),
@@ -89,6 +97,7 @@ pub(crate) enum Verb {
 pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Deploy(args) => deploy::run(cx, &args).await,
+        Verb::Rollback(args) => rollback::run(cx, &args).await,
         Verb::Ls(list) => list::print_stacks(cx, &list).await,
         Verb::Ps { stack, list } => list::print_tasks(cx, &stack, &list).await,
         Verb::Services { stack, list } => list::print_services(cx, &stack, &list).await,

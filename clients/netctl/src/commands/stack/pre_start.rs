@@ -5,7 +5,7 @@
 
 use model::{
     ApiError, Code, Name,
-    api::{EndingTask, ServiceInfo, TaskState},
+    api::{ServiceInfo, TaskState},
 };
 use netd_swarm::service;
 use serde_json::{Value, json};
@@ -79,9 +79,9 @@ impl PreStart<'_> {
                     .await
                     .map_err(with_object_name("job", name_of(job)))?;
             }
-            scale::set_replicas(self.cx, self.wait, &name, 0).await?;
+            scale::set_replicas(self.cx, self.wait, &name, 0, options.deployment_id).await?;
         }
-        self.check_stopped(&name).await?;
+        wait::check_tasks_ended(self.cx, &name, &spec).await?;
 
         for job in &jobs {
             self.run_to_completion(job).await.map_err(|mut e| {
@@ -105,19 +105,6 @@ impl PreStart<'_> {
         Ok(info.service.spec.run().image.clone())
     }
 
-    /// Fails if an old task may still run, since a step must not use the data at the same time.
-    async fn check_stopped(&self, name: &Name) -> CommandResult {
-        let ending: Vec<EndingTask> = self.cx.client.get(&format!("/v1/services/{name}/ending")).await?;
-        let Some(task) = ending.first() else {
-            return Ok(());
-        };
-        let message = format!(
-            "{} may still run on {}, so pre_start has not begun",
-            task.id, task.hostname
-        );
-        Err(wait::not_converged(message, "deploy again when that node answers"))
-    }
-
     /// Runs a job, and removes it once it has succeeded. A job that fails stays, with its logs.
     async fn run_to_completion(&self, job: &Value) -> CommandResult {
         let info = self.create_job(job).await?;
@@ -138,6 +125,11 @@ impl PreStart<'_> {
             earlier => self.remove_earlier(&earlier?).await?,
         }
 
+        service::apply(netd, job, &self.options_for(job)?).await?;
+        netd.get(&path).await
+    }
+
+    pub(super) fn options_for(&self, job: &Value) -> Result<service::Options, ApiError> {
         let mut options = service::Options {
             resolve_image: self.resolve_images,
             ..Default::default()
@@ -145,24 +137,12 @@ impl PreStart<'_> {
         if self.with_registry_auth {
             options.registry_auth = docker_credentials::registry_auth(image_of(job))?;
         }
-        service::apply(netd, job, &options).await?;
-        netd.get(&path).await
+        Ok(options)
     }
 
-    /// Removes a job that an earlier deployment has left.
-    ///
-    /// Fails if it still runs: that deployment may have given up waiting for a migration, which must not be cut
-    /// short.
+    /// Removes a job that an earlier deployment has left. Fails if it still runs.
     pub(super) async fn remove_earlier(&self, info: &ServiceInfo) -> CommandResult {
-        let name = &info.name;
-        let (_, tasks) = wait::read_service_and_tasks(self.cx, name).await?;
-        if tasks.iter().any(|task| task.state == TaskState::Running) {
-            let hint = format!("deploy again when it has ended, or end it: netctl service rm {name}");
-            return Err(wait::not_converged(
-                format!("the job {name} of an earlier deployment still runs"),
-                &hint,
-            ));
-        }
+        check_ended(self.cx, &info.name).await?;
         self.remove(info).await
     }
 
@@ -170,6 +150,20 @@ impl PreStart<'_> {
         service::remove(&self.cx.client, info).await?;
         wait_for_tasks_to_end(self.cx, &info.name, self.wait, &mut silent_progress()).await
     }
+}
+
+/// Fails if the job of an earlier deployment still runs. That deployment may have given up waiting for a migration,
+/// which must not be cut short.
+pub(super) async fn check_ended(cx: &Context, name: &Name) -> CommandResult {
+    let (_, tasks) = wait::read_service_and_tasks(cx, name).await?;
+    if tasks.iter().any(|task| task.state == TaskState::Running) {
+        let hint = format!("repeat the command when it has ended, or end it: netctl service rm {name}");
+        return Err(wait::not_converged(
+            format!("the job {name} of an earlier deployment still runs"),
+            &hint,
+        ));
+    }
+    Ok(())
 }
 
 /// Shows nothing, because several services wait at once and their lines would overwrite each other.

@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Code, Name, Proto, STACK_LABEL, ServiceSpec,
-    api::ServiceInfo,
+    api::{FileKind, ServiceInfo},
     https::{self, PROXY, RouteKey},
     spec::{HttpsRouteSpec, PortList},
 };
 use serde_json::json;
 
+use super::plan::{Planner, name_of};
 use crate::{CommandResult, shell_words};
 
 type NamedSpec<'a> = (&'a Name, &'a ServiceSpec);
@@ -27,6 +28,38 @@ pub(super) fn add_routes_from_labels(spec: &mut ServiceSpec, stored: Option<&Ser
         return Ok(());
     }
     https::follow_labels(spec, previous)
+}
+
+/// Fails if the password or certificate of a route is in a secret that neither the cluster nor the file has.
+pub(super) fn check_secrets_exist(planner: &Planner<'_>, spec: &ServiceSpec) -> CommandResult {
+    let exists = |secret: &str| {
+        planner.cluster.has_file(FileKind::Secret, secret)
+            || planner.requests.secrets.iter().any(|body| name_of(body) == secret)
+    };
+    for (key, route) in https::routes_of(spec) {
+        for (content, secret) in [("passwords", route.password), ("certificate", route.certificate)] {
+            let Some(secret) = secret.filter(|secret| !exists(secret)) else {
+                continue;
+            };
+            let full_name = format!("{}_{secret}", planner.stack);
+            if exists(&full_name) {
+                let message = format!("https://{key}: there is no secret {secret}, but the stack has {full_name}");
+                return Err(ApiError::new(
+                    Code::Invalid,
+                    message,
+                    format!("use the name {full_name}"),
+                ));
+            }
+            // The name is left out, since the user may have typed a password in its place.
+            let message = format!("https://{key}: there is no secret with the name that is given for its {content}");
+            return Err(ApiError::new(
+                Code::Invalid,
+                message,
+                "netctl secret ls\nnetctl secret create NAME FILE",
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns port 80 or 443 if `spec` publishes it, and so keeps it from the proxy.

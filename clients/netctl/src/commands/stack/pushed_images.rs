@@ -17,6 +17,7 @@ use serde_json::json;
 use super::{
     compose::{self, ComposeArgs, Loaded},
     plan::image_of,
+    selection::Selected,
 };
 use crate::{CommandResult, context::Context, output::stderr, push};
 
@@ -58,13 +59,18 @@ impl PushArgs {
         loaded: &Loaded,
         files: &[PathBuf],
         args: &ComposeArgs,
+        selected: &Selected,
     ) -> Result<BTreeSet<String>, ApiError> {
-        let built = BTreeSet::from_iter(loaded.project.built_images().into_values().map(normalized));
+        let mut images = loaded.project.built_images();
+        images.retain(|key, _| selected.has_key(key));
+        let built = BTreeSet::from_iter(images.into_values().map(normalized));
         if self.build && built.is_empty() {
             stderr("note: no service has `build`; --push copies images that this host has already\n");
         } else if self.build {
-            push::build::check_compose_loads(&loaded.project.multi_platform_builds())?;
-            compose::build(files, args, loaded.project.name())?;
+            let mut multi_platform = loaded.project.multi_platform_builds();
+            multi_platform.retain(|key| selected.has_key(key));
+            push::build::check_compose_loads(&multi_platform)?;
+            compose::build(files, args, loaded.project.name(), &selected.keys)?;
         }
         Ok(built)
     }
@@ -75,13 +81,16 @@ impl PushArgs {
         cx: &Context,
         built: BTreeSet<String>,
         wanted: &mut Conversion,
+        selected: &Selected,
         dry_run: bool,
     ) -> CommandResult {
         if !self.are_given() {
             return Ok(());
         }
 
-        let mut used = BTreeSet::from_iter(wanted.requests.services.iter().map(image_of).map(normalized));
+        wanted.hooks.retain(|name, _| selected.has_name(name));
+        let bodies = wanted.requests.services.iter().filter(|body| selected.has_body(body));
+        let mut used = BTreeSet::from_iter(bodies.map(image_of).map(normalized));
         used.extend(hook_images(wanted).map(|image| normalized(image)));
         if let Some(unused) = built.difference(&used).next() {
             // The names can differ because Compose reads `.env`, and `docker stack` does not.

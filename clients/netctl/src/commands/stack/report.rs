@@ -1,4 +1,4 @@
-//! Records the changes that `stack deploy` and `stack rm` make, and prints each as it happens.
+//! Records the changes that `stack deploy`, `rollback` and `rm` make, and prints each as it happens.
 
 use std::fmt::Display;
 
@@ -74,10 +74,15 @@ impl Report {
             stderr(&format!("{kind} {name} is {action}\n"));
         }
         for warning in warnings {
-            stderr(&format!("warning: {kind} {name}: {warning}\n"));
-            self.warnings.push(format!("{kind} {name}: {warning}"));
+            self.warn(format!("{kind} {name}: {warning}"));
         }
         self.objects.push(Object { kind, name, action });
+    }
+
+    /// Records a warning, and prints it.
+    pub(super) fn warn(&mut self, warning: String) {
+        stderr(&format!("warning: {warning}\n"));
+        self.warnings.push(warning);
     }
 
     /// Like [`Self::add`], and also raises the revision to wait for.

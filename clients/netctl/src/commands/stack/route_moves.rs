@@ -70,8 +70,14 @@ pub(super) async fn wait_for_takers(
 }
 
 /// Takes all routes from a service that is about to be removed, and waits until the proxy sends it no more requests.
-pub(super) async fn release_routes(cx: &Context, args: &WaitArgs, holder: &ServiceInfo) -> CommandResult {
-    let path = format!("/v1/services/{}?resolve_image=false&check_mounts=false", holder.name);
+pub(super) async fn release_routes(
+    cx: &Context,
+    args: &WaitArgs,
+    plan: &Plan<'_>,
+    holder: &ServiceInfo,
+) -> CommandResult {
+    let mut path = format!("/v1/services/{}?resolve_image=false&check_mounts=false", holder.name);
+    path.extend(plan.id.map(|id| format!("&deployment={id}")));
     // The service's label overrides those of its containers, whose removal would replace its tasks.
     let patch = json!({"labels": {LABEL: "none"}, "https": null, "https_routes": null});
     let changed = print_warnings(cx.client.patch(&path, &patch).await?);

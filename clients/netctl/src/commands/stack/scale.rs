@@ -16,10 +16,19 @@ use crate::{
 };
 
 /// Sets the number of replicas, and waits until any surplus tasks have ended.
-pub(super) async fn set_replicas(cx: &Context, args: &WaitArgs, name: &Name, replicas: u32) -> CommandResult {
+///
+/// With a `deployment_id`, the leader records the former number for `stack rollback`.
+pub(super) async fn set_replicas(
+    cx: &Context,
+    args: &WaitArgs,
+    name: &Name,
+    replicas: u32,
+    deployment_id: Option<u64>,
+) -> CommandResult {
+    let query = deployment_id.map(|id| format!("?deployment={id}")).unwrap_or_default();
     let changed: ChangeAnswer = cx
         .client
-        .post(&format!("/v1/services/{name}/scale"), &Scale { replicas })
+        .post(&format!("/v1/services/{name}/scale{query}"), &Scale { replicas })
         .await?;
 
     // This format shows no progress. Several services wait at once, and their lines would overwrite each

@@ -174,6 +174,7 @@ fn mark_left_behind(copies: &mut [VolumeCopy]) {
 /// Refines the states by the register, and adds the recorded copies that no node has reported.
 fn merge_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], register: &'a [RecordedCopy]) {
     static UNKNOWN_STORE: DataStore = DataStore {
+        directory: None,
         path: None,
         remote: false,
         external: false,

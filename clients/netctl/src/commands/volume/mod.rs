@@ -13,7 +13,9 @@ use std::time::Duration;
 use clap::Subcommand;
 use model::{
     ApiError, Code, Name, Release,
-    api::{ChangeAnswer, LeftBehind, RecordedCopy, RemoveVolume, UpgradeView, UseVolume, check_volume_name},
+    api::{
+        ChangeAnswer, LeftBehind, RecordedCopy, ReleaseFiles, RemoveVolume, UpgradeView, UseVolume, check_volume_name,
+    },
 };
 pub(super) use moves::{move_all_from, prepare_drain, warn_of_kept_volumes};
 
@@ -57,6 +59,19 @@ pub(crate) enum Verb {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Let tasks start without the files that a service has had at a path. No file is deleted.
+    #[command(
+        after_help = "Examples:\n  netctl volume release shop_db /data\n  netctl volume release shop_db /data --node n2"
+    )]
+    Release {
+        /// The service that has written the files. It may have been removed.
+        service: Name,
+        /// Path of the files inside its tasks.
+        path: String,
+        /// Node id (@2) or host name; default: all nodes.
+        #[arg(long)]
+        node: Option<String>,
+    },
     /// Delete one node's copy of a volume, with its files.
     #[command(
         visible_alias = "remove",
@@ -93,9 +108,9 @@ pub(super) async fn has_format(cx: &Context, needed: Release) -> Result<bool, Ap
     }
 }
 
-/// A line for each task that has left data behind, as its service's own `--volumes move` allows.
+/// A line for each task that has left data behind, unless that counts as a problem of its service.
 ///
-/// The data that other services have left is among their problems. A netd before 0.5 lists all of it there.
+/// A netd before 0.5 lists all of it among the problems.
 pub(super) async fn notes_on_left_data(cx: &Context, is_wanted: impl Fn(&Name) -> bool) -> String {
     let notices: Vec<LeftBehind> = cx.client.get("/v1/volumes/left-behind").await.unwrap_or_default();
     notices
@@ -127,6 +142,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
         Verb::Inspect { name } => list::inspect(cx, &name).await,
         Verb::Move(args) => moves::run(cx, args).await,
         Verb::Use { name, node, wait } => use_copy(cx, &name, node, &wait).await,
+        Verb::Release { service, path, node } => release_files(cx, &ReleaseFiles { service, path, node }).await,
         Verb::Rm { names, node, forget } => remove(cx, &names, &RemoveVolume { node, forget }).await,
     }
 }
@@ -173,4 +189,9 @@ async fn use_copy(cx: &Context, name: &str, node: String, args: &WaitArgs) -> Co
         }
     }
     cx.out.print_result(&answer.message, name, &answer)
+}
+
+async fn release_files(cx: &Context, request: &ReleaseFiles) -> CommandResult {
+    let answer: ChangeAnswer = cx.client.post("/v1/volumes/release", request).await?;
+    cx.out.print_result(&answer.message, request.service.as_str(), &answer)
 }

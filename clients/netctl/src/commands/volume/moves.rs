@@ -14,6 +14,7 @@ use indicatif::HumanBytes;
 use model::{
     ApiError, Code, Name,
     api::{ChangeAnswer, Done, MoveView, MoveVolume, NodeView, PrepareDrain, RecordedCopy, ServiceInfo, ServiceView},
+    intent::Availability,
     reasons::v0_4,
     register::CopyState,
     spec::Mode,
@@ -81,10 +82,7 @@ pub(super) async fn run(cx: &Context, args: Move) -> CommandResult {
 
     let started = run_move(cx, &name, &MoveVolume { to, from, ignore_binds }, &wait).await?;
     if !wait.detach {
-        await_tasks(cx, &started.services, &wait).await.map_err(|mut e| {
-            e.message = format!("{}\n{}", describe_move(&name, &started, Stage::Finished), e.message);
-            e
-        })?;
+        await_tasks(cx, &started, &started.services, &wait).await?;
     }
     let stage = if wait.detach { Stage::Started } else { Stage::Finished };
     cx.out
@@ -111,7 +109,9 @@ fn describe_move(name: &str, started: &MoveView, stage: Stage) -> String {
         if stage == Stage::Started {
             format!("{name} is moving from {from} to {to}")
         } else {
-            format!("{name} is on {to}, and verified; to delete the source: netctl volume rm {name} --node {from}")
+            format!(
+                "{name} is on {to}, and verified; once you no longer need the old copy: netctl volume rm {name} --node {from}"
+            )
         }
     };
     Vec::from_iter(volumes.iter().map(line)).join("\n")
@@ -183,8 +183,8 @@ async fn wait_for_move(
     }
     Err(ApiError::new(
         Code::Conflict,
-        format!("the move of {name} was cancelled"),
-        "netctl volume ls",
+        format!("{name} stays on {from}: its move was cancelled, or the leader changed before the copy began"),
+        "the same command again",
     ))
 }
 
@@ -196,10 +196,41 @@ fn describe_amount(view: &MoveView) -> String {
     }
 }
 
-async fn await_tasks(cx: &Context, services: &BTreeSet<Name>, args: &WaitArgs) -> CommandResult {
+/// Waits until `services` are ready after a move. If one is not, the error's first hint undoes the move.
+async fn await_tasks(cx: &Context, moved: &MoveView, services: &BTreeSet<Name>, args: &WaitArgs) -> CommandResult {
+    let MoveView { from, to, volumes, .. } = moved;
     let mut progress = Progress::new(cx.out);
     for service in services {
-        wait::service_ready(cx, args, service, &mut progress).await?;
+        let Err(mut error) = wait::service_ready(cx, args, service, &mut progress).await else {
+            continue;
+        };
+
+        // A drain has paused the source.
+        let mut commands = Vec::new();
+        if node_view(cx, from)
+            .await
+            .is_ok_and(|node| node.availability != Availability::Active)
+        {
+            commands.push(format!("netctl node activate {from}"));
+        }
+
+        // No command may wait, since its service may need one that a later command brings back.
+        commands.extend(
+            volumes
+                .iter()
+                .map(|volume| format!("netctl volume use {volume} {from} --detach")),
+        );
+
+        error.message = format!(
+            "the data is on {to}, but {service} is not ready there; {from} still has the old copy\n{}",
+            error.message
+        );
+        error.hint = format!(
+            "to run on {from} again, with the data from before the move: {}\n{}",
+            commands.join(" && "),
+            error.hint
+        );
+        return Err(error);
     }
     Ok(())
 }
@@ -263,8 +294,8 @@ pub(crate) async fn move_all_from(cx: &Context, node: &str, ignore_binds: bool, 
             ignore_binds,
         };
         let moved = run_move(cx, &copy.name, &request, args).await?;
+        await_tasks(cx, &moved, &(&moved.services & &healthy), args).await?;
         stderr(&format!("{}\n", describe_move(&copy.name, &moved, Stage::Finished)));
-        await_tasks(cx, &(&moved.services & &healthy), args).await?;
     }
 }
 

@@ -63,7 +63,7 @@ impl World {
                     self.attach += 1;
                     self.forgotten = false;
                 }
-                TaskAction::CheckData => unreachable!("these tasks have no mounts"),
+                TaskAction::CheckData | TaskAction::CheckFiles(_) => unreachable!("these tasks have no mounts"),
                 TaskAction::Start { .. } => {
                     assert!(!self.start && !self.lives, "two at once");
                     self.start = true;

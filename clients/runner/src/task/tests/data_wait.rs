@@ -1,6 +1,9 @@
 //! Tests of a task that writes to a named volume.
 
-use model::spec::Mount;
+use model::{
+    replica_files::{Expectation, ExpectedFiles, RecordedFiles},
+    spec::Mount,
+};
 
 use super::*;
 
@@ -73,5 +76,51 @@ fn a_late_answer_starts_no_unwanted_task() {
             (502, FREE, &[]),
             (503, TaskEvent::Detached, &["Shutdown", "forget"]),
         ],
+    );
+}
+
+/// An update whose task lacks the volume `data`.
+fn update_without_files() -> TaskOrder {
+    let mut update = order(2);
+    let files = RecordedFiles::new("/data".into(), "data".into(), update.node);
+    let expected = ExpectedFiles::new(Expectation::Former, update.task.service.clone(), &files, update.node);
+    update.task.details.expected_files.push(expected);
+    update
+}
+
+fn files_checked(result: Result<(), String>) -> TaskEvent {
+    TaskEvent::FilesChecked(Box::new(update_without_files()), result)
+}
+
+fn holding_an_update() -> Task {
+    let mut task = waiting();
+    play(
+        &mut task,
+        &[
+            (0, FREE, &["Starting", "start 0"]),
+            (0, TaskEvent::Started { pid: 7 }, &["Running"]),
+            (0, wanted(update_without_files()), &["check files"]),
+            (0, files_checked(Err("waits".into())), &["Running: waits"]),
+            (500, TaskEvent::Tick, &["check files"]),
+        ],
+    );
+    task
+}
+
+#[test]
+fn a_task_runs_on_until_its_successor_has_the_files() {
+    let mut task = holding_an_update();
+    assert!(task.is_up());
+    task.handle(Duration::from_secs(1), files_checked(Ok(())));
+    assert!(task.is_stopping());
+}
+
+#[test]
+fn a_rollback_of_a_held_update_stops_nothing() {
+    let mut task = holding_an_update();
+    let former = task.current().unwrap().clone();
+    play(
+        &mut task,
+        &[(501, wanted(former), &["Running"]), (502, files_checked(Ok(())), &[])],
     );
 }

@@ -11,17 +11,15 @@ use model::{
     intent::{ObjectKey, Service},
     spec::{DockerHealth, RestartBackoff},
 };
-use netd_agent::older_sharers;
 
 use super::list::Slot;
-use crate::handlers::data_writer;
 
 /// Builds the assignment of one slot, with templates such as `{{.Task.Slot}}` expanded.
 pub(super) fn build_assignment(
     me: NodeId,
     intent: &Intent,
     slot: &Slot<'_>,
-    older_sharers: &older_sharers::Services,
+    older_sharers: &BTreeMap<Name, u32>,
 ) -> Assignment {
     let Slot {
         name,
@@ -57,7 +55,8 @@ pub(super) fn build_assignment(
 
     let mut details = build_details(&task);
     add_unnamed_volumes(&task, service, &mut details);
-    details.data_writer = data_writer::describe(intent, name, service, slot, older_sharers);
+    details.expected_files = volumes::expected_files(intent, name, service, slot, me);
+    details.data_writer = volumes::describe_writer(intent, name, service, slot, older_sharers);
 
     Assignment {
         id: EndpointId::task(name, slot),

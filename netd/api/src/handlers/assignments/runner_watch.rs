@@ -41,6 +41,8 @@ pub(crate) struct RunnerWatch {
     is_before_0_4: bool,
     /// A netd-run before 0.5 would start a task without the unnamed volumes that netd keeps for it.
     is_before_0_5: bool,
+    /// A netd-run before 0.6 would start a task although the files that it expects are gone.
+    is_before_0_6: bool,
     /// Whether the runner has asked for [`AssignmentChanges`].
     reads_changes: bool,
     /// The assignments after the last line.
@@ -77,6 +79,7 @@ impl RunnerWatch {
             plain_tasks_only,
             is_before_0_4: plain_tasks_only || release.is_some_and(|release| release < Release(0, 4)),
             is_before_0_5: plain_tasks_only || release.is_some_and(|release| release < Release(0, 5)),
+            is_before_0_6: release.is_some_and(|release| release < Release(0, 6)),
             reads_changes,
             list: AssignmentList::default(),
             sent_node: None,
@@ -206,7 +209,7 @@ impl RunnerWatch {
                 // the task again.
                 Some(Withheld::Ended) if spec.job.is_none() => Decision::Keep,
                 // These two note what `released` must wait for.
-                Some(Withheld::Behind(_)) => {
+                Some(Withheld::Behind(_) | Withheld::SharedStorage) => {
                     self.facts = Some(facts.clone());
                     Decision::Withhold
                 }
@@ -220,13 +223,27 @@ impl RunnerWatch {
         self.list = list;
 
         if let Some(presence) = &self.presence {
-            presence.set_withholding(too_new.map(|task| {
+            let withheld = too_new.map(|task| {
                 format!(
                     "netd-run is older than 0.5, and would lose the unnamed volumes of {task}, so it gets no such task; \
                      hint: upgrade netd-run, and restart it"
                 )
-            }));
+});
+            presence.set_withholding(withheld.or_else(|| self.describe_unchecked_files()));
         }
         changes
+    }
+
+    /// Names a task whose files the runner is too old to check. Withholding that task would stop a running database.
+    fn describe_unchecked_files(&self) -> Option<String> {
+        if !self.is_before_0_6 {
+            return None;
+        }
+
+        let task = self.list.tasks().find(|task| !task.details.expected_files.is_empty())?;
+        Some(format!(
+            "netd-run is older than 0.6, and would start {} without its files; hint: upgrade netd-run, and restart it",
+            task.id
+        ))
     }
 }

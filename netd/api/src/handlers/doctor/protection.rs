@@ -48,6 +48,18 @@ pub(super) async fn list_effects(member: &ClusterMember) -> Vec<String> {
         )),
     }
 
+    let mut second_writers = cluster::volumes::unguarded_writers(&intent);
+    second_writers.retain(|notice| {
+        let service = intent.services.get(&notice.service);
+        service.is_some_and(|service| cluster::volumes::stays_with_all(&intent, &service.spec))
+    });
+    if !second_writers.is_empty() {
+        effects.push(format!(
+            "{} would not start again beside another writer of the same files",
+            join_names(second_writers.iter().map(|notice| &notice.service))
+        ));
+    }
+
     let services = link_local::services_losing_metadata(&intent);
     if !services.is_empty() {
         effects.push(format!(

@@ -49,7 +49,9 @@ pub(super) fn examine_cluster(
         managers,
         promotable,
     };
-    let findings = safety::judge_cluster(&cluster, other_findings);
+    let mut findings = safety::judge_cluster(&cluster, other_findings);
+    let writers = cluster::volumes::unguarded_writers(&intent);
+    findings.extend(safety::judge_unguarded_writers(&writers));
 
     // A finding's node is where its commands are to be typed, and a confined worker would refuse them.
     if member.manager_now().is_none() {

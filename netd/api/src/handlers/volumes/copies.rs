@@ -14,7 +14,7 @@ use model::{
     },
     register::CopyState,
 };
-use netd_leader::volumes::leader::Leader;
+use netd_leader::volumes::{leader::Leader, target_check};
 
 use crate::{
     ApiState,
@@ -41,9 +41,12 @@ pub(crate) async fn register(State(daemon): State<ApiState>) -> Result<Answer<Ve
     Ok(Answer(copies))
 }
 
-/// Lists the tasks that run without their data, which is on another node.
+/// Lists the tasks that run without their data, which is on another node, or beside a second writer.
 pub(crate) async fn left_behind(State(daemon): State<ApiState>) -> Result<Answer<Vec<LeftBehind>>, Fail> {
-    Ok(Answer(volumes::all_left_behind(&daemon.cluster()?.intent())))
+    let intent = daemon.cluster()?.intent();
+    let mut notices = volumes::all_left_behind(&intent);
+    notices.extend(volumes::unguarded_writers(&intent));
+    Ok(Answer(notices))
 }
 
 /// Records the node on which each replica of a service has its data.
@@ -98,8 +101,12 @@ pub(crate) async fn choose(
     }
 
     let message = format!("the tasks of {name} use its copy on {host}");
-    let change = VolumeChange::Choose { volume: name, node };
+    let change = VolumeChange::Choose {
+        volume: name.clone(),
+        node,
+    };
     leader.dry_run(&change).await?;
+    target_check::before_choice(&leader, &name, node).await?;
     Ok(Answer(ChangeAnswer {
         revision: leader.record(change).await?,
         message,
@@ -131,7 +138,9 @@ pub(crate) async fn remove(
             return Err(Fail::new(
                 Code::Conflict,
                 message,
-                format!("netctl volume rm {name} --node {host}\nif the node is lost, first: netctl node rm {host}"),
+                format!(
+                    "if you no longer need those files: netctl volume rm {name} --node {host}\nif the node is lost for good, first: netctl node rm {host}"
+                ),
             ));
         }
         format!("no task waits for the volume {name} on {host}; its files are not deleted")
@@ -159,7 +168,9 @@ async fn delete_files(leader: &Leader, name: &str, node: NodeId, host: &str, is_
         // An interrupted move or removal may have left files in the staging directory.
         Err(e) if e.code == Code::NotFound && is_recorded => false,
         Err(e) if e.code == Code::Unavailable => {
-            let hint = format!("if that node is lost: netctl volume rm {name} --node {host} --forget");
+            let hint = format!(
+                "start that node, and repeat the command\nif that node is lost for good: netctl volume rm {name} --node {host} --forget"
+            );
             return Err(Fail::new(Code::Conflict, e.message, hint));
         }
         result => result?,
@@ -253,7 +264,9 @@ fn refuse_while_needed(intent: &Intent, name: &str, node: NodeId, host: &str) ->
         Some((user, ..)) => Err(Fail::new(
             Code::Conflict,
             format!("{user} has its data in the volume {name} on {host}"),
-            format!("first: netctl service rm {user}"),
+            format!(
+                "to keep the data on another node: netctl volume move {name} NODE\nif you need neither the service nor its data, first: netctl service rm {user}"
+            ),
         )),
         None => Ok(()),
     }

@@ -18,8 +18,10 @@ use model::{
 use netd_leader::volumes::{
     leader::{Leader, search_for},
     move_plan::Source,
+    target_check::REQUEST_WAIT,
     task_inventory,
 };
+use tokio::time::Instant;
 
 use crate::{
     ApiState,
@@ -49,6 +51,7 @@ pub(crate) async fn prepare(
 ///
 /// First records the tasks' unnamed volumes in the log, so that they move too. A failure does not undo that.
 async fn prepare_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Result<(), ApiError> {
+    let deadline = Instant::now() + REQUEST_WAIT;
     let mut slots = Users::new();
     for (name, _, slot) in leader.intent().tasks_on(node) {
         slots.entry(name.clone()).or_default().insert(slot);
@@ -66,7 +69,7 @@ async fn prepare_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Resul
         let mut moves = intent.register().moves.values();
         let is_moving = moves.any(|volume_move| volume_move.failure.is_none() && volume_move.volumes.contains(volume));
         if !is_moving {
-            refusals.extend(try_move(&leader, volume, node, ignore_binds).await.err());
+            refusals.extend(try_move(&leader, volume, node, ignore_binds, deadline).await.err());
         }
     }
 
@@ -77,10 +80,16 @@ async fn prepare_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Resul
     task_data::refuse_all(&outcome, &refusals)
 }
 
-/// Plans a move without starting it.
-async fn try_move(leader: &Leader, volume: &str, from: NodeId, ignore_binds: bool) -> Result<(), ApiError> {
+/// Plans a move without starting it. A pull that outlasts the `deadline` is no obstacle: the move itself waits for it.
+async fn try_move(
+    leader: &Leader,
+    volume: &str,
+    from: NodeId,
+    ignore_binds: bool,
+    deadline: Instant,
+) -> Result<(), ApiError> {
     let source = Source::examine(leader, volume, from, ignore_binds).await?;
-    source.plan_move_to_any_node().await.map(drop)
+    source.plan_move_to_any_node(deadline).await.map(drop)
 }
 
 /// Lists the groups on `node`, each with one of its volumes. Those of global services stay, since each node has

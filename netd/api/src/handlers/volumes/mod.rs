@@ -3,4 +3,5 @@
 pub(crate) mod copies;
 pub(crate) mod drain;
 pub(crate) mod moves;
+pub(crate) mod release;
 pub(crate) mod search;

@@ -19,8 +19,11 @@ use model::{
 use netd_leader::volumes::{
     leader::{Leader, search_for},
     move_plan::{Source, find_source},
+    pending_moves,
+    target_check::REQUEST_WAIT,
     task_inventory, transfer,
 };
+use tokio::time::Instant;
 
 use crate::{
     ApiState,
@@ -60,6 +63,14 @@ fn describe_move(leader: &Leader, volume_move: VolumeMove) -> Answer<MoveView> {
     })
 }
 
+/// Describes a move that has not entered the log, because its target lacks an image.
+fn describe_pending_move(leader: &Leader, volume_move: VolumeMove) -> Answer<MoveView> {
+    Answer(MoveView {
+        step: "fetching images, while its tasks keep running".to_owned(),
+        ..describe_move(leader, volume_move).0
+    })
+}
+
 /// Begins a move. If the same move is under way or has finished, returns its state instead.
 pub(crate) async fn begin(
     State(daemon): State<ApiState>,
@@ -68,6 +79,7 @@ pub(crate) async fn begin(
 ) -> Result<Answer<MoveView>, Fail> {
     check_volume_name(&name)?;
     let leader = Leader::settled(&daemon).await?;
+    let deadline = Instant::now() + REQUEST_WAIT;
     let resolve = |text: Option<String>| text.map(|text| node_ref::find_node(&leader.member, &text)).transpose();
     let from = resolve(request.from)?;
     let to = resolve(request.to)?;
@@ -77,6 +89,14 @@ pub(crate) async fn begin(
             && from.is_none_or(|from| from == volume_move.from)
             && to.is_none_or(|to| to == volume_move.to)
     };
+    if let Some((_, pending)) = pending_moves::find(&leader.member, &name)
+        && matches_request(&pending)
+    {
+        return Ok(describe_pending_move(&leader, pending));
+    }
+
+    // This request replaces a pending move that has failed, or has another target.
+    pending_moves::cancel(&leader.member, &name).await;
     if let Some((_, volume_move)) = find_move(&leader, &name).filter(|(_, volume_move)| matches_request(volume_move)) {
         return Ok(describe_move(&leader, volume_move));
     }
@@ -103,11 +123,22 @@ pub(crate) async fn begin(
 
     let source = Source::examine(&leader, &name, from, request.ignore_binds).await?;
     let planned = match to {
-        Some(to) => source.plan_move_to(to).await?,
-        None => source.plan_move_to_any_node().await?,
+        Some(to) => source.plan_move_to(to, deadline).await?,
+        None => source.plan_move_to_any_node(deadline).await?,
     };
-    let answer = describe_move(&leader, planned.clone());
-    leader.record(source.begin_command(planned.to)).await?;
+    if let Some(preparation) = planned.preparation {
+        pending_moves::start(
+            leader.clone(),
+            name.clone(),
+            planned.entry.clone(),
+            request.ignore_binds,
+            preparation,
+        );
+        return Ok(describe_pending_move(&leader, planned.entry));
+    }
+
+    let answer = describe_move(&leader, planned.entry.clone());
+    leader.record(source.begin_command(planned.entry.to)).await?;
     Ok(answer)
 }
 
@@ -171,6 +202,10 @@ fn slots_to_stop(intent: &Intent, volumes: BTreeSet<String>, from: NodeId) -> Us
 pub(crate) async fn show(State(daemon): State<ApiState>, Path(name): Path<String>) -> Result<Answer<MoveView>, Fail> {
     check_volume_name(&name)?;
     let leader = Leader::settled(&daemon).await?;
+    if let Some((_, pending)) = pending_moves::find(&leader.member, &name) {
+        return Ok(describe_pending_move(&leader, pending));
+    }
+
     let Some((_, volume_move)) = find_move(&leader, &name) else {
         return Err(Fail::new(
             Code::NotFound,
@@ -188,10 +223,18 @@ pub(crate) async fn cancel(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     check_volume_name(&name)?;
     let leader = Leader::settled(&daemon).await?;
+    let pending = pending_moves::cancel(&leader.member, &name).await;
     let Some((volume, volume_move)) = find_move(&leader, &name) else {
+        let message = match pending {
+            Some(pending) => format!(
+                "the move is cancelled: {name} stays on {}",
+                leader.hostname(pending.from)
+            ),
+            None => format!("the volume {name} is not being moved"),
+        };
         return Ok(Answer(ChangeAnswer {
             revision: leader.intent().revision,
-            message: format!("the volume {name} is not being moved"),
+            message,
         }));
     };
 
@@ -211,14 +254,18 @@ pub(crate) async fn cancel(
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
-/// The moves that have failed, as problems of the cluster.
+/// The moves in the log that have failed, as problems of the cluster.
 pub(crate) fn failures(intent: &Intent) -> impl Iterator<Item = String> {
-    intent.register().moves.iter().filter_map(|(name, volume_move)| {
-        let why = volume_move.failure.as_ref()?;
-        let to = intent.nodes.get(&volume_move.to).map_or("NODE", |node| &node.hostname);
-        Some(format!(
-            "the volume {name} has not moved ({why}); to repeat: netctl volume move {name} {to}; \
-             to leave it: netctl volume move {name} --cancel"
-        ))
-    })
+    let moves = intent.register().moves.iter();
+    moves.filter_map(|(name, volume_move)| describe_failure(intent, name, volume_move))
+}
+
+/// Returns `None` unless the move has failed.
+pub(crate) fn describe_failure(intent: &Intent, name: &str, volume_move: &VolumeMove) -> Option<String> {
+    let why = volume_move.failure.as_ref()?;
+    let to = intent.nodes.get(&volume_move.to).map_or("NODE", |node| &node.hostname);
+    Some(format!(
+        "the volume {name} has not moved ({why}); to repeat: netctl volume move {name} {to}; \
+         to leave it: netctl volume move {name} --cancel"
+    ))
 }

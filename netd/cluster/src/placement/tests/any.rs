@@ -210,6 +210,32 @@ proptest! {
         prop_assert!(high - low <= 1, "{:?}", even);
     }
 
+    /// Scaling up one by one fills the zones as evenly as scaling up at once, although nodes get full on the way.
+    #[test]
+    fn zones_stay_even_as_nodes_fill(
+        zones in prop::collection::vec(0u8..3, 1..8),
+        max_per_node in 1u32..3,
+        strategy in prop::sample::select(vec![Choice::Spread, Choice::Binpack, Choice::Random]),
+    ) {
+        let world: World = zones.iter().zip(1..).map(|(zone, id)| {
+            let mut node = node("x");
+            node.labels.insert("zone".into(), zone.to_string());
+            (NodeId(id), (node, NodeLoad::default()))
+        }).collect();
+        let name = web();
+        let spread = vec!["node.labels.zone".into()];
+        let spec = PlacementSpec { spread, max_per_node: Some(max_per_node), strategy, ..PlacementSpec::default() };
+
+        let mut placed = Placed::new();
+        for replicas in 1..16 {
+            let request = PlacementRequest::new(&name, &spec, replicas);
+            placed = place(&placed, &hosts(&world), &request).placed;
+            let at_once = place(&Placed::new(), &hosts(&world), &request).placed;
+            prop_assert_eq!(by_zone(&placed, &world), by_zone(&at_once, &world));
+            prop_assert!(placed.values().all(|slots| slots.len() <= max_per_node));
+        }
+    }
+
     /// A rebalance keeps to its budget, ends as a fresh placement would be spread, and has nothing to do the second time.
     #[test]
     fn a_rebalance_is_budgeted(first in any_world(), second in any_world(), mut spec in any_spec(), replicas in 0u32..40, budget in 0u32..9) {

@@ -107,3 +107,24 @@ fn the_gateway_of_a_stack_may_come_second() {
     assert!(circle.message.contains("shop_vpn -> shop_app -> shop_vpn"), "{circle}");
     log.ok(service_from("shop_vpn", in_stack(json!({"gateway": true}))));
 }
+
+#[test]
+fn the_gateway_of_a_stack_may_go_first() {
+    for (minor, users_stack, may_go) in [(6, "shop", true), (6, "blog", false), (5, "shop", false)] {
+        let mut log = log();
+        set_format(&mut log, model::Release(0, minor));
+        let gateway = json!({"networks": ["app"], "gateway": true, "labels": {model::STACK_LABEL: "shop"}});
+        let user = json!({"networks": ["app"], "egress": "shop_vpn", "labels": {model::STACK_LABEL: users_stack}});
+        log.ok(service_from("shop_vpn", gateway));
+        log.ok(service_from("shop_web", user));
+        assert!(crate::state::check_gateway_removal(&log.state.intent(), &name("shop_vpn"), false).is_err());
+
+        let removal = Command::RemoveService { name: name("shop_vpn") };
+        if may_go {
+            log.ok(removal);
+            assert!(log.service("shop_web").spec.fields.egress.is_some());
+        } else {
+            log.no(removal);
+        }
+    }
+}

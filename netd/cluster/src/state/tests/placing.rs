@@ -483,3 +483,70 @@ fn constraints_follow_a_nodes_role_and_name() {
         }
     }
 }
+
+fn death(node: u64) -> Command {
+    Command::SetNodeDown {
+        node: NodeId(node),
+        down: true,
+    }
+}
+
+#[test]
+fn tasks_on_full_nodes_count_for_their_zone_since_format_6() {
+    for (minor, after_scaling, after_death) in [(5, 2, 2), (6, 3, 4)] {
+        for has_death in [false, true] {
+            let mut log = Log::new(3);
+            set_format(&mut log, model::Release(0, minor));
+            for (node, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "b")] {
+                log.ok(label(node, Some(zone)));
+            }
+            log.ok(with("web", if has_death { 2 } else { 1 }, |spec| {
+                spec.placement.spread = vec!["node.labels.zone".into()];
+                spec.placement.max_per_node = Some(1);
+            }));
+
+            let (command, node) = if has_death {
+                (death(3), after_death)
+            } else {
+                (scale("web", 2), after_scaling)
+            };
+            log.ok(command);
+            assert_eq!(log.placed("web"), format!("n1=[(1, 1)] n{node}=[(2, 2)]"), "0.{minor}");
+        }
+    }
+}
+
+#[test]
+fn tasks_await_a_dead_node_only_if_its_return_would_place_them_all() {
+    let mut log = Log::new(3);
+    log.ok(label(2, Some("a")));
+    log.ok(with("free", 4, |_| {}));
+    log.ok(with("pinned", 1, |spec| {
+        spec.placement.constraints = vec!["node.labels.zone==a".into()]
+    }));
+    log.ok(with("beside", 1, |spec| spec.placement.near = vec![name("pinned")]));
+    log.ok(with("mistyped", 1, |spec| {
+        spec.placement.constraints = vec!["node.labels.zone==x".into()]
+    }));
+    log.ok(with("one-each", 4, |spec| spec.placement.max_per_node = Some(1)));
+    log.ok(with("too-many", 5, |spec| spec.placement.max_per_node = Some(1)));
+    assert!(!log.state.may_await_nodes(&name("too-many")));
+    log.ok(death(2));
+    log.ok(death(3));
+
+    for (service, count) in [
+        ("free", 0),
+        ("pinned", 1),
+        ("beside", 1),
+        ("mistyped", 0),
+        ("one-each", 2),
+        ("too-many", 0),
+    ] {
+        let awaited = log.state.clone().awaited_nodes(&name(service));
+        assert_eq!(
+            (awaited.tasks as usize, awaited.hostnames.len()),
+            (count, count),
+            "{service}"
+        );
+    }
+}

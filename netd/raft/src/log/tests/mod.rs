@@ -1,3 +1,4 @@
+mod damaged_snapshot;
 mod sim;
 
 use std::collections::BTreeMap;
@@ -342,6 +343,7 @@ fn a_flipped_bit_is_told_never_guessed_over() {
             match open(&spoiled, 2) {
                 Err(LogError::Damaged { .. } | LogError::WrongKey { .. } | LogError::Newer { .. }) => told += 1,
                 Err(e) => panic!("{name} {at}: {e}"),
+                Ok(Some((_, recovered))) if recovered.damaged_snapshot.as_ref() == Some(&name) => told += 1,
                 // Padding, the zeros behind the end, the older snapshot.
                 Ok(found) => {
                     let (_, r) = found.unwrap();

@@ -12,21 +12,25 @@ use std::{
 
 use model::{
     ApiError, Code,
-    api::{DataReport, NodeView, ServiceInfo, TaskView},
+    api::{DataReport, NodeHealth, NodeView, ServiceInfo, TaskView},
     spec::Mode,
 };
 use netd_client::Target;
 use netd_compose::Origin;
-use netd_swarm::derived_id;
-use serde_json::{Value, json};
+use netd_swarm::{derived_id, service};
+use serde_json::Value;
 
 use super::{
-    groups::{self, ANY_HOME, Group, HOME_LABEL},
+    groups::{self, Group},
     join_with_commas,
-    mounts::{self, Source, json_str},
+    mounts::{self, Source},
+    pins::{forbid_creating_project_paths, home_of, pin_to_host},
     survey::{Survey, is_too_old_to_search, search_failure, stores_of},
 };
-use crate::commands::stack::plan::{Planner, name_of};
+use crate::commands::stack::{
+    plan::{Digest, Planner, name_of, next_body},
+    selection::Selected,
+};
 
 struct HomePlanner<'a> {
     planner: &'a Planner<'a>,
@@ -34,7 +38,10 @@ struct HomePlanner<'a> {
     survey: &'a Survey,
     /// The hosts that the user has named with `--data-on`.
     named_hosts: &'a [String],
+    /// The services that the deployment writes.
+    selected: &'a Selected,
     origin: &'a Origin,
+    nodes: &'a [NodeView],
     /// The node on which netctl runs. `None` over ssh.
     local_host: Option<&'a str>,
     /// The home of each service that has one so far.
@@ -64,6 +71,7 @@ pub(super) async fn pin_to_homes(
     origin: &Origin,
     survey: &Survey,
     named_hosts: &[String],
+    selected: &Selected,
     notes: &mut Vec<String>,
 ) -> Result<Vec<Value>, ApiError> {
     let nodes = planner.netd.list::<NodeView>("/v1/nodes").await?.items;
@@ -87,7 +95,9 @@ pub(super) async fn pin_to_homes(
         planner,
         survey,
         named_hosts,
+        selected,
         origin,
+        nodes: &nodes,
         local_host,
         chosen: BTreeMap::new(),
         notes,
@@ -172,20 +182,60 @@ impl<'a> HomePlanner<'a> {
     }
 
     /// Fails if the group cannot run on `home`, the node with its data.
+    ///
+    /// A node that does not answer holds up only a deployment that needs new tasks there.
     async fn require_runnable(&self, group: &Group, home: &str) -> Result<(), ApiError> {
-        if let Some(why) = self.find_obstacle(group, home).await? {
-            // The obstacle may be an error in the file, which no node would accept. Report that in preference.
-            self.planner.validate().await?;
-            let services = join_with_commas(&group.services);
-            let message =
-                format!("the tasks of {services} belong with their data on {home}, but cannot run there: {why}");
+        if !self.bodies(group).any(|body| self.selected.has_body(body)) {
+            return Ok(());
+        }
+        let Some(why) = self.find_obstacle(group, home).await? else {
+            return Ok(());
+        };
+
+        let mut reports = self.survey.reports.iter();
+        let is_silent = reports.any(|report| report.hostname == home && search_failure(report).is_some());
+        let (services, why, hint) = if is_silent {
+            let changed = self.find_changed_services(group, home).await?;
+            if changed.is_empty() {
+                return Ok(());
+            }
+            let hint = format!(
+                "bring {home} back, or deploy the other services with --only SERVICE\n\
+                 if {home} is lost for good, restore its data on another node, and add --data-on NODE"
+            );
+            (join_with_commas(changed), format!("{home} does not answer"), hint)
+        } else {
             let hint = format!(
                 "let {home} run them, or move their volumes with `netctl volume move NAME NODE`\n\
                  --data-on NODE takes only a node that has a copy"
             );
-            return Err(ApiError::new(Code::Conflict, message, hint));
+            (join_with_commas(&group.services), why, hint)
+        };
+
+        // The obstacle may be an error in the file, which no node would accept. Report that in preference.
+        self.planner.validate().await?;
+        let message = format!("the tasks of {services} belong with their data on {home}, but cannot run there: {why}");
+        Err(ApiError::new(Code::Conflict, message, hint))
+    }
+
+    /// Returns the services of the group for which the deployment would start new tasks on `home`.
+    async fn find_changed_services(&self, group: &Group, home: &str) -> Result<Vec<String>, ApiError> {
+        let mut changed = Vec::new();
+        for mut body in self.bodies(group).filter(|body| self.selected.has_body(body)).cloned() {
+            if let Some(deployed) = self.planner.cluster.deployed(&body) {
+                pin_to_host(&mut body, home);
+                forbid_creating_project_paths(&mut body, self.origin, Some(deployed), self.local_host == Some(home));
+                let (_, new) = service::dry_run(self.planner.netd, &next_body(&body, deployed, Digest::Keep)).await?;
+
+                let old = &deployed.service.spec;
+                let keeps_home = home_of(deployed).is_none_or(|present| present == home);
+                if keeps_home && !old.replaces(&new) && new.replicas <= old.replicas {
+                    continue;
+                }
+            }
+            changed.push(name_of(&body).to_owned());
         }
-        Ok(())
+        Ok(changed)
     }
 
     fn is_deployed_with(&self, body: &Value, source: &Source) -> bool {
@@ -482,7 +532,11 @@ impl<'a> HomePlanner<'a> {
         let group = Group::without_data(name);
         let mut last_obstacle = None;
         for &home in candidates {
-            last_obstacle = self.find_obstacle(&group, home).await?;
+            last_obstacle = if self.is_down(home) {
+                Some(format!("{home} is down"))
+            } else {
+                self.find_obstacle(&group, home).await?
+            };
             if last_obstacle.is_none() {
                 self.chosen.insert(name.to_owned(), home.clone());
                 self.notes
@@ -498,64 +552,15 @@ impl<'a> HomePlanner<'a> {
         Ok(())
     }
 
+    /// Whether `host` is dead. A preview of the placement shows that only after the cluster's `node-grace`.
+    fn is_down(&self, host: &str) -> bool {
+        // A host that has joined again is listed twice.
+        let mut named = self.nodes.iter().filter(|node| node.hostname == host).peekable();
+        named.peek().is_some() && named.all(|node| node.health == NodeHealth::Down)
+    }
+
     /// Returns the home that an earlier deployment gave the service.
     fn deployed_home(&self, body: &Value) -> Option<&'a String> {
         self.planner.cluster.deployed(body).and_then(home_of)
     }
-}
-
-fn home_of(info: &ServiceInfo) -> Option<&String> {
-    info.service
-        .spec
-        .labels
-        .get(HOME_LABEL)
-        .filter(|home| *home != ANY_HOME)
-}
-
-fn pin_to_host(body: &mut Value, host: &str) {
-    body["Labels"][HOME_LABEL] = host.into();
-    let constraints = &mut body["TaskTemplate"]["Placement"]["Constraints"];
-    let existing = constraints.as_array().into_iter().flatten().cloned();
-    *constraints = existing.chain([json!(format!("node.hostname=={host}"))]).collect();
-}
-
-/// Stops another node from creating an empty directory in place of a bind-mounted path of the project.
-///
-/// `runs_here` means that the service's home is netctl's own node, which has the project's directory.
-fn forbid_creating_project_paths(body: &mut Value, origin: &Origin, deployed: Option<&ServiceInfo>, runs_here: bool) {
-    let mut edited = mounts::of_body(body).to_vec();
-    for mount in &mut edited {
-        let is_project_file =
-            Source::parse(json_str(&mount["Source"])).is_some_and(|source| source.is_in(&origin.folder));
-        if !is_project_file || mount["BindOptions"]["CreateMountpoint"] != true {
-            continue;
-        }
-
-        // A deployed mount keeps its option, since a change would replace the tasks.
-        let may_create = deployed
-            .and_then(|info| creates_source(info, mount))
-            .unwrap_or(runs_here);
-        mount["BindOptions"]["CreateMountpoint"] = may_create.into();
-    }
-    mounts::replace(body, edited);
-}
-
-/// Whether the deployed service creates the missing source of `mount`. `None` if it lacks that mount.
-fn creates_source(deployed: &ServiceInfo, mount: &Value) -> Option<bool> {
-    let spec = &deployed.service.spec;
-    let target = json_str(&mount["Target"]);
-    let is_mounted = spec
-        .run()
-        .mounts
-        .iter()
-        .any(|existing| existing.target == target && mount["Source"] == existing.source);
-    if !is_mounted {
-        return None;
-    }
-    Some(
-        spec.fields
-            .bind_options
-            .get(target)
-            .is_some_and(|options| options.create_source),
-    )
 }

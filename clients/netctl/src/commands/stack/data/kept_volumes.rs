@@ -2,7 +2,8 @@
 //!
 //! A kept volume is an unnamed volume that netd passes from one task to the next, and lists in its
 //! *register* of volumes. It belongs to its service's name, and no file mentions it. So a renamed service
-//! would start empty.
+//! would start empty, or wait. Its node finds that out only after `--prune` has removed the old service, so netctl
+//! checks before.
 
 use model::{
     ApiError, Code, Name, ServiceSpec,
@@ -13,10 +14,11 @@ use model::{
     task_data::{SLOT_TEMPLATE, is_unnamed_volume, mount_at, slot_in_derived_name},
 };
 use netd_client::Client;
+use serde_json::Value;
 
 use crate::commands::stack::{
     inventory::{Inventory, stack_of},
-    plan::Plan,
+    plan::{Plan, name_of},
 };
 
 /// A service of the stack, before and after the deployment.
@@ -32,6 +34,7 @@ pub(in crate::commands::stack) async fn check_kept_volumes(
     stack: &str,
     cluster: &Inventory,
     plan: &Plan<'_>,
+    whole_file: &[Value],
 ) -> Result<Vec<String>, ApiError> {
     let mut changes = Vec::from_iter(plan.services.iter().map(|planned| Change {
         name: &planned.name,
@@ -39,7 +42,9 @@ pub(in crate::commands::stack) async fn check_kept_volumes(
         after: Some(planned.spec()),
     }));
     for info in &cluster.services {
-        let is_in_file = plan.services.iter().any(|planned| planned.name == info.name);
+        let is_in_file = whole_file
+            .iter()
+            .any(|body| name_of(body).eq_ignore_ascii_case(info.name.as_str()));
         if !is_in_file && stack_of(&info.service.spec.labels) == Some(stack) {
             changes.push(Change {
                 name: &info.name,

@@ -6,13 +6,14 @@
 //! - `mounts` reads a body's mounts, and `survey` asks the nodes what they have of them;
 //! - `unnamed_volumes`, `image_volumes` and `kept_volumes` look after volumes that the file does not name;
 //! - `writers` and `relations` prevent a second writer;
-//! - `groups` and `homes` bind the services of a Compose project to the node with their data.
+//! - `groups`, `homes` and `pins` bind the services of a Compose project to the node with their data.
 
 mod groups;
 mod homes;
 mod image_volumes;
 mod kept_volumes;
 mod mounts;
+mod pins;
 mod relations;
 mod survey;
 #[cfg(test)]
@@ -28,13 +29,14 @@ pub(super) use kept_volumes::check_kept_volumes;
 use model::ApiError;
 use netd_client::Client;
 use netd_compose::Conversion;
-pub(super) use relations::{describe_deployment, note_renames};
+pub(super) use relations::{describe_deployment, describe_partial_deployment, note_renames};
 use survey::Survey;
 pub(super) use unnamed_volumes::note_adopted;
 
 use super::{
     inventory::Inventory,
     plan::{Planner, name_of},
+    selection::Selected,
 };
 
 #[derive(Debug, Args)]
@@ -56,6 +58,7 @@ pub(super) async fn protect(
     cluster: &Inventory,
     args: &DataArgs,
     prune: bool,
+    selected: &Selected,
     wanted: &mut Conversion,
 ) -> Result<Vec<String>, ApiError> {
     let mut notes = Vec::new();
@@ -99,7 +102,8 @@ pub(super) async fn protect(
 
     if let Some(origin) = origin {
         let planner = Planner::new(netd, stack, wanted, cluster);
-        wanted.requests.services = homes::pin_to_homes(&planner, origin, &survey, &args.data_on, &mut notes).await?;
+        wanted.requests.services =
+            homes::pin_to_homes(&planner, origin, &survey, &args.data_on, selected, &mut notes).await?;
     }
     Ok(notes)
 }

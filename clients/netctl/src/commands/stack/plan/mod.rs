@@ -17,7 +17,7 @@ use model::{
 };
 use netd_client::Client;
 use netd_compose::{Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_START_LABEL};
-use netd_swarm::{file, network, service};
+use netd_swarm::{file, file_versions::Replacements, network, service};
 use serde_json::Value;
 
 use super::{
@@ -26,7 +26,12 @@ use super::{
     public_names,
     report::with_object_name,
 };
-use crate::{CommandResult, context::Context, output::stderr};
+use crate::{
+    CommandResult,
+    context::Context,
+    output::stderr,
+    wait::{self, Required},
+};
 
 /// The steps of a deployment, in their order. Bodies are Swarm's JSON.
 pub(super) struct Plan<'a> {
@@ -43,6 +48,10 @@ pub(super) struct Plan<'a> {
     pub(super) modes: Vec<(Name, PolicyModes)>,
     /// How the services relate to those outside the file. The caller fills it in.
     pub(super) deployment: Arc<service::Deployment>,
+    /// The versions of secrets that routes change to. The caller fills them in.
+    pub(super) secret_versions: Arc<Replacements>,
+    /// The number under which the leader records the deployment. `None` until the upgrade to 0.6 is finished.
+    pub(super) id: Option<u64>,
 }
 
 pub(super) struct PlannedService<'a> {
@@ -55,11 +64,32 @@ pub(super) struct PlannedService<'a> {
     spec: ServiceSpec,
     pub(super) hooks: &'a [Hook],
     pub(super) ended: Ended,
+    /// All of its replicas wait for a dead node, and the file names the image that it has. It then keeps its digest, so
+    /// that a moved tag does not make the deployment need that node.
+    pub(super) waits_for_node: bool,
     /// The services that keep a route until this one has it too, and is ready. See [`super::route_moves`].
     pub(super) takes_routes_from: Vec<Name>,
 }
 
 impl Plan<'_> {
+    /// Sets [`PlannedService::waits_for_node`].
+    pub(super) async fn find_waiting(&mut self, cx: &Context) -> CommandResult {
+        for planned in &mut self.services {
+            let Some(stored) = planned.stored.map(|info| &info.service) else {
+                continue;
+            };
+            // Another placement, mount or policy may free the service from that node.
+            let stays = stored.spec.run().mounts == planned.spec.run().mounts
+                && stored.spec.placement == planned.spec.placement
+                && stored.spec.fields.volumes == planned.spec.fields.volumes;
+            if stored.problem.is_some() && stays && planned.spec.job.is_none() && planned.has_same_image() {
+                let awaited = wait::awaited_nodes(cx, &planned.name).await?;
+                planned.waits_for_node = awaited.is_some_and(|awaited| awaited.tasks >= planned.spec.replicas);
+            }
+        }
+        Ok(())
+    }
+
     /// Records which deployed services have ended tasks that should run again.
     pub(super) async fn find_ended(&mut self, cx: &Context) -> CommandResult {
         for planned in &mut self.services {
@@ -91,6 +121,11 @@ impl Plan<'_> {
 }
 
 impl PlannedService<'_> {
+    /// The replicas that must run, now that this deployment has stored the service as `deployed`.
+    pub(super) fn required_replicas(&self, deployed: &ServiceInfo) -> Required {
+        Required::for_change(self.stored.map(|info| &info.service.spec), &deployed.service.spec)
+    }
+
     pub(super) fn spec(&self) -> &ServiceSpec {
         &self.spec
     }
@@ -234,6 +269,8 @@ impl<'a> Planner<'a> {
             services: self.plan_services().await?,
             modes: self.changed_modes().await?,
             deployment: Arc::default(),
+            secret_versions: Arc::default(),
+            id: None,
         };
 
         // Services outside the file are either removed, or keep their ports and public names.
@@ -394,6 +431,7 @@ impl<'a> Planner<'a> {
                 return Err(ApiError::new(Code::Invalid, message, "rename one of them"));
             }
 
+            public_names::check_secrets_exist(self, &spec).map_err(with_object_name("service", &name))?;
             self.resolve_gateway(&mut spec, stored);
             self.preview(&name, spec.clone())
                 .await
@@ -410,6 +448,7 @@ impl<'a> Planner<'a> {
                 spec,
                 hooks: self.check_hooks(body).await?,
                 ended: Ended::None,
+                waits_for_node: false,
                 takes_routes_from: Vec::new(),
             });
         }

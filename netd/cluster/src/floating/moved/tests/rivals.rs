@@ -27,6 +27,7 @@ struct Cloud {
 impl Cloud {
     fn with(addresses: [&str; 2], translated: bool) -> Cloud {
         let (mut intent, mut facts) = cluster();
+        facts.health.insert(NodeId(2), NodeHealth::Ready);
         let addresses = addresses.map(|address| address.parse().unwrap());
         let mut mover = mover();
         mover.translated = translated;

@@ -3,7 +3,9 @@
 mod fences;
 mod homes;
 mod moves;
+mod replica_files;
 mod stay_all;
+mod writers;
 
 use model::{intent::SlotSet, register::CopyState};
 use serde_json::{Value, json};

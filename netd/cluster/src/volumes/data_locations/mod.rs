@@ -5,6 +5,9 @@
 //! the same service under an earlier name. If that node cannot run the slot, the policies `stay` and `stay-all` make
 //! it wait, and `move` lets it start without its data. docs/design/volumes.md#placement has all cases.
 
+mod recorded;
+mod waits;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -13,15 +16,16 @@ use std::{
 use model::{
     Intent, Name, NodeId,
     data_sharing::{Program, Relation},
-    intent::{Availability, Placed, Service, SlotSet},
+    intent::{Placed, Service, SlotSet},
     register::{CopyState, VolumeCopy},
+    spec::Mode,
 };
 
+use self::recorded::{RecordedData, nodes_of_other_stacks};
 use super::{
     mounts::{contains_slot, copies, hostname, is_bind, is_moving, is_tracked, old_and_new_mounts, slot_mounts},
     notices,
     scope::{DataMount, stays, stays_with_all},
-    unnamed::{has_unnamed, unnamed_of_slot},
 };
 use crate::placement::{CandidateNode, Filter, NodeCheck, PlacementRequest, slots};
 
@@ -36,6 +40,8 @@ pub(crate) struct Seeded {
     pub(crate) waiting: SlotSet,
     /// Why the first of them waits.
     pub(crate) problem: Option<String>,
+    /// The nodes on which another stack writes to the same sources. New slots go there only if no other node takes them.
+    pub(crate) shunned: BTreeSet<NodeId>,
 }
 
 /// A slot that the service is to have.
@@ -93,6 +99,7 @@ struct Seeder<'a> {
     before: &'a Placed,
     hosts: &'a [CandidateNode<'a>],
     check: NodeCheck<'a>,
+    recorded: RecordedData<'a>,
     /// The copies that this service's slots have got so far.
     taken: BTreeSet<(&'a str, NodeId)>,
     seeded: Seeded,
@@ -100,7 +107,7 @@ struct Seeder<'a> {
 
 /// Places the service's slots by their data. `before` is its present placement, and `hosts` is sorted by id.
 ///
-/// Returns `None` if the register knows none of the service's data.
+/// Returns `None` if the log knows none of the service's data.
 pub(crate) fn place_by_data(
     intent: &Intent,
     service: &Service,
@@ -108,7 +115,12 @@ pub(crate) fn place_by_data(
     hosts: &[CandidateNode<'_>],
     request: &PlacementRequest<'_>,
 ) -> Option<Seeded> {
-    if intent.register().volumes.is_empty() || !is_tracked(intent, request.service, &service.spec) {
+    let knows_data = !intent.register().volumes.is_empty() || !intent.fields.cluster.replica_files.is_empty();
+    if !knows_data || service.spec.mode == Mode::Global {
+        return None;
+    }
+    let recorded = RecordedData::read(intent, request.service, &service.spec);
+    if !is_tracked(intent, request.service, &service.spec) && !recorded.has_own_files() {
         return None;
     }
 
@@ -118,7 +130,13 @@ pub(crate) fn place_by_data(
         .flat_map(|slot| &slot.mounts)
         .flat_map(|mount| copies(intent, &mount.source))
         .any(|(_, copy)| copy.state != CopyState::Unbound);
-    if !has_local_data {
+    let has_new_slot = wanted.iter().any(|slot| slot.current_node.is_none());
+    let shunned = if has_new_slot {
+        nodes_of_other_stacks(intent, &service.spec)
+    } else {
+        BTreeSet::new()
+    };
+    if !has_local_data && shunned.is_empty() && !wanted.iter().any(|slot| recorded.concerns(slot)) {
         return None;
     }
 
@@ -130,7 +148,11 @@ pub(crate) fn place_by_data(
         hosts,
         check: NodeCheck::new(request),
         taken: BTreeSet::new(),
-        seeded: Seeded::default(),
+        recorded,
+        seeded: Seeded {
+            shunned,
+            ..Seeded::default()
+        },
     };
 
     let mut queue = Vec::from_iter(wanted.iter().map(|slot| (slot, seeder.own_copy(slot))));
@@ -202,7 +224,7 @@ impl<'a> Seeder<'a> {
         } else if let Some(location) = location {
             self.place_at(slot, &location)
         } else {
-            self.adopt_copy(slot)
+            self.place_by_record(slot).unwrap_or_else(|| self.adopt_copy(slot))
         };
 
         let set = match node {
@@ -288,6 +310,8 @@ impl<'a> Seeder<'a> {
         self.check_binds_are_unambiguous(slot, best.node, &adoptable)?;
 
         let alternatives = Vec::from_iter(adoptable.iter().filter(|location| location.volume == best.volume));
+        self.check_volume_is_unambiguous(slot, &alternatives)?;
+
         // An unconfirmed copy counts only if no other node is allowed, so an untrusted worker gains no task by a claim.
         let is_confirmed = best.copy.state == CopyState::Current
             || self
@@ -322,6 +346,7 @@ impl<'a> Seeder<'a> {
     /// Returns the copies that a slot without its own could adopt, the best one first.
     fn adoptable_copies(&self, slot: &'a Slot) -> Vec<DataLocation<'a>> {
         let mut adoptable = Vec::from_iter(self.copies_of(slot).filter(|location| self.is_adoptable(location)));
+        self.narrow_adoptable(slot, &mut adoptable);
 
         // Release 0.4 has only `move` and `stay`, and ranks without `mounts_on_node` and `rename_likelihood`. Its logs
         // must replay alike, so these two count only under `stay-all`.
@@ -387,32 +412,6 @@ impl<'a> Seeder<'a> {
         Ok(())
     }
 
-    /// Why a slot waits until the operator says which of the `candidates` has its files.
-    fn ask_for_constraint(&self, path: &str, candidates: &[&DataLocation<'_>], slots: usize) -> String {
-        let mut places = Vec::from_iter(candidates.iter().map(|location| {
-            let users = Vec::from_iter(location.copy.users.keys().map(Name::as_str));
-            format!(
-                "{} ({})",
-                hostname(self.intent, location.node, location.copy),
-                users.join(", ")
-            )
-        }));
-        places.sort();
-
-        // Replicas that were bound to one node would all write to its files.
-        let (goal, operator) = if slots > 1 {
-            ("to exclude a node", "!=")
-        } else {
-            ("to choose a node", "==")
-        };
-        format!(
-            "waits, since netd cannot tell which node has its data: earlier services have files in {path} on {}; \
-             {goal}: netctl service update {} --constraint-add node.hostname{operator}NODE",
-            places.join(", "),
-            self.name
-        )
-    }
-
     /// Returns how many slots mount `volume`: one if its name contains the slot's number, otherwise all.
     fn slots_sharing(&self, slot: &Slot, volume: &str) -> usize {
         let next_slot_mounts = slot_mounts(self.intent, self.name, &self.service.spec, slot.number + 1);
@@ -470,62 +469,6 @@ impl<'a> Seeder<'a> {
             None => Some(Filter::Health),
         }
     }
-
-    /// Tells the user that the slot waits for the node with its data, which `filter` excludes, and what to do.
-    fn explain_wait(&self, slot: &Slot, location: &DataLocation<'_>, filter: Filter) -> String {
-        let volume = location.volume;
-        let host = hostname(self.intent, location.node, location.copy);
-        let give_up = match copies(self.intent, volume).find(|(_, copy)| copy.state == CopyState::Outdated) {
-            Some((node, copy)) => format!(
-                "to go back to its state before the move: netctl volume use {volume} {}",
-                hostname(self.intent, node, copy)
-            ),
-            None => format!("to start without it: netctl volume rm {volume} --node {host} --forget"),
-        };
-
-        let take_along = format!("to take it along: netctl volume move {volume} NODE");
-        let activate = format!("{take_along}; to run it there: netctl node activate {host}");
-        let is_unavailable = matches!(filter, Filter::Availability);
-        let (state, remedy) = match (self.intent.nodes.get(&location.node), filter) {
-            (None, _) => (
-                "has left the cluster".to_owned(),
-                format!("if it has joined again: netctl volume use {volume} {host}; {give_up}"),
-            ),
-            (_, Filter::Health) => ("is down".to_owned(), give_up),
-            (Some(node), Filter::Availability) if node.availability == Availability::Drain => {
-                ("is drained".to_owned(), activate)
-            }
-            (_, Filter::Availability) => ("is paused".to_owned(), activate),
-            _ => (format!("is excluded by {}", self.check.describe(filter)), take_along),
-        };
-
-        if is_bind(volume) {
-            let name = self.name;
-            let activate = if is_unavailable {
-                format!("to run it there: netctl node activate {host}; ")
-            } else {
-                String::new()
-            };
-            return format!(
-                "waits for {host}, which has its folder {volume} and {state}; {activate}to start without it: netctl service update {name} --volumes move"
-            );
-        }
-
-        let mut unnamed = unnamed_of_slot(self.intent, self.name, slot.number)
-            .into_iter()
-            .flatten();
-        // Under `move`, a slot waits only for the end of a move, and another policy would not free it.
-        if stays(self.intent, &self.service.spec)
-            && let Some((target, _)) = unnamed.find(|(_, unnamed)| unnamed.name == volume)
-        {
-            let name = self.name;
-            return format!(
-                "waits for {host}, which has its unnamed volume at {target} and {state}; {remedy}; \
-                 if that is only a cache: netctl service update {name} --volumes move"
-            );
-        }
-        format!("waits for {host}, which has its volume {volume} and {state}; {remedy}")
-    }
 }
 
 fn count_by_node(locations: &[DataLocation<'_>]) -> BTreeMap<NodeId, usize> {
@@ -534,53 +477,4 @@ fn count_by_node(locations: &[DataLocation<'_>]) -> BTreeMap<NodeId, usize> {
         *counts.entry(location.node).or_default() += 1;
     }
     counts
-}
-
-/// The data mounts of the regular slot that `surge_slot` covers for, without its unnamed volumes.
-///
-/// A name such as `data-{{.Task.Slot}}` is new for an additional slot, so only the regular slot's volume shows
-/// whether that mount holds data. Unless the additional slot stands in for a particular one, the lowest is taken.
-fn mounts_of_regular_slot(intent: &Intent, name: &Name, service: &Service, surge_slot: u32) -> Vec<DataMount> {
-    let regular = SlotSet::stands_for(surge_slot)
-        .or_else(|| intent.placements.get(name)?.values().flat_map(SlotSet::iter).min())
-        .unwrap_or(surge_slot);
-    let unnamed = unnamed_of_slot(intent, name, regular).into_iter().flatten();
-    let unnamed = Vec::from_iter(unnamed.map(|(_, volume)| &volume.name));
-
-    let mut mounts = slot_mounts(intent, name, &service.spec, regular);
-    mounts.retain(|mount| !unnamed.contains(&&mount.source));
-    mounts
-}
-
-/// Whether the additional task of a start-first update would find the service's data on `node`. With `stay` it
-/// must not be a second writer of that data either.
-pub(crate) fn has_data_for_surge(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> bool {
-    // An unnamed volume belongs to one slot, so an additional slot never has it. Under `move`, where only a drain has
-    // kept the volume, the additional task starts on an empty one, as it did before.
-    if stays(intent, &service.spec) && has_unnamed(intent, name, &service.spec) {
-        return false;
-    }
-    if !is_tracked(intent, name, &service.spec) {
-        return true;
-    }
-
-    let is_used = |copy: &VolumeCopy| copy.users.contains_key(name);
-    let regular_mounts = mounts_of_regular_slot(intent, name, service, slot);
-
-    for (mount, regular_mount) in slot_mounts(intent, name, &service.spec, slot)
-        .iter()
-        .zip(regular_mounts)
-    {
-        let has_data = copies(intent, &regular_mount.source).any(|(_, copy)| is_used(copy));
-        if !has_data {
-            continue;
-        }
-
-        let is_second_writer = mount.writes && stays(intent, &service.spec);
-        let is_on_node = copies(intent, &mount.source).any(|(holder, copy)| holder == node && is_used(copy));
-        if is_second_writer || !is_on_node {
-            return false;
-        }
-    }
-    true
 }

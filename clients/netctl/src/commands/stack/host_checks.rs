@@ -1,0 +1,126 @@
+//! Asks the hosts about a deployment's images, binds and ports, before it stops or changes any service.
+//!
+//! netd makes the same checks when a service is stored. By then, `--prune` or a `pre_start` may have stopped tasks.
+
+use std::{path::Path, time::Instant};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use model::{Name, ServiceSpec, spec::PortList};
+use netd_swarm::service;
+use serde_json::Value;
+
+use super::{
+    plan::{Digest, Plan, PlannedService},
+    pre_start::PreStart,
+    report::with_object_name,
+};
+use crate::{CommandResult, output::stderr};
+
+/// A check may wait some seconds for a registry.
+const CONCURRENT_CHECKS: usize = 8;
+
+/// Checks all services of the plan, and their hooks. `requests` has the body and the options of each service.
+///
+/// The plan's networks and secrets must exist, and the cluster must have the format of release 0.6.
+pub(super) async fn check_services(
+    pre_start: &PreStart<'_>,
+    plan: &Plan<'_>,
+    requests: &[(Value, service::Options)],
+) -> CommandResult {
+    // A first deployment has nothing to stop, and a single write is its own check.
+    let is_first = plan.services.iter().all(|planned| planned.stored.is_none());
+    let is_single_write = matches!(&plan.services[..], [only] if only.hooks.is_empty());
+    if plan.pruned.is_empty() && (is_first || is_single_write) {
+        return Ok(());
+    }
+
+    let mut checks = Vec::new();
+    for (planned, (body, options)) in plan.services.iter().zip(requests) {
+        checks.push(check_service(pre_start, plan, planned, body, options));
+    }
+    stream::iter(checks).buffered(CONCURRENT_CHECKS).try_collect().await
+}
+
+async fn check_service(
+    pre_start: &PreStart<'_>,
+    plan: &Plan<'_>,
+    planned: &PlannedService<'_>,
+    body: &Value,
+    options: &service::Options,
+) -> CommandResult {
+    let netd = &pre_start.cx.client;
+    let (name, mut spec) = service::dry_run(netd, body).await?;
+    omit_what_earlier_steps_provide(plan, planned, &mut spec);
+    // In these cases the old tasks stop before any new one is placed, so its node would pull only then.
+    let follows_stop = !planned.hooks.is_empty() || (planned.stored.is_none() && !plan.pruned.is_empty());
+    let pull = follows_stop && spec.replicas > 0 && !planned.waits_for_node;
+    ask_hosts(pre_start, &name, &spec, options, pull)
+        .await
+        .map_err(with_object_name("service", &name))?;
+
+    if planned.hooks.is_empty() {
+        return Ok(());
+    }
+    // A step that is not due must not fail the deployment.
+    let (_, with_same_digest) = service::dry_run(netd, &planned.next_body(Digest::Keep)).await?;
+    if !planned.starts_anew_with(&with_same_digest) && !planned.restarts_with(&[]) {
+        return Ok(());
+    }
+    for job in planned.hooks.iter().map(|hook| hook.job(body)) {
+        let (name, mut spec) = service::dry_run(netd, &job).await?;
+        omit_what_earlier_steps_provide(plan, planned, &mut spec);
+        ask_hosts(pre_start, &name, &spec, &pre_start.options_for(&job)?, pull)
+            .await
+            .map_err(with_object_name("job", &name))?;
+    }
+    Ok(())
+}
+
+/// With `pull`, this also waits for the image. A pull that is only slow does not fail the deployment.
+async fn ask_hosts(
+    pre_start: &PreStart<'_>,
+    name: &Name,
+    spec: &ServiceSpec,
+    options: &service::Options,
+    pull: bool,
+) -> CommandResult {
+    let began = Instant::now();
+    loop {
+        let check = service::check_on_hosts(&pre_start.cx.client, name, spec.clone(), options, pull).await?;
+        if !check.is_pulling {
+            return Ok(());
+        }
+        if began.elapsed() >= pre_start.wait.timeout {
+            stderr(&format!(
+                "warning: the image of {name} is not pulled within --timeout; the deployment goes on\n"
+            ));
+            return Ok(());
+        }
+        // netd has held the request for some seconds, so the next one needs no pause.
+        stderr(&format!("waiting until the image of {name} is pulled\n"));
+    }
+}
+
+/// Removes the binds and ports that may become available only in the course of the deployment.
+fn omit_what_earlier_steps_provide(plan: &Plan<'_>, planned: &PlannedService<'_>, spec: &mut ServiceSpec) {
+    // A job may write the file that a dependant mounts.
+    if plan.services.iter().any(|other| planned.comes_after(other)) {
+        let others = plan.services.iter().filter(|other| other.name != planned.name);
+        let mounts = others.flat_map(|other| &other.spec().run().mounts);
+        for written in mounts.filter(|mount| !mount.read_only && mount.source.starts_with('/')) {
+            spec.run_mut()
+                .mounts
+                .retain(|mount| !Path::new(&mount.source).starts_with(&written.source));
+        }
+    }
+
+    // A task on the host's network holds its ports like any other program there.
+    let mut deployed = plan
+        .services
+        .iter()
+        .filter_map(|other| other.stored)
+        .chain(plan.pruned.iter().copied());
+    if deployed.any(|info| info.service.spec.run().host_network) {
+        PortList::default().store(spec);
+    }
+}

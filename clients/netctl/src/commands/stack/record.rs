@@ -1,0 +1,89 @@
+//! Works with the managers' record of a stack's last deployment, and names the way back after a failed one.
+
+use model::{
+    ApiError, Intent,
+    api::{ChangeAnswer, DeploymentRecord},
+};
+use netd_compose::Requests;
+use netd_deployments::{RollbackPlan, plan_rollback};
+use netd_docker_client::escape;
+use netd_swarm::derived_id;
+use serde_json::json;
+
+use super::{inventory::Inventory, plan::Plan};
+use crate::{CommandResult, context::Context};
+
+/// Derives the number of a deployment from its services. So a repeat continues the record of a failed attempt, also
+/// from another machine.
+pub(super) fn deployment_id(requests: &Requests) -> u64 {
+    let hash = derived_id(&[&json!(requests.services).to_string()]);
+    // Ten digits of base 36 fit into the 53 bits that any reader of JSON keeps.
+    let digits = hash.chars().take(10).filter_map(|digit| digit.to_digit(36));
+    digits.fold(0, |id, digit| id * 36 + u64::from(digit))
+}
+
+pub(super) async fn read(cx: &Context, stack: &str) -> Result<DeploymentRecord, ApiError> {
+    cx.client.get(&format!("/v1/stacks/{}/deployment", escape(stack))).await
+}
+
+/// Ends the recorded deployment. The same file then counts as a new one, as it must if a tag has moved.
+pub(super) async fn close(cx: &Context, stack: &str) -> CommandResult {
+    let path = format!("/v1/stacks/{}/deployment/close", escape(stack));
+    cx.client.post::<ChangeAnswer>(&path, &json!({})).await.map(drop)
+}
+
+pub(super) fn plan_undoing(cluster: &Inventory, record: &DeploymentRecord) -> Result<RollbackPlan, ApiError> {
+    let mut intent = Intent::default();
+    for info in &cluster.services {
+        intent.services.insert(info.name.clone(), info.service.clone());
+    }
+    plan_rollback(&intent, record)
+}
+
+/// Puts the commands that restore the services in front of the hint of a failed deployment.
+pub(super) async fn add_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>, mut error: ApiError) -> ApiError {
+    let mut hints = find_ways_back(cx, stack, plan).await.unwrap_or_else(|_| {
+        let command = plan.id.map(|_| format!("netctl stack rollback {stack} --dry-run"));
+        Vec::from_iter(command.map(|command| format!("when netd answers, this shows the way back: {command}")))
+    });
+    hints.extend(error.hint.lines().filter(|line| !line.is_empty()).map(str::to_owned));
+    error.hint = hints.join("\n");
+    error
+}
+
+async fn find_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>) -> Result<Vec<String>, ApiError> {
+    let cluster = Inventory::read(&cx.client).await?;
+    let mut hints = Vec::new();
+
+    let mut can_roll_back = false;
+    if plan.id.is_some() {
+        // If this deployment has changed nothing, a rollback would undo the one before it.
+        let record = read(cx, stack).await?;
+        can_roll_back =
+            record.open_id == plan.id && plan_undoing(&cluster, &record).is_ok_and(|undoing| !undoing.steps.is_empty());
+    }
+    if can_roll_back {
+        hints.push(format!("to run the services as before: netctl stack rollback {stack}"));
+    } else if plan.pruned.iter().any(|info| cluster.service(&info.name).is_none()) {
+        hints.push("to get the removed services back, deploy the former file with --prune".to_owned());
+    }
+
+    for planned in plan.services.iter().filter(|planned| !planned.hooks.is_empty()) {
+        let name = &planned.name;
+        let is_stopped = cluster
+            .service(name)
+            .is_some_and(|info| info.service.spec.replicas == 0);
+        if is_stopped && planned.spec().replicas > 0 {
+            // An earlier attempt may have stopped it already.
+            let former = planned
+                .stored
+                .map(|info| info.service.spec.replicas)
+                .filter(|replicas| *replicas > 0);
+            let replicas = former.unwrap_or(planned.spec().replicas);
+            hints.push(format!(
+                "to start the old tasks of {name} once its step has ended: netctl service scale {name}={replicas}"
+            ));
+        }
+    }
+    Ok(hints)
+}

@@ -1,0 +1,87 @@
+//! Keeps `docker image prune -a` from deleting pushed images, which no registry could supply again.
+//!
+//! Docker spares an image that has a container. So each needed image gets a *pin*: a container that never starts.
+
+use std::collections::BTreeMap;
+
+use model::pushed_image;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use super::inventory::{Container, inspect};
+use crate::docker::{Docker, DockerError, escape};
+
+/// The label of a pin. Its value is the image's name.
+const LABEL: &str = "netd.keeps-image";
+
+fn container_name(image: &str) -> String {
+    format!("netd-keep-image-{:.16}", netd_images::sha256(image.as_bytes()))
+}
+
+/// Returns the ids of the pinned images, by name.
+pub(super) async fn list(docker: &Docker) -> Result<BTreeMap<String, String>, DockerError> {
+    let filter = json!({"label": [LABEL]});
+    let path = format!("/containers/json?all=1&filters={}", escape(&filter.to_string()));
+    let containers: Vec<Container> = docker.get(&path).await?;
+    let pins = containers
+        .into_iter()
+        .filter_map(|pin| Some((pin.labels?.remove(LABEL)?, pin.image_id)));
+    Ok(pins
+        .filter(|(image, _)| pushed_image::digest(image).is_some())
+        .collect())
+}
+
+/// Pins `image`, if this node has it. A failure is only logged, since the next scan for unused images tries again.
+pub(super) async fn add(docker: &Docker, image: &str) {
+    match create_container(docker, image).await {
+        // After 409, the pin exists already.
+        Err(e) if !e.has_status(409) => tracing::warn!("cannot protect the image {image} from a prune: {e}"),
+        _ => {}
+    }
+}
+
+async fn create_container(docker: &Docker, image: &str) -> Result<(), DockerError> {
+    let Some(inspected) = inspect(docker, image).await? else {
+        return Ok(());
+    };
+
+    // With the image's labels, Compose would take the pin for a part of the project that has built the image.
+    let mut labels = with_empty_values(&inspected.config["Labels"]);
+    labels.insert(LABEL, image);
+    let body = json!({
+        "Image": image,
+        "Entrypoint": ["/never-started"],
+        "Labels": labels,
+        // Docker creates no volume for a `VOLUME` that a tmpfs covers.
+        "HostConfig": {"NetworkMode": "none", "Tmpfs": with_empty_values(&inspected.config["Volumes"])},
+    });
+    let path = format!("/containers/create?name={}", container_name(image));
+    docker.post::<IgnoredAny>(&path, &body).await.map(drop)
+}
+
+fn with_empty_values(object: &Value) -> BTreeMap<&str, &str> {
+    let entries = object.as_object().into_iter().flatten();
+    entries.map(|(key, _)| (key.as_str(), "")).collect()
+}
+
+pub(super) async fn remove(docker: &Docker, image: &str) -> Result<(), DockerError> {
+    docker
+        .delete(&format!("/containers/{}?v=1", container_name(image)))
+        .await
+}
+
+/// Gives pinned images their names back. Of an image with several tags, a prune may leave only one.
+pub(super) async fn restore_tags(docker: &Docker, present_tags: &mut Vec<String>) -> Result<(), DockerError> {
+    for (image, id) in list(docker).await? {
+        if present_tags.contains(&image) {
+            continue;
+        }
+        let (repository, tag) = image.rsplit_once(':').unwrap_or_default();
+        let path = format!("/images/{id}/tag?repo={}&tag={tag}", escape(repository));
+        match docker.post(&path, &()).await {
+            Ok(()) => present_tags.push(image),
+            Err(e) => tracing::debug!("the image {image} is gone despite its pin: {e}"),
+        }
+    }
+    Ok(())
+}

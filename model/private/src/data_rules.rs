@@ -1,0 +1,276 @@
+//! Which of the four rules for data hold for a service, and a node's decision by the first two.
+//!
+//! 1. *Stay.* A replica runs where its files are, and waits if they are out of reach or gone.
+//! 2. *No empty start.* A path that held files in a stack does not start empty until the user releases those files.
+//!
+//! Each assignment lists the files that these rules protect. netd-run examines them, and [`check_files`] decides.
+
+use std::{fmt, path::Path};
+
+use released_model::{
+    Intent, Name, Release, ServiceSpec,
+    replica_files::{DirectoryId, Expectation, ExpectedFiles},
+    spec::{Mount, VolumePolicy},
+};
+
+use crate::{
+    api::DataStore,
+    task_data::{mount_at, normalize_target},
+};
+
+/// The first format that records the files of replicas.
+pub const RELEASE: Release = Release(0, 6);
+
+/// netd cuts a task's message to this many characters.
+const MAX_MESSAGE_CHARS: usize = 300;
+
+/// The protection of a service's data. Each level includes the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DataRules {
+    /// A replica goes on without files that are out of reach.
+    Move,
+    /// Rule 1 holds, and every writer is updated stop-first.
+    Stay,
+    /// Binds and unnamed volumes count too. Rule 2 holds for the unnamed volumes of a renamed service.
+    StayAll,
+    /// `stay-all` with `protection=strict`: all rules hold in full.
+    Strict,
+}
+
+impl DataRules {
+    /// Returns the level in effect. A service's own policy overrides the cluster's.
+    pub fn of(intent: &Intent, spec: &ServiceSpec) -> DataRules {
+        let cluster = &intent.fields.cluster;
+        let (policy, covers_all) = match spec.fields.volumes {
+            Some(own) => (Some(own), spec.fields.stay_all),
+            None => (cluster.volumes, cluster.stay_all),
+        };
+
+        match policy {
+            Some(VolumePolicy::Stay) if covers_all && cluster.strict_protection => DataRules::Strict,
+            Some(VolumePolicy::Stay) if covers_all => DataRules::StayAll,
+            Some(VolumePolicy::Stay) => DataRules::Stay,
+            _ => DataRules::Move,
+        }
+    }
+}
+
+/// What a node finds at a volume or at the source of a bind.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Directory {
+    pub id: Option<DirectoryId>,
+    pub is_empty: bool,
+    /// It is on a server or in memory, or is a socket or a device.
+    pub is_shared: bool,
+    /// A running task or container mounts it.
+    pub is_in_use: bool,
+}
+
+impl Directory {
+    /// Whether this is known to be another directory than the `recorded` one.
+    pub fn differs_from(&self, recorded: Option<DirectoryId>) -> bool {
+        self.id.zip(recorded).is_some_and(|(found, recorded)| found != recorded)
+    }
+}
+
+impl From<&DataStore> for Directory {
+    fn from(store: &DataStore) -> Directory {
+        Directory {
+            id: store.directory,
+            is_empty: store.empty,
+            is_shared: store.remote || store.external || (store.empty && store.path.is_none()),
+            is_in_use: store.users.iter().any(|user| user.running && !user.nested),
+        }
+    }
+}
+
+/// Whether files are *gone*: their directory is missing, or an empty one has taken its place.
+///
+/// So a spool that has emptied itself is not gone, nor is a backup that was unpacked into a new directory.
+pub fn is_gone(found: Option<Directory>, recorded: Option<DirectoryId>) -> bool {
+    found.is_none_or(|found| found.is_empty && (found.is_shared || found.differs_from(recorded)))
+}
+
+/// The files for which a task waits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FilesWait {
+    pub files: ExpectedFiles,
+}
+
+impl fmt::Display for FilesWait {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ExpectedFiles {
+            service,
+            target,
+            source,
+            hostname,
+            ..
+        } = &self.files;
+        let reason = match self.files.kind {
+            Expectation::Mounted => format!("waits, since the files in {source} on {hostname} are gone; put them back"),
+            _ => format!("waits, since it would start without the files in {source} on {hostname}; mount or copy them"),
+        };
+        let last_resort = format!("; or, to start empty: {}", release_command(service, target, hostname));
+
+        // A command that has lost its end would release other files.
+        let room = MAX_MESSAGE_CHARS.saturating_sub(last_resort.chars().count());
+        write!(f, "{reason:.room$}{last_resort}")
+    }
+}
+
+/// Returns the command that lifts rules 1 and 2 for the files that `service` has had at `target` on one node.
+pub fn release_command(service: &Name, target: &str, hostname: &str) -> String {
+    let is_plain = target.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    let path = if is_plain {
+        target.to_owned()
+    } else {
+        format!("'{}'", target.replace('\'', r"'\''"))
+    };
+    format!("netctl volume release {service} {path} --node {hostname}")
+}
+
+/// Whether a new task must pass [`check_files`] before the task that it replaces is stopped.
+pub fn may_hold_update(expected: &[ExpectedFiles]) -> bool {
+    expected.iter().any(|files| files.kind != Expectation::Mounted)
+}
+
+/// Decides whether a task may start. `mounts` must include the volumes that netd keeps for its image.
+///
+/// `look` returns what this node has under the name of a volume or at the path of a bind.
+pub fn check_files(
+    expected: &[ExpectedFiles],
+    mounts: &[Mount],
+    look: impl Fn(&str) -> Option<Directory>,
+) -> Result<(), Box<FilesWait>> {
+    for files in expected {
+        let must_wait = match files.kind {
+            Expectation::Mounted => is_gone(look(&files.source), files.directory),
+            _ => would_start_empty(files, mounts, &look) && is_worth_waiting_for(files, &look),
+        };
+        if must_wait {
+            return Err(Box::new(FilesWait { files: files.clone() }));
+        }
+    }
+    Ok(())
+}
+
+fn would_start_empty(files: &ExpectedFiles, mounts: &[Mount], look: &impl Fn(&str) -> Option<Directory>) -> bool {
+    let has_files = |mount: &Mount| look(&mount.source).is_some_and(|found| !found.is_empty);
+    let is_inherited = files.kind == Expectation::Inherited;
+
+    if let Some(mount) = mount_at(mounts, &files.target) {
+        // A service that can keep nothing at this path does not succeed the one that did.
+        let keeps_nothing = mount.read_only || mount.source.is_empty();
+        if is_inherited && keeps_nothing {
+            return false;
+        }
+        return !has_files(mount);
+    }
+    if files.is_local && mounts.iter().any(|mount| mount.source == files.source) {
+        return false;
+    }
+
+    // The files may have been copied into a mount above or below their path, as PostgreSQL 18 wants it.
+    let nested = Vec::from_iter(mounts.iter().filter(|mount| {
+        let target = normalize_target(&mount.target);
+        let is_nested = Path::new(&target).starts_with(&files.target) || Path::new(&files.target).starts_with(&target);
+        is_nested && !mount.read_only && !mount.source.is_empty()
+    }));
+    if nested.is_empty() {
+        return !is_inherited;
+    }
+    !nested.into_iter().any(has_files)
+}
+
+/// Whether earlier files exist, or may exist, or were lost without the user's consent.
+fn is_worth_waiting_for(files: &ExpectedFiles, look: &impl Fn(&str) -> Option<Directory>) -> bool {
+    if !files.is_local {
+        return true;
+    }
+
+    let found = look(&files.source);
+    if is_gone(found, files.directory) {
+        // Whoever removes a service and then its volume wants to start afresh.
+        return !files.is_orphaned && files.directory.is_some();
+    }
+    found.is_some_and(|found| !found.is_empty)
+}
+
+#[cfg(test)]
+mod tests {
+    use released_model::{
+        NodeId,
+        replica_files::{
+            Expectation::{Former, Inherited, Mounted},
+            RecordedFiles,
+        },
+    };
+
+    use super::*;
+
+    /// The recorded directory was born at 1. Each source is named after what has become of it.
+    fn look(source: &str) -> Option<Directory> {
+        let (born, is_empty) = match source {
+            "intact" => (1, false),
+            "emptied" => (1, true),
+            "restored" => (2, false),
+            "wiped" => (2, true),
+            _ => return None,
+        };
+        Some(Directory {
+            id: Some(DirectoryId::new(7, Some(born))),
+            is_empty,
+            ..Directory::default()
+        })
+    }
+
+    fn expect(kind: Expectation, source: &str) -> ExpectedFiles {
+        let mut files = RecordedFiles::new("/db/data".into(), source.into(), NodeId(1));
+        files.hostname = "n1".into();
+        files.directory = Some(DirectoryId::new(7, Some(1)));
+        let mut expected = ExpectedFiles::new(kind, "db".parse().unwrap(), &files, NodeId(1));
+        expected.is_orphaned = kind == Inherited;
+        expected
+    }
+
+    #[test]
+    fn a_task_waits_only_if_it_would_lose_sight_of_files() {
+        for (kind, recorded, source, target, starts) in [
+            (Mounted, "intact", "intact", "/db/data", true),
+            (Mounted, "emptied", "emptied", "/db/data", true),
+            (Mounted, "restored", "restored", "/db/data", true),
+            (Mounted, "wiped", "wiped", "/db/data", false),
+            (Mounted, "missing", "missing", "/db/data", false),
+            (Former, "intact", "new", "/db/data/", false),
+            (Former, "intact", "", "/db/data", false),
+            (Former, "intact", "new", "/db", false),
+            (Former, "intact", "restored", "/other", false),
+            (Former, "wiped", "new", "/db/data", false),
+            (Former, "intact", "restored", "/db/data", true),
+            (Former, "intact", "restored", "/db", true),
+            (Former, "intact", "intact", "/other", true),
+            (Former, "emptied", "new", "/db/data", true),
+            (Inherited, "intact", "new", "/db/data", false),
+            (Inherited, "intact", "new", "/db", false),
+            (Inherited, "intact", "new", "/other", true),
+            (Inherited, "intact", "", "/db/data", true),
+            (Inherited, "missing", "new", "/db/data", true),
+        ] {
+            let mount = Mount {
+                source: source.into(),
+                target: target.into(),
+                ..Mount::default()
+            };
+            let result = check_files(&[expect(kind, recorded)], &[mount], look);
+            assert_eq!(result.is_ok(), starts, "{kind:?} {recorded}, then {source}:{target}");
+        }
+    }
+
+    #[test]
+    fn a_long_message_keeps_its_command_whole() {
+        let files = expect(Former, &"x".repeat(255));
+        let message = FilesWait { files }.to_string();
+        assert_eq!(message.len(), MAX_MESSAGE_CHARS);
+        assert!(message.ends_with("netctl volume release db /db/data --node n1"));
+    }
+}

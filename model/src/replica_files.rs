@@ -1,0 +1,172 @@
+//! The log's record of where each replica's files are (docs/design/volumes.md#the-files-of-replicas).
+//!
+//! The [register](crate::register) knows volumes by their names. This record knows them by the path at which a replica
+//! sees them, so it still leads to the files after a volume or a service has got another name.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Name, NodeId, defaults::is_default};
+
+/// The files that one replica has, or has had.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ReplicaFiles {
+    /// Empty for a service without a stack.
+    pub stack: String,
+    pub service: Name,
+    pub slot: u32,
+    /// The oldest come first.
+    pub files: Vec<RecordedFiles>,
+}
+
+impl ReplicaFiles {
+    pub fn new(stack: String, service: Name, slot: u32) -> ReplicaFiles {
+        ReplicaFiles {
+            stack,
+            service,
+            slot,
+            files: Vec::new(),
+        }
+    }
+}
+
+/// One writable mount of a replica, on one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RecordedFiles {
+    /// The path inside the task.
+    pub target: String,
+    /// The name of a volume, or the path of a bind.
+    pub source: String,
+    pub node: NodeId,
+    /// Names the node after its removal.
+    pub hostname: String,
+    pub state: FilesState,
+    /// Revision of the last change. A node's response to an earlier question does not count.
+    pub revision: u64,
+    /// `None` until the node has reported it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub directory: Option<DirectoryId>,
+    /// The replica is a global service's, so its slot is the id of its node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_global: bool,
+    /// For an unnamed volume that netd keeps: the name of the image or program that has written it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub kept_for: Option<String>,
+    /// Another directory has taken the place of the recorded one, while no rule made the replica wait.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub was_replaced: bool,
+}
+
+impl RecordedFiles {
+    /// Creates the entry for a replica that has just been placed on `node`.
+    pub fn new(target: String, source: String, node: NodeId) -> RecordedFiles {
+        RecordedFiles {
+            target,
+            source,
+            node,
+            hostname: String::new(),
+            state: FilesState::Placed,
+            revision: 0,
+            directory: None,
+            is_global: false,
+            kept_for: None,
+            was_replaced: false,
+        }
+    }
+}
+
+/// What some recorded files are to their replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum FilesState {
+    /// The replica was sent to them. Its task may have written there, but the leader has not seen it start.
+    Placed,
+    /// They are the replica's data.
+    Current,
+    /// They were its data when its service was removed.
+    Orphaned,
+    /// It has gone on without them.
+    Left,
+    /// The user allows it to go on without them.
+    Released,
+    /// They are on a server or in memory, and tie it to no node.
+    Shared,
+}
+
+/// Tells a directory from a later one at the same path. It has no device number, since a reboot may change that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DirectoryId {
+    /// Number of its inode, which the file system may reuse.
+    pub inode: u64,
+    /// Its birth time in ns since 1970; null if the file system stores none.
+    pub born_ns: Option<u64>,
+}
+
+impl DirectoryId {
+    pub fn new(inode: u64, born_ns: Option<u64>) -> DirectoryId {
+        DirectoryId { inode, born_ns }
+    }
+}
+
+/// Files that a task must not start without.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct ExpectedFiles {
+    /// How they concern the task.
+    pub kind: Expectation,
+    /// The service that has written them.
+    pub service: Name,
+    /// Whether that service was removed since.
+    pub is_orphaned: bool,
+    /// Their path inside that service's task.
+    pub target: String,
+    /// The name of a volume, or the path of a bind.
+    pub source: String,
+    /// Id of their node.
+    pub node: NodeId,
+    /// Its host name.
+    pub hostname: String,
+    /// Whether that is the task's node.
+    pub is_local: bool,
+    /// Their directory; null if it is not known.
+    pub directory: Option<DirectoryId>,
+}
+
+impl ExpectedFiles {
+    /// Describes the `files` of `service` for a task on `task_node`.
+    pub fn new(kind: Expectation, service: Name, files: &RecordedFiles, task_node: NodeId) -> ExpectedFiles {
+        ExpectedFiles {
+            kind,
+            service,
+            is_orphaned: files.state == FilesState::Orphaned,
+            target: files.target.clone(),
+            source: files.source.clone(),
+            node: files.node,
+            hostname: files.hostname.clone(),
+            is_local: files.node == task_node,
+            directory: files.directory,
+        }
+    }
+}
+
+/// How some recorded files concern a task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "kebab-case")]
+#[non_exhaustive]
+pub enum Expectation {
+    /// The task mounts them, and waits if they are gone.
+    Mounted,
+    /// Its replica had them. The task waits if their path would be empty.
+    Former,
+    /// An earlier service of its stack had them. The task waits if it has an empty mount at their path.
+    Inherited,
+}

@@ -1,0 +1,116 @@
+//! Handles the routes with which a client prepares a stack's deployment, ends it, and undoes it.
+
+use axum::extract::{Path, State};
+use model::{
+    ApiError, Name, ServiceSpec,
+    api::{ChangeAnswer, DeploymentRecord, HostCheck},
+    https::{follow_labels, has_dormant_labels},
+};
+use netd_leader::{
+    deployments::{self, Retraction},
+    task_check::{self, CheckQuery},
+    volumes::leader::Leader,
+};
+use netd_lifecycle::ClusterMember;
+use netd_manager::Changed;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::https;
+use crate::{
+    ApiState,
+    http::{
+        answer::{Answer, Fail, parse_segment},
+        body::Body,
+        parameters::Query,
+    },
+};
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DeploymentQuery {
+    /// A number that all requests of one deployment of a stack share. `netctl stack rollback` undoes them together.
+    pub(super) deployment: Option<u64>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ImageQuery {
+    /// Whether to check the image too. Default: true.
+    resolve_image: Option<bool>,
+    /// Whether some of the service's nodes pull the image now. Default: false.
+    pull: Option<bool>,
+}
+
+pub(crate) async fn inspect(
+    State(daemon): State<ApiState>,
+    Path(stack): Path<String>,
+) -> Result<Answer<DeploymentRecord>, Fail> {
+    let manager = daemon.cluster()?.manager()?;
+    manager.settle().await.map_err(ApiError::from)?;
+    Ok(Answer(deployments::read(&manager, &stack)?))
+}
+
+pub(crate) async fn close(
+    State(daemon): State<ApiState>,
+    Path(stack): Path<String>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let member = daemon.cluster()?;
+    deployments::close(&*member.manager()?, &stack).await?;
+    Ok(Answer(ChangeAnswer {
+        revision: member.intent().revision,
+        message: format!("the stack {stack} has no open deployment"),
+    }))
+}
+
+pub(crate) async fn list_images(State(daemon): State<ApiState>) -> Result<Answer<Vec<String>>, Fail> {
+    let manager = daemon.cluster()?.manager()?;
+    Ok(Answer(deployments::rollback_images(&manager).into_values().collect()))
+}
+
+/// Runs the checks that a preview leaves out: those of the image, the binds, the hosts' ports and the routes' secrets.
+///
+/// It finds no conflict with another service, since an earlier step of the deployment may yet clear that.
+pub(crate) async fn check_service(
+    State(daemon): State<ApiState>,
+    path: Path<String>,
+    Query(query): Query<ImageQuery>,
+    Body(mut spec): Body<ServiceSpec>,
+) -> Result<Answer<HostCheck>, Fail> {
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+    let intent = manager.store.intent().borrow().clone();
+    let stored = intent
+        .services
+        .get(&name)
+        .map(|service| service.spec.clone())
+        .unwrap_or_default();
+
+    if !has_dormant_labels(&spec, &stored) {
+        follow_labels(&mut spec, &stored)?;
+        https::check_secrets(&manager, &name, &spec)?;
+    }
+    let checks = CheckQuery::resolving_image(query.resolve_image);
+    task_check::before_update(&member, &name, &mut spec, &stored, checks).await?;
+
+    if manager.store.with(|state| state.check_ranges(&name, &spec)).is_err() {
+        spec.fields.port_ranges.clear();
+    }
+    manager.check_new_ports_free(&name, &spec, &stored).await?;
+
+    let is_pulling = query.pull == Some(true) && !deployments::pull_ahead(&Leader::of(&daemon)?, &name, &spec).await?;
+    Ok(Answer(HostCheck { is_pulling }))
+}
+
+/// Passes on the `result` of a recorded write, after taking it out of the record if the log has refused it.
+pub(super) async fn retract_if_refused(
+    member: &ClusterMember,
+    retraction: Retraction,
+    result: Result<Changed, Fail>,
+) -> Result<Changed, Fail> {
+    if let (Err(Fail(error)), Ok(manager)) = (&result, member.manager()) {
+        retraction.apply_if_refused(&manager, error).await;
+    }
+    result
+}

@@ -1,0 +1,79 @@
+//! Handles `POST /v1/volumes/release`, which lets replicas go on without the files that they have had at a path.
+
+use std::collections::BTreeSet;
+
+use axum::extract::State;
+use cluster::{upgrade, volumes::VolumeChange};
+use model::{
+    Intent, NodeId,
+    api::{ChangeAnswer, ReleaseFiles},
+    data_rules,
+    replica_files::RecordedFiles,
+    task_data::normalize_target,
+};
+use netd_leader::volumes::leader::Leader;
+
+use crate::{
+    ApiState,
+    http::{
+        answer::{Answer, Fail},
+        body::Body,
+        node_ref,
+    },
+};
+
+pub(crate) async fn release(
+    State(daemon): State<ApiState>,
+    Body(mut request): Body<ReleaseFiles>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let leader = Leader::settled(&daemon).await?;
+    let intent = leader.intent();
+    upgrade::require(&intent, data_rules::RELEASE, "releasing files")?;
+    request.path = normalize_target(&request.path);
+
+    let before = recorded_files(&intent, &request);
+    let node = match &request.node {
+        Some(text) => Some(find_node(&leader, &before, text)?),
+        None => None,
+    };
+    let change = VolumeChange::Release {
+        service: request.service.clone(),
+        target: request.path.clone(),
+        node,
+    };
+    let revision = leader.record(change).await?;
+
+    let after = recorded_files(&leader.intent(), &request);
+    let released = before.iter().filter(|files| !after.contains(files));
+    let places = BTreeSet::from_iter(released.map(|files| format!("{} on {}", files.source, files.hostname)));
+    let ReleaseFiles { service, path, .. } = request;
+    let message = if places.is_empty() {
+        format!("the files of {service} at {path} are released already")
+    } else {
+        format!(
+            "released the files of {service} at {path}: {}; none is deleted",
+            Vec::from_iter(places).join(", ")
+        )
+    };
+    Ok(Answer(ChangeAnswer { revision, message }))
+}
+
+fn recorded_files(intent: &Intent, request: &ReleaseFiles) -> Vec<RecordedFiles> {
+    let replicas = intent.fields.cluster.replica_files.values();
+    replicas
+        .filter(|replica| replica.service == request.service)
+        .flat_map(|replica| &replica.files)
+        .filter(|files| files.target == request.path)
+        .cloned()
+        .collect()
+}
+
+/// Resolves a node's id or host name. A removed node with files comes before a new one of the same name.
+fn find_node(leader: &Leader, recorded: &[RecordedFiles], text: &str) -> Result<NodeId, Fail> {
+    let intent = leader.intent();
+    let mut of_removed_nodes = recorded.iter().filter(|files| !intent.nodes.contains_key(&files.node));
+    match of_removed_nodes.find(|files| files.hostname == text || NodeId::certain(text) == Some(files.node)) {
+        Some(files) => Ok(files.node),
+        None => node_ref::find_node(&leader.member, text),
+    }
+}

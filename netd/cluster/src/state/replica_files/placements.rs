@@ -1,0 +1,236 @@
+//! Makes the record of files follow services and their placements, after each command.
+//!
+//! A task may write as soon as it is placed, and its node may die before the leader hears of that. So the command that
+//! places a replica also records its mounts.
+
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use model::{
+    Intent, Map, Name, NodeId, Shared,
+    data_rules::DataRules,
+    intent::{Placed, Service},
+    register::UnnamedVolumes,
+    replica_files::{DirectoryId, FilesState, RecordedFiles, ReplicaFiles},
+    spec::Mode,
+};
+
+use super::State;
+use crate::volumes::{
+    self,
+    replica_files::{
+        Entry, TaskMount, all_entries, has_record, is_recorded, program_name, service_entries, stack_entries, stack_of,
+        task_mounts, writes_files,
+    },
+};
+
+/// The parts of the intent that the record follows, as they were before a command. Copies of a [`Map`] are free.
+#[derive(Default)]
+pub(in crate::state) struct RecordInputs {
+    has_record: bool,
+    node_count: usize,
+    services: Map<Name, Service>,
+    placements: Map<Name, Shared<Placed>>,
+    unnamed_volumes: Map<Name, UnnamedVolumes>,
+}
+
+impl RecordInputs {
+    pub(in crate::state) fn of(intent: &Intent) -> RecordInputs {
+        // The command that finishes the upgrade then finds all services new.
+        if !has_record(intent) {
+            return RecordInputs::default();
+        }
+        RecordInputs {
+            has_record: true,
+            node_count: intent.nodes.len(),
+            services: intent.services.clone(),
+            placements: intent.placements.clone(),
+            unnamed_volumes: intent.fields.cluster.unnamed_volumes.clone(),
+        }
+    }
+}
+
+impl State {
+    /// Updates the entries of the services that a command has changed.
+    pub(in crate::state) fn update_replica_files(&mut self, index: u64, before: &RecordInputs) {
+        if !has_record(&self.intent) {
+            return;
+        }
+
+        let intent = self.intent();
+        if !before.has_record {
+            self.record_users_of_register(index, &intent);
+        }
+
+        let unnamed_volumes = &intent.fields.cluster.unnamed_volumes;
+        let mut changed = BTreeSet::from_iter(before.services.diff(&intent.services).map(|(name, ..)| name));
+        changed.extend(before.placements.diff(&intent.placements).map(|(name, ..)| name));
+        changed.extend(before.unnamed_volumes.diff(unnamed_volumes).map(|(name, ..)| name));
+        for name in changed {
+            if let Some(old) = before.services.get(name) {
+                for entry in service_entries(&intent, stack_of(&old.spec), name) {
+                    match next_state(&intent, entry, old) {
+                        Some(state) if state == entry.files.state => {}
+                        Some(state) => self.set_files_state(index, entry, state),
+                        None => self.remove_files(index, entry),
+                    }
+                }
+            }
+            self.record_placed_replicas(index, &intent, name);
+        }
+
+        if intent.nodes.len() < before.node_count {
+            self.forget_removed_nodes(index);
+        }
+    }
+
+    fn record_placed_replicas(&mut self, index: u64, intent: &Intent, name: &Name) {
+        let Some(service) = intent.services.get(name).filter(|service| is_recorded(&service.spec)) else {
+            return;
+        };
+        if !volumes::templates(service).any(|spec| writes_files(intent, name, spec)) {
+            return;
+        }
+
+        let recorded = service_entries(intent, stack_of(&service.spec), name);
+        let recorded = BTreeSet::from_iter(
+            recorded
+                .iter()
+                .map(|entry| (entry.location(), entry.files.target.as_str())),
+        );
+        let known_directories = LazyCell::new(|| find_known_directories(intent, name, service));
+
+        for (node, slots) in intent.placements.get(name).into_iter().flatten() {
+            for slot in slots.iter().filter(|slot| !volumes::is_surge(service, *slot)) {
+                let replica = ReplicaFiles::new(stack_of(&service.spec).to_owned(), name.clone(), slot);
+                for mount in task_mounts(intent, name, service, slot, *node)
+                    .into_iter()
+                    .filter(|mount| mount.writes)
+                {
+                    let mut files = new_files(service, slot, *node, mount);
+                    // The replica must wait if these files are gone, also once their present user has left them.
+                    let location = (*node, files.source.as_str());
+                    if !recorded.contains(&(location, files.target.as_str())) {
+                        files.directory = known_directories.get(&location).copied();
+                    }
+
+                    let entry = Entry {
+                        replica: &replica,
+                        files: &files,
+                    };
+                    self.edit_files(index, entry, |stored| stored.kept_for.clone_from(&files.kept_for));
+                }
+            }
+        }
+    }
+
+    /// Starts the record of an upgraded cluster. Only the register knows the replicas that wait or are scaled away.
+    fn record_users_of_register(&mut self, index: u64, intent: &Intent) {
+        for (source, record) in &intent.register().volumes {
+            for (node, copy) in &record.copies {
+                for (name, slots) in &copy.users {
+                    for slot in slots {
+                        self.record_user(index, intent, (name, *slot), source, *node);
+                    }
+                }
+            }
+        }
+    }
+
+    fn record_user(&mut self, index: u64, intent: &Intent, (name, slot): (&Name, u32), source: &str, node: NodeId) {
+        let Some(service) = intent.services.get(name) else {
+            return;
+        };
+        if !is_recorded(&service.spec) || service.spec.mode == Mode::Global {
+            return;
+        }
+
+        let replica = ReplicaFiles::new(stack_of(&service.spec).to_owned(), name.clone(), slot);
+        for mount in task_mounts(intent, name, service, slot, node) {
+            if mount.writes && mount.source == source {
+                let mut files = new_files(service, slot, node, mount);
+                files
+                    .hostname
+                    .extend(volumes::find_copy(intent, source, node).map(|copy| copy.hostname.as_str()));
+                let entry = Entry {
+                    replica: &replica,
+                    files: &files,
+                };
+                self.edit_files(index, entry, |files| files.state = FilesState::Current);
+            }
+        }
+    }
+
+    /// Keeps only those entries of removed nodes for which a replica may have to wait. A global service's replica ends
+    /// with its node.
+    fn forget_removed_nodes(&mut self, index: u64) {
+        let intent = self.intent();
+        for entry in all_entries(&intent).filter(|entry| !intent.nodes.contains_key(&entry.files.node)) {
+            if entry.files.is_global || !matches!(entry.files.state, FilesState::Current | FilesState::Orphaned) {
+                self.remove_files(index, entry);
+            }
+        }
+    }
+}
+
+/// Returns the directories in use that the service's mounts may lead to. Those of a bind may be another stack's.
+fn find_known_directories<'a>(
+    intent: &'a Intent,
+    name: &Name,
+    service: &Service,
+) -> BTreeMap<(NodeId, &'a str), DirectoryId> {
+    let has_bind = service
+        .spec
+        .run()
+        .mounts
+        .iter()
+        .any(|mount| volumes::is_bind(&mount.source));
+    let entries = if has_bind {
+        all_entries(intent).collect()
+    } else {
+        stack_entries(intent, stack_of(&service.spec), name)
+    };
+
+    let in_use = entries
+        .iter()
+        .filter(|entry| matches!(entry.files.state, FilesState::Placed | FilesState::Current));
+    in_use
+        .filter_map(|entry| Some((entry.location(), entry.files.directory?)))
+        .collect()
+}
+
+fn new_files(service: &Service, slot: u32, node: NodeId, mount: TaskMount) -> RecordedFiles {
+    let mut files = RecordedFiles::new(mount.target, mount.source, node);
+    files.is_global = service.spec.mode == Mode::Global;
+    files.kept_for = mount
+        .is_unnamed
+        .then(|| program_name(service.template(slot).0).to_owned());
+    files
+}
+
+/// Returns the state of an entry after a change of its service from `old`, or `None` if the entry ends.
+fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesState> {
+    let slot = entry.replica.slot;
+    match (entry.files.state, entry.service(intent)) {
+        (FilesState::Released | FilesState::Shared, _) if !entry.is_mounted(intent) => None,
+        // The update that followed the release has kept the files, so they are protected again.
+        (FilesState::Released, Some(new)) if new.template(slot).1 != old.template(slot).1 => Some(FilesState::Placed),
+        (FilesState::Placed | FilesState::Current, _) if !is_still_in_stack(intent, entry) => {
+            Some(FilesState::Orphaned)
+        }
+        // Nothing holds this update, and a later change of the settings must not stop the task that it starts.
+        (FilesState::Current, Some(new))
+            if DataRules::of(intent, &new.spec) != DataRules::Strict && !entry.is_specified(intent) =>
+        {
+            Some(FilesState::Left)
+        }
+        (state, _) => Some(state),
+    }
+}
+
+fn is_still_in_stack(intent: &Intent, entry: Entry<'_>) -> bool {
+    let service = intent.services.get(&entry.replica.service);
+    service.is_some_and(|service| stack_of(&service.spec) == entry.replica.stack)
+}

@@ -1,0 +1,391 @@
+//! The record of replicas' files, with the rules "stay" and "no empty start".
+
+use model::{
+    STACK_LABEL, ServiceSpec,
+    data_rules::{Directory, check_files},
+    replica_files::DirectoryId,
+};
+
+use super::*;
+
+/// Three nodes with their disks.
+struct Cluster {
+    log: Log,
+    disks: BTreeMap<(NodeId, String), Directory>,
+}
+
+/// A service of the stack `shop` that has `source` at `/data`.
+fn store(source: &str) -> Value {
+    let kind = if volumes::is_bind(source) { "bind" } else { "volume" };
+    let mount = json!({"type": kind, "source": source, "target": "/data"});
+    json!({"command": ["serve"], "labels": {STACK_LABEL: "shop"}, "run": {"image": "db", "mounts": [mount]}})
+}
+
+fn with(mut spec: Value, key: &str, value: Value) -> Value {
+    spec[key] = value;
+    spec
+}
+
+impl Cluster {
+    /// `rules` is a value of the setting `volumes`, or `strict`.
+    fn new(rules: &str) -> Cluster {
+        let mut cluster = Cluster::before_upgrade(rules);
+        cluster.set_format(6);
+        if rules == "strict" {
+            cluster.log.ok(setting(&cluster.log, "protection", "strict"));
+        }
+        cluster
+    }
+
+    fn before_upgrade(rules: &str) -> Cluster {
+        let mut log = Log::new(2);
+        if rules == "strict" {
+            log.ok(setting(&log, "volumes", "stay-all"));
+        } else if rules != "move" {
+            log.ok(setting(&log, "volumes", rules));
+        }
+
+        let mut cluster = Cluster {
+            log,
+            disks: BTreeMap::new(),
+        };
+        cluster.set_format(5);
+        cluster
+    }
+
+    fn set_format(&mut self, minor: u32) {
+        let old = &*self.log.state.intent.fields.cluster;
+        let mut new = old.clone();
+        new.format = Some(model::Release(0, minor));
+        let patch = model::fields::ObjectPatch::Cluster(model::fields::Patch::between(old, &new));
+        self.log.ok(Command::SetFields { patch, command: None });
+    }
+
+    /// Creates or replaces a service. An update reaches no slot yet.
+    fn put(&mut self, service: &str, spec: Value) {
+        let name = name(service);
+        let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+        self.log.ok(match self.log.state.intent.services.get(&name) {
+            Some(old) => Command::ReplaceService {
+                seen: old.changed,
+                name,
+                spec,
+            },
+            None => Command::CreateService { name, spec },
+        });
+    }
+
+    fn advance(&mut self, service: &str, slots: &[u32], surge: &[u32]) {
+        self.log.ok(Command::Advance {
+            service: name(service),
+            generation: self.log.service(service).generation,
+            slots: slots.iter().copied().collect(),
+            surge: surge.iter().copied().collect(),
+        });
+    }
+
+    fn update(&mut self, service: &str, spec: Value) {
+        self.put(service, spec);
+        self.advance(service, &[1], &[]);
+    }
+
+    /// Lets `db.1` write on n2, where a new service would not be placed.
+    fn with_db(mut self, spec: Value) -> Cluster {
+        self.log.ok(down(N1, true));
+        self.put("db", spec);
+        self.log.ok(down(N1, false));
+        self.run();
+        assert_eq!(node_of(&self.log, "db", 1), Some(N2));
+        self
+    }
+
+    fn may_start(&self, service: &str, slot: u32) -> bool {
+        let Some(node) = node_of(&self.log, service, slot) else {
+            return false;
+        };
+        let stored = self.log.service(service);
+        let expected = volumes::expected_files(&self.log.state.intent, &name(service), stored, slot, node);
+        let look = |source: &str| self.disks.get(&(node, source.to_owned())).copied();
+        check_files(&expected, &stored.template(slot).0.run().mounts, look).is_ok()
+    }
+
+    fn write(&mut self, node: NodeId, source: &str) {
+        let id = Some(DirectoryId::new(7, Some(self.log.state.applied())));
+        self.disks.entry((node, source.to_owned())).or_insert(Directory {
+            id,
+            ..Directory::default()
+        });
+    }
+
+    /// Lets all tasks write that may start, and records that as the leader does.
+    fn run(&mut self) {
+        let intent = self.log.state.intent();
+        for (node, questions) in volumes::file_questions(&intent) {
+            let mut findings = Vec::new();
+            for question in questions {
+                let has_started =
+                    question.is_container.is_some() && self.may_start(question.service.as_str(), question.slot);
+                if has_started {
+                    self.write(node, &question.source);
+                }
+                findings
+                    .extend(question.conclude(has_started, self.disks.get(&(node, question.source.clone())).copied()));
+            }
+            self.log.ok(Command::Volumes(VolumeChange::Examined {
+                node,
+                findings,
+                seen: intent.revision,
+            }));
+        }
+
+        for (node, mut uses) in volumes::unrecorded_uses(&intent) {
+            uses.retain(|used| self.may_start(used.service.as_str(), used.slot));
+            self.log.ok(Command::Volumes(VolumeChange::Used {
+                node,
+                uses,
+                unbound: BTreeSet::new(),
+            }));
+        }
+    }
+
+    fn release(&mut self, service: &str) {
+        self.log.ok(Command::Volumes(VolumeChange::Release {
+            service: name(service),
+            target: "/data".into(),
+            node: None,
+        }));
+    }
+
+    fn notes(&self) -> String {
+        volumes::all_left_behind(&self.log.state.intent)
+            .into_iter()
+            .filter(|note| note.accepted)
+            .map(|note| note.message)
+            .collect()
+    }
+}
+
+#[test]
+fn a_writer_that_stays_gets_no_additional_task() {
+    for source in ["data", "/srv/db"] {
+        for (mut cluster, has_surge) in [
+            (Cluster::new("stay"), false),
+            (Cluster::new("move"), true),
+            (Cluster::before_upgrade("stay"), true),
+        ] {
+            let global = with(store(source), "mode", json!("global"));
+            cluster.put("db", global.clone());
+            cluster.put("db", with(global, "env", json!({"A": "1"})));
+
+            let surge = crate::state::GLOBAL_SURGE_BASE + 1;
+            cluster.advance("db", &[], &[surge]);
+            assert_eq!(node_of(&cluster.log, "db", surge).is_some(), has_surge, "{source}");
+        }
+    }
+}
+
+#[test]
+fn a_new_role_leaves_a_replica_on_its_files() {
+    for (cluster, node) in [
+        (Cluster::new("move"), N2),
+        (Cluster::new("stay"), N2),
+        (Cluster::before_upgrade("move"), N3),
+    ] {
+        let mut cluster = cluster.with_db(with(
+            store("data"),
+            "placement",
+            json!({"constraints": ["node.role==worker"]}),
+        ));
+        cluster.log.ok(Command::SetRole {
+            node: N2,
+            role: Role::Manager,
+            rpc: Some("192.0.2.2:7700".into()),
+        });
+        assert_eq!(node_of(&cluster.log, "db", 1), Some(node));
+    }
+}
+
+#[test]
+fn a_renamed_replica_goes_to_the_copy_with_its_number() {
+    for (rules, source) in [("move", "data"), ("stay", "data"), ("stay-all", "/srv/db")] {
+        let mut cluster = Cluster::new(rules).with_db(store(source));
+        cluster.log.ok(scale("db", 2));
+        cluster.run();
+        assert_eq!(node_of(&cluster.log, "db", 2), Some(N1));
+
+        cluster.log.ok(scale("db", 1));
+        cluster.log.ok(remove_db());
+        cluster.put("pg", store(source));
+        assert_eq!(node_of(&cluster.log, "pg", 1), Some(N2), "{rules}");
+    }
+}
+
+#[test]
+fn a_replica_waits_for_a_node_that_dies_before_its_first_report() {
+    let mut cluster = Cluster::new("stay");
+    cluster.put("db", store("data"));
+    cluster.log.ok(down(N1, true));
+    assert_waits(&cluster.log, "netctl volume release db /data --node host1");
+
+    cluster.release("db");
+    assert!(cluster.may_start("db", 1));
+}
+
+#[test]
+fn gone_files_hold_all_their_users_until_a_release() {
+    let mut cluster = Cluster::new("stay").with_db(store("data"));
+    for _ in 0..2 {
+        cluster.disks.clear();
+        cluster.put("sidecar", store("data"));
+        cluster.run();
+        assert!(!cluster.may_start("db", 1) && !cluster.may_start("sidecar", 1));
+
+        cluster.release("db");
+        assert!(cluster.may_start("db", 1) && cluster.may_start("sidecar", 1));
+        cluster.run();
+    }
+}
+
+#[test]
+fn under_move_a_wiped_disk_is_only_named() {
+    let mut cluster = Cluster::new("move").with_db(store("data"));
+    cluster.disks.clear();
+    cluster.run();
+    assert!(cluster.notes().contains("data on host2 is a new directory"));
+
+    cluster.release("db");
+    assert_eq!(cluster.notes(), "");
+}
+
+#[test]
+fn an_upgrade_protects_the_files_of_a_service_without_tasks() {
+    let mut cluster = Cluster::before_upgrade("stay").with_db(store("data"));
+    cluster.log.ok(scale("db", 0));
+    assert!(cluster.log.state.intent.fields.cluster.replica_files.is_empty());
+
+    cluster.set_format(6);
+    cluster.log.ok(scale("db", 1));
+    assert!(!cluster.may_start("db", 1));
+    cluster.write(N2, "data");
+    assert!(cluster.may_start("db", 1));
+}
+
+#[test]
+fn a_renamed_volume_is_named_everywhere_and_holds_the_update_if_strict() {
+    for rules in ["move", "stay", "stay-all", "strict"] {
+        let mut cluster = Cluster::new(rules).with_db(store("data"));
+        cluster.update("db", store("rows"));
+        cluster.run();
+        assert_eq!(cluster.may_start("db", 1), rules != "strict", "{rules}");
+        assert!(cluster.notes().contains("left behind in data on host2"), "{rules}");
+
+        cluster.release("db");
+        assert!(cluster.may_start("db", 1));
+        assert_eq!(cluster.notes(), "");
+    }
+}
+
+#[test]
+fn a_release_in_advance_lasts_for_one_update() {
+    for has_other_update in [false, true] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.release("db");
+        if has_other_update {
+            cluster.update("db", with(store("data"), "env", json!({"A": "1"})));
+        }
+        cluster.run();
+
+        cluster.update("db", store("rows"));
+        assert_eq!(cluster.may_start("db", 1), !has_other_update);
+    }
+}
+
+#[test]
+fn only_a_service_that_takes_the_files_over_lifts_the_rule() {
+    for has_shared in [false, true] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.put("other", store("data"));
+        if has_shared {
+            cluster.run();
+        }
+
+        cluster.update("db", store("rows"));
+        assert_eq!(cluster.may_start("db", 1), !has_shared);
+        cluster.run();
+        assert_eq!(cluster.may_start("db", 1), !has_shared);
+    }
+}
+
+#[test]
+fn a_removed_services_files_count_until_they_are_deleted() {
+    for mode in ["replicated", "global"] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.log.ok(remove_db());
+        cluster.put("pg", with(store("rows"), "mode", json!(mode)));
+        assert!(!cluster.may_start("pg", 1), "{mode}");
+
+        cluster.disks.clear();
+        cluster.run();
+        assert!(cluster.may_start("pg", 1), "{mode}");
+    }
+}
+
+#[test]
+fn a_writer_keeps_off_the_files_of_another_stack_unless_that_was_renamed() {
+    for (env, is_rename) in [(json!({"STAGE": "test"}), false), (json!({}), true)] {
+        let mut cluster = Cluster::new("stay-all").with_db(store("/srv/db"));
+        let staging = with(store("/srv/db"), "labels", json!({STACK_LABEL: "staging"}));
+        cluster.put("second", with(staging, "env", env));
+        assert_eq!(node_of(&cluster.log, "second", 1).unwrap() == N2, is_rename);
+    }
+}
+
+#[test]
+fn a_twin_that_never_ran_starts_on_a_directory_of_its_own() {
+    let mut cluster = Cluster::new("strict").with_db(store("/srv/db"));
+    let labels = json!({STACK_LABEL: "staging"});
+    cluster.put("twin", with(store("/srv/db"), "labels", labels.clone()));
+    assert_eq!(node_of(&cluster.log, "twin", 1), Some(N2));
+
+    cluster.update("twin", with(store("/srv/staging"), "labels", labels));
+    cluster.run();
+    assert!(cluster.may_start("twin", 1));
+}
+
+#[test]
+fn the_record_follows_a_move_a_choice_and_a_lost_node() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    let volume = "data".to_owned();
+    cluster.log.ok(Command::Volumes(VolumeChange::BeginMove {
+        volume: volume.clone(),
+        volumes: [volume.clone()].into(),
+        from: N2,
+        to: N3,
+    }));
+    let began = cluster.log.state.intent.revision;
+    cluster.write(N3, "data");
+    cluster.log.ok(Command::Volumes(VolumeChange::EndMove {
+        volume,
+        began,
+        failure: None,
+    }));
+    cluster.run();
+    assert_eq!(node_of(&cluster.log, "db", 1), Some(N3));
+    assert!(cluster.may_start("db", 1));
+    assert_eq!(cluster.notes(), "");
+
+    cluster.log.ok(choose(N2));
+    assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+    assert!(cluster.may_start("db", 1));
+
+    cluster.log.ok(down(N2, true));
+    cluster.log.ok(Command::RemoveNode { node: N2 });
+    assert_waits(&cluster.log, "has left the cluster");
+    // Without a node, this would release only the earlier copy on n3.
+    cluster.log.ok(Command::Volumes(VolumeChange::Release {
+        service: name("db"),
+        target: "/data".into(),
+        node: Some(N2),
+    }));
+    assert!(cluster.may_start("db", 1));
+}

@@ -1,0 +1,116 @@
+//! Two services on the same files: notices, confirmations, and shared storage.
+
+use model::{EndpointId, EndpointRow, Release, Row, RowBody, RowKey, ServiceSpec, handover};
+
+use super::*;
+
+const TAKES_OVER_FROM_DB: &str = r#"{"db":{"has_left_file":true,"ours":["data"]}}"#;
+
+fn set(log: &mut Log, key: &str, value: &str) {
+    log.ok(setting(log, key, value));
+}
+
+/// `db` and its newer twin `pg` are placed on two nodes, and mount one volume of a server.
+fn twins_on_shared_storage() -> Log {
+    let mut log = Log::new(1);
+    set_format(&mut log, Release(0, 6));
+    set(&mut log, "volumes", "stay-all");
+    for service in ["db", "pg"] {
+        log.ok(mounting(service, &["data"], json!({})));
+        for (node, uses) in volumes::unrecorded_uses(&log.state.intent()) {
+            let unbound = ["data".into()].into();
+            log.ok(Command::Volumes(VolumeChange::Used { node, uses, unbound }));
+        }
+    }
+    assert_ne!(node_of(&log, "db", 1), node_of(&log, "pg", 1));
+    log
+}
+
+/// Facts in which only the first task of `service` has an endpoint.
+fn attached(log: &Log, service: &str) -> Facts {
+    let owner = node_of(log, service, 1).unwrap();
+    let key = RowKey::Endpoint(EndpointId::task(&name(service), 1));
+    let body = RowBody::Endpoint(EndpointRow {
+        service: Some(name(service)),
+        slot: Some(1),
+        ..crate::rows::tests::endpoint()
+    });
+    let row = Row {
+        owner,
+        key: key.clone(),
+        version: 1,
+        body,
+    };
+
+    let mut facts = Facts::default();
+    facts.rows.insert(owner, [(key, row.into())].into_iter().collect());
+    facts
+}
+
+fn waiting(log: &Log, facts: &Facts) -> Vec<&'static str> {
+    let waiting = ["db", "pg"].into_iter().filter(|service| {
+        node_of(log, service, 1).is_some_and(|node| {
+            volumes::find_shared_writer(&log.state.intent, facts, &name(service), 1, node).is_some()
+        })
+    });
+    waiting.collect()
+}
+
+#[test]
+fn twins_on_shared_storage_are_named_or_take_turns() {
+    let mut log = twins_on_shared_storage();
+    assert!(waiting(&log, &attached(&log, "db")).is_empty());
+    assert_eq!(volumes::unguarded_writers(&log.state.intent).len(), 1);
+
+    set(&mut log, "protection", "strict");
+    assert_eq!(volumes::unguarded_writers(&log.state.intent), []);
+    assert_eq!(waiting(&log, &Facts::default()), ["pg"]);
+    assert!(waiting(&log, &attached(&log, "pg")).contains(&"db"));
+
+    let still_running = attached(&log, "db");
+    log.ok(remove_db());
+    assert_eq!(waiting(&log, &still_running), ["pg"]);
+    assert!(waiting(&log, &Facts::default()).is_empty());
+}
+
+#[test]
+fn a_twin_outside_stacks_is_named_unless_it_waits() {
+    let mut log = Log::new(0);
+    log.ok(mounting("db", &["data"], json!({})));
+    log.ok(mounting("worker", &["data"], json!({"env": {"ROLE": "worker"}})));
+    log.ok(mounting("elsewhere", &["other"], json!({})));
+    assert_eq!(volumes::unguarded_writers(&log.state.intent), []);
+
+    // A restart changes no variable of the user.
+    log.ok(mounting("pg", &["data"], json!({"env": {ServiceSpec::RESTART: "7"}})));
+    let notices = volumes::unguarded_writers(&log.state.intent);
+    assert!(
+        notices[0].accepted && notices[0].message.starts_with("pg.1 runs beside db.1"),
+        "{notices:?}"
+    );
+
+    set_format(&mut log, Release(0, 5));
+    set(&mut log, "volumes", "stay-all");
+    assert_eq!(volumes::unguarded_writers(&log.state.intent), []);
+}
+
+#[test]
+fn a_confirmation_keeps_the_target_of_a_rollback_from_format_6_on() {
+    for (format, keeps_target) in [(Release(0, 5), false), (Release(0, 6), true)] {
+        let mut log = Log::new(0);
+        set_format(&mut log, format);
+        log.ok(mounting("pg", &["data"], json!({"replicas": 0})));
+        log.edit("pg", |spec| {
+            spec.env.insert("RELEASE".into(), "2".into());
+            spec.annotations
+                .insert(handover::ANNOTATION.into(), TAKES_OVER_FROM_DB.into());
+        });
+        let target = log.service("pg").previous.clone();
+
+        log.edit("pg", |spec| {
+            assert!(handover::confirm(spec, &name("db"), &ServiceSpec::default()))
+        });
+        assert_eq!(log.service("pg").spec.annotations, BTreeMap::new());
+        assert_eq!(log.service("pg").previous == target, keeps_target, "{format}");
+    }
+}

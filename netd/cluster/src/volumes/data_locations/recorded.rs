@@ -1,0 +1,268 @@
+//! The rules of placement that read the record of replicas' files. They hold from format 6 on.
+//!
+//! They apply to a slot that no copy in the register lists: its task has only just been placed, an update has changed
+//! its mounts, or it succeeds a replica of another service.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{
+    Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
+    data_rules::DataRules,
+    data_sharing::{Program, has_share_label},
+    register::CopyState,
+    replica_files::FilesState,
+    spec::{Mount, MountKind},
+};
+
+use super::{DataLocation, NOWHERE, Seeder, Slot};
+use crate::{
+    placement::Filter,
+    volumes::{
+        mounts::copies,
+        replica_files::{
+            Entry, all_entries, has_record, is_recorded, may_hold_files, stack_entries, stack_of, stays_with,
+        },
+    },
+};
+
+/// The part of the record that can decide where a service's slots go.
+#[derive(Default)]
+pub(super) struct RecordedData<'a> {
+    /// The service's own files, by slot.
+    own: BTreeMap<u32, Vec<Entry<'a>>>,
+    of_predecessors: Vec<Entry<'a>>,
+    /// The files on which the stack's replicated services have run, by slot and source.
+    numbered: BTreeMap<(u32, &'a str), Entry<'a>>,
+}
+
+impl<'a> RecordedData<'a> {
+    pub(super) fn read(intent: &'a Intent, name: &Name, spec: &ServiceSpec) -> RecordedData<'a> {
+        let mut data = RecordedData::default();
+        if !is_recorded(spec) || DataRules::of(intent, spec) == DataRules::Move {
+            return data;
+        }
+
+        for entry in stack_entries(intent, stack_of(spec), name) {
+            // The register deals with removed nodes, since it also notices when their hosts return.
+            let is_on_member = intent.nodes.contains_key(&entry.files.node);
+            if !entry.is_protected() || !is_on_member || !stays_with(intent, spec, &entry.files.source) {
+                continue;
+            }
+
+            if !entry.files.is_global && entry.files.state != FilesState::Placed {
+                data.numbered.insert((entry.replica.slot, &entry.files.source), entry);
+            }
+            if entry.is_of_predecessor(name, spec) {
+                data.of_predecessors.push(entry);
+            } else if entry.replica.service == *name {
+                data.own.entry(entry.replica.slot).or_default().push(entry);
+            }
+        }
+        data
+    }
+
+    pub(super) fn has_own_files(&self) -> bool {
+        !self.own.is_empty()
+    }
+
+    /// Whether any of the files can decide where `slot` goes.
+    pub(super) fn concerns(&self, slot: &Slot) -> bool {
+        self.own.contains_key(&slot.number)
+            || self
+                .of_predecessors
+                .iter()
+                .any(|entry| slot.mounts_source(&entry.files.source))
+    }
+}
+
+impl Slot {
+    fn mounts_source(&self, source: &str) -> bool {
+        self.mounts.iter().any(|mount| mount.source == source)
+    }
+}
+
+/// Returns the nodes on which another stack writes to a source that a task of `spec` would write to.
+pub(super) fn nodes_of_other_stacks(intent: &Intent, spec: &ServiceSpec) -> BTreeSet<NodeId> {
+    let stack = stack_of(spec);
+    if stack.is_empty() || spec.job.is_some() || has_share_label(spec) {
+        return BTreeSet::new();
+    }
+
+    // An external volume lacks the stack's label. A file that names one asks for files that others have made.
+    let is_external = |mount: &Mount| mount.kind == MountKind::Volume && !mount.labels.contains_key(STACK_LABEL);
+    let written = spec
+        .run()
+        .mounts
+        .iter()
+        .filter(|mount| !mount.read_only && may_hold_files(mount) && !is_external(mount));
+    let sources = BTreeSet::from_iter(
+        written
+            .map(|mount| &mount.source)
+            .filter(|source| stays_with(intent, spec, source)),
+    );
+
+    let mut nodes = BTreeSet::new();
+    for entry in all_entries(intent).filter(|entry| sources.contains(&entry.files.source)) {
+        let is_of_other_stack = !entry.replica.stack.is_empty() && entry.replica.stack != stack;
+        if is_of_other_stack
+            && entry.is_protected()
+            && entry.is_specified(intent)
+            && let Some(other) = entry.service(intent)
+        {
+            // An identical service is this one under its stack's former name. Elsewhere the new one would start empty,
+            // while on this node it waits until the old one is removed.
+            let is_identical = Program::of(&other.spec) == Program::of(spec) && other.spec.env == spec.env;
+            if !is_identical && !has_share_label(&other.spec) {
+                nodes.insert(entry.files.node);
+            }
+        }
+    }
+    nodes
+}
+
+impl<'a> Seeder<'a> {
+    /// Returns the slot's node or the reason why it waits, or `None` if the record does not decide.
+    pub(super) fn place_by_record(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
+        let own = self.recorded.own.get(&slot.number).map_or(&[][..], Vec::as_slice);
+        let current = own.iter().filter(|entry| entry.files.state == FilesState::Current);
+        if let Some(entry) = current.min_by_key(|entry| Some(entry.files.node) != slot.current_node) {
+            return Some(self.go_to(entry));
+        }
+        if self.usable_current_node(slot) != NOWHERE {
+            return None;
+        }
+
+        match own.iter().rfind(|entry| self.may_have_written(entry)) {
+            Some(entry) => Some(self.go_to(entry)),
+            None => self.follow_predecessor(slot),
+        }
+    }
+
+    /// Whether a slot is tied to files on which the leader has not seen it start.
+    ///
+    /// It is not if its task has failed on that node, or if the service's own rules exclude the node.
+    fn may_have_written(&self, entry: &Entry<'_>) -> bool {
+        let is_shared = copies(self.intent, &entry.files.source).any(|(_, copy)| copy.state == CopyState::Unbound);
+        !is_shared
+            && self.is_allowed_on(entry.files.node)
+            && matches!(
+                self.obstacle(entry.files.node),
+                None | Some(Filter::Health | Filter::Availability)
+            )
+    }
+
+    fn is_allowed_on(&self, node: NodeId) -> bool {
+        self.host(node)
+            .is_some_and(|host| self.check.is_within_constraints(host))
+    }
+
+    fn follow_predecessor(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
+        let spec = &self.service.spec;
+        let mut by_node = BTreeMap::<_, Vec<_>>::new();
+        for entry in &self.recorded.of_predecessors {
+            // Once a replica with this number has gone on with one copy of a global service, the others are out of date.
+            let continued = self.recorded.numbered.get(&(slot.number, entry.files.source.as_str()));
+            let entry = continued.filter(|_| entry.files.is_global).unwrap_or(entry);
+
+            let node = entry.files.node;
+            // Each copy of a global service goes to one slot.
+            let is_taken = entry.files.is_global && self.taken.contains(&(entry.files.source.as_str(), node));
+            if entry.fits_slot(spec, slot.number)
+                && slot.mounts_source(&entry.files.source)
+                && !is_taken
+                && self.is_allowed_on(node)
+            {
+                by_node.entry(node).or_default().push(entry);
+            }
+        }
+
+        // Unrelated services share single mounts, such as a directory for backups. The predecessor has most of them.
+        let count_sources =
+            |entries: &[&Entry<'_>]| BTreeSet::from_iter(entries.iter().map(|entry| &entry.files.source)).len();
+        let most = by_node.values().map(|entries| count_sources(entries)).max()?;
+        let candidates = Vec::from_iter(
+            by_node
+                .values()
+                .filter(|entries| count_sources(entries) == most)
+                .map(|entries| entries[0]),
+        );
+
+        let has_slot_for_each =
+            candidates.iter().all(|entry| entry.files.is_global) && candidates.len() <= spec.replicas as usize;
+        if candidates.len() == 1 || has_slot_for_each {
+            return Some(self.go_to(candidates[0]));
+        }
+        let places = candidates
+            .iter()
+            .map(|entry| format!("{} ({})", entry.hostname(self.intent), entry.replica.service));
+        Some(Err(self.describe_ambiguity(
+            &candidates[0].files.source,
+            places.collect(),
+            spec.replicas as usize,
+        )))
+    }
+
+    fn go_to(&self, entry: &Entry<'_>) -> Result<NodeId, String> {
+        match self.obstacle(entry.files.node) {
+            None => Ok(entry.files.node),
+            Some(filter) => Err(self.explain_recorded_wait(entry, filter)),
+        }
+    }
+
+    /// Returns the entry of the slot, or of its predecessor, for a copy in the register.
+    pub(super) fn entry_for(&self, slot: &Slot, location: &DataLocation<'_>) -> Option<Entry<'a>> {
+        all_entries(self.intent)
+            .filter(|entry| entry.location() == (location.node, location.volume))
+            .min_by_key(|entry| (entry.replica.service != *self.name, entry.replica.slot != slot.number))
+    }
+
+    /// Drops the copies that only other stacks write, and those that belong to slots with other numbers.
+    pub(super) fn narrow_adoptable(&self, slot: &Slot, adoptable: &mut Vec<DataLocation<'a>>) {
+        if !has_record(self.intent) {
+            return;
+        }
+        let spec = &self.service.spec;
+        adoptable.retain(|location| {
+            let mut users = location
+                .copy
+                .users
+                .keys()
+                .filter_map(|user| self.intent.services.get(user));
+            !self.seeded.shunned.contains(&location.node) || users.any(|user| stack_of(&user.spec) == stack_of(spec))
+        });
+
+        // A copy is reserved for the slot with the number of its user.
+        adoptable.retain(|location| {
+            let mut numbers = location.copy.users.values().flatten();
+            has_user_with_number(location, slot) || numbers.all(|number| *number > spec.replicas)
+        });
+
+        let same_number = adoptable.iter().filter(|location| has_user_with_number(location, slot));
+        let decided = BTreeSet::from_iter(same_number.map(|location| location.volume));
+        adoptable.retain(|location| !decided.contains(location.volume) || has_user_with_number(location, slot));
+    }
+
+    /// Fails if removed replicas with this slot's number have left the volume on several nodes.
+    pub(super) fn check_volume_is_unambiguous(
+        &self,
+        slot: &Slot,
+        alternatives: &[&DataLocation<'_>],
+    ) -> Result<(), String> {
+        let [first, _second, ..] = alternatives else {
+            return Ok(());
+        };
+        let is_in_force = has_record(self.intent) && DataRules::of(self.intent, &self.service.spec) >= DataRules::Stay;
+        let all_qualify = alternatives
+            .iter()
+            .all(|location| has_user_with_number(location, slot) && !self.is_in_use(location.copy));
+
+        if is_in_force && all_qualify && slot.mounts.len() == 1 {
+            return Err(self.ask_for_constraint(first.volume, alternatives, self.slots_sharing(slot, first.volume)));
+        }
+        Ok(())
+    }
+}
+
+fn has_user_with_number(location: &DataLocation<'_>, slot: &Slot) -> bool {
+    location.copy.users.values().any(|slots| slots.contains(&slot.number))
+}

@@ -1,0 +1,139 @@
+//! Tells the user why a slot waits for its data. A remedy that gives the data up comes last.
+//!
+//! These messages are part of the state, so their wording in an older format must not change.
+
+use model::{Name, intent::Availability, register::CopyState, replica_files::FilesState};
+
+use super::{DataLocation, Seeder, Slot};
+use crate::{
+    placement::Filter,
+    volumes::{
+        mounts::{copies, hostname, is_bind},
+        replica_files::{Entry, has_record},
+        scope::stays,
+        unnamed::unnamed_of_slot,
+    },
+};
+
+/// The safe remedy for a node that is down, and the condition for any other.
+const AWAIT_NODE: &str = "it starts when that node is back; if the node is lost for good, ";
+
+impl Seeder<'_> {
+    /// Why a slot waits until the operator says which of the `candidates` has its files.
+    pub(super) fn ask_for_constraint(&self, path: &str, candidates: &[&DataLocation<'_>], slots: usize) -> String {
+        let places = Vec::from_iter(candidates.iter().map(|location| {
+            let users = Vec::from_iter(location.copy.users.keys().map(Name::as_str));
+            format!(
+                "{} ({})",
+                hostname(self.intent, location.node, location.copy),
+                users.join(", ")
+            )
+        }));
+        self.describe_ambiguity(path, places, slots)
+    }
+
+    /// `places` names the nodes that have `path`, and `slots` is the number of slots that mount it.
+    pub(super) fn describe_ambiguity(&self, path: &str, mut places: Vec<String>, slots: usize) -> String {
+        places.sort();
+
+        // Replicas that were bound to one node would all write to its files.
+        let (goal, operator) = if slots > 1 {
+            ("to exclude a node", "!=")
+        } else {
+            ("to choose a node", "==")
+        };
+        format!(
+            "waits, since netd cannot tell which node has its data: earlier services have files in {path} on {}; \
+             {goal}: netctl service update {} --constraint-add node.hostname{operator}NODE",
+            places.join(", "),
+            self.name
+        )
+    }
+
+    /// Tells the user that the slot waits for the node with its data, which `filter` excludes, and what to do.
+    pub(super) fn explain_wait(&self, slot: &Slot, location: &DataLocation<'_>, filter: Filter) -> String {
+        let volume = location.volume;
+        let host = hostname(self.intent, location.node, location.copy);
+        let give_up = match copies(self.intent, volume).find(|(_, copy)| copy.state == CopyState::Outdated) {
+            Some((node, copy)) => format!(
+                "to go back to its state before the move: netctl volume use {volume} {}",
+                hostname(self.intent, node, copy)
+            ),
+            None => format!("to start without it: netctl volume rm {volume} --node {host} --forget"),
+        };
+
+        let is_down = matches!(filter, Filter::Health) && self.intent.nodes.contains_key(&location.node);
+        let await_node = if is_down && has_record(self.intent) {
+            AWAIT_NODE
+        } else {
+            ""
+        };
+        let take_along = format!("to take it along: netctl volume move {volume} NODE");
+        let activate = format!("{take_along}; to run it there: netctl node activate {host}");
+        let is_unavailable = matches!(filter, Filter::Availability);
+        let (state, remedy) = match (self.intent.nodes.get(&location.node), filter) {
+            (None, _) => (
+                "has left the cluster".to_owned(),
+                format!("if it has joined again: netctl volume use {volume} {host}; {give_up}"),
+            ),
+            (_, Filter::Health) => ("is down".to_owned(), format!("{await_node}{give_up}")),
+            (Some(node), Filter::Availability) if node.availability == Availability::Drain => {
+                ("is drained".to_owned(), activate)
+            }
+            (_, Filter::Availability) => ("is paused".to_owned(), activate),
+            _ => (format!("is excluded by {}", self.check.describe(filter)), take_along),
+        };
+
+        if is_bind(volume) {
+            let name = self.name;
+            let activate = if is_unavailable {
+                format!("to run it there: netctl node activate {host}; ")
+            } else {
+                await_node.to_owned()
+            };
+            let give_up = match self.entry_for(slot, location) {
+                Some(entry) => entry.release_command(self.intent),
+                None => format!("netctl service update {name} --volumes move"),
+            };
+            return format!(
+                "waits for {host}, which has its folder {volume} and {state}; {activate}to start without it: {give_up}"
+            );
+        }
+
+        let mut unnamed = unnamed_of_slot(self.intent, self.name, slot.number)
+            .into_iter()
+            .flatten();
+        // Under `move`, a slot waits only for the end of a move, and another policy would not free it.
+        if stays(self.intent, &self.service.spec)
+            && let Some((target, _)) = unnamed.find(|(_, unnamed)| unnamed.name == volume)
+        {
+            let name = self.name;
+            return format!(
+                "waits for {host}, which has its unnamed volume at {target} and {state}; {remedy}; \
+                 if that is only a cache: netctl service update {name} --volumes move"
+            );
+        }
+        format!("waits for {host}, which has its volume {volume} and {state}; {remedy}")
+    }
+
+    /// Like [`Self::explain_wait`], for files that only the record of replicas ties to the slot.
+    pub(super) fn explain_recorded_wait(&self, entry: &Entry<'_>, filter: Filter) -> String {
+        let host = entry.hostname(self.intent);
+        let obstacle = match filter {
+            Filter::Outage(outage) => return crate::outage::describe_wait(self.intent, entry.files.node, outage),
+            Filter::Health => format!("is down; {AWAIT_NODE}"),
+            Filter::Availability => format!("is not active; to run it there: netctl node activate {host}; "),
+            _ => format!("is excluded by {}; let it run there; or, ", self.check.describe(filter)),
+        };
+
+        let has = if entry.files.state == FilesState::Placed {
+            "may have"
+        } else {
+            "has"
+        };
+        let source = &entry.files.source;
+        let kind = if is_bind(source) { "folder" } else { "volume" };
+        let release = entry.release_command(self.intent);
+        format!("waits for {host}, which {has} its {kind} {source} and {obstacle}to start without it: {release}")
+    }
+}

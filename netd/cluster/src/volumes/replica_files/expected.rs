@@ -1,0 +1,160 @@
+//! Lists the files that a task must not start without. netd-run judges them by [`model::data_rules::check_files`].
+
+use std::path::Path;
+
+use model::{
+    Intent, Name, NodeId, ServiceSpec,
+    data_rules::DataRules,
+    intent::Service,
+    replica_files::{Expectation, ExpectedFiles, FilesState},
+};
+
+use super::{Entry, TaskMount, is_recorded, is_surge, program_name, stack_entries, stack_of, stays_with, task_mounts};
+
+/// A task, and the record of its stack.
+struct Task<'a> {
+    intent: &'a Intent,
+    name: &'a Name,
+    spec: &'a ServiceSpec,
+    slot: u32,
+    node: NodeId,
+    mounts: Vec<TaskMount>,
+    stack: Vec<Entry<'a>>,
+}
+
+/// Returns the expected files for the assignment of a slot on `node`. It lists only those whose rule holds.
+pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Vec<ExpectedFiles> {
+    let spec = &service.spec;
+    if DataRules::of(intent, spec) == DataRules::Move || spec.runner.is_some() || is_surge(service, slot) {
+        return Vec::new();
+    }
+
+    let task = Task {
+        intent,
+        name,
+        spec,
+        slot,
+        node,
+        mounts: task_mounts(intent, name, service, slot, node),
+        stack: stack_entries(intent, stack_of(spec), name),
+    };
+
+    // The first files that fail make the task's message. It should name those of its own service, or else of its own
+    // program: two stores that are renamed together may both have had `/data`.
+    let mut entries = task.stack.clone();
+    entries.sort_by_key(|entry| {
+        let is_of_same_program = entry.files.kept_for.as_deref() == Some(program_name(spec));
+        (entry.replica.service != *name, !is_of_same_program)
+    });
+
+    let mut expected = Vec::new();
+    for entry in &entries {
+        let by_rule_1 = task.must_find(entry).then_some(Expectation::Mounted);
+        for kind in by_rule_1.into_iter().chain(task.no_empty_start(entry)) {
+            let mut files = ExpectedFiles::new(kind, entry.replica.service.clone(), entry.files, node);
+            entry.hostname(intent).clone_into(&mut files.hostname);
+            if !expected.contains(&files) {
+                expected.push(files);
+            }
+        }
+    }
+    expected
+}
+
+impl Task<'_> {
+    /// Rule 1. The files of other replicas count too: a job or a sidecar that started on a wiped volume would put
+    /// files into it, which its owner would then take for its data.
+    fn must_find(&self, entry: &Entry<'_>) -> bool {
+        let files = entry.files;
+        let has_held_files =
+            files.state == FilesState::Current || (files.state == FilesState::Placed && files.directory.is_some());
+        files.node == self.node
+            && has_held_files
+            && self.mounts.iter().any(|mount| mount.source == files.source)
+            && stays_with(self.intent, self.spec, &files.source)
+    }
+
+    /// Rule 2.
+    fn no_empty_start(&self, entry: &Entry<'_>) -> Option<Expectation> {
+        if !entry.fits_slot(self.spec, self.slot) || !entry.is_protected() || !self.is_rule_2_in_force(entry) {
+            return None;
+        }
+
+        let files = entry.files;
+        let is_local = files.node == self.node;
+        if is_local && self.mounts.iter().any(|mount| mount.leads_to(files)) {
+            return None;
+        }
+        // Placement has let the replica leave that node, because its task could not start there.
+        if !is_local && files.state == FilesState::Placed && entry.is_specified(self.intent) && self.is_own(entry) {
+            return None;
+        }
+
+        let kind = if entry.is_of_predecessor(self.name, self.spec) {
+            if self.has_own_files_at(&files.target) {
+                return None;
+            }
+            Expectation::Inherited
+        } else if self.is_own(entry) {
+            Expectation::Former
+        } else {
+            return None;
+        };
+        (!self.is_taken_over(entry)).then_some(kind)
+    }
+
+    fn is_rule_2_in_force(&self, entry: &Entry<'_>) -> bool {
+        match DataRules::of(self.intent, self.spec) {
+            _ if !is_recorded(self.spec) => false,
+            DataRules::Strict => true,
+            DataRules::StayAll => {
+                entry.replica.service != *self.name && entry.files.kept_for.as_deref() == Some(program_name(self.spec))
+            }
+            DataRules::Move | DataRules::Stay => false,
+        }
+    }
+
+    fn is_own(&self, entry: &Entry<'_>) -> bool {
+        entry.replica.slot == self.slot && entry.replica.service == *self.name && entry.has_mode_of(self.spec)
+    }
+
+    /// Whether the replica has run with files of its own at, above or below `target`. It then succeeds nobody there.
+    fn has_own_files_at(&self, target: &str) -> bool {
+        let target = Path::new(target);
+        self.stack.iter().filter(|entry| self.is_own(entry)).any(|entry| {
+            let own_target = Path::new(&entry.files.target);
+            let has_run = matches!(
+                entry.files.state,
+                FilesState::Current | FilesState::Released | FilesState::Shared
+            );
+            // Without a directory, the removed service was only placed there, as by an update that was held.
+            let has_returned = entry.files.state == FilesState::Orphaned
+                && entry.files.directory.is_some()
+                && entry.is_mounted(self.intent);
+            let has_handed_over = entry.files.state == FilesState::Left
+                && self
+                    .stack
+                    .iter()
+                    .any(|other| other.files.state == FilesState::Current && other.location() == entry.location());
+            (has_run || has_returned || has_handed_over)
+                && (own_target.starts_with(target) || target.starts_with(own_target))
+        })
+    }
+
+    /// Whether another service now has these files at their path, as the old version has during a major upgrade.
+    ///
+    /// A service that has shared them all along does not count. If a web server and its worker both got a new volume,
+    /// the one that is updated first would start empty, and the other would follow it.
+    fn is_taken_over(&self, entry: &Entry<'_>) -> bool {
+        self.stack.iter().any(|other| {
+            let is_same_service =
+                other.replica.service == entry.replica.service && other.files.is_global == entry.files.is_global;
+            let have_shared = other.files.state == FilesState::Current && entry.files.state != FilesState::Placed;
+            other.location() == entry.location()
+                && other.files.target == entry.files.target
+                && !is_same_service
+                && !have_shared
+                && other.is_mounted(self.intent)
+        })
+    }
+}

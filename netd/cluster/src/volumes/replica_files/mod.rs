@@ -1,0 +1,261 @@
+//! Reads the record of where each replica's files are. The state machine writes it.
+//!
+//! An [`Entry`] says that a replica has, or has had, a volume or bind at some path on some node. A *predecessor* of a
+//! service is one of its stack that was removed or has left the stack's file. See "The files of replicas" in
+//! docs/design/volumes.md.
+//!
+//! - `expected` lists the files that a task must not start without.
+//! - `questions` lists what the leader asks the nodes, and draws conclusions from their responses.
+//! - `abandoned` names the files that replicas go on without.
+
+mod abandoned;
+mod expected;
+mod questions;
+
+use model::{
+    Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
+    data_rules::{self, DataRules},
+    format,
+    handover::departed_siblings,
+    intent::Service,
+    pushed_image,
+    replica_files::{FilesState, RecordedFiles, ReplicaFiles},
+    spec::{Mode, Mount, MountKind, image},
+    task_data::{is_system_path, normalize_target},
+};
+
+pub(super) use abandoned::abandoned_files;
+pub use expected::expected_files;
+pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
+
+use super::{
+    mounts::is_bind,
+    scope::{MAX_SLOTS, is_surge},
+    unnamed,
+};
+use crate::files::TaskContext;
+
+/// Whether the cluster's format has the record. Older logs must replay without the rules that came with it.
+pub(crate) fn has_record(intent: &Intent) -> bool {
+    format::of(intent) >= data_rules::RELEASE
+}
+
+/// Whether the record follows the service's replicas. A job has none that last, and only netd-run reports files.
+pub(crate) fn is_recorded(spec: &ServiceSpec) -> bool {
+    spec.job.is_none() && spec.runner.is_none() && (spec.mode == Mode::Global || spec.replicas <= MAX_SLOTS)
+}
+
+/// Returns the service's stack, or an empty name.
+pub(crate) fn stack_of(spec: &ServiceSpec) -> &str {
+    spec.labels.get(STACK_LABEL).map_or("", String::as_str)
+}
+
+/// Returns a replica's key in the record. The keys of one stack are adjacent, and so are those of one service.
+pub(crate) fn replica_key(stack: &str, service: &Name, slot: u32) -> String {
+    format!("{stack}/{service}/{slot}")
+}
+
+/// Whether `mount` is a named volume, or a bind of anything but the host's own paths and sockets.
+pub(crate) fn may_hold_files(mount: &Mount) -> bool {
+    match mount.kind {
+        MountKind::Volume => !mount.source.is_empty(),
+        MountKind::Bind => is_bind(&mount.source) && !is_system_path(&mount.source) && !mount.source.ends_with(".sock"),
+        MountKind::Tmpfs => false,
+    }
+}
+
+/// Whether a task of `spec` can change files that outlive it.
+pub(crate) fn writes_files(intent: &Intent, name: &Name, spec: &ServiceSpec) -> bool {
+    spec.run()
+        .mounts
+        .iter()
+        .any(|mount| !mount.read_only && may_hold_files(mount))
+        || unnamed::has_unnamed(intent, name, spec)
+}
+
+/// Whether the service's replicas wait for `source`. The cluster's setting `stay` covers no binds.
+pub(crate) fn stays_with(intent: &Intent, spec: &ServiceSpec, source: &str) -> bool {
+    match DataRules::of(intent, spec) {
+        DataRules::Move => false,
+        DataRules::Stay => !is_bind(source) || spec.fields.volumes.is_some(),
+        DataRules::StayAll | DataRules::Strict => true,
+    }
+}
+
+/// Returns the value of [`RecordedFiles::kept_for`]: the image's name without registry and tag, or else the program.
+pub(crate) fn program_name(spec: &ServiceSpec) -> &str {
+    match spec.run().image.as_deref() {
+        // A build names its image after the service, so a rename changes that name too.
+        Some(reference) if reference.starts_with(pushed_image::PREFIX) => pushed_image::PREFIX,
+        Some(reference) => {
+            let tagged = image::without_digest(reference).rsplit('/').next().unwrap_or(reference);
+            tagged.split_once(':').map_or(tagged, |(name, _tag)| name)
+        }
+        None => spec.command.first().map_or("", String::as_str),
+    }
+}
+
+/// A volume or bind of one task, with its templates filled in.
+pub(crate) struct TaskMount {
+    pub(crate) target: String,
+    pub(crate) source: String,
+    pub(crate) writes: bool,
+    pub(crate) is_unnamed: bool,
+}
+
+impl TaskMount {
+    pub(crate) fn leads_to(&self, files: &RecordedFiles) -> bool {
+        self.source == files.source && self.target == files.target
+    }
+}
+
+/// Returns the mounts that a slot has on `node`. Until an update reaches the slot, these are its old ones.
+pub(crate) fn task_mounts(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Vec<TaskMount> {
+    let (spec, _generation) = service.template(slot);
+    let task = TaskContext {
+        intent,
+        service: name,
+        spec,
+        slot,
+        node,
+        run: None,
+    };
+
+    let mut mounts = Vec::new();
+    for mount in spec.run().mounts.iter().filter(|mount| may_hold_files(mount)) {
+        let source = task.fill(&mount.source);
+        let target = normalize_target(&task.fill(&mount.target));
+        // What remains of a template differs for each start of the task.
+        if !source.contains("{{") && !target.contains("{{") {
+            mounts.push(TaskMount {
+                target,
+                source,
+                writes: !mount.read_only,
+                is_unnamed: false,
+            });
+        }
+    }
+
+    for (target, mount) in unnamed::mounted(intent, name, spec, slot) {
+        mounts.push(TaskMount {
+            target: target.clone(),
+            source: mount.source,
+            writes: mount.writes,
+            is_unnamed: true,
+        });
+    }
+    mounts
+}
+
+/// Some recorded files, with their replica.
+#[derive(Clone, Copy)]
+pub(crate) struct Entry<'a> {
+    pub(crate) replica: &'a ReplicaFiles,
+    pub(crate) files: &'a RecordedFiles,
+}
+
+impl<'a> Entry<'a> {
+    /// Returns the service that has the replica now, if any.
+    pub(crate) fn service<'i>(&self, intent: &'i Intent) -> Option<&'i Service> {
+        let service = intent.services.get(&self.replica.service)?;
+        (stack_of(&service.spec) == self.replica.stack && self.has_mode_of(&service.spec)).then_some(service)
+    }
+
+    pub(crate) fn has_mode_of(&self, spec: &ServiceSpec) -> bool {
+        self.files.is_global == (spec.mode == Mode::Global)
+    }
+
+    /// Whether the replica would mount these files if it ran on their node.
+    pub(crate) fn is_specified(&self, intent: &Intent) -> bool {
+        self.service(intent).is_some_and(|service| {
+            let mounts = task_mounts(
+                intent,
+                &self.replica.service,
+                service,
+                self.replica.slot,
+                self.files.node,
+            );
+            mounts.iter().any(|mount| mount.leads_to(self.files))
+        })
+    }
+
+    /// Whether the replica is placed on the node of these files, and mounts them.
+    pub(crate) fn is_mounted(&self, intent: &Intent) -> bool {
+        let slot = self.replica.slot;
+        let is_placed = intent
+            .slots(&self.replica.service, self.files.node)
+            .is_some_and(|slots| slots.contains(slot));
+        is_placed && self.service(intent).is_some_and(|service| !is_surge(service, slot)) && self.is_specified(intent)
+    }
+
+    /// Whether these are, or may be, the latest files of their replica.
+    pub(crate) fn is_protected(&self) -> bool {
+        matches!(
+            self.files.state,
+            FilesState::Placed | FilesState::Current | FilesState::Orphaned
+        )
+    }
+
+    /// Whether they belong to a predecessor of the service `name`, or to that service in another mode.
+    pub(crate) fn is_of_predecessor(&self, name: &Name, spec: &ServiceSpec) -> bool {
+        if self.files.state == FilesState::Orphaned {
+            return true;
+        }
+        if self.replica.service == *name {
+            return !self.has_mode_of(spec);
+        }
+        departed_siblings(spec).contains(&self.replica.service)
+    }
+
+    /// Whether the replica has the number `slot`. Between a global and a replicated service, any number fits.
+    pub(crate) fn fits_slot(&self, spec: &ServiceSpec, slot: u32) -> bool {
+        self.replica.slot == slot || !self.has_mode_of(spec)
+    }
+
+    /// Identifies the directory.
+    pub(crate) fn location(&self) -> (NodeId, &'a str) {
+        (self.files.node, &self.files.source)
+    }
+
+    pub(crate) fn hostname(&self, intent: &'a Intent) -> &'a str {
+        intent
+            .nodes
+            .get(&self.files.node)
+            .map_or(&self.files.hostname, |node| &node.hostname)
+    }
+
+    /// Returns the command by which the user gives these files up.
+    pub(crate) fn release_command(&self, intent: &'a Intent) -> String {
+        data_rules::release_command(&self.replica.service, &self.files.target, self.hostname(intent))
+    }
+}
+
+pub(crate) fn entries_of(replica: &ReplicaFiles) -> impl Iterator<Item = Entry<'_>> {
+    replica.files.iter().map(move |files| Entry { replica, files })
+}
+
+pub(crate) fn all_entries(intent: &Intent) -> impl Iterator<Item = Entry<'_>> {
+    intent.fields.cluster.replica_files.values().flat_map(entries_of)
+}
+
+pub(crate) fn service_entries<'a>(intent: &'a Intent, stack: &str, service: &Name) -> Vec<Entry<'a>> {
+    entries_with_prefix(intent, stack, &format!("{stack}/{service}/"))
+}
+
+/// Returns the entries of a stack. A `service` without a stack has only its own.
+pub(crate) fn stack_entries<'a>(intent: &'a Intent, stack: &str, service: &Name) -> Vec<Entry<'a>> {
+    if stack.is_empty() {
+        return service_entries(intent, stack, service);
+    }
+    entries_with_prefix(intent, stack, &format!("{stack}/"))
+}
+
+fn entries_with_prefix<'a>(intent: &'a Intent, stack: &str, prefix: &str) -> Vec<Entry<'a>> {
+    let following = intent.fields.cluster.replica_files.after(Some(prefix.to_owned()));
+    following
+        .take_while(|(key, _)| key.starts_with(prefix))
+        // A stack's name is the value of a label, and may contain a slash itself.
+        .filter(|(_, replica)| replica.stack == stack)
+        .flat_map(|(_, replica)| entries_of(replica))
+        .collect()
+}

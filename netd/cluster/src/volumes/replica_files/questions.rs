@@ -1,0 +1,166 @@
+//! Decides what the leader asks the nodes about the recorded files, and what their responses mean.
+//!
+//! A node is asked only about the entries that placement has made for it. So no response can bring it a task.
+
+use std::collections::BTreeMap;
+
+use model::{
+    Intent, Name, NodeId,
+    data_rules::{Directory, is_gone},
+    replica_files::{DirectoryId, FilesState},
+};
+use serde::{Deserialize, Serialize};
+
+use super::{Entry, all_entries, stays_with};
+
+/// Asks what a node has at the source of one entry.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileQuestion {
+    pub service: Name,
+    pub slot: u32,
+    pub source: String,
+    /// If set, the response counts only once the slot's task of this generation has started.
+    pub awaited_generation: Option<u64>,
+    /// Whether the replica is a container, and so has Docker's volumes. `None` if it no longer mounts the source.
+    pub is_container: Option<bool>,
+    target: String,
+    state: FilesState,
+    directory: Option<DirectoryId>,
+    /// The replica's specification has this mount.
+    is_specified: bool,
+    /// The replica has lost this node, but its task may still start or run there.
+    is_leaving: bool,
+    /// The replica waits if these files are gone.
+    stays: bool,
+}
+
+/// What the leader has learned about one entry. The log stores this, so add no field.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileFinding {
+    pub service: Name,
+    pub slot: u32,
+    pub target: String,
+    pub source: String,
+    pub outcome: FileOutcome,
+}
+
+/// Add variants at the end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileOutcome {
+    /// The replica's task has started on this directory.
+    Started(Option<DirectoryId>),
+    /// It has started on files that are not on the node's disk.
+    StartedOnShared,
+    /// The files are in this directory.
+    Found(Option<DirectoryId>),
+    /// This directory has replaced the recorded one, and the replica has not waited for its files.
+    Replaced(Option<DirectoryId>),
+    /// There is nothing to protect or to name.
+    Nothing,
+}
+
+/// Returns the questions for each node.
+pub fn file_questions(intent: &Intent) -> BTreeMap<NodeId, Vec<FileQuestion>> {
+    let mut questions = BTreeMap::<_, Vec<_>>::new();
+    for entry in all_entries(intent) {
+        if entry.files.state != FilesState::Shared && intent.nodes.contains_key(&entry.files.node) {
+            questions
+                .entry(entry.files.node)
+                .or_default()
+                .push(FileQuestion::about(intent, entry));
+        }
+    }
+    questions
+}
+
+impl FileQuestion {
+    fn about(intent: &Intent, entry: Entry<'_>) -> FileQuestion {
+        let Entry { replica, files } = entry;
+        let service = entry.service(intent);
+        let template = service
+            .filter(|_| entry.is_mounted(intent))
+            .map(|service| service.template(replica.slot));
+        let is_confirmed = files.state == FilesState::Current && files.directory.is_some();
+
+        FileQuestion {
+            service: replica.service.clone(),
+            slot: replica.slot,
+            source: files.source.clone(),
+            awaited_generation: template.filter(|_| !is_confirmed).map(|(_, generation)| generation),
+            is_container: template.map(|(spec, _)| spec.run().image.is_some()),
+            target: files.target.clone(),
+            state: files.state,
+            directory: files.directory,
+            is_specified: entry.is_specified(intent),
+            is_leaving: template.is_none() && intent.holds(&replica.service, files.node, replica.slot),
+            stays: service.is_some_and(|service| stays_with(intent, &service.spec, &files.source)),
+        }
+    }
+
+    /// Returns the change of the record that follows from what the node has `found`, if any.
+    ///
+    /// `has_started` says that the awaited task had started before the node was asked.
+    pub fn conclude(&self, has_started: bool, found: Option<Directory>) -> Option<FileFinding> {
+        let outcome = match self.awaited_generation {
+            Some(_) if has_started => self.judge_start(found?),
+            Some(_) => None,
+            None if self.state == FilesState::Current => self.judge_current(found),
+            None => self.judge_unused(found),
+        };
+        Some(FileFinding {
+            outcome: outcome?,
+            service: self.service.clone(),
+            slot: self.slot,
+            target: self.target.clone(),
+            source: self.source.clone(),
+        })
+    }
+
+    fn judge_start(&self, found: Directory) -> Option<FileOutcome> {
+        if found.is_shared {
+            return Some(FileOutcome::StartedOnShared);
+        }
+
+        // A release that was given ahead of an update lasts while the replica still runs on those files.
+        let is_settled = matches!(self.state, FilesState::Current | FilesState::Released) && found.id == self.directory;
+        (!is_settled).then_some(FileOutcome::Started(found.id))
+    }
+
+    fn judge_current(&self, found: Option<Directory>) -> Option<FileOutcome> {
+        // The entry must stay as it is, because it is what makes the replica wait.
+        if self.stays && is_gone(found, self.directory) {
+            return None;
+        }
+        if !self.is_specified && holds_nothing(found) {
+            return Some(FileOutcome::Nothing);
+        }
+
+        let found = found?;
+        if !self.stays && found.differs_from(self.directory) {
+            return Some(FileOutcome::Replaced(found.id));
+        }
+        (found.id.is_some() && found.id != self.directory).then_some(FileOutcome::Found(found.id))
+    }
+
+    fn judge_unused(&self, found: Option<Directory>) -> Option<FileOutcome> {
+        // The replica must go on waiting for these files when it returns to their node.
+        let is_expected = self.state == FilesState::Placed && self.directory.is_some() && self.is_specified;
+        if is_expected && self.stays && is_gone(found, self.directory) {
+            return None;
+        }
+
+        // Docker creates a volume a moment before its container runs.
+        let may_be_starting = self.is_leaving && self.is_specified && found.is_some_and(|found| !found.is_shared);
+        if holds_nothing(found) && !may_be_starting {
+            return Some(FileOutcome::Nothing);
+        }
+
+        let found = found?;
+        (self.state == FilesState::Placed && !found.is_empty).then_some(FileOutcome::Found(found.id))
+    }
+}
+
+/// An empty directory does not count while it is in use: Redis may write its first file when it stops.
+fn holds_nothing(found: Option<Directory>) -> bool {
+    found.is_none_or(|found| found.is_shared || (found.is_empty && !found.is_in_use))
+}

@@ -1,0 +1,19 @@
+//! Decides how the last deployment of a stack is undone (docs/design/deployments.md). This package does no I/O.
+//!
+//! Each service has three specifications here: the one `before` the deployment, the `deployed` one, and the `current`
+//! one, which differs from that if the service was changed later.
+//!
+//! - [`restored_spec`] combines the three into the specification that a service returns to.
+//! - [`plan_rollback`] does that for a whole stack, hands back the routes, ports and data that have passed between its
+//!   services, and orders the changes.
+
+#![forbid(unsafe_code)]
+
+mod order;
+mod plan;
+mod restore;
+#[cfg(test)]
+mod tests;
+
+pub use plan::{Action, RollbackPlan, Step, plan_rollback};
+pub use restore::{differs, restored_spec};

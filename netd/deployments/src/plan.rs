@@ -1,0 +1,367 @@
+//! Plans the rollback of a whole stack.
+//!
+//! A service that the deployment has created stays. But it may have taken over from a restored one, as after a rename.
+//! It then gives back the routes and ports, and stops if both would write to the same files.
+
+use std::collections::BTreeMap;
+
+use model::{
+    ApiError, Code, Intent, Name, PortRange, ServiceSpec,
+    api::{DeploymentRecord, RecordedChange},
+    data_sharing::Relation,
+    egress::{self, check_gateway, gateway_of},
+    https::{self, routes_of},
+    spec::{Mode, PortList},
+    task_data::may_be_kept_for,
+};
+use netd_guards::{Guard, LostGuard, lost_guards, with_service};
+
+use crate::{differs, order, restored_spec};
+
+/// The changes that undo a deployment.
+#[derive(Debug, Default)]
+pub struct RollbackPlan {
+    /// In the order in which they are made. Empty if the deployment is undone already.
+    pub steps: Vec<Step>,
+    /// The services that return to their former state, including those that need no step any more.
+    pub restored: Vec<Name>,
+    /// Says what stays as it is.
+    pub notes: Vec<String>,
+    /// Names the guards and the later changes that are undone.
+    pub warnings: Vec<String>,
+}
+
+/// The storing of one service's specification.
+#[derive(Debug)]
+pub struct Step {
+    pub name: Name,
+    pub action: Action,
+    pub spec: ServiceSpec,
+    /// The services that take back one of its routes. They must be ready first, so that no request is lost.
+    pub waits_for: Vec<Name>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Action {
+    /// Scales a created service to 0, because a restored one needs its files. Its tasks must end before the next step.
+    Stop,
+    /// Creates a service again that the deployment has removed.
+    Recreate,
+    /// Returns a service to its former specification.
+    Restore,
+    /// Takes the ports and routes of restored services from a created one.
+    HandBack,
+}
+
+/// Plans how to undo the recorded deployment. `intent` needs only the cluster's present services.
+///
+/// Fails if a change since the deployment stands in the way. The error says how to clear it.
+pub fn plan_rollback(intent: &Intent, record: &DeploymentRecord) -> Result<RollbackPlan, ApiError> {
+    let mut planner = Planner {
+        intent,
+        targets: BTreeMap::new(),
+        plan: RollbackPlan::default(),
+    };
+    for (name, change) in &record.services {
+        planner.restore_service(name, change)?;
+    }
+    for (name, change) in &record.services {
+        if let (None, Some(deployed)) = (&change.before, &change.after) {
+            planner.hand_back(name, deployed)?;
+        }
+    }
+    planner.leave_taken_routes();
+
+    let outcome = planner.outcome();
+    for (name, (_, spec)) in &planner.targets {
+        check_ports_and_addresses(&outcome, name, spec)?;
+    }
+    planner.check_gateways(&outcome)?;
+    for loss in lost_guards(intent, &outcome) {
+        check_later_allow_list(intent, record, &loss)?;
+        planner.plan.warnings.push(format!("this rollback undoes {loss}"));
+    }
+
+    let mut steps = Vec::new();
+    for (name, (action, spec)) in &planner.targets {
+        if needs_storing(intent, name, *action, spec) {
+            steps.push(Step {
+                name: name.clone(),
+                action: *action,
+                spec: spec.clone(),
+                waits_for: match action {
+                    Action::Stop => Vec::new(),
+                    _ => planner.takers_of_routes(name, spec),
+                },
+            });
+        }
+    }
+    planner.plan.steps = order::sort_steps(intent, steps)?;
+    Ok(planner.plan)
+}
+
+struct Planner<'a> {
+    intent: &'a Intent,
+    /// The specification that each affected service has after the rollback.
+    targets: BTreeMap<Name, (Action, ServiceSpec)>,
+    plan: RollbackPlan,
+}
+
+impl Planner<'_> {
+    fn restore_service(&mut self, name: &Name, change: &RecordedChange) -> Result<(), ApiError> {
+        let target = match (&change.before, &change.after, spec_of(self.intent, name)) {
+            (None, None, _) => {
+                let message = format!("the specification of {name} was too large to record");
+                return Err(ApiError::new(Code::Conflict, message, "deploy the former file"));
+            }
+            // The deployment has created it, or the user has removed it since.
+            (None, ..) | (_, Some(_), None) => return Ok(()),
+            (Some(before), ..) if before.job.is_some() => {
+                let note = format!("the job {name} is not restored, since that would run it again");
+                self.plan.notes.push(note);
+                return Ok(());
+            }
+            (Some(before), None, None) => (Action::Recreate, before.clone()),
+            // An interrupted rollback has created it already.
+            (Some(_), None, Some(current)) => (Action::Restore, current.clone()),
+            (Some(before), Some(deployed), Some(current)) => {
+                let restored = restored_spec(self.intent, name, before, deployed, current);
+                if restored.replicas != before.replicas {
+                    let note = format!("{name} was scaled to {} since, which stays", restored.replicas);
+                    self.plan.notes.push(note);
+                }
+                if deployed.replaces(current) && current.replaces(&restored) {
+                    let warning = format!("this rollback also undoes a later update of {name}");
+                    self.plan.warnings.push(warning);
+                }
+                (Action::Restore, restored)
+            }
+        };
+        self.plan.restored.push(name.clone());
+        self.targets.insert(name.clone(), target);
+        Ok(())
+    }
+
+    fn restored_specs(&self) -> impl Iterator<Item = (&Name, &ServiceSpec)> {
+        let names = self.plan.restored.iter();
+        names.filter_map(|name| Some((name, &self.targets.get(name)?.1)))
+    }
+
+    /// Takes from a created service what the restored ones need. A route or port that the user has changed since
+    /// stays, since it may have got a guard.
+    fn hand_back(&mut self, name: &Name, deployed: &ServiceSpec) -> Result<(), ApiError> {
+        let Some(current) = spec_of(self.intent, name) else {
+            return Ok(());
+        };
+        let note = format!("{name} was created by the deployment, and is not removed");
+        self.plan.notes.push(note);
+        if current.job.is_some() {
+            return Ok(());
+        }
+
+        let mut spec = current.clone();
+        for (key, route) in routes_of(deployed) {
+            // If the deployment has failed in the middle of a move, the former holder is unchanged.
+            let others = self.intent.services.iter().filter(|(other, _)| *other != name);
+            let mut claimants = self
+                .restored_specs()
+                .map(|(_, spec)| spec)
+                .chain(others.map(|(_, service)| &service.spec));
+            if routes_of(current).get(&key) == Some(&route)
+                && claimants.any(|other| routes_of(other).contains_key(&key))
+            {
+                https::remove_route(&mut spec, &key);
+            }
+        }
+
+        let mut action = Action::HandBack;
+        for (owner, restored) in self.restored_specs() {
+            let is_owed = |place: PortRange| {
+                publishes(restored, &place) && PortList::of(deployed).places().any(|other| other == place)
+            };
+            spec.publish.retain(|port| !is_owed(PortRange::of(port)));
+            spec.fields.port_ranges.retain(|range| !is_owed(*range));
+
+            if regains_files_of(self.intent, owner, restored, current) {
+                if spec.mode == Mode::Global {
+                    let message = format!("{owner} would write to the files of the global service {name}");
+                    let hint = format!("first remove that service, whose volumes stay: netctl service rm {name}");
+                    return Err(ApiError::new(Code::Conflict, message, hint));
+                }
+                spec.replicas = 0;
+                action = Action::Stop;
+
+                // If somebody scales it up again, its node holds it back, as after a rename without `--prune`.
+                let mut replaced = Relation::Replaces.read(&spec);
+                replaced.insert(owner.clone());
+                Relation::Replaces.write(&mut spec, &replaced);
+            }
+        }
+
+        if routes_of(&spec) != routes_of(current) {
+            https::narrow_labels_to_routes(&mut spec);
+        }
+        self.targets.insert(name.clone(), (action, spec));
+        Ok(())
+    }
+
+    /// Leaves a route with the service that has got or changed it since the deployment.
+    fn leave_taken_routes(&mut self) {
+        let mut keepers = BTreeMap::new();
+        for (name, service) in &self.intent.services {
+            let next = self.targets.get(name).map_or(&service.spec, |(_, spec)| spec);
+            let held = routes_of(&service.spec);
+            let kept = routes_of(next).into_keys().filter(|key| held.contains_key(key));
+            keepers.extend(kept.map(|key| (key, name)));
+        }
+
+        for (name, (_, spec)) in &mut self.targets {
+            let held = spec_of(self.intent, name).map(routes_of).unwrap_or_default();
+            for key in routes_of(spec).keys().filter(|key| !held.contains_key(*key)) {
+                if let Some(keeper) = keepers.get(key) {
+                    https::remove_route(spec, key);
+                    https::narrow_labels_to_routes(spec);
+                    let note = format!("https://{key} stays with {keeper}, which has published it since");
+                    self.plan.notes.push(note);
+                }
+            }
+        }
+    }
+
+    /// Returns the cluster's services after the rollback.
+    fn outcome(&self) -> Intent {
+        let mut outcome = self.intent.clone();
+        for (name, (_, spec)) in &self.targets {
+            outcome = with_service(&outcome, name, spec);
+        }
+        outcome
+    }
+
+    fn check_gateways(&self, outcome: &Intent) -> Result<(), ApiError> {
+        for (user, service) in &outcome.services {
+            if let Some(gateway) = gateway_of(&service.spec)
+                && (self.targets.contains_key(user) || self.targets.contains_key(gateway))
+                && let Err(why) = check_gateway(user, &service.spec, |name| spec_of(outcome, name))
+            {
+                let message =
+                    format!("after the rollback, {gateway} could not be the way out of {user}, because {why}");
+                let hint = format!(
+                    "first give {user} another way out, with --egress or the label {}",
+                    egress::LABEL
+                );
+                return Err(ApiError::new(Code::Conflict, message, hint));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the restored services that get a route which `holder` gives up with `next`.
+    fn takers_of_routes(&self, holder: &Name, next: &ServiceSpec) -> Vec<Name> {
+        let Some(current) = spec_of(self.intent, holder) else {
+            return Vec::new();
+        };
+        let mut released = routes_of(current);
+        released.retain(|key, _| !routes_of(next).contains_key(key));
+
+        let mut takers = Vec::new();
+        for (name, spec) in self.restored_specs() {
+            // A service that needs the holder's files cannot become ready before the holder is changed.
+            if routes_of(spec).keys().any(|key| released.contains_key(key))
+                && !regains_files_of(self.intent, name, spec, current)
+            {
+                takers.push(name.clone());
+            }
+        }
+        takers
+    }
+}
+
+pub(crate) fn spec_of<'a>(intent: &'a Intent, name: &Name) -> Option<&'a ServiceSpec> {
+    intent.services.get(name).map(|service| &service.spec)
+}
+
+/// Whether `spec` publishes a port of `place`. The number 0 stands for one that netd chooses, and is never in the way.
+pub(crate) fn publishes(spec: &ServiceSpec, place: &PortRange) -> bool {
+    place.first != 0 && PortList::of(spec).places().any(|own| own.clashes(place))
+}
+
+fn needs_storing(intent: &Intent, name: &Name, action: Action, spec: &ServiceSpec) -> bool {
+    let Some(service) = intent.services.get(name) else {
+        return true;
+    };
+    // Storing the same specification resumes a paused rollout. A stop is repeated for the sake of its wait.
+    let is_paused = service
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.is_open() && !rollout.is_moving());
+    differs(&service.spec, spec) || action == Action::Stop || (action == Action::Restore && is_paused)
+}
+
+fn written_sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let mounts = spec.run().mounts.iter().filter(|mount| !mount.read_only);
+    let sources = mounts.map(|mount| mount.source.as_str());
+    sources.filter(|source| !source.is_empty() && !model::task_data::is_system_path(source))
+}
+
+/// Whether the service `name` begins with `restored` to write to files that `other` writes to.
+fn regains_files_of(intent: &Intent, name: &Name, restored: &ServiceSpec, other: &ServiceSpec) -> bool {
+    written_sources(other).any(|source| {
+        let is_mounted = written_sources(restored).any(|own| own == source);
+        match spec_of(intent, name) {
+            Some(current) => is_mounted && written_sources(current).all(|own| own != source),
+            // The volumes that `stay-all` keeps are in no specification.
+            None => is_mounted || may_be_kept_for(name, source),
+        }
+    })
+}
+
+/// Fails if another service keeps a port or a fixed address of `spec`.
+fn check_ports_and_addresses(outcome: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+    let ports = PortList::of(spec);
+    for (holder, service) in outcome.services.iter().filter(|(holder, _)| *holder != name) {
+        if let Some(place) = ports.places().find(|place| publishes(&service.spec, place)) {
+            let message = format!("{name} needs the port {place}, which {holder} has too");
+            let hint = format!(
+                "first take it from one of the two, with: netctl service unpublish SERVICE {}",
+                place.first
+            );
+            return Err(ApiError::new(Code::Conflict, message, hint));
+        }
+
+        let held = &service.spec.fields;
+        let mut addresses = spec.fields.fixed_ips.iter().chain(&spec.fields.fixed_vips);
+        if let Some(address) = addresses.find(|ip| held.fixed_ips.contains(*ip) || held.fixed_vips.contains(*ip)) {
+            let message = format!("{name} needs the address {address}, which {holder} has too");
+            return Err(ApiError::new(
+                Code::Conflict,
+                message,
+                "deploy the former file with --prune",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a port or route would go back to its former service, and so escape an allow list that is newer than the
+/// deployment.
+fn check_later_allow_list(intent: &Intent, record: &DeploymentRecord, loss: &LostGuard) -> Result<(), ApiError> {
+    if let Guard::AllowList(list) | Guard::RouteAllowList { list, .. } = &loss.guard
+        && let (Some(holder), Some(successor)) = (loss.service(), &loss.successor)
+        && let Some(change) = record.services.get(holder)
+        && change
+            .before
+            .iter()
+            .chain(&change.after)
+            .all(|spec| spec.traffic.allow_from != *list)
+    {
+        let message =
+            format!("{successor} would take over from {holder} without {loss}, which was set after the deployment");
+        let subnets = Vec::from_iter(list.iter().map(ToString::to_string)).join(",");
+        let hint = match spec_of(intent, successor) {
+            Some(_) => format!("netctl service update {successor} --allow-from {subnets}"),
+            None => format!("deploy the former file, with the label netd.allow-from: {subnets}"),
+        };
+        return Err(ApiError::new(Code::Conflict, message, hint).because(netd_guards::admission::GUARD_LOST));
+    }
+    Ok(())
+}

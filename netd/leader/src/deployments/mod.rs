@@ -1,0 +1,110 @@
+//! Records the last deployment of each stack (docs/design/deployments.md).
+//!
+//! The records are among the managers' secrets, since no other node needs them. `records` decides what to store.
+//! `pulls` prepares the nodes for a deployment.
+
+mod pulls;
+mod records;
+
+use std::collections::BTreeMap;
+
+use cluster::state::Command;
+use model::{ApiError, Name, api::DeploymentRecord};
+use netd_manager::Manager;
+pub use pulls::pull_ahead;
+use records::Edits;
+pub use records::ServiceWrite;
+use tokio::sync::Mutex;
+
+/// Held from reading a record until its edit is applied.
+static EDITING: Mutex<()> = Mutex::const_new(());
+
+/// The edits that take a recorded write back.
+#[derive(Default)]
+pub struct Retraction(Edits);
+
+impl Retraction {
+    /// Restores the record if the log has refused the write. The deployment before it can then still be undone.
+    ///
+    /// After an error that may be retried, the write may yet take effect, so it stays recorded.
+    pub async fn apply_if_refused(self, manager: &Manager, error: &ApiError) {
+        if !error.retryable
+            && let Err(e) = store(manager, self.0).await
+        {
+            tracing::warn!("a refused change stays in the record of its deployment: {e}");
+        }
+    }
+}
+
+/// Records a write before it is proposed. A rollback skips a recorded write that never took effect, but could not know
+/// of an unrecorded one.
+///
+/// `deployment` is the number that the client has given its deployment. Without one, only a removal affects the record.
+pub async fn record(
+    manager: &Manager,
+    deployment: Option<u64>,
+    name: &Name,
+    write: ServiceWrite<'_>,
+) -> Result<Retraction, ApiError> {
+    if deployment.is_some() {
+        require_format(manager)?;
+    } else if !matches!(write, ServiceWrite::Remove) {
+        return Ok(Retraction::default());
+    }
+
+    let _editing = EDITING.lock().await;
+    let (edits, inverse) = manager.store.with(|state| {
+        let stored = state.secrets();
+        let edits = match deployment {
+            Some(id) => records::record_write(stored, &state.intent(), id, name, write),
+            None => records::forget_service(stored, &state.intent(), name),
+        };
+        let inverse = edits
+            .keys()
+            .map(|key| (key.clone(), stored.get(key).cloned()))
+            .collect();
+        (edits, inverse)
+    });
+    store(manager, edits).await?;
+    Ok(Retraction(inverse))
+}
+
+/// Returns the last deployment of `stack`.
+pub fn read(manager: &Manager, stack: &str) -> Result<DeploymentRecord, ApiError> {
+    require_format(manager)?;
+    Ok(manager.store.with(|state| records::read(state.secrets(), stack)))
+}
+
+/// Lets the next deployment of `stack` begin a new record, even if it has the number of the last one.
+pub async fn close(manager: &Manager, stack: &str) -> Result<(), ApiError> {
+    let _editing = EDITING.lock().await;
+    let edits = manager.store.with(|state| records::close(state.secrets(), stack));
+    store(manager, edits).await
+}
+
+/// Deletes the record of `stack`, because a client that names no deployments has deployed it.
+pub async fn forget(manager: &Manager, stack: &str) -> Result<(), ApiError> {
+    let _editing = EDITING.lock().await;
+    let edits = manager
+        .store
+        .with(|state| records::forget_stack(state.secrets(), stack));
+    store(manager, edits).await
+}
+
+/// Returns the pushed image to which the rollback of its stack would return each service.
+pub fn rollback_images(manager: &Manager) -> BTreeMap<Name, String> {
+    manager.store.with(|state| records::rollback_images(state.secrets()))
+}
+
+/// A leader of release 0.5 would leave a record unchanged, and a later rollback would undo the wrong deployment.
+fn require_format(manager: &Manager) -> Result<(), ApiError> {
+    let intent = manager.store.intent().borrow().clone();
+    cluster::upgrade::require(&intent, DeploymentRecord::RELEASE, "the record of a deployment")
+}
+
+async fn store(manager: &Manager, edits: Edits) -> Result<(), ApiError> {
+    if !edits.is_empty() {
+        manager.propose_here(rand::random(), Command::SetSecrets(edits)).await?;
+    }
+    Ok(())
+}

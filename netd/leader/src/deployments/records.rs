@@ -1,0 +1,295 @@
+//! The stored form of the records, and the edits that each write of a service makes to them. There is no I/O here.
+//!
+//! Each service has keys of its own, so that a write costs the same in a stack of any size. The values are JSON:
+//!
+//! | key | value |
+//! |---|---|
+//! | `deployment.open.STACK` | the number of the deployment, until its client closes it |
+//! | `deployment.change.STACK/SERVICE` | a [`RecordedChange`] |
+//! | `deployment.image.SERVICE` | the pushed image from before that change, which all nodes ask for |
+
+use std::collections::BTreeMap;
+
+use cluster::state::{MAX_COMMAND, Secret};
+use model::{
+    Intent, Name, STACK_LABEL, ServiceSpec,
+    api::{DeploymentRecord, RecordedChange},
+    pushed_image,
+};
+use netd_deployments::{differs, restored_spec};
+use serde::{Serialize, de::DeserializeOwned};
+
+type Stored = BTreeMap<String, Secret>;
+/// New values of keys. `None` deletes one.
+pub(super) type Edits = BTreeMap<String, Option<Secret>>;
+
+const IMAGE_PREFIX: &str = "deployment.image.";
+/// Leaves room in the command for the deletion of the earlier record.
+const MAX_CHANGE_BYTES: usize = MAX_COMMAND / 4 * 3;
+
+/// What a request does to a service.
+#[derive(Clone, Copy)]
+pub enum ServiceWrite<'a> {
+    /// Creates or changes it.
+    Store(&'a ServiceSpec),
+    /// Sets its replicas. A deployment sets them to 0 for the time of a `pre_start`.
+    Scale(u32),
+    Remove,
+}
+
+pub(super) fn read(stored: &Stored, stack: &str) -> DeploymentRecord {
+    DeploymentRecord {
+        open_id: stored.get(&open_key(stack)).and_then(decode),
+        services: read_by_service(stored, &change_prefix(stack)),
+    }
+}
+
+pub(super) fn rollback_images(stored: &Stored) -> BTreeMap<Name, String> {
+    read_by_service(stored, IMAGE_PREFIX)
+}
+
+/// Records a write of the deployment `id`. The first one that changes something replaces the earlier record.
+pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Name, write: ServiceWrite<'_>) -> Edits {
+    let mut edits = Edits::new();
+    let current = intent.services.get(name).map(|service| unmarked(&service.spec));
+    let after = match write {
+        ServiceWrite::Store(spec) => Some(unmarked(spec)),
+        ServiceWrite::Scale(replicas) => current.clone().map(|spec| ServiceSpec { replicas, ..spec }),
+        ServiceWrite::Remove => None,
+    };
+    let Some(stack) = after
+        .iter()
+        .chain(&current)
+        .find_map(|spec| spec.labels.get(STACK_LABEL))
+        .cloned()
+    else {
+        return edits;
+    };
+    if matches!((&current, &after), (Some(current), Some(after)) if !differs(current, after)) {
+        return edits;
+    }
+
+    if stored.get(&open_key(&stack)).and_then(decode) != Some(id) {
+        tracing::debug!(stack, id, "a new deployment begins with {name}");
+        edits = begin_record(stored, intent, &stack, id);
+    }
+
+    let key = change_key(&stack, name);
+    let earlier: Option<RecordedChange> = stored.get(&key).filter(|_| !edits.contains_key(&key)).and_then(decode);
+    let before = match (earlier, current) {
+        (None, current) => current,
+        // The user may have scaled or guarded the service between two attempts at the deployment.
+        (
+            Some(RecordedChange {
+                before: Some(before),
+                after: Some(deployed),
+                ..
+            }),
+            Some(current),
+        ) => Some(restored_spec(intent, name, &before, &deployed, &current)),
+        (Some(earlier), _) => earlier.before,
+    };
+
+    delete_change(&mut edits, &stack, name);
+    if let Some(image) = before.as_ref().and_then(pushed_image::of_spec) {
+        edits.insert(image_key(name), encode(&image));
+    }
+    if before.is_some() || after.is_some() {
+        let is_stopped = matches!(write, ServiceWrite::Scale(0));
+        let change = encode(&RecordedChange {
+            before,
+            after,
+            is_stopped,
+        });
+        let fitting = change.filter(|json| json.0.len() <= MAX_CHANGE_BYTES);
+        edits.insert(key, fitting.or_else(|| encode(&RecordedChange::default())));
+    }
+    edits
+}
+
+/// Deletes the earlier record, except for the services that it has left stopped. Nobody wants to return to that stop.
+fn begin_record(stored: &Stored, intent: &Intent, stack: &str, id: u64) -> Edits {
+    let mut edits = Edits::from([(open_key(stack), encode(&id))]);
+    for (name, change) in read(stored, stack).services {
+        let has_no_replicas = intent
+            .services
+            .get(&name)
+            .is_some_and(|service| service.spec.replicas == 0);
+        if !(change.is_stopped && has_no_replicas) {
+            delete_change(&mut edits, stack, &name);
+        }
+    }
+    edits
+}
+
+/// Forgets a service that is removed by hand, and with the stack's last service the whole record.
+pub(super) fn forget_service(stored: &Stored, intent: &Intent, name: &Name) -> Edits {
+    let mut edits = Edits::new();
+    let spec = intent.services.get(name).map(|service| &service.spec);
+    let Some((spec, stack)) = spec.and_then(|spec| Some((spec, spec.labels.get(STACK_LABEL)?))) else {
+        return edits;
+    };
+
+    // Jobs do not count: that of a `pre_start` comes and goes while a renamed stack has no other service.
+    let is_lasting_member = |spec: &ServiceSpec| spec.job.is_none() && spec.labels.get(STACK_LABEL) == Some(stack);
+    let mut others = intent.services.iter().filter(|(other, _)| *other != name);
+    if spec.job.is_none() && !others.any(|(_, service)| is_lasting_member(&service.spec)) {
+        return forget_stack(stored, stack);
+    }
+
+    if stored.contains_key(&change_key(stack, name)) {
+        delete_change(&mut edits, stack, name);
+    }
+    edits
+}
+
+pub(super) fn forget_stack(stored: &Stored, stack: &str) -> Edits {
+    let mut edits = close(stored, stack);
+    for name in read(stored, stack).services.keys() {
+        delete_change(&mut edits, stack, name);
+    }
+    edits
+}
+
+pub(super) fn close(stored: &Stored, stack: &str) -> Edits {
+    let key = open_key(stack);
+    Edits::from_iter(stored.contains_key(&key).then_some((key, None)))
+}
+
+fn delete_change(edits: &mut Edits, stack: &str, name: &Name) {
+    edits.extend([(change_key(stack, name), None), (image_key(name), None)]);
+}
+
+fn open_key(stack: &str) -> String {
+    format!("deployment.open.{stack}")
+}
+
+fn change_prefix(stack: &str) -> String {
+    format!("deployment.change.{stack}/")
+}
+
+fn change_key(stack: &str, name: &Name) -> String {
+    format!("{}{name}", change_prefix(stack))
+}
+
+fn image_key(name: &Name) -> String {
+    format!("{IMAGE_PREFIX}{name}")
+}
+
+/// Reads the values whose keys are `prefix` and the name of a service.
+fn read_by_service<T: DeserializeOwned>(stored: &Stored, prefix: &str) -> BTreeMap<Name, T> {
+    stored
+        .range(prefix.to_owned()..)
+        .map_while(|(key, value)| Some((key.strip_prefix(prefix)?, value)))
+        .filter_map(|(name, value)| Some((name.parse().ok()?, decode(value)?)))
+        .collect()
+}
+
+/// Returns a specification as clients read it.
+fn unmarked(spec: &ServiceSpec) -> ServiceSpec {
+    let mut spec = spec.clone();
+    spec.unmark();
+    spec
+}
+
+fn encode(value: &impl Serialize) -> Option<Secret> {
+    serde_json::to_vec(value).ok().map(Secret)
+}
+
+fn decode<T: DeserializeOwned>(Secret(json): &Secret) -> Option<T> {
+    serde_json::from_slice(json)
+        .inspect_err(|e| tracing::warn!("cannot read a part of a deployment's record: {e}"))
+        .ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use model::intent::Service;
+    use serde_json::json;
+
+    use super::*;
+
+    /// Plays requests of the form `DEPLOYMENT SERVICE IMAGE`, where the deployment `hand` has no number.
+    fn play(requests: &str) -> Stored {
+        let mut stored = Stored::new();
+        let mut intent = Intent::default();
+        for request in requests.split(", ") {
+            let edits = match Vec::from_iter(request.split(' '))[..] {
+                [id, name, image] => write_service(&stored, &mut intent, id.parse().ok(), name.parse().unwrap(), image),
+                _ => close(&stored, "shop"),
+            };
+            for (key, value) in edits {
+                stored.remove(&key);
+                stored.extend(value.map(|value| (key, value)));
+            }
+        }
+        stored
+    }
+
+    fn write_service(stored: &Stored, intent: &mut Intent, id: Option<u64>, name: Name, image: &str) -> Edits {
+        let spec = json!({"replicas": 1, "labels": {STACK_LABEL: "shop"}, "run": {"image": image}});
+        let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+        let write = match image.parse() {
+            Ok(replicas) => ServiceWrite::Scale(replicas),
+            Err(_) if image == "rm" => ServiceWrite::Remove,
+            Err(_) => ServiceWrite::Store(&spec),
+        };
+        let edits = match (id, write) {
+            (Some(id), _) => record_write(stored, intent, id, &name, write),
+            (None, ServiceWrite::Remove) => forget_service(stored, intent, &name),
+            (None, _) => Edits::new(),
+        };
+
+        match write {
+            ServiceWrite::Scale(replicas) => intent.services.get_mut(&name).unwrap().spec.replicas = replicas,
+            ServiceWrite::Remove => {
+                intent.services.remove(&name);
+            }
+            ServiceWrite::Store(_) => {
+                intent.services.insert(
+                    name,
+                    Service {
+                        spec,
+                        ..Service::default()
+                    },
+                );
+            }
+        }
+        edits
+    }
+
+    #[test]
+    fn the_record_has_each_service_as_it_was_before_the_last_deployment_that_changed_something() {
+        for (requests, expected) in [
+            ("2 a v2, 2 b v1", "a v1x1"),
+            ("2 a v2, close, 3 a v2, 3 b v1", "a v1x1"),
+            ("2 a v2, 3 b v2", "b v1x1"),
+            // A repeat continues a failed deployment. After a success, the same file may bring a moved tag.
+            ("2 a v2, 2 a v2, 2 b v2", "a v1x1, b v1x1"),
+            ("2 a v2, close, 2 b v2", "b v1x1"),
+            ("2 a v2, hand a 5, 2 a v3", "a v1x5"),
+            // The stop for a pre_start is never the state to return to.
+            ("2 a 0, 2 a v2", "a v1x1"),
+            ("2 a 0, 3 b v3, 3 a 0, 3 a v3", "a v1x1, b v1x1"),
+            ("2 a 0, hand a 1, 3 b v3", "b v1x1"),
+            ("2 a rm, 2 b rm, 2 c v1", "a v1x1, b v1x1, c new"),
+            ("2 a v2, 2 b v2, hand a rm", "b v1x1"),
+        ] {
+            let record = read(&play(&format!("1 a v1, 1 b v1, close, {requests}")), "shop");
+            let found = record.services.iter().map(|(name, change)| match &change.before {
+                Some(spec) => format!("{name} {}x{}", spec.run().image.as_ref().unwrap(), spec.replicas),
+                None => format!("{name} new"),
+            });
+            assert_eq!(Vec::from_iter(found).join(", "), expected, "{requests}");
+        }
+    }
+
+    #[test]
+    fn a_pushed_image_is_needed_until_the_next_deployment_or_the_end_of_the_stack() {
+        let image = pushed_image::name("shop", &"0a".repeat(32));
+        let pruned = format!("1 a {image}, 1 b v1, 2 a rm");
+        assert_eq!(Vec::from_iter(rollback_images(&play(&pruned)).into_values()), [image]);
+        assert!(rollback_images(&play(&format!("{pruned}, 3 b v2"))).is_empty());
+        assert!(play(&format!("{pruned}, hand b rm")).is_empty());
+    }
+}

@@ -1,0 +1,220 @@
+//! Draws a history from a seed, and shrinks one that fails.
+
+use std::fmt;
+
+use model::NodeId;
+use stack_edits::{Edit, Project, Rng};
+
+pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Client {
+    /// Knows the whole file before its first call.
+    Netctl,
+    /// netd-docker-api learns of the file's services one by one.
+    Docker,
+}
+
+/// The rows of the manual's table of rules. Each includes the earlier ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Settings {
+    Move,
+    Stay,
+    StayAll,
+    Strict,
+}
+
+/// What a deployment removes before it writes its services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Removal {
+    Nothing,
+    Prune,
+    WholeStack,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    CrashProcesses,
+    Reboot,
+    RebootWithEmptyDisk,
+    PowerOff,
+    Drain,
+    DrainAndPruneVolumes,
+    LoseTunnel,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Action {
+    Deploy(Edit, Client, Removal),
+    /// Rolls back one of the services that have a previous specification.
+    RollBack,
+    Fault(Fault, NodeId),
+    ChangeLeader,
+    /// Brings all nodes back, and follows hints until nothing waits.
+    Repair,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Step {
+    pub(crate) action: Action,
+    /// Seconds until the next step. `None` waits until the cluster has settled.
+    pub(crate) pause: Option<u64>,
+    /// Seeds the step's delays and orders, so that they stay the same if other steps are left out.
+    pub(crate) timing: u64,
+}
+
+/// The first deployment of a project, and what happens afterwards.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct History {
+    pub(crate) settings: Settings,
+    pub(crate) confines_workers: bool,
+    pub(crate) project: Project,
+    pub(crate) steps: Vec<Step>,
+    /// A last edit, for the repaired cluster. The history then runs once for each client, with the same outcome.
+    pub(crate) compared_edit: Option<(Edit, Removal)>,
+}
+
+impl History {
+    pub fn generate(seed: u64) -> History {
+        use Settings::{Move, Stay, StayAll, Strict};
+
+        let rng = &mut Rng::new(seed);
+        let mut project = Project::random(rng);
+        let mut history = History {
+            settings: *rng.pick(&[Move, Stay, StayAll, Strict, Strict]),
+            confines_workers: rng.percent(25),
+            project: project.clone(),
+            steps: Vec::new(),
+            compared_edit: None,
+        };
+
+        for _ in 0..2 + rng.below(8) {
+            history.steps.push(Step {
+                action: random_action(rng, &mut project),
+                pause: rng.percent(30).then(|| rng.below(8)),
+                timing: rng.below(u64::MAX),
+            });
+        }
+        if rng.percent(20) {
+            history.compared_edit = Some((
+                Edit::random(rng, &project),
+                *rng.pick(&[Removal::Nothing, Removal::Prune]),
+            ));
+        }
+        history
+    }
+
+    /// Simplifies the history for as long as it still violates `invariant`.
+    pub fn shrink(mut self, invariant: u8) -> History {
+        loop {
+            let mut candidates = self.list_simpler().into_iter();
+            match candidates.find(|simpler| {
+                simpler
+                    .run(false)
+                    .violation
+                    .is_some_and(|found| found.invariant == invariant)
+            }) {
+                Some(simpler) => self = simpler,
+                None => return self,
+            }
+        }
+    }
+
+    fn list_simpler(&self) -> Vec<History> {
+        let mut simpler = vec![
+            History {
+                compared_edit: None,
+                ..self.clone()
+            },
+            History {
+                confines_workers: false,
+                ..self.clone()
+            },
+        ];
+        for position in (0..self.steps.len()).rev() {
+            let mut shorter = self.clone();
+            shorter.steps.remove(position);
+            simpler.push(shorter);
+        }
+        for position in 0..self.steps.len() {
+            let mut slower = self.clone();
+            slower.steps[position].pause = None;
+            simpler.push(slower);
+        }
+
+        let mut database_alone = self.clone();
+        for file in database_alone.project.files.values_mut() {
+            file.services
+                .retain(|_, service| service.role == stack_edits::Role::Database);
+        }
+        simpler.push(database_alone);
+
+        simpler.retain(|history| history != self);
+        simpler
+    }
+}
+
+fn random_action(rng: &mut Rng, project: &mut Project) -> Action {
+    const FAULTS: [Fault; 8] = [
+        Fault::CrashProcesses,
+        Fault::Reboot,
+        Fault::RebootWithEmptyDisk,
+        Fault::PowerOff,
+        Fault::Drain,
+        Fault::DrainAndPruneVolumes,
+        Fault::LoseTunnel,
+        Fault::LoseTunnel,
+    ];
+
+    match rng.below(100) {
+        0..55 => {
+            let edit = Edit::random(rng, project);
+            project.apply(&edit);
+            let removal = match rng.below(10) {
+                0 => Removal::WholeStack,
+                1..6 => Removal::Prune,
+                _ => Removal::Nothing,
+            };
+            Action::Deploy(edit, *rng.pick(&[Client::Netctl, Client::Docker]), removal)
+        }
+        55..80 => Action::Fault(*rng.pick(&FAULTS), *rng.pick(&NODES)),
+        80..83 => Action::RollBack,
+        83..86 => Action::ChangeLeader,
+        _ => Action::Repair,
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.action {
+            Action::Deploy(edit, client, removal) => write!(f, "{edit}; by {client:?}, removal: {removal:?}")?,
+            Action::Fault(fault, node) => write!(f, "host{}: {fault:?}", node.0)?,
+            other => write!(f, "{other:?}")?,
+        }
+        self.pause
+            .map_or(Ok(()), |seconds| write!(f, "; next step after {seconds} s"))
+    }
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let workers = if self.confines_workers {
+            ", confined workers"
+        } else {
+            ""
+        };
+        write!(f, "  {:?}{workers}", self.settings)?;
+        for (name, service) in self.project.files.values().flat_map(|file| &file.services) {
+            let order = if service.start_first { ", start-first" } else { "" };
+            write!(f, "; {name}: {:?}, {:?}{order}", service.source, service.mode)?;
+        }
+
+        for step in &self.steps {
+            write!(f, "\n  {step}")?;
+        }
+        if let Some((edit, removal)) = &self.compared_edit {
+            write!(f, "\n  Repair\n  {edit}; by each client, removal: {removal:?}")?;
+        }
+        Ok(())
+    }
+}

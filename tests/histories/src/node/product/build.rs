@@ -1,0 +1,1 @@
+../../../../../netd/api/src/handlers/assignments/build.rs

@@ -1,0 +1,1 @@
+../../../../../netd/leader/src/volumes/plan.rs

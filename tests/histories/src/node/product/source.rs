@@ -1,0 +1,1 @@
+../../../../../clients/runner/src/data_guard/source.rs

@@ -1,0 +1,1 @@
+../../../../../clients/runner/src/unnamed_volumes.rs

@@ -1,0 +1,400 @@
+//! Judges each start of a database by what is on the disks: invariants 1, 2 and 6.
+//!
+//! Every process writes one row when it starts. The oracle remembers the last row of each replica, and what the user
+//! has done since. It reads neither the log nor anything that netd has recorded about files.
+
+use std::{collections::BTreeMap, fmt, time::Duration};
+
+use model::{EndpointId, Name, NodeId, STACK_LABEL};
+
+use crate::{
+    disk::{Row, is_bind},
+    history::Settings,
+    node::{Node, hostname},
+};
+
+/// Only a node knows the `VOLUME`s of an image, so the leader learns of such a volume this long after its first start.
+const INVENTORY_DELAY: Duration = Duration::from_secs(2);
+
+type Nodes = BTreeMap<NodeId, Node>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Violation {
+    /// Its number in docs/design/data-histories.md.
+    pub invariant: u8,
+    pub description: String,
+}
+
+/// A process, and the directory that it writes to.
+#[derive(Debug, Clone)]
+pub(crate) struct Writer {
+    pub(crate) service: Name,
+    /// Tells its service from an earlier one with the same name.
+    identity: String,
+    stack: String,
+    pub(crate) slot: u32,
+    is_global: bool,
+    /// `None` unless it is a database.
+    pub(crate) dataset: Option<String>,
+    node: NodeId,
+    path: String,
+    /// Empty if the directory ends with the container.
+    pub(crate) source: String,
+    is_volume_of_image: bool,
+    /// Its image's repository, and its variables.
+    program: (String, BTreeMap<String, String>),
+}
+
+impl Writer {
+    pub(crate) fn of(node: &Node, id: &EndpointId) -> Option<Writer> {
+        let task = node.slots.get(id)?.last_started.as_ref()?;
+        let path = task.env["DATA_PATH"].clone();
+        let mount = node.processes.get(id)?.mounts.iter().find(|mount| mount.target == path);
+        if mount.is_some_and(|mount| mount.read_only) {
+            return None;
+        }
+
+        Some(Writer {
+            service: task.service.clone(),
+            identity: task.identity.clone(),
+            stack: task.labels[STACK_LABEL].clone(),
+            slot: task.slot,
+            is_global: task.run.container_labels["global"] == "true",
+            dataset: (task.env["ROLE"] == "database").then(|| task.run.container_labels["dataset"].clone()),
+            node: node.id,
+            path,
+            source: mount.map(|mount| mount.source.clone()).unwrap_or_default(),
+            is_volume_of_image: task.run.mounts.is_empty(),
+            program: (task.run.image.as_ref()?.split(':').next()?.to_owned(), task.env.clone()),
+        })
+    }
+
+    /// Whether one is a pasted copy that differs from the other, as after a rollback. The rules leave that to the user.
+    fn looks_like_worker_of(&self, other: &Writer) -> bool {
+        let has_copy = [self, other]
+            .iter()
+            .any(|writer| writer.service.as_str().contains("_copy"));
+        has_copy
+            && self.stack == other.stack
+            && first_name(&self.service) != first_name(&other.service)
+            && self.program != other.program
+    }
+
+    /// Whether the user expects both to have the same rows. A global service has one replica for each node.
+    fn is_same_replica(&self, earlier: &Writer) -> bool {
+        let is_same_place = if self.is_global {
+            self.node == earlier.node
+        } else {
+            earlier.is_global || self.slot == earlier.slot
+        };
+        self.dataset == earlier.dataset && is_same_place
+    }
+}
+
+impl fmt::Display for Writer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{}.{} ({}:{} on {})",
+            self.service,
+            self.slot,
+            self.source,
+            self.path,
+            hostname(self.node)
+        )
+    }
+}
+
+/// The last row that a replica has acknowledged.
+#[derive(Debug, Clone)]
+struct LastRow {
+    writer: Writer,
+    row: Row,
+    is_released: bool,
+    /// When its service was created.
+    created_at: Duration,
+    /// When its service was removed.
+    removed_at: Option<Duration>,
+    /// When the first row went to this directory.
+    since: Duration,
+    /// Its node has failed or was drained, or its service was scaled. Under `move`, the replica may then go elsewhere.
+    may_have_moved: bool,
+    /// The replica has gone on without this row.
+    is_abandoned: bool,
+}
+
+impl LastRow {
+    fn is_on_disk(&self, nodes: &Nodes) -> bool {
+        nodes[&self.writer.node].disk.has_row(&self.writer.source, self.row)
+    }
+
+    fn is_seen_by(&self, writer: &Writer, nodes: &Nodes) -> bool {
+        nodes[&writer.node].disk.has_row(&writer.source, self.row)
+    }
+}
+
+pub(crate) struct Oracle {
+    settings: Settings,
+    /// The oldest come first.
+    last_rows: Vec<LastRow>,
+    pub(crate) now: Duration,
+    creation_times: BTreeMap<Name, Duration>,
+    pub(crate) rows_written: Row,
+    /// How many databases have found their last row.
+    pub(crate) rows_found: u32,
+    pub(crate) has_seen_faults: bool,
+    pub(crate) drained_nodes: Vec<NodeId>,
+    /// The first one.
+    pub(crate) violation: Option<Violation>,
+}
+
+impl Oracle {
+    pub(crate) fn new(settings: Settings) -> Oracle {
+        Oracle {
+            settings,
+            last_rows: Vec::new(),
+            now: Duration::ZERO,
+            creation_times: BTreeMap::new(),
+            rows_written: 0,
+            rows_found: 0,
+            has_seen_faults: false,
+            drained_nodes: Vec::new(),
+            violation: None,
+        }
+    }
+
+    pub(crate) fn fail(&mut self, invariant: u8, description: String) {
+        self.violation.get_or_insert(Violation { invariant, description });
+    }
+
+    /// Judges a process that has just started, and writes its row. `is_additional`: it belongs to a start-first update.
+    pub(crate) fn run_process(&mut self, nodes: &mut Nodes, node: NodeId, task: &EndpointId, is_additional: bool) {
+        let Some(writer) = Writer::of(&nodes[&node], task) else {
+            return;
+        };
+        self.rows_written += 1;
+
+        if writer.dataset.is_some() {
+            self.check_overlap(&writer, nodes);
+            if !is_additional {
+                let found = self.check_last_row(&writer, nodes);
+                self.acknowledge_row(&writer, found.map_or(self.now, |last| last.since));
+            }
+        }
+        if let Some(node) = nodes.get_mut(&node).filter(|_| !writer.source.is_empty()) {
+            node.disk.open(&writer.source).rows.insert(self.rows_written);
+        }
+    }
+
+    /// Invariant 1, and the parts of it that hold under weaker settings.
+    fn check_overlap(&mut self, writer: &Writer, nodes: &Nodes) {
+        let created_at = self.creation_times[&writer.service];
+        for other in databases_beside(writer, nodes).filter(|other| !writer.looks_like_worker_of(other)) {
+            let holds_from = if other.service == writer.service {
+                Settings::Stay
+            } else if self.rows_of(&other.service).any(|last| {
+                last.removed_at.is_some_and(|at| at <= created_at) && last.writer.identity == other.identity
+            }) {
+                Settings::Move
+            } else if other.stack != writer.stack && self.has_room_elsewhere(writer, &other, nodes) {
+                Settings::StayAll
+            } else {
+                Settings::Strict
+            };
+            if self.settings >= holds_from {
+                self.fail(1, format!("{writer} starts while {other} runs"));
+            }
+        }
+    }
+
+    /// Whether two replicas share a bind although no other node has ever used it.
+    fn has_room_elsewhere(&self, writer: &Writer, other: &Writer, nodes: &Nodes) -> bool {
+        let users = nodes
+            .values()
+            .filter(|node| node.disk.directories.contains_key(&writer.source));
+        !self.has_seen_faults && !writer.is_global && !other.is_global && users.count() == 1
+    }
+
+    /// Invariant 2. Returns the row if the writer has found it.
+    fn check_last_row(&mut self, writer: &Writer, nodes: &Nodes) -> Option<LastRow> {
+        // A service that has not run yet inherits the files that its dataset had when the service was created.
+        let of_replica = self.last_rows.iter().enumerate().filter(|(_, last)| {
+            let is_inherited = last.since.max(last.created_at) <= self.creation_times[&writer.service];
+            !last.is_abandoned
+                && writer.is_same_replica(&last.writer)
+                && (is_inherited || last.writer.service == writer.service)
+        });
+        let (position, last) = of_replica.max_by_key(|(_, last)| {
+            (
+                last.writer.is_global == writer.is_global,
+                last.writer.service == writer.service,
+                last.is_seen_by(writer, nodes),
+            )
+        })?;
+
+        if last.is_seen_by(writer, nodes) {
+            self.rows_found += 1;
+            // Another service that still exists keeps its own claim to the row.
+            let is_superseded = last.writer.service == writer.service || last.removed_at.is_some();
+            return Some(if is_superseded {
+                self.last_rows.remove(position)
+            } else {
+                last.clone()
+            });
+        }
+
+        if self.must_see(writer, last, nodes) {
+            self.fail(2, format!("{writer} starts without the last row of {}", last.writer));
+        } else {
+            self.last_rows[position].is_abandoned = true;
+        }
+        None
+    }
+
+    /// Whether rule 1 or 2 promises this row to `writer` under the cluster's settings.
+    fn must_see(&self, writer: &Writer, last: &LastRow, nodes: &Nodes) -> bool {
+        let earlier = &last.writer;
+        let has_files = nodes[&writer.node].disk.has_files(&writer.source);
+        let is_second_service = first_name(&writer.service) != first_name(&earlier.service);
+        // Deleted files are forgotten with their service, or with its mount where rule 2 does not hold. They are no longer
+        // "gone" once their directory has other files.
+        let is_forgotten =
+            last.removed_at.is_some() || (is_second_service && self.settings < Settings::Strict) || has_files;
+        if last.is_released || (is_forgotten && !last.is_on_disk(nodes)) {
+            return false;
+        }
+
+        let is_renamed = writer.service != earlier.service;
+        if writer.source == earlier.source {
+            let is_undisturbed =
+                !is_renamed && last.removed_at.is_none() && !last.may_have_moved && last.is_on_disk(nodes);
+            return is_undisturbed || self.follows_files(writer);
+        }
+
+        // The second service of a major upgrade is tied to the rows only by its source.
+        if is_second_service {
+            return false;
+        }
+
+        let starts_empty = writer.path == earlier.path && !has_files;
+        let has_lapsed = databases_beside(earlier, nodes).any(|other| other.path == earlier.path);
+        let holds_from = if is_renamed && earlier.is_volume_of_image {
+            Settings::StayAll
+        } else {
+            Settings::Strict
+        };
+        starts_empty && !has_lapsed && self.settings >= holds_from
+    }
+
+    /// Whether `writer` is a database for whose source rule 1 holds.
+    pub(crate) fn follows_files(&self, writer: &Writer) -> bool {
+        let holds_from = if is_bind(&writer.source) {
+            Settings::StayAll
+        } else {
+            Settings::Stay
+        };
+        writer.dataset.is_some() && self.settings >= holds_from
+    }
+
+    fn acknowledge_row(&mut self, writer: &Writer, since: Duration) {
+        // As on Swarm, an image's volume ends with its container, unless `stay-all` keeps it.
+        if writer.source.is_empty() {
+            if self.settings >= Settings::StayAll {
+                self.fail(6, format!("the files of {writer} will be deleted with its container"));
+            }
+            return;
+        }
+
+        self.last_rows.push(LastRow {
+            writer: writer.clone(),
+            row: self.rows_written,
+            is_released: false,
+            created_at: self.creation_times[&writer.service],
+            removed_at: None,
+            since,
+            may_have_moved: self.drained_nodes.contains(&writer.node),
+            is_abandoned: false,
+        });
+    }
+
+    /// Invariant 6. `notes` is what `netctl status` says about files that were left behind.
+    pub(crate) fn check_abandoned_are_named(&mut self, nodes: &Nodes, notes: &[String]) {
+        let running = Vec::from_iter(nodes.values().flat_map(writers_on));
+        let unnamed = self.last_rows.iter().find(|last| {
+            let Writer { source, node, .. } = &last.writer;
+            let is_out_of_sight = last.is_abandoned
+                && !last.is_released
+                && last.is_on_disk(nodes)
+                && running.iter().any(|writer| writer.is_same_replica(&last.writer))
+                && !nodes[node].is_mounted(source);
+            is_out_of_sight
+                && !notes
+                    .iter()
+                    .any(|note| note.contains(&format!(" {source} ")) && note.contains(&hostname(*node)))
+        });
+
+        if let Some(last) = unnamed {
+            self.fail(6, format!("no note names the files of {}: {notes:?}", last.writer));
+        }
+    }
+
+    fn rows_of(&mut self, service: &Name) -> impl Iterator<Item = &mut LastRow> {
+        self.last_rows
+            .iter_mut()
+            .filter(move |last| last.writer.service == *service)
+    }
+
+    pub(crate) fn note_creation(&mut self, service: &Name) {
+        self.creation_times.insert(service.clone(), self.now);
+    }
+
+    /// Notes a change or a fault. No rule protects the volume of an image that the leader cannot know of yet.
+    pub(crate) fn note_disturbance(&mut self) {
+        self.last_rows
+            .retain(|last| !last.writer.is_volume_of_image || last.since + INVENTORY_DELAY <= self.now);
+    }
+
+    pub(crate) fn note_removal(&mut self, service: &Name) {
+        let now = self.now;
+        for last in self.rows_of(service) {
+            last.removed_at.get_or_insert(now);
+        }
+    }
+
+    /// Notes an event after which the replicas of `node` may be placed anew.
+    pub(crate) fn note_displacement(&mut self, node: NodeId) {
+        for last in self.last_rows.iter_mut().filter(|last| last.writer.node == node) {
+            last.may_have_moved = true;
+        }
+    }
+
+    /// Notes that the user has given up the files on `node` that `message` names.
+    pub(crate) fn note_release(&mut self, node: NodeId, message: &str) {
+        for last in self.last_rows.iter_mut().filter(|last| last.writer.node == node) {
+            let Writer {
+                source, service, path, ..
+            } = &last.writer;
+            let is_named = message.split([' ', ';', ',']).any(|word| word == source);
+            if is_named || (last.is_abandoned && message.contains(&format!("release {service} {path} "))) {
+                last.is_released = true;
+            }
+        }
+    }
+}
+
+/// A rename only adds a suffix.
+fn first_name(service: &Name) -> Option<&str> {
+    service.as_str().split('-').next()
+}
+
+pub(crate) fn writers_on(node: &Node) -> impl Iterator<Item = Writer> {
+    node.processes.keys().filter_map(|id| Writer::of(node, id))
+}
+
+/// Returns the databases of other tasks that run on the directory of `writer`.
+fn databases_beside(writer: &Writer, nodes: &Nodes) -> impl Iterator<Item = Writer> {
+    writers_on(&nodes[&writer.node]).filter(|other| {
+        let is_same_task = other.service == writer.service && other.slot == writer.slot;
+        other.dataset.is_some() && !is_same_task && !other.source.is_empty() && other.source == writer.source
+    })
+}

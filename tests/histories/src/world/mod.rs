@@ -1,0 +1,262 @@
+//! A cluster of three simulated nodes, its log and its clock.
+
+mod deploy;
+mod leader;
+pub(crate) mod remedies;
+
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+
+use cluster::{
+    rows::Facts,
+    settings::SettingsChange,
+    state::{Command, CommandRefusal, Envelope, InitCluster, NewNode, State},
+};
+use model::{
+    EndpointId, EndpointRow, EndpointState, Intent, Mac, NodeId, Row, RowBody, RowKey,
+    fields::{ClusterFields, ObjectPatch, Patch},
+    intent::Role,
+};
+use stack_edits::Rng;
+
+use self::leader::LeaderMemory;
+use crate::{
+    history::{History, NODES, Settings},
+    node::{Node, Tick, hostname},
+    oracle::Oracle,
+};
+
+/// After so many ticks without an event, only a timer can cause the next one.
+const REACTION_TICKS: u32 = 3;
+/// The jumps of the clock by which [`World::settle`] then looks for such timers, in seconds.
+const JUMPS: [u64; 4] = [6, 20, 100, 1];
+const MAX_TICKS_TO_SETTLE: u32 = 1000;
+
+pub(crate) struct World {
+    state: State,
+    pub(crate) leader: LeaderMemory,
+    pub(crate) nodes: BTreeMap<NodeId, Node>,
+    pub(crate) oracle: Oracle,
+    pub(crate) now: Duration,
+    /// Decides delays, and the order of simultaneous events.
+    pub(crate) rng: Rng,
+    /// Ticks since the last event.
+    pub(crate) quiet_ticks: u32,
+    /// All events, if they were asked for.
+    pub(crate) trace: Option<Vec<String>>,
+}
+
+impl World {
+    pub(crate) fn new(history: &History) -> World {
+        let mut world = World {
+            state: State::default(),
+            leader: LeaderMemory::default(),
+            nodes: NODES.map(|id| (id, Node::new(id))).into(),
+            oracle: Oracle::new(history.settings),
+            now: Duration::ZERO,
+            rng: Rng::new(0),
+            quiet_ticks: 0,
+            trace: None,
+        };
+        world.form_cluster(history).expect("the cluster is valid");
+        world
+    }
+
+    fn form_cluster(&mut self, history: &History) -> Result<(), CommandRefusal> {
+        self.commit(Command::InitCluster(InitCluster {
+            cluster: "0123456789abcdef0123456789abcdef".into(),
+            node: new_node(NODES[0], Role::Manager),
+            settings: model::ClusterSettings {
+                default_addr_pool6: "fd12:3456:789a::/48".parse().ok(),
+                ..Default::default()
+            },
+            default_network: Default::default(),
+            avoid: Vec::new(),
+            secrets: BTreeMap::new(),
+        }))?;
+        for node in &NODES[1..] {
+            self.commit(Command::AddNode(new_node(*node, Role::Worker)))?;
+        }
+
+        let mut fields = ClusterFields::default();
+        fields.format = Some(model::format::CURRENT);
+        fields.worker_access = history.confines_workers.then_some(model::api::CallerRole::Read);
+        let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
+        self.commit(Command::SetFields { patch, command: None })?;
+
+        let settings: &[_] = match history.settings {
+            Settings::Move => return Ok(()),
+            Settings::Stay => &[("volumes", "stay")],
+            Settings::StayAll => &[("volumes", "stay-all")],
+            Settings::Strict => &[("volumes", "stay-all"), ("protection", "strict")],
+        };
+        let settings = settings.iter().map(|&(key, value)| (key.into(), value.into()));
+        let intent = self.intent();
+        let change = SettingsChange::parse(settings.collect(), &intent.fields.cluster).expect("the settings exist");
+        self.commit(change.command(&intent).expect("the settings are valid"))
+    }
+
+    pub(crate) fn intent(&self) -> Arc<Intent> {
+        self.state.intent()
+    }
+
+    pub(crate) fn node_mut(&mut self, id: NodeId) -> &mut Node {
+        self.nodes.get_mut(&id).expect("no node leaves the cluster")
+    }
+
+    pub(crate) fn commit(&mut self, command: Command) -> Result<(), CommandRefusal> {
+        let index = self.state.applied() + 1;
+        let envelope = Envelope {
+            request: index.into(),
+            time_ms: self.now.as_millis() as u64,
+            command,
+        };
+        let (revision, _) = self.state.apply(index, &envelope)?;
+        if revision == index {
+            match &envelope.command {
+                Command::CreateService { name, .. } => self.note_event(format_args!("  log: create {name}")),
+                Command::ReplaceService { name, .. } => self.note_event(format_args!("  log: update {name}")),
+                command => self.note_event(format_args!("  log: {command:?}")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits a command whose sender can live with a refusal.
+    pub(crate) fn propose(&mut self, command: Command) {
+        let _ = self.commit(command);
+    }
+
+    pub(crate) fn note_event(&mut self, event: fmt::Arguments<'_>) {
+        self.quiet_ticks = 0;
+        if let Some(trace) = &mut self.trace {
+            trace.push(format!("{:>5} s {event}", self.now.as_secs()));
+        }
+    }
+
+    pub(crate) fn pass_seconds(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.tick(1);
+        }
+    }
+
+    /// Lets time pass until nothing happens any more.
+    pub(crate) fn settle(&mut self) {
+        for _ in 0..MAX_TICKS_TO_SETTLE {
+            let seconds = match self.quiet_ticks.checked_sub(REACTION_TICKS) {
+                None => Some(1),
+                Some(jump) => JUMPS.get(jump as usize).copied(),
+            };
+            match seconds {
+                Some(seconds) if self.oracle.violation.is_none() => self.tick(seconds),
+                _ => return,
+            }
+        }
+        self.oracle.fail(4, "the cluster never comes to rest".to_owned());
+    }
+
+    fn tick(&mut self, seconds: u64) {
+        self.now += Duration::from_secs(seconds);
+        self.oracle.now = self.now;
+        self.quiet_ticks += 1;
+
+        let facts = self.gossip_endpoints();
+        for id in NODES {
+            if self.nodes[&id].is_on {
+                self.run_node(id, &facts);
+            }
+        }
+        self.run_leader();
+        if self.quiet_ticks <= REACTION_TICKS {
+            self.run_volume_round();
+        }
+
+        if self.nodes.values().any(Node::is_busy) {
+            self.quiet_ticks = self.quiet_ticks.min(REACTION_TICKS - 1);
+        }
+    }
+
+    fn run_node(&mut self, id: NodeId, facts: &Facts) {
+        let intent = self.intent();
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let mut tick = Tick {
+            now: self.now,
+            intent: &intent,
+            rng: &mut self.rng,
+            started: Vec::new(),
+            reported: Vec::new(),
+        };
+        node.follow_assignments(facts, &mut tick);
+        node.run_tasks(&mut tick);
+
+        let Tick { started, reported, .. } = tick;
+        for (task, status) in reported {
+            self.note_event(format_args!(
+                "  host{}: {task} of generation {}: {:?} {}",
+                id.0, status.generation, status.state, status.message
+            ));
+        }
+        for task in started {
+            let is_additional = task.slot().is_some_and(|(name, slot)| {
+                intent
+                    .services
+                    .get(&name)
+                    .is_some_and(|service| cluster::volumes::is_surge(service, slot))
+            });
+            self.oracle.run_process(&mut self.nodes, id, &task, is_additional);
+        }
+    }
+
+    /// Returns the endpoints of the tasks that have lost their slots. A task that moves waits for the end of its former one.
+    fn gossip_endpoints(&self) -> Facts {
+        let mut facts = Facts::default();
+        for node in self.nodes.values() {
+            for (id, _) in node
+                .slots
+                .iter()
+                .filter(|(_, slot)| slot.has_endpoint && slot.task.assigned().is_none())
+            {
+                let key = RowKey::Endpoint(id.clone());
+                let row = Row {
+                    owner: node.id,
+                    key: key.clone(),
+                    version: 1,
+                    body: RowBody::Endpoint(stopping_endpoint(id)),
+                };
+                facts.rows.or_default(node.id).insert(key, row.into());
+            }
+        }
+        facts
+    }
+}
+
+fn new_node(id: NodeId, role: Role) -> NewNode {
+    NewNode {
+        hostname: hostname(id),
+        role,
+        key: vec![id.0 as u8; 32],
+        rpc: (role == Role::Manager).then(|| "198.18.0.1:2377".to_owned()),
+    }
+}
+
+fn stopping_endpoint(id: &EndpointId) -> EndpointRow {
+    let (service, slot) = id.slot().unzip();
+    EndpointRow {
+        vni: 4096.try_into().expect("a valid VNI"),
+        v4: None,
+        v6: None,
+        mac: Mac([2, 0, 0, 0, 0, 1]),
+        service,
+        slot,
+        state: EndpointState::Draining,
+        listening: Vec::new(),
+        ipv4_only: false,
+        ipv4_ports: Default::default(),
+        awaits_ack: false,
+        probe_key: None,
+        namespace_fault: None,
+        unlisted_ports: Vec::new(),
+        has_bound_target: false,
+        is_beside_gateway: false,
+        extras: Default::default(),
+    }
+}

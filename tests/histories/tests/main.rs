@@ -1,0 +1,71 @@
+//! Runs the histories. `NETD_HISTORIES=5000..9000` chooses other seeds, and `NETD_HISTORIES=17` a single one, whose
+//! failure then lists every event.
+
+mod old_logs;
+
+use std::{ops::Range, panic::catch_unwind};
+
+use histories::{History, Report};
+
+const DEFAULT_SEEDS: Range<u64> = 0..150;
+
+/// Later seeds that fail if one of the rarer protections is taken out. A change of the generator changes their meaning.
+const RARE_SEEDS: &[u64] = &[
+    210, 269, 276, 296, 399, 444, 470, 528, 595, 649, 1710, 2153, 3663, 3733, 4383,
+];
+
+fn parse_seeds(text: &str) -> Option<Range<u64>> {
+    match text.split_once("..") {
+        Some((first, end)) => Some(first.parse().ok()?..end.parse().ok()?),
+        None => text.parse().ok().map(|seed| seed..seed + 1),
+    }
+}
+
+/// Panics with a shrunk history if the seed violates an invariant.
+fn check_seed(seed: u64, with_trace: bool) -> Report {
+    let history = History::generate(seed);
+    let report = catch_unwind(|| history.run(false)).unwrap_or_else(|_| panic!("seed {seed} panics:\n{history}"));
+    let Some(violation) = &report.violation else {
+        return report;
+    };
+
+    let shrunk = history.shrink(violation.invariant);
+    let report = shrunk.run(with_trace);
+    let violation = report.violation.expect("the shrunk history fails too");
+    panic!(
+        "{}\nseed {seed} violates invariant {}: {}\n{shrunk}\nfor its events: NETD_HISTORIES={seed} cargo test -p histories",
+        report.trace.join("\n"),
+        violation.invariant,
+        violation.description
+    );
+}
+
+#[test]
+fn random_histories_keep_the_invariants() {
+    if let Ok(text) = std::env::var("NETD_HISTORIES") {
+        let seeds = parse_seeds(&text)
+            .filter(|seeds| !seeds.is_empty())
+            .expect("NETD_HISTORIES must be SEED or FIRST..END");
+        for seed in seeds.clone() {
+            check_seed(seed, seeds.end - seeds.start == 1);
+        }
+        return;
+    }
+
+    // A simulation in which nothing restarts or waits would keep every invariant.
+    let reports = Vec::from_iter(DEFAULT_SEEDS.map(|seed| check_seed(seed, false)));
+    assert!(reports.iter().filter(|report| report.rows_found > 0).count() > reports.len() / 2);
+    assert!(reports.iter().filter(|report| report.hints_followed > 0).count() > reports.len() / 10);
+}
+
+#[test]
+fn rare_histories_keep_the_invariants() {
+    for seed in RARE_SEEDS {
+        check_seed(*seed, false);
+    }
+}
+
+#[test]
+fn a_seed_always_has_the_same_events() {
+    assert_eq!(History::generate(1).run(true), History::generate(1).run(true));
+}

@@ -1,0 +1,233 @@
+//! Releases of a stack file: changed configs, `--only`, failures at each step, and `stack rollback`.
+
+use std::fs;
+
+use anyhow::{Context, Result, ensure};
+use lab::{Host, Lab, Output};
+use tests::{containers::in_task, docker_api::docker, inspect_service};
+
+use super::cluster;
+
+const FILE: &str = "
+x-base: &base
+  image: IMAGE:1
+  deploy: {update_config: {monitor: 300ms}}
+services:
+  db:
+    <<: *base
+    volumes: ['rows:/data']
+    ports: ['5000:80']
+  web:
+    <<: *base
+    environment: {WEB: one}
+    configs: [page]
+  migrate:
+    image: IMAGE:1
+    entrypoint: [echo, one]
+    deploy: {mode: replicated-job, restart_policy: {condition: none}}
+volumes: {rows: {}}
+configs:
+  page: {file: page.txt}
+";
+const NEW_WEB: Edit = ("WEB: one", "WEB: two");
+const RENAME: Edit = ("  db:", "  store:");
+
+/// A text of [`FILE`], and its replacement.
+type Edit = (&'static str, &'static str);
+
+pub(crate) fn story(lab: &Lab) -> Result<()> {
+    let shop = Shop {
+        lab,
+        host: lab.host("n1")?,
+        image: cluster::form(lab)?,
+    };
+    shop.write_page("first")?;
+    shop.deploy(&[], "")?.ok()?;
+    in_task(shop.host, "shop_db.1", "echo row >/data/rows")?;
+    fails_with(&shop.host.netctl("stack rollback shop")?, "changed no service")?;
+    fails_with(&shop.host.netctl("stack rollback absent")?, "there is no stack")?;
+
+    shop.a_release_is_undone().context("a changed config")?;
+    shop.only_one_service_is_deployed().context("--only")?;
+    shop.a_refusal_stops_nothing().context("checks before --prune")?;
+    shop.the_first_hint_restores().context("a failure after --prune")?;
+    shop.dockers_deployment_is_undone().context("docker stack deploy")?;
+
+    docker(shop.host, "stack rm shop")?.ok()?;
+    fails_with(&shop.host.netctl("stack rollback shop")?, "there is no stack")?;
+    cluster::wait_until_empty(lab)
+}
+
+fn fails_with(output: &Output, words: &str) -> Result<()> {
+    println!("{}", output.all());
+    ensure!(
+        !output.success() && output.stderr.contains(words),
+        "no failure with {words:?}"
+    );
+    Ok(())
+}
+
+struct Shop<'a> {
+    lab: &'a Lab,
+    host: &'a Host,
+    image: String,
+}
+
+impl Shop<'_> {
+    fn write_page(&self, content: &str) -> Result<()> {
+        Ok(fs::write(self.lab.folder().join("page.txt"), content)?)
+    }
+
+    /// Writes the stack file, and returns the arguments with which either client deploys it.
+    fn arguments(&self, edits: &[Edit], flags: &str) -> Result<String> {
+        let text = edits
+            .iter()
+            .fold(FILE.to_owned(), |text, (old, new)| text.replace(old, new));
+        let path = self.lab.folder().join("shop.yml");
+        fs::write(&path, text.replace("IMAGE", &self.image))?;
+        Ok(format!(
+            "stack deploy --with-registry-auth -c {} {flags} shop",
+            path.display()
+        ))
+    }
+
+    fn deploy(&self, edits: &[Edit], flags: &str) -> Result<Output> {
+        self.host.netctl(&self.arguments(edits, flags)?)
+    }
+
+    fn roll_back(&self, flags: &str) -> Result<String> {
+        let said = self.host.netctl(&format!("stack rollback shop {flags}"))?.ok()?.all();
+        println!("{said}");
+        Ok(said)
+    }
+
+    fn check_web(&self, expected: &str) -> Result<()> {
+        let found = in_task(self.host, "shop_web", "echo $RELEASE $WEB $(cat /page)")?;
+        ensure!(found == expected, "web has {found:?}, not {expected:?}");
+        Ok(())
+    }
+
+    fn revisions_of_siblings(&self) -> Result<[u64; 2]> {
+        let [db, job] = ["shop_db", "shop_migrate"].map(|name| inspect_service(self.host, name));
+        Ok([db?.service.changed, job?.service.changed])
+    }
+
+    fn a_release_is_undone(&self) -> Result<()> {
+        let edits = [NEW_WEB, ("echo, one", "echo, two")];
+        self.write_page("second")?;
+        // The repeat changes nothing, and so is not the deployment to undo.
+        for _ in 0..2 {
+            self.deploy(&edits, "")?.ok()?;
+        }
+        self.write_page("first")?;
+        fails_with(&docker(self.host, &self.arguments(&edits, "")?)?, "by shop_page.v2")?;
+
+        self.host
+            .netctl("service update shop_web --replicas 2 --allow-from 192.0.2.0/24")?
+            .ok()?;
+        let siblings = self.revisions_of_siblings()?;
+        ensure!(
+            self.roll_back("--dry-run")?
+                .contains("shop_web would be rolled back: env.WEB, run.configs")
+        );
+        self.check_web("1 two second")?;
+
+        self.roll_back("--detach")?;
+        ensure!(self.roll_back("")?.contains("rolled back already (2/2 healthy)"));
+        ensure!(self.revisions_of_siblings()? == siblings);
+        ensure!(
+            inspect_service(self.host, "shop_web")?
+                .service
+                .spec
+                .traffic
+                .allow_from
+                .len()
+                == 1
+        );
+        self.check_web("1 one first")
+    }
+
+    fn only_one_service_is_deployed(&self) -> Result<()> {
+        fails_with(&self.deploy(&[], "--only web --prune")?, "cannot be used with")?;
+        fails_with(&self.deploy(&[], "--only wev")?, "name one of db, migrate, web")?;
+        fails_with(
+            &self.deploy(&[RENAME, ("5000", "5001")], "--only store")?,
+            "would leave shop_db writing",
+        )?;
+
+        let siblings = self.revisions_of_siblings()?;
+        let shares_rows = ("configs: [page]", "configs: [page]\n    volumes: ['rows:/data']");
+        self.deploy(&[("IMAGE:1", "IMAGE:2"), shares_rows], "--only web")?
+            .ok()?;
+        self.check_web("2 one first")?;
+        self.roll_back("")?;
+        ensure!(self.revisions_of_siblings()? == siblings);
+        self.check_web("1 one first")
+    }
+
+    fn a_refusal_stops_nothing(&self) -> Result<()> {
+        let _listener = self.host.spawn("listener", &["python3", "-m", "http.server", "5999"])?;
+        cluster::wait_for("the host's program", || {
+            self.host.sh("curl -s 127.0.0.1:5999")?.ok().map(drop)
+        })?;
+
+        let before = cluster::generations_and_containers(self.lab)?;
+        for (line, words) in [
+            ("image: IMAGE:absent", ":absent"),
+            ("volumes: ['/run/absent:/data']", "/run/absent"),
+            ("ports: ['5999:80']", "5999"),
+            (
+                "labels: {netd.https: a.test=80, netd.https.password: absent}",
+                "no secret",
+            ),
+        ] {
+            fails_with(
+                &self.deploy(&[RENAME, ("environment: {WEB: one}", line)], "--prune")?,
+                words,
+            )?;
+            ensure!(cluster::generations_and_containers(self.lab)? == before, "{line}");
+        }
+
+        self.push_damaged_image()?;
+        let damaged = ("ports: ['5000:80']", "image: IMAGE:damaged");
+        fails_with(&self.deploy(&[RENAME, damaged], "--prune")?, "unknown blob")?;
+        ensure!(cluster::generations_and_containers(self.lab)? == before);
+        Ok(())
+    }
+
+    /// The registry resolves the tag `damaged`, but has lost the image's layer.
+    fn push_damaged_image(&self) -> Result<()> {
+        let registry = self.lab.client()?;
+        registry.script("touch /run/before", &[])?;
+        let push = "tar c /etc/passwd | docker import -c 'CMD true' - $1; docker push $1; docker rmi $1";
+        self.host.script(push, &[&format!("{}:damaged", self.image)])?;
+        let remove = r"find /run/registry -name data -newer /run/before -exec gzip -t {} \; -delete";
+        registry.script(remove, &[]).map(drop)
+    }
+
+    fn the_first_hint_restores(&self) -> Result<()> {
+        let broken = ("environment: {WEB: one}", "entrypoint: ['false']");
+        for _ in 0..2 {
+            let failure = self.deploy(&[RENAME, broken], "--prune")?;
+            fails_with(&failure, "netctl stack rollback shop")?;
+        }
+        self.check_rename_is_undone()
+    }
+
+    fn dockers_deployment_is_undone(&self) -> Result<()> {
+        for _ in 0..2 {
+            docker(self.host, &self.arguments(&[RENAME, NEW_WEB], "--prune")?)?.ok()?;
+            cluster::wait_for("the new web", || self.check_web("1 two first"))?;
+        }
+        self.check_rename_is_undone()
+    }
+
+    fn check_rename_is_undone(&self) -> Result<()> {
+        self.roll_back("")?;
+        self.check_web("1 one first")?;
+        ensure!(in_task(self.host, "shop_db.1", "cat /data/rows")? == "row");
+        ensure!(inspect_service(self.host, "shop_db")?.service.ports.len() == 1);
+        ensure!(inspect_service(self.host, "shop_store")?.service.spec.replicas == 0);
+        self.host.netctl("service rm shop_store")?.ok().map(drop)
+    }
+}

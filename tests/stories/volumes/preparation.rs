@@ -1,0 +1,94 @@
+//! Fails each step of a move before and after the copy. `moves` interrupts the copy itself.
+
+use anyhow::{Context, Result, ensure};
+use lab::{Host, Lab, Output};
+use tests::{containers::form_docker_cluster, managers::SETTLED};
+
+use super::scene::{create, prints_on, says};
+
+const READ: &str = "cat /mnt/rows";
+
+pub(super) fn story(lab: &Lab) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    let n2 = lab.host("n2")?;
+    form_docker_cluster(lab, false)?;
+    n1.netctl("cluster update volumes=stay-all protection=strict")?.ok()?;
+
+    let registry = lab.client()?.start_registry()?;
+    let image = format!("{registry}/db:1");
+    n1.docker_login(&registry)?;
+    n1.import_image(&image, &[], &["ENV STORE=db"])?;
+    create_on_n1(n1, "db", &format!("--image {image} --with-registry-auth"))?;
+
+    let before = tests::tasks_of(n1, "db")?[0].pid;
+    for line in ["volume move db n2", "node drain n1 --move-volumes"] {
+        fails_with(n1, line, "db could not run on n2")?;
+    }
+    n1.netctl("node activate n1")?.ok()?;
+    a_stalled_pull_is_cancelled_or_fails(lab.client()?, n1).context("a silent registry")?;
+    ensure!(tests::tasks_of(n1, "db")?[0].pid == before, "the task was stopped");
+
+    n1.docker(&format!("push {image}"))?.ok()?;
+    begin_stalled_move(lab.client()?, n1)?;
+    lab.client()?.sh("nft delete table stall")?.ok()?;
+    prints_on(n1, "db", "n2", READ, "row").context("a slow pull")?;
+
+    the_first_hint_undoes_a_move(n1, n2).context("a task that fails on the target")
+}
+
+fn create_on_n1(n1: &Host, name: &str, flags: &str) -> Result<()> {
+    n1.netctl("node pause n2")?.ok()?;
+    create(n1, name, flags)?;
+    prints_on(n1, name, "n1", "echo row | tee /mnt/rows", "row")?;
+    n1.netctl("node activate n2")?.ok().map(drop)
+}
+
+fn fails_with(n1: &Host, line: &str, words: &str) -> Result<Output> {
+    let arguments = Vec::from_iter(["netctl"].into_iter().chain(line.split(' ')));
+    let output = n1.spawn("netctl", &arguments)?.wait(SETTLED * 4)?;
+    println!("$ netctl {line}\n{}", output.all());
+    ensure!(!output.success() && output.all().contains(words), "{line}: {output:?}");
+    Ok(output)
+}
+
+/// Makes the registry silent, and begins a move that waits for it.
+fn begin_stalled_move(registry: &Host, n1: &Host) -> Result<()> {
+    let stall =
+        "echo 'table stall { chain input { type filter hook input priority 0; tcp dport 5000 drop; }; }' | nft -f -";
+    registry.script(stall, &[])?;
+    let begun = n1.netctl("volume move db n2 --detach -o json")?.ok()?;
+    ensure!(begun.stdout.contains("fetching images"), "{begun:?}");
+    Ok(())
+}
+
+fn a_stalled_pull_is_cancelled_or_fails(registry: &Host, n1: &Host) -> Result<()> {
+    begin_stalled_move(registry, n1)?;
+    says(n1, "volume move db --cancel", "db stays on n1")?;
+
+    begin_stalled_move(registry, n1)?;
+    registry.sh("nft delete table stall")?.ok()?;
+    says(n1, "status", "the volume db has not moved")
+}
+
+/// The service has a pushed image, which the target has pruned. Its health check needs a file that only n1 has.
+fn the_first_hint_undoes_a_move(n1: &Host, n2: &Host) -> Result<()> {
+    n1.import_image("picky:1", &[], &["ENV STORE=picky"])?;
+    n1.script(
+        "mkdir /run/site; echo '#!/bin/sh' >/run/site/check; chmod +x /run/site/check",
+        &[],
+    )?;
+    n2.script("mkdir /run/site", &[])?;
+    let flags = "--image picky:1 --push --mount type=bind,source=/run/site,target=/site,readonly \
+                 --health-cmd /site/check --health-interval 1s";
+    create_on_n1(n1, "picky", flags)?;
+    n2.docker("system prune -af")?.ok()?;
+
+    let failed = fails_with(n1, "node drain n1 --move-volumes --timeout 10s", "picky is not ready")?.all();
+    ensure!(!failed.contains("volume rm"), "{failed}");
+    let first_hint = failed
+        .lines()
+        .find(|line| line.starts_with("hint:") || line.starts_with("try:"));
+    let (_, commands) = first_hint.and_then(|hint| hint.rsplit_once(": ")).context("no hint")?;
+    n1.script(commands, &[])?;
+    prints_on(n1, "picky", "n1", READ, "row")
+}

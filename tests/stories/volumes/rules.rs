@@ -1,0 +1,74 @@
+//! Steps of the story `placement` that show the rules "stay" and "no empty start". The cluster has `volumes=stay`.
+
+use anyhow::{Result, ensure};
+use lab::{Host, Lab};
+use tests::containers::in_task;
+
+use super::scene::{create, folder, prints_on, runs_on, says, status_passes};
+
+pub(super) fn steps(lab: &Lab) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    let n2 = lab.host("n2")?;
+    n1.netctl("service rm moves")?.ok()?;
+    global_writer_stops_first(n1)?;
+    gone_files_are_awaited(n1, n2)?;
+    renamed_volume_holds_the_update(n1, n2)?;
+    demotion_leaves_the_replica(n1)
+}
+
+fn global_writer_stops_first(n1: &Host) -> Result<()> {
+    // A second writer would not get the lock, and fail the update.
+    n1.netctl(
+        "service create each --network app --mode global --constraint node.hostname==n3 --update-order start-first \
+         --update-monitor 300ms --mount type=volume,source=each,target=/mnt -- flock -nF /mnt/lock sleep 86400",
+    )?
+    .ok()?;
+    n1.netctl("service update each --env-add A=1")?.ok().map(drop)
+}
+
+fn gone_files_are_awaited(n1: &Host, n2: &Host) -> Result<()> {
+    create(n1, "db", "--constraint node.hostname==n2 --update-monitor 100ms")?;
+    runs_on(n1, "db", "n2")?;
+    n2.power_cut()?;
+    std::fs::remove_dir_all(folder(n2, "db"))?;
+    n2.power_on()?;
+    says(n1, "status", "the files in db on n2 are gone")?;
+
+    n2.script(
+        "mkdir $1.new; echo backup >$1.new/rows; mv $1.new $1",
+        &[&folder(n2, "db")],
+    )?;
+    prints_on(n1, "db", "n2", "cat /mnt/rows", "backup")
+}
+
+fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
+    let mount = "service update db --detach --mount-rm /mnt --mount-add type=volume,target=/mnt,source";
+    n1.netctl(&format!("{mount}=second"))?.ok()?;
+    prints_on(n1, "db", "n2", "ls /mnt", "")?;
+    says(n1, "status", "had at /mnt are left behind in db on n2")?;
+    status_passes(n1)?;
+
+    in_task(n1, "db.1", "echo row >/mnt/rows")?;
+    n1.netctl("cluster update volumes=stay-all protection=strict")?.ok()?;
+    n1.netctl(&format!("{mount}=third"))?.ok()?;
+    says(n1, "service ps db", "would start without the files in second on n2")?;
+    ensure!(in_task(n1, "db.1", "cat /mnt/rows")? == "row");
+
+    says(n1, "volume release db /mnt --node n2", "second on n2")?;
+    prints_on(n1, "db", "n2", "ls /mnt", "")?;
+    ensure!(std::fs::exists(folder(n2, "second/rows"))?);
+    Ok(())
+}
+
+fn demotion_leaves_the_replica(n1: &Host) -> Result<()> {
+    n1.netctl("node promote n2")?.ok()?;
+    n1.netctl("node pause n1")?.ok()?;
+    create(n1, "board", "--volumes move --constraint node.role==manager")?;
+    runs_on(n1, "board", "n2")?;
+    in_task(n1, "board.1", "echo row >/mnt/rows")?;
+
+    n1.netctl("node activate n1")?.ok()?;
+    n1.netctl("node demote n2")?.ok()?;
+    status_passes(n1)?;
+    prints_on(n1, "board", "n2", "cat /mnt/rows", "row")
+}
