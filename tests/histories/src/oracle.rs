@@ -178,6 +178,8 @@ impl Oracle {
             self.check_overlap(&writer, nodes);
             if !is_additional {
                 let found = self.check_last_row(&writer, nodes);
+                // A release lasts for the successors that exist by then, even if the files get another row.
+                let found = found.filter(|last| !last.is_released);
                 self.acknowledge_row(&writer, found.map_or(self.now, |last| last.since));
             }
         }
