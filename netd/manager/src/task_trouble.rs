@@ -24,6 +24,9 @@ pub struct TaskTrouble {
     pub failing_reason: Option<FailingReason>,
     /// The number of further failing tasks.
     pub more: u32,
+    /// Whether a task, or its update, waits for files.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_data: bool,
 }
 
 impl TaskTrouble {
@@ -45,8 +48,8 @@ fn is_held_up(status: &TaskStatus) -> bool {
         return false;
     }
     let shows_trouble = match status.health {
-        // The message of a healthy task only tells of a failed probe.
-        Some(true) => false,
+        // The message of a healthy task only tells of a failed probe, unless its update waits for files.
+        Some(true) => status.has_reason(TaskReason::AwaitsData),
         Some(false) => true,
         None => !status.message.is_empty(),
     };
@@ -84,6 +87,7 @@ pub(crate) fn task_trouble(intent: &Intent, reported: &ReportedTasks) -> BTreeMa
 
             let id = EndpointId::task(&name, slot);
             let summary = summaries.entry(name).or_default();
+            summary.awaits_data |= status.has_reason(TaskReason::AwaitsData);
             if status.state == TaskState::Complete {
                 summary.complete += 1;
             } else if summary.failing.is_some() {
@@ -126,6 +130,11 @@ mod tests {
         use TaskState::{Complete, Failed, Running, Shutdown};
         let missing = status(Failed, "srv: no such file, next try in 2 s", None);
         let well = status(Running, "check failed 1 of 3 times: refused", Some(true));
+        let held = TaskStatus {
+            reason: Some(TaskReason::AwaitsData),
+            ..status(Running, "waits", Some(true))
+        };
+        assert_eq!(sum(&[held]), Some((0, "web.1 on : waits".into())));
         let drains = status(Running, "draining", None);
         assert_eq!(sum(&[well.clone(), drains, status(Shutdown, "gone", None)]), None);
         let first = "web.2 on : srv: no such file, next try in 2 s".to_owned();

@@ -420,7 +420,14 @@ fn may_follow(before: &TaskStatus, next: &TaskStatus) -> bool {
         return false;
     }
     // A replacement has the same id. So after a final state, `next` is of a new task whose start was missed.
-    before.state.is_end() || is_valid_transition(before, next)
+    if before.state.is_end() {
+        return true;
+    }
+
+    // A runner counts restarts from 0 again after a reboot, so its new task may look like the one that ran before.
+    // Its own netd has checked the transition. A status that netd makes up for a silent runner has no time.
+    let is_new_task = next.at != 0 && next.at != before.at;
+    is_new_task || is_valid_transition(before, next)
 }
 
 fn lock(state: &Mutex<DispatcherState>) -> MutexGuard<'_, DispatcherState> {

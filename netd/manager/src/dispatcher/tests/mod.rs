@@ -560,3 +560,16 @@ async fn a_silent_stream_ends_after_four_heartbeats_as_they_are_by_then() {
         "{took:?}"
     );
 }
+
+#[test]
+fn a_task_that_waits_after_a_reboot_is_not_taken_for_running() {
+    let status = |state, generation, at| TaskStatus {
+        generation,
+        at,
+        ..TaskStatus::of(state)
+    };
+    let running = status(TaskState::Running, 7, 100);
+
+    assert!(super::may_follow(&running, &status(TaskState::Preparing, 7, 160)));
+    assert!(!super::may_follow(&running, &status(TaskState::Accepted, 0, 0)));
+}
