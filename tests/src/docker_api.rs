@@ -58,6 +58,29 @@ pub fn docker_with(host: &Host, client: Engine, args: &[&str]) -> Result<Output>
     host.run(&command.split(' ').chain(args.iter().copied()).collect::<Vec<_>>())
 }
 
+/// One of the two commands that deploy stacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tool {
+    Netctl,
+    Docker,
+}
+
+impl Tool {
+    pub fn run(self, manager: &Host, line: &str) -> Result<Output> {
+        match self {
+            Tool::Netctl => manager.netctl(line),
+            Tool::Docker => docker(manager, line),
+        }
+    }
+
+    /// Deploys `file` with the nodes' own images, and does not wait for its tasks. A refusal is in the output.
+    pub fn deploy(self, manager: &Host, stack: &str, file: &impl ToString, flags: &str) -> Result<Output> {
+        std::fs::write(manager.path_from_outside("/run/stack.yml"), file.to_string())?;
+        let line = format!("stack deploy -c /run/stack.yml --detach=true --resolve-image never {flags} {stack}");
+        self.run(manager, &line)
+    }
+}
+
 pub fn connect(host: &Host) -> Result<UnixStream> {
     let socket = UnixStream::connect(host.path_from_outside(SOCKET))?;
     socket.set_read_timeout(Some(Duration::from_secs(90)))?;

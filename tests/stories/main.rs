@@ -33,6 +33,7 @@ mod docker_api_tasks;
 mod docker_behaviours;
 mod docker_cni;
 mod docker_compose;
+mod docker_data_rules;
 mod docker_deployments;
 mod docker_devices;
 mod docker_egress;

@@ -268,7 +268,7 @@ pub const HOST: &[Package] = &[
 pub const LAB: &[Package] = &[IPROUTE2, UTIL_LINUX];
 /// Packages that dockerd needs in a lab.
 pub const DOCKER: &[Package] = &[IPTABLES];
-/// For the stories `docker_renames` and `docker_compose`.
+/// For the stories `docker_data_rules`, `docker_renames` and `docker_compose`.
 pub const POSTGRESQL: Package = Package {
     name: "postgresql",
     program: "/usr/bin/pg_createcluster",
@@ -279,7 +279,7 @@ pub const POSTGRESQL: Package = Package {
 pub const REDIS: Package = Package {
     name: "redis-tools",
     program: "redis-check-rdb",
-    purpose: "a real server for a pool of connections",
+    purpose: "a real store, for its rows and for a pool of connections",
 };
 /// Extra packages for `bench https`.
 pub const HTTPS: &[Package] = &[

@@ -84,8 +84,8 @@ impl Suite {
         self.is_story && self.name.starts_with("docker_")
     }
 
-    pub(crate) fn needs_postgresql(&self) -> bool {
-        self.is_story && ["docker_renames", "forward"].contains(&self.name.as_str())
+    pub(crate) fn needs_databases(&self) -> bool {
+        self.is_story && ["docker_data_rules", "docker_renames", "forward"].contains(&self.name.as_str())
     }
 
     pub(crate) fn needs_registries(&self) -> bool {

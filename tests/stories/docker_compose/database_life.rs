@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, eventually};
 use tests::containers::crash;
-use tests::postgres::{self, Client};
+use tests::stores::{Client, Store};
 use tests::tasks_of;
 
 use super::scene::{Scene, is_refused_at_once};
@@ -38,12 +38,12 @@ fn story(lab: &Lab) -> Result<()> {
     let (n1, n3) = (scene.manager, lab.host("n3")?);
     n3.netctl("cluster leave")?.ok()?;
     let image = scene.image.replace("idle", "postgres");
-    postgres::import_image(n1, &scene.image, &image)?;
+    Store::Postgres.import_image(n1, &scene.image, &image, &[])?;
     n1.docker(&format!("push {image}"))?.ok()?;
     scene.write("compose.yaml", &PROJECT.replace("IMAGE", &image))?;
     scene.shell("docker compose up -d")?.ok()?;
-    let addresses: Vec<String> = lab.nodes().iter().map(|node| node.v4().to_string()).collect();
-    let client = Client::start(lab.client()?, &[format!("host={}", addresses.join(","))])?;
+    let addresses: Vec<String> = lab.nodes().iter().map(|node| node.at(5432)).collect();
+    let client = Client::start(lab.client()?, Store::Postgres, &addresses)?;
     client.check("compose up")?;
 
     is_refused_at_once(&scene.deploy("")?, "docker compose")?;

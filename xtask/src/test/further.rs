@@ -46,7 +46,12 @@ pub(super) fn run(args: &Args, report: &Report) -> anyhow::Result<()> {
 }
 
 fn install() -> anyhow::Result<()> {
-    let for_stories = [packages::STORIES, packages::REGISTRIES, &[packages::POSTGRESQL]].concat();
+    let for_stories = [
+        packages::STORIES,
+        packages::REGISTRIES,
+        &[packages::POSTGRESQL, packages::REDIS],
+    ]
+    .concat();
     packages::ensure(&[&for_stories, packages::MODEL].concat())?;
     if HAS_GUESTS {
         packages::ensure(packages::KERNEL61)?;

@@ -189,7 +189,14 @@ fn long_run(args: &Args, report: &Report) -> anyhow::Result<()> {
 
 fn other_stories_and_guests(all: &[Suite], args: &Args, report: &Report) -> anyhow::Result<()> {
     let install = || {
-        packages::ensure(&[packages::STORIES, packages::REGISTRIES, &[packages::POSTGRESQL]].concat())?;
+        packages::ensure(
+            &[
+                packages::STORIES,
+                packages::REGISTRIES,
+                &[packages::POSTGRESQL, packages::REDIS],
+            ]
+            .concat(),
+        )?;
         if HAS_GUESTS {
             packages::ensure(&[packages::IPVS, packages::KERNEL61].concat())?;
             test_kernels::unpack_kernel61()?;
@@ -245,8 +252,8 @@ fn selected_run(args: &Args, report: &Report) -> anyhow::Result<()> {
         if chosen.iter().any(Suite::needs_docker) {
             engines::ensure(&Engine::ALL)?;
         }
-        if chosen.iter().any(Suite::needs_postgresql) {
-            packages::ensure(&[packages::POSTGRESQL])?;
+        if chosen.iter().any(Suite::needs_databases) {
+            packages::ensure(&[packages::POSTGRESQL, packages::REDIS])?;
         }
         if chosen.iter().any(Suite::needs_registries) {
             packages::ensure(packages::REGISTRIES)?;
