@@ -7,6 +7,7 @@ use model::{
     data_rules::DataRules,
     intent::Service,
     replica_files::{Expectation, ExpectedFiles, FilesState},
+    spec::Mode,
 };
 
 use super::{Entry, TaskMount, is_recorded, is_surge, program_name, stack_entries, stack_of, stays_with, task_mounts};
@@ -42,6 +43,7 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
     // The first files that fail make the task's message. It should name those of its own service, or else of its own
     // program: two stores that are renamed together may both have had `/data`.
     let mut entries = task.stack.clone();
+    entries.retain(|entry| task.must_find(entry) || task.no_empty_start(entry).is_some());
     entries.sort_by_key(|entry| {
         let is_of_same_program = entry.files.kept_for.as_deref() == Some(program_name(spec));
         (entry.replica.service != *name, !is_of_same_program)
@@ -91,7 +93,7 @@ impl Task<'_> {
         }
 
         let kind = if entry.is_of_predecessor(self.name, self.spec) {
-            if self.has_own_files_at(&files.target) {
+            if self.has_own_files_at(&files.target) || self.goes_to_another_global_task(entry) {
                 return None;
             }
             Expectation::Inherited
@@ -112,6 +114,16 @@ impl Task<'_> {
             }
             DataRules::Move | DataRules::Stay => false,
         }
+    }
+
+    /// Whether the service is global, and its task on the node of these files mounts them once the update reaches it.
+    /// If this task waited for that, the update would never get there.
+    fn goes_to_another_global_task(&self, entry: &Entry<'_>) -> bool {
+        let files = entry.files;
+        self.spec.mode == Mode::Global
+            && files.node != self.node
+            && self.intent.slots(self.name, files.node).is_some()
+            && self.mounts.iter().any(|mount| mount.leads_to(files))
     }
 
     fn is_own(&self, entry: &Entry<'_>) -> bool {
