@@ -148,8 +148,12 @@ impl Ledger {
 
     /// The user has given up the files of `service` on `node`.
     pub(super) fn record_release(&mut self, service: &str, node: &str) {
+        // A service inherits the files of its dataset, also those that a predecessor was the last to write.
+        let latest = self.replicas.iter().rfind(|replica| replica.service == service);
+        let dataset = latest.map(|replica| replica.dataset);
+
         for replica in self.replicas.iter_mut().filter(|replica| replica.node == node) {
-            replica.is_released |= replica.service == service;
+            replica.is_released |= replica.service == service || Some(replica.dataset) == dataset;
         }
     }
 }
