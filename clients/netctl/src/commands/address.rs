@@ -143,7 +143,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             cx.out.print_object(&address.to_string(), &view)
         }
         Verb::Rm { addresses, wait } => {
-            batch::remove_each(&addresses, async |address| remove(cx, *address, &wait).await).await
+            batch::remove_until_refused(&addresses, async |address| remove(cx, *address, &wait).await).await
         }
         Verb::Handover => hand_over(cx).await,
     }

@@ -21,6 +21,7 @@ pub(super) async fn remove_each<T: Display>(
     let mut pending = Vec::from_iter(names);
     while !pending.is_empty() {
         let mut in_use = Vec::new();
+        // Whether a removal has succeeded after a conflict, so that another round can get further.
         let mut may_be_freed = false;
         for (index, name) in pending.iter().copied().enumerate() {
             match remove(name).await {
@@ -42,6 +43,21 @@ pub(super) async fn remove_each<T: Display>(
         pending = in_use.into_iter().map(|(name, _)| name).collect();
     }
     join_errors(errors)
+}
+
+/// Calls `remove` for each name, and stops at the first error.
+///
+/// For the verbs that were released with this behaviour: a script may rely on a refusal to spare the later names.
+pub(super) async fn remove_until_refused<T: Display>(
+    names: &[T],
+    mut remove: impl AsyncFnMut(&T) -> CommandResult,
+) -> CommandResult {
+    for (index, name) in names.iter().enumerate() {
+        if let Err(error) = remove(name).await {
+            return Err(with_names(error, "not tried", &names[index + 1..]));
+        }
+    }
+    Ok(())
 }
 
 /// Deletes a service, network, secret or config, and fails if it does not exist.

@@ -97,7 +97,7 @@ pub(crate) async fn run(cx: &Context, kind: FileKind, verb: Verb) -> CommandResu
             cx.out.print_object(&view.name, &view)
         }
         Verb::Rm { names } => {
-            batch::remove_each(&names, async |name| {
+            batch::remove_until_refused(&names, async |name| {
                 let changed: ChangeAnswer = batch::delete_existing(cx, &kind.to_string(), name).await?;
                 cx.out.print_result(&changed.message, &name.to_string(), &changed)
             })

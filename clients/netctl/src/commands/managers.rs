@@ -211,7 +211,7 @@ pub(crate) async fn remove(cx: &Context, args: Remove) -> CommandResult {
 
     let mut removed = Vec::new();
     let mut answers: Vec<ChangeAnswer> = Vec::new();
-    let requests = batch::remove_each(&args.nodes, async |node| {
+    let requests = batch::remove_until_refused(&args.nodes, async |node| {
         progress.set_status(&format!("removing {node}"));
         let path = format!("/v1/nodes/{}?force={}", node_path_segment(node)?, args.force);
         answers.push(cx.client.delete(&path).await?);

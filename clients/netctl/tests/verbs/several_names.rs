@@ -20,9 +20,6 @@ fn rm_goes_on_after_an_unknown_name_and_returns_to_one_that_was_in_use() {
     for (verb, request) in [
         ("service rm -d", "DELETE /v1/services/NAME"),
         ("network rm -d", "DELETE /v1/networks/NAME"),
-        ("secret rm", "DELETE /v1/secrets/NAME"),
-        ("config rm", "DELETE /v1/configs/NAME"),
-        ("node rm -d", "DELETE /v1/nodes/NAME?force=false"),
         ("volume rm --node beta", "POST /v1/volumes/NAME/remove"),
     ] {
         let netd = upgraded_netd();
@@ -40,6 +37,27 @@ fn rm_goes_on_after_an_unknown_name_and_returns_to_one_that_was_in_use() {
         );
         assert!(outcome.err.contains("nope"), "{}", outcome.err);
         assert_eq!(outcome.err.matches("in use").count(), 1, "{}", outcome.err);
+    }
+}
+
+#[test]
+fn rm_of_nodes_and_files_stops_at_a_refusal_and_names_what_it_has_removed() {
+    for (verb, request) in [
+        ("secret rm", "DELETE /v1/secrets/NAME"),
+        ("config rm", "DELETE /v1/configs/NAME"),
+        ("node rm -d", "DELETE /v1/nodes/NAME?force=false"),
+    ] {
+        let netd = Netd::new();
+        netd.on(&request.replace("NAME", "first"), &[accepted()]);
+        netd.on(
+            &request.replace("NAME", "used"),
+            &[(409, error("conflict", "it is in use", ""))],
+        );
+
+        let ran = netd.run(&format!("{verb} -q first used last"));
+        assert_eq!((ran.code, ran.out.as_str()), (1, "first\n"), "{verb}: {}", ran.err);
+        assert!(ran.err.contains("not tried: last"), "{verb}: {}", ran.err);
+        assert_eq!(netd.count(&request.replace("NAME", "last")), 0, "{verb}");
     }
 }
 
