@@ -1,17 +1,13 @@
 //! Keeps translated addresses on different nodes.
 //!
 //! A provider translates one public address to a host's own address. AWS drops the first when it gets a second, and
-//! the job succeeds all the same. So two translated addresses of one family are *rivals* for a node.
+//! the job succeeds all the same. So two translated public IPv4 addresses are *rivals* for a node.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
-use ipnet::{IpNet, Ipv4Net};
 use model::{NodeId, fields::ClusterFields, floating::MoveProgress};
 
 use super::restarted;
-
-/// TEST-NET-1 of RFC 5737, which no provider translates. Such an address only names a job that changes a DNS record.
-const MERE_NAMES: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(192, 0, 2, 0), 24));
 
 /// The addresses that must not share a node with a given one, and their progress.
 #[derive(Debug)]
@@ -26,7 +22,7 @@ impl<'a> Rivals<'a> {
         let mut others = Vec::new();
         if needs_own_node(cluster, address) {
             for (other, progress) in &cluster.address_moves {
-                if *other != address && other.is_ipv4() == address.is_ipv4() && needs_own_node(cluster, *other) {
+                if *other != address && needs_own_node(cluster, *other) {
                     others.push((*other, progress));
                 }
             }
@@ -59,7 +55,22 @@ impl<'a> Rivals<'a> {
 
 fn needs_own_node(cluster: &ClusterFields, address: IpAddr) -> bool {
     let mover = cluster.address_movers.get(&address);
-    mover.is_some_and(|mover| mover.translated) && !MERE_NAMES.contains(&address)
+    mover.is_some_and(|mover| mover.translated) && is_public_ipv4(address)
+}
+
+/// Whether `address` could be an Elastic IP. Any other may be a mere name for a job that changes a DNS record.
+fn is_public_ipv4(address: IpAddr) -> bool {
+    let IpAddr::V4(address) = address else {
+        return false;
+    };
+
+    // The ranges for carriers' NAT (RFC 6598), for the manual's mere names, and for future use. The other ranges for
+    // documentation and tests count as public, since they stand for public addresses in examples and labs.
+    let is_reserved = matches!(
+        address.octets(),
+        [100, 64..=127, _, _] | [192, 0, 2, _] | [240..=255, _, _, _]
+    );
+    !(is_reserved || address.is_private())
 }
 
 /// Makes the job run again for each address that has shared its node with a rival `before`, and no longer does.

@@ -94,12 +94,13 @@ impl Cloud {
 }
 
 #[test]
-fn only_translated_addresses_of_one_family_avoid_each_other() {
+fn only_translated_public_ipv4_addresses_avoid_each_other() {
     for (addresses, translated, holders) in [
         (PAIR, true, [2, 1]),
         (PAIR, false, [2, 2]),
-        (["203.0.113.7", "2001:db8::7"], true, [2, 2]),
-        (["203.0.113.7", "192.0.2.77"], true, [2, 2]),
+        (["2001:db8::8", "2001:db8::7"], true, [2, 2]),
+        ([PAIR[0], "192.0.2.77"], true, [2, 2]),
+        (["192.168.77.1", "192.168.77.2"], true, [2, 2]),
     ] {
         assert_eq!(
             Cloud::with(addresses, translated).holders(),
