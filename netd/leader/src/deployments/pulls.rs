@@ -1,20 +1,32 @@
 //! Gets a service's next image to its nodes, before a deployment stops the tasks that it replaces.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::placement::nodes_within_constraints;
-use futures_util::future::join_all;
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::{ApiError, Code, Intent, Name, NodeId, STACK_LABEL, ServiceSpec, intent::Role, pushed_image};
-use tokio::time::timeout;
+use netd_lifecycle::MemberLocal;
+use netd_sync::watch;
+use tokio::time::{sleep, timeout};
 
-use crate::volumes::{
-    leader::Leader,
-    target_check::{REQUEST_WAIT, fetch_image},
-    transfer::is_lost,
+use crate::{
+    leading::SharedState,
+    volumes::{
+        leader::Leader,
+        target_check::{REQUEST_WAIT, fetch_image, watch_for_loss},
+        transfer::is_lost,
+    },
 };
 
 /// Enough to show that the image can be pulled, and to bring the service back at once. The other nodes pull later.
 const MAX_NODES: usize = 4;
+
+/// Changes once, when the pulls for a service have ended.
+type Outcome = watch::Receiver<Result<(), ApiError>>;
+/// The outcomes that no client has received yet, by service and image.
+type Pulls = BTreeMap<(Name, String), Outcome>;
+
+static PULLS: MemberLocal<SharedState<Pulls>> = MemberLocal::new();
 
 /// Returns whether the pulls have ended. Those that outlast a request go on, and a repeated request joins them.
 ///
@@ -25,33 +37,71 @@ pub async fn pull_ahead(leader: &Leader, name: &Name, spec: &ServiceSpec) -> Res
     let Some(image) = spec.run().image.clone().filter(is_pullable) else {
         return Ok(true);
     };
-    let mut nodes = likely_nodes(&leader.intent(), name, spec);
-    nodes.retain(|node| !is_lost(leader, *node));
-    nodes.truncate(MAX_NODES);
 
-    let leader = leader.clone();
-    let spec = spec.clone();
-    let pulls = netd_sync::spawn(async move {
-        let mut pulls = Vec::new();
-        for node in nodes {
-            pulls.push(fetch_image(&leader, &spec, &image, node));
-        }
-        join_all(pulls).await
-    });
+    let shared = PULLS.get(&leader.member);
+    let key = (name.clone(), image.clone());
+    let mut outcome = {
+        let mut pulls = shared.lock();
+        // An outcome expires with its sender.
+        pulls.retain(|_, outcome| outcome.has_changed().is_ok());
+        let start = || start_pulls(leader.clone(), name, spec.clone(), image);
+        pulls.entry(key.clone()).or_insert_with(start).clone()
+    };
 
-    let Ok(joined) = timeout(REQUEST_WAIT, pulls).await else {
+    let Ok(ended) = timeout(REQUEST_WAIT, outcome.changed()).await else {
         return Ok(false);
     };
-    let results = joined.map_err(|e| ApiError::internal("pulling an image", e))?;
+    shared.lock().remove(&key);
+    ended.map_err(|e| ApiError::internal("pulling an image", e))?;
+    let result = (*outcome.borrow()).clone();
+    // A change of leader abandons the pulls. The client then asks the new one.
+    result.map(|()| leader.manager.leads())
+}
+
+fn start_pulls(leader: Leader, name: &Name, spec: ServiceSpec, image: String) -> Outcome {
+    let mut nodes = likely_nodes(&leader.intent(), name, &spec);
+    nodes.retain(|node| !is_lost(&leader, *node));
+    nodes.truncate(MAX_NODES);
+
+    let (sender, outcome) = watch::channel(Ok(()));
+    netd_sync::spawn(async move {
+        let mut pulls = FuturesUnordered::new();
+        for node in nodes {
+            pulls.push(pull_on(&leader, &spec, &image, node));
+        }
+
+        let mut results = Vec::new();
+        while !results.iter().any(Result::is_ok) {
+            let Some(result) = pulls.next().await else { break };
+            results.push(result);
+        }
+        // Once a node has the image, a slow one must not hold up the deployment. It pulls again when its task starts.
+        let _ = timeout(REQUEST_WAIT, pulls.count()).await;
+
+        sender.send_modify(|outcome| *outcome = judge_pulls(results));
+        // The client may be between two requests. A later deployment must try again, perhaps with a new login.
+        sleep(REQUEST_WAIT).await;
+    });
+    outcome
+}
+
+async fn pull_on(leader: &Leader, spec: &ServiceSpec, image: &str, node: NodeId) -> Result<(), ApiError> {
+    tokio::select! {
+        result = fetch_image(leader, spec, image, node) => result,
+        why = watch_for_loss(leader, node) => Err(ApiError::new(Code::Unavailable, why, "netctl node ls")),
+    }
+}
+
+/// Fails if no node has got the image, and one blames the image. A node that has just died says nothing about it.
+fn judge_pulls(results: Vec<Result<(), ApiError>>) -> Result<(), ApiError> {
     if results.iter().any(Result::is_ok) {
-        return Ok(true);
+        return Ok(());
     }
 
-    // A node that has just died says nothing about the image.
     let mut errors = results.into_iter().filter_map(Result::err);
     match errors.find(|error| error.about.as_ref().is_some_and(|about| about.kind == "image")) {
         Some(error) => Err(ApiError::new(Code::Conflict, error.message, error.hint)),
-        None => Ok(true),
+        None => Ok(()),
     }
 }
 
@@ -80,4 +130,23 @@ fn likely_nodes(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Vec<NodeId>
     let mut allowed = nodes_within_constraints(intent, name, spec);
     allowed.retain(|node| nodes.contains(node));
     allowed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_image_that_no_node_gets_fails_the_deployment() {
+        let dead = ApiError::new(Code::Unavailable, "n2 went down", "netctl node ls");
+        let denied = ApiError::new(Code::Unavailable, "denied", "docker login").about("image", "web");
+        for (results, fails) in [
+            (vec![], false),
+            (vec![Err(dead.clone())], false),
+            (vec![Err(denied.clone()), Ok(())], false),
+            (vec![Err(dead), Err(denied)], true),
+        ] {
+            assert_eq!(judge_pulls(results.clone()).is_err(), fails, "{results:?}");
+        }
+    }
 }

@@ -165,7 +165,7 @@ pub(crate) async fn provide_copy(member: &ClusterMember, image: &str, node: Node
         if let Some(result) = outcome {
             return result.map_err(|why| {
                 let message = format!("cannot copy the image {}: {why}", pushed_image::short_name(image));
-                ApiError::new(Code::Conflict, message, "netctl image ls")
+                ApiError::new(Code::Conflict, message, "netctl image ls").about("image", image)
             });
         }
         sleep(MIN_ROUND_INTERVAL).await;

@@ -87,7 +87,7 @@ fn templates_to_stop(intent: &Intent, volumes: BTreeSet<String>, from: NodeId) -
 }
 
 /// Returns the reason once the preparation of `node` can no longer succeed.
-async fn watch_for_loss(leader: &Leader, node: NodeId) -> String {
+pub(crate) async fn watch_for_loss(leader: &Leader, node: NodeId) -> String {
     let began = Instant::now();
     while began.elapsed() < PREPARATION_TIMEOUT {
         sleep(MONITOR_INTERVAL).await;

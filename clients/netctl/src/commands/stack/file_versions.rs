@@ -79,16 +79,19 @@ pub(super) async fn assign_versions(
                 .filter(|(other, _)| *other == kind)
                 .map(|(_, file)| file);
             let mut stored = Vec::from_iter(of_kind.filter(|file| version_number(&name, &file.name).is_some()));
-            stored.retain(|file| file.name == name || !declared.contains(&file.name));
+            let mut taken = declared.clone();
+            taken.extend(stored.iter().map(|file| file.name.clone()));
+            // What the user has created under a name such as `staff.v2` is no version: `stack rm` must not remove it.
+            stored.retain(|file| {
+                file.name == name || (!declared.contains(&file.name) && stack_of(&file.labels).is_some())
+            });
 
             let chosen = match find_same_content(netd, kind, body, &stored).await? {
                 Some(same) => same,
-                None => next_name(&name, &stored, &declared),
+                None if stored.is_empty() => name.clone(),
+                None => next_name(&name, &taken),
             };
-            // A route keeps a secret that the user has created under a name such as `staff.v2`.
-            let replaced = stored
-                .iter()
-                .filter(|file| file.name != chosen && stack_of(&file.labels).is_some());
+            let replaced = stored.iter().filter(|file| file.name != chosen);
             replacements.extend(replaced.map(|file| (file.name.clone(), chosen.clone())));
             if chosen == name {
                 continue;
@@ -115,12 +118,12 @@ fn version_number(first: &str, other: &str) -> Option<u32> {
     }
 }
 
-fn next_name(first: &str, stored: &[&FileView], declared: &BTreeSet<String>) -> String {
-    if stored.is_empty() {
-        return first.to_owned();
-    }
-    let taken = stored.iter().map(|file| &file.name).chain(declared);
-    let newest = taken.filter_map(|name| version_number(first, name)).max().unwrap_or(1);
+fn next_name(first: &str, taken: &BTreeSet<String>) -> String {
+    let newest = taken
+        .iter()
+        .filter_map(|name| version_number(first, name))
+        .max()
+        .unwrap_or(1);
     format!("{first}.v{}", u64::from(newest) + 1)
 }
 

@@ -14,7 +14,7 @@ use super::{
     pre_start::PreStart,
     report::with_object_name,
 };
-use crate::{CommandResult, output::stderr};
+use crate::{CommandResult, output::stderr, wait};
 
 /// A check may wait some seconds for a registry.
 const CONCURRENT_CHECKS: usize = 8;
@@ -76,7 +76,7 @@ async fn check_service(
     Ok(())
 }
 
-/// With `pull`, this also waits for the image. A pull that is only slow does not fail the deployment.
+/// With `pull`, this also waits for the image. Only with `--detach` does the deployment go on without it.
 async fn ask_hosts(
     pre_start: &PreStart<'_>,
     name: &Name,
@@ -91,9 +91,14 @@ async fn ask_hosts(
             return Ok(());
         }
         if began.elapsed() >= pre_start.wait.timeout {
-            stderr(&format!(
-                "warning: the image of {name} is not pulled within --timeout; the deployment goes on\n"
-            ));
+            let message = format!("the image of {name} is not pulled within --timeout");
+            if !pre_start.wait.detach {
+                return Err(wait::not_converged(
+                    message,
+                    "the pull goes on: deploy again, with a longer --timeout",
+                ));
+            }
+            stderr(&format!("warning: {message}; the deployment goes on\n"));
             return Ok(());
         }
         // netd has held the request for some seconds, so the next one needs no pause.
