@@ -104,8 +104,10 @@ async fn serve_connection(
         }
         RunnerRequest::DeclaredVolumes { question } => {
             let targets = container::declared_volumes(checker.engine.docker(), &question).await;
-            let targets =
-                targets.map_err(|why| ApiError::new(Code::Unavailable, why, format!("docker pull {}", question.image)));
+            let targets = targets.map_err(|why| {
+                ApiError::new(Code::Unavailable, why, format!("docker pull {}", question.image))
+                    .about("image", &question.image)
+            });
             reply(&mut stream, targets.map(|targets| DeclaredVolumes { targets })).await
         }
         RunnerRequest::EngineSettings => {

@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
+    data_rules::DataRules,
+    fields::Fields,
     intent::{ObjectKey, ObjectRecord, Service, SlotSet},
 };
 
@@ -17,6 +19,7 @@ use crate::{
     volumes::{
         MAX_SLOTS,
         replica_files::{service_entries, stack_of},
+        templates,
     },
 };
 
@@ -72,6 +75,7 @@ pub fn changed_slots(before: &Intent, now: &Intent, node: NodeId) -> Option<BTre
     services.extend(before.jobs.diff(&now.jobs).map(|(name, ..)| name.clone()));
 
     services.extend(siblings_with_files(before, now, node));
+    services.extend(readers_of_changed_files(before, now, node));
 
     let mut changed = BTreeSet::new();
     let mut add = |name: &Name, slots: SlotSet| changed.extend(slots.iter().map(|slot| (name.clone(), slot)));
@@ -107,6 +111,51 @@ fn siblings_with_files(before: &Intent, now: &Intent, node: NodeId) -> Vec<Name>
         .iter()
         .filter(|(name, service)| stacks.contains(stack_of(&service.spec)) && now.slots(name, node).is_some());
     siblings.map(|(name, _)| name.clone()).collect()
+}
+
+/// The services on `node` for which a rule reads a changed part of the record of files.
+fn readers_of_changed_files(before: &Intent, now: &Intent, node: NodeId) -> Vec<Name> {
+    let cluster = &now.fields.cluster;
+    let changes = before.fields.cluster.replica_files.diff(&cluster.replica_files);
+    let stacks = BTreeSet::from_iter(changes.filter_map(|(_, old, new)| Some(new.or(old)?.stack.as_str())));
+    if stacks.is_empty() {
+        return Vec::new();
+    }
+
+    let readers = now.services.iter().filter(|(name, service)| {
+        let spec = &service.spec;
+        let expects_files = DataRules::of(now, spec) != DataRules::Move && stacks.contains(stack_of(spec));
+        // A rival on shared storage may be of any stack.
+        let may_have_rival = cluster.strict_protection && templates(service).any(|spec| !spec.run().mounts.is_empty());
+        (expects_files || may_have_rival) && now.slots(name, node).is_some()
+    });
+    readers.map(|(name, _)| name.clone()).collect()
+}
+
+/// Whether the fields differ in more than the record of files, which changes whenever a writer starts on any node.
+pub fn differ_outside_replica_files(before: &Fields, now: &Fields) -> bool {
+    // No `..` here, so that a new field is compared too.
+    let Fields {
+        cluster: _,
+        networks,
+        nodes,
+        ledgers,
+    } = now;
+    *networks != before.networks
+        || *nodes != before.nodes
+        || *ledgers != before.ledgers
+        || cluster_differs_outside_replica_files(before, now)
+}
+
+/// Like [`differ_outside_replica_files`], for only the cluster's own fields.
+pub fn cluster_differs_outside_replica_files(before: &Fields, now: &Fields) -> bool {
+    if before.cluster == now.cluster {
+        return false;
+    }
+
+    let mut cluster = (*before.cluster).clone();
+    cluster.replica_files = now.cluster.replica_files.clone();
+    cluster != *now.cluster
 }
 
 /// The slots of a service that `node` holds in one of the two intents, and not in the other.
@@ -146,7 +195,7 @@ fn differ_outside_services(before: &Intent, now: &Intent, node: NodeId) -> bool 
         || *nodes != before.nodes
         || *networks != before.networks
         || *settings != before.settings
-        || *fields != before.fields
+        || differ_outside_replica_files(&before.fields, fields)
         || has_lost_block(before, now, node)
 }
 

@@ -12,8 +12,6 @@ use model::{
     spec::{DockerHealth, PortList},
 };
 
-/// Marks a service that has a `pre_start`.
-const PRE_START_LABEL: &str = "netd.stack.pre-start";
 const VOLUMES_LABEL: &str = "netd.volumes";
 
 /// The beginnings of netd's labels that say who may reach a service, and what it may reach.
@@ -67,12 +65,7 @@ pub fn restored_spec(
         // that, so it does not count as a later change.
         let failed = netd_guards::with_service(intent, name, &deployed);
         if let Ok(rollback) = netd_guards::rollback::plan(&failed, name, &deployed, before) {
-            let has_pre_start = deployed.labels.contains_key(PRE_START_LABEL);
             deployed = rollback.spec;
-            if has_pre_start {
-                // `service rollback` returns to the moment at which the service was stopped for its steps.
-                deployed.replicas = 0;
-            }
         }
     }
 

@@ -124,7 +124,7 @@ fn one_service_returns_and_keeps_its_later_surroundings() {
         "scaled-since | v1 | v2 replicas=3 | v2 replicas=5 | v1 replicas=5",
         "stopped-since | v1 | v2 | v2 replicas=0 | v1 replicas=0",
         "failed-step | v1 replicas=2 | v1 replicas=0 | | v1 replicas=2",
-        "back-to-the-stop | v1 | v2 label=netd.stack.pre-start | v1 replicas=0 (undone) | v1",
+        "undone-by-hand | v1 | v2 label=netd.stack.pre-start | v1 (undone) | v1",
         "changed-job | v1 job | v2 job | | v2 job",
         "pruned-job | v1 job | - | | -",
         "list-by-file | v1 | v2 allow=192.0.2.0/24 | | v1",

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use model::{Intent, intent::Service};
+use model::{Intent, data_rules::DataRules, intent::Service};
 use netd_manager::Manager;
 use netd_sync::watch;
 use netd_util::IgnorePoison;
@@ -160,10 +160,20 @@ fn may_narrow_access(old: &Intent, new: &Intent) -> bool {
         || old.networks != new.networks
         || old.settings != new.settings
         || old.trust != new.trust
-        || old.fields.cluster != new.fields.cluster
+        || cluster::task_changes::cluster_differs_outside_replica_files(&old.fields, &new.fields)
+        || has_changed_protected_files(old, new)
         || old.fields.networks != new.fields.networks
         || old.fields.nodes != new.fields.nodes
         || services.any(|(_, before, after)| may_narrow_service(before, after))
+}
+
+/// Whether the record of files has changed, and some task may have to wait because of it.
+fn has_changed_protected_files(old: &Intent, new: &Intent) -> bool {
+    old.fields.cluster.replica_files != new.fields.cluster.replica_files
+        && new
+            .services
+            .values()
+            .any(|service| DataRules::of(new, &service.spec) != DataRules::Move)
 }
 
 fn may_narrow_service(old: Option<&Service>, new: Option<&Service>) -> bool {

@@ -96,7 +96,8 @@ impl Daemon {
             ApiError::new(
                 Code::Unavailable,
                 format!("no manager could be notified: {e}"),
-"netctl status\nif the managers are gone for good, or have removed this node: netctl cluster leave --force",
+                "netctl status\n\
+                 if the managers are gone for good, or have removed this node: netctl cluster leave --force",
             )
         })
     }

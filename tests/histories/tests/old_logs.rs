@@ -37,7 +37,10 @@ fn decode_entry(hex: &str) -> Envelope {
 #[test]
 fn old_logs_replay_to_the_same_placements() {
     let fixture = read_to_string(GzDecoder::new(FIXTURE)).unwrap();
-    for (number, log) in fixture.split_terminator("\n\n").enumerate() {
+    let logs = Vec::from_iter(fixture.split_terminator("\n\n"));
+    assert_eq!(logs.len(), 233);
+
+    for (number, log) in logs.iter().enumerate() {
         let mut state = State::default();
         for (index, line) in (1..).zip(log.lines()) {
             let (entry, expected) = line.split_once(' ').unwrap();

@@ -56,6 +56,11 @@ pub(super) fn run_all(lab: &Lab) -> Result<()> {
         cluster.reset()?;
     }
     ensure!(failed_seeds.is_empty(), "these seeds failed: {failed_seeds:?}");
+    let compared_starts = totals.get("starts on earlier rows").copied().unwrap_or(0);
+    ensure!(
+        compared_starts > 0,
+        "no database has started on earlier rows, so none were compared"
+    );
     Ok(())
 }
 

@@ -183,7 +183,7 @@ impl StackDeployments {
 ///
 /// The client has finished with those services, so a new version of them fails none of its requests.
 pub(crate) async fn confirm_in_file(api: &Api, deployment: Option<&Deployment>, written: &str) -> Vec<String> {
-    let Some(deployment) = deployment else {
+    let Some(deployment) = deployment.filter(|deployment| !deployment.in_file.is_empty()) else {
         return Vec::new();
     };
     let cluster = api.mirror.manager().await.ok();
@@ -193,21 +193,23 @@ pub(crate) async fn confirm_in_file(api: &Api, deployment: Option<&Deployment>, 
     };
 
     let mut warnings = Vec::new();
+    let mut has_changed = false;
     for name in deployment.in_file.keys() {
         let Some(earlier) = find(name.as_str()) else {
             continue;
         };
         match service::confirm_sibling(&api.netd, earlier, sibling).await {
-            // The next confirmation builds on this one.
-            Ok(true) => {
-                api.mirror.sync(&[Kind::Services]).await;
-            }
-            Ok(false) => {}
+            Ok(is_changed) => has_changed |= is_changed,
             Err(e) => warnings.push(format!(
                 "{name} may wait for {} until you deploy again: {}",
                 sibling.name, e.message
             )),
         }
+    }
+
+    // The confirmations of the next sibling build on these.
+    if has_changed {
+        api.mirror.sync(&[Kind::Services]).await;
     }
     warnings
 }

@@ -163,8 +163,12 @@ fn find_handover(
     sibling: &Name,
     deployed: &Service,
 ) -> Option<Handover> {
-    // Twins have not shared their files, since one has waited for the other.
-    let stored = stored.filter(|stored| !are_twins(stored, &deployed.spec) || are_twins(spec, &deployed.spec));
+    // Twins have not shared their files, since one has waited for the other. A change that tells them apart ends that
+    // wait, so the service then gains all its sources, as a new one does.
+    let is_twin = |spec: &ServiceSpec| have_same_program_and_variables(spec, &deployed.spec);
+    let stops_being_twin = stored.is_some_and(is_twin) && !is_twin(spec);
+    let stored = if stops_being_twin { None } else { stored };
+
     let written_before = stored.map(|stored| written_sources(stored.run())).unwrap_or_default();
     let gained = Vec::from_iter(written_mounts(spec.run()).filter(|mount| !written_before.contains(&source_of(mount))));
     if stored.is_some() && gained.is_empty() {
@@ -220,7 +224,7 @@ pub fn is_nested(first: &str, second: &str) -> bool {
     Path::new(first).starts_with(second) || Path::new(second).starts_with(first)
 }
 
-fn are_twins(first: &ServiceSpec, second: &ServiceSpec) -> bool {
+fn have_same_program_and_variables(first: &ServiceSpec, second: &ServiceSpec) -> bool {
     Program::of(first) == Program::of(second) && user_variables(first).eq(user_variables(second))
 }
 

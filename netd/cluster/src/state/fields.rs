@@ -100,17 +100,17 @@ impl State {
 
     fn place_after_field_change(&mut self, index: u64, key: &ObjectKey, before: &Fields) {
         let cluster = &self.intent.fields.cluster;
-        let volume_policy_changed =
-            before.cluster.volumes != cluster.volumes || before.cluster.stay_all != cluster.stay_all;
-        if volume_policy_changed {
+        if before.cluster.volumes != cluster.volumes {
             self.place_waiting(index);
+        } else if before.cluster.stay_all != cluster.stay_all {
+            self.place_sparing_files(index, self.waiting_services());
         }
 
         // An outage moves no slot. Its end may give a node to slots that have none.
         if let ObjectKey::Node(node) = key
             && before.node(*node).outage != self.intent.fields.node(*node).outage
         {
-            self.place_missing(index);
+            self.place_sparing_files(index, self.waiting_or_global_services());
         }
     }
 

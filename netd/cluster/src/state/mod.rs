@@ -179,6 +179,9 @@ pub struct State {
     /// Each node's total load. Derived from the placements.
     #[serde(skip)]
     loads: BTreeMap<NodeId, NodeLoad>,
+    /// Derived from the record of the replicas' files.
+    #[serde(skip)]
+    files_by_node: replica_files::NodeIndex,
     /// The holders of single published ports. Derived from the services.
     #[serde(skip)]
     ports: ports::PortHolders,
@@ -238,6 +241,7 @@ impl Default for State {
             files: Files::default(),
             clock_offset: None,
             loads: BTreeMap::new(),
+            files_by_node: replica_files::NodeIndex::default(),
             ports: BTreeMap::new(),
             port_ranges: BTreeMap::new(),
         }

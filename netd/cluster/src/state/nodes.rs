@@ -87,10 +87,16 @@ impl State {
         };
 
         if old.role != node.role {
+            // Snapshots store refusals, so managers of two releases must word them alike.
+            let hint = if model::format::of(&self.intent) >= model::Release(0, 6) {
+                format!("join with the token of its present role\nif no service has data on it: netctl node rm {id}")
+            } else {
+                format!("netctl node rm {id}")
+            };
             return Err(CommandRefusal::conflict(
                 Cause::new("exists", "node", id),
                 format!("{id} ({}) is in the cluster with another role", old.hostname),
-                format!("join with the token of its present role\nif no service has data on it: netctl node rm {id}"),
+                hint,
             ));
         }
         if (old.hostname != node.hostname || old.rpc != node.rpc)

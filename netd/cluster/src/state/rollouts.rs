@@ -6,7 +6,7 @@
 //! before the old ones stop.
 
 use model::{
-    Name, NodeId, ServiceSpec,
+    Intent, Name, NodeId, Release, ServiceSpec,
     fields::Patch,
     https::routes_of,
     intent::{Pending, Rollout, RolloutState, Service, SlotSet},
@@ -19,6 +19,8 @@ use crate::placement::slots::{intersection, minus, union_all};
 const MAX_PENDING: usize = 8;
 /// The reason for a rollout's end is cut to this length.
 const MAX_MESSAGE_CHARS: usize = 1000;
+/// Marks a service that netctl scales to 0 before each update, in order to run its `pre_start`.
+const PRE_START_LABEL: &str = "netd.stack.pre-start";
 
 /// Refuses a replacement that is based on revision `seen` of a service.
 pub fn changed_meanwhile(name: &Name, changed: u64, seen: u64) -> CommandRefusal {
@@ -354,9 +356,23 @@ impl State {
     }
 }
 
-/// The rollback target after a change from `old` to `spec`. During an update this is the spec from before that update,
-/// because the newer one is unproven.
-pub(super) fn rollback_target(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
+/// The rollback target after a change from `old` to `spec`. From format 6 on, an update skips the stop for its `pre_start`.
+pub(super) fn rollback_target(intent: &Intent, old: &Service, spec: &ServiceSpec) -> ServiceSpec {
+    let mut target = last_proven_spec(old, spec);
+    let follows_pre_start = old.spec.replicas == 0
+        && spec.replicas > 0
+        && spec.labels.contains_key(PRE_START_LABEL)
+        && old.spec.replaces(spec);
+    if follows_pre_start && model::format::of(intent) >= Release(0, 6) {
+        let before_stop = old.previous.as_ref().map(|previous| previous.replicas);
+        target.replicas = before_stop.filter(|replicas| *replicas > 0).unwrap_or(spec.replicas);
+    }
+    target
+}
+
+/// The specification of `old`. During an update this is the one from before that update, because the newer one is
+/// unproven.
+fn last_proven_spec(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
     let updating = old
         .rollout
         .as_ref()

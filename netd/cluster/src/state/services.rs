@@ -113,7 +113,7 @@ impl State {
         {
             let confirmed = Service { spec, ..old.clone() };
             self.intent_mut(index).services.insert(name.clone(), confirmed);
-            self.place_all(index, [name.clone()]);
+            self.place_sparing_files(index, [name.clone()]);
             return Ok(Applied::Service { index: old.index });
         }
 
@@ -130,7 +130,9 @@ impl State {
             ports: resources.ports,
             generation,
             changed: index,
-            previous: old.as_ref().map(|old| Box::new(rollouts::rollback_target(old, &spec))),
+            previous: old
+                .as_ref()
+                .map(|old| Box::new(rollouts::rollback_target(&self.intent, old, &spec))),
             rollout,
             problem: old.as_ref().and_then(|old| old.problem.clone()),
             spec,

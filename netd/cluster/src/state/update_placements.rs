@@ -516,41 +516,56 @@ impl State {
     /// Release 0.4 places nothing then, and all managers must apply a command alike.
     pub(super) fn place_after_role_or_name_change(&mut self, index: u64, node: NodeId) {
         if has_record(&self.intent) {
-            let mut names = self.services_affected_by(node);
-            names.retain(|name| !self.would_be_driven_off_files(name, node));
-            self.place_all(index, names);
+            self.place_sparing_files(index, self.services_affected_by(node));
         } else if model::format::of(&self.intent) >= model::Release(0, 5) {
             self.place_after_node_change(index, node);
         }
     }
 
-    /// Whether a replica writes files on `node`, which its constraints now exclude. Whoever demotes a manager does not
+    /// Like [`State::place_all`], for the events on which release 0.4 placed nothing. From format 6 on, these drive no
+    /// replica off its files.
+    pub(super) fn place_sparing_files(&mut self, index: u64, names: impl IntoIterator<Item = Name>) {
+        self.place_with_dependants(names, |state, name| {
+            let is_spared = has_record(&state.intent) && state.would_be_driven_off_files(name);
+            !is_spared && state.place(index, name)
+        });
+    }
+
+    /// Whether a replica writes files on a node that its constraints now exclude. Whoever demotes a manager does not
     /// mean to restart a database on an empty volume, so such a service is left alone.
-    fn would_be_driven_off_files(&self, name: &Name, node: NodeId) -> bool {
+    fn would_be_driven_off_files(&self, name: &Name) -> bool {
         let intent = &*self.intent;
-        let (Some(service), Some(member)) = (intent.services.get(name), intent.nodes.get(&node)) else {
+        let (Some(service), Some(placed)) = (intent.services.get(name), intent.placements.get(name)) else {
             return false;
         };
         let has_files = volumes::templates(service)
             .any(|spec| writes_files(intent, name, spec) || spec.run().mounts.iter().any(is_unnamed_volume));
-        if !has_files || service.spec.mode == Mode::Global || intent.slots(name, node).is_none() {
+        if !has_files || service.spec.mode == Mode::Global {
             return false;
         }
 
-        let host = CandidateNode {
-            id: node,
-            node: member,
-            others: self.load(node),
-            avoid: false,
-        };
         let request = self.placement_request(name, service);
-        !placement::NodeCheck::new(&request).is_within_constraints(&host)
+        let check = placement::NodeCheck::new(&request);
+        placed.keys().any(|&id| {
+            intent.nodes.get(&id).is_some_and(|node| {
+                let host = CandidateNode {
+                    id,
+                    node,
+                    others: self.load(id),
+                    avoid: false,
+                };
+                !check.is_within_constraints(&host)
+            })
+        })
     }
 
     /// Retries unplaced slots after a node's resources were freed.
     pub(super) fn place_waiting(&mut self, index: u64) {
-        let names = self.services_where(|service| service.problem.is_some());
-        self.place_all(index, names);
+        self.place_all(index, self.waiting_services());
+    }
+
+    pub(super) fn waiting_services(&self) -> Vec<Name> {
+        self.services_where(|service| service.problem.is_some())
     }
 
     /// Retries unplaced slots, and places global services.
@@ -558,7 +573,7 @@ impl State {
         self.place_all(index, self.waiting_or_global_services());
     }
 
-    fn waiting_or_global_services(&self) -> Vec<Name> {
+    pub(super) fn waiting_or_global_services(&self) -> Vec<Name> {
         self.services_where(|service| service.problem.is_some() || service.spec.mode == Mode::Global)
     }
 

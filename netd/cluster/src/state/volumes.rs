@@ -61,7 +61,25 @@ impl State {
         if self.intent.revision != index {
             return Ok(Applied::Unchanged);
         }
-        self.place_volume_users(index, &before);
+
+        let spares_files = match change {
+            VolumeChange::Inventory { .. } | VolumeChange::Examined { .. } | VolumeChange::Release { .. } => true,
+            VolumeChange::Missing { .. } => before.volumes == self.intent.register().volumes,
+            _ => false,
+        };
+        if spares_files {
+            self.follow_register(index, &before);
+            if let VolumeChange::Release { service, .. } = change
+                && self.waiting_services().contains(service)
+            {
+                // The user has asked for this service to go on.
+                self.place(index, service);
+            }
+            self.place_sparing_files(index, self.users_of_changed_volumes(&before));
+            self.place_sparing_files(index, self.waiting_services());
+        } else {
+            self.place_volume_users(index, &before);
+        }
         Ok(Applied::Done)
     }
 
@@ -189,21 +207,22 @@ impl State {
     /// Places the services whose records differ from `before`, and those that wait.
     pub(super) fn place_volume_users(&mut self, index: u64, before: &Register) {
         self.follow_register(index, before);
+        self.place_all(index, self.users_of_changed_volumes(before));
+        self.place_waiting(index);
+    }
 
+    fn users_of_changed_volumes(&self, before: &Register) -> BTreeSet<Name> {
         let records = before
             .volumes
             .diff(&self.intent.register().volumes)
             .flat_map(|(_, old, new)| [old, new])
             .flatten();
         let copies = records.flat_map(|record| record.copies.values());
-        let names = BTreeSet::from_iter(
+        BTreeSet::from_iter(
             copies
                 .flat_map(|copy| copy.users.keys().chain(copy.left_by.keys()))
                 .cloned(),
-        );
-
-        self.place_all(index, names);
-        self.place_waiting(index);
+        )
     }
 
     /// Records that tasks have started with these volumes on `node`.

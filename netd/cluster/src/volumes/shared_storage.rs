@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use model::{
     Intent, Name, NodeId,
     data_rules::DataRules,
-    data_sharing::{Program, source_of, written_mounts, written_sources},
+    data_sharing::{Program, holds_data, source_of, written_mounts, written_sources},
     handover,
     intent::Service,
     reasons::v0_4::WAITS,
@@ -22,10 +22,10 @@ use model::{
 
 use super::{
     notices::Hold,
-    replica_files::service_entries,
+    replica_files::{is_recorded, service_entries},
     writers::{PlacedWriter, compare_names, describe_source, expand_mounts, is_on_shared_storage},
 };
-use crate::{moves::attached_slots, rows::Facts, view::endpoints_of};
+use crate::{job::logged_end, moves::attached_slots, rows::Facts, view::endpoints_of};
 
 /// Returns why a new task in this slot must wait for another service's task on shared storage, if it must.
 pub fn find_shared_writer(intent: &Intent, facts: &Facts, name: &Name, slot: u32, node: NodeId) -> Option<Hold> {
@@ -118,11 +118,15 @@ impl Search<'_> {
             for (slot, node) in self.live_tasks(other) {
                 let expanded = expand_mounts(self.intent, other, spec, slot, node);
                 let gives_up = spec.run().mounts.iter().zip(&expanded).any(|(mount, expanded)| {
-                    let is_dropped = !mount.read_only && !mount.source.is_empty() && !kept.contains(&source_of(mount));
+                    let is_dropped = !mount.read_only && holds_data(mount) && !kept.contains(&source_of(mount));
                     is_dropped && compare_names(self.ours.mount, expanded).is_some()
                 });
                 if gives_up {
-                    return Some(self.describe_stopping(other, slot, node));
+                    // Two services that swap their files wait for each other's updates.
+                    let stopping = self.describe_stopping(other, slot, node);
+                    return Some(format!(
+                        "{stopping}; if its update waits too, scale {other} to 0 and back"
+                    ));
                 }
             }
         }
@@ -131,10 +135,25 @@ impl Search<'_> {
 
     /// Whether the log records that a replica of this service has started on the files.
     fn has_written_before(&self) -> bool {
-        let stack = self.ours.writer.stack.as_deref().unwrap_or_default();
-        service_entries(self.intent, stack, self.ours.service)
+        !self.nodes_started_on(self.ours).is_empty()
+    }
+
+    /// The nodes on which the log records a start of the access's service on its files.
+    fn nodes_started_on(&self, access: &Access<'_>) -> BTreeSet<NodeId> {
+        let stack = access.writer.stack.as_deref().unwrap_or_default();
+        service_entries(self.intent, stack, access.service)
             .iter()
-            .any(|entry| entry.files.state == FilesState::Shared && entry.files.source == self.ours.mount.source)
+            .filter(|entry| entry.files.state == FilesState::Shared && entry.files.source == access.mount.source)
+            .map(|entry| entry.files.node)
+            .collect()
+    }
+
+    /// Whether a rival's task on `node` waits in netd-run, behind a task of this service. It has an endpoint all the
+    /// same, and would get the files if this service's next task waited for it.
+    fn is_held_by_runner(&self, theirs: &Access<'_>, node: NodeId) -> bool {
+        theirs.mount.source == self.ours.mount.source
+            && self.nodes_started_on(self.ours).contains(&node)
+            && self.nodes_started_on(theirs).is_empty()
     }
 
     fn find_rival(&self, other: &Name, service: &Service) -> Option<String> {
@@ -145,13 +164,20 @@ impl Search<'_> {
         let live = self.live_tasks(other);
         let placed = self.intent.placements.get(other).into_iter().flatten();
         let placed = placed.flat_map(|(node, slots)| slots.iter().map(|slot| (slot, *node)));
+        // A slot that has ended for good stays placed, but gets no further task.
+        let placed = placed.filter(|(slot, _)| logged_end(self.intent, other, *slot).is_none());
         live.iter().copied().chain(placed).find_map(|(slot, node)| {
             let task = PlacedWriter::new(self.intent, other, slot, node)?;
             let accesses = task.accesses();
+            let is_live = live.contains(&(slot, node));
             let rivalry = accesses
                 .iter()
-                .filter(|theirs| live.contains(&(slot, node)) || theirs.creation() < self.ours.creation())
-                .find_map(|theirs| Rivalry::find(self.ours, theirs, compare_names(self.ours.mount, theirs.mount)?))?;
+                .filter(|theirs| is_live || theirs.creation() < self.ours.creation())
+                .find_map(|theirs| {
+                    let rivalry = Rivalry::find(self.ours, theirs, compare_names(self.ours.mount, theirs.mount)?)?;
+                    let is_held = is_live && is_recorded(&service.spec) && self.is_held_by_runner(theirs, node);
+                    (!is_held).then_some(rivalry)
+                })?;
 
             let explanation = rivalry.explain(describe_source(self.ours.mount));
             Some(format!("{WAITS} for {other}.{slot}, {explanation}"))

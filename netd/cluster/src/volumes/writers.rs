@@ -13,7 +13,8 @@ use model::{
     api::{DataWriter, LeftBehind},
     data_rules::DataRules,
     data_sharing::{
-        Program, Relation, device_of, has_share_label, source_of, user_variables, written_mounts, written_sources,
+        Program, Relation, device_of, has_share_label, holds_data, source_of, user_variables, written_mounts,
+        written_sources,
     },
     handover,
     intent::{ObjectKey, Service, object_id},
@@ -27,7 +28,7 @@ use super::{
     mounts::{copies, find_copy},
     unnamed::unnamed_of_slot,
 };
-use crate::files::TaskContext;
+use crate::{files::TaskContext, job::logged_end};
 
 /// With how many others a notice compares a service, if they all run one program on one source. Docker's clients ask
 /// for the notices every second, so their cost must not grow with the square of the services.
@@ -239,8 +240,20 @@ fn find_unguarded_pair(intent: &Intent, name: &Name, other: &Name) -> Option<Lef
         .keys()
         .copied()
         .find(|node| intent.slots(other, *node).is_some());
-    let task = first_writer(intent, name, common_node)?;
-    let other_task = first_writer(intent, other, common_node)?;
+    let (slot, node) = first_task(intent, name, common_node)?;
+    let (other_slot, other_node) = first_task(intent, other, common_node)?;
+
+    // Describing a task parses a handover for each of its siblings, most of which have no files in common with it.
+    let their_mounts = data_mounts(intent, other, other_slot, other_node)?;
+    let has_common_files = data_mounts(intent, name, slot, node)?
+        .iter()
+        .any(|ours| their_mounts.iter().any(|theirs| compare_names(ours, theirs).is_some()));
+    if !has_common_files {
+        return None;
+    }
+
+    let task = PlacedWriter::new(intent, name, slot, node)?;
+    let other_task = PlacedWriter::new(intent, other, other_slot, other_node)?;
 
     let mut notice = None;
     for ours in task.accesses() {
@@ -273,9 +286,18 @@ fn find_unguarded_pair(intent: &Intent, name: &Name, other: &Name) -> Option<Lef
     notice
 }
 
-/// The service's first task on `node`, or on any node.
-fn first_writer<'a>(intent: &'a Intent, name: &'a Name, node: Option<NodeId>) -> Option<PlacedWriter<'a>> {
+/// The slot and node of the service's first task that has not ended for good, on `node` or else on its first node.
+fn first_task(intent: &Intent, name: &Name, node: Option<NodeId>) -> Option<(u32, NodeId)> {
     let node = node.or(intent.placements.get(name)?.keys().next().copied())?;
-    let slot = intent.slots(name, node)?.iter().next()?;
-    PlacedWriter::new(intent, name, slot, node)
+    let slots = intent.slots(name, node)?;
+    let slot = slots.iter().find(|slot| logged_end(intent, name, *slot).is_none())?;
+    Some((slot, node))
+}
+
+/// The expanded mounts of a task that hold data.
+fn data_mounts(intent: &Intent, name: &Name, slot: u32, node: NodeId) -> Option<Vec<Mount>> {
+    let (spec, _) = intent.services.get(name)?.template(slot);
+    let mut mounts = expand_mounts(intent, name, spec, slot, node);
+    mounts.retain(holds_data);
+    Some(mounts)
 }

@@ -351,7 +351,7 @@ async fn a_flipped_bit_is_an_error_that_says_where() {
         .unwrap_err()
         .to_string();
     assert!(
-        e.contains("log-0000000000000001 is damaged at octet") && e.contains("try:"),
+        e.contains("log-0000000000000001 is damaged at octet") && e.contains("hint: check the disk"),
         "{e}"
     );
 }

@@ -534,6 +534,6 @@ fn remove_shared_entries(program: &mut PolicyProgram, wanted: &Tables) -> Result
 fn rules_may_differ(old: &Intent, new: &Intent) -> bool {
     new.services != old.services
         || new.networks != old.networks
-        || new.fields.cluster != old.fields.cluster
+        || cluster::task_changes::cluster_differs_outside_replica_files(&old.fields, &new.fields)
         || new.fields.networks != old.fields.networks
 }

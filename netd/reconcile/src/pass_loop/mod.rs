@@ -20,7 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{rows::Facts, view};
+use cluster::{rows::Facts, task_changes, view};
 use model::{EndpointId, Intent, Map, api::KernelWrites};
 use netd_agent::{
     datapath::{DatapathInputs, Reconciled, check_interval},
@@ -119,7 +119,7 @@ fn is_same_apart_from_placements(old: &Intent, new: &Intent) -> bool {
         && old.networks == new.networks
         && old.services == new.services
         && old.has_same_address_holders(new)
-        && old.fields == new.fields
+        && !task_changes::differ_outside_replica_files(&old.fields, &new.fields)
         && old.settings.data_path_port == new.settings.data_path_port
 }
 

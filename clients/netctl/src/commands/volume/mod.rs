@@ -68,7 +68,7 @@ pub(crate) enum Verb {
         service: Name,
         /// Path of the files inside its tasks.
         path: String,
-        /// Node id (@2) or host name; default: all nodes.
+        /// Node id (@2) or host name; default: any. If the service has earlier files there, only those are released.
         #[arg(long)]
         node: Option<String>,
     },

@@ -228,7 +228,7 @@ impl RunnerWatch {
                     "netd-run is older than 0.5, and would lose the unnamed volumes of {task}, so it gets no such task; \
                      hint: upgrade netd-run, and restart it"
                 )
-});
+            });
             presence.set_withholding(withheld.or_else(|| self.describe_unchecked_files()));
         }
         changes

@@ -14,7 +14,7 @@ use model::{
     },
     register::CopyState,
 };
-use netd_leader::volumes::{leader::Leader, target_check};
+use netd_leader::volumes::{leader::Leader, pending_moves, target_check};
 
 use crate::{
     ApiState,
@@ -107,6 +107,9 @@ pub(crate) async fn choose(
     };
     leader.dry_run(&change).await?;
     target_check::before_choice(&leader, &name, node).await?;
+
+    // The log does not know a move that still waits for its images. It would later overrule this choice.
+    pending_moves::cancel(&leader.member, &name).await;
     Ok(Answer(ChangeAnswer {
         revision: leader.record(change).await?,
         message,

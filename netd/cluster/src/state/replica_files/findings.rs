@@ -25,7 +25,7 @@ impl State {
     ) {
         let intent = self.intent();
         let mut by_source = BTreeMap::<_, Vec<_>>::new();
-        for entry in all_entries(&intent).filter(|entry| entry.files.node == node) {
+        for entry in self.files_by_node.entries_on(&intent, node) {
             by_source.entry(&entry.files.source).or_default().push(entry);
         }
 
@@ -176,9 +176,9 @@ impl State {
         asked_at: u64,
     ) {
         let intent = self.intent();
-        for entry in all_entries(&intent) {
+        for entry in self.files_by_node.entries_on(&intent, node) {
             let files = entry.files;
-            let is_missing = files.node == node && missing.contains(&files.source) && files.revision <= asked_at;
+            let is_missing = missing.contains(&files.source) && files.revision <= asked_at;
             if is_missing && files.state == FilesState::Orphaned && !entry.is_mounted(&intent) {
                 self.remove_files(index, entry);
             }

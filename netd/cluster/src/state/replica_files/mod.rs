@@ -2,14 +2,17 @@
 //!
 //! - `placements` adds an entry as soon as a replica is placed, and follows the changes of services.
 //! - `findings` applies what the nodes have found, and follows the register when a volume moves.
+//! - `node_index` finds the entries of one node.
 //! - `release` gives files up at the user's request.
 
 mod findings;
+mod node_index;
 mod placements;
 mod release;
 
 use model::replica_files::{FilesState, RecordedFiles};
 
+pub(super) use node_index::NodeIndex;
 pub(super) use placements::RecordInputs;
 
 use super::State;

@@ -452,3 +452,25 @@ fn failures_lead_back_or_stop() {
     let none = log.no(Command::Rollback { name: name("web") });
     assert!(none.message.contains("nothing to go back to"), "{none}");
 }
+
+#[test]
+fn a_rollback_skips_the_stop_for_a_pre_start() {
+    for (minor, label, replicas) in [
+        (6, "netd.stack.pre-start", 2),
+        (5, "netd.stack.pre-start", 0),
+        (6, "owner", 0),
+    ] {
+        let mut log = Log::new(1);
+        set_format(&mut log, model::Release(0, minor));
+        log.ok(service("web", 2, &[]));
+        log.ok(scale("web", 0));
+        log.edit("web", |spec| {
+            spec.replicas = 3;
+            spec.command = vec!["newer".into()];
+            spec.labels.insert(label.into(), "1".into());
+        });
+
+        log.ok(Command::Rollback { name: name("web") });
+        assert_eq!(log.service("web").spec.replicas, replicas, "format {minor}, {label}");
+    }
+}

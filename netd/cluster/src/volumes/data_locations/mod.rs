@@ -119,7 +119,7 @@ pub(crate) fn place_by_data(
     if !knows_data || service.spec.mode == Mode::Global {
         return None;
     }
-    let recorded = RecordedData::read(intent, request.service, &service.spec);
+    let recorded = RecordedData::read(intent, request.service, service);
     if !is_tracked(intent, request.service, &service.spec) && !recorded.has_own_files() {
         return None;
     }

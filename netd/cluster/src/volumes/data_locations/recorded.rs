@@ -9,6 +9,7 @@ use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
     data_rules::DataRules,
     data_sharing::{Program, has_share_label},
+    intent::Service,
     register::CopyState,
     replica_files::FilesState,
     spec::{Mount, MountKind},
@@ -18,7 +19,7 @@ use super::{DataLocation, NOWHERE, Seeder, Slot};
 use crate::{
     placement::Filter,
     volumes::{
-        mounts::copies,
+        mounts::{copies, old_and_new_mounts},
         replica_files::{
             Entry, all_entries, has_record, is_recorded, may_hold_files, stack_entries, stack_of, stays_with,
         },
@@ -36,7 +37,8 @@ pub(super) struct RecordedData<'a> {
 }
 
 impl<'a> RecordedData<'a> {
-    pub(super) fn read(intent: &'a Intent, name: &Name, spec: &ServiceSpec) -> RecordedData<'a> {
+    pub(super) fn read(intent: &'a Intent, name: &Name, service: &Service) -> RecordedData<'a> {
+        let spec = &service.spec;
         let mut data = RecordedData::default();
         if !is_recorded(spec) || DataRules::of(intent, spec) == DataRules::Move {
             return data;
@@ -54,7 +56,7 @@ impl<'a> RecordedData<'a> {
             }
             if entry.is_of_predecessor(name, spec) {
                 data.of_predecessors.push(entry);
-            } else if entry.replica.service == *name {
+            } else if entry.replica.service == *name && ties_replica_to_node(intent, service, &entry) {
                 data.own.entry(entry.replica.slot).or_default().push(entry);
             }
         }
@@ -73,6 +75,16 @@ impl<'a> RecordedData<'a> {
                 .iter()
                 .any(|entry| slot.mounts_source(&entry.files.source))
     }
+}
+
+/// Whether a replica of `service` must run on the node of these files, which are its own.
+///
+/// Only rule 2 ties it to a source that it has dropped, or to one that is named after the node.
+fn ties_replica_to_node(intent: &Intent, service: &Service, entry: &Entry<'_>) -> bool {
+    DataRules::of(intent, &service.spec) == DataRules::Strict
+        || old_and_new_mounts(intent, &entry.replica.service, service, entry.replica.slot)
+            .iter()
+            .any(|mount| mount.source == entry.files.source)
 }
 
 impl Slot {

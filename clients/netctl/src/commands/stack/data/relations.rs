@@ -82,7 +82,11 @@ pub(in crate::commands::stack) fn describe_partial_deployment(
             let gained = gained_sources(planned);
             let given_up = mounts_reaching(&deployed.spec, &gained)
                 .map(|mount| &mount.source)
-                .find(|source| in_file.iter().all(|mount| mount["Source"] != **source));
+                .find(|source| {
+                    in_file
+                        .iter()
+                        .all(|mount| mount["Source"] != **source || mount["ReadOnly"] == true)
+                });
             let kept = gained
                 .iter()
                 .find(|source| body.is_none() && slot_in_derived_name(&sibling, source).is_some());

@@ -206,6 +206,47 @@ fn a_new_role_leaves_a_replica_on_its_files() {
 }
 
 #[test]
+fn a_replica_stays_through_a_confirmation_and_the_new_role_of_another_node() {
+    let rules = json!({"constraints": ["node.role==worker"], "max_per_node": 1});
+    let spec = with(store("data"), "placement", rules);
+    let mut cluster = Cluster::new("move").with_db(spec.clone());
+
+    // A service that lacks a replica is affected by the changes of all nodes.
+    cluster.log.ok(down(N3, true));
+    cluster.log.ok(scale("db", 2));
+    for (node, rpc) in [(N2, "192.0.2.2:7700"), (N3, "192.0.2.3:7700")] {
+        cluster.log.ok(Command::SetRole {
+            node,
+            role: Role::Manager,
+            rpc: Some(rpc.into()),
+        });
+        assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+    }
+
+    // Nor does a node's report on its files retry the service.
+    cluster.disks.clear();
+    cluster.run();
+    assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+
+    let annotations = json!({(model::handover::ANNOTATION): "{}"});
+    cluster.put("db", with(with(spec, "replicas", json!(2)), "annotations", annotations));
+    assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+}
+
+#[test]
+fn only_strict_rules_wait_for_a_dropped_volume_or_for_one_that_is_named_after_its_node() {
+    let per_node = "cache-{{.Node.Hostname}}";
+    for rules in ["stay", "stay-all", "strict"] {
+        for (old, new) in [("data", "rows"), (per_node, per_node)] {
+            let mut cluster = Cluster::new(rules).with_db(store(old));
+            cluster.log.ok(down(N2, true));
+            cluster.put("db", store(new));
+            assert_eq!(cluster.may_start("db", 1), rules != "strict", "{rules}, {old}");
+        }
+    }
+}
+
+#[test]
 fn a_renamed_replica_goes_to_the_copy_with_its_number() {
     for (rules, source) in [("move", "data"), ("stay", "data"), ("stay-all", "/srv/db")] {
         let mut cluster = Cluster::new(rules).with_db(store(source));
@@ -388,4 +429,20 @@ fn the_record_follows_a_move_a_choice_and_a_lost_node() {
         node: Some(N2),
     }));
     assert!(cluster.may_start("db", 1));
+}
+
+#[test]
+fn a_finding_concerns_only_the_slots_that_expect_files() {
+    for (rules, expected) in [("move", 0), ("stay", 1)] {
+        let mut cluster = Cluster::new(rules).with_db(store("data"));
+        let before = cluster.log.state.intent();
+        cluster.disks.clear();
+        cluster.write(N2, "data");
+        cluster.run();
+
+        let now = cluster.log.state.intent();
+        assert_ne!(before.fields, now.fields);
+        let changed = crate::task_changes::changed_slots(&before, &now, N2);
+        assert_eq!(changed.map(|slots| slots.len()), Some(expected), "{rules}");
+    }
 }

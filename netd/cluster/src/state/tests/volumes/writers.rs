@@ -12,7 +12,12 @@ fn set(log: &mut Log, key: &str, value: &str) {
 
 /// `db` and its newer twin `pg` are placed on two nodes, and mount one volume of a server.
 fn twins_on_shared_storage() -> Log {
-    let mut log = Log::new(1);
+    let log = add_twins(Log::new(1));
+    assert_ne!(node_of(&log, "db", 1), node_of(&log, "pg", 1));
+    log
+}
+
+fn add_twins(mut log: Log) -> Log {
     set_format(&mut log, Release(0, 6));
     set(&mut log, "volumes", "stay-all");
     for service in ["db", "pg"] {
@@ -22,7 +27,6 @@ fn twins_on_shared_storage() -> Log {
             log.ok(Command::Volumes(VolumeChange::Used { node, uses, unbound }));
         }
     }
-    assert_ne!(node_of(&log, "db", 1), node_of(&log, "pg", 1));
     log
 }
 
@@ -74,6 +78,24 @@ fn twins_on_shared_storage_are_named_or_take_turns() {
 }
 
 #[test]
+fn a_twin_that_has_ended_for_good_is_no_rival() {
+    let mut log = twins_on_shared_storage();
+    let end = Command::EndTasks {
+        service: name("db"),
+        generation: log.service("db").generation,
+        ends: JobEnds {
+            completed: [(node_of(&log, "db", 1).unwrap(), SlotSet::from_iter([1_u32]))].into(),
+            ..JobEnds::default()
+        },
+    };
+    log.ok(end);
+    assert_eq!(volumes::unguarded_writers(&log.state.intent), []);
+
+    set(&mut log, "protection", "strict");
+    assert!(waiting(&log, &Facts::default()).is_empty());
+}
+
+#[test]
 fn a_twin_outside_stacks_is_named_unless_it_waits() {
     let mut log = Log::new(0);
     log.ok(mounting("db", &["data"], json!({})));
@@ -112,5 +134,32 @@ fn a_confirmation_keeps_the_target_of_a_rollback_from_format_6_on() {
         });
         assert_eq!(log.service("pg").spec.annotations, BTreeMap::new());
         assert_eq!(log.service("pg").previous == target, keeps_target, "{format}");
+    }
+}
+
+#[test]
+fn a_twin_that_waits_in_the_runner_does_not_hold_the_service_that_runs() {
+    let mut log = add_twins(Log::new(0));
+    set(&mut log, "protection", "strict");
+    let node = N1;
+    let shared = model::data_rules::Directory {
+        is_shared: true,
+        ..Default::default()
+    };
+
+    for (started, is_db_held) in [("db", false), ("pg", true)] {
+        let intent = log.state.intent();
+        let questions = volumes::file_questions(&intent);
+        let findings = questions[&node]
+            .iter()
+            .filter(|question| question.service == name(started))
+            .filter_map(|question| question.conclude(true, Some(shared)))
+            .collect();
+        log.ok(Command::Volumes(VolumeChange::Examined {
+            node,
+            findings,
+            seen: intent.revision,
+        }));
+        assert_eq!(waiting(&log, &attached(&log, "pg")).contains(&"db"), is_db_held);
     }
 }
