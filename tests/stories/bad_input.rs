@@ -21,8 +21,8 @@ fn errors_say_what_why_and_what_to_try() {
         n1.start_netd()?;
         n2.start_netd()?;
         // No cluster yet.
-        check(n1, &("service ls", 1, &["cluster init"]))?;
-        check(n1, &("network create app", 1, &["cluster init"]))?;
+        check(n1, &("service ls", 1, &["netctl setup"]))?;
+        check(n1, &("network create app", 1, &["netctl setup"]))?;
 
         n1.init_cluster()?;
         let token = n1.join_token()?;

@@ -277,7 +277,9 @@ def malformed_requests():
 def type_name(part):
     for media_type, content in part.get("content", {}).items():
         schema = content["schema"] if isinstance(content["schema"], dict) else {}
-        name = schema.get("items", schema).get("$ref", "object").rpartition("/")[2]
+        item = schema.get("items", schema)
+        unnamed = "string" if schema.get("items", {}).get("type") == "string" else "object"
+        name = item.get("$ref", unnamed).rpartition("/")[2]
         return ("list of " if "items" in schema else "lines of " if "ndjson" in media_type else "") + name
     return ""
 

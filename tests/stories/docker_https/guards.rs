@@ -14,8 +14,7 @@ const CLIENT_OF_0_5: &str = "netd-client/0.5.0";
 fn move_without_password(host: &Host, user_agent: &str) -> anyhow::Result<String> {
     let route = r#"{"https": {"shop.test": {"port": 8080}}}"#;
     let url = "http://netd/v1/services/next?take_routes=true";
-    let socket = host.socket().display().to_string();
-    let curl = ["curl", "-s", "--unix-socket", &socket, "-A", user_agent];
+    let curl = ["curl", "-s", "--unix-socket", "/run/netd/netd.sock", "-A", user_agent];
     let request = ["-X", "PATCH", "-d", route, url];
     Ok(host.run(&[&curl[..], &request].concat())?.stdout)
 }

@@ -409,6 +409,7 @@ mod tests {
                 "/v1/https/proxy",
                 "/v1/https/logs",
                 "/v1/services/{name}/tasks",
+                "/v1/services/{name}/awaited-nodes",
                 "/v1/services/{name}/logs",
                 "/v1/tasks",
                 "/v1/tasks/{id}",
