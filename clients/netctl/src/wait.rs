@@ -654,6 +654,14 @@ pub(crate) fn rollout_progress(view: &ServiceView, target: RolloutTarget) -> Rol
     }
 }
 
+/// Adds why a node holds an update back while the old tasks stay ready.
+fn with_reason_for_hold(line: &str, view: &ServiceView) -> String {
+    match &view.failing {
+        Some(reason) if view.ready >= view.wanted => format!("{line}; {reason}"),
+        _ => line.to_owned(),
+    }
+}
+
 /// Waits until a rollout ends. The timeout restarts on progress.
 ///
 /// # Errors
@@ -691,10 +699,12 @@ pub(crate) async fn rolled_out(
                     last_line.clone_from(&status.line);
                     poller.extend(args.timeout);
                 }
-                progress.set_status(&status.line);
+                // A changed reason is no progress, so it does not extend the timeout.
+                let line = with_reason_for_hold(&status.line, &view);
+                progress.set_status(&line);
                 let waited = format_seconds(poller.waited());
                 not_converged(
-                    format!("accepted, but not finished after {waited}: {}", status.line),
+                    format!("accepted, but not finished after {waited}: {line}"),
                     &format!("netctl service ps {name}"),
                 )
             }

@@ -12,12 +12,12 @@ mod tests;
 use std::collections::BTreeMap;
 
 use model::{
-    EndpointId, Intent, Name, NodeId, RowBody, RowKey,
+    Intent, Name, NodeId,
     intent::{Availability, Service},
     spec::{Mode, Order, Unplaced},
 };
 
-use crate::{behaviour, rows::Facts, site_order};
+use crate::{behaviour, rows::Facts, site_order, view::attached_slots};
 
 /// Like [`order`], for a service as the log has it: the setting `site-update-order` may change its default.
 pub fn order_in(intent: &Intent, name: &Name, service: &Service) -> Order {
@@ -176,31 +176,6 @@ fn find_stopping_tasks(intent: &Intent, facts: &Facts, name: &Name) -> Stopping 
             found.by_slot.insert(slot, node);
             if found.removed.is_none() && !is_placed(intent, name, slot) {
                 found.removed = Some(Predecessor { slot, node });
-            }
-        }
-    }
-    found
-}
-
-/// The slots of a service that have an endpoint on a living node, each with that node. The service may be removed.
-pub(crate) fn attached_slots(intent: &Intent, facts: &Facts, name: &Name) -> Vec<(u32, NodeId)> {
-    // A task's endpoint is named `SERVICE.SLOT`, so those of one service are adjacent among a node's rows.
-    // No slot has the number 0.
-    let before_first = RowKey::Endpoint(EndpointId::task(name, 0));
-    let prefix = format!("{name}.");
-    let of_service = |key: &RowKey| matches!(key, RowKey::Endpoint(id) if id.as_str().starts_with(&prefix));
-
-    let mut found = Vec::new();
-    for (&node, rows) in &facts.rows {
-        if intent.nodes.get(&node).is_none_or(|entry| entry.down) {
-            continue;
-        }
-        for (_, row) in rows
-            .after(Some(before_first.clone()))
-            .take_while(|(key, _)| of_service(key))
-        {
-            if let RowBody::Endpoint(endpoint) = &row.body {
-                found.extend(endpoint.slot.map(|slot| (slot, node)));
             }
         }
     }

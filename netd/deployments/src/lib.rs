@@ -12,8 +12,10 @@
 mod order;
 mod plan;
 mod restore;
+mod step;
 #[cfg(test)]
 mod tests;
 
-pub use plan::{Action, RollbackPlan, Step, plan_rollback};
+pub use plan::{RollbackPlan, plan_rollback};
 pub use restore::{differs, restored_spec};
+pub use step::{Action, Step};

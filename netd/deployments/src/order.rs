@@ -6,7 +6,7 @@ use model::{
     spec::PortList,
 };
 
-use crate::plan::{Step, publishes, spec_of};
+use crate::step::{Step, publishes, spec_of};
 
 pub(crate) fn sort_steps(intent: &Intent, mut pending: Vec<Step>) -> Result<Vec<Step>, ApiError> {
     // A service may need any other one to become ready. So the steps that wait come as late as they can.

@@ -3,20 +3,24 @@
 //! A service that the deployment has created stays. But it may have taken over from a restored one, as after a rename.
 //! It then gives back the routes and ports, and stops if both would write to the same files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Code, Intent, Name, PortRange, ServiceSpec,
     api::{DeploymentRecord, RecordedChange},
     data_sharing::Relation,
     egress::{self, check_gateway, gateway_of},
+    handover::{departed_siblings, mark_departed},
     https::{self, routes_of},
     spec::{Mode, PortList},
     task_data::may_be_kept_for,
 };
 use netd_guards::{Guard, LostGuard, lost_guards, with_service};
 
-use crate::{differs, order, restored_spec};
+use crate::{
+    differs, order, restored_spec,
+    step::{Action, Step, publishes, spec_of},
+};
 
 /// The changes that undo a deployment.
 #[derive(Debug, Default)]
@@ -29,28 +33,6 @@ pub struct RollbackPlan {
     pub notes: Vec<String>,
     /// Names the guards and the later changes that are undone.
     pub warnings: Vec<String>,
-}
-
-/// The storing of one service's specification.
-#[derive(Debug)]
-pub struct Step {
-    pub name: Name,
-    pub action: Action,
-    pub spec: ServiceSpec,
-    /// The services that take back one of its routes. They must be ready first, so that no request is lost.
-    pub waits_for: Vec<Name>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Action {
-    /// Scales a created service to 0, because a restored one needs its files. Its tasks must end before the next step.
-    Stop,
-    /// Creates a service again that the deployment has removed.
-    Recreate,
-    /// Returns a service to its former specification.
-    Restore,
-    /// Takes the ports and routes of restored services from a created one.
-    HandBack,
 }
 
 /// Plans how to undo the recorded deployment. `intent` needs only the cluster's present services.
@@ -71,6 +53,7 @@ pub fn plan_rollback(intent: &Intent, record: &DeploymentRecord) -> Result<Rollb
         }
     }
     planner.leave_taken_routes();
+    planner.note_removed_services(record);
 
     let outcome = planner.outcome();
     for (name, (_, spec)) in &planner.targets {
@@ -202,7 +185,38 @@ impl Planner<'_> {
             https::narrow_labels_to_routes(&mut spec);
         }
         self.targets.insert(name.clone(), (action, spec));
+
+        // A deployment of the former file would record the same. It keeps a waiting successor from starting empty.
+        for (owner, (owner_action, restored)) in &mut self.targets {
+            if *owner_action == Action::Recreate && !regains_files_of(self.intent, owner, restored, current) {
+                mark_departed(restored, name);
+            }
+        }
         Ok(())
+    }
+
+    /// Names the services that the user has removed since the deployment. The restored ones may depend on them.
+    fn note_removed_services(&mut self, record: &DeploymentRecord) {
+        let mut former = BTreeSet::new();
+        for (name, change) in &record.services {
+            match (&change.before, &change.after) {
+                (Some(_), Some(_)) => {
+                    former.insert(name.clone());
+                }
+                // After a rename without `--prune`, only the new service knows of the old one.
+                (None, Some(created)) => former.extend(departed_siblings(created)),
+                (_, None) => {}
+            }
+        }
+
+        for name in former {
+            if spec_of(self.intent, &name).is_none() && !self.targets.contains_key(&name) {
+                let note = format!(
+                    "{name} was removed since, and is not created again; if you need it, deploy the former file"
+                );
+                self.plan.notes.push(note);
+            }
+        }
     }
 
     /// Leaves a route with the service that has got or changed it since the deployment.
@@ -274,15 +288,6 @@ impl Planner<'_> {
         }
         takers
     }
-}
-
-pub(crate) fn spec_of<'a>(intent: &'a Intent, name: &Name) -> Option<&'a ServiceSpec> {
-    intent.services.get(name).map(|service| &service.spec)
-}
-
-/// Whether `spec` publishes a port of `place`. The number 0 stands for one that netd chooses, and is never in the way.
-pub(crate) fn publishes(spec: &ServiceSpec, place: &PortRange) -> bool {
-    place.first != 0 && PortList::of(spec).places().any(|own| own.clashes(place))
 }
 
 fn needs_storing(intent: &Intent, name: &Name, action: Action, spec: &ServiceSpec) -> bool {

@@ -3,13 +3,14 @@
 use model::{
     Intent, Name, ServiceSpec,
     api::{DeploymentRecord, RecordedChange},
+    handover::{departed_siblings, mark_departed},
     https::routes_of,
     intent::{Rollout, RolloutState},
 };
 use netd_guards::with_service;
 use serde_json::json;
 
-use crate::{RollbackPlan, differs, plan::spec_of, plan_rollback};
+use crate::{RollbackPlan, differs, plan_rollback, step::spec_of};
 
 /// Marks a current specification as the result of the service's own rollback.
 const BY_ITS_OWN_ROLLBACK: &str = "(undone)";
@@ -273,4 +274,22 @@ fn bookkeeping_is_no_change() {
     marked.env.insert(ServiceSpec::RESTART.into(), "7".into());
     marked.run_mut().registry_secret = Some("login".into());
     assert!(!differs(&spec, &marked));
+}
+
+#[test]
+fn a_service_that_returns_knows_its_successor() {
+    let plan = check_rollback(&["db | v1 volume=data | - | | v1 volume=data", "pg | - | v1 volume=rows"]);
+    let successor: Name = "pg".parse().unwrap();
+    assert!(departed_siblings(&plan.steps[0].spec).contains(&successor));
+}
+
+#[test]
+fn services_that_were_removed_since_are_named() {
+    let (intent, mut record, _) = parse_rows(&["pg | - | v1", "web | v1 | v2 | -"]);
+    let created = record.services.values_mut().next().unwrap();
+    mark_departed(created.after.as_mut().unwrap(), &"db".parse().unwrap());
+
+    let notes = plan_rollback(&intent, &record).unwrap().notes.join("; ");
+    assert!(notes.contains("db was removed since"), "{notes}");
+    assert!(notes.contains("web was removed since"), "{notes}");
 }

@@ -11,6 +11,7 @@
 //! - [`task_check`] and [`network_check`] validate a service or network against the hosts before it enters the
 //!   log. The API uses them for clients' requests, and the HTTPS controller for the proxy.
 //! - [`deployments`] records each stack's last deployment, so that it can be undone.
+//! - [`pulls`] gets a deployment's images to the nodes before it stops any task.
 //! - [`job`] runs one container to its end on a manager, for a controller that needs another program.
 //!
 //! Each of the first three has a module `controller` with the loop, and a module `plan` with decisions that need
@@ -26,5 +27,6 @@ pub mod job;
 mod leading;
 mod log_writes;
 pub mod network_check;
+pub mod pulls;
 pub mod task_check;
 pub mod volumes;

@@ -112,7 +112,8 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
 
     let mut outcome = service::create(&api.netd, &body, &options).await?;
     sync(api).await;
-    let failures = stack_deployments::confirm_in_file(api, options.deployment.as_deref(), &outcome.id).await;
+    let failures =
+        stack_deployments::confirm_in_file(&api.netd, &api.mirror, options.deployment.as_deref(), &outcome.id).await;
     outcome.warnings.extend(failures);
     Ok(Response::json(
         201,
@@ -148,7 +149,8 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
     // Catch up after a failure too: a client whose update was out of sequence reads the service again.
     sync(api).await;
     let mut outcome = outcome?;
-    let failures = stack_deployments::confirm_in_file(api, options.deployment.as_deref(), &outcome.id).await;
+    let failures =
+        stack_deployments::confirm_in_file(&api.netd, &api.mirror, options.deployment.as_deref(), &outcome.id).await;
     outcome.warnings.extend(failures);
     Ok(Response::ok(&json!({"Warnings": warnings(&outcome)})))
 }

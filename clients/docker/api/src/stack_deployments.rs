@@ -17,6 +17,7 @@ use std::{
 };
 
 use model::{Name, STACK_LABEL};
+use netd_client::Client;
 use netd_swarm::{
     Filters, json,
     service::{self, Deployment},
@@ -24,10 +25,7 @@ use netd_swarm::{
 use netd_util::IgnorePoison;
 use serde_json::Value;
 
-use crate::{
-    api::Api,
-    mirror::{Cluster, Kind},
-};
+use crate::mirror::{Cluster, Kind, Mirror};
 
 /// Nothing marks the end of a deployment, so the oldest ones are forgotten.
 const MAX_DEPLOYMENTS: usize = 1024;
@@ -182,11 +180,16 @@ impl StackDeployments {
 /// write. Returns a warning for each failure.
 ///
 /// The client has finished with those services, so a new version of them fails none of its requests.
-pub(crate) async fn confirm_in_file(api: &Api, deployment: Option<&Deployment>, written: &str) -> Vec<String> {
+pub(crate) async fn confirm_in_file(
+    netd: &Client,
+    mirror: &Mirror,
+    deployment: Option<&Deployment>,
+    written: &str,
+) -> Vec<String> {
     let Some(deployment) = deployment.filter(|deployment| !deployment.in_file.is_empty()) else {
         return Vec::new();
     };
-    let cluster = api.mirror.manager().await.ok();
+    let cluster = mirror.manager().await.ok();
     let find = |reference: &str| cluster.as_ref()?.docker_tasks().service(reference).ok();
     let Some(sibling) = find(written) else {
         return vec!["other services may wait for this one until you deploy again".to_owned()];
@@ -198,7 +201,7 @@ pub(crate) async fn confirm_in_file(api: &Api, deployment: Option<&Deployment>, 
         let Some(earlier) = find(name.as_str()) else {
             continue;
         };
-        match service::confirm_sibling(&api.netd, earlier, sibling).await {
+        match service::confirm_sibling(netd, earlier, sibling).await {
             Ok(is_changed) => has_changed |= is_changed,
             Err(e) => warnings.push(format!(
                 "{name} may wait for {} until you deploy again: {}",
@@ -209,7 +212,7 @@ pub(crate) async fn confirm_in_file(api: &Api, deployment: Option<&Deployment>, 
 
     // The confirmations of the next sibling build on these.
     if has_changed {
-        api.mirror.sync(&[Kind::Services]).await;
+        mirror.sync(&[Kind::Services]).await;
     }
     warnings
 }

@@ -101,6 +101,17 @@ fn without_a_command_the_attached_ones_count() {
 }
 
 #[test]
+fn a_held_update_says_why_it_waits() {
+    let mut service = fixture::service();
+    service.wanted = 1;
+    service.failing = Some("web.1 on n1: waits".into());
+    for (ready, expected) in [(1, "updating; web.1 on n1: waits"), (0, "updating")] {
+        service.ready = ready;
+        assert_eq!(with_reason_for_hold("updating", &service), expected);
+    }
+}
+
+#[test]
 fn a_change_of_a_global_service_counts_nodes() {
     let mut service = fixture::service();
     service.service.spec.mode = Mode::Global;

@@ -5,10 +5,10 @@
 //! be repeated after a failure of Docker or a restart of netd-run, without producing a second container.
 //! netd-runc is the wrapper around Docker's runtime that puts the container into its network namespace.
 
-use std::{collections::BTreeMap, fs, io, time::Duration};
+use std::{collections::BTreeMap, fs, io, pin::Pin, time::Duration};
 
 use kernel::netns::{Netns, NetnsId, Process};
-use model::{data_sharing::written_mounts, pushed_image, reasons::TaskReason, spec::Health};
+use model::{api::Assignment, data_sharing::written_mounts, pushed_image, reasons::TaskReason, spec::Health};
 use netd_sync::watch;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -26,7 +26,6 @@ use super::{
     runtime::{EngineInfo, NO_WRAPPER},
 };
 use crate::{
-    data::check_expected_files,
     docker::{DockerError, Refusal},
     process,
     task::CheckRules,
@@ -39,6 +38,10 @@ const NO_GPU_DRIVER: &str = "Docker has no driver for the service's --gpus on th
 const CANCELLED: &str = "the start was cancelled";
 /// Pause between two tries on a node that cannot run containers.
 const UNFIT_RETRY: Duration = Duration::from_secs(2);
+
+/// Returns why a task must wait for its files.
+pub(crate) type FileCheck =
+    for<'a> fn(&'a Engine, &'a Assignment) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
 
 /// A task's container, as its record holds it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,6 +193,7 @@ impl Engine {
         &self,
         name: &str,
         start: &ContainerStart,
+        check_files: FileCheck,
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
     ) -> Result<Launched, String> {
@@ -200,7 +204,7 @@ impl Engine {
         let mut away_since = self.state().unreachable_since;
         let mut this_try = Try::First;
         loop {
-            let obstacle = match self.try_launch(name, start, this_try, stop, delay).await {
+            let obstacle = match self.try_launch(name, start, check_files, this_try, stop, delay).await {
                 Ok(launched) => return Ok(launched),
                 Err(StartError::Failed(why)) => return Err(why),
                 Err(StartError::AwaitsFiles(why)) => Delay {
@@ -269,6 +273,7 @@ impl Engine {
         &self,
         name: &str,
         start: &ContainerStart,
+        check_files: FileCheck,
         this_try: Try,
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
@@ -289,9 +294,7 @@ impl Engine {
         // The check before this start could not see the volumes of an image that had yet to be pulled.
         let task = &start.order.task;
         if model::data_rules::may_hold_update(&task.details.expected_files) {
-            check_expected_files(self, None, task)
-                .await
-                .map_err(StartError::AwaitsFiles)?;
+            check_files(self, task).await.map_err(StartError::AwaitsFiles)?;
         }
 
         // No cancelling from here on: Docker would go on, and run the container beside its successor.

@@ -8,58 +8,16 @@ use model::{
     api::{ImageFacts, NodeImages},
     pushed_image,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::pins;
+use super::{
+    pins,
+    responses::{Container, Inspected, ListedImage, inspect},
+};
 use crate::{
     container::Engine,
     docker::{Docker, DockerError, escape},
 };
-
-/// An entry in the response to `GET /images/json`.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct ListedImage {
-    pub(super) id: String,
-    pub(super) repo_tags: Option<Vec<String>>,
-}
-
-/// The response to `GET /images/NAME/json`.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct Inspected {
-    os: String,
-    architecture: String,
-    size: u64,
-    created: String,
-    pub(super) config: Value,
-    #[serde(rename = "RootFS")]
-    pub(super) root: Root,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub(super) struct Root {
-    pub(super) layers: Vec<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Container {
-    image: String,
-    #[serde(rename = "ImageID")]
-    pub(super) image_id: String,
-    pub(super) labels: Option<BTreeMap<String, String>>,
-}
-
-/// Returns `None` if Docker lacks the image.
-pub(super) async fn inspect(docker: &Docker, image: &str) -> Result<Option<Inspected>, DockerError> {
-    match docker.get(&format!("/images/{}/json", escape(image))).await {
-        Err(e) if e.has_status(404) => Ok(None),
-        answer => answer,
-    }
-}
 
 /// All tags below [`pushed_image::PREFIX`].
 pub(super) async fn list_pushed_tags(docker: &Docker) -> Result<Vec<String>, DockerError> {

@@ -6,6 +6,7 @@
 mod inventory;
 mod pins;
 mod receive;
+mod responses;
 mod send;
 mod unused;
 

@@ -8,7 +8,7 @@ use model::pushed_image;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::inventory::{Container, inspect};
+use super::responses::{Container, inspect};
 use crate::docker::{Docker, DockerError, escape};
 
 /// The label of a pin. Its value is the image's name.

@@ -24,8 +24,8 @@ use tokio::{
 };
 
 use super::{
-    inventory::{ListedImage, inspect},
     pins,
+    responses::{ListedImage, inspect},
     send::{DOCKER_IDLE_TIMEOUT, export_image, to_api_error},
 };
 use crate::{

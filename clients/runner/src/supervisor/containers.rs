@@ -15,7 +15,8 @@ use super::{
     slot::{Container, TaskSlot},
 };
 use crate::{
-    container::{ContainerRecord, ContainerStart, Delay, Engine, Launched, Partners, api_mounts},
+    container::{ContainerRecord, ContainerStart, Delay, Engine, FileCheck, Launched, Partners, api_mounts},
+    data::check_expected_files,
     messages::{SupervisorMessage, send},
     pidfd, process,
     secret_files::PreparedFiles,
@@ -115,9 +116,10 @@ impl Supervisor {
             // `track_for_service` logs its own failures, none of which should prevent the start.
             let _ = netd_sync::spawn_blocking(move || logs.track_for_service(&task, &identity)).await;
             engine.use_host_gateway(&mut start.order.task).await;
+            let check_files: FileCheck = |engine, task| Box::pin(check_expected_files(engine, None, task));
             let (delay, delays) = watch::channel(Delay::default());
             let launched = tokio::select! {
-                launched = engine.launch(&name, &start, &stop, &delay) => launched,
+                launched = engine.launch(&name, &start, check_files, &stop, &delay) => launched,
                 never = report_delays(&id, delays, &sender) => match never {},
             };
             send(&sender, SupervisorMessage::Launched(id, launched.map(Box::new))).await;

@@ -55,6 +55,13 @@ pub fn departed_siblings(spec: &ServiceSpec) -> BTreeSet<Name> {
         .collect()
 }
 
+/// Adds `sibling` to the [`departed_siblings`] of `spec`.
+pub fn mark_departed(spec: &mut ServiceSpec, sibling: &Name) {
+    let mut handovers = read(spec);
+    handovers.entry(sibling.clone()).or_default().has_left_file = true;
+    write(spec, handovers);
+}
+
 /// What the client knows about the deployment that a create or an update belongs to.
 #[derive(Debug, Clone, Default)]
 pub struct Deployment {

@@ -8,6 +8,7 @@ use model::{
 };
 use netd_leader::{
     deployments::{self, Retraction},
+    pulls,
     task_check::{self, CheckQuery},
     volumes::leader::Leader,
 };
@@ -99,7 +100,7 @@ pub(crate) async fn check_service(
     }
     manager.check_new_ports_free(&name, &spec, &stored).await?;
 
-    let is_pulling = query.pull == Some(true) && !deployments::pull_ahead(&Leader::of(&daemon)?, &name, &spec).await?;
+    let is_pulling = query.pull == Some(true) && !pulls::pull_ahead(&Leader::of(&daemon)?, &name, &spec).await?;
     Ok(Answer(HostCheck { is_pulling }))
 }
 

@@ -1,5 +1,5 @@
 use model::{
-    EndpointRow, EndpointState, Mac, Row, ServiceSpec, Vni,
+    EndpointId, EndpointRow, EndpointState, Mac, Row, RowBody, RowKey, ServiceSpec, Vni,
     intent::{Pending, Placed, Rollout, RolloutState, SlotSet},
 };
 

@@ -71,6 +71,31 @@ pub fn endpoints_of(facts: &Facts, node: NodeId) -> impl Iterator<Item = Endpoin
     })
 }
 
+/// The slots of a service that have an endpoint on a living node, each with that node. The service may be removed.
+pub(crate) fn attached_slots(intent: &Intent, facts: &Facts, name: &Name) -> Vec<(u32, NodeId)> {
+    // A task's endpoint is named `SERVICE.SLOT`, so those of one service are adjacent among a node's rows.
+    // No slot has the number 0.
+    let before_first = RowKey::Endpoint(EndpointId::task(name, 0));
+    let prefix = format!("{name}.");
+    let of_service = |key: &RowKey| matches!(key, RowKey::Endpoint(id) if id.as_str().starts_with(&prefix));
+
+    let mut found = Vec::new();
+    for (&node, rows) in &facts.rows {
+        if intent.nodes.get(&node).is_none_or(|entry| entry.down) {
+            continue;
+        }
+        for (_, row) in rows
+            .after(Some(before_first.clone()))
+            .take_while(|(key, _)| of_service(key))
+        {
+            if let RowBody::Endpoint(endpoint) = &row.body {
+                found.extend(endpoint.slot.map(|slot| (slot, node)));
+            }
+        }
+    }
+    found
+}
+
 /// Like [`endpoints`], for the given keys. Skips missing ones.
 pub fn endpoints_at<'a>(
     intent: &'a Intent,

@@ -25,7 +25,11 @@ use super::{
     replica_files::{is_recorded, service_entries},
     writers::{PlacedWriter, compare_names, describe_source, expand_mounts, is_on_shared_storage},
 };
-use crate::{job::logged_end, moves::attached_slots, rows::Facts, view::endpoints_of};
+use crate::{
+    job::logged_end,
+    rows::Facts,
+    view::{attached_slots, endpoints_of},
+};
 
 /// Returns why a new task in this slot must wait for another service's task on shared storage, if it must.
 pub fn find_shared_writer(intent: &Intent, facts: &Facts, name: &Name, slot: u32, node: NodeId) -> Option<Hold> {

@@ -1,9 +1,7 @@
 //! Records the last deployment of each stack (docs/design/deployments.md).
 //!
 //! The records are among the managers' secrets, since no other node needs them. `records` decides what to store.
-//! `pulls` prepares the nodes for a deployment.
 
-mod pulls;
 mod records;
 
 use std::collections::BTreeMap;
@@ -11,7 +9,6 @@ use std::collections::BTreeMap;
 use cluster::state::Command;
 use model::{ApiError, Name, api::DeploymentRecord};
 use netd_manager::Manager;
-pub use pulls::pull_ahead;
 use records::Edits;
 pub use records::ServiceWrite;
 use tokio::sync::Mutex;

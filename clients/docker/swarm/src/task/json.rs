@@ -159,6 +159,9 @@ fn error(task: &Task<'_>) -> Option<String> {
         ("shutdown", _) if task.desired_state() == "running" && task.status.has_reason(TaskReason::AwaitsData) => {
             message.clone()
         }
+        ("running", _) if task.status.has_reason(TaskReason::AwaitsData) => {
+            format!("its update {message}")
+        }
         _ if task.status.exhausted => message.clone(),
         _ => return None,
     })

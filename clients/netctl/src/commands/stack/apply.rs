@@ -12,7 +12,7 @@ use tokio::sync::{Mutex, RwLock};
 use super::{
     data,
     depends_on::{self, Step},
-    deploy::{Deploy, Resolve, Spec},
+    deploy_args::{Deploy, Resolve, Spec},
     ended::Ended,
     guards, host_checks,
     inventory::{Inventory, stack_of},
@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     CommandResult,
-    commands::{https, service::wait_for_tasks_to_end},
+    commands::{https, service::wait_for_tasks_to_end, volume::notes_on_left_data},
     context::{Context, WaitArgs},
     docker_credentials, local_image,
     output::stderr,
@@ -96,6 +96,9 @@ pub(super) async fn deploy(
     };
     close_record(cx, plan, &mut report).await;
     https::wait_for_labelled_names(cx, &args.wait, services.iter().map(|info| &info.service.spec)).await?;
+
+    let notes = notes_on_left_data(cx, |name| services.iter().any(|info| info.name == *name));
+    stderr(&notes.await);
     report.print(cx, &format!("deployed ({healthy}/{wanted} healthy)"))
 }
 

@@ -4,91 +4,28 @@
 //! data, and checked as a whole, which gives a plan. Only then does `apply` write networks, secrets, configs
 //! and services.
 
-use clap::{Arg, ArgAction, Args, ValueEnum};
 use model::{ApiError, Code, Release, api::DeploymentRecord};
 use netd_compose::Conversion;
 
 use super::{
     apply, built_images,
-    compose::{ComposeArgs, Loaded},
+    compose::Loaded,
     compose_names,
-    data::{self, DataArgs, Pull},
+    data::{self, Pull},
+    deploy_args::{Deploy, Resolve, Spec},
     dry_run, file_versions,
-    files::Files,
     inventory::Inventory,
     older_release,
     plan::Planner,
-    public_names,
-    pushed_images::PushArgs,
-    record, route_moves,
-    selection::{Selected, Selection},
+    public_names, record, route_moves,
+    selection::Selected,
 };
 use crate::{
     CommandResult,
     commands::volume::{has_format, has_register},
-    context::{Context, WaitArgs},
+    context::Context,
     output::stderr,
 };
-
-#[derive(Debug, Args)]
-#[command(mut_arg("detach", with_optional_value))]
-pub(crate) struct Deploy {
-    /// Stack name; it prefixes the names of the stack's objects. Default with --spec compose: the project's name.
-    #[arg(required_unless_present = "spec", required_if_eq("spec", "stack"))]
-    stack: Option<String>,
-    #[command(flatten)]
-    files: Files,
-    /// Read the files as `docker stack` does (default), or as `docker compose` does.
-    #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
-    pub(super) spec: Option<Spec>,
-    #[command(flatten)]
-    compose: ComposeArgs,
-    #[command(flatten)]
-    data: DataArgs,
-    #[command(flatten)]
-    images: PushArgs,
-    #[command(flatten)]
-    selection: Selection,
-    /// Show what would change and each key without effect, and change nothing.
-    #[arg(long)]
-    dry_run: bool,
-    /// Remove the stack's services that the files no longer name.
-    #[arg(long)]
-    prune: bool,
-    /// Give the nodes the credentials of `docker login` for each image's registry.
-    #[arg(long)]
-    pub(super) with_registry_auth: bool,
-    /// When to check an image and pin its tag to a digest.
-    #[arg(long, value_enum, default_value = "always", value_name = "WHEN")]
-    pub(super) resolve_image: Resolve,
-    #[command(flatten)]
-    pub(super) wait: WaitArgs,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Spec {
-    Stack,
-    Compose,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Resolve {
-    Always,
-    Changed,
-    Never,
-}
-
-/// Lets a boolean flag take a value, because scripts for `docker stack` say `--detach=false`.
-pub(super) fn with_optional_value(flag: Arg) -> Arg {
-    let flag = flag
-        .action(ArgAction::Set)
-        .num_args(0..=1)
-        .require_equals(true)
-        .required(false);
-    flag.default_value("false")
-        .default_missing_value("true")
-        .value_name("BOOL")
-}
 
 pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     let (stack, mut wanted, selected) = convert_files_and_push_images(cx, args).await?;

@@ -14,6 +14,7 @@ mod compose_names;
 mod data;
 mod depends_on;
 mod deploy;
+mod deploy_args;
 mod dry_run;
 mod ended;
 mod file_versions;
@@ -50,7 +51,7 @@ pub(crate) enum Verb {
         visible_alias = "up",
         after_help = "Examples:\n  netctl stack deploy -c compose.yml shop\n  netctl stack deploy -c compose.yml -c production.yml --prune shop\n  netctl stack deploy -c compose.yml --only web shop\n  netctl stack deploy --spec compose -c compose.yaml --dry-run"
     )]
-    Deploy(deploy::Deploy),
+    Deploy(deploy_args::Deploy),
     /// Undo the last deployment of a stack. Runs no job, and removes no service or data.
     #[command(after_help = "Examples:\n  netctl stack rollback shop --dry-run\n  netctl stack rollback shop")]
     Rollback(rollback::Rollback),
@@ -75,7 +76,7 @@ pub(crate) enum Verb {
     },
     /// Remove the services, secrets, configs and networks of stacks. Volumes stay.
     #[command(visible_aliases = ["remove", "down"], after_help = "Example:\n  netctl stack rm shop")]
-    #[command(mut_arg("detach", deploy::with_optional_value))]
+    #[command(mut_arg("detach", deploy_args::with_optional_value))]
     Rm {
         /// Stack names.
         #[arg(required = true, value_name = "STACK")]

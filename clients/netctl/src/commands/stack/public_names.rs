@@ -7,13 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     ApiError, Code, Name, Proto, STACK_LABEL, ServiceSpec,
-    api::{FileKind, ServiceInfo},
+    api::ServiceInfo,
     https::{self, PROXY, RouteKey},
     spec::{HttpsRouteSpec, PortList},
 };
 use serde_json::json;
 
-use super::plan::{Planner, name_of};
 use crate::{CommandResult, shell_words};
 
 type NamedSpec<'a> = (&'a Name, &'a ServiceSpec);
@@ -31,17 +30,13 @@ pub(super) fn add_routes_from_labels(spec: &mut ServiceSpec, stored: Option<&Ser
 }
 
 /// Fails if the password or certificate of a route is in a secret that neither the cluster nor the file has.
-pub(super) fn check_secrets_exist(planner: &Planner<'_>, spec: &ServiceSpec) -> CommandResult {
-    let exists = |secret: &str| {
-        planner.cluster.has_file(FileKind::Secret, secret)
-            || planner.requests.secrets.iter().any(|body| name_of(body) == secret)
-    };
+pub(super) fn check_secrets_exist(stack: &str, spec: &ServiceSpec, exists: impl Fn(&str) -> bool) -> CommandResult {
     for (key, route) in https::routes_of(spec) {
         for (content, secret) in [("passwords", route.password), ("certificate", route.certificate)] {
             let Some(secret) = secret.filter(|secret| !exists(secret)) else {
                 continue;
             };
-            let full_name = format!("{}_{secret}", planner.stack);
+            let full_name = format!("{stack}_{secret}");
             if exists(&full_name) {
                 let message = format!("https://{key}: there is no secret {secret}, but the stack has {full_name}");
                 return Err(ApiError::new(

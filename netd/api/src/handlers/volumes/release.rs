@@ -8,7 +8,7 @@ use model::{
     Intent, NodeId,
     api::{ChangeAnswer, ReleaseFiles},
     data_rules,
-    replica_files::RecordedFiles,
+    replica_files::{FilesState, RecordedFiles},
     task_data::normalize_target,
 };
 use netd_leader::volumes::leader::Leader;
@@ -45,17 +45,29 @@ pub(crate) async fn release(
 
     let after = recorded_files(&leader.intent(), &request);
     let released = before.iter().filter(|files| !after.contains(files));
-    let places = BTreeSet::from_iter(released.map(|files| format!("{} on {}", files.source, files.hostname)));
+    let places = list_places(released);
+    let remaining = list_places(after.iter().filter(|files| {
+        files.state == FilesState::Current && before.contains(files) && node.is_none_or(|node| node == files.node)
+    }));
+
     let ReleaseFiles { service, path, .. } = request;
-    let message = if places.is_empty() {
+    let mut message = if places.is_empty() {
         format!("the files of {service} at {path} are released already")
     } else {
-        format!(
-            "released the files of {service} at {path}: {}; none is deleted",
-            Vec::from_iter(places).join(", ")
-        )
+        format!("released the files of {service} at {path}: {places}; none is deleted")
     };
+    if !remaining.is_empty() {
+        message = format!(
+            "{message}; its present files there are not released: {remaining}; only if it may start without those too, \
+             repeat the command"
+        );
+    }
     Ok(Answer(ChangeAnswer { revision, message }))
+}
+
+fn list_places<'a>(recorded: impl Iterator<Item = &'a RecordedFiles>) -> String {
+    let places = BTreeSet::from_iter(recorded.map(|files| format!("{} on {}", files.source, files.hostname)));
+    Vec::from_iter(places).join(", ")
 }
 
 fn recorded_files(intent: &Intent, request: &ReleaseFiles) -> Vec<RecordedFiles> {

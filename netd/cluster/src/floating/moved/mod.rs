@@ -24,10 +24,10 @@ mod tests;
 pub(super) use check::check_mover;
 pub use check::check_release;
 pub use node::{NodePart, should_have};
-pub(super) use plan::restarted;
 pub use plan::{MovePlanner, MoveStep, RunEnd, after_failure, after_success};
 pub use rivals::Rivals;
 pub(super) use rivals::restart_separated;
+pub(super) use run::restarted;
 pub use run::{RunFailure, run_spec};
 pub use situation::Situation;
 

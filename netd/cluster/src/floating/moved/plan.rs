@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use model::{NodeId, floating::MoveProgress};
 use netd_util::exponential_delay;
 
-use super::run::RunFailure;
+use super::run::{RunFailure, restarted};
 use super::situation::{Fitness, OpenRun, RunState, Situation, Standing};
 
 /// How long the first choice waits for the nodes that have not reported yet.
@@ -68,15 +68,6 @@ pub fn after_failure(progress: &MoveProgress, description: String) -> MoveProgre
     next.is_settled = false;
     next.failures = progress.failures.saturating_add(1);
     next.failure = Some(description);
-    next
-}
-
-/// The progress from which the job runs again without a pause.
-pub(in crate::floating) fn restarted(progress: &MoveProgress) -> MoveProgress {
-    let mut next = progress.clone();
-    next.is_settled = false;
-    next.failures = 0;
-    next.failure = None;
     next
 }
 

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use model::{NodeId, fields::ClusterFields, floating::MoveProgress};
 
-use super::restarted;
+use super::run::restarted;
 
 /// The addresses that must not share a node with a given one, and their progress.
 #[derive(Debug)]

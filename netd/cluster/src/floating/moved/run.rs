@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use model::{
     Intent, NodeId, ServiceSpec,
+    floating::MoveProgress,
     intent::{Node, Role},
     spec::Order,
     units::show_time,
@@ -110,4 +111,13 @@ fn environment(address: IpAddr, holder: &Node, own: IpAddr) -> BTreeMap<String, 
         *value = value.replace("{{", r#"{{"{{"}}"#);
     }
     variables
+}
+
+/// The progress from which the job runs again without a pause.
+pub(in crate::floating) fn restarted(progress: &MoveProgress) -> MoveProgress {
+    let mut next = progress.clone();
+    next.is_settled = false;
+    next.failures = 0;
+    next.failure = None;
+    next
 }

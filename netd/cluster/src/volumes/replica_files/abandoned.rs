@@ -7,7 +7,7 @@ use std::{
 
 use model::{Intent, Name, NodeId, api::LeftBehind, replica_files::FilesState};
 
-use super::{Entry, all_entries, stack_of};
+use super::{Entry, all_entries, entries_of, stack_of};
 use crate::volumes::{contains_slot, find_copy, is_bind};
 
 /// The service, slot and node of the task beside which a note appears.
@@ -125,13 +125,32 @@ fn describe_mounted(intent: &Intent, entry: &Entry<'_>) -> Option<String> {
 
 fn describe_unmounted(intent: &Intent, entry: &Entry<'_>) -> String {
     let Entry { replica, files } = entry;
+
+    // One release covers all earlier files at a path, including those on which the task of a held update still runs.
+    let awaited = entries_of(replica).find(|other| {
+        other.files.state == FilesState::Current
+            && other.files.target == files.target
+            && other.files.node == files.node
+            && other.files.source != files.source
+            && !other.is_specified(intent)
+    });
+    let advice = match awaited {
+        Some(other) => format!(
+            "a release would now also give up its latest files in {}",
+            other.files.source
+        ),
+        None => format!(
+            "mount or copy them; or, if they are not needed: {}",
+            entry.release_command(intent)
+        ),
+    };
+
     format!(
-        "the files that {}.{} had at {} are left behind in {} on {}; mount or copy them; or, if they are not needed: {}",
+        "the files that {}.{} had at {} are left behind in {} on {}; {advice}",
         replica.service,
         replica.slot,
         files.target,
         files.source,
-        entry.hostname(intent),
-        entry.release_command(intent)
+        entry.hostname(intent)
     )
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use model::{
     Intent, Name, NodeId, ServiceSpec,
     data_rules::DataRules,
+    handover::departed_siblings,
     intent::Service,
     replica_files::{Expectation, ExpectedFiles, FilesState},
     spec::Mode,
@@ -92,7 +93,7 @@ impl Task<'_> {
             return None;
         }
 
-        let kind = if entry.is_of_predecessor(self.name, self.spec) {
+        let kind = if entry.is_of_predecessor(self.name, self.spec) || self.is_of_returned_predecessor(entry) {
             if self.has_own_files_at(&files.target) || self.goes_to_another_global_task(entry) {
                 return None;
             }
@@ -103,6 +104,17 @@ impl Task<'_> {
             return None;
         };
         (!self.is_taken_over(entry)).then_some(kind)
+    }
+
+    /// Whether a service runs on these files that was deployed from a file without this one, or by a rollback.
+    ///
+    /// A removed predecessor returns that way. Its files are then no longer orphaned, but nobody has released them.
+    fn is_of_returned_predecessor(&self, entry: &Entry<'_>) -> bool {
+        entry.files.state == FilesState::Current
+            && self.mounts.iter().all(|mount| mount.source != entry.files.source)
+            && entry
+                .service(self.intent)
+                .is_some_and(|owner| departed_siblings(&owner.spec).contains(self.name))
     }
 
     fn is_rule_2_in_force(&self, entry: &Entry<'_>) -> bool {

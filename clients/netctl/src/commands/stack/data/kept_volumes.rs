@@ -8,6 +8,7 @@
 use model::{
     ApiError, Code, Name, ServiceSpec,
     api::RecordedCopy,
+    data_rules::release_command,
     data_sharing::Program,
     register::CopyState,
     spec::VolumePolicy,
@@ -169,7 +170,11 @@ fn rename_error(former: &Name, successor: &Name, target: &str, copy: &RecordedCo
         ),
         None => format!("keep the name of {former}, since no mount can name the volumes of all its replicas"),
     };
-    let hint = format!("{with_files}\nto start without the files: netctl service rm {former}");
+    let hint = format!(
+        "{with_files}\nto start without the files: netctl service rm {former}\n\
+         if {successor} then waits for them: {}",
+        release_command(former, target, &copy.hostname)
+    );
     ApiError::new(Code::Conflict, message, hint)
 }
 
@@ -270,6 +275,7 @@ mod tests {
             let register: Vec<RecordedCopy> = serde_json::from_value(copies.into()).unwrap();
             let hint = check_changes(&changes, &register).unwrap_err().hint;
             assert!(hint.contains(advice), "{hint}");
+            assert!(hint.ends_with("netctl volume release db /data --node n1"), "{hint}");
         }
     }
 }

@@ -431,7 +431,11 @@ impl<'a> Planner<'a> {
                 return Err(ApiError::new(Code::Invalid, message, "rename one of them"));
             }
 
-            public_names::check_secrets_exist(self, &spec).map_err(with_object_name("service", &name))?;
+            let exists = |secret: &str| {
+                self.cluster.has_file(FileKind::Secret, secret)
+                    || self.requests.secrets.iter().any(|body| name_of(body) == secret)
+            };
+            public_names::check_secrets_exist(self.stack, &spec, exists).map_err(with_object_name("service", &name))?;
             self.resolve_gateway(&mut spec, stored);
             self.preview(&name, spec.clone())
                 .await

@@ -327,6 +327,18 @@ fn a_renamed_volume_is_named_everywhere_and_holds_the_update_if_strict() {
 }
 
 #[test]
+fn a_note_on_stale_files_offers_no_release_of_the_latest_ones() {
+    let mut cluster = Cluster::new("stay-all").with_db(store("stale"));
+    cluster.update("db", store("data"));
+    cluster.run();
+    cluster.log.ok(setting(&cluster.log, "protection", "strict"));
+    cluster.update("db", store("rows"));
+
+    let notes = cluster.notes();
+    assert!(notes.contains("stale on host2; a release would now also"), "{notes}");
+}
+
+#[test]
 fn a_release_in_advance_lasts_for_one_update() {
     for has_other_update in [false, true] {
         let mut cluster = Cluster::new("strict").with_db(store("data"));
@@ -368,6 +380,27 @@ fn a_removed_services_files_count_until_they_are_deleted() {
         cluster.disks.clear();
         cluster.run();
         assert!(cluster.may_start("pg", 1), "{mode}");
+    }
+}
+
+#[test]
+fn a_successor_goes_on_waiting_when_its_predecessor_returns() {
+    for is_in_same_file in [false, true] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.log.ok(remove_db());
+        cluster.put("pg", store("rows"));
+
+        let mut returned: ServiceSpec = serde_json::from_value(store("data")).unwrap();
+        if !is_in_same_file {
+            model::handover::mark_departed(&mut returned, &name("pg"));
+        }
+        cluster.put("db", with(store("data"), "annotations", json!(returned.annotations)));
+        cluster.run();
+        assert!(cluster.may_start("db", 1));
+        assert_eq!(cluster.may_start("pg", 1), is_in_same_file);
+
+        cluster.release("db");
+        assert!(cluster.may_start("pg", 1));
     }
 }
 

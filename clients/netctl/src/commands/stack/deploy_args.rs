@@ -1,0 +1,66 @@
+//! The arguments of `netctl stack deploy`.
+
+use clap::{Arg, ArgAction, Args, ValueEnum};
+
+use super::{compose::ComposeArgs, data::DataArgs, files::Files, pushed_images::PushArgs, selection::Selection};
+use crate::context::WaitArgs;
+
+#[derive(Debug, Args)]
+#[command(mut_arg("detach", with_optional_value))]
+pub(crate) struct Deploy {
+    /// Stack name; it prefixes the names of the stack's objects. Default with --spec compose: the project's name.
+    #[arg(required_unless_present = "spec", required_if_eq("spec", "stack"))]
+    pub(super) stack: Option<String>,
+    #[command(flatten)]
+    pub(super) files: Files,
+    /// Read the files as `docker stack` does (default), or as `docker compose` does.
+    #[arg(long, value_enum, ignore_case = true, value_name = "FORMAT")]
+    pub(super) spec: Option<Spec>,
+    #[command(flatten)]
+    pub(super) compose: ComposeArgs,
+    #[command(flatten)]
+    pub(super) data: DataArgs,
+    #[command(flatten)]
+    pub(super) images: PushArgs,
+    #[command(flatten)]
+    pub(super) selection: Selection,
+    /// Show what would change and each key without effect, and change nothing.
+    #[arg(long)]
+    pub(super) dry_run: bool,
+    /// Remove the stack's services that the files no longer name.
+    #[arg(long)]
+    pub(super) prune: bool,
+    /// Give the nodes the credentials of `docker login` for each image's registry.
+    #[arg(long)]
+    pub(super) with_registry_auth: bool,
+    /// When to check an image and pin its tag to a digest.
+    #[arg(long, value_enum, default_value = "always", value_name = "WHEN")]
+    pub(super) resolve_image: Resolve,
+    #[command(flatten)]
+    pub(super) wait: WaitArgs,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Spec {
+    Stack,
+    Compose,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Resolve {
+    Always,
+    Changed,
+    Never,
+}
+
+/// Lets a boolean flag take a value, because scripts for `docker stack` say `--detach=false`.
+pub(super) fn with_optional_value(flag: Arg) -> Arg {
+    let flag = flag
+        .action(ArgAction::Set)
+        .num_args(0..=1)
+        .require_equals(true)
+        .required(false);
+    flag.default_value("false")
+        .default_missing_value("true")
+        .value_name("BOOL")
+}
