@@ -2,18 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use model::{
-    Intent, Name, NodeId,
-    intent::{Availability, Service},
-    replica_files::{Expectation, FilesState},
-    task_data::mount_at,
-};
+use model::{Intent, Name, NodeId, intent::Availability, replica_files::FilesState};
 
 use crate::{
     state::{CommandRefusal, State, listed},
     volumes::{
-        contains_slot, find_copy, is_bind,
-        replica_files::{Entry, all_entries, expected_files, program_name, stack_entries, stack_of, task_mounts},
+        contains_slot, find_copy,
+        replica_files::{Entry, all_entries, is_earlier, is_superseded, stack_entries},
     },
 };
 
@@ -36,7 +31,7 @@ impl State {
 
         // If a wait or a note is about earlier files, those that the service uses now must stay protected.
         if released.iter().any(|entry| is_earlier(&intent, entry)) {
-            released.retain(|entry| is_earlier(&intent, entry) || is_awaited_by_successor(&intent, entry));
+            released.retain(|entry| is_superseded(&intent, entry));
         }
         for entry in &released {
             self.refuse_while_moving(&entry.files.source)?;
@@ -105,55 +100,6 @@ impl State {
             files.was_replaced = false;
         });
     }
-}
-
-/// Whether the replica has left these files, or its service's newest specification lacks them.
-fn is_earlier(intent: &Intent, entry: &Entry<'_>) -> bool {
-    if entry.files.state == FilesState::Left {
-        // The register names another node's copy of a volume that is still mounted, and with other commands.
-        let is_named_by_register = !is_bind(&entry.files.source) && entry.is_specified(intent);
-        return !is_named_by_register && !entry.is_mounted(intent);
-    }
-
-    // One release must also cover the replicas that a held update has not reached.
-    entry.service(intent).is_none_or(|service| {
-        let updated = Service {
-            rollout: None,
-            ..service.clone()
-        };
-        let mounts = task_mounts(
-            intent,
-            &entry.replica.service,
-            &updated,
-            entry.replica.slot,
-            entry.files.node,
-        );
-        !mounts.iter().any(|mount| mount.leads_to(entry.files))
-    })
-}
-
-/// Whether a service that has taken the place of the entry's service in their stack's file waits for these files.
-fn is_awaited_by_successor(intent: &Intent, entry: &Entry<'_>) -> bool {
-    let Entry { replica, files } = entry;
-    let mut successors = intent.services.iter().filter(|(name, service)| {
-        let spec = &service.spec;
-        let has_that_path = files.kept_for.as_deref() == Some(program_name(spec))
-            || mount_at(&spec.run().mounts, &files.target).is_some_and(|mount| !mount.read_only);
-        **name != replica.service && stack_of(spec) == replica.stack && has_that_path
-    });
-
-    successors.any(|(name, service)| {
-        let placed = intent.placements.get(name).into_iter().flatten();
-        placed
-            .flat_map(|(node, slots)| {
-                slots
-                    .iter()
-                    .flat_map(|slot| expected_files(intent, name, service, slot, *node))
-            })
-            .any(|expected| {
-                expected.kind == Expectation::Inherited && (expected.node, expected.source.as_str()) == entry.location()
-            })
-    })
 }
 
 fn nothing_to_release(intent: &Intent, service: &Name, target: &str, of_service: &[Entry<'_>]) -> CommandRefusal {

@@ -7,7 +7,7 @@ use std::{
 
 use model::{Intent, Name, NodeId, api::LeftBehind, replica_files::FilesState};
 
-use super::{Entry, all_entries, entries_of, stack_of};
+use super::{Entry, all_entries, is_superseded, service_entries, stack_of};
 use crate::volumes::{contains_slot, find_copy, is_bind};
 
 /// The service, slot and node of the task beside which a note appears.
@@ -127,12 +127,16 @@ fn describe_unmounted(intent: &Intent, entry: &Entry<'_>) -> String {
     let Entry { replica, files } = entry;
 
     // One release covers all earlier files at a path, including those on which the task of a held update still runs.
-    let awaited = entries_of(replica).find(|other| {
-        other.files.state == FilesState::Current
+    let of_service = match files.state {
+        FilesState::Left => service_entries(intent, &replica.stack, &replica.service),
+        _ => Vec::new(),
+    };
+    let awaited = of_service.iter().find(|other| {
+        matches!(other.files.state, FilesState::Current | FilesState::Orphaned)
             && other.files.target == files.target
             && other.files.node == files.node
             && other.files.source != files.source
-            && !other.is_specified(intent)
+            && is_superseded(intent, other)
     });
     let advice = match awaited {
         Some(other) => format!(

@@ -115,6 +115,19 @@ impl Task<'_> {
             && entry
                 .service(self.intent)
                 .is_some_and(|owner| departed_siblings(&owner.spec).contains(self.name))
+            && !self.has_service_run_at(&entry.files.target)
+    }
+
+    /// Whether any replica of this service has files at `target`. The service then waits to succeed nobody there.
+    fn has_service_run_at(&self, target: &str) -> bool {
+        self.stack.iter().any(|entry| {
+            entry.replica.service == *self.name
+                && entry.files.target == target
+                && matches!(
+                    entry.files.state,
+                    FilesState::Current | FilesState::Released | FilesState::Shared
+                )
+        })
     }
 
     fn is_rule_2_in_force(&self, entry: &Entry<'_>) -> bool {

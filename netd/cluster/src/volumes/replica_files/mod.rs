@@ -6,11 +6,12 @@
 //!
 //! - `expected` lists the files that a task must not start without.
 //! - `questions` lists what the leader asks the nodes, and draws conclusions from their responses.
-//! - `abandoned` names the files that replicas go on without.
+//! - `abandoned` names the files that replicas go on without, and `superseded` says which of them a release covers.
 
 mod abandoned;
 mod expected;
 mod questions;
+mod superseded;
 
 use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
@@ -27,6 +28,7 @@ use model::{
 pub(super) use abandoned::abandoned_files;
 pub use expected::expected_files;
 pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
+pub(crate) use superseded::{is_earlier, is_superseded};
 
 use super::{
     mounts::is_bind,

@@ -336,6 +336,11 @@ fn a_note_on_stale_files_offers_no_release_of_the_latest_ones() {
 
     let notes = cluster.notes();
     assert!(notes.contains("stale on host2; a release would now also"), "{notes}");
+
+    cluster.log.ok(remove_db());
+    cluster.put("pg", store("rows"));
+    let notes = cluster.notes();
+    assert!(notes.contains("stale on host2; a release would now also"), "{notes}");
 }
 
 #[test]
