@@ -10,7 +10,11 @@ use model::{
     api::{Convergence, GuardOwner},
 };
 
-use super::{Poller, not_converged, note_absent_nodes, poll_until_converged};
+use super::{
+    Poller,
+    nodes::{note_absent_nodes, poll_until_converged},
+    not_converged,
+};
 use crate::{
     CommandResult,
     context::{Context, WaitArgs},

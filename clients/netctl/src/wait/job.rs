@@ -8,7 +8,9 @@ use model::{
     api::{ServiceView, TaskState, TaskView},
 };
 
-use super::{Poller, Required, ServiceProgress, judge_service, not_converged, read_service_and_tasks, task_summary};
+use super::{
+    Poller, Required, ServiceProgress, judge_service, not_converged, read_service_and_tasks, readiness::task_summary,
+};
 use crate::{
     context::{Context, WaitArgs},
     progress::Progress,

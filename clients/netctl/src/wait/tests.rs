@@ -1,4 +1,15 @@
-use super::*;
+use model::{
+    NodeId,
+    api::{AwaitedNodes, BackendView, ServiceView, TaskState, TaskView},
+    intent::RolloutState,
+    reasons::BackendReason,
+    spec::Mode,
+};
+
+use super::{
+    nodes::nodes_progress, readiness::progress_on_living_nodes, rollout::with_reason_for_hold,
+    service::not_ready_error, *,
+};
 use crate::fixture;
 
 #[test]
