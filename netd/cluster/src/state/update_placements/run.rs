@@ -56,8 +56,12 @@ impl PlacementRun<'_> {
         let mut fixed = graceful_move::moving_elsewhere(self.was_leaving, &regular);
         graceful_move::merge_into(&mut fixed, existing_surge.clone());
         let hosts = self.candidates(&fixed);
-        let (plan, problem) = match volumes::place_by_data(&self.state.intent, self.service, &regular, &hosts, request)
-        {
+        let seeded = volumes::place_by_data(&self.state.intent, self.service, &regular, &hosts, request);
+        let stop_at_once = seeded
+            .as_ref()
+            .map(|seeded| seeded.stop_at_once.clone())
+            .unwrap_or_default();
+        let (plan, problem) = match seeded {
             Some(seeded) => place_beside_data(seeded, &hosts, request),
             None => {
                 let plan = planner(&regular, &hosts, request);
@@ -90,7 +94,8 @@ impl PlacementRun<'_> {
             *last = slots;
         }
 
-        let leaving = self.leaving_slots(&placed, missing);
+        let mut leaving = self.leaving_slots(&placed, missing);
+        graceful_move::extract_slots(&mut leaving, &stop_at_once);
         NewPlacement {
             placed,
             leaving,

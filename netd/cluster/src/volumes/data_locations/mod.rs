@@ -6,6 +6,7 @@
 //! it wait, and `move` lets it start without its data. docs/design/volumes.md#placement has all cases.
 
 mod recorded;
+mod updates;
 mod waits;
 
 use std::{
@@ -40,6 +41,8 @@ pub(crate) struct Seeded {
     pub(crate) waiting: SlotSet,
     /// Why the first of them waits.
     pub(crate) problem: Option<String>,
+    /// Slots that must not go on running on their old node while they move, since it lacks their new data.
+    pub(crate) stop_at_once: SlotSet,
     /// The nodes on which another stack writes to the same sources. New slots go there only if no other node takes them.
     pub(crate) shunned: BTreeSet<NodeId>,
 }
@@ -231,6 +234,7 @@ impl<'a> Seeder<'a> {
             Ok(node) => {
                 self.taken
                     .extend(slot.mounts.iter().map(|mount| (mount.source.as_str(), node)));
+                let node = self.time_move(slot, node);
                 self.seeded.placed.entry(node).or_default()
             }
             Err(why) => {
@@ -340,7 +344,8 @@ impl<'a> Seeder<'a> {
     fn may_have_data_on(&self, slot: &'a Slot, node: NodeId) -> bool {
         let (running_spec, _generation) = self.service.template(slot.number);
         let running_mounts = slot_mounts(self.intent, self.name, running_spec, slot.number);
-        !running_mounts.is_empty() || self.copies_of(slot).any(|location| location.node == node)
+        let may_have_mounted = !running_mounts.is_empty() && !self.gets_first_data_mounts(slot, node);
+        may_have_mounted || self.copies_of(slot).any(|location| location.node == node)
     }
 
     /// Returns the copies that a slot without its own could adopt, the best one first.

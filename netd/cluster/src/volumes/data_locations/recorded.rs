@@ -88,7 +88,7 @@ fn ties_replica_to_node(intent: &Intent, service: &Service, entry: &Entry<'_>) -
 }
 
 impl Slot {
-    fn mounts_source(&self, source: &str) -> bool {
+    pub(super) fn mounts_source(&self, source: &str) -> bool {
         self.mounts.iter().any(|mount| mount.source == source)
     }
 }

@@ -247,6 +247,25 @@ fn only_strict_rules_wait_for_a_dropped_volume_or_for_one_that_is_named_after_it
 }
 
 #[test]
+fn a_writer_goes_to_its_new_volume_only_when_the_update_reaches_it() {
+    for rules in ["move", "stay"] {
+        for old in ["/srv/db", "cache-{{.Node.Hostname}}"] {
+            let mut cluster = Cluster::new(rules).with_db(store(old));
+            cluster.put("loader", store("data"));
+            cluster.run();
+            assert_eq!(node_of(&cluster.log, "loader", 1), Some(N1));
+
+            cluster.put("db", store("data"));
+            assert_eq!(node_of(&cluster.log, "db", 1), Some(N2), "{rules}, {old}");
+
+            cluster.advance("db", &[1], &[]);
+            assert_eq!(node_of(&cluster.log, "db", 1), Some(N1), "{rules}, {old}");
+            assert!(!cluster.log.state.intent.holds(&name("db"), N2, 1), "{rules}, {old}");
+        }
+    }
+}
+
+#[test]
 fn a_renamed_replica_goes_to_the_copy_with_its_number() {
     for (rules, source) in [("move", "data"), ("stay", "data"), ("stay-all", "/srv/db")] {
         let mut cluster = Cluster::new(rules).with_db(store(source));

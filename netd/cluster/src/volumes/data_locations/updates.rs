@@ -1,0 +1,81 @@
+//! Times the move of a slot whose update gives it a volume on another node. These rules hold from format 6 on.
+//!
+//! Until the update reaches a slot, its task has the old mounts on any node. Afterwards it has the new ones, also on
+//! a node that it is leaving. So a slot that writes files must move just when the update reaches it. Otherwise one of
+//! its tasks would run on an empty directory.
+
+use model::{NodeId, intent::SlotSet, replica_files::FilesState};
+
+use super::{NOWHERE, Seeder, Slot};
+use crate::placement::slots;
+use crate::volumes::{
+    mounts::{contains_slot, find_copy, slot_mounts},
+    replica_files::{Entry, entries_of, replica_key, stack_of},
+};
+
+impl<'a> Seeder<'a> {
+    /// Returns the node on which a slot runs for now, if its data is on `target`.
+    pub(super) fn time_move(&mut self, slot: &'a Slot, target: NodeId) -> NodeId {
+        let present = self.usable_current_node(slot);
+        if present == NOWHERE || present == target {
+            return target;
+        }
+        if self.awaits_update_on_files(slot, present, target) {
+            return present;
+        }
+
+        if self.has_only_former_files_on(slot, present) {
+            let moved = SlotSet(vec![(slot.number, slot.number)]);
+            self.seeded.stop_at_once = slots::union(&self.seeded.stop_at_once, &moved);
+        }
+        target
+    }
+
+    /// Whether the slot's old task writes files on `present`, and only its new task has a reason to go to `target`.
+    fn awaits_update_on_files(&self, slot: &Slot, present: NodeId, target: NodeId) -> bool {
+        let (running_spec, generation) = self.service.template(slot.number);
+        if generation == self.service.generation {
+            return false;
+        }
+
+        let has_files_on = |node| {
+            self.entries_on(slot, node)
+                .iter()
+                .any(|entry| entry.is_specified(self.intent))
+        };
+        let has_copy_on_target = slot_mounts(self.intent, self.name, running_spec, slot.number)
+            .iter()
+            .any(|mount| find_copy(self.intent, &mount.source, target).is_some());
+        has_files_on(present) && !has_files_on(target) && !has_copy_on_target
+    }
+
+    /// Whether the slot has had files on `node`, but none of the data that it now mounts.
+    ///
+    /// That is so during the command by which an update reaches the slot, since the record follows after each command.
+    fn has_only_former_files_on(&self, slot: &'a Slot, node: NodeId) -> bool {
+        let entries = self.entries_on(slot, node);
+        !entries.is_empty()
+            && entries.iter().all(|entry| !slot.mounts_source(&entry.files.source))
+            && self.copies_of(slot).all(|location| location.node != node)
+    }
+
+    /// Whether an update has just given the slot the first mounts that count as its data.
+    pub(super) fn gets_first_data_mounts(&self, slot: &'a Slot, node: NodeId) -> bool {
+        let was_registered = self.entries_on(slot, node).iter().any(|entry| {
+            find_copy(self.intent, &entry.files.source, node)
+                .is_some_and(|copy| contains_slot(&copy.users, self.name, slot.number))
+        });
+        !was_registered && self.has_only_former_files_on(slot, node)
+    }
+
+    /// Returns the slot's recorded files on `node`, without those that it has left behind.
+    fn entries_on(&self, slot: &Slot, node: NodeId) -> Vec<Entry<'a>> {
+        let key = replica_key(stack_of(&self.service.spec), self.name, slot.number);
+        let replica = self.intent.fields.cluster.replica_files.get(&key);
+        replica
+            .into_iter()
+            .flat_map(entries_of)
+            .filter(|entry| entry.files.node == node && entry.files.state != FilesState::Left)
+            .collect()
+    }
+}
