@@ -106,27 +106,53 @@ impl fmt::Display for FilesWait {
             hostname,
             ..
         } = &self.files;
-        let reason = match self.files.kind {
-            Expectation::Mounted => format!("waits, since the files in {source} on {hostname} are gone; put them back"),
-            _ => format!("waits, since it would start without the files in {source} on {hostname}; mount or copy them"),
+        let reason = |place: &str| match self.files.kind {
+            Expectation::Mounted => format!("waits, since the files {place} are gone; put them back"),
+            _ => format!("waits, since it would start without the files {place}; mount or copy them"),
         };
-        let last_resort = format!("; or, to start empty: {}", release_command(service, target, hostname));
+        let last_resort = |source| {
+            format!(
+                "; or, to start empty: {}",
+                release_command(service, target, hostname, source)
+            )
+        };
 
-        // A command that has lost its end would release other files.
+        let full_reason = reason(&format!("in {source} on {hostname}"));
+        for reason in [&full_reason, &reason(&format!("on {hostname}"))] {
+            let message = format!("{reason}{}", last_resort(Some(source.as_str())));
+            if message.chars().count() <= MAX_MESSAGE_CHARS {
+                return f.write_str(&message);
+            }
+        }
+
+        // A source that has lost its end could name other files. Without any, the command lists the choices.
+        let last_resort = last_resort(None);
         let room = MAX_MESSAGE_CHARS.saturating_sub(last_resort.chars().count());
-        write!(f, "{reason:.room$}{last_resort}")
+        write!(f, "{full_reason:.room$}{last_resort}")
     }
 }
 
 /// Returns the command that lifts rules 1 and 2 for the files that `service` has had at `target` on one node.
-pub fn release_command(service: &Name, target: &str, hostname: &str) -> String {
-    let is_plain = target.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
-    let path = if is_plain {
-        target.to_owned()
+///
+/// `source` is their volume or bind. Without it, the command is refused if it could mean different files.
+pub fn release_command(service: &Name, target: &str, hostname: &str, source: Option<&str>) -> String {
+    let command = format!(
+        "netctl volume release {service} {} --node {hostname}",
+        quote_path(target)
+    );
+    match source {
+        Some(source) => format!("{command} --source {}", quote_path(source)),
+        None => command,
+    }
+}
+
+/// Makes `path` one word for a shell.
+fn quote_path(path: &str) -> String {
+    if path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
+        path.to_owned()
     } else {
-        format!("'{}'", target.replace('\'', r"'\''"))
-    };
-    format!("netctl volume release {service} {path} --node {hostname}")
+        format!("'{}'", path.replace('\'', r"'\''"))
+    }
 }
 
 /// Whether a new task must pass [`check_files`] before the task that it replaces is stopped.
@@ -268,9 +294,18 @@ mod tests {
 
     #[test]
     fn a_long_message_keeps_its_command_whole() {
-        let files = expect(Former, &"x".repeat(255));
-        let message = FilesWait { files }.to_string();
-        assert_eq!(message.len(), MAX_MESSAGE_CHARS);
-        assert!(message.ends_with("netctl volume release db /db/data --node n1"));
+        for (source, ending) in [
+            ("/my files".to_owned(), " --source '/my files'".to_owned()),
+            ("x".repeat(128), format!(" --source {}", "x".repeat(128))),
+            ("x".repeat(255), String::new()),
+        ] {
+            let files = expect(Former, &source);
+            let message = FilesWait { files }.to_string();
+            assert!(message.len() <= MAX_MESSAGE_CHARS, "{message}");
+            assert!(
+                message.ends_with(&format!("release db /db/data --node n1{ending}")),
+                "{message}"
+            );
+        }
     }
 }

@@ -373,13 +373,7 @@ impl Oracle {
     /// Notes that the user has given up the files on `node` that `message` names.
     pub(crate) fn note_release(&mut self, node: NodeId, message: &str) {
         for last in self.last_rows.iter_mut().filter(|last| last.writer.node == node) {
-            let Writer {
-                source, service, path, ..
-            } = &last.writer;
-            let is_named = message.split([' ', ';', ',']).any(|word| word == source);
-            if is_named || (last.is_abandoned && message.contains(&format!("release {service} {path} "))) {
-                last.is_released = true;
-            }
+            last.is_released |= message.split([' ', ';', ',']).any(|word| word == last.writer.source);
         }
     }
 }

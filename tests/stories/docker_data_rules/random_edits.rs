@@ -366,7 +366,7 @@ impl<'a> History<'a> {
                 self.remove_from_files(service);
                 self.count("removals by hint", 1);
             }
-            [_, "volume", "release", service, _, "--node", node] => {
+            [_, "volume", "release", service, _, "--node", node, "--source", _] => {
                 if waits != Waits::ForFormerPath {
                     self.ledger.record_release(service, node);
                 }

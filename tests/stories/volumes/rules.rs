@@ -54,7 +54,17 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
     says(n1, "service ps db", "would start without the files in second on n2")?;
     ensure!(in_task(n1, "db.1", "cat /mnt/rows")? == "row");
 
-    says(n1, "volume release db /mnt --node n2", "second on n2")?;
+    let release = "volume release db /mnt --node n2";
+    says(n1, release, &format!("left behind: netctl {release} --source db"))?;
+    says(n1, &format!("{release} --source db"), "/mnt: db on n2; none is deleted")?;
+    says(n1, "service ps db", &format!("{release} --source second"))?;
+    ensure!(in_task(n1, "db.1", "cat /mnt/rows")? == "row");
+
+    says(
+        n1,
+        &format!("{release} --source second"),
+        "/mnt: second on n2; none is deleted",
+    )?;
     prints_on(n1, "db", "n2", "ls /mnt", "")?;
     ensure!(std::fs::exists(folder(n2, "second/rows"))?);
     Ok(())

@@ -141,6 +141,9 @@ pub struct ReleaseFiles {
     /// Id or host name of their node. Default: all nodes.
     #[serde(default)]
     pub node: Option<String>,
+    /// The name of their volume, or the path of their bind. A request that could mean different files is refused.
+    #[serde(default)]
+    pub source: Option<String>,
 }
 
 /// `POST /v1/services/NAME/homes`: says where the volumes of slots are, before they first run.

@@ -55,7 +55,12 @@ impl State {
                 unbound,
             } => self.record_inventory(index, *node, unnamed, binds, unbound)?,
             VolumeChange::Examined { node, findings, seen } => self.record_findings(index, *node, findings, *seen),
-            VolumeChange::Release { service, target, node } => self.release_files(index, service, target, *node)?,
+            VolumeChange::Release {
+                service,
+                target,
+                node,
+                source,
+            } => self.release_files(index, service, target, *node, source.as_deref())?,
         }
 
         if self.intent.revision != index {

@@ -95,10 +95,12 @@ pub enum VolumeChange {
         findings: Vec<FileFinding>,
         seen: u64,
     },
-    /// The operator gives up the files that `service` has had at `target`, on one node or on all. Since format 6.
+    /// The operator gives up the files that `service` has had at `target`. `node` and `source` narrow them down.
+    /// Since format 6.
     Release {
         service: Name,
         target: String,
         node: Option<NodeId>,
+        source: Option<String>,
     },
 }

@@ -79,13 +79,14 @@ impl World {
                 volume: volume.to_owned(),
                 node: self.choose_copy(message)?,
             },
-            ["volume", "release", service, target, "--node", host] => {
+            ["volume", "release", service, target, "--node", host, "--source", source] => {
                 let node = find_host(host)?;
-                self.oracle.note_release(node, message);
+                self.oracle.note_release(node, source);
                 VolumeChange::Release {
                     service: service.parse().ok()?,
                     target: target.to_owned(),
                     node: Some(node),
+                    source: Some(source.to_owned()),
                 }
             }
             ["volume", "rm", volume, "--node", host, "--forget"] => {

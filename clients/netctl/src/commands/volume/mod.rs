@@ -61,16 +61,19 @@ pub(crate) enum Verb {
     },
     /// Let tasks start without the files that a service has had at a path. No file is deleted.
     #[command(
-        after_help = "Examples:\n  netctl volume release shop_db /data\n  netctl volume release shop_db /data --node n2"
+        after_help = "Examples:\n  netctl volume release shop_db /data\n  netctl volume release shop_db /data --node n2 --source shop_data"
     )]
     Release {
         /// The service that has written the files. It may have been removed.
         service: Name,
         /// Path of the files inside its tasks.
         path: String,
-        /// Node id (@2) or host name; default: any. If the service has earlier files there, only those are released.
+        /// Node id (@2) or host name; default: all nodes.
         #[arg(long)]
         node: Option<String>,
+        /// Name of the volume, or path of the bind. Needed if the service has had several at that path.
+        #[arg(long)]
+        source: Option<String>,
     },
     /// Delete one node's copy of a volume, with its files.
     #[command(
@@ -142,7 +145,20 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
         Verb::Inspect { name } => list::inspect(cx, &name).await,
         Verb::Move(args) => moves::run(cx, args).await,
         Verb::Use { name, node, wait } => use_copy(cx, &name, node, &wait).await,
-        Verb::Release { service, path, node } => release_files(cx, &ReleaseFiles { service, path, node }).await,
+        Verb::Release {
+            service,
+            path,
+            node,
+            source,
+        } => {
+            let request = ReleaseFiles {
+                service,
+                path,
+                node,
+                source,
+            };
+            release_files(cx, &request).await
+        }
         Verb::Rm { names, node, forget } => remove(cx, &names, &RemoveVolume { node, forget }).await,
     }
 }

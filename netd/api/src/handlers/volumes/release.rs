@@ -8,7 +8,7 @@ use model::{
     Intent, NodeId,
     api::{ChangeAnswer, ReleaseFiles},
     data_rules,
-    replica_files::{FilesState, RecordedFiles},
+    replica_files::RecordedFiles,
     task_data::normalize_target,
 };
 use netd_leader::volumes::leader::Leader;
@@ -40,28 +40,20 @@ pub(crate) async fn release(
         service: request.service.clone(),
         target: request.path.clone(),
         node,
+        source: request.source.clone(),
     };
     let revision = leader.record(change).await?;
 
     let after = recorded_files(&leader.intent(), &request);
     let released = before.iter().filter(|files| !after.contains(files));
     let places = list_places(released);
-    let remaining = list_places(after.iter().filter(|files| {
-        files.state == FilesState::Current && before.contains(files) && node.is_none_or(|node| node == files.node)
-    }));
 
     let ReleaseFiles { service, path, .. } = request;
-    let mut message = if places.is_empty() {
+    let message = if places.is_empty() {
         format!("the files of {service} at {path} are released already")
     } else {
         format!("released the files of {service} at {path}: {places}; none is deleted")
     };
-    if !remaining.is_empty() {
-        message = format!(
-            "{message}; its present files there are not released: {remaining}; only if it may start without those too, \
-             repeat the command"
-        );
-    }
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
@@ -76,6 +68,7 @@ fn recorded_files(intent: &Intent, request: &ReleaseFiles) -> Vec<RecordedFiles>
         .filter(|replica| replica.service == request.service)
         .flat_map(|replica| &replica.files)
         .filter(|files| files.target == request.path)
+        .filter(|files| request.source.as_ref().is_none_or(|source| *source == files.source))
         .cloned()
         .collect()
 }

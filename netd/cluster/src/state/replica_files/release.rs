@@ -1,37 +1,72 @@
 //! Lets replicas go on without their files, for `netctl volume release` and `netctl volume rm`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use model::{Intent, Name, NodeId, intent::Availability, replica_files::FilesState};
+use model::{
+    Intent, Name, NodeId,
+    intent::{Availability, Service},
+    replica_files::FilesState,
+};
 
 use crate::{
     state::{CommandRefusal, State, listed},
     volumes::{
-        contains_slot, find_copy,
-        replica_files::{Entry, all_entries, is_earlier, is_superseded, stack_entries},
+        contains_slot, find_copy, is_bind,
+        replica_files::{Entry, all_entries, stack_entries, task_mounts},
     },
 };
 
+/// How many commands the refusal of an ambiguous release offers.
+const MAX_CHOICES: usize = 10;
+
+/// What some files are to their replica, in the order of the harm that their release can do.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum FilesRole {
+    /// The replica has gone on without them.
+    Left,
+    /// They are its latest files, but its service was removed or has dropped their mount.
+    Dropped,
+    InUse,
+}
+
+impl FilesRole {
+    fn of(intent: &Intent, entry: &Entry<'_>) -> FilesRole {
+        if entry.files.state == FilesState::Left && !entry.is_mounted(intent) {
+            FilesRole::Left
+        } else if is_in_newest_spec(intent, entry) {
+            FilesRole::InUse
+        } else {
+            FilesRole::Dropped
+        }
+    }
+}
+
 impl State {
-    /// Releases the files that `service` has had at `target`, on one node or on all.
+    /// Releases the files that `service` has had at `target`, on `node` and in `source` if those are given.
+    ///
+    /// Refuses with the choices if that could mean different files.
     pub(in crate::state) fn release_files(
         &mut self,
         index: u64,
         service: &Name,
         target: &str,
         node: Option<NodeId>,
+        source: Option<&str>,
     ) -> Result<(), CommandRefusal> {
         let intent = self.intent();
         let of_service = Vec::from_iter(all_entries(&intent).filter(|entry| entry.replica.service == *service));
         let mut released = of_service.clone();
         released.retain(|entry| entry.files.target == target && node.is_none_or(|node| node == entry.files.node));
+        match source {
+            Some(source) => released.retain(|entry| entry.files.source == source),
+            None => released.retain(|entry| !is_new_source_of_update(&intent, entry)),
+        }
         if released.is_empty() {
             return Err(nothing_to_release(&intent, service, target, &of_service));
         }
 
-        // If a wait or a note is about earlier files, those that the service uses now must stay protected.
-        if released.iter().any(|entry| is_earlier(&intent, entry)) {
-            released.retain(|entry| is_superseded(&intent, entry));
+        if is_ambiguous(&intent, &released) {
+            return Err(ask_which_files(&intent, service, target, &released));
         }
         for entry in &released {
             self.refuse_while_moving(&entry.files.source)?;
@@ -44,7 +79,7 @@ impl State {
                 if sharer.replica.service == *service || !locations.contains(&sharer.location()) {
                     continue;
                 }
-                if is_earlier(&intent, &sharer) {
+                if has_given_up(&intent, &sharer) {
                     self.release_entry(index, &intent, sharer);
                 } else {
                     self.reset_files(index, &intent, sharer);
@@ -102,10 +137,93 @@ impl State {
     }
 }
 
-fn nothing_to_release(intent: &Intent, service: &Name, target: &str, of_service: &[Entry<'_>]) -> CommandRefusal {
-    let places = of_service
+/// Whether the replica mounts these files once the service's update, if any, has reached it.
+fn is_in_newest_spec(intent: &Intent, entry: &Entry<'_>) -> bool {
+    let Entry { replica, files } = entry;
+    entry.service(intent).is_some_and(|service| {
+        let updated = Service {
+            rollout: None,
+            ..service.clone()
+        };
+        let mounts = task_mounts(intent, &replica.service, &updated, replica.slot, files.node);
+        mounts.iter().any(|mount| mount.leads_to(files))
+    })
+}
+
+/// Whether a service that shares released files has no further use for them.
+fn has_given_up(intent: &Intent, entry: &Entry<'_>) -> bool {
+    match FilesRole::of(intent, entry) {
+        // The register keeps track of another node's copy of a volume that is still mounted.
+        FilesRole::Left => is_bind(&entry.files.source) || !entry.is_specified(intent),
+        FilesRole::Dropped => true,
+        FilesRole::InUse => false,
+    }
+}
+
+/// Whether an update gives the replica this source in place of its files, and the replica has not started on it.
+fn is_new_source_of_update(intent: &Intent, entry: &Entry<'_>) -> bool {
+    let Entry { replica, files } = entry;
+    let replaces_files = replica
+        .files
         .iter()
-        .map(|entry| format!("{} on {}", entry.files.target, entry.hostname(intent)));
+        .any(|other| other.state == FilesState::Current && other.target == files.target);
+    files.state == FilesState::Placed && replaces_files && entry.is_mounted(intent)
+}
+
+/// Whether the user may mean only some of these entries.
+///
+/// One directory is never ambiguous. Nor is one for each replica, if all of them have the same role.
+fn is_ambiguous(intent: &Intent, entries: &[Entry<'_>]) -> bool {
+    let directories = BTreeSet::from_iter(entries.iter().map(Entry::location));
+    let slots = BTreeSet::from_iter(entries.iter().map(|entry| entry.replica.slot));
+    let roles = BTreeSet::from_iter(entries.iter().map(|entry| FilesRole::of(intent, entry)));
+    directories.len() > 1 && (slots.len() < entries.len() || roles.len() > 1)
+}
+
+/// Builds the refusal that offers one command for each directory, the most harmful one last.
+fn ask_which_files(intent: &Intent, service: &Name, target: &str, entries: &[Entry<'_>]) -> CommandRefusal {
+    // Files that one replica has left may be the data of another.
+    let mut roles = BTreeMap::new();
+    for entry in entries {
+        let role = roles.entry(entry.release_command(intent)).or_insert(FilesRole::Left);
+        *role = FilesRole::of(intent, entry).max(*role);
+    }
+    let choices = BTreeSet::from_iter(roles.into_iter().map(|(command, role)| (role, command)));
+
+    // `netctl status` has the commands for files that were left behind, so those are omitted first.
+    let omitted = choices.len().saturating_sub(MAX_CHOICES);
+    let mut hints = Vec::new();
+    if omitted > 0 {
+        hints.push(format!(
+            "{omitted} choices are not shown; for the files that were left behind: netctl status"
+        ));
+    }
+    for (role, command) in choices.into_iter().skip(omitted) {
+        let condition = match role {
+            FilesRole::Left => "for files that it has left behind",
+            FilesRole::Dropped => "only if its latest files are not needed",
+            FilesRole::InUse => "only if it may start without the files that it mounts now",
+        };
+        hints.push(format!("{condition}: {command}"));
+    }
+
+    CommandRefusal::invalid(
+        format!(
+            "{service} has had different files at {target:.200}, so none were released; name their node and source"
+        ),
+        hints.join("\n"),
+    )
+}
+
+fn nothing_to_release(intent: &Intent, service: &Name, target: &str, of_service: &[Entry<'_>]) -> CommandRefusal {
+    let places = of_service.iter().map(|entry| {
+        format!(
+            "{} in {} on {}",
+            entry.files.target,
+            entry.files.source,
+            entry.hostname(intent)
+        )
+    });
     let places = listed(BTreeSet::from_iter(places).into_iter().collect());
     CommandRefusal::not_found(
         format!("netd has no record of those files of {service} at {target:.200}; its recorded paths: {places}"),

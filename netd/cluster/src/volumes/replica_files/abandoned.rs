@@ -7,7 +7,7 @@ use std::{
 
 use model::{Intent, Name, NodeId, api::LeftBehind, replica_files::FilesState};
 
-use super::{Entry, all_entries, is_superseded, service_entries, stack_of};
+use super::{Entry, all_entries, stack_of};
 use crate::volumes::{contains_slot, find_copy, is_bind};
 
 /// The service, slot and node of the task beside which a note appears.
@@ -125,36 +125,14 @@ fn describe_mounted(intent: &Intent, entry: &Entry<'_>) -> Option<String> {
 
 fn describe_unmounted(intent: &Intent, entry: &Entry<'_>) -> String {
     let Entry { replica, files } = entry;
-
-    // One release covers all earlier files at a path, including those on which the task of a held update still runs.
-    let of_service = match files.state {
-        FilesState::Left => service_entries(intent, &replica.stack, &replica.service),
-        _ => Vec::new(),
-    };
-    let awaited = of_service.iter().find(|other| {
-        matches!(other.files.state, FilesState::Current | FilesState::Orphaned)
-            && other.files.target == files.target
-            && other.files.node == files.node
-            && other.files.source != files.source
-            && is_superseded(intent, other)
-    });
-    let advice = match awaited {
-        Some(other) => format!(
-            "a release would now also give up its latest files in {}",
-            other.files.source
-        ),
-        None => format!(
-            "mount or copy them; or, if they are not needed: {}",
-            entry.release_command(intent)
-        ),
-    };
-
     format!(
-        "the files that {}.{} had at {} are left behind in {} on {}; {advice}",
+        "the files that {}.{} had at {} are left behind in {} on {}; \
+         mount or copy them; or, if they are not needed: {}",
         replica.service,
         replica.slot,
         files.target,
         files.source,
-        entry.hostname(intent)
+        entry.hostname(intent),
+        entry.release_command(intent)
     )
 }

@@ -6,12 +6,11 @@
 //!
 //! - `expected` lists the files that a task must not start without.
 //! - `questions` lists what the leader asks the nodes, and draws conclusions from their responses.
-//! - `abandoned` names the files that replicas go on without, and `superseded` says which of them a release covers.
+//! - `abandoned` names the files that replicas go on without.
 
 mod abandoned;
 mod expected;
 mod questions;
-mod superseded;
 
 use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
@@ -28,7 +27,6 @@ use model::{
 pub(super) use abandoned::abandoned_files;
 pub use expected::expected_files;
 pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
-pub(crate) use superseded::{is_earlier, is_superseded};
 
 use super::{
     mounts::is_bind,
@@ -228,7 +226,8 @@ impl<'a> Entry<'a> {
 
     /// Returns the command by which the user gives these files up.
     pub(crate) fn release_command(&self, intent: &'a Intent) -> String {
-        data_rules::release_command(&self.replica.service, &self.files.target, self.hostname(intent))
+        let RecordedFiles { target, source, .. } = self.files;
+        data_rules::release_command(&self.replica.service, target, self.hostname(intent), Some(source))
     }
 }
 

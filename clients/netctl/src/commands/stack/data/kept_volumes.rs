@@ -173,7 +173,7 @@ fn rename_error(former: &Name, successor: &Name, target: &str, copy: &RecordedCo
     let hint = format!(
         "{with_files}\nto start without the files: netctl service rm {former}\n\
          if {successor} then waits for them: {}",
-        release_command(former, target, &copy.hostname)
+        release_command(former, target, &copy.hostname, Some(volume))
     );
     ApiError::new(Code::Conflict, message, hint)
 }
@@ -275,7 +275,8 @@ mod tests {
             let register: Vec<RecordedCopy> = serde_json::from_value(copies.into()).unwrap();
             let hint = check_changes(&changes, &register).unwrap_err().hint;
             assert!(hint.contains(advice), "{hint}");
-            assert!(hint.ends_with("netctl volume release db /data --node n1"), "{hint}");
+            let release = format!("netctl volume release db /data --node n1 --source {}", volumes[0]);
+            assert!(hint.ends_with(&release), "{hint}");
         }
     }
 }

@@ -26,6 +26,15 @@ fn with(mut spec: Value, key: &str, value: Value) -> Value {
     spec
 }
 
+fn release_of(service: &str, node: Option<NodeId>, source: Option<&str>) -> Command {
+    Command::Volumes(VolumeChange::Release {
+        service: name(service),
+        target: "/data".into(),
+        node,
+        source: source.map(str::to_owned),
+    })
+}
+
 impl Cluster {
     /// `rules` is a value of the setting `volumes`, or `strict`.
     fn new(rules: &str) -> Cluster {
@@ -149,11 +158,7 @@ impl Cluster {
     }
 
     fn release(&mut self, service: &str) {
-        self.log.ok(Command::Volumes(VolumeChange::Release {
-            service: name(service),
-            target: "/data".into(),
-            node: None,
-        }));
+        self.log.ok(release_of(service, None, None));
     }
 
     fn notes(&self) -> String {
@@ -285,7 +290,10 @@ fn a_replica_waits_for_a_node_that_dies_before_its_first_report() {
     let mut cluster = Cluster::new("stay");
     cluster.put("db", store("data"));
     cluster.log.ok(down(N1, true));
-    assert_waits(&cluster.log, "netctl volume release db /data --node host1");
+    assert_waits(
+        &cluster.log,
+        "netctl volume release db /data --node host1 --source data",
+    );
 
     cluster.release("db");
     assert!(cluster.may_start("db", 1));
@@ -339,27 +347,51 @@ fn a_renamed_volume_is_named_everywhere_and_holds_the_update_if_strict() {
         assert_eq!(cluster.may_start("db", 1), rules != "strict", "{rules}");
         assert!(cluster.notes().contains("left behind in data on host2"), "{rules}");
 
-        cluster.release("db");
+        // While the update is held, the replica has had no other files.
+        cluster
+            .log
+            .ok(release_of("db", None, (rules != "strict").then_some("data")));
         assert!(cluster.may_start("db", 1));
         assert_eq!(cluster.notes(), "");
     }
 }
 
 #[test]
-fn a_note_on_stale_files_offers_no_release_of_the_latest_ones() {
-    let mut cluster = Cluster::new("stay-all").with_db(store("stale"));
-    cluster.update("db", store("data"));
+fn a_release_of_stale_files_spares_the_latest_ones() {
+    for waiter in ["db", "pg"] {
+        let mut cluster = Cluster::new("stay-all").with_db(store("stale"));
+        cluster.update("db", store("data"));
+        cluster.run();
+        cluster.log.ok(setting(&cluster.log, "protection", "strict"));
+        if waiter == "pg" {
+            cluster.log.ok(remove_db());
+        }
+        cluster.update(waiter, store("rows"));
+        assert!(cluster.notes().contains("--node host2 --source stale"));
+
+        let hint = cluster.log.no(release_of("db", Some(N2), None)).hint;
+        let offered = Vec::from_iter(hint.lines().filter_map(|line| line.rsplit(' ').next()));
+        assert_eq!(offered, ["stale", "data"], "{hint}");
+        cluster.log.no(release_of("db", Some(N2), Some("unknown")));
+
+        cluster.log.ok(release_of("db", Some(N2), Some("stale")));
+        assert!(!cluster.may_start(waiter, 1) && !cluster.notes().contains("stale"));
+        cluster.log.ok(release_of("db", Some(N2), Some("data")));
+        assert!(cluster.may_start(waiter, 1));
+    }
+}
+
+#[test]
+fn one_release_covers_all_replicas_of_a_held_update() {
+    let mut cluster = Cluster::new("strict");
+    cluster.put("db", with(store("data-{{.Task.Slot}}"), "replicas", json!(2)));
     cluster.run();
-    cluster.log.ok(setting(&cluster.log, "protection", "strict"));
-    cluster.update("db", store("rows"));
+    cluster.update("db", with(store("rows"), "replicas", json!(2)));
+    assert!(!cluster.may_start("db", 1));
 
-    let notes = cluster.notes();
-    assert!(notes.contains("stale on host2; a release would now also"), "{notes}");
-
-    cluster.log.ok(remove_db());
-    cluster.put("pg", store("rows"));
-    let notes = cluster.notes();
-    assert!(notes.contains("stale on host2; a release would now also"), "{notes}");
+    cluster.release("db");
+    cluster.advance("db", &[2], &[]);
+    assert!(cluster.may_start("db", 1) && cluster.may_start("db", 2));
 }
 
 #[test]
@@ -479,12 +511,9 @@ fn the_record_follows_a_move_a_choice_and_a_lost_node() {
     cluster.log.ok(down(N2, true));
     cluster.log.ok(Command::RemoveNode { node: N2 });
     assert_waits(&cluster.log, "has left the cluster");
-    // Without a node, this would release only the earlier copy on n3.
-    cluster.log.ok(Command::Volumes(VolumeChange::Release {
-        service: name("db"),
-        target: "/data".into(),
-        node: Some(N2),
-    }));
+    // The replica has also left a copy on n3.
+    cluster.log.no(release_of("db", None, Some("data")));
+    cluster.log.ok(release_of("db", Some(N2), None));
     assert!(cluster.may_start("db", 1));
 }
 
