@@ -1,7 +1,7 @@
 //! A node with data fails and returns.
 
-use anyhow::{Result, ensure};
-use lab::Lab;
+use anyhow::{Result, bail, ensure};
+use lab::{Host, Lab};
 use tests::containers::in_task;
 
 use super::scene::{create, folder, refuses, runs_on, says, status_passes};
@@ -38,6 +38,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
         "waits for n2, which has its volume stays and is down",
     )?;
     says(n1, "volume ls", "unreachable")?;
+    hint_admits_a_new_volume(n1)?;
     n2.power_on()?;
     runs_on(n1, "stays", "n2")?;
     for line in ["status", "service ps moves"] {
@@ -69,4 +70,29 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     n1.netctl("status")?.ok()?;
 
     super::rules::steps(lab)
+}
+
+/// Follows the hint of the refusal while n2 is dead. The caller then sees that n2 still gets its replica back.
+fn hint_admits_a_new_volume(n1: &Host) -> Result<()> {
+    let hotfix = "service create hotfix --network app --stop-grace-period 1s \
+                  --mount type=volume,source=hotfix,target=/mnt -- sleep 86400";
+    let refusal = n1.netctl(hotfix)?;
+    ensure!(
+        !refusal.success() && refusal.stderr.contains("n2 may have the volume hotfix"),
+        "{refusal:?}"
+    );
+
+    let commands = Vec::from_iter(
+        refusal
+            .stderr
+            .split('`')
+            .filter_map(|text| text.strip_prefix("netctl ")),
+    );
+    let [before, after] = commands[..] else {
+        bail!("the hint lacks its two commands: {refusal:?}");
+    };
+    for line in [before, hotfix, after, "service rm hotfix"] {
+        n1.netctl(line)?.ok()?;
+    }
+    Ok(())
 }

@@ -92,7 +92,7 @@ impl VolumeSearch {
         let call = self.leader.search(&search_for(&self.names)).timeout(SEARCH_TIMEOUT);
         let mut idle_by_node = volumes::idle_copies(&intent);
 
-        let mut unanswered = None;
+        let mut unanswered = Vec::new();
         for (node, response) in call.on_each::<NodeData>(intent.nodes.keys().copied().collect()).await {
             match response {
                 Ok(data) => {
@@ -100,7 +100,7 @@ impl VolumeSearch {
                     self.record_response(&intent, node, &data, &idle).await?;
                 }
                 Err(error) if accepts_tasks(&intent, node) => {
-                    unanswered = Some((self.leader.hostname(node), error.message))
+                    unanswered.push((self.leader.hostname(node), error.message))
                 }
                 // No task will be placed on this node. Pausing a silent node is how a user gets past the refusal below.
                 Err(_) => {}
@@ -115,16 +115,10 @@ impl VolumeSearch {
         for name in &self.names {
             refuse_outdated(&intent, name)?;
         }
-        if let Some((host, why)) = unanswered
-            && let Some(volume) = self.names.iter().find(|name| !is_location_known(&intent, name))
-        {
-            let message = format!("{host} may have the volume {volume}, but does not say: {why}");
-            let hint = format!(
-                "the same command once it answers; or, if it has no such volume, first: netctl node pause {host}"
-            );
-            return Err(ApiError::new(Code::Conflict, message, hint));
+        match self.names.iter().find(|name| !is_location_known(&intent, name)) {
+            Some(volume) => refuse_unanswered(volume, &unanswered),
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Corrects the register by one node's `data`. `idle` names the node's copies that no service uses.
@@ -179,6 +173,24 @@ fn is_location_known(intent: &Intent, volume: &str) -> bool {
         .copies
         .values()
         .any(|copy| !copy.users.is_empty() || copy.state == CopyState::Unbound)
+}
+
+/// Fails if any host has not said whether it has `volume`. `unanswered` has each one's name, and the reason.
+///
+/// The register cannot vouch for such a host: it lacks the volumes that Compose, Swarm or `docker run` have made there.
+fn refuse_unanswered(volume: &str, unanswered: &[(String, String)]) -> Result<(), ApiError> {
+    let Some((host, why)) = unanswered.first() else {
+        return Ok(());
+    };
+
+    let hosts = Vec::from_iter(unanswered.iter().map(|(host, _)| host.as_str())).join(" ");
+    // A node that stayed paused would not get its waiting replicas back when it returns.
+    let hint = format!(
+        "if the volume is new: `netctl node pause {hosts}`, the same command again, and `netctl node activate {hosts}`; \
+         if its files may be there, wait until all nodes answer"
+    );
+    let message = format!("{host} may have the volume {volume}, but does not say: {why}");
+    Err(ApiError::new(Code::Conflict, message, hint))
 }
 
 /// Fails if `node` lacks one of `names` in which a slot has its data.
