@@ -136,7 +136,7 @@ impl Rivalry {
             ),
             RivalryKind::GaveUp => format!(
                 "which still writes to {source}; hint: deploy {leftover} without those files; \
-                 if its update waits too, scale it to 0 and back; if it is obsolete, run `netctl service rm {leftover}`"
+                 if its update is stuck, scale it to 0 and back; if it is obsolete, run `netctl service rm {leftover}`"
             ),
         }
     }

@@ -29,6 +29,8 @@ pub struct CheckQuery {
     omits_addresses: Option<bool>,
     /// A number that all requests of one deployment of a stack share. `netctl stack rollback` undoes them together.
     pub deployment: Option<u64>,
+    /// Whether that deployment leaves out some services of the stack's file. Default: false.
+    partial: Option<bool>,
 }
 
 impl CheckQuery {
@@ -38,6 +40,11 @@ impl CheckQuery {
             resolve_image,
             ..CheckQuery::default()
         }
+    }
+
+    /// Whether the request belongs to a deployment of all services of a stack's file.
+    pub fn deploys_whole_file(self) -> bool {
+        self.deployment.is_some() && self.partial != Some(true)
     }
 
     pub fn omits_addresses(self) -> bool {

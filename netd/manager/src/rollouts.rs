@@ -128,6 +128,7 @@ impl RolloutDriver {
         let served = self.served.entry(name.clone()).or_default();
         let slots = observe_slots(manager, intent, facts, name, service, served);
         self.rollouts.differs_by_slot = cluster::rollout::differs_by_slot(intent, &service.spec);
+        self.rollouts.slots_in_circle = cluster::volumes::slots_in_circle(intent, name);
         let mut step = self.rollouts.step(now, name, service, &slots);
 
         // A missing image or an obstacle of policy holds the rollout back. An awaited node only explains a delay.

@@ -4,11 +4,13 @@
 //! - `user` takes the steps, and checks the waits and the outcome of deployments.
 //! - `world` has the log, the leader and the clients, and lets time pass for each `node` with its `disk`.
 //! - `oracle` judges the starts of databases by the rows on the disks.
+//! - `swap` has the steps of a fixed history, in which services exchange their volumes.
 
 mod disk;
 mod history;
 mod node;
 mod oracle;
+mod swap;
 mod user;
 mod world;
 
@@ -16,4 +18,5 @@ pub use history::History;
 pub use oracle::Violation;
 // netd-run's state machine expects this module at the root of its package.
 use node::product::unnamed_volumes;
+pub use swap::Swap;
 pub use user::Report;

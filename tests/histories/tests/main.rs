@@ -2,6 +2,7 @@
 //! failure then lists every event.
 
 mod old_logs;
+mod swaps;
 
 use std::{ops::Range, panic::catch_unwind};
 

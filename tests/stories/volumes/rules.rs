@@ -13,6 +13,7 @@ pub(super) fn steps(lab: &Lab) -> Result<()> {
     global_writer_stops_first(n1)?;
     gone_files_are_awaited(n1, n2)?;
     renamed_volume_holds_the_update(n1, n2)?;
+    successor_outwaits_a_creation_by_hand(n1)?;
     demotion_leaves_the_replica(n1)
 }
 
@@ -68,6 +69,23 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
     prints_on(n1, "db", "n2", "ls /mnt", "")?;
     ensure!(std::fs::exists(folder(n2, "second/rows"))?);
     Ok(())
+}
+
+fn successor_outwaits_a_creation_by_hand(n1: &Host) -> Result<()> {
+    let flags = "--label com.docker.stack.namespace=shop --constraint node.hostname==n3";
+    let wait = "would start without the files in old on n3";
+    create(n1, "old", flags)?;
+    in_task(n1, "old.1", "echo row >/mnt/rows")?;
+    runs_on(n1, "old", "n3")?;
+    n1.netctl("service rm old")?.ok()?;
+    create(n1, "new", &format!("{flags} --detach"))?;
+    says(n1, "service ps new", wait)?;
+
+    create(n1, "old", flags)?;
+    ensure!(tests::managers::fresh(n1, "/v1/services/old")?.contains(model::handover::ANNOTATION));
+    prints_on(n1, "old", "n3", "cat /mnt/rows", "row")?;
+    says(n1, "service ps new", wait)?;
+    n1.netctl("service rm new old")?.ok().map(drop)
 }
 
 fn demotion_leaves_the_replica(n1: &Host) -> Result<()> {

@@ -293,6 +293,10 @@ pub(crate) async fn create(
         }
         manager.check_ranges_free(&name, &spec, &[]).await?;
         find_new_volumes(&daemon, &name, &spec, stored.as_ref()).await?;
+        if !query.deploys_whole_file() {
+            let intent = manager.store.intent().borrow().clone();
+            cluster::volumes::note_waiting_successors(&intent, &name, &mut spec);
+        }
         if stored.is_none() {
             retraction = deployments::record(&manager, query.deployment, &name, ServiceWrite::Store(&spec)).await?;
         }

@@ -100,6 +100,8 @@ pub struct Rollouts {
     services: BTreeMap<Name, RolloutMemory>,
     /// Set it before each step: [`differs_by_slot`] for that service.
     pub differs_by_slot: bool,
+    /// Set it before each step: [`crate::volumes::slots_in_circle`] for that service.
+    pub slots_in_circle: SlotSet,
 }
 
 /// Identifies a rollout, so that the observations of an earlier one are discarded.
@@ -135,6 +137,7 @@ struct RolloutMemory {
     /// Some requested surge slots did not fit on any node.
     no_room: bool,
     differs_by_slot: bool,
+    slots_in_circle: SlotSet,
     /// The slots whose stand-ins the last step has requested.
     asked_stand_ins: BTreeSet<u32>,
 }
@@ -181,6 +184,7 @@ impl Rollouts {
             };
         }
         memory.differs_by_slot = self.differs_by_slot;
+        memory.slots_in_circle.clone_from(&self.slots_in_circle);
 
         let mut slots = memory.observe_slots(now, name, service, rollout, slot_nodes);
         if stops_first {

@@ -86,7 +86,7 @@ pub(super) fn plan(
     let only_monitors = service.spec.monitor_overlaps
         && failed == 0
         && regular_slots(slots).all(|status| !status.pending && status.settled);
-    let (batch, surge) = if only_monitors {
+    let (mut batch, surge) = if only_monitors {
         (Vec::new(), SlotSet::default())
     } else if memory.differs_by_slot && rules.order == Order::StartFirst {
         stand_ins::advance(memory, slots, batch_size, is_due)
@@ -99,6 +99,9 @@ pub(super) fn plan(
         };
         (batch, surge)
     };
+    if batch.is_empty() {
+        batch = batch_out_of_turn(slots, &memory.slots_in_circle);
+    }
 
     if !batch.is_empty() || surge != rollout.surge {
         memory.has_started_batch |= !batch.is_empty();
@@ -223,6 +226,17 @@ fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: 
         batch.push(status.slot);
     }
     batch
+}
+
+/// The slots to update although the last batch is not ready, because it cannot start until their old tasks have stopped.
+fn batch_out_of_turn(slots: &[SlotStatus], in_circle: &SlotSet) -> Vec<u32> {
+    if regular_slots(slots).all(|status| status.pending || status.ready) {
+        return Vec::new();
+    }
+    regular_slots(slots)
+        .filter(|status| status.pending && status.alive && in_circle.contains(status.slot))
+        .map(|status| status.slot)
+        .collect()
 }
 
 /// The slots that a start-first update replaces before it has a surge slot: normally only those that have ended.

@@ -6,7 +6,7 @@
 //!
 //! - `scope`, `mounts` and `unnamed` decide which mounts count as a slot's data.
 //! - `data_locations` places slots by their data, and `group` finds what must move together.
-//! - `writers` and `shared_storage` look for a second writer on the same files.
+//! - `writers` and `shared_storage` look for a second writer on the same files, and `swaps` for circles of waits.
 //! - `replica_files` reads the record of each replica's files, and `surge` limits start-first updates.
 //! - `inventory` lists what the leader must ask the nodes, and `notices` explains the results to users.
 
@@ -19,6 +19,7 @@ pub(crate) mod replica_files;
 mod scope;
 mod shared_storage;
 mod surge;
+mod swaps;
 mod unnamed;
 mod writers;
 
@@ -32,11 +33,14 @@ pub use group::Group;
 pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses};
 pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, slot_mounts};
 pub use notices::{Hold, all_left_behind, hold_reason, left_behind, recorded_copies};
-pub use replica_files::{FileFinding, FileOutcome, FileQuestion, expected_files, file_questions};
+pub use replica_files::{
+    FileFinding, FileOutcome, FileQuestion, expected_files, file_questions, note_waiting_successors,
+};
 pub(crate) use scope::templates;
 pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};
 pub use shared_storage::find_shared_writer;
 pub(crate) use surge::{has_data_for_surge, must_stop_first};
+pub use swaps::slots_in_circle;
 pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};
 pub use writers::{describe_writer, unguarded_writers};
 

@@ -126,10 +126,10 @@ impl Search<'_> {
                     is_dropped && compare_names(self.ours.mount, expanded).is_some()
                 });
                 if gives_up {
-                    // Two services that swap their files wait for each other's updates.
+                    // That update may itself be waiting, as for a node or an image.
                     let stopping = self.describe_stopping(other, slot, node);
                     return Some(format!(
-                        "{stopping}; if its update waits too, scale {other} to 0 and back"
+                        "{stopping}; if its update is stuck, scale {other} to 0 and back"
                     ));
                 }
             }

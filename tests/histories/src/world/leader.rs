@@ -8,7 +8,7 @@ use cluster::{
     rollout::{self, ObservedTask, Rollouts, SlotNode},
     site_order,
     state::{Command, JobEnds},
-    volumes::VolumeChange,
+    volumes::{VolumeChange, slots_in_circle},
 };
 use model::{
     EndpointId, Intent, Name,
@@ -29,6 +29,8 @@ pub(crate) struct LeaderMemory {
     questions: volume_rounds::Questions,
     /// The nodes' responses that are on their way to the log. Other commands may overtake them.
     responses: Vec<VolumeChange>,
+    /// It sees no circle of waits, as when the services reach the same files under different names.
+    pub(crate) overlooks_circles: bool,
 }
 
 impl World {
@@ -131,6 +133,9 @@ impl World {
             let service = site_order::in_effect(&intent, name, service);
             let slots = self.observe_slots(&intent, name);
             self.leader.rollouts.differs_by_slot = rollout::differs_by_slot(&intent, &service.spec);
+            if !self.leader.overlooks_circles {
+                self.leader.rollouts.slots_in_circle = slots_in_circle(&intent, name);
+            }
             for command in self.leader.rollouts.step(self.now, name, &service, &slots).commands {
                 if self.commit(command).is_err() {
                     self.leader.rollouts.forget(name);

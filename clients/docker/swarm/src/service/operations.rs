@@ -434,6 +434,13 @@ async fn send_spec(
         && cluster_format(netd).await? >= DeploymentRecord::RELEASE
     {
         query.push_str(&format!("&deployment={id}"));
+        if options
+            .deployment
+            .as_ref()
+            .is_some_and(|deployment| deployment.is_partial)
+        {
+            query.push_str("&partial=true");
+        }
     }
     if options.take_routes {
         query.push_str("&take_routes=true");

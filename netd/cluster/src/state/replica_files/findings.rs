@@ -11,7 +11,7 @@ use model::{
 use super::{State, key_of};
 use crate::volumes::{
     FileFinding, FileOutcome, contains_slot, find_copy, is_bind,
-    replica_files::{Entry, all_entries, entries_of, stack_entries},
+    replica_files::{Entry, all_entries, entries_of, stack_entries, waiting_successors},
 };
 
 impl State {
@@ -107,6 +107,11 @@ impl State {
         }
         for other in sharers {
             if other.files.target != started.files.target || other.is_specified(intent) {
+                continue;
+            }
+
+            // A service outside their stack, such as one that rescues the data, does not free a successor to start empty.
+            if other.replica.stack != started.replica.stack && !waiting_successors(intent, other).is_empty() {
                 continue;
             }
 

@@ -11,7 +11,10 @@ use model::{
     spec::Mode,
 };
 
-use super::{Entry, TaskMount, is_recorded, is_surge, program_name, stack_entries, stack_of, stays_with, task_mounts};
+use super::{
+    Entry, TaskMount, is_recorded, is_surge, mounts_by_spec, program_name, stack_entries, stack_of, stays_with,
+    task_mounts,
+};
 
 /// A task, and the record of its stack.
 struct Task<'a> {
@@ -106,7 +109,7 @@ impl Task<'_> {
         (!self.is_taken_over(entry)).then_some(kind)
     }
 
-    /// Whether a service runs on these files that was deployed from a file without this one, or by a rollback.
+    /// Whether a service runs on these files that was created by hand, by a rollback, or from a file without this one.
     ///
     /// A removed predecessor returns that way. Its files are then no longer orphaned, but nobody has released them.
     fn is_of_returned_predecessor(&self, entry: &Entry<'_>) -> bool {
@@ -145,10 +148,17 @@ impl Task<'_> {
     /// If this task waited for that, the update would never get there.
     fn goes_to_another_global_task(&self, entry: &Entry<'_>) -> bool {
         let files = entry.files;
-        self.spec.mode == Mode::Global
-            && files.node != self.node
-            && self.intent.slots(self.name, files.node).is_some()
-            && self.mounts.iter().any(|mount| mount.leads_to(files))
+        if self.spec.mode != Mode::Global || files.node == self.node {
+            return false;
+        }
+
+        // That task's mounts differ from this one's if a volume is named after the slot or the node.
+        self.intent.slots(self.name, files.node).is_some_and(|slots| {
+            slots
+                .iter()
+                .flat_map(|slot| mounts_by_spec(self.intent, self.name, self.spec, slot, files.node))
+                .any(|mount| mount.leads_to(files))
+        })
     }
 
     fn is_own(&self, entry: &Entry<'_>) -> bool {

@@ -6,11 +6,13 @@
 //!
 //! - `expected` lists the files that a task must not start without.
 //! - `questions` lists what the leader asks the nodes, and draws conclusions from their responses.
+//! - `successors` finds the services that wait for a removed one's files.
 //! - `abandoned` names the files that replicas go on without.
 
 mod abandoned;
 mod expected;
 mod questions;
+mod successors;
 
 use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
@@ -27,6 +29,8 @@ use model::{
 pub(super) use abandoned::abandoned_files;
 pub use expected::expected_files;
 pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
+pub use successors::note_waiting_successors;
+pub(crate) use successors::waiting_successors;
 
 use super::{
     mounts::is_bind,
@@ -112,6 +116,11 @@ impl TaskMount {
 /// Returns the mounts that a slot has on `node`. Until an update reaches the slot, these are its old ones.
 pub(crate) fn task_mounts(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Vec<TaskMount> {
     let (spec, _generation) = service.template(slot);
+    mounts_by_spec(intent, name, spec, slot, node)
+}
+
+/// Returns the mounts that a slot would have on `node` if it ran `spec`.
+fn mounts_by_spec(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: NodeId) -> Vec<TaskMount> {
     let task = TaskContext {
         intent,
         service: name,

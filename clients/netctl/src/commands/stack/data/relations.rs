@@ -62,6 +62,7 @@ pub(in crate::commands::stack) fn describe_partial_deployment(
     whole_file: &[Value],
 ) -> Result<Deployment, ApiError> {
     let mut deployment = describe_deployment(stack, cluster, plan, args);
+    deployment.is_partial = true;
     let siblings = std::mem::take(&mut deployment.siblings);
 
     for (sibling, deployed) in siblings {

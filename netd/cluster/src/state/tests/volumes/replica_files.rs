@@ -426,6 +426,17 @@ fn only_a_service_that_takes_the_files_over_lifts_the_rule() {
 }
 
 #[test]
+fn a_service_that_returns_as_global_waits_unless_one_task_gets_its_files() {
+    // The files of slot 1 are on n2, where a global service has slot 2.
+    for (source, may_start) in [("data", true), ("data{{.Task.Slot}}", false)] {
+        let mut cluster = Cluster::new("strict").with_db(store(source));
+        cluster.log.ok(remove_db());
+        cluster.put("db", with(store(source), "mode", json!("global")));
+        assert_eq!(cluster.may_start("db", 1), may_start, "{source}");
+    }
+}
+
+#[test]
 fn a_removed_services_files_count_until_they_are_deleted() {
     for mode in ["replicated", "global"] {
         let mut cluster = Cluster::new("strict").with_db(store("data"));
@@ -457,6 +468,41 @@ fn a_successor_goes_on_waiting_when_its_predecessor_returns() {
 
         cluster.release("db");
         assert!(cluster.may_start("pg", 1));
+    }
+}
+
+#[test]
+fn a_successor_goes_on_waiting_when_its_predecessor_is_created_by_hand() {
+    for (labels, replicas) in [
+        (json!({STACK_LABEL: "shop"}), 1),
+        (json!({STACK_LABEL: "shop"}), 0),
+        (json!({}), 1),
+    ] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.put("cache", store("cache"));
+        cluster.run();
+        cluster.log.ok(remove_db());
+        cluster.put("pg", with(store("rows"), "replicas", json!(replicas)));
+
+        let by_hand = with(store("data"), "labels", labels);
+        let mut spec: ServiceSpec = serde_json::from_value(by_hand.clone()).unwrap();
+        volumes::note_waiting_successors(&cluster.log.state.intent, &name("db"), &mut spec);
+        assert!(!model::handover::departed_siblings(&spec).contains(&name("cache")));
+        cluster.put("db", with(by_hand.clone(), "annotations", json!(spec.annotations)));
+        cluster.run();
+
+        let stored = &cluster.log.service("db").spec;
+        let mut repeated = stored.clone();
+        repeated.annotations.clear();
+        volumes::note_waiting_successors(&cluster.log.state.intent, &name("db"), &mut repeated);
+        assert_eq!(repeated, *stored);
+
+        cluster.log.ok(scale("pg", 1));
+        assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+        assert!(cluster.may_start("db", 1) && !cluster.may_start("pg", 1), "{by_hand}");
+
+        cluster.release("db");
+        assert!(cluster.may_start("pg", 1), "{by_hand}");
     }
 }
 

@@ -163,3 +163,49 @@ fn a_twin_that_waits_in_the_runner_does_not_hold_the_service_that_runs() {
         assert_eq!(waiting(&log, &attached(&log, "pg")).contains(&"db"), is_db_held);
     }
 }
+
+#[test]
+fn only_a_circle_of_updates_takes_slots_out_of_turn() {
+    // `db` goes from the volume `left` to `right`, which `pg` leaves.
+    for (is_strict, is_shared, next_of_pg, expected) in [
+        (true, false, "left", 1),
+        (true, true, "left", 2),
+        (true, true, "third", 0),
+        (false, true, "left", 0),
+    ] {
+        let mut log = Log::new(2);
+        set_format(&mut log, Release(0, 6));
+        set(&mut log, "volumes", "stay-all");
+        if is_strict {
+            set(&mut log, "protection", "strict");
+        }
+
+        for (service, old) in [("db", "left"), ("pg", "right")] {
+            log.ok(mounting(service, &[old], json!({"replicas": 3})));
+        }
+        for (service, new, first_node) in [("db", "right", N1), ("pg", next_of_pg, N2)] {
+            log.edit(service, |spec| {
+                let mount = &mut spec.run_mut().mounts[0];
+                mount.source = new.into();
+                if is_shared {
+                    mount.driver_options.insert("type".into(), "nfs".into());
+                }
+            });
+            log.ok(Command::Advance {
+                service: name(service),
+                generation: log.service(service).generation,
+                slots: log.state.intent.slots(&name(service), first_node).unwrap().clone(),
+                surge: SlotSet::default(),
+            });
+        }
+
+        for service in ["db", "pg"] {
+            let slots = volumes::slots_in_circle(&log.state.intent, &name(service));
+            assert_eq!(
+                slots.len(),
+                expected,
+                "{service}: {is_strict}, {is_shared}, {next_of_pg}"
+            );
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! A fixed history that no seed draws: replicated databases exchange their volumes under `protection=strict`.
+
+use cluster::state::Command;
+use model::{Name, intent::Availability};
+use stack_edits::{DATABASE_PATHS, Mode, Rng, Role, Service, Source, StackFile};
+
+use crate::{
+    history::{Client, History, NODES, Settings},
+    oracle::writers_on,
+    world::World,
+};
+
+const STACK: &str = "prod";
+const REPLICAS: u32 = NODES.len() as u32;
+
+/// A stack of the databases `db0`, `db1` and so on. Each has a replica on every node, and a volume with its number.
+pub struct Swap {
+    world: World,
+    file: StackFile,
+    client: Client,
+}
+
+impl Swap {
+    /// Deploys `count` databases, whose first replicas are on different nodes. `seed` decides the client and the timing.
+    pub fn new(count: u32, seed: u64) -> Swap {
+        let mut world = World::new(&History {
+            settings: Settings::Strict,
+            ..History::generate(seed)
+        });
+        world.rng = Rng::new(seed);
+        world.trace = Some(Vec::new());
+        let mut swap = Swap {
+            client: *world.rng.pick(&[Client::Netctl, Client::Docker]),
+            file: StackFile::default(),
+            world,
+        };
+
+        for number in 0..count {
+            swap.set_availability(number, Availability::Pause);
+            swap.file.services.insert(format!("db{number}"), new_database(number));
+            swap.deploy();
+            swap.set_availability(number, Availability::Active);
+            swap.world.settle();
+        }
+        swap
+    }
+
+    /// Changes the first `count` nodes.
+    fn set_availability(&mut self, count: u32, availability: Availability) {
+        for node in NODES.into_iter().take(count as usize) {
+            self.world.propose(Command::UpdateNode {
+                node,
+                update: availability.into(),
+            });
+        }
+    }
+
+    /// Edits the file, so that each database has the volume of the next one.
+    pub fn rotate_volumes(&mut self) {
+        let mut sources = Vec::from_iter(self.file.services.values().map(|service| service.source.clone()));
+        sources.rotate_left(1);
+        for (service, source) in self.file.services.values_mut().zip(sources) {
+            service.source = source;
+        }
+    }
+
+    pub fn hide_circles_from_leader(&mut self) {
+        self.world.leader.overlooks_circles = true;
+    }
+
+    pub fn deploy(&mut self) {
+        self.world.deploy(STACK, &self.file, self.client, false);
+        self.world.settle();
+    }
+
+    /// Deploys only `db0`, like a client that dies after its first call. That update times out, and is paused.
+    pub fn deploy_first_service(&mut self) {
+        let mut part = self.file.clone();
+        part.services.retain(|name, _| name == "db0");
+        self.world.deploy(STACK, &part, Client::Docker, false);
+        self.world.settle();
+    }
+
+    pub fn scale_to_zero_and_back(&mut self, name: &Name) {
+        for replicas in [0, REPLICAS] {
+            self.world.propose(Command::Scale {
+                name: name.clone(),
+                replicas,
+            });
+            self.world.settle();
+        }
+    }
+
+    pub fn list_waits(&self) -> Vec<String> {
+        self.world.list_waits().into_iter().map(|wait| wait.message).collect()
+    }
+
+    /// Fails with all events unless every replica runs on the file's volume, and no two databases have ever overlapped.
+    pub fn check_completion(&self) -> Result<(), String> {
+        let mut faults = self.list_waits();
+        faults.extend(
+            self.world
+                .oracle
+                .violation
+                .iter()
+                .map(|violation| violation.description.clone()),
+        );
+
+        for writer in self.world.nodes.values().flat_map(writers_on) {
+            let wanted = &self.file.services[without_stack(writer.service.as_str())].source;
+            if *wanted != Source::Volume(without_stack(&writer.source).to_owned()) {
+                faults.push(format!("{writer} has not been updated"));
+            }
+        }
+        if faults.is_empty() {
+            return Ok(());
+        }
+
+        let events = self.world.trace.clone().unwrap_or_default();
+        Err([events, faults].concat().join("\n"))
+    }
+}
+
+fn without_stack(name: &str) -> &str {
+    name.split_once('_').map_or(name, |(_stack, rest)| rest)
+}
+
+fn new_database(number: u32) -> Service {
+    Service {
+        role: Role::Database,
+        dataset: number,
+        repository: 0,
+        tag: 0,
+        variables: [
+            ("ROLE".to_owned(), "database".to_owned()),
+            ("NUMBER".to_owned(), number.to_string()),
+        ]
+        .into(),
+        source: Source::Volume(format!("data{number}")),
+        path: DATABASE_PATHS[0],
+        mode: Mode::Replicas(REPLICAS),
+        start_first: false,
+    }
+}
