@@ -216,7 +216,9 @@ fn an_unanswered_get_has_one_more_try(lab: &Lab, n1: &Host, pebble: &Pebble) -> 
     let requests = [
         ("", "x/get/drop/1", 200),
         ("-I", "head/drop/1", 200),
+        ("--http1.1", "older/drop/1", 200),
         ("", "always/drop/2", 502),
+        ("-X GET -d body --http2 -H Content-Length:", "frames/drop/1", 502),
         ("-X POST", "post/drop/1", 502),
         ("-X GET -d body", "body/drop/1", 502),
         (
@@ -236,6 +238,7 @@ fn an_unanswered_get_has_one_more_try(lab: &Lab, n1: &Host, pebble: &Pebble) -> 
         );
         ensure!(seen.matches("x-note:").count() == 1, "{path}: {seen}");
         ensure!(seen.contains("cache-control") == (status == 200), "{path}: {seen}");
+        ensure!(!seen.contains("content-type: text/plain\r"), "{path}: {seen}");
         if status == 200 && flags.is_empty() {
             ensure!(seen.contains(&format!("api got /{path}\n")), "{seen}");
             ensure!(
