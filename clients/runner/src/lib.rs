@@ -198,7 +198,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     let vitals = vitals::Vitals::start(&cli.socket, store.clone(), checker.engine.docker().clone());
     dns_stand_in::launch_when_needed(&cli.socket);
     netd_sync::spawn(images::remove_unused(
-        checker.engine.docker().clone(),
+        checker.engine.clone(),
         Client::new(&cli.socket),
         cli.keep_images,
     ));

@@ -73,6 +73,8 @@ pub enum LaterUse {
     IdleService(String),
     /// A rollback of this service would return to the image.
     Rollback(String),
+    /// A rollback of this service's stack would return to the image. Only the next deployment changes that.
+    StackRollback(String),
     /// The setting `https-image` names the image.
     Proxy,
 }
@@ -86,6 +88,10 @@ impl LaterUse {
             LaterUse::Rollback(service) => hint::inline(
                 &format!("{service} cannot roll back: no living node lists its previous image {image}"),
                 &format!("push it again with netctl image push, or give it up with netctl service restart {service}"),
+            ),
+            LaterUse::StackRollback(service) => hint::inline(
+                &format!("the stack of {service} cannot roll back: no living node lists its previous image {image}"),
+                "push it again with netctl image push, or give it up by deploying a change of the stack",
             ),
             LaterUse::Proxy => hint::inline(
                 &format!("no living node lists the image {image} of the setting https-image"),

@@ -178,13 +178,33 @@ fn a_faulty_or_lost_image_stops_no_task_and_an_unused_one_goes() {
         ok(n1, "service update blog_web --label later=1")?;
 
         n1.kill_runner()?;
+        let obstacle = obstruct_pin(n1, name.trim())?;
         let _runner = n1.spawn("runner", &["netd-run", "--keep-images", "2s", "--log-dir", "/run/logs"])?;
         eventually("the unused image to go", SOON, || {
             Ok(!pushed_tags(n1)?.iter().any(|tag| tag.contains("forged")))
         })?;
         ensure!(pushed_tags(n1)?.len() == 4, "a rollback needs its image");
+
+        status_says(n1, "cannot protect the image")?;
+        n1.docker(&format!("rm {obstacle}"))?.ok()?;
+        tests::no_problems(n1, SOON)?;
+        ensure!(find_pin(n1, name.trim())? == obstacle);
         Ok(())
     });
+}
+
+/// Returns the name of the container that keeps `image` from a prune.
+fn find_pin(host: &Host, image: &str) -> Result<String> {
+    let list = format!("ps -a --filter label=netd.keeps-image={image} --format {{{{.Names}}}}");
+    Ok(host.docker(&list)?.ok()?.stdout.trim().to_owned())
+}
+
+/// Replaces the pin of `image` with another container of that name, so that Docker refuses a new one. Returns the name.
+fn obstruct_pin(host: &Host, image: &str) -> Result<String> {
+    let name = find_pin(host, image)?;
+    host.docker(&format!("rm {name}"))?.ok()?;
+    host.docker(&format!("create --name {name} lab:1 true"))?.ok()?;
+    Ok(name)
 }
 
 #[test]
@@ -198,6 +218,12 @@ fn a_pruned_image_of_a_rollback_is_a_problem_until_the_user_gives_it_up() {
         n1.script(BUILD, &["1", "two"])?;
         ok(n1, "service update web --push")?;
 
+        let deploy = r#"echo "services: {app: {image: 'shop:1', init: true, hostname: $1}}" | netctl stack deploy --push -c - blog"#;
+        for version in ["three", "four"] {
+            n1.script(BUILD, &["1", version])?;
+            n1.script(deploy, &["first"])?;
+        }
+
         // Of an image's two tags, a prune may remove netd's.
         for (number, image) in pushed_tags(n1)?.iter().enumerate() {
             n1.docker(&format!("tag {image} version:{number}"))?.ok()?;
@@ -209,6 +235,22 @@ fn a_pruned_image_of_a_rollback_is_a_problem_until_the_user_gives_it_up() {
         // This prune also removes the container that keeps the image.
         n1.docker("system prune -af")?.ok()?;
         status_says(n1, "web cannot roll back")?;
+        status_says(n1, "the stack of blog_app cannot roll back")?;
+
+        let running = n1.docker("ps -q")?.ok()?.stdout;
+        let rollback = n1.netctl("stack rollback blog")?;
+        ensure!(
+            !rollback.success() && rollback.all().contains("no living node lists"),
+            "{rollback:?}"
+        );
+        ensure!(rollback.stderr.contains("no service was changed"), "{rollback:?}");
+        ensure!(n1.docker("ps -q")?.ok()?.stdout == running);
+
+        let remaining = pushed_tags(n1)?;
+        ensure!(remaining.len() == 2, "running tasks keep their images: {remaining:?}");
+        n1.docker(&format!("tag {} shop:1", remaining.first().context("no image")?))?
+            .ok()?;
+        n1.script(deploy, &["second"])?;
         ok(n1, "service restart web")?;
         tests::no_problems(n1, SOON)
     });

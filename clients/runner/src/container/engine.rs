@@ -96,6 +96,8 @@ pub(super) struct EngineState {
     /// Caches the successful checks that an image contains a task's program and accounts, since each check has to
     /// create a container. An entry is the image's id followed by what was required of it.
     pub(super) passed_checks: BTreeSet<String>,
+    /// Why a pushed image is not protected from a prune.
+    pub(super) pin_problem: Option<String>,
 }
 
 /// Keeps a container. Once this is dropped, the sweep removes it unless it joins the history.
@@ -144,6 +146,15 @@ impl Engine {
 
     pub(crate) fn docker(&self) -> &Docker {
         &self.docker
+    }
+
+    /// Sets or clears the node's problem that a pushed image is not protected from a prune.
+    pub(crate) fn set_pin_problem(&self, problem: Option<String>) {
+        self.state().pin_problem = problem;
+    }
+
+    pub(crate) fn has_pin_problem(&self) -> bool {
+        self.state().pin_problem.is_some()
     }
 
     pub(crate) fn is_claimed(&self, name: &str) -> bool {

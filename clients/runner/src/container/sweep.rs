@@ -104,6 +104,7 @@ impl Engine {
 
             // Of the containers' own problems, only the first is reported.
             current_problems.extend(self.state().claimed.values().flatten().next().cloned());
+            current_problems.extend(self.state().pin_problem.clone());
             current_problems.extend(other_problems());
             if *problems.borrow() != current_problems {
                 current_problems.iter().for_each(|problem| tracing::warn!("{problem}"));

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use model::pushed_image;
+use model::{hint, pushed_image};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
@@ -31,13 +31,33 @@ pub(super) async fn list(docker: &Docker) -> Result<BTreeMap<String, String>, Do
         .collect())
 }
 
-/// Pins `image`, if this node has it. A failure is only logged, since the next scan for unused images tries again.
-pub(super) async fn add(docker: &Docker, image: &str) {
-    match create_container(docker, image).await {
-        // After 409, the pin exists already.
-        Err(e) if !e.has_status(409) => tracing::warn!("cannot protect the image {image} from a prune: {e}"),
-        _ => {}
+/// Pins `image`, if this node has it.
+pub(super) async fn add(docker: &Docker, image: &str) -> Result<(), DockerError> {
+    let conflict = match create_container(docker, image).await {
+        Err(e) if e.has_status(409) => e,
+        result => return result,
+    };
+
+    match docker
+        .get::<Value>(&format!("/containers/{}/json", container_name(image)))
+        .await
+    {
+        Ok(existing) if existing["Config"]["Labels"][LABEL] == image => Ok(()),
+        // Docker has reserved the name for a concurrent call, which reports its own failure.
+        Err(e) if e.has_status(404) => Ok(()),
+        _ => Err(conflict),
     }
+}
+
+/// Words a failure of [`add`] for the node's problems.
+pub(super) fn describe_failure(image: &str, error: &DockerError) -> String {
+    hint::inline(
+        &format!(
+            "cannot protect the image {} from a prune: {error}",
+            pushed_image::short_name(image)
+        ),
+        "journalctl -u docker",
+    )
 }
 
 async fn create_container(docker: &Docker, image: &str) -> Result<(), DockerError> {

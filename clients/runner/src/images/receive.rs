@@ -74,7 +74,11 @@ pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixS
             let bytes = loaded??;
             tracing::info!("received {bytes} bytes of layers for {name}");
         }
-        with_keepalive(&mut answers, pins::add(engine.docker(), name)).await?;
+
+        // Tasks can run without the pin, so the copy has succeeded. `remove_unused` tries again.
+        if let Err(e) = with_keepalive(&mut answers, pins::add(engine.docker(), name)).await? {
+            engine.set_pin_problem(Some(pins::describe_failure(name, &e)));
+        }
         anyhow::Ok(Done {})
     };
 

@@ -8,30 +8,41 @@ use std::{
     time::Duration,
 };
 
-use model::{api::ServiceInfo, pushed_image};
+use model::{api::ServiceInfo, hint, pushed_image};
 use netd_client::Client;
 use tokio::time::{Instant, sleep};
 
 use super::{inventory::list_pushed_tags, pins};
-use crate::docker::{Docker, DockerError, escape};
+use crate::{
+    container::Engine,
+    docker::{Docker, DockerError, escape},
+};
 
 /// How often the images are scanned within the time for which an unused one is kept.
 const SCANS_PER_PERIOD: u32 = 24;
 /// Bounds how long a pin is missing after a prune of containers, or outlasts the need for its image.
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(300);
+/// How soon a scan follows a failure to pin an image.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Removes each image once it has been unused for `keep`. Runs for ever. A restart of netd-run resets those times.
-pub(crate) async fn remove_unused(docker: Docker, netd: Client, keep: Duration) {
+pub(crate) async fn remove_unused(engine: Engine, netd: Client, keep: Duration) {
+    let docker = engine.docker();
+    let interval = (keep / SCANS_PER_PERIOD).clamp(Duration::from_secs(1), MAX_SCAN_INTERVAL);
     let mut unused_since = BTreeMap::new();
     loop {
-        sleep((keep / SCANS_PER_PERIOD).clamp(Duration::from_secs(1), MAX_SCAN_INTERVAL)).await;
-        let Ok(tags) = find_unused_tags(&docker, &netd).await else {
+        wait_for_scan(&engine, interval).await;
+        // The host may have no Docker. Its outage is a problem of its own where it matters.
+        let Ok(present) = list_pushed_tags(docker).await else {
             continue;
         };
 
-        if let Err(e) = update_pins(&docker, &tags).await {
-            tracing::warn!("cannot update the containers that keep pushed images: {e}");
-        }
+        let Ok(tags) = find_unused_tags(&present, &netd).await else {
+            // Pins must not wait for the managers, and any image may be needed.
+            update_pins(&engine, &present, &BTreeSet::new()).await;
+            continue;
+        };
+        update_pins(&engine, &present, &tags).await;
 
         unused_since.retain(|tag, _| tags.contains(tag));
         for tag in tags {
@@ -47,24 +58,62 @@ pub(crate) async fn remove_unused(docker: Docker, netd: Client, keep: Duration) 
     }
 }
 
-/// Pins exactly the pushed images that this node has, except the `unused` ones.
-async fn update_pins(docker: &Docker, unused: &BTreeSet<String>) -> Result<(), DockerError> {
+/// Waits for `interval`, or less if a pin has failed. The receipt of an image can cause that during the wait.
+async fn wait_for_scan(engine: &Engine, interval: Duration) {
+    let started = Instant::now();
+    while started.elapsed() < interval {
+        sleep(RETRY_INTERVAL.min(interval.saturating_sub(started.elapsed()))).await;
+        if engine.has_pin_problem() {
+            return;
+        }
+    }
+}
+
+/// Pins the `present` images except the `unused` ones, and sets or clears the node's problem about that.
+async fn update_pins(engine: &Engine, present: &[String], unused: &BTreeSet<String>) {
+    let had_problem = engine.has_pin_problem();
+    let needs_pins = present.iter().any(|tag| !unused.contains(tag));
+    let problem = match add_and_remove_pins(engine.docker(), unused).await {
+        Ok(problem) => problem,
+        Err(e) => needs_pins.then(|| {
+            hint::inline(
+                &format!("cannot protect the pushed images from a prune: {e}"),
+                "journalctl -u docker",
+            )
+        }),
+    };
+
+    // A problem that has appeared meanwhile is about an image that this scan may not have seen.
+    if had_problem || problem.is_some() {
+        engine.set_pin_problem(problem);
+    }
+}
+
+/// Describes the first image that could not be pinned. Fails if Docker does not list its images or containers.
+async fn add_and_remove_pins(docker: &Docker, unused: &BTreeSet<String>) -> Result<Option<String>, DockerError> {
+    // In this order, the pin of an image that arrives in between is not taken for a leftover.
+    let pinned = pins::list(docker).await?;
     let mut tags = list_pushed_tags(docker).await?;
     pins::restore_tags(docker, &mut tags).await?;
     tags.retain(|tag| pushed_image::digest(tag).is_some() && !unused.contains(tag));
 
-    let pinned = pins::list(docker).await?;
+    let mut problem = None;
     for image in tags.iter().filter(|tag| !pinned.contains_key(*tag)) {
-        pins::add(docker, image).await;
+        if let Err(e) = pins::add(docker, image).await {
+            problem.get_or_insert_with(|| pins::describe_failure(image, &e));
+        }
     }
     for image in pinned.keys().filter(|image| !tags.contains(image)) {
-        pins::remove(docker, image).await?;
+        // This only delays the removal of the image until a later scan.
+        if let Err(e) = pins::remove(docker, image).await {
+            tracing::warn!("cannot remove the container that keeps the unused image {image}: {e}");
+        }
     }
-    Ok(())
+    Ok(problem)
 }
 
-async fn find_unused_tags(docker: &Docker, netd: &Client) -> anyhow::Result<BTreeSet<String>> {
-    let mut tags = BTreeSet::from_iter(list_pushed_tags(docker).await?);
+async fn find_unused_tags(present: &[String], netd: &Client) -> anyhow::Result<BTreeSet<String>> {
+    let mut tags = BTreeSet::from_iter(present.iter().cloned());
     if !tags.is_empty() {
         let services: Vec<ServiceInfo> = netd.get("/v1/services").await?;
         for image in services.iter().flat_map(|info| pushed_image::of_service(&info.service)) {

@@ -188,7 +188,7 @@ async fn run_rounds(daemon: &Arc<Daemon>, member: &Arc<ClusterMember>, manager: 
         let intent = intents.borrow_and_update().clone();
         let mut demands = plan::image_demands(&intent);
         for (service, image) in crate::deployments::rollback_images(manager) {
-            let later_use = netd_images::copies::LaterUse::Rollback(service.to_string());
+            let later_use = netd_images::copies::LaterUse::StackRollback(service.to_string());
             demands.entry(image).or_default().later_uses.insert(later_use);
         }
 
