@@ -133,7 +133,7 @@ impl Leader {
             }
             MoveStep::End(end) => self.end_run(intent, address, before, end).await?,
         };
-        self.record(address, before, after).await
+        self.record(intent, address, before, after).await
     }
 
     async fn start_run(
@@ -197,7 +197,13 @@ impl Leader {
     }
 
     /// Stores the progress of an address, unless a user has restarted or removed it since `before` was read.
-    async fn record(&self, address: IpAddr, before: &MoveProgress, after: MoveProgress) -> Result<(), ApiError> {
+    async fn record(
+        &self,
+        planned_from: &Intent,
+        address: IpAddr,
+        before: &MoveProgress,
+        after: MoveProgress,
+    ) -> Result<(), ApiError> {
         let _guard = CHANGE_LOCK.lock().await;
         loop {
             let store = &self.manager.store;
@@ -208,8 +214,10 @@ impl Leader {
             }
 
             // All addresses plan from the same intent, so two of them may have chosen the same free node.
-            let rivals = Rivals::of(&intent.fields.cluster, address);
-            if after.chosen.is_some_and(|node| rivals.occupant(node).is_some()) {
+            if let Some(node) = after.chosen
+                && has_rival(&intent, address, node)
+                && !has_rival(planned_from, address, node)
+            {
                 return Ok(());
             }
 
@@ -225,6 +233,10 @@ impl Leader {
             }
         }
     }
+}
+
+fn has_rival(intent: &Intent, address: IpAddr, node: NodeId) -> bool {
+    Rivals::of(&intent.fields.cluster, address).occupant(node).is_some()
 }
 
 fn hostname(intent: &Intent, node: NodeId) -> String {

@@ -274,6 +274,7 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
         .chain(extras.collisions.iter().cloned())
         .chain(extras.policy_warnings.iter().cloned())
         .chain(extras.disk_warnings.iter().cloned())
+        .chain(extras.addresses.iter().filter_map(address::provider_warning))
         .chain(open_paths)
         .chain(open_databases)
     {

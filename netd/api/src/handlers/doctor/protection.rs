@@ -1,6 +1,7 @@
 //! Finds out what the setting `protection=strict` would change in this cluster, for the doctor's check `safety`.
 //! Once it is set, the check `workers` names the addresses that it distrusts.
 
+use cluster::floating::moved::Rivals;
 use model::{Intent, Name, bypass::Bypass, link_local};
 use netd_lifecycle::ClusterMember;
 use policy::{End, identity::has_unconfirmed_address};
@@ -30,6 +31,12 @@ pub(super) async fn list_effects(member: &ClusterMember) -> Vec<String> {
             "policy would deny {clients} the published port {} of {}",
             bypass.port, bypass.server
         ));
+    }
+
+    for address in intent.fields.cluster.address_movers.keys() {
+        if !Rivals::of(&intent.fields.cluster, *address).is_empty() {
+            effects.push(format!("the translated address {address} would need a node of its own"));
+        }
     }
 
     match query_leader(member, "/v1/cluster/bypassed-rules", |manager| {

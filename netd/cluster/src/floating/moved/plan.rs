@@ -167,14 +167,20 @@ impl MovePlanner {
         self.last_fault.retain(|_, at| now.saturating_sub(*at) < CALM_PERIOD);
     }
 
-    /// Prefers the healthiest node, then the one whose last fault lies furthest back. So a flapping node comes last.
+    /// Prefers the healthiest node, then one without a rival address, then the one whose last fault lies furthest back.
+    /// So a flapping node comes last.
     fn best_successor(&self, situation: &Situation, trouble: Trouble) -> Option<NodeId> {
         let chosen = situation.chosen();
         let candidates = standbys(situation)
             .filter(|node| trouble != Trouble::Outdone || chosen.is_some_and(|chosen| outdoes(node, chosen)));
         let best = candidates.min_by_key(|node| {
             let last_fault = self.last_fault.get(&node.id);
-            (node.penalties.len(), last_fault, node.is_needed_for_majority)
+            (
+                node.penalties.len(),
+                node.has_rival,
+                last_fault,
+                node.is_needed_for_majority,
+            )
         });
         best.map(|node| node.id)
     }
@@ -205,7 +211,7 @@ fn find_trouble(situation: &Situation) -> Option<Trouble> {
         Fitness::Unable => Some(Trouble::Unable),
         Fitness::Stopped => Some(Trouble::Stopped),
         Fitness::Leaving => Some(Trouble::Leaving),
-        Fitness::Fit | Fitness::KeepsOnly if situation.shares_node => Some(Trouble::Leaving),
+        Fitness::Fit | Fitness::KeepsOnly if situation.must_separate => Some(Trouble::Leaving),
         Fitness::Fit | Fitness::KeepsOnly if !chosen.is_prepared => Some(Trouble::Unprepared),
         Fitness::Fit | Fitness::KeepsOnly => standbys(situation)
             .any(|standby| outdoes(standby, chosen))
@@ -268,7 +274,7 @@ fn start_run(situation: &Situation) -> Option<MoveStep> {
     }
 
     // The run would take the node from the other address.
-    if situation.shares_node {
+    if situation.must_separate {
         return None;
     }
 

@@ -1,7 +1,10 @@
 //! Keeps translated addresses on different nodes.
 //!
-//! A provider translates one public address to a host's own address. AWS drops the first when it gets a second, and
-//! the job succeeds all the same. So two translated public IPv4 addresses are *rivals* for a node.
+//! AWS translates only one public address to a host's own. It drops the first when it gets a second, and the job
+//! succeeds all the same. So two translated public IPv4 addresses are *rivals* for a node.
+//!
+//! Other providers deliver both, and netd cannot tell which kind it has. So an address that must move only prefers a
+//! node without a rival. Under `protection=strict`, rivals exclude each other.
 
 use std::net::IpAddr;
 
@@ -9,12 +12,13 @@ use model::{NodeId, fields::ClusterFields, floating::MoveProgress};
 
 use super::run::restarted;
 
-/// The addresses that must not share a node with a given one, and their progress.
+/// The addresses that should not share a node with a given one, and their progress.
 #[derive(Debug)]
 pub struct Rivals<'a> {
     /// The node that is chosen for the given address.
     chosen: Option<NodeId>,
     others: Vec<(IpAddr, &'a MoveProgress)>,
+    are_exclusive: bool,
 }
 
 impl<'a> Rivals<'a> {
@@ -29,10 +33,23 @@ impl<'a> Rivals<'a> {
         }
 
         let chosen = cluster.address_moves.get(&address).and_then(|progress| progress.chosen);
-        Rivals { chosen, others }
+        Rivals {
+            chosen,
+            others,
+            are_exclusive: cluster.strict_protection,
+        }
     }
 
-    /// Returns the rival that keeps the address from moving to `node`. During its own move, a rival occupies two nodes.
+    pub fn is_empty(&self) -> bool {
+        self.others.is_empty()
+    }
+
+    /// Whether the address goes without a holder rather than share a node, and leaves a node that it shares.
+    pub(in crate::floating) fn are_exclusive(&self) -> bool {
+        self.are_exclusive
+    }
+
+    /// Returns the rival that the address would meet by moving to `node`. During its own move, a rival occupies two nodes.
     pub fn occupant(&self, node: NodeId) -> Option<IpAddr> {
         if self.chosen == Some(node) {
             return None;
@@ -42,8 +59,7 @@ impl<'a> Rivals<'a> {
         Some(*rival)
     }
 
-    /// Returns the rivals for which the same node is chosen. Release 0.5 has made such choices, and a user can turn a
-    /// routed address into a translated one.
+    /// Returns the rivals for which the same node is chosen.
     pub(in crate::floating) fn on_same_node(&self) -> Vec<IpAddr> {
         self.others
             .iter()

@@ -55,6 +55,7 @@ impl World {
             fitness: Fitness::Fit,
             is_prepared: false,
             penalties: BTreeSet::new(),
+            has_rival: false,
             is_needed_for_majority: false,
         });
         World {
