@@ -85,7 +85,7 @@ fn a_stopped_leader_fails_each_command_that_it_lacks_and_a_dead_one_none() {
         for manager in [n2, n3] {
             wait_for_health(manager, n1, NodeHealth::DaemonDown)?;
         }
-        let open_port = "n1 still serves without the closing of port 81/tcp of web";
+        let open_port = "n1 may still serve without the closing of port 81/tcp of web";
         expect(n2, "service unpublish web 81 --timeout 4s", 3, open_port)?;
         expect(n2, "service update web --env RELEASE=2", 0, open_port)?;
         expect(
@@ -125,7 +125,7 @@ fn a_stopped_leader_fails_each_command_that_it_lacks_and_a_dead_one_none() {
             n2,
             "service update web --allow-from 192.0.2.0/25 --timeout 4s",
             3,
-            "n1 still serves",
+            "n1 may still serve",
         )?;
 
         println!("step: the host dies");
@@ -134,7 +134,7 @@ fn a_stopped_leader_fails_each_command_that_it_lacks_and_a_dead_one_none() {
             wait_for_health(manager, n1, NodeHealth::Down)?;
         }
         expect(n2, "service unpublish web 80", 0, "(n1) is down")?;
-        ensure!(!n2.netctl("status")?.stdout.contains("n1 still serves"));
+        ensure!(!n2.netctl("status")?.stdout.contains("n1 may still serve"));
         Ok(())
     });
 }

@@ -44,7 +44,7 @@ pub fn frozen_endpoints(facts: &Facts) -> impl Iterator<Item = (NodeId, Outage, 
 pub fn problem(intent: &Intent, facts: &Facts, node: NodeId) -> Option<String> {
     let outage = observed(facts, node).filter(|outage| *outage != Outage::NoRunner)?;
     let message = format!(
-        "{} on {}, so the node gets no new tasks",
+        "{} on {}, so the node gets no new tasks, and loses the connections that it sends to tasks which have ended since",
         outage.cause(),
         intent.nodes.get(&node)?.hostname
     );

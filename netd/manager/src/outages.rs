@@ -71,6 +71,21 @@ pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, servi
     Some(hint::inline(&message, &advice))
 }
 
+/// Says why an update keeps its serving tasks for `node`. Returns `None` until the node's outage has been observed.
+pub(crate) fn describe_kept_tasks(intent: &Intent, facts: &Facts, node: NodeId) -> Option<String> {
+    let outage = outage::observed(facts, node)?;
+    let host = &intent.nodes.get(&node)?.hostname;
+    let message = format!(
+        "the update waits for {host}, where {}, and keeps the ready tasks, since {host} would not find new ones",
+        outage.cause()
+    );
+    let advice = format!(
+        "{}; or, once no client uses {host}: netctl node drain {host}",
+        outage.remedy()
+    );
+    Some(hint::inline(&message, &advice))
+}
+
 /// Returns a message that names a node whose outage keeps the service's update from ending, if there is one.
 pub(crate) fn awaited_node(intent: &Intent, facts: &Facts, service: &Service, slots: &[SlotNode]) -> Option<String> {
     if !service.rollout.as_ref()?.is_moving() {

@@ -129,6 +129,10 @@ impl RolloutDriver {
         let slots = observe_slots(manager, intent, facts, name, service, served);
         self.rollouts.differs_by_slot = cluster::rollout::differs_by_slot(intent, &service.spec);
         self.rollouts.slots_in_circle = cluster::volumes::slots_in_circle(intent, name);
+        let frozen_node = cluster::rollout::find_frozen_node(intent, facts, name, service, &slots, |node| {
+            manager.dispatcher.is_connected(node)
+        });
+        self.rollouts.keeps_serving_tasks = frozen_node.is_some();
         let mut step = self.rollouts.step(now, name, service, &slots);
 
         // A missing image or an obstacle of policy holds the rollout back. An awaited node only explains a delay.
@@ -140,7 +144,11 @@ impl RolloutDriver {
             step.commands
                 .retain(|command| !matches!(command, Command::Advance { .. }));
         }
-        if let Some(why) = obstacle.or_else(|| outages::awaited_node(intent, facts, service, &slots)) {
+
+        let reason_to_wait = obstacle
+            .or_else(|| outages::describe_kept_tasks(intent, facts, frozen_node?))
+            .or_else(|| outages::awaited_node(intent, facts, service, &slots));
+        if let Some(why) = reason_to_wait {
             manager.stuck.lock().insert(name.clone(), why);
             self.waiting.insert(name.clone());
         } else if self.waiting.remove(name) {

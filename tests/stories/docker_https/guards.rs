@@ -74,7 +74,7 @@ fn the_real_caddy_keeps_a_route_closed() {
 
         println!("step: a node of the proxy misses a password");
         n2.stop_netd()?;
-        let missing = "n2 still serves without the password of https://shop.test (secret old)";
+        let missing = "n2 may still serve without the password of https://shop.test (secret old)";
         let said = n1.netctl("service publish next https://shop.test --password-secret old --timeout 10s")?;
         ensure!(said.code == 3 && said.stderr.contains(missing), "{said:?}");
         ensure!(n1.netctl("status")?.stdout.contains(missing));

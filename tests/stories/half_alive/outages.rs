@@ -2,7 +2,10 @@
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, eventually};
-use model::api::{NodeHealth, TaskState};
+use model::{
+    api::{NodeHealth, TaskState},
+    intent::RolloutState,
+};
 use tests::{
     all_answered, create_app_network, desired_tasks, in_cluster, in_lab, inspect_node, managers, running, tasks_of,
 };
@@ -122,7 +125,8 @@ fn a_stopped_or_locked_manager_gets_no_new_tasks() {
         ensure!(says(n3, "node ls", "is locked")? == 1);
         says(n2, "node ls", "no new tasks: netd is locked")?;
         ensure!(says(n1, "status", "netd is locked on n3")? == 5);
-        n1.netctl("service scale web=7")?.ok()?;
+        let scaled = n1.netctl("service scale web=7")?.ok()?;
+        ensure!(scaled.stderr.contains("connections through n3 may fail"), "{scaled:?}");
         n1.netctl("service create -d pinned --constraint node.hostname==n3 -- sleep 1000")?
             .ok()?;
         says(n1, "status", "outage (netd is locked)")?;
@@ -134,6 +138,23 @@ fn a_stopped_or_locked_manager_gets_no_new_tasks() {
         ensure!(n3.processes("lab-tool serve")? == task, "its task has not survived");
         n1.netctl("service scale web=8")?.ok()?;
         ensure!(slots_on(n1, "n3")? == 2, "n3 is still avoided");
+
+        println!("step: an update keeps the tasks to which a node without netd sends its clients");
+        tests::known(lab, "web", 8)?;
+        n3.kill_netd()?;
+        let all_at_once = "--update-parallelism 0 --update-monitor 1s --drain-timeout 0s";
+        n1.netctl(&format!("service update -d web --env RELEASE=2 {all_at_once}"))?
+            .ok()?;
+        says(n1, "status", "the update waits for n3, where netd is stopped")?;
+        all_answered(lab.client()?, None, &format!("--to {} -n 30", n3.at(80)))?;
+        says(n1, "status", "keeps the ready tasks")?;
+
+        println!("step: the hint's drain lets it go on");
+        n1.netctl("node drain -d n3")?.ok()?;
+        eventually("the update to end", LIMIT, || {
+            let rollout = tests::inspect_service(n1, "web")?.service.rollout;
+            Ok(rollout.is_some_and(|rollout| rollout.state == RolloutState::Completed))
+        })?;
         Ok(())
     });
 }

@@ -45,7 +45,7 @@ pub(crate) async fn until_enforced(
     let mut convergence = poll_until_converged(cx, args, revision, &mut progress).await?;
     let mut poller = Poller::new(args.timeout.min(STOPPED_NODE_TIMEOUT));
     while let Err(error) = check_guards(&convergence, owners) {
-        progress.set_status("waiting for a node that still serves without its netd");
+        progress.set_status("waiting for a node whose netd applies no changes");
         if !poller.wait().await {
             return Err(error);
         }

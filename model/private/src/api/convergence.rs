@@ -59,7 +59,7 @@ impl NodeProgress {
     /// Says that the node lacks one of its `missing_guards`.
     pub fn describe_missing(&self, missing: &MissingGuard) -> String {
         format!(
-            "{} still serves without {}, since its netd applies no changes",
+            "{} may still serve without {}, since its netd applies no changes",
             self.hostname, missing.guard
         )
     }

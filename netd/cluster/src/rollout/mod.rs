@@ -11,6 +11,7 @@
 //!
 //! Decisions are in the log, observations only in memory. A new leader monitors the already updated slots again.
 
+mod frozen_nodes;
 mod plan;
 mod slot_watch;
 mod stand_ins;
@@ -30,6 +31,7 @@ use model::{
 };
 
 use crate::{job, state::Command};
+pub use frozen_nodes::find_frozen_node;
 use slot_watch::{PreviousTask, SlotWatch, readiness_timeout};
 pub use stand_ins::differs_by_slot;
 
@@ -102,6 +104,9 @@ pub struct Rollouts {
     pub differs_by_slot: bool,
     /// Set it before each step: [`crate::volumes::slots_in_circle`] for that service.
     pub slots_in_circle: SlotSet,
+    /// Whether only tasks that are known not to serve may be replaced. Set it before each step, by
+    /// [`find_frozen_node`].
+    pub keeps_serving_tasks: bool,
 }
 
 /// Identifies a rollout, so that the observations of an earlier one are discarded.
@@ -138,6 +143,7 @@ struct RolloutMemory {
     no_room: bool,
     differs_by_slot: bool,
     slots_in_circle: SlotSet,
+    keeps_serving_tasks: bool,
     /// The slots whose stand-ins the last step has requested.
     asked_stand_ins: BTreeSet<u32>,
 }
@@ -185,6 +191,7 @@ impl Rollouts {
         }
         memory.differs_by_slot = self.differs_by_slot;
         memory.slots_in_circle.clone_from(&self.slots_in_circle);
+        memory.keeps_serving_tasks = self.keeps_serving_tasks;
 
         let mut slots = memory.observe_slots(now, name, service, rollout, slot_nodes);
         if stops_first {
@@ -209,6 +216,8 @@ struct SlotStatus {
     /// It still runs on its old node, and the move is not overdue.
     leaving: bool,
     alive: bool,
+    /// Its task must not be replaced now; see [`Rollouts::keeps_serving_tasks`].
+    kept: bool,
     /// It accepts new connections on some node.
     ready: bool,
     /// It is updated and ready, and was monitored long enough for the next batch to start.
@@ -328,6 +337,8 @@ impl RolloutMemory {
         let pending = rollout.is_pending(slot);
         let is_ready_here = self.counts_as_ready(now, service, replica);
         let current = replica.current_task(service);
+        // A new leader has no reports at first.
+        let may_serve = replica.seen.as_ref().is_none_or(|task| task.fit) || is_ready_on_old_node;
 
         let mut status = SlotStatus {
             slot,
@@ -339,6 +350,7 @@ impl RolloutMemory {
                 .get(&slot)
                 .is_some_and(|since| now.saturating_sub(*since) < readiness_timeout(service)),
             alive: replica.alive,
+            kept: self.keeps_serving_tasks && may_serve,
             // The old task may still accept connections during its replacement.
             ready: is_ready_here || is_ready_on_old_node,
             settled: false,

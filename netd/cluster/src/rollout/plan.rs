@@ -208,7 +208,7 @@ fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: 
 
     // Skip moving slots, which would be replaced on two nodes at once, and slots on dead nodes.
     let mut candidates: Vec<&SlotStatus> = regular_slots(slots)
-        .filter(|status| status.pending && !status.leaving && status.alive)
+        .filter(|status| status.pending && !status.leaving && status.alive && !status.kept)
         .collect();
     candidates.sort_by_key(|status| (status.ready, status.slot));
 
@@ -234,7 +234,7 @@ fn batch_out_of_turn(slots: &[SlotStatus], in_circle: &SlotSet) -> Vec<u32> {
         return Vec::new();
     }
     regular_slots(slots)
-        .filter(|status| status.pending && status.alive && in_circle.contains(status.slot))
+        .filter(|status| status.pending && status.alive && !status.kept && in_circle.contains(status.slot))
         .map(|status| status.slot)
         .collect()
 }
@@ -246,7 +246,7 @@ fn batch_out_of_turn(slots: &[SlotStatus], in_circle: &SlotSet) -> Vec<u32> {
 fn batch_before_surge(slots: &[SlotStatus], mode: Mode, batch_size: usize) -> Vec<u32> {
     let has_old_surge = mode == Mode::Global && slots.iter().any(|status| status.surge && status.ready);
     regular_slots(slots)
-        .filter(|status| status.pending && status.alive)
+        .filter(|status| status.pending && status.alive && !status.kept)
         .filter(|status| status.ended || (has_old_surge && !status.ready))
         .map(|status| status.slot)
         .take(batch_size)
@@ -270,7 +270,7 @@ fn plan_surge(
     }
 
     let to_replace: Vec<u32> = regular_slots(slots)
-        .filter(|status| status.pending && !status.ended)
+        .filter(|status| status.pending && !status.ended && !status.kept)
         // A global service's surge slot is bound to its node. One that is refused there would look like no room.
         .filter(|status| status.alive || service.spec.mode != Mode::Global)
         .map(|status| status.slot)

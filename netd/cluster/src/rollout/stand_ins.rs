@@ -61,7 +61,7 @@ pub(super) fn advance(
     let stand_in_of = |regular: &SlotStatus| by_slot.get(&stand_in_number(regular.slot));
     let mut candidates: Vec<_> = slots
         .iter()
-        .filter(|status| !status.surge && status.pending && !status.leaving && status.alive)
+        .filter(|status| !status.surge && status.pending && !status.leaving && status.alive && !status.kept)
         .collect();
     candidates.sort_by_key(|regular| (stand_in_of(regular).is_none(), regular.ready, regular.slot));
     candidates.truncate(batch_size);

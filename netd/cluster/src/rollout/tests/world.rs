@@ -65,6 +65,7 @@ pub(super) struct World {
     /// Failing commands now succeed.
     pub(super) healed: bool,
     pub(super) differs_by_slot: bool,
+    pub(super) keeps_serving_tasks: bool,
 }
 
 /// A service's spec that runs `command`.
@@ -95,6 +96,7 @@ impl World {
             cursed: None,
             healed: false,
             differs_by_slot: false,
+            keeps_serving_tasks: false,
         };
         let node = |n: u8| NewNode {
             hostname: format!("host{n}"),
@@ -277,6 +279,7 @@ impl World {
         self.now += STEP;
         self.nodes();
         self.leader.differs_by_slot = self.differs_by_slot;
+        self.leader.keeps_serving_tasks = self.keeps_serving_tasks;
         self.lead();
         self.check();
     }

@@ -1,0 +1,68 @@
+//! Decides whether an update must keep the tasks that serve, because a node is *frozen*.
+//!
+//! The netd of a frozen node is stopped or locked. Its kernel goes on balancing among the tasks that it last knew, and
+//! a new task has another address. So each replaced task costs that node a share of its connections.
+//!
+//! Only an update with a slot on that node holds back, since it cannot end without the node anyway. If all others did
+//! too, one stopped daemon would block every deployment of the cluster.
+
+use model::{
+    Intent, Name, NodeId,
+    api::NodeHealth,
+    https::PROXY,
+    intent::{Availability, Service},
+};
+
+use super::SlotNode;
+use crate::{rows::Facts, view};
+
+/// Returns a frozen node for whose sake the update of `service` must replace no task that serves.
+///
+/// `has_stream` tells whether a node is connected to the leader.
+pub fn find_frozen_node(
+    intent: &Intent,
+    facts: &Facts,
+    name: &Name,
+    service: &Service,
+    slots: &[SlotNode],
+    has_stream: impl Fn(NodeId) -> bool,
+) -> Option<NodeId> {
+    // The HTTPS proxy has ports of mode `host`, so no node sends clients to the proxy of another.
+    if name.as_str() == PROXY || !can_wait(service) {
+        return None;
+    }
+
+    slots
+        .iter()
+        .filter(|slot| !slot.leaving)
+        .map(|slot| slot.node)
+        .find(|&node| is_in_use(intent, node) && may_be_frozen(facts, node, has_stream(node)))
+}
+
+/// A rollback cannot wait, since it replaces faulty tasks. Neither can a change of networks, which may narrow access.
+fn can_wait(service: &Service) -> bool {
+    let Some(rollout) = &service.rollout else {
+        return false;
+    };
+    let keeps_networks = rollout
+        .pending
+        .iter()
+        .all(|group| group.spec.networks == service.spec.networks);
+    rollout.is_moving() && !rollout.is_rollback() && !rollout.pending.is_empty() && keeps_networks
+}
+
+fn is_in_use(intent: &Intent, node: NodeId) -> bool {
+    intent
+        .nodes
+        .get(&node)
+        .is_some_and(|node| !node.down && node.availability != Availability::Drain)
+}
+
+fn may_be_frozen(facts: &Facts, node: NodeId, has_stream: bool) -> bool {
+    match facts.health.get(&node) {
+        Some(NodeHealth::DaemonDown) => true,
+        Some(NodeHealth::Down) => false,
+        // The stream ends with netd, seconds before gossip has a verdict. A stuck node's netd is known to run.
+        _ => !has_stream && !view::is_stuck(facts, node),
+    }
+}

@@ -1,0 +1,96 @@
+//! Updates beside a node whose netd is stopped.
+
+use model::{api::NodeHealth, spec::Mode};
+
+use super::*;
+use crate::rows::Facts;
+
+#[test]
+fn an_update_that_keeps_serving_tasks_replaces_only_failing_ones() {
+    for (mode, order, differs_by_slot) in [
+        (Mode::Replicated, Order::StopFirst, false),
+        (Mode::Replicated, Order::StartFirst, false),
+        (Mode::Replicated, Order::StartFirst, true),
+        (Mode::Global, Order::StopFirst, false),
+        (Mode::Global, Order::StartFirst, false),
+    ] {
+        for (old_command, replaced) in [("a", 0), ("broken", 3)] {
+            let case = format!("{mode:?} {order:?} {differs_by_slot} {old_command}");
+            let [old, new] = [old_command, "b"].map(|command| ServiceSpec {
+                mode,
+                ..with(command, 3, rules(1, order, FailureAction::Pause))
+            });
+            let mut world = World::new(3, old);
+            world.differs_by_slot = differs_by_slot;
+            world.run(5_000);
+            let serving = world.tasks_of(old_command);
+
+            // The wait outlasts every deadline of a task.
+            world.keeps_serving_tasks = true;
+            world.replace(new);
+            world.run(120_000);
+            assert_eq!(world.tasks_of(old_command), serving, "{case}");
+            assert_eq!(world.running("b"), replaced, "{case}");
+
+            world.keeps_serving_tasks = false;
+            world.finish(60_000);
+            assert_eq!(rollout(&world).state, RolloutState::Completed, "{case}");
+            assert_eq!(world.running("b"), 3, "{case}");
+        }
+    }
+}
+
+/// A service whose update has just begun.
+fn updating_service() -> (World, Service) {
+    let mut world = World::new(3, spec("a"));
+    world.replace(spec("b"));
+
+    let service = world.service();
+    (world, service)
+}
+
+/// Whether the update holds back for node 2, if the service's only slot is on `slot_node`.
+fn holds_back(world: &World, service: &Service, slot_node: u64, health: NodeHealth, has_stream: bool) -> bool {
+    let mut facts = Facts::default();
+    facts.health.insert(NodeId(2), health);
+    let slot = SlotNode {
+        slot: 1,
+        node: NodeId(slot_node),
+        leaving: false,
+        alive: true,
+        seen: None,
+    };
+    let is_connected = |node| node != NodeId(2) || has_stream;
+    find_frozen_node(&world.intent(), &facts, &world.name(), service, &[slot], is_connected).is_some()
+}
+
+#[test]
+fn an_update_holds_back_only_for_a_living_node_of_its_service() {
+    let (mut world, service) = updating_service();
+    for (slot_node, health, has_stream, expected) in [
+        (2, NodeHealth::DaemonDown, false, true),
+        (2, NodeHealth::Ready, false, true),
+        (2, NodeHealth::Ready, true, false),
+        (2, NodeHealth::Down, false, false),
+        (3, NodeHealth::DaemonDown, false, false),
+    ] {
+        let holds = holds_back(&world, &service, slot_node, health, has_stream);
+        assert_eq!(holds, expected, "{slot_node} {health:?} {has_stream}");
+    }
+
+    world.drain(2);
+    assert!(!holds_back(&world, &service, 2, NodeHealth::DaemonDown, false));
+}
+
+#[test]
+fn a_rollback_and_a_change_of_networks_do_not_hold_back() {
+    let (world, service) = updating_service();
+    let mut rolled_back = service.clone();
+    rolled_back.rollout.as_mut().unwrap().state = RolloutState::RollbackStarted;
+    let mut moved = service;
+    moved.spec.networks = vec!["other".parse().unwrap()];
+
+    for service in [rolled_back, moved] {
+        assert!(!holds_back(&world, &service, 2, NodeHealth::DaemonDown, false));
+    }
+}
