@@ -1,11 +1,11 @@
 //! Judges each start of a database by what is on the disks: invariants 1, 2 and 6.
 //!
 //! Every process writes one row when it starts. The oracle remembers the last row of each replica, and what the user
-//! has done since. It reads neither the log nor anything that netd has recorded about files.
+//! has done since. It reads nothing that netd has recorded about files.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use model::{EndpointId, Name, NodeId, STACK_LABEL};
+use model::{EndpointId, Name, NodeId, STACK_LABEL, intent::Service, task_data::mount_at};
 
 use crate::{
     disk::{Row, is_bind},
@@ -115,6 +115,8 @@ struct LastRow {
     created_at: Duration,
     /// When its service was removed.
     removed_at: Option<Duration>,
+    /// By then, an update had given the replica a volume or bind at this path, although it may not have run on that.
+    was_mounted_over: bool,
     /// When the first row went to this directory.
     since: Duration,
     /// Its node has failed or was drained, or its service was scaled. Under `move`, the replica may then go elsewhere.
@@ -280,7 +282,7 @@ impl Oracle {
 
         let starts_empty = writer.path == earlier.path && !has_files;
         let has_lapsed = databases_beside(earlier, nodes).any(|other| other.path == earlier.path);
-        let holds_from = if is_renamed && earlier.is_volume_of_image {
+        let holds_from = if is_renamed && earlier.is_volume_of_image && !last.was_mounted_over {
             Settings::StayAll
         } else {
             Settings::Strict
@@ -313,6 +315,7 @@ impl Oracle {
             is_released: false,
             created_at: self.creation_times[&writer.service],
             removed_at: None,
+            was_mounted_over: false,
             since,
             may_have_moved: self.drained_nodes.contains(&writer.node),
             is_abandoned: false,
@@ -356,10 +359,12 @@ impl Oracle {
             .retain(|last| !last.writer.is_volume_of_image || last.since + INVENTORY_DELAY <= self.now);
     }
 
-    pub(crate) fn note_removal(&mut self, service: &Name) {
+    pub(crate) fn note_removal(&mut self, name: &Name, service: &Service) {
         let now = self.now;
-        for last in self.rows_of(service) {
-            last.removed_at.get_or_insert(now);
+        for last in self.rows_of(name).filter(|last| last.removed_at.is_none()) {
+            let (spec, _generation) = service.template(last.writer.slot);
+            last.was_mounted_over = mount_at(&spec.run().mounts, &last.writer.path).is_some();
+            last.removed_at = Some(now);
         }
     }
 
