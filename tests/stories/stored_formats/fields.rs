@@ -245,11 +245,17 @@ pub(crate) fn annotate(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Leaves the record of an open deployment, which has replaced an image.
+/// Leaves the record of an open deployment, which has replaced the image of a service with a handover.
 pub(super) fn record_deployment(host: &Host) -> anyhow::Result<()> {
+    let handovers = r#"{"blog_old":{"has_left_file":true,"ours":["/srv/blog"],"theirs":["/srv/blog/posts"]}}"#;
     for (id, method, image) in [(1, "PUT", "blog:1"), (2, "PATCH", "blog:2")] {
-        let spec =
-            json!({"replicas": 0, "runner": "mine", "labels": {model::STACK_LABEL: "blog"}, "run": {"image": image}});
+        let spec = json!({
+            "replicas": 0,
+            "runner": "mine",
+            "labels": {model::STACK_LABEL: "blog"},
+            "annotations": {"netd.stack.takes-over": handovers},
+            "run": {"image": image},
+        });
         let path = format!("/v1/services/blog_web?resolve_image=false&deployment={id}");
         let (status, answer) = http(&host.socket(), method, &path, None, &spec.to_string())?;
         ensure!(status == 200, "{answer}");

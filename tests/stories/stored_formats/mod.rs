@@ -164,6 +164,13 @@ fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
     );
     let plan = host.netctl("stack rollback blog --dry-run")?.ok()?.stdout;
     ensure!(plan.contains("run.image"), "the deployment is lost: {plan}");
+
+    let handovers = model::handover::read(&inspect_service(host, "blog_web")?.service.spec);
+    let is_kept = handovers.values().any(|handover| {
+        handover.has_left_file && handover.ours.contains("/srv/blog") && handover.theirs.contains("/srv/blog/posts")
+    });
+    ensure!(is_kept, "the handover is lost: {handovers:?}");
+
     wait_for_stored_intent(host, r#""strict_protection":true"#)?;
     wait_for_stored_intent(host, r#""acme_dns_wait_ms":120000"#)?;
     wait_for_stored_intent(host, r#""access_log_off":true"#)
