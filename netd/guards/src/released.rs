@@ -6,6 +6,8 @@
 //!
 //! A port or a route has the guards of its last holder. So it leaves the record when another service holds it.
 
+mod unreadable;
+
 use std::collections::BTreeMap;
 
 use model::{
@@ -16,6 +18,7 @@ use model::{
     text::unquoted,
 };
 use serde::{Deserialize, Serialize};
+pub use unreadable::UnreadableRecord;
 
 use crate::{
     admission, intent_of,

@@ -62,6 +62,8 @@ pub(super) async fn admit(
 pub(super) async fn preview(member: &ClusterMember, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     let stored = member.intent().services.get(name).map(|stored| stored.spec.clone());
     labels::apply_narrowing_labels(spec, &stored.unwrap_or_default())?;
+    // An unreadable record must refuse a deployment before `--prune` has stopped anything.
+    released_guards::read_records_for(&*member.manager()?, name, spec)?;
     admit_options(member, name, spec).await?;
     https::preview(&*member.manager()?, name, spec, TakenRoutes::Refuse).await
 }

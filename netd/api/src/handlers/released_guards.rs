@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cluster::state::{Command, Secret};
 use model::{ApiError, Name, ServiceSpec};
-use netd_guards::released::{self, DeployRequest, ReleaseRecords};
+use netd_guards::released::{self, DeployRequest, ReleaseRecords, UnreadableRecord};
 use netd_leader::task_check::CheckQuery;
 use netd_manager::Manager;
 use netd_util::clock::unix_secs;
@@ -12,30 +12,56 @@ use netd_util::clock::unix_secs;
 /// The start of each record's key. The name and the revision of its service follow.
 const KEY_PREFIX: &str = "released-guards.";
 
-fn read_records(manager: &Manager) -> ReleaseRecords {
-    let stored = manager.store.with(|state| {
-        let secrets = state.secrets().iter();
-        Vec::from_iter(secrets.filter_map(|(key, json)| Some((key.strip_prefix(KEY_PREFIX)?.to_owned(), json.clone()))))
-    });
+fn read_records(manager: &Manager) -> (ReleaseRecords, Vec<UnreadableRecord>) {
+    manager.store.with(|state| decode_records(state.secrets()))
+}
+
+fn decode_records(secrets: &BTreeMap<String, Secret>) -> (ReleaseRecords, Vec<UnreadableRecord>) {
+    let stored = secrets
+        .range(KEY_PREFIX.to_owned()..)
+        .map_while(|(key, json)| Some((key.strip_prefix(KEY_PREFIX)?, json)));
 
     let mut records = ReleaseRecords::new();
+    let mut unreadable = Vec::new();
     for (key, Secret(json)) in stored {
-        match serde_json::from_slice(&json) {
+        match serde_json::from_slice(json) {
             Ok(record) => {
-                records.insert(key, record);
+                records.insert(key.to_owned(), record);
             }
             // The log has checksums, so a later release has written this record. It stays for a leader of that release.
-            Err(e) => tracing::warn!("cannot read the released guards {key}: {e}"),
+            Err(error) => unreadable.extend(describe_unreadable(key, json, &error)),
         }
     }
-    records
+    (records, unreadable)
+}
+
+/// Returns `None` if `key` names no service, and so belongs to no record.
+fn describe_unreadable(key: &str, json: &[u8], error: &serde_json::Error) -> Option<UnreadableRecord> {
+    let (service, _revision) = key.rsplit_once('.')?;
+    let fields: serde_json::Value = serde_json::from_slice(json).unwrap_or_default();
+    Some(UnreadableRecord {
+        service: service.parse().ok()?,
+        released_at: fields["released_at"].as_u64(),
+        error: error.to_string(),
+    })
+}
+
+/// Returns the records, or fails if an unreadable one may have guards for `spec`.
+pub(super) fn read_records_for(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<ReleaseRecords, ApiError> {
+    let intent = manager.store.intent().borrow().clone();
+    let stored = intent.services.get(name).map(|service| &service.spec);
+    let (records, unreadable) = read_records(manager);
+    for record in unreadable {
+        record.check(name, spec, stored, unix_secs())?;
+    }
+    Ok(records)
 }
 
 /// Records the guards that the service `name` releases if it gets the specification `next`, or is removed for `None`.
 /// Outdated records are deleted on that occasion.
 pub(super) async fn record(manager: &Manager, name: &Name, next: Option<&ServiceSpec>) -> Result<(), ApiError> {
     let intent = manager.store.intent().borrow().clone();
-    let stored = read_records(manager);
+    let (stored, _) = read_records(manager);
     let mut records = stored.clone();
     released::record_change(&mut records, &intent, name, next, unix_secs());
 
@@ -64,10 +90,27 @@ pub(super) fn protect_successor(
     query: CheckQuery,
 ) -> Result<Option<String>, ApiError> {
     let intent = manager.store.intent().borrow().clone();
-    let records = read_records(manager);
+    let records = read_records_for(manager, name, spec)?;
     let request = DeployRequest {
         now: unix_secs(),
         omits_addresses: query.omits_addresses(),
     };
     released::protect_successor(&intent, records, name, spec, request)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unreadable_record_keeps_its_service_and_if_possible_its_age() {
+        for (json, released_at) in [("?", None), (r#"{"spec": 1, "released_at": 7}"#, Some(7))] {
+            let secrets = [(format!("{KEY_PREFIX}shop_db.42"), Secret(json.into()))].into();
+            let (_, unreadable) = decode_records(&secrets);
+            assert_eq!(
+                (unreadable[0].service.as_str(), unreadable[0].released_at),
+                ("shop_db", released_at)
+            );
+        }
+    }
 }

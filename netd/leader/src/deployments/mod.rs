@@ -69,7 +69,7 @@ pub async fn record(
 /// Returns the last deployment of `stack`.
 pub fn read(manager: &Manager, stack: &str) -> Result<DeploymentRecord, ApiError> {
     require_format(manager)?;
-    Ok(manager.store.with(|state| records::read(state.secrets(), stack)))
+    manager.store.with(|state| records::read(state.secrets(), stack))
 }
 
 /// Lets the next deployment of `stack` begin a new record, even if it has the number of the last one.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use cluster::state::{MAX_COMMAND, Secret};
 use model::{
-    Intent, Name, STACK_LABEL, ServiceSpec,
+    ApiError, Code, Intent, Name, STACK_LABEL, ServiceSpec,
     api::{DeploymentRecord, RecordedChange},
     pushed_image,
 };
@@ -23,6 +23,7 @@ type Stored = BTreeMap<String, Secret>;
 /// New values of keys. `None` deletes one.
 pub(super) type Edits = BTreeMap<String, Option<Secret>>;
 
+const CHANGE_PREFIX: &str = "deployment.change.";
 const IMAGE_PREFIX: &str = "deployment.image.";
 /// Leaves room in the command for the deletion of the earlier record.
 const MAX_CHANGE_BYTES: usize = MAX_COMMAND / 4 * 3;
@@ -37,15 +38,43 @@ pub enum ServiceWrite<'a> {
     Remove,
 }
 
-pub(super) fn read(stored: &Stored, stack: &str) -> DeploymentRecord {
-    DeploymentRecord {
-        open_id: stored.get(&open_key(stack)).and_then(decode),
-        services: read_by_service(stored, &change_prefix(stack)),
+/// Fails if a part of the record is unreadable, since a rollback of the rest would mix two releases of the stack.
+pub(super) fn read(stored: &Stored, stack: &str) -> Result<DeploymentRecord, ApiError> {
+    let open_id = stored.get(&open_key(stack)).map(decode).transpose();
+    let open_id = open_id.map_err(|e| unreadable_error(stack, "its number", &e))?;
+
+    let mut services = BTreeMap::new();
+    for (name, value) in list_by_service(stored, &change_prefix(stack)) {
+        let change = decode(value).map_err(|e| unreadable_error(stack, name.as_str(), &e))?;
+        services.insert(name, change);
     }
+    Ok(DeploymentRecord { open_id, services })
+}
+
+fn unreadable_error(stack: &str, part: &str, error: &serde_json::Error) -> ApiError {
+    let message = format!("the record of the last deployment of {stack} cannot be read ({part}: {error})");
+    let hint = "deploy the file that you want to return to, which replaces the record";
+    ApiError::new(Code::Conflict, message, hint).because("wrong_state")
 }
 
 pub(super) fn rollback_images(stored: &Stored) -> BTreeMap<Name, String> {
-    read_by_service(stored, IMAGE_PREFIX)
+    let mut images = BTreeMap::new();
+    for (name, value) in list_by_service(stored, IMAGE_PREFIX) {
+        if let Some(image) = decode(value).ok().or_else(|| find_image_in_change(stored, &name)) {
+            images.insert(name, image);
+        }
+    }
+    images
+}
+
+/// Stands in for an unreadable key of an image, so that the nodes do not delete what a rollback needs.
+fn find_image_in_change(stored: &Stored, name: &Name) -> Option<String> {
+    let suffix = format!("/{name}");
+    let (_, value) = stored
+        .iter()
+        .find(|(key, _)| key.starts_with(CHANGE_PREFIX) && key.ends_with(&suffix))?;
+    let before = decode::<RecordedChange>(value).ok()?.before?;
+    pushed_image::of_spec(&before).map(ToOwned::to_owned)
 }
 
 /// Records a write of the deployment `id`. The first one that changes something replaces the earlier record.
@@ -69,13 +98,17 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
         return edits;
     }
 
-    if stored.get(&open_key(&stack)).and_then(decode) != Some(id) {
+    if stored.get(&open_key(&stack)).and_then(|value| decode(value).ok()) != Some(id) {
         tracing::debug!(stack, id, "a new deployment begins with {name}");
         edits = begin_record(stored, intent, &stack, id);
     }
 
     let key = change_key(&stack, name);
-    let earlier: Option<RecordedChange> = stored.get(&key).filter(|_| !edits.contains_key(&key)).and_then(decode);
+    let earlier = stored.get(&key).filter(|_| !edits.contains_key(&key));
+    let Ok(earlier) = earlier.map(decode::<RecordedChange>).transpose() else {
+        // The state before the first attempt is unknown. The value stays, so that a rollback reports it.
+        return edits;
+    };
     let before = match (earlier, current) {
         (None, current) => current,
         // The user may have scaled or guarded the service between two attempts at the deployment.
@@ -110,12 +143,13 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
 /// Deletes the earlier record, except for the services that it has left stopped. Nobody wants to return to that stop.
 fn begin_record(stored: &Stored, intent: &Intent, stack: &str, id: u64) -> Edits {
     let mut edits = Edits::from([(open_key(stack), encode(&id))]);
-    for (name, change) in read(stored, stack).services {
+    for (name, value) in list_by_service(stored, &change_prefix(stack)) {
+        let is_stopped = decode::<RecordedChange>(value).is_ok_and(|change| change.is_stopped);
         let has_no_replicas = intent
             .services
             .get(&name)
             .is_some_and(|service| service.spec.replicas == 0);
-        if !(change.is_stopped && has_no_replicas) {
+        if !(is_stopped && has_no_replicas) {
             delete_change(&mut edits, stack, &name);
         }
     }
@@ -145,8 +179,8 @@ pub(super) fn forget_service(stored: &Stored, intent: &Intent, name: &Name) -> E
 
 pub(super) fn forget_stack(stored: &Stored, stack: &str) -> Edits {
     let mut edits = close(stored, stack);
-    for name in read(stored, stack).services.keys() {
-        delete_change(&mut edits, stack, name);
+    for (name, _) in list_by_service(stored, &change_prefix(stack)) {
+        delete_change(&mut edits, stack, &name);
     }
     edits
 }
@@ -165,7 +199,7 @@ fn open_key(stack: &str) -> String {
 }
 
 fn change_prefix(stack: &str) -> String {
-    format!("deployment.change.{stack}/")
+    format!("{CHANGE_PREFIX}{stack}/")
 }
 
 fn change_key(stack: &str, name: &Name) -> String {
@@ -176,12 +210,12 @@ fn image_key(name: &Name) -> String {
     format!("{IMAGE_PREFIX}{name}")
 }
 
-/// Reads the values whose keys are `prefix` and the name of a service.
-fn read_by_service<T: DeserializeOwned>(stored: &Stored, prefix: &str) -> BTreeMap<Name, T> {
+/// Lists the values whose keys are `prefix` and the name of a service.
+fn list_by_service<'a>(stored: &'a Stored, prefix: &str) -> Vec<(Name, &'a Secret)> {
     stored
         .range(prefix.to_owned()..)
         .map_while(|(key, value)| Some((key.strip_prefix(prefix)?, value)))
-        .filter_map(|(name, value)| Some((name.parse().ok()?, decode(value)?)))
+        .filter_map(|(name, value)| Some((name.parse().ok()?, value)))
         .collect()
 }
 
@@ -196,10 +230,8 @@ fn encode(value: &impl Serialize) -> Option<Secret> {
     serde_json::to_vec(value).ok().map(Secret)
 }
 
-fn decode<T: DeserializeOwned>(Secret(json): &Secret) -> Option<T> {
+fn decode<T: DeserializeOwned>(Secret(json): &Secret) -> serde_json::Result<T> {
     serde_json::from_slice(json)
-        .inspect_err(|e| tracing::warn!("cannot read a part of a deployment's record: {e}"))
-        .ok()
 }
 
 #[cfg(test)]
@@ -216,6 +248,7 @@ mod tests {
         for request in requests.split(", ") {
             let edits = match Vec::from_iter(request.split(' '))[..] {
                 [id, name, image] => write_service(&stored, &mut intent, id.parse().ok(), name.parse().unwrap(), image),
+                ["damage", key] => Edits::from([(format!("deployment.{key}"), Some(Secret(b"?".to_vec())))]),
                 _ => close(&stored, "shop"),
             };
             for (key, value) in edits {
@@ -275,7 +308,7 @@ mod tests {
             ("2 a rm, 2 b rm, 2 c v1", "a v1x1, b v1x1, c new"),
             ("2 a v2, 2 b v2, hand a rm", "b v1x1"),
         ] {
-            let record = read(&play(&format!("1 a v1, 1 b v1, close, {requests}")), "shop");
+            let record = read(&play(&format!("1 a v1, 1 b v1, close, {requests}")), "shop").unwrap();
             let found = record.services.iter().map(|(name, change)| match &change.before {
                 Some(spec) => format!("{name} {}x{}", spec.run().image.as_ref().unwrap(), spec.replicas),
                 None => format!("{name} new"),
@@ -285,10 +318,29 @@ mod tests {
     }
 
     #[test]
+    fn an_unreadable_record_is_reported_until_another_deployment_replaces_it() {
+        for (requests, is_readable) in [
+            ("damage open.shop", false),
+            ("damage change.shop/a", false),
+            ("damage change.shop/a, 2 a v3", false),
+            ("damage change.shop/a, 3 b v3", true),
+            ("damage open.shop, 3 b v3", true),
+            ("2 a rm, damage change.shop/a, hand b rm", true),
+        ] {
+            let stored = play(&format!("1 a v1, 1 b v1, 2 a v2, 2 b v2, {requests}"));
+            assert_eq!(read(&stored, "shop").is_ok(), is_readable, "{requests}");
+        }
+    }
+
+    #[test]
     fn a_pushed_image_is_needed_until_the_next_deployment_or_the_end_of_the_stack() {
         let image = pushed_image::name("shop", &"0a".repeat(32));
         let pruned = format!("1 a {image}, 1 b v1, 2 a rm");
         assert_eq!(Vec::from_iter(rollback_images(&play(&pruned)).into_values()), [image]);
+        assert_eq!(
+            rollback_images(&play(&format!("{pruned}, damage image.a"))),
+            rollback_images(&play(&pruned))
+        );
         assert!(rollback_images(&play(&format!("{pruned}, 3 b v2"))).is_empty());
         assert!(play(&format!("{pruned}, hand b rm")).is_empty());
     }

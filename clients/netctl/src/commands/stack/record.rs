@@ -1,7 +1,7 @@
 //! Works with the managers' record of a stack's last deployment, and names the way back after a failed one.
 
 use model::{
-    ApiError, Intent,
+    ApiError, Code, Intent,
     api::{ChangeAnswer, DeploymentRecord},
 };
 use netd_compose::Requests;
@@ -58,7 +58,11 @@ async fn find_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>) -> Result<Ve
     let mut can_roll_back = false;
     if plan.id.is_some() {
         // If this deployment has changed nothing, a rollback would undo the one before it.
-        let record = read(cx, stack).await?;
+        let record = match read(cx, stack).await {
+            // The record is unreadable, but the other ways back remain.
+            Err(error) if error.code == Code::Conflict => DeploymentRecord::default(),
+            record => record?,
+        };
         can_roll_back =
             record.open_id == plan.id && plan_undoing(&cluster, &record).is_ok_and(|undoing| !undoing.steps.is_empty());
     }
