@@ -139,18 +139,18 @@ pub(crate) async fn replace(
             if query.is_of_older_deployment(release) {
                 older_client::keep_data(&name, &stored.spec, &mut spec)?;
             }
-            // Such a client's deployment is not recorded, so a rollback would undo the one before it.
-            if let Some(stack) = spec
-                .labels
-                .get(model::STACK_LABEL)
-                .filter(|_| query.may_be_of_deployment())
-            {
-                deployments::forget(&*member.manager()?, stack).await?;
-            }
         }
 
         named_orders::record(&member.intent(), &json["spec"], &mut spec);
-        prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await
+        let is_older_deployment =
+            older_client::release(&headers).is_some() && query.shows_deployment(&stored.spec, &spec);
+        let command = prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await?;
+
+        // Such a client's deployment is not recorded, so a rollback would undo the one before it.
+        if is_older_deployment && let Some(stack) = stored.spec.labels.get(model::STACK_LABEL) {
+            deployments::forget(&*member.manager()?, stack).await?;
+        }
+        Ok(command)
     };
     let result = commit(&member, &condition, prepare).await;
     let changed = retract_if_refused(&member, retraction, result).await?;
