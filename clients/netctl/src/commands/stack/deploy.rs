@@ -38,7 +38,7 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     let versions = file_versions::assign_versions(netd, cluster, &mut wanted.requests).await?;
     let mut notes = std::mem::take(&mut wanted.notes);
     if args.spec == Some(Spec::Compose) {
-        notes.extend(adapt_compose_project(cx, args, &stack, cluster, &mut wanted).await?);
+        notes.extend(adapt_compose_project(cx, args, &stack, cluster, &selected, &mut wanted).await?);
     }
 
     notes.extend(data::protect(netd, &stack, cluster, &args.data, args.prune, &selected, &mut wanted).await?);
@@ -105,6 +105,7 @@ async fn adapt_compose_project(
     args: &Deploy,
     stack: &str,
     cluster: &Inventory,
+    selected: &Selected,
     wanted: &mut Conversion,
 ) -> Result<Vec<String>, ApiError> {
     let netd = &cx.client;
@@ -121,7 +122,7 @@ async fn adapt_compose_project(
     } else {
         Pull::Anonymously
     };
-    notes.extend(data::add_image_volumes(netd, cluster, pull, &mut wanted.requests.services).await?);
+    notes.extend(data::add_image_volumes(netd, cluster, pull, selected, &mut wanted.requests.services).await?);
     compose_names::add_to_services(stack, cluster, wanted);
     Ok(notes)
 }

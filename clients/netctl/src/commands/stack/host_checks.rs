@@ -14,10 +14,15 @@ use super::{
     pre_start::PreStart,
     report::with_object_name,
 };
-use crate::{CommandResult, output::stderr, wait};
+use crate::{
+    CommandResult,
+    context::{Context, WaitArgs},
+    output::stderr,
+    wait,
+};
 
 /// A check may wait some seconds for a registry.
-const CONCURRENT_CHECKS: usize = 8;
+pub(super) const CONCURRENT_CHECKS: usize = 8;
 
 /// Checks all services of the plan, and their hooks. `requests` has the body and the options of each service.
 ///
@@ -54,7 +59,7 @@ async fn check_service(
     // In these cases the old tasks stop before any new one is placed, so its node would pull only then.
     let follows_stop = !planned.hooks.is_empty() || (planned.stored.is_none() && !plan.pruned.is_empty());
     let pull = follows_stop && spec.replicas > 0 && !planned.waits_for_node;
-    ask_hosts(pre_start, &name, &spec, options, pull)
+    ask_hosts(pre_start.cx, pre_start.wait, &name, &spec, options, pull)
         .await
         .map_err(with_object_name("service", &name))?;
 
@@ -69,16 +74,24 @@ async fn check_service(
     for job in planned.hooks.iter().map(|hook| hook.job(body)) {
         let (name, mut spec) = service::dry_run(netd, &job).await?;
         omit_what_earlier_steps_provide(plan, planned, &mut spec);
-        ask_hosts(pre_start, &name, &spec, &pre_start.options_for(&job)?, pull)
-            .await
-            .map_err(with_object_name("job", &name))?;
+        ask_hosts(
+            pre_start.cx,
+            pre_start.wait,
+            &name,
+            &spec,
+            &pre_start.options_for(&job)?,
+            pull,
+        )
+        .await
+        .map_err(with_object_name("job", &name))?;
     }
     Ok(())
 }
 
-/// With `pull`, this also waits for the image. Only with `--detach` does the deployment go on without it.
-async fn ask_hosts(
-    pre_start: &PreStart<'_>,
+/// With `pull`, this also waits for the image. Only with `--detach` does the command go on without it.
+pub(super) async fn ask_hosts(
+    cx: &Context,
+    args: &WaitArgs,
     name: &Name,
     spec: &ServiceSpec,
     options: &service::Options,
@@ -86,19 +99,19 @@ async fn ask_hosts(
 ) -> CommandResult {
     let began = Instant::now();
     loop {
-        let check = service::check_on_hosts(&pre_start.cx.client, name, spec.clone(), options, pull).await?;
+        let check = service::check_on_hosts(&cx.client, name, spec.clone(), options, pull).await?;
         if !check.is_pulling {
             return Ok(());
         }
-        if began.elapsed() >= pre_start.wait.timeout {
+        if began.elapsed() >= args.timeout {
             let message = format!("the image of {name} is not pulled within --timeout");
-            if !pre_start.wait.detach {
+            if !args.detach {
                 return Err(wait::not_converged(
                     message,
-                    "the pull goes on: deploy again, with a longer --timeout",
+                    "the pull goes on: repeat the command, with a longer --timeout",
                 ));
             }
-            stderr(&format!("warning: {message}; the deployment goes on\n"));
+            stderr(&format!("warning: {message}; netctl goes on without it\n"));
             return Ok(());
         }
         // netd has held the request for some seconds, so the next one needs no pause.

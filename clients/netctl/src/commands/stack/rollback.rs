@@ -1,23 +1,22 @@
 //! `netctl stack rollback`: undoes the last deployment of a stack. The package `netd-deployments` makes the plan.
 
+mod dead_nodes;
+mod prepare;
+
 use clap::Args;
 use model::{
-    ApiError, Code, Name, ServiceSpec,
-    api::{ChangeAnswer, DeploymentRecord, FileKind, GuardOwner, Replace, ServiceInfo},
+    ApiError, Code, Name,
+    api::{ChangeAnswer, DeploymentRecord, GuardOwner, Replace, ServiceInfo},
     format,
-    https::routes_of,
-    spec::image::registry,
 };
-use netd_compose::Hook;
 use netd_deployments::{Action, RollbackPlan, Step};
-use netd_swarm::service;
 use serde_json::json;
 
 use super::{
     depends_on,
     dry_run::{Change, changed_fields},
     inventory::{Inventory, stack_of},
-    pre_start, record,
+    record,
     report::{self, Report, with_object_name},
 };
 use crate::{
@@ -42,6 +41,9 @@ pub(crate) struct Rollback {
     /// Show the plan, and change nothing.
     #[arg(long)]
     dry_run: bool,
+    /// Begin without waiting until a node has each former image.
+    #[arg(long)]
+    no_pull: bool,
     #[command(flatten)]
     wait: WaitArgs,
 }
@@ -62,6 +64,7 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
     let recorded = record::read(cx, stack).await?;
     let cluster = &Inventory::read(&cx.client).await?;
     let mut plan = record::plan_undoing(cluster, &recorded)?;
+    dead_nodes::free_services(cx, stack, cluster, &mut plan).await?;
     for note in &plan.notes {
         stderr(&format!("note: {note}\n"));
     }
@@ -69,7 +72,7 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
         return Err(nothing_to_restore_error(stack, cluster, &recorded));
     }
 
-    prepare_steps(cx, stack, cluster, &mut plan).await?;
+    prepare::check_steps(cx, stack, cluster, &mut plan).await?;
     let mut report = Report::new(cx, stack);
     for warning in &plan.warnings {
         report.warn(warning.clone());
@@ -84,6 +87,10 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
     }
     if cx.out.format != Format::Name {
         stderr(&String::from_iter(changes.iter().map(|change| change.line("will"))));
+    }
+
+    if !args.no_pull {
+        prepare::pull_images(cx, &args.wait, cluster, &plan).await?;
     }
 
     record::close(cx, stack).await?;
@@ -127,87 +134,6 @@ fn nothing_to_restore_error(stack: &str, cluster: &Inventory, recorded: &Deploym
     ApiError::new(Code::Conflict, message, "deploy the file that you want to return to")
 }
 
-/// Makes every check that could stop the rollback halfway, and completes the steps' logins for their registries.
-async fn prepare_steps(cx: &Context, stack: &str, cluster: &Inventory, plan: &mut RollbackPlan) -> CommandResult {
-    // The old tasks must not start beside a migration that the deployment has stopped waiting for.
-    for info in services_of(cluster, stack) {
-        if info
-            .service
-            .spec
-            .labels
-            .get(Hook::LABEL)
-            .is_some_and(|value| value == Hook::JOB)
-        {
-            let name = &info.name;
-            pre_start::check_ended(cx, name).await?;
-            stderr(&format!(
-                "note: the job {name} stays with its logs, until: netctl service rm {name}\n"
-            ));
-        }
-    }
-
-    for Step { name, spec, .. } in &mut plan.steps {
-        check_references(cluster, spec).map_err(with_object_name("service", &name))?;
-        renew_login(cluster, stack, name, spec);
-        let pull = false;
-        service::check_on_hosts(&cx.client, name, spec.clone(), &service::Options::default(), pull)
-            .await
-            .map_err(with_object_name("service", &name))?;
-    }
-    Ok(())
-}
-
-/// Fails if the user has removed a network, secret or config that `spec` needs.
-fn check_references(cluster: &Inventory, spec: &ServiceSpec) -> CommandResult {
-    if let Some(network) = spec.networks.iter().find(|name| cluster.network(name).is_none()) {
-        let message = format!("its network {network} has been removed");
-        return Err(ApiError::new(Code::Conflict, message, "deploy the former file"));
-    }
-
-    let routes = routes_of(spec);
-    let of_routes = routes
-        .values()
-        .flat_map(|route| route.password.iter().chain(&route.certificate));
-    let secrets = spec.run().secrets.iter().map(|file| &file.source).chain(of_routes);
-    let configs = spec.run().configs.iter().map(|file| (FileKind::Config, &file.source));
-    let mut files = secrets.map(|name| (FileKind::Secret, name)).chain(configs);
-    match files.find(|(kind, name)| !cluster.has_file(*kind, name)) {
-        Some((kind, name)) => Err(ApiError::new(
-            Code::Conflict,
-            format!("its {kind} {name} has been removed"),
-            format!("netctl {kind} create {name} FILE"),
-        )),
-        None => Ok(()),
-    }
-}
-
-/// Gives `spec` the stack's present login for its registry. The recorded one may have expired, and that of a pruned
-/// service was removed with it.
-fn renew_login(cluster: &Inventory, stack: &str, name: &Name, spec: &mut ServiceSpec) {
-    let Some(recorded) = spec.run().registry_secret.clone() else {
-        return;
-    };
-    let wanted = spec.run().image.as_deref().map(registry);
-    let login_of = |info: &ServiceInfo| {
-        let run = info.service.spec.run();
-        run.registry_secret
-            .clone()
-            .filter(|_| run.image.as_deref().map(registry) == wanted)
-    };
-
-    let login = cluster
-        .service(name)
-        .and_then(login_of)
-        .or_else(|| cluster.has_file(FileKind::Secret, &recorded).then_some(recorded))
-        .or_else(|| services_of(cluster, stack).find_map(login_of));
-    if login.is_none() {
-        stderr(&format!(
-            "warning: the registry login of {name} is gone, so its nodes pull the image without one\n"
-        ));
-    }
-    spec.run_mut().registry_secret = login;
-}
-
 fn describe_step(cluster: &Inventory, step: &Step) -> Change {
     let action = match step.action {
         Action::Stop => "stopped",
@@ -231,7 +157,14 @@ async fn apply_step(
 ) -> CommandResult {
     let name = &step.name;
     for taker in &step.waits_for {
-        depends_on::wait_for_taker(cx, args, &read_service(cx, taker).await?, name).await?;
+        let info = read_service(cx, taker).await?;
+        tokio::select! {
+            ready = depends_on::wait_for_taker(cx, args, &info, name) => ready?,
+            mut error = dead_nodes::until_blocked(cx, taker, &info.service.spec) => {
+                error.message.push_str(&format!(", so {name} keeps its routes"));
+                return Err(error);
+            }
+        }
     }
 
     // Either request fails if somebody has changed the service since the plan was made.
@@ -267,7 +200,7 @@ async fn read_service(cx: &Context, name: &Name) -> Result<ServiceInfo, ApiError
 }
 
 /// Waits for all restored services, also those of an interrupted rollback. Returns the numbers of healthy and wanted
-/// tasks.
+/// tasks. A service that needs a dead node fails the wait as soon as the others are ready.
 async fn wait_for_services(
     cx: &Context,
     args: &WaitArgs,
@@ -293,6 +226,7 @@ async fn wait_for_services(
     let progress = &mut Progress::new(cx.out);
     let mut healthy = 0;
     let mut wanted = 0;
+    let mut blocked = Vec::new();
     for name in &plan.restored {
         let spec = read_service(cx, name).await?.service.spec;
         let args = &depends_on::with_time_for_health(args, &spec);
@@ -307,16 +241,29 @@ async fn wait_for_services(
         } else {
             RolloutTarget::Rollback
         };
-        wait::rolled_out(cx, args, name, target, progress).await?;
 
         let required = match Required::for_change(before, &spec) {
             // Replicas that return, as after a failed `pre_start`, may have waited for a dead node before.
             Required::All => Required::AtLeastOne,
             required => required,
         };
-        let tasks = wait::service_steady_with(cx, args, name, required, progress).await?;
-        healthy += tasks.ready;
-        wanted += tasks.wanted;
+        let steady = async {
+            wait::rolled_out(cx, args, name, target, progress).await?;
+            wait::service_steady_with(cx, args, name, required, progress).await
+        };
+        tokio::select! {
+            tasks = steady => {
+                let tasks = tasks?;
+                healthy += tasks.ready;
+                wanted += tasks.wanted;
+            }
+            error = dead_nodes::until_blocked(cx, name, &spec), if required != Required::Nothing => blocked.push(error),
+        }
+    }
+
+    if let Some(first) = blocked.first() {
+        let lines = Vec::from_iter(blocked.iter().map(|error| error.message.as_str()));
+        return Err(wait::not_converged(lines.join("\n"), &first.hint));
     }
     Ok((healthy, wanted))
 }

@@ -1,7 +1,7 @@
 //! `stack deploy --only`: narrows a deployment to some services of its files.
 //!
 //! The other services, their *siblings*, are neither written nor waited for. They still count for the choice of the
-//! node that has a project's data.
+//! node that has a project's data, but their own data refuses nothing.
 
 use std::collections::BTreeSet;
 
@@ -25,6 +25,7 @@ pub(super) struct Selection {
 }
 
 /// The services of a deployment, by their keys in the file and their names in the cluster.
+#[derive(Default)]
 pub(super) struct Selected {
     /// Empty if the whole file is deployed.
     pub(super) keys: Vec<String>,
@@ -52,10 +53,7 @@ impl Selection {
             services.push((key.unwrap_or(name), name));
         }
 
-        let mut selected = Selected {
-            keys: Vec::new(),
-            names: BTreeSet::new(),
-        };
+        let mut selected = Selected::default();
         for given in &self.only {
             let by_key = services.iter().find(|(key, _)| key.eq_ignore_ascii_case(given));
             let Some(&(key, name)) = by_key.or(services.iter().find(|(_, name)| name.eq_ignore_ascii_case(given)))

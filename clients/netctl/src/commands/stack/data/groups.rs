@@ -27,7 +27,7 @@ pub(super) const ANY_HOME: &str = "any";
 const CHOOSE_NODE_HINT: &str = "name the node whose data counts: add --data-on NODE";
 
 /// Services that are connected by the local data that they mount, or by the namespaces that they share.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Group {
     pub(super) services: BTreeSet<String>,
     pub(super) mounts: BTreeSet<DataMount>,

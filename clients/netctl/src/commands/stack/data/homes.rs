@@ -12,7 +12,7 @@ use std::{
 
 use model::{
     ApiError, Code,
-    api::{DataReport, NodeHealth, NodeView, ServiceInfo, TaskView},
+    api::{DataReport, NodeView, ServiceInfo, TaskView},
     spec::Mode,
 };
 use netd_client::Target;
@@ -21,6 +21,8 @@ use netd_swarm::{derived_id, service};
 use serde_json::Value;
 
 use super::{
+    dead_homes::is_down,
+    excuse_siblings,
     groups::{self, Group},
     join_with_commas,
     mounts::{self, Source},
@@ -108,15 +110,18 @@ pub(super) async fn pin_to_homes(
     let mut new_groups = Vec::new();
     let has_home = |body: &Value| planner.cluster.deployed(body).and_then(home_of).is_some();
     for group in groups::find_groups(&bodies, &origin.folder, survey, has_home) {
-        if !homes.assign_existing_home(&group).await? {
+        let is_assigned = homes.assign_existing_home(&group).await;
+        if excuse_siblings(homes.is_selected(&group), is_assigned)? == Some(false) {
             new_groups.push(group);
         }
     }
 
     // Groups without data come last, so that they can join the homes of the others.
     for group in new_groups {
-        let home = homes.choose_new_home(&group).await?;
-        homes.assign_home(&group, &home);
+        let home = homes.choose_new_home(&group).await;
+        if let Some(home) = excuse_siblings(homes.is_selected(&group), home)? {
+            homes.assign_home(&group, &home);
+        }
     }
     homes.assign_homes_to_remaining_services().await?;
 
@@ -135,6 +140,22 @@ impl<'a> HomePlanner<'a> {
     fn bodies(&self, group: &Group) -> impl Iterator<Item = &'a Value> {
         let services = self.planner.requests.services.iter();
         services.filter(|body| group.services.contains(name_of(body)))
+    }
+
+    fn is_selected(&self, group: &Group) -> bool {
+        group.services.iter().any(|name| self.selected.has_name(name))
+    }
+
+    /// Returns the services of `group` that the deployment writes, with their mounts.
+    fn selected_part(&self, group: &Group) -> Group {
+        let mut part = group.clone();
+        part.services.retain(|name| self.selected.has_name(name));
+        let mounted = BTreeSet::from_iter(
+            self.bodies(&part)
+                .flat_map(|body| mounts::data_mounts(body, Some(&self.origin.folder))),
+        );
+        part.mounts.retain(|mount| mounted.contains(mount));
+        part
     }
 
     /// Leaves a deployed group where it is, or takes one to its data. Returns false if it has neither tasks nor data.
@@ -167,7 +188,7 @@ impl<'a> HomePlanner<'a> {
         if moves_to_named_host {
             group.require_whole_copy(self.survey, home)?;
         }
-        self.require_runnable(group, home).await?;
+        self.require_runnable(&self.selected_part(group), home).await?;
 
         if group
             .named_holder(self.survey, self.named_hosts)
@@ -185,9 +206,6 @@ impl<'a> HomePlanner<'a> {
     ///
     /// A node that does not answer holds up only a deployment that needs new tasks there.
     async fn require_runnable(&self, group: &Group, home: &str) -> Result<(), ApiError> {
-        if !self.bodies(group).any(|body| self.selected.has_body(body)) {
-            return Ok(());
-        }
         let Some(why) = self.find_obstacle(group, home).await? else {
             return Ok(());
         };
@@ -221,7 +239,7 @@ impl<'a> HomePlanner<'a> {
     /// Returns the services of the group for which the deployment would start new tasks on `home`.
     async fn find_changed_services(&self, group: &Group, home: &str) -> Result<Vec<String>, ApiError> {
         let mut changed = Vec::new();
-        for mut body in self.bodies(group).filter(|body| self.selected.has_body(body)).cloned() {
+        for mut body in self.bodies(group).cloned() {
             if let Some(deployed) = self.planner.cluster.deployed(&body) {
                 pin_to_host(&mut body, home);
                 forbid_creating_project_paths(&mut body, self.origin, Some(deployed), self.local_host == Some(home));
@@ -265,7 +283,9 @@ impl<'a> HomePlanner<'a> {
             let mut own = mounts::data_mounts(body, Some(&self.origin.folder))
                 .into_iter()
                 .filter(|mount| group.mounts.contains(mount));
-            if let Some(new) = own.find(|mount| !self.is_deployed_with(body, &mount.source)) {
+            if self.selected.has_body(body)
+                && let Some(new) = own.find(|mount| !self.is_deployed_with(body, &mount.source))
+            {
                 let message = format!(
                     "{situation}, so it is unclear on which node {name} is to mount {}",
                     new.source
@@ -284,7 +304,7 @@ impl<'a> HomePlanner<'a> {
     /// Refuses to give a deployed group an empty source while another node has that source's data.
     fn check_new_sources(&self, group: &Group, home: &String) -> Result<(), ApiError> {
         let is_new = |source: &&Source| self.bodies(group).all(|body| !self.is_deployed_with(body, source));
-        for source in group.stateful_sources().filter(is_new) {
+        for source in self.selected_part(group).stateful_sources().filter(is_new) {
             let holders = self
                 .survey
                 .reports
@@ -498,7 +518,7 @@ impl<'a> HomePlanner<'a> {
             let name = name_of(body);
             let current_home = self.deployed_home(body);
             let stays_unbound = is_project_spread && current_home.is_none();
-            if self.chosen.contains_key(name) || stays_unbound {
+            if self.chosen.contains_key(name) || stays_unbound || !self.selected.has_body(body) {
                 continue;
             }
 
@@ -532,7 +552,7 @@ impl<'a> HomePlanner<'a> {
         let group = Group::without_data(name);
         let mut last_obstacle = None;
         for &home in candidates {
-            last_obstacle = if self.is_down(home) {
+            last_obstacle = if is_down(self.nodes, home) {
                 Some(format!("{home} is down"))
             } else {
                 self.find_obstacle(&group, home).await?
@@ -550,13 +570,6 @@ impl<'a> HomePlanner<'a> {
                 .push(format!("{name} runs apart from the rest of the project; {why}"));
         }
         Ok(())
-    }
-
-    /// Whether `host` is dead. A preview of the placement shows that only after the cluster's `node-grace`.
-    fn is_down(&self, host: &str) -> bool {
-        // A host that has joined again is listed twice.
-        let mut named = self.nodes.iter().filter(|node| node.hostname == host).peekable();
-        named.peek().is_some() && named.all(|node| node.health == NodeHealth::Down)
     }
 
     /// Returns the home that an earlier deployment gave the service.

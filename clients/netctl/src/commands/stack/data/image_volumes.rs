@@ -19,6 +19,7 @@ use crate::{
     commands::stack::{
         inventory::Inventory,
         plan::{image_of, name_of},
+        selection::Selected,
     },
     docker_credentials,
     output::stderr,
@@ -36,16 +37,21 @@ pub(in crate::commands::stack) enum Pull {
     WithLogin,
 }
 
-/// Adds the images' volumes to those `bodies` (specs in Swarm's JSON) that are not deployed yet.
+/// Adds the images' volumes to the selected `bodies` (specs in Swarm's JSON) that are not deployed yet.
 ///
 /// Returns a note for each service whose image could not be read.
 pub(in crate::commands::stack) async fn add_image_volumes(
     netd: &Client,
     cluster: &Inventory,
     pull: Pull,
+    selected: &Selected,
     bodies: &mut [Value],
 ) -> Result<Vec<String>, ApiError> {
-    let mut new_services = Vec::from_iter(bodies.iter_mut().filter(|body| cluster.deployed(body).is_none()));
+    let mut new_services = Vec::from_iter(
+        bodies
+            .iter_mut()
+            .filter(|body| selected.has_body(body) && cluster.deployed(body).is_none()),
+    );
     let search = DataSearch {
         images: new_services.iter().map(|body| image_of(body).to_owned()).collect(),
         ..DataSearch::default()

@@ -6,8 +6,10 @@
 //! - `mounts` reads a body's mounts, and `survey` asks the nodes what they have of them;
 //! - `unnamed_volumes`, `image_volumes` and `kept_volumes` look after volumes that the file does not name;
 //! - `writers` and `relations` prevent a second writer;
-//! - `groups`, `homes` and `pins` bind the services of a Compose project to the node with their data.
+//! - `groups`, `homes` and `pins` bind the services of a Compose project to the node with their data;
+//! - `dead_homes` frees those without data in a rollback.
 
+mod dead_homes;
 mod groups;
 mod homes;
 mod image_volumes;
@@ -24,6 +26,7 @@ mod writers;
 use std::collections::BTreeMap;
 
 use clap::Args;
+pub(super) use dead_homes::free_from_dead_homes;
 pub(super) use image_volumes::{Pull, add_image_volumes};
 pub(super) use kept_volumes::check_kept_volumes;
 use model::ApiError;
@@ -70,7 +73,8 @@ pub(super) async fn protect(
     if origin.is_some() {
         for body in bodies.iter_mut() {
             let deployed = cluster.deployed(body).map(|info| &info.service.spec);
-            let targets = unnamed_volumes::assign_names(body, deployed)?;
+            let targets = unnamed_volumes::assign_names(body, deployed);
+            let targets = excuse_siblings(selected.has_body(body), targets)?.unwrap_or_default();
             still_unnamed.insert(name_of(body).to_owned(), targets);
         }
     }
@@ -81,6 +85,9 @@ pub(super) async fn protect(
     if let Some(origin) = origin {
         for body in bodies.iter_mut() {
             if let Some(deployed) = cluster.deployed(body) {
+                if !selected.has_body(body) {
+                    continue;
+                }
                 let targets = still_unnamed
                     .get(name_of(body))
                     .into_iter()
@@ -90,14 +97,25 @@ pub(super) async fn protect(
                 notes.extend(unnamed_volumes::check_image_volumes(body, deployed, &survey)?);
                 notes.extend(mounts::changed_sources(body, deployed));
             } else {
-                notes.extend(unnamed_volumes::adopt(body, origin, &survey, &args.data_on)?);
+                // A sibling's volumes lead the project to their node, so they are looked for too.
+                let adopted = unnamed_volumes::adopt(body, origin, &survey, &args.data_on);
+                if selected.has_body(body) {
+                    notes.extend(adopted?);
+                }
             }
         }
-        notes.extend(bodies.iter_mut().filter_map(unnamed_volumes::force_stop_first));
+        notes.extend(
+            bodies
+                .iter_mut()
+                .filter(|body| selected.has_body(body))
+                .filter_map(unnamed_volumes::force_stop_first),
+        );
     }
 
     if !args.share_data {
-        notes.extend(writers::check(stack, bodies, origin, cluster, &survey, prune)?);
+        notes.extend(writers::check(
+            stack, bodies, selected, origin, cluster, &survey, prune,
+        )?);
     }
 
     if let Some(origin) = origin {
@@ -106,6 +124,14 @@ pub(super) async fn protect(
             homes::pin_to_homes(&planner, origin, &survey, &args.data_on, selected, &mut notes).await?;
     }
     Ok(notes)
+}
+
+/// Turns a refusal into `None` if it concerns only services that `--only` leaves out.
+fn excuse_siblings<T>(is_selected: bool, result: Result<T, ApiError>) -> Result<Option<T>, ApiError> {
+    match result {
+        Err(error) if !is_selected && !error.retryable => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 fn join_with_commas(items: impl IntoIterator<Item = impl ToString>) -> String {

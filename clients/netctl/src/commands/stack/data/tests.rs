@@ -167,7 +167,16 @@ fn only_a_second_writer_is_refused() {
     ] {
         let survey = survey("data", "none full", std::slice::from_ref(&user));
         let is_refused = |origin: Option<&Origin>| {
-            writers::check("shop", &[body("shop_db", &[source])], origin, &cluster, &survey, false).is_err()
+            writers::check(
+                "shop",
+                &[body("shop_db", &[source])],
+                &Selected::default(),
+                origin,
+                &cluster,
+                &survey,
+                false,
+            )
+            .is_err()
         };
         assert_eq!(
             (is_refused(Some(&origin())), is_refused(None)),
@@ -191,7 +200,16 @@ fn the_first_refusal_names_all_containers_of_a_project_and_every_step() {
     let survey = survey("data", "none full", &users);
     let bodies = [body("shop_db", &["data"])];
 
-    let refusal = writers::check("shop", &bodies, Some(&origin()), &Inventory::default(), &survey, false).unwrap_err();
+    let refusal = writers::check(
+        "shop",
+        &bodies,
+        &Selected::default(),
+        Some(&origin()),
+        &Inventory::default(),
+        &survey,
+        false,
+    )
+    .unwrap_err();
     assert!(
         users.iter().all(|user| refusal.message.contains(&user.name)),
         "{refusal:?}"

@@ -18,14 +18,16 @@ use super::{
 use crate::commands::stack::{
     inventory::{Inventory, stack_of},
     plan::name_of,
+    selection::Selected,
 };
 
-/// Fails if a service in `bodies` would begin to write to a source that has another writer.
+/// Fails if a selected service in `bodies` would begin to write to a source that has another writer.
 ///
 /// If the deployed service writes there already, returns a note instead.
 pub(super) fn check(
     stack: &str,
     bodies: &[Value],
+    selected: &Selected,
     origin: Option<&Origin>,
     cluster: &Inventory,
     survey: &Survey,
@@ -41,7 +43,7 @@ pub(super) fn check(
         prune,
     };
 
-    for body in bodies {
+    for body in bodies.iter().filter(|body| selected.has_body(body)) {
         let deployed = cluster
             .deployed(body)
             .map_or(&[][..], |info| &info.service.spec.run().mounts);
