@@ -31,7 +31,7 @@ x-app: &app
   stop_signal: SIGKILL
 services:
   db:
-    image: REGISTRY/postgres:1
+    image: REGISTRY/postgres:${POSTGRES:-1}
     restart: always
     stop_signal: SIGINT
     ports: ["5432:5432"]
@@ -99,6 +99,53 @@ fn a_hotfix_and_its_rollback_succeed_with_each_host_dead() {
 
         crash(n1)?;
         says(&netctl(n3, "stack rm shop")?, &["shop_db.1 may still run on n1"])
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_release_is_undone_after_the_death_of_its_home() {
+    tests::in_lab("compose-dead-home", 3, |lab| {
+        let registry = set_up(lab)?;
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        deploy(n1, "good")?;
+        n1.script(
+            "docker tag $1/postgres:1 $1/postgres:2; docker push $1/postgres:2",
+            &[&registry],
+        )?;
+        n1.script("printf 'RELEASE=bad\\nPOSTGRES=2' >$1/.env", &[FOLDER])?;
+        netctl(n1, "stack deploy --spec compose --with-registry-auth")?;
+        netctl(n2, "cluster transfer n2")?;
+        crash(n1)?;
+
+        let rollback = ["netctl", "stack", "rollback", "shop", "--timeout", "1h"];
+        let output = n2.spawn("rollback", &rollback)?.wait(LIMIT)?;
+        println!("{}", output.all());
+        ensure!(output.code == 3, "{output:?}");
+        says(
+            &output,
+            &[
+                "shop_worker runs apart",
+                "shop_db is rolled back, but none of its tasks can run without n1",
+            ],
+        )?;
+        runs_release(lab, n2, "good")?;
+        ensure!(spec_of(n2, "shop_db")?.labels[ServiceSpec::HOME_LABEL] == "n1");
+
+        says(
+            &netctl(n2, "stack rollback shop")?,
+            &["rolled back already", "shop_db lacks 1 of 1 tasks"],
+        )?;
+
+        // The dead node may have the volume of a new sibling, which a hotfix does not need.
+        let cache = "{services: {cache: {image: 'lab:1', volumes: ['cache:/data']}}, volumes: {cache: {}}}";
+        n2.script(r#"echo "$1" >$2/compose.override.yaml"#, &[cache, FOLDER])?;
+        ensure!(deploy(n2, "hotfix").is_err(), "the whole file is deployed");
+        netctl(
+            n2,
+            "stack deploy --spec compose --with-registry-auth --only web --only worker --only agent",
+        )?;
+        runs_release(lab, n2, "hotfix")
     });
 }
 

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Lab, Tool, eventually};
 use tests::{managers::SETTLED, tasks_of};
 
-use super::scene::{Scene, says};
+use super::scene::{FOLDER, Scene, says};
 
 const PROJECT: &str = r#"
 name: shop
@@ -56,6 +56,8 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     let services = scene.manager.netctl("service ls -q")?.ok()?.stdout;
     ensure!(!services.contains("pre-start"), "{services}");
     the_old_tasks_return_without_a_step(&scene).context("the ways back")?;
+    the_data_of_a_sibling_refuses_no_hotfix(&scene).context("--only")?;
+    a_running_step_is_not_cut_short(&scene).context("an interrupted deployment")?;
     a_file_without_the_failed_step_clears_its_job(&scene)
 }
 
@@ -86,6 +88,42 @@ fn the_old_tasks_return_without_a_step(scene: &Scene) -> Result<()> {
         &["has changed no service"],
     )?;
     scene.prints("shop_db.1", &read_and_clear, "2")
+}
+
+fn the_data_of_a_sibling_refuses_no_hotfix(scene: &Scene) -> Result<()> {
+    scene.write(
+        "busy.yaml",
+        "{services: {slow: {volumes: ['busy:/busy']}}, volumes: {busy: {name: busy}}}",
+    )?;
+    let write = "docker run -d --name writer --network none -v busy:/busy --entrypoint sleep $1 600";
+    scene.manager.script(write, &[&scene.image])?;
+
+    says(
+        &scene.deploy("-c compose.yaml -c busy.yaml --only slow")?,
+        &["shop_slow would be a second writer"],
+    )?;
+    scene.deploy("-c compose.yaml -c busy.yaml --only web")?.ok()?;
+    scene.manager.script("docker rm -f writer", &[]).map(drop)
+}
+
+fn a_running_step_is_not_cut_short(scene: &Scene) -> Result<()> {
+    let endless = r#"[sh, -c, "trap exit TERM; sleep 600 & wait"]"#;
+    scene.write("long.yaml", &PROJECT.replace(r#"["${STEP:-true}"]"#, endless))?;
+    let command = format!("cd {FOLDER}; exec netctl stack deploy --spec compose --with-registry-auth -c long.yaml");
+    let mut deployment = scene.manager.spawn("deployment", &["sh", "-c", &command])?;
+    deployment.line("waiting until shop_db-pre-start-2", SETTLED * 2)?;
+    eventually("the step to run", SETTLED, || {
+        let tasks = tasks_of(scene.manager, "shop_db-pre-start-2")?;
+        Ok(tasks.iter().any(|task| task.state == model::api::TaskState::Running))
+    })?;
+    deployment.kill();
+
+    let hint = "netctl service rm shop_db-pre-start-2";
+    says(&scene.deploy("")?, &["still runs", hint])?;
+    says(&scene.manager.netctl("stack rollback shop")?, &["still runs", hint])?;
+    scene.shell(hint)?.ok()?;
+    scene.manager.netctl("stack rollback shop")?.ok()?;
+    scene.prints("shop_db.1", "echo $RELEASE", "2")
 }
 
 fn a_file_without_the_failed_step_clears_its_job(scene: &Scene) -> Result<()> {

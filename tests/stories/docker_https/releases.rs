@@ -94,6 +94,21 @@ fn the_real_caddy_follows_a_release_and_its_rollback() {
                 .contains("has changed no service")
         );
 
+        println!("step: a pruned service keeps its route if the successor does not start");
+        let file = lab.folder().join("shop.yml");
+        fs::write(lab.folder().join("staff.txt"), "me:one")?;
+        fs::write(
+            &file,
+            STACK.replace("NAME", "green").replace(
+                "init: true",
+                "healthcheck: {test: 'false', interval: 300ms}\n    init: true",
+            ),
+        )?;
+        let failed = n1.netctl(&format!("stack deploy --prune --timeout 1s -c {} shop", file.display()))?;
+        ensure!(failed.stderr.contains("shop_blue keeps its routes"), "{failed:?}");
+        expect("hostname", &old, "me:one", "blue\n200")?;
+        ok(n1, "service rm shop_green")?;
+
         println!("step: a moved route goes back to its pruned service, and can move again");
         for _ in 0..2 {
             deploy("green", &old, "me:two")?.ok()?;

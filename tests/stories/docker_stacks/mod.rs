@@ -32,3 +32,9 @@ fn netctl_manages_a_stack() {
 fn a_release_is_prepared_and_undone() {
     tests::in_lab("stack-releases", 1, releases::story);
 }
+
+#[test]
+#[ignore = "lane docker"]
+fn a_slow_or_failed_pull_stops_nothing() {
+    tests::in_lab("stack-pulls", 1, releases::pulls);
+}

@@ -4,7 +4,13 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, Output};
-use tests::{containers::in_task, docker_api::docker, inspect_service};
+use model::api::{DeploymentRecord, Replace};
+use tests::{
+    containers::in_task,
+    docker_api::docker,
+    inspect_service,
+    managers::{SETTLED, http},
+};
 
 use super::cluster;
 
@@ -36,14 +42,7 @@ const RENAME: Edit = ("  db:", "  store:");
 type Edit = (&'static str, &'static str);
 
 pub(crate) fn story(lab: &Lab) -> Result<()> {
-    let shop = Shop {
-        lab,
-        host: lab.host("n1")?,
-        image: cluster::form(lab)?,
-    };
-    shop.write_page("first")?;
-    shop.deploy(&[], "")?.ok()?;
-    in_task(shop.host, "shop_db.1", "echo row >/data/rows")?;
+    let shop = Shop::open(lab)?;
     fails_with(&shop.host.netctl("stack rollback shop")?, "changed no service")?;
     fails_with(&shop.host.netctl("stack rollback absent")?, "there is no stack")?;
 
@@ -52,10 +51,17 @@ pub(crate) fn story(lab: &Lab) -> Result<()> {
     shop.a_refusal_stops_nothing().context("checks before --prune")?;
     shop.the_first_hint_restores().context("a failure after --prune")?;
     shop.dockers_deployment_is_undone().context("docker stack deploy")?;
+    shop.only_an_older_deployment_ends_the_record().context("netctl 0.5")?;
 
     docker(shop.host, "stack rm shop")?.ok()?;
     fails_with(&shop.host.netctl("stack rollback shop")?, "there is no stack")?;
     cluster::wait_until_empty(lab)
+}
+
+pub(crate) fn pulls(lab: &Lab) -> Result<()> {
+    let shop = Shop::open(lab)?;
+    shop.a_deployment_waits_for_its_pull().context("a deployment")?;
+    shop.a_rollback_pulls_first().context("a rollback")
 }
 
 fn fails_with(output: &Output, words: &str) -> Result<()> {
@@ -73,7 +79,20 @@ struct Shop<'a> {
     image: String,
 }
 
-impl Shop<'_> {
+impl<'a> Shop<'a> {
+    /// Forms the cluster, deploys the file, and writes a row.
+    fn open(lab: &'a Lab) -> Result<Self> {
+        let shop = Shop {
+            lab,
+            host: lab.host("n1")?,
+            image: cluster::form(lab)?,
+        };
+        shop.write_page("first")?;
+        shop.deploy(&[], "")?.ok()?;
+        in_task(shop.host, "shop_db.1", "echo row >/data/rows")?;
+        Ok(shop)
+    }
+
     fn write_page(&self, content: &str) -> Result<()> {
         Ok(fs::write(self.lab.folder().join("page.txt"), content)?)
     }
@@ -188,6 +207,12 @@ impl Shop<'_> {
             ensure!(cluster::generations_and_containers(self.lab)? == before, "{line}");
         }
 
+        let overlap = (
+            "volumes: {rows: {}}",
+            "volumes: {rows: {}}\nnetworks: {default: {name: wide, ipam: {config: [{subnet: 10.0.0.0/8}]}}}",
+        );
+        fails_with(&self.deploy(&[RENAME, overlap], "--prune")?, "has changed no service")?;
+
         self.push_damaged_image()?;
         let damaged = ("ports: ['5000:80']", "image: IMAGE:damaged");
         fails_with(&self.deploy(&[RENAME, damaged], "--prune")?, "unknown blob")?;
@@ -220,6 +245,94 @@ impl Shop<'_> {
             cluster::wait_for("the new web", || self.check_web("1 two first"))?;
         }
         self.check_rename_is_undone()
+    }
+
+    /// Sends the request of `service update --no-resolve-image`, and then that of `stack deploy`.
+    fn only_an_older_deployment_ends_the_record(&self) -> Result<()> {
+        for (resolve_image, keeps_record) in [(false, true), (true, false)] {
+            let web = inspect_service(self.host, "shop_web")?.service;
+            let body = serde_json::to_string(&Replace::new(&web, web.spec.clone()))?;
+            let url = format!("http://netd/v1/services/shop_web/update?resolve_image={resolve_image}");
+            let send =
+                r#"curl -fsS -A netd-client/0.5.0 -H content-type:application/json --unix-socket $1 -d "$2" "$3""#;
+            self.host.script(send, &["/run/netd/netd.sock", &body, &url])?;
+
+            let (_, record) = http(&self.host.socket(), "GET", "/v1/stacks/shop/deployment", None, "")?;
+            let record: DeploymentRecord = serde_json::from_str(&record)?;
+            ensure!(record.services.is_empty() != keeps_record, "{url}: {record:?}");
+        }
+        Ok(())
+    }
+
+    /// Gives requests to the registry an nftables verdict.
+    fn filter_registry(&self, verdict: &str) -> Result<()> {
+        let chain = format!("chain input {{ type filter hook input priority 0; tcp dport 5000 {verdict}; }}");
+        let rules = format!("table registry\ndelete table registry\ntable registry {{ {chain}; }}");
+        self.lab
+            .client()?
+            .script(r#"echo "$1" | nft -f -"#, &[&rules])
+            .map(drop)
+    }
+
+    /// Removes an image from the node, and returns its name with the digest.
+    fn remove_image(&self, image: &str) -> Result<String> {
+        let remove = "docker inspect -f '{{index .RepoDigests 0}}' $1; docker container prune -f >&2; \
+                      docker rmi -f $(docker inspect -f '{{.Id}}' $1) >&2";
+        Ok(self.host.script(remove, &[image])?.stdout.trim().to_owned())
+    }
+
+    fn a_deployment_waits_for_its_pull(&self) -> Result<()> {
+        let pinned = self.remove_image(&format!("{}:2", self.image))?;
+        let arguments = self.arguments(&[RENAME, ("IMAGE:1", "$PINNED")], "--prune --resolve-image never")?;
+        let command = format!("env PINNED={pinned} netctl {arguments}");
+        let before = cluster::generations_and_containers(self.lab)?;
+
+        self.filter_registry("drop")?;
+        fails_with(
+            &self.host.sh(&format!("{command} --timeout 1s"))?,
+            "is not pulled within --timeout",
+        )?;
+        ensure!(cluster::generations_and_containers(self.lab)? == before);
+
+        self.filter_registry("accept")?;
+        self.host
+            .spawn("deployment", &["sh", "-c", &command])?
+            .wait(SETTLED * 4)?
+            .ok()?;
+        self.check_web("2 one first")
+    }
+
+    fn a_rollback_pulls_first(&self) -> Result<()> {
+        self.remove_image(&format!("{}:1", self.image))?;
+        let before = cluster::generations_and_containers(self.lab)?;
+        self.filter_registry("reject with tcp reset")?;
+        self.roll_back("--dry-run")?;
+        fails_with(&self.host.netctl("stack rollback shop")?, "no service was changed")?;
+
+        self.filter_registry("drop")?;
+        let mut rollback = self.host.spawn("rollback", &["netctl", "stack", "rollback", "shop"])?;
+        rollback.line("waiting until the image of", SETTLED)?;
+        ensure!(cluster::generations_and_containers(self.lab)? == before);
+        self.filter_registry("accept")?;
+        rollback.wait(SETTLED * 4)?.ok()?;
+        self.check_rename_is_undone()?;
+
+        // A node that has the image needs no registry.
+        let release = [("IMAGE:1", "IMAGE:2")];
+        self.deploy(&release, "--only web")?.ok()?;
+        self.filter_registry("reject with tcp reset")?;
+        self.roll_back("")?;
+        self.check_web("1 one first")?;
+
+        self.filter_registry("accept")?;
+        self.deploy(&release, "")?.ok()?;
+        let former = inspect_service(self.host, "shop_web")?
+            .service
+            .previous
+            .context("no update")?;
+        self.remove_image(former.run().image.as_deref().context("no image")?)?;
+        self.filter_registry("reject with tcp reset")?;
+        self.roll_back("--no-pull --detach").map(drop)
     }
 
     fn check_rename_is_undone(&self) -> Result<()> {

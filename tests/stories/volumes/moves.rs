@@ -125,6 +125,12 @@ pub(super) fn interrupted(lab: &Lab) -> Result<()> {
     .context("a full disk")?;
     n3.script("umount $1", &[&disk])?;
     says(n1, "status", "the volume db has not moved")?;
+    fails_after(
+        &|| n2.kill_netd().and_then(|()| n2.start_netd()).map(drop),
+        "stays on n2",
+    )
+    .context("a lost source")?;
+    n1.sees_ready(3, SETTLED)?;
     for node in [n2, n3] {
         fails_after(&|| node.kill_runner().and_then(|()| node.start_runner()), "stays on n2")
             .context("a killed netd-run")?;
