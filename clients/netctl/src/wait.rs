@@ -9,6 +9,7 @@ mod dead_nodes;
 mod guards;
 mod job;
 mod nodes;
+mod observation;
 mod poller;
 mod readiness;
 mod rollout;
@@ -24,12 +25,11 @@ use crate::progress::Progress;
 pub(crate) use dead_nodes::{Required, awaited_nodes, check_tasks_ended};
 pub(crate) use guards::{until_enforced, until_service_guarded, warn_of_missing_guards};
 pub(crate) use nodes::until_applied;
+pub(crate) use observation::{judge_service, read_service_and_tasks};
 pub(crate) use poller::Poller;
 pub(crate) use readiness::{ServiceProgress, service_progress};
 pub(crate) use rollout::{RolloutTarget, rolled_out, rollout_progress};
-pub(crate) use service::{
-    judge_service, read_service_and_tasks, service_ready, service_ready_with, service_steady, service_steady_with,
-};
+pub(crate) use service::{service_ready, service_ready_with, service_steady, service_steady_with};
 
 /// Prints `note`, unless an earlier wait of this command has.
 fn note_once(note: &str, progress: &mut Progress) {

@@ -5,38 +5,14 @@
 
 use model::{
     ApiError, Name,
-    api::{ServiceView, TaskState, TaskView},
+    api::{TaskState, TaskView},
 };
 
-use super::{
-    Poller, Required, ServiceProgress, judge_service, not_converged, read_service_and_tasks, readiness::task_summary,
-};
+use super::{Poller, Required, ServiceProgress, judge_service, not_converged, read_service_and_tasks};
 use crate::{
     context::{Context, WaitArgs},
     progress::Progress,
 };
-
-/// The most failed tasks that one message lists.
-const MAX_LISTED_FAILURES: usize = 3;
-
-/// Summarises a job. It is `hopeless` once all slots have ended and at least one has failed.
-pub(super) fn progress(job: &ServiceView, tasks: &[TaskView]) -> ServiceProgress {
-    let is_over = job.complete + job.failed >= job.wanted && job.service.problem.is_none();
-    let newest = tasks.chunk_by(|a, b| a.slot == b.slot).filter_map(<[_]>::first);
-    let failures = newest.filter(|task| task.generation == job.service.generation && task.state.is_failure());
-    let failures = failures
-        .take(MAX_LISTED_FAILURES)
-        .map(|task| format!("{} on {}: {}", task.id, task.hostname, task_summary(task)));
-
-    ServiceProgress {
-        done: is_over && job.failed == 0,
-        ready: job.complete as usize,
-        wanted: job.wanted as usize,
-        lag: job.trouble().into_iter().chain(failures).collect(),
-        hopeless: is_over && job.failed > 0,
-        job: true,
-    }
-}
 
 /// Whether the tasks of one slot show a running attempt, and no failure in this run of the job.
 ///

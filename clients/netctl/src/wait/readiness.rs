@@ -9,7 +9,8 @@ use model::{
     spec::Mode,
 };
 
-use super::job;
+/// The most failed tasks that one message lists.
+const MAX_LISTED_FAILURES: usize = 3;
 
 /// A running task is expected to listen on all its ports within this time.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,7 +36,7 @@ pub(crate) struct ServiceProgress {
 pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> ServiceProgress {
     let spec = &service.service.spec;
     if spec.job.is_some() {
-        return job::progress(service, tasks);
+        return job_progress(service, tasks);
     }
 
     // A task on two networks has two backends, but counts once.
@@ -88,6 +89,25 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
         ready: ready.min(wanted),
         wanted,
         lag,
+    }
+}
+
+/// Summarises a job. It is `hopeless` once all slots have ended and at least one has failed.
+fn job_progress(job: &ServiceView, tasks: &[TaskView]) -> ServiceProgress {
+    let is_over = job.complete + job.failed >= job.wanted && job.service.problem.is_none();
+    let newest = tasks.chunk_by(|a, b| a.slot == b.slot).filter_map(<[_]>::first);
+    let failures = newest.filter(|task| task.generation == job.service.generation && task.state.is_failure());
+    let failures = failures
+        .take(MAX_LISTED_FAILURES)
+        .map(|task| format!("{} on {}: {}", task.id, task.hostname, task_summary(task)));
+
+    ServiceProgress {
+        done: is_over && job.failed == 0,
+        ready: job.complete as usize,
+        wanted: job.wanted as usize,
+        lag: job.trouble().into_iter().chain(failures).collect(),
+        hopeless: is_over && job.failed > 0,
+        job: true,
     }
 }
 
@@ -190,7 +210,7 @@ fn add_task_lag(lag: &mut Vec<String>, service: &ServiceView, tasks: &[TaskView]
 }
 
 /// A task's state and message.
-pub(crate) fn task_summary(task: &TaskView) -> String {
+fn task_summary(task: &TaskView) -> String {
     let state = crate::words::state_word(task.state);
     if task.message.is_empty() {
         state.to_owned()

@@ -2,15 +2,12 @@
 
 use std::time::Duration;
 
-use model::{
-    ApiError, Code, Name,
-    api::{ServiceView, TaskView},
-};
+use model::{ApiError, Code, Name};
 use tokio::time::Instant;
 
 use super::{
-    Poller, Required, ServiceProgress, dead_nodes, format_seconds, job, not_converged, note_once,
-    poller::MAX_POLL_INTERVAL, readiness::progress_on_living_nodes,
+    Poller, Required, ServiceProgress, format_seconds, job, judge_service, not_converged, poller::MAX_POLL_INTERVAL,
+    read_service_and_tasks,
 };
 use crate::{
     context::{Context, WaitArgs},
@@ -64,25 +61,6 @@ pub(crate) async fn service_steady_with(
     progress: &mut Progress,
 ) -> Result<ServiceProgress, ApiError> {
     poll_service(cx, args, name, required, progress, Some(WatchedTasks::default())).await
-}
-
-/// Evaluates one poll of a service. If it is done without some replicas, warns of those.
-pub(crate) async fn judge_service(
-    cx: &Context,
-    service: ServiceView,
-    tasks: &[TaskView],
-    required: Required,
-    progress: &mut Progress,
-) -> Result<ServiceProgress, ApiError> {
-    let name = service.name.clone();
-    let excused = dead_nodes::find_excused(cx, &service, required).await?;
-    let readiness = progress_on_living_nodes(service, tasks, excused.as_ref());
-    if readiness.done
-        && let Some(excused) = &excused
-    {
-        note_once(&dead_nodes::warning(&name, readiness.wanted, excused), progress);
-    }
-    Ok(readiness)
 }
 
 /// Polls a service until it is ready. With `watched`, its new tasks must also stay up.
@@ -148,15 +126,6 @@ async fn poll_service(
             return Err(timeout_error);
         }
     }
-}
-
-pub(crate) async fn read_service_and_tasks(
-    cx: &Context,
-    name: &Name,
-) -> Result<(ServiceView, Vec<TaskView>), ApiError> {
-    let service: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
-    let tasks: Vec<TaskView> = cx.client.get(&format!("/v1/services/{name}/tasks")).await?;
-    Ok((service, tasks))
 }
 
 fn crash_loop_error(name: &Name, why: &str, exited_successfully: bool) -> ApiError {
