@@ -55,7 +55,7 @@ impl UnreadableRecord {
         );
         let hint = format!(
             "deploy {name} with replicas: 0, set the guards that it needs, and deploy it with its replicas\n\
-             or make this change, with its guards, by `netctl service create` or `netctl service publish`"
+             or create or publish {name} by hand, with its guards, and then deploy"
         );
         Err(ApiError::new(Code::Conflict, message, hint).because(GUARD_LOST))
     }
