@@ -41,6 +41,9 @@ struct Replica {
     /// `None` for the task of a global service.
     slot: Option<u32>,
     node: String,
+    /// A renamed service may start empty after a release, while its former self runs on. From then on each has rows of
+    /// its own, and the new one has the next number.
+    branch: u32,
     last_row: String,
     is_running: bool,
     is_released: bool,
@@ -56,6 +59,7 @@ impl Replica {
             service: service.to_owned(),
             slot: slot.parse().ok(),
             node: node.to_owned(),
+            branch: 0,
             last_row: row.to_owned(),
             is_running: true,
             is_released: false,
@@ -111,22 +115,34 @@ impl Ledger {
         Ok(())
     }
 
-    fn judge_start(&mut self, started: Replica, found_rows: &[&str]) -> Result<()> {
-        for earlier in self
-            .replicas
+    fn judge_start(&mut self, mut started: Replica, found_rows: &[&str]) -> Result<()> {
+        let mut predecessors = Vec::from_iter(self.replicas.iter().filter(|earlier| started.succeeds(earlier)));
+
+        // A service continues its own branch, and a new service the newest one.
+        let own_branch = predecessors
             .iter()
-            .filter(|earlier| started.succeeds(earlier) && !earlier.is_released)
-        {
-            ensure!(
-                found_rows.contains(&earlier.last_row.as_str()),
-                "{started:?} lacks the last row of {earlier:?}"
-            );
-            self.continuations += 1;
+            .rfind(|earlier| earlier.service == started.service)
+            .map(|earlier| earlier.branch);
+        let newest_branch = predecessors.iter().map(|earlier| earlier.branch).max();
+        started.branch = own_branch.or(newest_branch).unwrap_or(0);
+        predecessors.retain(|earlier| earlier.branch == started.branch);
+
+        let mut leaves_running_predecessor = false;
+        for earlier in predecessors {
+            let has_last_row = found_rows.contains(&earlier.last_row.as_str());
+            if earlier.is_released {
+                leaves_running_predecessor |= earlier.is_running && !has_last_row;
+            } else {
+                ensure!(has_last_row, "{started:?} lacks the last row of {earlier:?}");
+                self.continuations += 1;
+            }
+        }
+        if leaves_running_predecessor && own_branch.is_none() {
+            started.branch += 1;
         }
 
-        // A service that still runs on released files keeps them as its own.
         self.replicas
-            .retain(|earlier| earlier.is_running || !started.succeeds(earlier));
+            .retain(|earlier| earlier.is_running || earlier.branch != started.branch || !started.succeeds(earlier));
         self.replicas.push(started);
         self.starts += 1;
         Ok(())
