@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, path::Path};
 use model::{
     ApiError, Name, ServiceSpec,
     api::{DataSearch, NodeHealth, NodeView},
+    task_data::is_unnamed_volume,
 };
 use netd_client::Client;
 use netd_swarm::service;
@@ -68,7 +69,7 @@ fn find_dispensable_homes<'a>(project: &BTreeMap<&'a Name, &'a ServiceSpec>) -> 
     let mut homes = BTreeMap::new();
     for (&name, &spec) in project {
         let mut grouped = groups.iter().flat_map(|group| &group.services);
-        let needs_home = grouped.any(|other| other.eq_ignore_ascii_case(name.as_str())) || writes_to_host(spec);
+        let needs_home = grouped.any(|other| other.eq_ignore_ascii_case(name.as_str())) || writes_ungrouped_files(spec);
         if !needs_home && let Some(home) = spec.labels.get(HOME_LABEL).filter(|home| *home != ANY_HOME) {
             homes.insert(name, home);
         }
@@ -76,10 +77,13 @@ fn find_dispensable_homes<'a>(project: &BTreeMap<&'a Name, &'a ServiceSpec>) -> 
     homes
 }
 
-/// Groups ignore the system's paths. But the project's directory is unknown here, and may be among them.
-fn writes_to_host(spec: &ServiceSpec) -> bool {
+/// Whether the service may write local files that groups ignore: those in an unnamed volume, or at a path of the
+/// system such as `/run`. The project's directory is unknown here, and may be such a path.
+fn writes_ungrouped_files(spec: &ServiceSpec) -> bool {
     let mut written = spec.run().mounts.iter().filter(|mount| !mount.read_only);
-    written.any(|mount| mount.source.starts_with('/') && !mount.source.ends_with("/docker.sock"))
+    written.any(|mount| {
+        is_unnamed_volume(mount) || (mount.source.starts_with('/') && !mount.source.ends_with("/docker.sock"))
+    })
 }
 
 #[cfg(test)]
@@ -96,6 +100,7 @@ mod tests {
             ("/proc", true, true),
             ("rows", false, false),
             ("rows", true, false),
+            ("", false, false),
             ("/srv/shop/nginx.conf", true, false),
             ("/run/shop/rows", false, false),
         ] {

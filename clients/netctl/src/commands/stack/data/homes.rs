@@ -110,6 +110,7 @@ pub(super) async fn pin_to_homes(
     let mut new_groups = Vec::new();
     let has_home = |body: &Value| planner.cluster.deployed(body).and_then(home_of).is_some();
     for group in groups::find_groups(&bodies, &origin.folder, survey, has_home) {
+        // A refused group that `--only` leaves out gets no home at all.
         let is_assigned = homes.assign_existing_home(&group).await;
         if excuse_siblings(homes.is_selected(&group), is_assigned)? == Some(false) {
             new_groups.push(group);
@@ -502,7 +503,10 @@ impl<'a> HomePlanner<'a> {
         // If no group has a home, the project may spread over the cluster. The exception is a service with Docker's
         // socket, which sees only the containers of its own node.
         let uses_docker_socket = unplaced.iter().any(|body| mounts::has_docker_socket(body));
-        if self.chosen.is_empty() && !uses_docker_socket {
+        // With `--only`, a group may also lack a home because its refusal was excused. The project then stays together.
+        let keeps_homes =
+            !self.selected.is_whole_file() && unplaced.iter().any(|body| self.deployed_home(body).is_some());
+        if self.chosen.is_empty() && !uses_docker_socket && !keeps_homes {
             return Ok(());
         }
 
