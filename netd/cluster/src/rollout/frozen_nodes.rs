@@ -63,6 +63,7 @@ fn may_be_frozen(facts: &Facts, node: NodeId, has_stream: bool) -> bool {
         Some(NodeHealth::DaemonDown) => true,
         Some(NodeHealth::Down) => false,
         // The stream ends with netd, seconds before gossip has a verdict. A stuck node's netd is known to run.
+        // A host that has just died looks the same, and holds the update until gossip or the log says that it is down.
         _ => !has_stream && !view::is_stuck(facts, node),
     }
 }

@@ -43,7 +43,7 @@ pub fn slots_in_circle(intent: &Intent, name: &Name) -> SlotSet {
     SlotSet::from_iter(slots)
 }
 
-/// An unfinished update that takes a service off some files, and brings it to others.
+/// A running update that takes a service off some files, and brings it to others.
 struct Exchange {
     is_strict: bool,
     /// The mounts that the updated tasks have gained, by node and source.
@@ -54,7 +54,8 @@ struct Exchange {
 
 impl Exchange {
     fn of(intent: &Intent, name: &Name, service: &Service) -> Option<Exchange> {
-        let rollout = service.rollout.as_ref()?;
+        // A paused update stops no further task. Slots that went out of turn for it would all wait, and serve nobody.
+        let rollout = service.rollout.as_ref().filter(|rollout| rollout.is_moving())?;
         let old_sources = BTreeSet::from_iter(rollout.pending.iter().flat_map(|old| written_sources(old.spec.run())));
         let new_sources = written_sources(service.spec.run());
         let gained = &new_sources - &old_sources;
@@ -90,8 +91,16 @@ impl Exchange {
             return slots;
         }
 
-        for ((node, _), wanted) in &waiter.gained {
+        let mut searched_everywhere = BTreeSet::new();
+        for ((node, source), wanted) in &waiter.gained {
+            // Shared files have the same writers for every node that wants them, so one search is enough.
+            let files = (source, &wanted.driver_options);
+            if searched_everywhere.contains(&files) {
+                continue;
+            }
+
             let nodes = if is_on_shared_storage(intent, wanted, *node) {
+                searched_everywhere.insert(files);
                 self.given_up.range::<NodeId, _>(..)
             } else {
                 self.given_up.range(*node..=*node)

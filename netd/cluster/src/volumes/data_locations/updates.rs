@@ -49,10 +49,18 @@ impl<'a> Seeder<'a> {
         has_files_on(present) && !has_files_on(target) && !has_copy_on_target
     }
 
-    /// Whether the slot has had files on `node`, but none of the data that it now mounts.
+    /// Whether an update has reached the slot, which has had files on `node`, but none of the data that it now mounts.
     ///
     /// That is so during the command by which an update reaches the slot, since the record follows after each command.
     fn has_only_former_files_on(&self, slot: &'a Slot, node: NodeId) -> bool {
+        // The record omits read-only volumes. So without this check, a task that reads one and writes to a bind would
+        // look just updated until the register lists its copy.
+        let rollout = self.service.rollout.as_ref();
+        let is_updated = rollout.is_some_and(|rollout| rollout.is_moving() && !rollout.is_pending(slot.number));
+        if !is_updated {
+            return false;
+        }
+
         let entries = self.entries_on(slot, node);
         !entries.is_empty()
             && entries.iter().all(|entry| !slot.mounts_source(&entry.files.source))

@@ -123,14 +123,9 @@ impl Task<'_> {
 
     /// Whether any replica of this service has files at `target`. The service then waits to succeed nobody there.
     fn has_service_run_at(&self, target: &str) -> bool {
-        self.stack.iter().any(|entry| {
-            entry.replica.service == *self.name
-                && entry.files.target == target
-                && matches!(
-                    entry.files.state,
-                    FilesState::Current | FilesState::Released | FilesState::Shared
-                )
-        })
+        self.stack
+            .iter()
+            .any(|entry| entry.replica.service == *self.name && entry.has_run_at(target))
     }
 
     fn is_rule_2_in_force(&self, entry: &Entry<'_>) -> bool {

@@ -205,6 +205,15 @@ impl<'a> Entry<'a> {
         )
     }
 
+    /// Whether the replica has run with these files at `target`, and still has them there.
+    fn has_run_at(&self, target: &str) -> bool {
+        self.files.target == target
+            && matches!(
+                self.files.state,
+                FilesState::Current | FilesState::Released | FilesState::Shared
+            )
+    }
+
     /// Whether they belong to a predecessor of the service `name`, or to that service in another mode.
     pub(crate) fn is_of_predecessor(&self, name: &Name, spec: &ServiceSpec) -> bool {
         if self.files.state == FilesState::Orphaned {

@@ -24,7 +24,11 @@ pub fn note_waiting_successors(intent: &Intent, name: &Name, spec: &mut ServiceS
 
     for entry in service_entries(intent, stack_of(spec), name) {
         for successor in waiting_successors(intent, &entry) {
-            handover::mark_departed(spec, successor);
+            // A sibling with its own files at that path succeeds nobody, even if it has fewer replicas.
+            let own_entries = service_entries(intent, &entry.replica.stack, successor);
+            if !own_entries.iter().any(|own| own.has_run_at(&entry.files.target)) {
+                handover::mark_departed(spec, successor);
+            }
         }
     }
 }

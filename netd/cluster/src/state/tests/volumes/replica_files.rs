@@ -271,6 +271,29 @@ fn a_writer_goes_to_its_new_volume_only_when_the_update_reaches_it() {
 }
 
 #[test]
+fn a_reader_with_a_bind_keeps_its_node_without_an_update() {
+    let mut reader = store("/srv/logs");
+    let volume = json!({"type": "volume", "source": "data", "target": "/pages", "read_only": true});
+    reader["run"]["mounts"].as_array_mut().unwrap().push(volume);
+
+    let mut cluster = Cluster::new("move");
+    cluster.log.ok(down(N1, true));
+    cluster.put("db", reader);
+    cluster.log.ok(down(N1, false));
+    cluster.put("loader", store("data"));
+
+    // The register learns of the loader's copy before the reader's.
+    let uses = volumes::unrecorded_uses(&cluster.log.state.intent).remove(&N1).unwrap();
+    cluster.log.ok(Command::Volumes(VolumeChange::Used {
+        node: N1,
+        uses,
+        unbound: BTreeSet::new(),
+    }));
+    cluster.log.ok(scale("db", 2));
+    assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+}
+
+#[test]
 fn a_renamed_replica_goes_to_the_copy_with_its_number() {
     for (rules, source) in [("move", "data"), ("stay", "data"), ("stay-all", "/srv/db")] {
         let mut cluster = Cluster::new(rules).with_db(store(source));
@@ -504,6 +527,19 @@ fn a_successor_goes_on_waiting_when_its_predecessor_is_created_by_hand() {
         cluster.release("db");
         assert!(cluster.may_start("pg", 1), "{by_hand}");
     }
+}
+
+#[test]
+fn a_sibling_with_fewer_replicas_is_no_successor() {
+    let mut cluster = Cluster::new("strict").with_db(store("data-{{.Task.Slot}}"));
+    cluster.log.ok(scale("db", 2));
+    cluster.put("cache", store("cache"));
+    cluster.run();
+    let mut spec = cluster.log.service("db").spec.clone();
+    cluster.log.ok(remove_db());
+
+    volumes::note_waiting_successors(&cluster.log.state.intent, &name("db"), &mut spec);
+    assert!(model::handover::departed_siblings(&spec).is_empty());
 }
 
 #[test]

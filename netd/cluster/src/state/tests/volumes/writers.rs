@@ -207,5 +207,14 @@ fn only_a_circle_of_updates_takes_slots_out_of_turn() {
                 "{service}: {is_strict}, {is_shared}, {next_of_pg}"
             );
         }
+
+        // A paused `pg` keeps its old tasks, so `db` would stop its own in vain.
+        log.ok(Command::EndRollout {
+            service: name("pg"),
+            generation: log.service("pg").generation,
+            end: crate::state::RolloutEnd::Paused,
+            message: String::new(),
+        });
+        assert!(volumes::slots_in_circle(&log.state.intent, &name("db")).is_empty());
     }
 }
