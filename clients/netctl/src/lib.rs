@@ -4,7 +4,7 @@
 //!
 //! - `context`: common options, and the client;
 //! - `output`, `progress`, `terminal`, `timestamps`, `words`: printing;
-//! - `wait`, `crash_loop`: polling until a change has taken effect;
+//! - `wait`, `crash_loop`, `interrupt`: polling until a change has taken effect, or until Ctrl-C;
 //! - `hint`, `swarm_syntax`, `shell_words`, `tab_candidates`: suggesting, translating and completing commands;
 //! - `push`, `local_image`, `docker_credentials`: this host's Docker.
 
@@ -15,6 +15,7 @@ mod docker_credentials;
 pub mod fuzz;
 mod hint;
 mod input;
+mod interrupt;
 mod local_image;
 mod output;
 mod progress;
@@ -66,7 +67,7 @@ pub fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let outcome = match runtime {
         Ok(runtime) => {
-            let outcome = runtime.block_on(commands::run(cli));
+            let outcome = runtime.block_on(interrupt::cancel_on_ctrl_c(Box::pin(commands::run(cli))));
             // A read of standard input may still be blocked.
             runtime.shutdown_background();
             outcome

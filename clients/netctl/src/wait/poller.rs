@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use netd_util::Backoff;
-use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
-    time::{Instant, sleep_until},
-};
+use tokio::time::{Instant, sleep_until};
+
+use crate::interrupt::{self, Grace};
 
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -16,18 +15,19 @@ pub(crate) struct Poller {
     begin: Instant,
     end: Instant,
     backoff: Backoff,
-    /// Catches Ctrl-C, to tell the user that the change continues without the wait.
-    interrupt: Option<Signal>,
+    /// After Ctrl-C, lets the wait tell the user how far the change has come.
+    _grace: Grace,
 }
 
 impl Poller {
     pub(crate) fn new(timeout: Duration) -> Self {
+        interrupt::catch();
         let begin = Instant::now();
         Poller {
             begin,
             end: begin + timeout,
             backoff: Backoff::new(FIRST_POLL_INTERVAL, MAX_POLL_INTERVAL),
-            interrupt: signal(SignalKind::interrupt()).ok(),
+            _grace: Grace::begin(),
         }
     }
 
@@ -48,29 +48,16 @@ impl Poller {
         Duration::from_millis(u64::try_from(tenths).unwrap_or_default() * 100)
     }
 
-    /// Whether the user has pressed Ctrl-C since this poller's last wait.
-    pub(crate) async fn was_interrupted(&mut self) -> bool {
-        match &mut self.interrupt {
-            Some(interrupt) => tokio::time::timeout(Duration::ZERO, interrupt.recv()).await.is_ok(),
-            None => false,
-        }
-    }
-
     /// Sleeps until the next poll. Returns `false` on timeout or Ctrl-C.
     pub(crate) async fn wait(&mut self) -> bool {
         if Instant::now() >= self.end {
             return false;
         }
         let until = self.end.min(Instant::now() + self.backoff.next_delay());
-        match &mut self.interrupt {
-            Some(interrupt) => tokio::select! {
-                _ = interrupt.recv() => false,
-                () = sleep_until(until) => true,
-            },
-            None => {
-                sleep_until(until).await;
-                true
-            }
+        tokio::select! {
+            biased;
+            () = interrupt::until_pressed() => false,
+            () = sleep_until(until) => true,
         }
     }
 }

@@ -14,7 +14,7 @@ use super::{plan::ORIGIN, source::json_str, step::Step, swarm::Manager};
 use crate::{
     CommandResult,
     context::{Context, WaitArgs},
-    docker_credentials,
+    docker_credentials, interrupt,
     output::stderr,
     progress::Progress,
     wait::{self, Poller, RolloutTarget},
@@ -34,15 +34,10 @@ pub(super) struct Importer<'a> {
 
 impl Importer<'_> {
     pub(super) async fn apply(&self, steps: &[Step]) -> CommandResult {
-        // The first wait installs a handler for Ctrl-C, which then no longer ends the process by itself.
-        let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+        interrupt::catch();
         for (number, step) in (1..).zip(steps) {
             stderr(&format!("[{number}/{}] {step}\n", steps.len()));
-            let outcome = tokio::select! {
-                biased;
-                Ok(()) = &mut interrupt => Err(ApiError::new(Code::NotConverged, "the import was interrupted", "")),
-                outcome = self.run_step(step) => outcome,
-            };
+            let outcome = interrupt::cancel_on_ctrl_c(self.run_step(step)).await;
             outcome.map_err(|error| with_recovery_hint(error, &steps[..number]))?;
         }
         Ok(())

@@ -9,6 +9,7 @@ use crate::{
     CommandResult,
     commands::batch,
     context::{Context, WaitArgs},
+    interrupt,
     progress::Progress,
     wait::{self, Poller},
 };
@@ -75,6 +76,8 @@ pub(crate) async fn wait_for_tasks_to_end(
         }
         progress.set_status(&describe_remaining(name, &awaited));
         if !poller.wait().await {
+            // Only a timeout suggests that the runner has a fault.
+            interrupt::check()?;
             return Err(timeout_error(name, &awaited));
         }
     }

@@ -18,6 +18,7 @@ use super::plan::PlannedService;
 use crate::{
     CommandResult,
     context::{Context, WaitArgs},
+    interrupt,
     output::{Format, Output, stderr},
     progress::Progress,
     wait::{self, Poller, Required, RolloutTarget},
@@ -84,13 +85,12 @@ impl<'a> Step<'a> {
                 Condition::Started => &other.started,
                 Condition::Healthy | Condition::Completed => &other.ready,
             };
-            // This poller only detects Ctrl-C, which must not pass for the failure of an optional dependency.
-            let mut poller = Poller::new(args.timeout);
             let result = cache.get_or_init(|| wait_for_condition(cx, args, info, dependency.condition, required));
             let Err(e) = result.await else {
                 continue;
             };
-            if dependency.required || poller.was_interrupted().await {
+            // Ctrl-C must not pass for the failure of an optional dependency.
+            if dependency.required || interrupt::is_pressed() {
                 let message = format!("service {} depends on {}: {}", self.planned.name, info.name, e.message);
                 return Err(ApiError::new(Code::NotConverged, message, e.hint.clone()));
             }

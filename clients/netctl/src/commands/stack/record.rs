@@ -11,7 +11,7 @@ use netd_swarm::derived_id;
 use serde_json::json;
 
 use super::{inventory::Inventory, plan::Plan};
-use crate::{CommandResult, context::Context};
+use crate::{CommandResult, context::Context, interrupt::Grace};
 
 /// Derives the number of a deployment from its services. So a repeat continues the record of a failed attempt, also
 /// from another machine.
@@ -42,6 +42,7 @@ pub(super) fn plan_undoing(cluster: &Inventory, record: &DeploymentRecord) -> Re
 
 /// Puts the commands that restore the services in front of the hint of a failed deployment.
 pub(super) async fn add_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>, mut error: ApiError) -> ApiError {
+    let _grace = Grace::begin();
     let mut hints = find_ways_back(cx, stack, plan).await.unwrap_or_else(|_| {
         let command = plan.id.map(|_| format!("netctl stack rollback {stack} --dry-run"));
         Vec::from_iter(command.map(|command| format!("when netd answers, this shows the way back: {command}")))
