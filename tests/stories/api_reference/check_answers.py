@@ -140,6 +140,7 @@ def run_service():
     stack = {"com.docker.stack.namespace": "shop"}
     call("PATCH /v1/services/web?deployment=1", {"env": {"A": "1"}, "labels": stack})
     before = call("GET /v1/stacks/shop/deployment")["services"]["web"]["before"]
+    call("POST /v1/services/web/preflight", before)
     call("POST /v1/services/web/check", before)
     call("POST /v1/stacks/shop/deployment/close")
     call("GET /v1/images/rollbacks")

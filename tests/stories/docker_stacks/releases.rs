@@ -49,7 +49,9 @@ pub(crate) fn story(lab: &Lab) -> Result<()> {
     shop.a_release_is_undone().context("a changed config")?;
     shop.only_one_service_is_deployed().context("--only")?;
     shop.a_refusal_stops_nothing().context("checks before --prune")?;
+    shop.doubts_about_data_stop_nothing().context("data before --prune")?;
     shop.the_first_hint_restores().context("a failure after --prune")?;
+    shop.ctrl_c_ends_the_deployment().context("Ctrl-C")?;
     shop.dockers_deployment_is_undone().context("docker stack deploy")?;
     shop.only_an_older_deployment_ends_the_record().context("netctl 0.5")?;
 
@@ -152,7 +154,7 @@ impl<'a> Shop<'a> {
         self.check_web("1 two second")?;
 
         self.roll_back("--detach")?;
-        ensure!(self.roll_back("")?.contains("rolled back already (2/2 healthy)"));
+        ensure!(self.roll_back("")?.contains("rolled back already (4/4 healthy)"));
         ensure!(self.revisions_of_siblings()? == siblings);
         ensure!(
             inspect_service(self.host, "shop_web")?
@@ -195,6 +197,7 @@ impl<'a> Shop<'a> {
             ("image: IMAGE:absent", ":absent"),
             ("volumes: ['/run/absent:/data']", "/run/absent"),
             ("ports: ['5999:80']", "5999"),
+            ("volumes: ['c:/c']", "give the volume a longer name"),
             (
                 "labels: {netd.https: a.test=80, netd.https.password: absent}",
                 "no secret",
@@ -220,6 +223,36 @@ impl<'a> Shop<'a> {
         Ok(())
     }
 
+    fn doubts_about_data_stop_nothing(&self) -> Result<()> {
+        self.host
+            .netctl("cluster update volumes=stay-all protection=strict")?
+            .ok()?;
+        let stranger = "run -d --name stranger --network none -v shop_busy:/busy";
+        self.host.docker(&format!("{stranger} {}:1", self.image))?.ok()?;
+
+        let before = self.revisions_of_siblings()?;
+        let declared = ("{rows: {}}", "{rows: {}, busy: {}, fresh: {}}");
+        for (mounts, words) in [
+            ("'rows:/data', 'busy:/busy'", "which netd does not run"),
+            ("'fresh:/data'", "shop_store would wait"),
+        ] {
+            for flags in ["--prune --dry-run", "--prune"] {
+                fails_with(
+                    &self.deploy(&[RENAME, declared, ("'rows:/data'", mounts)], flags)?,
+                    words,
+                )?;
+                ensure!(self.revisions_of_siblings()? == before, "{mounts}");
+            }
+        }
+
+        self.host
+            .script("docker rm -f stranger; docker volume rm shop_busy", &[])?;
+        self.host
+            .netctl("cluster update volumes=move protection=standard")?
+            .ok()
+            .map(drop)
+    }
+
     /// The registry resolves the tag `damaged`, but has lost the image's layer.
     fn push_damaged_image(&self) -> Result<()> {
         let registry = self.lab.client()?;
@@ -236,6 +269,24 @@ impl<'a> Shop<'a> {
             let failure = self.deploy(&[RENAME, broken], "--prune")?;
             fails_with(&failure, "netctl stack rollback shop")?;
         }
+        self.check_rename_is_undone()
+    }
+
+    /// The signal comes between two waits: the pruned task has ended, and the services are being stored.
+    fn ctrl_c_ends_the_deployment(&self) -> Result<()> {
+        let script = r#"sh -c "echo \$\$; exec netctl $1" 2>&1 | {
+            read -r pid
+            while read -r line; do
+                echo "$line"
+                case $line in "service shop_store is"*) kill -INT $pid;; esac
+            done
+        }"#;
+        let arguments = self.arguments(&[RENAME, NEW_WEB], "--prune")?;
+        let said = self.host.script(script, &[&arguments])?.stdout;
+        ensure!(
+            said.contains("netctl stack rollback shop") && !said.contains("is deployed"),
+            "{said}"
+        );
         self.check_rename_is_undone()
     }
 

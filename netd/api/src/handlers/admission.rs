@@ -8,6 +8,7 @@ use netd_guards::{
 use netd_https::{check::TakenRoutes, open_paths};
 use netd_leader::task_check::CheckQuery;
 use netd_lifecycle::ClusterMember;
+use netd_manager::Manager;
 
 use super::{egress, https, released_guards};
 use crate::compat::gateway_mark;
@@ -23,13 +24,7 @@ pub(super) async fn admit(
     query: CheckQuery,
 ) -> Result<Vec<String>, ApiError> {
     let manager = member.manager()?;
-    let mut warnings = labels::apply_narrowing_labels(spec, base)?;
-    released::drop_outdated_note(spec, base);
-
-    let mut inheritance = None;
-    if query.may_be_of_deployment() && !query.lifts_guards() {
-        inheritance = released_guards::protect_successor(&manager, name, spec, query)?;
-    }
+    let (mut warnings, inheritance) = apply_guards(&manager, name, spec, base, query)?;
     if let Err(mut refusal) = admit_options(member, name, spec).await {
         // The cause may be a guard that the client has not sent.
         if let Some(inheritance) = inheritance {
@@ -39,7 +34,6 @@ pub(super) async fn admit(
     }
     warnings.extend(inheritance);
 
-    port_addresses::check_for_mistyped_port(spec, base)?;
     https::admit(&manager, name, spec, query.taken_routes()).await?;
 
     let intent = manager.store.intent().borrow().clone();
@@ -57,13 +51,32 @@ pub(super) async fn admit(
     Ok(warnings)
 }
 
+/// Gives `spec` the guards of its labels and of its predecessors. Returns the labels' warnings, and what it inherits.
+///
+/// This part of [`admit`] needs all ports and routes of the service, but none of its networks and secrets.
+pub(super) fn apply_guards(
+    manager: &Manager,
+    name: &Name,
+    spec: &mut ServiceSpec,
+    base: &ServiceSpec,
+    query: CheckQuery,
+) -> Result<(Vec<String>, Option<String>), ApiError> {
+    let warnings = labels::apply_narrowing_labels(spec, base)?;
+    released::drop_outdated_note(spec, base);
+
+    let mut inheritance = None;
+    if query.may_be_of_deployment() && !query.lifts_guards() {
+        inheritance = released_guards::protect_successor(manager, name, spec, query)?;
+    }
+    port_addresses::check_for_mistyped_port(spec, base)?;
+    Ok((warnings, inheritance))
+}
+
 /// Like [`admit`], for a preview. A deployment previews a service without the ports and routes that it has yet to
 /// take from another, and before its secrets exist.
 pub(super) async fn preview(member: &ClusterMember, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     let stored = member.intent().services.get(name).map(|stored| stored.spec.clone());
     labels::apply_narrowing_labels(spec, &stored.unwrap_or_default())?;
-    // An unreadable record must refuse a deployment before `--prune` has stopped anything.
-    released_guards::read_records_for(&*member.manager()?, name, spec)?;
     admit_options(member, name, spec).await?;
     https::preview(&*member.manager()?, name, spec, TakenRoutes::Refuse).await
 }

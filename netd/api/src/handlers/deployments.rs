@@ -10,14 +10,14 @@ use netd_leader::{
     deployments::{self, Retraction},
     pulls,
     task_check::{self, CheckQuery},
-    volumes::leader::Leader,
+    volumes::{check_new_volumes, leader::Leader, stay_all},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::https;
+use super::{admission, https};
 use crate::{
     ApiState,
     http::{
@@ -41,6 +41,13 @@ pub(crate) struct ImageQuery {
     resolve_image: Option<bool>,
     /// Whether some of the service's nodes pull the image now. Default: false.
     pull: Option<bool>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PreflightQuery {
+    /// Whether the service will be stored with this parameter, and so needs no guard of a predecessor. Default: false.
+    lift_guards: Option<bool>,
 }
 
 pub(crate) async fn inspect(
@@ -69,7 +76,47 @@ pub(crate) async fn list_images(State(daemon): State<ApiState>) -> Result<Answer
     Ok(Answer(deployments::rollback_images(&manager).into_values().collect()))
 }
 
-/// Runs the checks that a preview leaves out: those of the image, the binds, the hosts' ports and the routes' secrets.
+/// Checks the volumes and the guards of a service that a deployment will store, and writes nothing.
+///
+/// A preview cannot do that: it asks no node, and gets the service without the ports and routes that it takes over.
+pub(crate) async fn preflight_service(
+    State(daemon): State<ApiState>,
+    path: Path<String>,
+    Query(query): Query<PreflightQuery>,
+    Body(mut spec): Body<ServiceSpec>,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let name: Name = parse_segment(path)?;
+    let manager = daemon.cluster()?.manager()?;
+    let intent = manager.store.intent().borrow().clone();
+    let stored = intent.services.get(&name);
+    let current = stored.map(|service| &service.spec);
+
+    // This parameter marks the requests of a deployment.
+    let mut checks = CheckQuery::resolving_image(Some(false));
+    if query.lift_guards == Some(true) {
+        checks = checks.lifting_guards();
+    }
+    admission::apply_guards(
+        &manager,
+        &name,
+        &mut spec,
+        &current.cloned().unwrap_or_default(),
+        checks,
+    )?;
+
+    stay_all::complete_policy(&mut spec, current);
+    if let Some(stored) = stored {
+        stay_all::check_service(&daemon, &name, stored, &spec).await?;
+    }
+    check_new_volumes(&daemon, &name, &spec, current).await?;
+
+    Ok(Answer(ChangeAnswer {
+        revision: intent.revision,
+        message: format!("the volumes and guards of {name} allow its deployment"),
+    }))
+}
+
+/// Runs the checks that need the stack's secrets or the hosts: the image, the binds, the hosts' ports and the routes' secrets.
 ///
 /// It finds no conflict with another service, since an earlier step of the deployment may yet clear that.
 pub(crate) async fn check_service(

@@ -47,7 +47,7 @@ fn describe_unreadable(key: &str, json: &[u8], error: &serde_json::Error) -> Opt
 }
 
 /// Returns the records, or fails if an unreadable one may have guards for `spec`.
-pub(super) fn read_records_for(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<ReleaseRecords, ApiError> {
+fn read_records_for(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<ReleaseRecords, ApiError> {
     let intent = manager.store.intent().borrow().clone();
     let stored = intent.services.get(name).map(|service| &service.spec);
     let (records, unreadable) = read_records(manager);

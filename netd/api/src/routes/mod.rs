@@ -226,6 +226,8 @@ fn socket_routes() -> Vec<Route> {
             "Spread tasks anew"),
         route("POST /v1/services/{name}/preview", Leader(Assumed), Operate, placement::preview,
             "Placement without a change"),
+        route("POST /v1/services/{name}/preflight", Leader(Assumed), Operate, deployments::preflight_service,
+            "Check volumes and guards before a deployment"),
         route("POST /v1/services/{name}/check", Leader(Assumed), Operate, deployments::check_service,
             "Check image, binds and ports on the hosts"),
         route("POST /v1/services/{name}/homes", Leader(Assumed), Operate, copies::set_homes,

@@ -325,10 +325,17 @@ fn check_mount(mount: &Mount, is_container: bool) -> CheckResult {
     let Mount { source, target, .. } = mount;
     let below_root =
         is_absolute(target) && !path_components(target).is_empty() && !path_components(target).contains(&"..");
+    // The readers of stack files take all of `c:/data` for the target, as Docker's does.
+    let hint = match target.as_bytes() {
+        [b'a'..=b'z' | b'A'..=b'Z', b':', ..] => {
+            "a single letter before a colon is read as a drive of Windows; give the volume a longer name"
+        }
+        _ => "write it as target=/data",
+    };
     require!(
         below_root,
         "the mount target {target:?} is not an absolute path below /",
-        "write it as target=/data"
+        hint
     );
     require!(
         template::check(source).is_ok() || (is_container && sample(source).is_ok()),

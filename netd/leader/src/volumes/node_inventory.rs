@@ -4,14 +4,18 @@
 //! [`find_new_volumes`] before it creates or updates a service. The controller calls [`check_copies`] and
 //! [`record_uses`] in the background.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use cluster::volumes::{self, Use, VolumeChange, is_bind};
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     api::{NodeData, TaskState},
     intent::Availability,
-    register::CopyState,
+    register::{CopyState, VolumeCopy},
 };
 use netd_lifecycle::Daemon;
 
@@ -35,6 +39,33 @@ pub async fn find_new_volumes(
     spec: &ServiceSpec,
     current: Option<&ServiceSpec>,
 ) -> Result<(), ApiError> {
+    search_new_volumes(daemon, name, spec, current, Findings::Record).await
+}
+
+/// Fails where [`find_new_volumes`] would, but leaves the register as it is.
+pub async fn check_new_volumes(
+    daemon: &Arc<Daemon>,
+    name: &Name,
+    spec: &ServiceSpec,
+    current: Option<&ServiceSpec>,
+) -> Result<(), ApiError> {
+    search_new_volumes(daemon, name, spec, current, Findings::Discard).await
+}
+
+/// What a search does with the differences between the nodes' disks and the register.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Findings {
+    Record,
+    Discard,
+}
+
+async fn search_new_volumes(
+    daemon: &Arc<Daemon>,
+    name: &Name,
+    spec: &ServiceSpec,
+    current: Option<&ServiceSpec>,
+    findings: Findings,
+) -> Result<(), ApiError> {
     // A cluster in the format of 0.3 has no register, and places tasks without regard to data.
     let Ok(leader) = Leader::of(daemon) else { return Ok(()) };
     let intent = leader.intent();
@@ -49,6 +80,10 @@ pub async fn find_new_volumes(
     let added = Vec::from_iter(&volume_names(&intent, name, spec) - &known);
     // netctl has already searched for the data of a service that it binds to a node with this label.
     let is_strict = volumes::stays(&intent, spec) && !spec.labels.contains_key(ServiceSpec::HOME_LABEL);
+    if !is_strict && findings == Findings::Discard {
+        return Ok(());
+    }
+
     let mounts = (1..=spec.replicas).flat_map(|slot| volumes::slot_mounts(&intent, name, spec, slot));
     let written = BTreeSet::from_iter(mounts.filter(|mount| mount.writes).map(|mount| mount.source));
 
@@ -58,6 +93,7 @@ pub async fn find_new_volumes(
             names: names.iter().cloned().collect(),
             written: written.clone(),
             is_strict,
+            findings,
         };
         // The client's request id is task-local. Spawning keeps these commands from using it.
         netd_sync::spawn(search.run())
@@ -82,10 +118,11 @@ struct VolumeSearch {
     written: BTreeSet<String>,
     /// Whether any doubt about the data refuses the service.
     is_strict: bool,
+    findings: Findings,
 }
 
 impl VolumeSearch {
-    /// Records the copies that the nodes have. A strict search then fails if a volume is only left as an outdated
+    /// Finds the copies that the nodes have. A strict search then fails if a volume is only left as an outdated
     /// copy, or may be on a node that has not answered.
     async fn run(self) -> Result<(), ApiError> {
         let intent = self.leader.intent();
@@ -93,11 +130,18 @@ impl VolumeSearch {
         let mut idle_by_node = volumes::idle_copies(&intent);
 
         let mut unanswered = Vec::new();
+        let mut unrecorded = BTreeMap::new();
         for (node, response) in call.on_each::<NodeData>(intent.nodes.keys().copied().collect()).await {
             match response {
                 Ok(data) => {
                     let idle = idle_by_node.remove(&node).unwrap_or_default();
-                    self.record_response(&intent, node, &data, &idle).await?;
+                    let usable = self.check_response(&intent, node, &data, &idle)?;
+                    let differences = Differences::find(&intent, node, &data, &usable, &idle);
+                    if self.findings == Findings::Record {
+                        differences.record(&self.leader, &intent, node).await?;
+                    } else {
+                        unrecorded.insert(node, differences);
+                    }
                 }
                 Err(error) if accepts_tasks(&intent, node) => {
                     unanswered.push((self.leader.hostname(node), error.message))
@@ -113,24 +157,31 @@ impl VolumeSearch {
         // Read the register again, with the copies that were just found.
         let intent = self.leader.intent();
         for name in &self.names {
-            refuse_outdated(&intent, name)?;
+            if !unrecorded.values().any(|differences| differences.found.contains(name)) {
+                refuse_outdated(&intent, name, &remaining_copies(&intent, name, &unrecorded))?;
+            }
         }
-        match self.names.iter().find(|name| !is_location_known(&intent, name)) {
+        match self
+            .names
+            .iter()
+            .find(|name| !is_location_known(&remaining_copies(&intent, name, &unrecorded)))
+        {
             Some(volume) => refuse_unanswered(volume, &unanswered),
             None => Ok(()),
         }
     }
 
-    /// Corrects the register by one node's `data`. `idle` names the node's copies that no service uses.
-    async fn record_response(
+    /// Judges one node's `data`, and returns the volumes that may be recorded there. `idle` names the node's copies that
+    /// no service uses.
+    fn check_response(
         &self,
         intent: &Intent,
         node: NodeId,
         data: &NodeData,
         idle: &BTreeSet<String>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<BTreeSet<String>, ApiError> {
         if self.is_strict {
-            // An idle copy may be deleted. It is just recorded as missing below.
+            // An idle copy may be deleted. It is just recorded as missing.
             refuse_deleted(intent, node, data, &(&self.names - idle))?;
         }
 
@@ -153,7 +204,7 @@ impl VolumeSearch {
             }
             usable.remove(volume);
         }
-        record_differences(&self.leader, intent, node, data, &usable, idle).await
+        Ok(usable)
     }
 }
 
@@ -164,13 +215,27 @@ fn accepts_tasks(intent: &Intent, node: NodeId) -> bool {
         .is_some_and(|node| node.availability == Availability::Active && node.max_tasks != Some(0))
 }
 
-/// Whether the register has a copy of `volume` that a slot uses, or one that is tied to no node.
-fn is_location_known(intent: &Intent, volume: &str) -> bool {
-    let Some(record) = intent.register().volumes.get(volume) else {
-        return false;
-    };
-    record
-        .copies
+/// Returns the register's copies of `volume`, less those that are missing by the `unrecorded` differences.
+fn remaining_copies<'a>(
+    intent: &'a Intent,
+    volume: &str,
+    unrecorded: &BTreeMap<NodeId, Differences>,
+) -> BTreeMap<NodeId, &'a VolumeCopy> {
+    let record = intent.register().volumes.get(volume);
+    let copies = record.into_iter().flat_map(|record| &record.copies);
+    copies
+        .map(|(node, copy)| (*node, copy))
+        .filter(|(node, _)| {
+            unrecorded
+                .get(node)
+                .is_none_or(|differences| !differences.missing.contains(volume))
+        })
+        .collect()
+}
+
+/// Whether a slot uses one of a volume's `copies`, or one of them is tied to no node.
+fn is_location_known(copies: &BTreeMap<NodeId, &VolumeCopy>) -> bool {
+    copies
         .values()
         .any(|copy| !copy.users.is_empty() || copy.state == CopyState::Unbound)
 }
@@ -214,22 +279,27 @@ fn refuse_deleted(intent: &Intent, node: NodeId, data: &NodeData, names: &BTreeS
 }
 
 /// Fails if a volume has no current copy, but an outdated one that a move has left behind.
-fn refuse_outdated(intent: &Intent, name: &str) -> Result<(), ApiError> {
-    let Some(record) = intent.register().volumes.get(name) else {
-        return Ok(());
-    };
-    if record.copies.values().any(|copy| copy.state == CopyState::Current) {
+fn refuse_outdated(intent: &Intent, name: &str, copies: &BTreeMap<NodeId, &VolumeCopy>) -> Result<(), ApiError> {
+    if copies.values().any(|copy| copy.state == CopyState::Current) {
         return Ok(());
     }
-    let Some((node, copy)) = record.copies.iter().find(|(_, copy)| copy.state == CopyState::Outdated) else {
+    let Some((node, copy)) = copies.iter().find(|(_, copy)| copy.state == CopyState::Outdated) else {
         return Ok(());
     };
 
     let host = volumes::hostname(intent, *node, copy);
+    let hint = if intent.nodes.contains_key(node) {
+        format!("to run on it, or before you delete it: netctl volume use {name} {host}")
+    } else {
+        format!(
+            "that node has left the cluster; once the files are in that volume on any node: netctl volume use {name} NODE\n\
+             if they are lost for good: netctl volume rm {name} --node {host} --forget"
+        )
+    };
     Err(ApiError::new(
         Code::Conflict,
         format!("of the volume {name}, only the source of an earlier move is left, on {host}"),
-        format!("to run on it, or before you delete it: netctl volume use {name} {host}"),
+        hint,
     ))
 }
 
@@ -254,46 +324,53 @@ pub(super) async fn check_copies(
     for names in Vec::from_iter(&copies.idle | &copies.orphaned).chunks(MAX_SOURCES) {
         let names = BTreeSet::from_iter(names.iter().cloned());
         let data = leader.data_on(node, &search_for(&names)).await?;
-        record_differences(leader, intent, node, &data, &names, &copies.idle).await?;
+        Differences::find(intent, node, &data, &names, &copies.idle)
+            .record(leader, intent, node)
+            .await?;
     }
     Ok(())
 }
 
-/// Records which of `names` are new on `node`, and which of its `idle` copies are gone.
-///
-/// `intent` must have been read before `data` was requested. The log then keeps a copy whose record has changed
-/// in the meantime.
-async fn record_differences(
-    leader: &Leader,
-    intent: &Intent,
-    node: NodeId,
-    data: &NodeData,
-    names: &BTreeSet<String>,
-    idle: &BTreeSet<String>,
-) -> Result<(), ApiError> {
-    let mut found = BTreeSet::new();
-    let mut missing = BTreeSet::new();
-    for name in names {
-        let recorded = volumes::find_copy(intent, name, node).map(|copy| copy.state);
-        match plan::compare_copy(name, recorded, idle.contains(name), data) {
-            Some(Finding::Found) => found.insert(name.clone()),
-            Some(Finding::Missing) => missing.insert(name.clone()),
-            None => continue,
-        };
+/// The volumes that are new on a node, and its idle copies that are gone.
+struct Differences {
+    found: BTreeSet<String>,
+    missing: BTreeSet<String>,
+}
+
+impl Differences {
+    fn find(intent: &Intent, node: NodeId, data: &NodeData, names: &BTreeSet<String>, idle: &BTreeSet<String>) -> Self {
+        let mut found = BTreeSet::new();
+        let mut missing = BTreeSet::new();
+        for name in names {
+            let recorded = volumes::find_copy(intent, name, node).map(|copy| copy.state);
+            match plan::compare_copy(name, recorded, idle.contains(name), data) {
+                Some(Finding::Found) => found.insert(name.clone()),
+                Some(Finding::Missing) => missing.insert(name.clone()),
+                None => continue,
+            };
+        }
+        Differences { found, missing }
     }
 
-    if !found.is_empty() {
-        leader.record(VolumeChange::Found { node, volumes: found }).await?;
+    /// Corrects the register.
+    ///
+    /// `intent` must have been read before the node was asked. The log then keeps a copy whose record has changed in
+    /// the meantime.
+    async fn record(self, leader: &Leader, intent: &Intent, node: NodeId) -> Result<(), ApiError> {
+        let Differences { found, missing } = self;
+        if !found.is_empty() {
+            leader.record(VolumeChange::Found { node, volumes: found }).await?;
+        }
+        if !missing.is_empty() {
+            let change = VolumeChange::Missing {
+                node,
+                volumes: missing,
+                seen: intent.revision,
+            };
+            leader.record(change).await?;
+        }
+        Ok(())
     }
-    if !missing.is_empty() {
-        let change = VolumeChange::Missing {
-            node,
-            volumes: missing,
-            seen: intent.revision,
-        };
-        leader.record(change).await?;
-    }
-    Ok(())
 }
 
 /// Records that `started` tasks use their volumes on `node`, once the node has created those volumes.

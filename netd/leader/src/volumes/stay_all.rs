@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, sync::Arc};
 use cluster::{upgrade, volumes};
 use futures_util::{StreamExt, stream};
 use model::{
-    ApiError, Code, Intent, Name, NodeId, ServiceSpec, fields::ClusterFields, intent::Service, spec::VolumePolicy,
-    task_data::RELEASE,
+    ApiError, Code, Intent, Name, NodeId, ServiceSpec, api::DataSearch, fields::ClusterFields, intent::Service,
+    spec::VolumePolicy, task_data::RELEASE,
 };
 use netd_lifecycle::Daemon;
 
@@ -60,16 +60,48 @@ pub async fn prepare_service(
     current: &Service,
     spec: &ServiceSpec,
 ) -> Result<(), ApiError> {
+    match queries_for_change(daemon, name, current, spec)? {
+        Some((leader, queries)) => record_all(leader, queries).await,
+        None => Ok(()),
+    }
+}
+
+/// Fails if a node that [`prepare_service`] needs does not answer. Records nothing.
+pub async fn check_service(
+    daemon: &Arc<Daemon>,
+    name: &Name,
+    current: &Service,
+    spec: &ServiceSpec,
+) -> Result<(), ApiError> {
+    let Some((leader, queries)) = queries_for_change(daemon, name, current, spec)? else {
+        return Ok(());
+    };
+
+    let probes = Vec::from_iter(queries.into_keys().map(|node| {
+        let leader = leader.clone();
+        async move { leader.data_on(node, &DataSearch::default()).await.map(drop) }
+    }));
+    let results = stream::iter(probes).buffer_unordered(MAX_CONCURRENT_NODES);
+    refuse_unsecured(results.collect().await)
+}
+
+/// Returns `None` unless `spec` turns the policy on.
+fn queries_for_change(
+    daemon: &Arc<Daemon>,
+    name: &Name,
+    current: &Service,
+    spec: &ServiceSpec,
+) -> Result<Option<(Leader, QueriesByNode)>, ApiError> {
     let intent = daemon.cluster()?.intent();
     if !volumes::stays_with_all(&intent, spec) || volumes::stays_with_all(&intent, &current.spec) {
-        return Ok(());
+        return Ok(None);
     }
     require_format(&intent)?;
 
     let leader = Leader::of(daemon)?;
     let mut queries = QueriesByNode::new();
     add_queries(&mut queries, &leader.intent(), name, current, spec.fields.stay_all);
-    record_all(leader, queries).await
+    Ok(Some((leader, queries)))
 }
 
 /// Records the data of all services without a policy of their own, if `fields` makes `stay-all` the cluster's
@@ -119,6 +151,11 @@ async fn record_all(leader: Leader, queries: QueriesByNode) -> Result<(), ApiErr
     let results = netd_sync::spawn(all_results)
         .await
         .map_err(|e| ApiError::internal("recording the data of tasks", e))?;
+    refuse_unsecured(results)
+}
+
+/// Turns the first failure among the nodes' `results` into the refusal of the policy.
+fn refuse_unsecured(results: Vec<Result<(), ApiError>>) -> Result<(), ApiError> {
     results.into_iter().collect::<Result<(), _>>().map_err(|e| {
         let message = format!(
             "stay-all is not turned on, since netd cannot secure the data of running tasks: {}",

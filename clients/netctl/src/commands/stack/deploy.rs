@@ -13,7 +13,7 @@ use super::{
     compose_names,
     data::{self, Pull},
     deploy_args::{Deploy, Resolve, Spec},
-    dry_run, file_versions,
+    dry_run, file_versions, host_checks,
     inventory::Inventory,
     older_release,
     plan::Planner,
@@ -80,6 +80,11 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
 
     let mut plan_notes = data::check_kept_volumes(netd, &stack, cluster, &plan, &whole_file).await?;
     plan_notes.extend(selected.narrow_plan(&mut plan));
+    if plan.id.is_some() {
+        data::check_successors(netd, &plan).await?;
+        host_checks::preflight_services(cx, &plan).await?;
+    }
+
     plan_notes.extend(versions.note_other_users(cluster, &plan));
     plan_notes.extend(data::note_renames(&plan, &plan.deployment));
     let planned_specs = Vec::from_iter(plan.services.iter().map(|planned| planned.spec()));

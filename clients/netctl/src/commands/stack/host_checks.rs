@@ -1,12 +1,12 @@
-//! Asks the hosts about a deployment's images, binds and ports, before it stops or changes any service.
+//! Asks the hosts about a deployment's volumes, images, binds and ports, before it stops or changes any service.
 //!
 //! netd makes the same checks when a service is stored. By then, `--prune` or a `pre_start` may have stopped tasks.
 
 use std::{path::Path, time::Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use model::{Name, ServiceSpec, spec::PortList};
-use netd_swarm::service;
+use model::{Name, ServiceSpec, api::ChangeAnswer, spec::PortList};
+use netd_swarm::{file_versions::replace_in_routes, service};
 use serde_json::Value;
 
 use super::{
@@ -23,6 +23,25 @@ use crate::{
 
 /// A check may wait some seconds for a registry.
 pub(super) const CONCURRENT_CHECKS: usize = 8;
+
+/// Has the leader check the volumes and guards of all services. This needs nothing that the plan creates.
+///
+/// The cluster must have the format of release 0.6.
+pub(super) async fn preflight_services(cx: &Context, plan: &Plan<'_>) -> CommandResult {
+    let checks = plan.services.iter().map(|planned| async move {
+        let (name, mut spec) = service::dry_run(&cx.client, planned.body).await?;
+        replace_in_routes(&mut spec, &plan.secret_versions);
+        let lift_guards = false;
+        preflight(cx, &name, &spec, lift_guards).await
+    });
+    stream::iter(checks).buffered(CONCURRENT_CHECKS).try_collect().await
+}
+
+pub(super) async fn preflight(cx: &Context, name: &Name, spec: &ServiceSpec, lift_guards: bool) -> CommandResult {
+    let path = format!("/v1/services/{name}/preflight?lift_guards={lift_guards}");
+    let response = cx.client.post::<ChangeAnswer>(&path, spec).await;
+    response.map(drop).map_err(with_object_name("service", name))
+}
 
 /// Checks all services of the plan, and their hooks. `requests` has the body and the options of each service.
 ///
@@ -73,6 +92,9 @@ async fn check_service(
     }
     for job in planned.hooks.iter().map(|hook| hook.job(body)) {
         let (name, mut spec) = service::dry_run(netd, &job).await?;
+        let lift_guards = false;
+        preflight(pre_start.cx, &name, &spec, lift_guards).await?;
+
         omit_what_earlier_steps_provide(plan, planned, &mut spec);
         ask_hosts(
             pre_start.cx,

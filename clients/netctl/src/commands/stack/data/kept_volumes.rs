@@ -133,7 +133,7 @@ fn mount_source_for(owner: &Name, copy: &RecordedCopy, register: &[RecordedCopy]
 }
 
 /// Whether a mount's source is `volume`, or becomes it in some slot.
-fn names_volume(source: &str, volume: &str) -> bool {
+pub(super) fn names_volume(source: &str, volume: &str) -> bool {
     match source.strip_suffix(SLOT_TEMPLATE) {
         Some(prefix) => volume
             .strip_prefix(prefix)

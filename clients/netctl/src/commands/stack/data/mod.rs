@@ -5,6 +5,7 @@
 //!
 //! - `mounts` reads a body's mounts, and `survey` asks the nodes what they have of them;
 //! - `unnamed_volumes`, `image_volumes` and `kept_volumes` look after volumes that the file does not name;
+//! - `successors` keeps `--prune` from removing a service whose successor would only wait;
 //! - `writers` and `relations` prevent a second writer;
 //! - `groups`, `homes` and `pins` bind the services of a Compose project to the node with their data;
 //! - `dead_homes` frees those without data in a rollback.
@@ -17,6 +18,7 @@ mod kept_volumes;
 mod mounts;
 mod pins;
 mod relations;
+mod successors;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -33,6 +35,7 @@ use model::ApiError;
 use netd_client::Client;
 use netd_compose::Conversion;
 pub(super) use relations::{describe_deployment, describe_partial_deployment, note_renames};
+pub(super) use successors::check_successors;
 use survey::Survey;
 pub(super) use unnamed_volumes::note_adopted;
 

@@ -187,6 +187,72 @@ fn only_a_second_writer_is_refused() {
 }
 
 #[test]
+fn a_pruned_service_stays_if_its_successor_would_wait() {
+    let copy =
+        json!({"name": "data", "node": 1, "hostname": "n1", "state": "current", "services": ["db"], "left_by": []});
+    for (source, nodes, refusal) in [
+        ("data", "full silent", None),
+        ("data", "silent none", Some("does not answer")),
+        ("new", "full none", Some("has none at /data")),
+        ("new", "empty none", None),
+        ("{{.Service.Name}}", "full none", None),
+    ] {
+        let succession = successors::Succession {
+            former: &"db".parse().unwrap(),
+            copy: &serde_json::from_value(copy.clone()).unwrap(),
+            successor: &"pg".parse().unwrap(),
+            mount: &serde_json::from_value(json!({"source": source, "target": "/data"})).unwrap(),
+        };
+        match (succession.check(&survey("data", nodes, &[])), refusal) {
+            (Ok(()), None) => {}
+            (Err(error), Some(words)) => assert!(error.message.contains(words), "{error}"),
+            (found, _) => panic!("{source}, {nodes}: {found:?}"),
+        }
+    }
+}
+
+#[test]
+fn the_label_of_either_service_allows_a_writer_of_another_stack() {
+    for (ours, theirs, is_allowed) in [
+        ("true", "false", true),
+        ("false", "true", true),
+        ("false", "false", false),
+    ] {
+        let model::api::ServiceView {
+            name,
+            mut service,
+            meta,
+            ..
+        } = crate::fixture::service();
+        service.spec.labels.insert("netd.share-data".into(), theirs.into());
+        let writer = DataUser {
+            service: Some(name.clone()),
+            ..under_compose()
+        };
+        let cluster = Inventory {
+            services: vec![model::api::ServiceInfo { name, service, meta }],
+            networks: Vec::new(),
+            files: Vec::new(),
+        };
+        let mut db = body("shop_db", &["data"]);
+        db["Labels"] = json!({"netd.share-data": ours});
+
+        let survey = survey("data", "full", &[writer]);
+        let result = writers::check(
+            "shop",
+            &[db],
+            &Selected::default(),
+            Some(&origin()),
+            &cluster,
+            &survey,
+            false,
+        );
+        assert_eq!(result.is_ok(), is_allowed, "{ours} {theirs}");
+        assert!(!result.is_err_and(|refusal| refusal.hint.contains("--prune")));
+    }
+}
+
+#[test]
 fn the_first_refusal_names_all_containers_of_a_project_and_every_step() {
     let container = |name: &str, running| DataUser {
         name: name.into(),

@@ -5,8 +5,9 @@
 use std::collections::BTreeSet;
 
 use model::{
-    ApiError, Code, Name,
+    ApiError, Code, Name, ServiceSpec,
     api::{DataReport, DataUser},
+    data_sharing::{SHARE_LABEL, has_share_label},
 };
 use netd_compose::Origin;
 use serde_json::Value;
@@ -55,6 +56,12 @@ pub(super) fn check(
                 .iter()
                 .any(|mount| !mount.read_only && Source::parse(&mount.source).as_ref() == Some(&source));
             for (report, user) in search.writers_of(&source, survey) {
+                let other = user.service.as_ref().and_then(|name| cluster.service(name));
+                let other = other.map(|info| &info.service.spec);
+                if other.is_some_and(|other| has_share_label(other) || allows_sharing(body)) {
+                    continue;
+                }
+
                 // The project's own container is always a conflict. Somebody has gone back to Compose for a while,
                 // perhaps with the service scaled to 0.
                 if !already_writes || search.is_of_this_project(user) {
@@ -63,6 +70,7 @@ pub(super) fn check(
                         source: source.to_string(),
                         host: &report.hostname,
                         user,
+                        is_of_stack: other.is_some_and(|other| stack_of(&other.labels) == Some(stack)),
                     });
                     continue;
                 }
@@ -81,6 +89,17 @@ pub(super) fn check(
     } else {
         Err(conflict_error(&conflicts))
     }
+}
+
+/// Whether `body` has the label that lets other services write to its files.
+fn allows_sharing(body: &Value) -> bool {
+    let of_containers = &body["TaskTemplate"]["ContainerSpec"]["Labels"][SHARE_LABEL];
+    let value = body["Labels"][SHARE_LABEL].as_str().or(of_containers.as_str());
+
+    let mut spec = ServiceSpec::default();
+    spec.labels
+        .extend(value.map(|value| (SHARE_LABEL.to_owned(), value.to_owned())));
+    has_share_label(&spec)
 }
 
 /// Decides which users of a source are writers outside the deployment.
@@ -160,6 +179,8 @@ struct Conflict<'a> {
     source: String,
     host: &'a str,
     user: &'a DataUser,
+    /// Whether the writer is a service of the deployed stack, which `--prune` would remove.
+    is_of_stack: bool,
 }
 
 impl Conflict<'_> {
@@ -181,7 +202,10 @@ impl Conflict<'_> {
         let host = self.host;
         let name = &self.user.name;
         match (&self.user.service, &self.user.project) {
-            (Some(other), _) => format!("netctl service rm {other}\nif you have renamed that service, add --prune"),
+            (Some(other), _) if self.is_of_stack => format!("if you have renamed {other}, add --prune"),
+            (Some(other), _) => format!(
+                "give each service its own files\nif this deployment replaces {other}: netctl service rm {other}"
+            ),
             // `down` comes last: it removes the containers, which alone tell whose an unnamed volume is.
             (None, Some(project)) => format!(
                 "on {host}, in the project {project}: `docker update --restart no $(docker compose ps -aq)`; \

@@ -15,7 +15,7 @@ use super::services_of;
 use crate::{
     CommandResult,
     commands::stack::{
-        host_checks::{CONCURRENT_CHECKS, ask_hosts},
+        host_checks::{CONCURRENT_CHECKS, ask_hosts, preflight},
         inventory::Inventory,
         pre_start,
         report::with_object_name,
@@ -52,6 +52,9 @@ pub(super) async fn check_steps(
     for Step { name, spec, .. } in &mut plan.steps {
         check_references(cluster, spec).map_err(with_object_name("service", &name))?;
         renew_login(cluster, stack, name, spec);
+        let lift_guards = true;
+        preflight(cx, name, spec, lift_guards).await?;
+
         let pull = false;
         service::check_on_hosts(&cx.client, name, spec.clone(), &service::Options::default(), pull)
             .await

@@ -1,0 +1,169 @@
+//! Keeps `--prune` from removing a service whose *successor*, a new service of the file, would only wait.
+//!
+//! The leader and the nodes protect the files in any case, but by then the old service is gone. These checks only
+//! spare that outage, so they pass wherever they are in doubt.
+
+use model::{
+    ApiError, Code, Name, ServiceSpec,
+    api::{ClusterView, DataSearch, RecordedCopy, SettingView},
+    data_rules::release_command,
+    data_sharing::written_mounts,
+    register::CopyState,
+    spec::Mount,
+};
+use netd_client::Client;
+
+use super::{
+    kept_volumes::names_volume,
+    mounts::{self, Source},
+    survey::{Survey, search_failure, stores_of},
+};
+use crate::{
+    CommandResult,
+    commands::stack::plan::{Plan, PlannedService},
+};
+
+/// A volume of a pruned service, and the mount of a new service that takes it over or replaces it.
+pub(super) struct Succession<'a> {
+    pub(super) former: &'a Name,
+    pub(super) copy: &'a RecordedCopy,
+    pub(super) successor: &'a Name,
+    pub(super) mount: &'a Mount,
+}
+
+/// Fails if a successor would wait for the node of a pruned service's files, or because it lacks those files.
+pub(in crate::commands::stack) async fn check_successors(netd: &Client, plan: &Plan<'_>) -> CommandResult {
+    let created = plan.services.iter().filter(|planned| planned.stored.is_none());
+    let created = Vec::from_iter(created.filter(|planned| runs_replicas(planned.spec())));
+    if plan.pruned.is_empty() || created.is_empty() {
+        return Ok(());
+    }
+
+    let register: Vec<RecordedCopy> = netd.get("/v1/volumes/register").await?;
+    let settings = netd.get::<ClusterView>("/v1/cluster").await?.table;
+    let mut successions = Vec::new();
+    for copy in register.iter().filter(|copy| copy.state == CopyState::Current) {
+        for planned in &created {
+            successions.extend(find_succession(plan, planned, copy, &settings));
+        }
+    }
+
+    let mut search = DataSearch::default();
+    for Succession { copy, mount, .. } in &successions {
+        for source in [&copy.name, &mount.source] {
+            match Source::parse(source) {
+                Some(Source::Volume(name)) => search.volumes.insert(name),
+                Some(Source::Path(path)) => search.paths.insert(path),
+                None => continue,
+            };
+        }
+    }
+    let survey = Survey::ask(netd, &search).await?;
+    successions.iter().try_for_each(|succession| succession.check(&survey))
+}
+
+fn runs_replicas(spec: &ServiceSpec) -> bool {
+    spec.job.is_none() && spec.replicas > 0
+}
+
+fn find_succession<'a>(
+    plan: &'a Plan<'_>,
+    planned: &'a PlannedService<'_>,
+    copy: &'a RecordedCopy,
+    settings: &[SettingView],
+) -> Option<Succession<'a>> {
+    let mut running = plan.pruned.iter().filter(|info| runs_replicas(&info.service.spec));
+    let former = running.find(|info| copy.services.contains(&info.name))?;
+
+    let mount = find_written_mount(planned.spec(), &copy.name).or_else(|| {
+        let old = find_written_mount(&former.service.spec, &copy.name)?;
+        let new = written_mounts(planned.spec().run()).find(|new| new.target == old.target)?;
+        let would_wait = forbids_empty_start(settings, &former.service.spec)
+            && forbids_empty_start(settings, planned.spec())
+            && !may_get_files(plan, planned, old, new);
+        would_wait.then_some(new)
+    })?;
+    Some(Succession {
+        former: &former.name,
+        copy,
+        successor: &planned.name,
+        mount,
+    })
+}
+
+fn find_written_mount<'a>(spec: &'a ServiceSpec, volume: &str) -> Option<&'a Mount> {
+    written_mounts(spec.run()).find(|mount| names_volume(&mount.source, volume))
+}
+
+/// Whether the service is under `stay-all` with `protection=strict`.
+fn forbids_empty_start(settings: &[SettingView], spec: &ServiceSpec) -> bool {
+    let is_set = |key: &str, value: &str| {
+        settings
+            .iter()
+            .any(|setting| setting.key == key && setting.value == value)
+    };
+    let follows_cluster = spec.fields.volumes.is_none();
+    is_set("protection", "strict") && (spec.fields.stay_all || (follows_cluster && is_set("volumes", "stay-all")))
+}
+
+/// Whether a server or a step of the deployment may fill the `new` mount, or the `old` one stays in use.
+fn may_get_files(plan: &Plan<'_>, planned: &PlannedService<'_>, old: &Mount, new: &Mount) -> bool {
+    let all_mounts = plan.services.iter().flat_map(|other| &other.spec().run().mounts);
+    let uses =
+        all_mounts.filter(|mount| mount.source == old.source || (mount.source == new.source && !mount.read_only));
+    uses.count() > 1
+        || !planned.hooks.is_empty()
+        || mounts::data_mounts(planned.body, None)
+            .iter()
+            .any(|mount| mount.is_remote)
+}
+
+impl Succession<'_> {
+    pub(super) fn check(&self, survey: &Survey) -> CommandResult {
+        let Succession {
+            former,
+            copy,
+            successor,
+            mount,
+        } = self;
+        let volume = &copy.name;
+        let host = &copy.hostname;
+        let target = &mount.target;
+
+        let home = survey.reports.iter().find(|report| report.node == copy.node);
+        let (problem, hint) = if home.and_then(search_failure).is_some() {
+            (
+                format!("{successor} would wait for that node, which does not answer"),
+                format!(
+                    "deploy again when {host} answers; until then, deploy other services with --only\n\
+                     to go on without {former}: netctl service rm {former}"
+                ),
+            )
+        } else if has_files(survey, volume) == Some(true) && has_files(survey, &mount.source) == Some(false) {
+            (
+                format!("{successor} would wait, since it has none at {target}"),
+                format!(
+                    "mount {volume} at {target}, or copy its files to {}\n\
+                     to start without the files: netctl service rm {former}\n\
+                     if {successor} then waits for them: {}",
+                    mount.source,
+                    release_command(former, target, host, Some(volume))
+                ),
+            )
+        } else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "--prune would remove {former}, which has its files in {volume} on {host}; {problem}, so nothing was changed"
+        );
+        Err(ApiError::new(Code::Conflict, message, hint))
+    }
+}
+
+/// Whether any node reports files in a mount's `source`. Returns `None` if its template prevents a search.
+fn has_files(survey: &Survey, source: &str) -> Option<bool> {
+    let source = Source::parse(source)?;
+    let mut stores = survey.reports.iter().flat_map(|report| stores_of(report, &source));
+    Some(stores.any(|store| !store.empty))
+}
