@@ -92,11 +92,14 @@ pub(crate) fn awaited_node(intent: &Intent, facts: &Facts, service: &Service, sl
         return None;
     }
 
-    slots.iter().filter(|slot| !slot.leaving).find_map(|slot| {
-        let outage = outage::affecting(facts, slot.node, &service.spec)?;
-        Some(format!(
-            "the update {}",
-            outage::describe_wait(intent, slot.node, outage)
-        ))
-    })
+    slots
+        .iter()
+        .filter(|slot| !slot.leaving && !slot.is_restored_without_node(service))
+        .find_map(|slot| {
+            let outage = outage::affecting(facts, slot.node, &service.spec)?;
+            Some(format!(
+                "the update {}",
+                outage::describe_wait(intent, slot.node, outage)
+            ))
+        })
 }

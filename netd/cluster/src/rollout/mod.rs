@@ -231,6 +231,23 @@ struct SlotStatus {
 }
 
 impl SlotNode {
+    /// Whether the service returns to a template that this slot, whose node does not answer, was last seen to serve
+    /// with. The node has nothing to do then, so the rollout does not wait for it.
+    pub fn is_restored_without_node(&self, service: &Service) -> bool {
+        let Some(rollout) = &service.rollout else {
+            return false;
+        };
+        // `stack rollback` sends an ordinary update, which takes up the generation of the tasks that still run.
+        let reuses_tasks = rollout.pending.is_empty() && service.generation < service.changed;
+
+        !self.alive
+            && (rollout.is_rollback() || reuses_tasks)
+            && !rollout.is_pending(self.slot)
+            && self
+                .current_task(service)
+                .is_some_and(|task| task.fit && task.state == TaskState::Running)
+    }
+
     /// Returns the task, if it runs the generation that its slot should have.
     fn current_task(&self, service: &Service) -> Option<&ObservedTask> {
         let (_, generation) = service.template(self.slot);
@@ -373,8 +390,9 @@ impl RolloutMemory {
         if !pending {
             let monitor = plan::monitoring_periods(service, rollout);
             let is_complete = current.is_some_and(|task| task.state == TaskState::Complete);
-            status.settled = is_complete || watch.has_been_ready_for(now, monitor.between);
-            status.tested = is_complete || watch.has_been_ready_for(now, monitor.whole);
+            let needs_no_watch = is_complete || replica.is_restored_without_node(service);
+            status.settled = needs_no_watch || watch.has_been_ready_for(now, monitor.between);
+            status.tested = needs_no_watch || watch.has_been_ready_for(now, monitor.whole);
             if failure.is_none() && !is_complete && replica.alive {
                 failure = watch.describe_timeout(now, replica.seen.as_ref());
             }

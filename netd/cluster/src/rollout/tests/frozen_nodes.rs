@@ -40,6 +40,39 @@ fn an_update_that_keeps_serving_tasks_replaces_only_failing_ones() {
     }
 }
 
+#[test]
+fn undoing_an_update_waits_for_a_frozen_node_only_if_its_task_was_replaced() {
+    // (node 2 freezes before the update, the update is held, a rollback undoes it, that ends)
+    for case @ (freezes_first, is_held, by_rollback, ends) in [
+        (true, true, true, true),
+        (true, true, false, true),
+        (true, false, true, true),
+        (false, false, true, false),
+        (false, false, false, false),
+    ] {
+        let [old, new] = ["a", "b"].map(|command| with(command, 3, rules(1, Order::StopFirst, FailureAction::Pause)));
+        let mut world = World::new(3, old.clone());
+        world.run(5_000);
+        if freezes_first {
+            world.freeze(2);
+        }
+        world.keeps_serving_tasks = is_held;
+        world.replace(new);
+        world.run(60_000);
+
+        world.freeze(2);
+        world.keeps_serving_tasks = false;
+        if by_rollback {
+            world.command(Command::Rollback { name: world.name() });
+        } else {
+            world.replace(old);
+        }
+        world.run(60_000);
+        assert_eq!(!rollout(&world).is_open(), ends, "{case:?}");
+        assert_eq!(world.running("a") == 3, ends, "{case:?}");
+    }
+}
+
 /// A service whose update has just begun.
 fn updating_service() -> (World, Service) {
     let mut world = World::new(3, spec("a"));

@@ -189,6 +189,11 @@ impl World {
         self.command(Command::SetNodeDown { node, down: true });
     }
 
+    /// A node's netd stops. Its tasks and its last report stay.
+    pub(super) fn freeze(&mut self, node: u64) {
+        self.dead.insert(NodeId(node));
+    }
+
     pub(super) fn revive(&mut self, node: u64) {
         let node = NodeId(node);
         self.dead.remove(&node);
