@@ -15,7 +15,7 @@ use model::{
     spec::{Mode, PortList},
     task_data::may_be_kept_for,
 };
-use netd_guards::{Guard, LostGuard, lost_guards, with_service};
+use netd_guards::{Guard, LostGuard, is_moved_port, lost_guards, with_service};
 
 use crate::{
     differs, order, restored_spec,
@@ -62,7 +62,9 @@ pub fn plan_rollback(intent: &Intent, record: &DeploymentRecord) -> Result<Rollb
     planner.check_gateways(&outcome)?;
     for loss in lost_guards(intent, &outcome) {
         check_later_allow_list(intent, record, &loss)?;
-        planner.plan.warnings.push(format!("this rollback undoes {loss}"));
+        if !is_moved_port(intent, &loss) {
+            planner.plan.warnings.push(format!("this rollback undoes {loss}"));
+        }
     }
 
     let mut steps = Vec::new();

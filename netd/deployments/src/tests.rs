@@ -255,6 +255,22 @@ fn the_plan_warns_of_what_else_it_undoes() {
 }
 
 #[test]
+fn a_port_that_is_handed_back_was_not_closed() {
+    for (successor, was_closed) in [
+        ("b | - | v2 port=80:80 | | v2", false),
+        ("b | - | v2 port=81:80", true),
+        ("b | - | v2 port=192.0.2.1:80:80 | | v2", true),
+    ] {
+        let warnings = check_rollback(&["a | v1 port=80:80 | - | | v1 port=80:80", successor]).warnings;
+        assert_eq!(
+            warnings.concat().contains("the closing of port 80"),
+            was_closed,
+            "{successor}: {warnings:?}"
+        );
+    }
+}
+
+#[test]
 fn a_label_does_not_take_a_returned_route_again() {
     let (intent, record, _) = parse_rows(&["new | - | v1 route", "old | v1 route | -"]);
     let mut labelled = parse_spec("v1 route").unwrap();

@@ -58,6 +58,13 @@ pub fn added_guards(before: &Intent, after: &Intent) -> Vec<LostGuard> {
     lost_guards(after, before)
 }
 
+/// Whether `loss` is only a port that passes between services, and was as open in `before`. Any guard that its former
+/// holder had there is a loss of its own.
+pub fn is_moved_port(before: &Intent, loss: &LostGuard) -> bool {
+    let specs = before.services.values().map(|service| &service.spec);
+    matches!(loss.guard, Guard::ClosedPort(place) if ports::is_covered(place, specs))
+}
+
 /// Returns `intent` as it would be if the service `name` had `spec`. Only its guards are meaningful.
 pub fn with_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Intent {
     let mut service = Service {

@@ -28,5 +28,5 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
-pub use compare::{added_guards, intent_of, lost_guards, with_service};
+pub use compare::{added_guards, intent_of, is_moved_port, lost_guards, with_service};
 pub use guard::{Guard, LostGuard};

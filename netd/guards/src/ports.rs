@@ -101,6 +101,16 @@ pub(crate) fn places_beyond(spec: &ServiceSpec, other: &ServiceSpec) -> Vec<Plac
     rest
 }
 
+/// Whether `specs` together answer everywhere that `place` does.
+pub(crate) fn is_covered<'a>(place: Place, specs: impl Iterator<Item = &'a ServiceSpec>) -> bool {
+    let mut rest = vec![place];
+    // Another service's automatic port has a number of its own.
+    for covered in specs.flat_map(places_of).filter(|other| !other.is_automatic) {
+        rest = rest.into_iter().flat_map(|part| part.subtract(&covered)).collect();
+    }
+    rest.is_empty()
+}
+
 /// Selects the places among `released`, which one service has given up, whose port another service takes as `opened`.
 pub(crate) fn find_taken(released: &[Place], opened: &Place) -> Vec<Place> {
     // Another service's automatic port gets a number of its own.
