@@ -14,6 +14,7 @@ mod poller;
 mod readiness;
 mod rollout;
 mod service;
+mod stale_nodes;
 
 use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
@@ -22,7 +23,7 @@ use netd_util::IgnorePoison;
 
 use crate::progress::Progress;
 
-pub(crate) use dead_nodes::{Required, awaited_nodes, check_tasks_ended};
+pub(crate) use dead_nodes::{Required, awaited_nodes, check_tasks_ended, describe_awaited};
 pub(crate) use guards::{until_enforced, until_service_guarded, warn_of_missing_guards};
 pub(crate) use nodes::until_applied;
 pub(crate) use observation::{judge_service, read_service_and_tasks};
@@ -30,6 +31,7 @@ pub(crate) use poller::Poller;
 pub(crate) use readiness::{ServiceProgress, service_progress};
 pub(crate) use rollout::{RolloutTarget, rolled_out, rollout_progress};
 pub(crate) use service::{service_ready, service_ready_with, service_steady, service_steady_with};
+pub(crate) use stale_nodes::{stops_tasks, warn_of_stale_nodes};
 
 /// Prints `note`, unless an earlier wait of this command has.
 fn note_once(note: &str, progress: &mut Progress) {

@@ -141,11 +141,14 @@ fn a_release_is_undone_after_the_death_of_its_home() {
         let cache = "{services: {cache: {image: 'lab:1', volumes: ['cache:/data']}}, volumes: {cache: {}}}";
         n2.script(r#"echo "$1" >$2/compose.override.yaml"#, &[cache, FOLDER])?;
         ensure!(deploy(n2, "hotfix").is_err(), "the whole file is deployed");
-        netctl(
+        let hotfix = netctl(
             n2,
             "stack deploy --spec compose --with-registry-auth --only web --only worker --only agent",
         )?;
-        runs_release(lab, n2, "hotfix")
+        let whole_stack = ["shop_db lacks 1 of 1 tasks until n1 is back", "(7/9 healthy)"];
+        says(&hotfix, &whole_stack)?;
+        runs_release(lab, n2, "hotfix")?;
+        says(&netctl(n2, "stack rollback shop")?, &whole_stack)
     });
 }
 

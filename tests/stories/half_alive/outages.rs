@@ -126,7 +126,7 @@ fn a_stopped_or_locked_manager_gets_no_new_tasks() {
         says(n2, "node ls", "no new tasks: netd is locked")?;
         ensure!(says(n1, "status", "netd is locked on n3")? == 5);
         let scaled = n1.netctl("service scale web=7")?.ok()?;
-        ensure!(scaled.stderr.contains("connections through n3 may fail"), "{scaled:?}");
+        ensure!(!scaled.stderr.contains("may fail"), "no task is stopped: {scaled:?}");
         n1.netctl("service create -d pinned --constraint node.hostname==n3 -- sleep 1000")?
             .ok()?;
         says(n1, "status", "outage (netd is locked)")?;
@@ -149,12 +149,34 @@ fn a_stopped_or_locked_manager_gets_no_new_tasks() {
         all_answered(lab.client()?, None, &format!("--to {} -n 30", n3.at(80)))?;
         says(n1, "status", "keeps the ready tasks")?;
 
-        println!("step: the hint's drain lets it go on");
-        n1.netctl("node drain -d n3")?.ok()?;
+        println!("step: its rollback replaces no task, and so does not need that node");
+        let undone = n1.netctl("service rollback web")?.ok()?;
+        ensure!(!undone.stderr.contains("may fail"), "{undone:?}");
+
+        println!("step: the hint's drain lets an update go on");
+        n1.netctl(&format!("service update -d web --env RELEASE=2 {all_at_once}"))?
+            .ok()?;
+        says(n1, "status", "keeps the ready tasks")?;
+        let drained = n1.netctl("node drain n3 --timeout 2s")?;
+        ensure!(
+            drained.code == 3 && drained.stderr.contains("cannot stop without its netd"),
+            "{drained:?}"
+        );
         eventually("the update to end", LIMIT, || {
             let rollout = tests::inspect_service(n1, "web")?.service.rollout;
             Ok(rollout.is_some_and(|rollout| rollout.state == RolloutState::Completed))
         })?;
+
+        println!("step: the tasks that the node cannot stop fail only a command that stops the whole service");
+        let scaled = n1.netctl("service scale web=7")?.ok()?;
+        for words in ["connections through n3 may fail", "may still run on n3"] {
+            ensure!(scaled.stderr.contains(words), "{scaled:?}");
+        }
+        let stopped = n1.netctl("service scale web=0 --timeout 2s")?;
+        ensure!(
+            stopped.code == 3 && stopped.stderr.contains("on n3 is not stopped yet"),
+            "{stopped:?}"
+        );
         Ok(())
     });
 }

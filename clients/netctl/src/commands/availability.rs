@@ -265,6 +265,9 @@ async fn apply_change(
 
     let drains = change.availability == Some(Availability::Drain);
     if !args.detach {
+        if drains {
+            wait::warn_of_stale_nodes(cx).await;
+        }
         let revision = answers.iter().map(|answer| answer.revision).max().unwrap_or(0);
         let mut progress = Progress::new(cx.out);
         wait::until_applied(cx, args, revision, &mut progress).await?;
@@ -300,13 +303,20 @@ async fn wait_until_drained(
     let mut fewest = u32::MAX;
     loop {
         let mut pending = Vec::new();
+        let mut hints = Vec::new();
         let mut count = 0;
         let mut read_error = None;
         for node in nodes {
             match cx.client.get::<NodeView>(&node_path(node)?).await {
                 Ok(view) if view.tasks > 0 => {
                     count += view.tasks;
-                    pending.push(format!("{node} has {}", counted(view.tasks.into(), "task")));
+                    let mut line = format!("{node} has {}", counted(view.tasks.into(), "task"));
+                    if view.health == model::api::NodeHealth::DaemonDown {
+                        line.push_str(", which it cannot stop without its netd");
+                        hints.push(format!("start or unlock netd on {node}, or shut that host down"));
+                    }
+                    pending.push(line);
+                    hints.push(format!("netctl node ps {node}"));
                 }
                 Ok(_) => {}
                 Err(e) if e.retryable => read_error = Some(e.message),
@@ -335,11 +345,8 @@ async fn wait_until_drained(
                 message.push_str("\n  ");
                 message.push_str(&line);
             }
-            return Err(ApiError::new(
-                Code::NotConverged,
-                message,
-                "netctl task ls --filter wanted=yes\nnetctl node ls",
-            ));
+            hints.push("netctl node ls".to_owned());
+            return Err(ApiError::new(Code::NotConverged, message, hints.join("\n")));
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use model::{
     ApiError, Code, Name, ServiceSpec,
-    api::{AwaitedNodes, EndingTask, NodeHealth, NodeView, ServiceView},
+    api::{AwaitedNodes, EndingTask, NodeHealth, NodeView},
 };
 use netd_util::text::list_at_most;
 
@@ -81,24 +81,12 @@ pub(crate) async fn awaited_nodes(cx: &Context, name: &Name) -> Result<Option<Aw
     }
 }
 
-/// Returns the replicas of `service` that wait for dead nodes, if the command can do without them.
-pub(super) async fn find_excused(
-    cx: &Context,
-    service: &ServiceView,
-    required: Required,
-) -> Result<Option<AwaitedNodes>, ApiError> {
-    if required == Required::All || service.service.problem.is_none() {
-        return Ok(None);
-    }
-    let awaited = awaited_nodes(cx, &service.name).await?;
-    Ok(awaited.filter(|awaited| required.excuses(&service.service.spec, awaited)))
-}
-
-pub(super) fn warning(name: &Name, replicas: usize, awaited: &AwaitedNodes) -> String {
+/// Says how many of a service's `replicas` wait for which nodes.
+pub(crate) fn describe_awaited(name: &Name, replicas: usize, awaited: &AwaitedNodes) -> String {
     let hosts = list_at_most(&awaited.hostnames, MAX_NAMED_NODES);
     let verb = if awaited.hostnames.len() == 1 { "is" } else { "are" };
     format!(
-        "warning: {name} lacks {} of {replicas} tasks until {hosts} {verb} back",
+        "{name} lacks {} of {replicas} tasks until {hosts} {verb} back",
         awaited.tasks
     )
 }

@@ -88,7 +88,6 @@ pub(super) fn note_absent_nodes(convergence: &Convergence, progress: &mut Progre
                 "note: {} ({}) applies no changes and was not waited for",
                 node.id, node.hostname
             ));
-            notes.push(stale_tasks_warning(&node.hostname));
         }
         notes.extend(
             node.missing_guards
@@ -100,16 +99,6 @@ pub(super) fn note_absent_nodes(convergence: &Convergence, progress: &mut Progre
     for note in notes {
         note_once(&note, progress);
     }
-}
-
-/// Nobody can ask such a node which tasks it knows, so the warning states the risk and claims no failure.
-fn stale_tasks_warning(host: &str) -> String {
-    model::hint::inline(
-        &format!(
-            "warning: connections through {host} may fail for each service whose tasks are replaced or stopped meanwhile"
-        ),
-        &format!("start or unlock netd on {host}; until then, send clients to other nodes"),
-    )
 }
 
 pub(super) async fn poll_until_converged(

@@ -1,6 +1,6 @@
 //! Compares a service's backends and tasks with its requested state. There is no I/O here.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use model::{
     EndpointId, NodeId,
@@ -67,6 +67,10 @@ pub(crate) fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> Ser
     let service_problems = lag.len();
     add_task_lag(&mut lag, service, tasks, &draining);
     let are_tasks_ready = ready >= wanted && lag.len() == service_problems;
+    if ready >= wanted {
+        // No replica is missing, so the tasks that have yet to stop explain the wait, and come first.
+        lag.rotate_left(service_problems);
+    }
 
     // Report a port without a listener only once nothing else explains it.
     let missing_listener = if spec.ports_optional { None } else { service.silence() };
@@ -136,6 +140,34 @@ pub(super) fn progress_on_living_nodes(
     let mut progress = service_progress(&service, tasks);
     progress.wanted += excused.tasks as usize;
     progress
+}
+
+/// Removes the tasks that `node` has yet to stop, with their backends. Returns their ids.
+pub(super) fn remove_leftovers(
+    service: &mut ServiceView,
+    tasks: &mut Vec<TaskView>,
+    node: NodeId,
+) -> BTreeSet<EndpointId> {
+    let unstopped = tasks.iter().filter(|task| task.node == node && has_yet_to_stop(task));
+    let mut leftovers = BTreeSet::from_iter(unstopped.map(|task| task.id.clone()));
+    for backend in std::mem::take(&mut service.backends) {
+        if backend.node == node && is_draining(service, tasks, &backend) {
+            leftovers.insert(backend.unit(&service.name).1);
+        } else {
+            service.backends.push(backend);
+        }
+    }
+
+    tasks.retain(|task| task.node != node || !has_yet_to_stop(task));
+    leftovers
+}
+
+pub(super) fn has_leftovers(service: &ServiceView, tasks: &[TaskView]) -> bool {
+    tasks.iter().any(has_yet_to_stop)
+        || service
+            .backends
+            .iter()
+            .any(|backend| is_draining(service, tasks, backend))
 }
 
 fn runs_as_desired(task: &TaskView) -> bool {

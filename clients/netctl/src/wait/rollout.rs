@@ -1,6 +1,10 @@
 //! Waits until an update or a rollback has replaced a service's tasks.
 
-use model::{ApiError, Name, api::ServiceView, intent::RolloutState};
+use model::{
+    ApiError, Name,
+    api::{ServiceView, TaskView},
+    intent::RolloutState,
+};
 
 use super::{Poller, format_seconds, not_converged};
 use crate::{
@@ -53,6 +57,11 @@ impl RolloutProgress {
 
 /// Evaluates a service's last rollout: the replacement of its tasks in batches.
 pub(crate) fn rollout_progress(view: &ServiceView, target: RolloutTarget) -> RolloutProgress {
+    progress_of_tasks(view, &[], target)
+}
+
+/// Like [`rollout_progress`], but does not count those of `tasks` that their nodes have yet to replace.
+pub(super) fn progress_of_tasks(view: &ServiceView, tasks: &[TaskView], target: RolloutTarget) -> RolloutProgress {
     let name = &view.name;
     let Some(rollout) = &view.service.rollout else {
         return RolloutProgress::completed();
@@ -65,7 +74,13 @@ pub(crate) fn rollout_progress(view: &ServiceView, target: RolloutTarget) -> Rol
         format!(": {}", rollout.message)
     };
 
-    let count = format!("{} of {total} tasks", total - pending);
+    let unreplaced = tasks
+        .iter()
+        .filter(|task| task.desired && task.generation != view.service.generation)
+        .filter(|task| !rollout.is_pending(task.slot) && !rollout.surge.contains(task.slot))
+        .count();
+    let replaced = ((total - pending) as usize).saturating_sub(unreplaced);
+    let count = format!("{replaced} of {total} tasks");
     let stuck = view.stuck.as_ref().map(|s| format!("; {s}")).unwrap_or_default();
 
     match (rollout.state, target) {
@@ -119,9 +134,6 @@ pub(crate) async fn rolled_out(
         let timeout_error = match cx.client.get::<ServiceView>(&path).await {
             Ok(view) => {
                 let status = rollout_progress(&view, target);
-                if let Some(why) = status.failed {
-                    return Err(not_converged(why, &format!("netctl service ps {name}")));
-                }
                 if status.done {
                     // Report tolerated failures too.
                     if let Some(rollout) = view
@@ -137,6 +149,14 @@ pub(crate) async fn rolled_out(
                     last_line.clone_from(&status.line);
                     poller.extend(args.timeout);
                 }
+
+                // Only the leader knows the tasks. Without it, the count includes the batch that has begun.
+                let tasks: Vec<TaskView> = cx.client.get(&format!("{path}/tasks")).await.unwrap_or_default();
+                let status = progress_of_tasks(&view, &tasks, target);
+                if let Some(why) = status.failed {
+                    return Err(not_converged(why, &format!("netctl service ps {name}")));
+                }
+
                 // A changed reason is no progress, so it does not extend the timeout.
                 let line = with_reason_for_hold(&status.line, &view);
                 progress.set_status(&line);

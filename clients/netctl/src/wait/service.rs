@@ -141,6 +141,13 @@ fn crash_loop_error(name: &Name, why: &str, exited_successfully: bool) -> ApiErr
 pub(super) fn not_ready_error(name: &Name, waited: Duration, readiness: &ServiceProgress) -> ApiError {
     let mut message = if readiness.hopeless {
         format!("{name} is accepted, but not all of its ports answer")
+    } else if readiness.ready >= readiness.wanted {
+        format!(
+            "{name} has {} of {} tasks ready, but its change is not finished after {}",
+            readiness.ready,
+            readiness.wanted,
+            format_seconds(waited)
+        )
     } else {
         format!(
             "{name} is accepted, but {} of {} is ready after {}",

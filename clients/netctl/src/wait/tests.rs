@@ -268,3 +268,70 @@ fn a_deployment_needs_a_dead_node_only_for_what_it_changes() {
         assert!(!Required::for_change(None, &after).excuses(&after, &awaited));
     }
 }
+
+#[test]
+fn a_task_counts_as_updated_once_its_node_has_replaced_it() {
+    let mut service = fixture::service();
+    service.wanted = 2;
+    service.service.generation = 50;
+    service.service.rollout = Some(model::intent::Rollout {
+        state: RolloutState::Updating,
+        pending: Vec::new(),
+        surge: Default::default(),
+        message: String::new(),
+    });
+    let mut tasks = fixture::tasks();
+    tasks.retain(|task| task.desired);
+
+    for (first, second, updated) in [(40, 40, 0), (50, 40, 1), (50, 50, 2)] {
+        tasks[0].generation = first;
+        tasks[1].generation = second;
+        let progress = rollout::progress_of_tasks(&service, &tasks, RolloutTarget::Update);
+        assert_eq!(progress.line, format!("web: {updated} of 2 tasks are updated"));
+    }
+}
+
+#[test]
+fn a_wait_with_all_replicas_ready_first_names_the_task_that_has_not_stopped() {
+    let mut service = fixture::service();
+    service.service.spec.replicas = 1;
+    service.stuck = Some("the update waits".into());
+    let mut tasks = fixture::tasks();
+    tasks.retain(|task| task.desired);
+    tasks[1].desired = false;
+
+    let error = not_ready_error(
+        &service.name,
+        Duration::from_secs(30),
+        &service_progress(&service, &tasks),
+    );
+    assert_eq!(
+        Vec::from_iter(error.message.lines().take(2)),
+        [
+            "web has 1 of 1 tasks ready, but its change is not finished after 30 s",
+            "  web.2 on beta is not stopped yet"
+        ]
+    );
+    assert_eq!(error.code.exit(), 5, "as in release 0.5");
+}
+
+#[test]
+fn only_a_change_of_running_tasks_stops_any() {
+    // (replicas before, replicas after, new command, stops tasks)
+    for case @ (from, to, has_new_command, expected) in [
+        (2, 2, false, false),
+        (2, 3, false, false),
+        (2, 1, false, true),
+        (2, 2, true, true),
+        (0, 2, true, false),
+    ] {
+        let [before, mut after] = [from, to].map(|replicas| model::ServiceSpec {
+            replicas,
+            ..fixture::service().service.spec
+        });
+        if has_new_command {
+            after.command.push("--new".into());
+        }
+        assert_eq!(stops_tasks(&before, &after), expected, "{case:?}");
+    }
+}

@@ -228,20 +228,23 @@ async fn scale(cx: &Context, targets: &[ScaleTo], wait: &WaitArgs) -> CommandRes
         let path = format!("/v1/services/{}", target.name);
         // If this read fails, the write reports why.
         let before = cx.client.get::<ServiceInfo>(&path).await;
-        let required = Required::for_replicas(before.map_or(0, |info| info.service.spec.replicas), target.replicas);
+        let replicas_before = before.map_or(0, |info| info.service.spec.replicas);
         let changed: ChangeAnswer = cx.client.post(&format!("{path}/scale"), &body).await?;
-        Ok((changed, required))
+        Ok((changed, replicas_before))
     })
     .await?;
 
-    for (target, (changed, required)) in targets.iter().zip(&changes) {
+    for (target, (changed, replicas_before)) in targets.iter().zip(&changes) {
+        if target.replicas < *replicas_before && !wait.detach {
+            wait::warn_of_stale_nodes(cx).await;
+        }
         wait_and_report(
             cx,
             wait,
             &target.name,
             changed,
             &format!("{} scaled to {}", target.name, target.replicas),
-            *required,
+            Required::for_replicas(*replicas_before, target.replicas),
         )
         .await?;
     }

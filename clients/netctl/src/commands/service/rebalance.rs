@@ -75,6 +75,9 @@ async fn move_in_batches(cx: &Context, args: &RebalanceArgs) -> Result<Rebalance
             .post(&format!("{path}/rebalance"), &Rebalance { budget })
             .await?;
         moved += answer.moved;
+        if answer.moved > 0 && !args.wait.detach {
+            wait::warn_of_stale_nodes(cx).await;
+        }
         if answer.moved < budget || moved >= args.budget {
             return Ok(Rebalanced { moved, ..answer });
         }

@@ -112,16 +112,12 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
     args.registry.compare_image(cx, &args.name, &spec).await;
     let sentence = format!("service {} updated", args.name);
     let required = Required::for_replicas(view.service.spec.replicas, spec.replicas);
-    wait_for_rollout(
-        cx,
-        &args.wait,
-        &args.name,
-        &answer,
-        &sentence,
-        RolloutTarget::Update,
+    let expected = ExpectedRollout {
+        target: RolloutTarget::Update,
         required,
-    )
-    .await
+        stops_tasks: wait::stops_tasks(&view.service.spec, &spec),
+    };
+    wait_for_rollout(cx, &args.wait, &args.name, &answer, &sentence, expected).await
 }
 
 /// Publishes or unpublishes several ports in one update.
@@ -139,16 +135,12 @@ pub(super) async fn change_ports(
 
     let answer = replace_spec(cx, &view, &spec, "", wait).await?;
     let sentence = format!("service {name} updated");
-    wait_for_rollout(
-        cx,
-        wait,
-        name,
-        &answer,
-        &sentence,
-        RolloutTarget::Update,
-        Required::AtLeastOne,
-    )
-    .await
+    let expected = ExpectedRollout {
+        target: RolloutTarget::Update,
+        required: Required::AtLeastOne,
+        stops_tasks: wait::stops_tasks(&view.service.spec, &spec),
+    };
+    wait_for_rollout(cx, wait, name, &answer, &sentence, expected).await
 }
 
 /// Stores `spec`, and waits until its guards hold. `query` is empty or begins with `?`.
@@ -216,16 +208,12 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> CommandResult {
 
     for (name, answer) in args.names.iter().zip(&changes) {
         let sentence = format!("service {name} restarted");
-        wait_for_rollout(
-            cx,
-            &args.wait,
-            name,
-            answer,
-            &sentence,
-            RolloutTarget::Update,
-            Required::AtLeastOne,
-        )
-        .await?;
+        let expected = ExpectedRollout {
+            target: RolloutTarget::Update,
+            required: Required::AtLeastOne,
+            stops_tasks: true,
+        };
+        wait_for_rollout(cx, &args.wait, name, answer, &sentence, expected).await?;
     }
     Ok(())
 }
@@ -260,16 +248,12 @@ pub(super) async fn rollback(cx: &Context, args: Rollback) -> CommandResult {
     };
     change.wait_until_enforced(cx, &args.wait).await?;
     let sentence = format!("service {} rolled back", args.name);
-    wait_for_rollout(
-        cx,
-        &args.wait,
-        &args.name,
-        &answer,
-        &sentence,
-        RolloutTarget::Rollback,
-        Required::AtLeastOne,
-    )
-    .await
+    let expected = ExpectedRollout {
+        target: RolloutTarget::Rollback,
+        required: Required::AtLeastOne,
+        stops_tasks: wait::stops_tasks(current, previous) && !is_update_unstarted(&view, previous),
+    };
+    wait_for_rollout(cx, &args.wait, &args.name, &answer, &sentence, expected).await
 }
 
 /// Points out that a rollback also removes the routes that the last change has added.
@@ -284,6 +268,19 @@ fn note_removed_routes(current: &ServiceSpec, previous: &ServiceSpec) {
     }
 }
 
+/// Whether all tasks still run `previous`, because the update from it has reached none.
+fn is_update_unstarted(view: &ServiceView, previous: &ServiceSpec) -> bool {
+    let mut pending = view.service.rollout.iter().flat_map(|rollout| &rollout.pending);
+    pending.any(|group| group.slots.len() >= view.wanted && !group.spec.replaces(previous))
+}
+
+/// What a command has asked of a service's tasks.
+struct ExpectedRollout {
+    target: RolloutTarget,
+    required: Required,
+    stops_tasks: bool,
+}
+
 /// Waits until the rollout has ended and the tasks are stable, then prints `summary`.
 async fn wait_for_rollout(
     cx: &Context,
@@ -291,16 +288,17 @@ async fn wait_for_rollout(
     name: &Name,
     changed: &ChangeAnswer,
     summary: &str,
-    target: RolloutTarget,
-    required: Required,
+    expected: ExpectedRollout,
 ) -> CommandResult {
     crate::commands::datapath::warn_of_bypassed_rules(cx, std::slice::from_ref(name)).await;
     super::udp_replies::warn_of_lost_replies(cx, name).await;
     if !wait.detach {
-        let mut progress = Progress::new(cx.out);
-        wait::rolled_out(cx, wait, name, target, &mut progress).await?;
+        wait::rolled_out(cx, wait, name, expected.target, &mut Progress::new(cx.out)).await?;
+        if expected.stops_tasks {
+            wait::warn_of_stale_nodes(cx).await;
+        }
     }
-    super::wait_and_report(cx, wait, name, changed, summary, required).await
+    super::wait_and_report(cx, wait, name, changed, summary, expected.required).await
 }
 
 #[cfg(test)]

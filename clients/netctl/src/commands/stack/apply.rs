@@ -21,13 +21,15 @@ use super::{
     record,
     remove::remove_objects,
     report::{Action, Report, with_object_name},
-    route_moves, ways_out,
+    route_moves, siblings, ways_out,
 };
 use crate::{
     CommandResult,
     commands::{https, service::wait_for_tasks_to_end, volume::notes_on_left_data},
     context::{Context, WaitArgs},
-    docker_credentials, local_image,
+    docker_credentials,
+    interrupt::{self, cancel_on_ctrl_c},
+    local_image,
     output::stderr,
     progress::Progress,
     wait,
@@ -44,7 +46,7 @@ pub(super) async fn deploy(
     let mut report = Report::new(cx, stack);
     let (result, consequence) = match prepare(cx, args, plan, &mut report).await {
         Ok(requests) => (
-            change_services(cx, args, plan, requests, &mut report).await,
+            cancel_on_ctrl_c(change_services(cx, args, plan, requests, &mut report)).await,
             "the changes listed above stay; deploy again to make the others",
         ),
         Err(error) => (Err(error), "this attempt has changed no service"),
@@ -90,12 +92,19 @@ pub(super) async fn deploy(
     }
 
     guards::wait_until_enforced(cx, &args.wait, plan, &services, report.revision).await?;
-    let (healthy, wanted) = match wait_for_services(cx, args, plan, &services).await {
+    let (mut healthy, mut wanted) = match wait_for_services(cx, args, plan, &services).await {
         Ok(counts) => counts,
         Err(error) => return Err(record::add_ways_back(cx, stack, plan, error).await),
     };
     close_record(cx, plan, &mut report).await;
     https::wait_for_labelled_names(cx, &args.wait, services.iter().map(|info| &info.service.spec)).await?;
+
+    if !args.selection.only.is_empty() {
+        let was_deployed = |name: &model::Name| services.iter().any(|info| info.name == *name);
+        let (others_healthy, others_wanted) = siblings::count_tasks(cx, was_deployed, &mut report).await?;
+        healthy += others_healthy;
+        wanted += others_wanted;
+    }
 
     let notes = notes_on_left_data(cx, |name| services.iter().any(|info| info.name == *name));
     stderr(&notes.await);
@@ -162,6 +171,9 @@ async fn change_services(
     requests: Vec<(Value, service::Options)>,
     report: &mut Report,
 ) -> Result<Vec<ServiceInfo>, ApiError> {
+    // From here on, an interrupted deployment has to name the way back.
+    interrupt::catch();
+
     let netd = &cx.client;
     let is_still_needed =
         |info: &&ServiceInfo| route_moves::is_holder(plan, &info.name) || ways_out::is_needed_until_last(plan, info);
@@ -232,6 +244,7 @@ async fn apply_services(
                 let warnings = step.wait_for_turn(cx, wait, steps).await?;
 
                 let _changing = changes.read().await;
+                interrupt::check()?;
                 let replaced = steps.iter().filter(|other| other.has_new_tasks());
                 if planned.restarts_with(&Vec::from_iter(replaced.map(|other| &other.planned.name))) {
                     force_restart(&mut body);
@@ -240,6 +253,8 @@ async fn apply_services(
                 pre_start.run(planned, &mut body, &options).await?;
 
                 let mut report = report.lock().await;
+                // The wait of another turn may be delaying the cancellation.
+                interrupt::check()?;
                 let stored_now = apply_service(cx, planned, &body, &options, warnings, &mut report).await?;
                 // This cannot fail, since nobody else sets it.
                 let _ = step.deployed.set(stored_now.clone());
@@ -363,7 +378,7 @@ async fn wait_for_services(
                 healthy += tasks.ready;
                 wanted += tasks.wanted;
             }
-            Err(e) if plan.is_optional(&info.name) => {
+            Err(e) if plan.is_optional(&info.name) && !interrupt::is_pressed() => {
                 stderr(&format!("warning: {}\n", e.message));
                 wanted += info.service.spec.replicas as usize;
             }

@@ -14,6 +14,7 @@ use crate::{
 };
 
 /// Waits until the stack's guards hold on all nodes that serve, and in the proxy. `services` are the stored ones.
+/// Then warns of the nodes that will not learn of its new tasks.
 pub(super) async fn wait_until_enforced(
     cx: &Context,
     args: &WaitArgs,
@@ -35,8 +36,10 @@ pub(super) async fn wait_until_enforced(
     }
     wait::until_enforced(cx, args, revision, &owners).await?;
 
+    let mut stops_tasks = !plan.pruned.is_empty();
     for before in plan.services.iter().filter_map(|planned| planned.stored) {
         if let Some(after) = services.iter().find(|info| info.name == before.name) {
+            stops_tasks |= wait::stops_tasks(&before.service.spec, &after.service.spec);
             let change = SpecChange {
                 name: &before.name,
                 before: &before.service.spec,
@@ -45,6 +48,10 @@ pub(super) async fn wait_until_enforced(
             };
             change.wait_for_proxy(cx, args).await?;
         }
+    }
+
+    if stops_tasks {
+        wait::warn_of_stale_nodes(cx).await;
     }
     Ok(())
 }

@@ -35,6 +35,7 @@ mod rollback;
 mod route_moves;
 mod scale;
 mod selection;
+mod siblings;
 mod ways_out;
 
 use clap::Subcommand;

@@ -18,6 +18,7 @@ use super::{
     inventory::{Inventory, stack_of},
     record,
     report::{self, Report, with_object_name},
+    siblings,
 };
 use crate::{
     CommandResult,
@@ -114,7 +115,16 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
         return report.print(cx, &format!("{state}; not waiting for its tasks"));
     }
     let (healthy, wanted) = wait_for_services(cx, &args.wait, cluster, &plan, report.revision).await?;
-    report.print(cx, &format!("{state} ({healthy}/{wanted} healthy)"))
+    let (others_healthy, others_wanted) =
+        siblings::count_tasks(cx, |name| plan.restored.contains(name), &mut report).await?;
+    report.print(
+        cx,
+        &format!(
+            "{state} ({}/{} healthy)",
+            healthy + others_healthy,
+            wanted + others_wanted
+        ),
+    )
 }
 
 fn services_of<'a>(cluster: &'a Inventory, stack: &'a str) -> impl Iterator<Item = &'a ServiceInfo> {
@@ -210,6 +220,8 @@ async fn wait_for_services(
 ) -> Result<(usize, usize), ApiError> {
     let owners = Vec::from_iter(plan.restored.iter().cloned().map(GuardOwner::Service));
     wait::until_enforced(cx, args, revision, &owners).await?;
+
+    let mut stops_tasks = false;
     for step in &plan.steps {
         let Some(before) = cluster.service(&step.name).map(|info| &info.service.spec) else {
             continue;
@@ -221,6 +233,10 @@ async fn wait_for_services(
             revision,
         };
         change.wait_for_proxy(cx, args).await?;
+        stops_tasks |= wait::stops_tasks(before, &step.spec);
+    }
+    if stops_tasks {
+        wait::warn_of_stale_nodes(cx).await;
     }
 
     let progress = &mut Progress::new(cx.out);

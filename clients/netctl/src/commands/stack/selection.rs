@@ -21,7 +21,7 @@ use crate::CommandResult;
 pub(super) struct Selection {
     /// Deploy only this service of the files, and leave the others as they are; may be repeated.
     #[arg(long, value_name = "SERVICE", conflicts_with = "prune")]
-    only: Vec<String>,
+    pub(super) only: Vec<String>,
 }
 
 /// The services of a deployment, by their keys in the file and their names in the cluster.
