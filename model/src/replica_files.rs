@@ -126,6 +126,8 @@ pub struct ExpectedFiles {
     pub service: Name,
     /// Whether that service was removed since.
     pub is_orphaned: bool,
+    /// The task's own service, if it would succeed one that still has these files; else null.
+    pub successor: Option<Name>,
     /// Their path inside that service's task.
     pub target: String,
     /// The name of a volume, or the path of a bind.
@@ -147,6 +149,7 @@ impl ExpectedFiles {
             kind,
             service,
             is_orphaned: files.state == FilesState::Orphaned,
+            successor: None,
             target: files.target.clone(),
             source: files.source.clone(),
             node: files.node,

@@ -104,25 +104,40 @@ impl fmt::Display for FilesWait {
             target,
             source,
             hostname,
+            successor,
             ..
         } = &self.files;
-        let reason = |place: &str| match self.files.kind {
-            Expectation::Mounted => format!("waits, since the files {place} are gone; put them back"),
+        let reason = |place: &str| match (self.files.kind, successor) {
+            (_, Some(successor)) => format!(
+                "waits, since it would start without the files {place}; \
+                 to keep {service}: netctl service rm {successor}; else mount or copy them"
+            ),
+            (Expectation::Mounted, _) => format!("waits, since the files {place} are gone; put them back"),
             _ => format!("waits, since it would start without the files {place}; mount or copy them"),
+        };
+        let outcome = match successor {
+            Some(_) => "run empty beside it",
+            None => "start empty",
         };
         let last_resort = |source| {
             format!(
-                "; or, to start empty: {}",
+                "; or, to {outcome}: {}",
                 release_command(service, target, hostname, source)
             )
         };
 
         let full_reason = reason(&format!("in {source} on {hostname}"));
-        for reason in [&full_reason, &reason(&format!("on {hostname}"))] {
+        let short_reason = reason(&format!("on {hostname}"));
+        for reason in [&full_reason, &short_reason] {
             let message = format!("{reason}{}", last_resort(Some(source.as_str())));
             if message.chars().count() <= MAX_MESSAGE_CHARS {
                 return f.write_str(&message);
             }
+        }
+
+        // The safe command must stay whole, so the release has to go.
+        if successor.is_some() {
+            return f.write_str(&short_reason);
         }
 
         // A source that has lost its end could name other files. Without any, the command lists the choices.
@@ -289,6 +304,19 @@ mod tests {
             };
             let result = check_files(&[expect(kind, recorded)], &[mount], look);
             assert_eq!(result.is_ok(), starts, "{kind:?} {recorded}, then {source}:{target}");
+        }
+    }
+
+    #[test]
+    fn the_successor_of_a_running_service_is_offered_its_own_removal_first() {
+        for length in [4, 80, 255] {
+            let mut files = expect(Inherited, &"x".repeat(length));
+            files.successor = Some("pg".parse().unwrap());
+            let message = FilesWait { files }.to_string();
+
+            let (_, commands) = message.split_once("netctl ").unwrap();
+            assert!(commands.starts_with("service rm pg;"), "{message}");
+            assert!(message.len() <= MAX_MESSAGE_CHARS, "{message}");
         }
     }
 

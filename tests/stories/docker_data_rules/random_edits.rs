@@ -353,7 +353,8 @@ impl<'a> History<'a> {
             return self.choose_copy(message, command).map(|()| true);
         }
 
-        let Some(command) = [REMOVE, RELEASE]
+        // A successor is offered both. The user has just deployed it, and so wants it to run.
+        let Some(command) = [RELEASE, REMOVE]
             .into_iter()
             .find_map(|start| find_command(message, start))
         else {

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use lab::{Host, Lab};
 use tests::containers::in_task;
 
-use super::scene::{create, folder, prints_on, runs_on, says, status_passes};
+use super::scene::{create, folder, prints_on, refuses, runs_on, says, status_passes};
 
 pub(super) fn steps(lab: &Lab) -> Result<()> {
     let n1 = lab.host("n1")?;
@@ -35,8 +35,22 @@ fn gone_files_are_awaited(n1: &Host, n2: &Host) -> Result<()> {
     n2.power_on()?;
     says(n1, "status", "the files in db on n2 are gone")?;
 
+    // Neither a move nor a choice makes an empty directory pass for the files.
+    std::fs::create_dir(folder(n2, "db"))?;
+    std::fs::create_dir_all(folder(n1, "db"))?;
+    n1.netctl("service update db --detach --constraint-rm node.hostname==n2")?
+        .ok()?;
+    for line in ["volume move db n3", "node drain n2 --move-volumes"] {
+        refuses(n1, line, "the files of db in db on n2 are gone")?;
+    }
+    // A drain pauses its node before it checks anything.
+    n1.netctl("node activate n2")?.ok()?;
+    refuses(n1, "volume use db n1", "n1 has no files in db")?;
+    n1.netctl("service update db --detach --constraint-add node.hostname==n2")?
+        .ok()?;
+
     n2.script(
-        "mkdir $1.new; echo backup >$1.new/rows; mv $1.new $1",
+        "mkdir $1.new; echo backup >$1.new/rows; mv -T $1.new $1",
         &[&folder(n2, "db")],
     )?;
     prints_on(n1, "db", "n2", "cat /mnt/rows", "backup")
@@ -53,6 +67,10 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
     n1.netctl("cluster update volumes=stay-all protection=strict")?.ok()?;
     n1.netctl(&format!("{mount}=third"))?.ok()?;
     says(n1, "service ps db", "would start without the files in second on n2")?;
+    for line in ["volume move second n3", "node drain n2 --move-volumes"] {
+        refuses(n1, line, "an unfinished update takes second from db")?;
+    }
+    n1.netctl("node activate n2")?.ok()?;
     ensure!(in_task(n1, "db.1", "cat /mnt/rows")? == "row");
 
     let release = "volume release db /mnt --node n2";
@@ -84,7 +102,11 @@ fn successor_outwaits_a_creation_by_hand(n1: &Host) -> Result<()> {
     create(n1, "old", flags)?;
     ensure!(tests::managers::fresh(n1, "/v1/services/old")?.contains(model::handover::ANNOTATION));
     prints_on(n1, "old", "n3", "cat /mnt/rows", "row")?;
-    says(n1, "service ps new", wait)?;
+    says(
+        n1,
+        "service ps new",
+        &format!("{wait}; to keep old: netctl service rm new;"),
+    )?;
     n1.netctl("service rm new old")?.ok().map(drop)
 }
 

@@ -132,6 +132,9 @@ impl From<DockerError> for StartError {
             DockerError::Unreachable(_) => StartError::Unavailable(format!("{text}; try: systemctl status docker")),
             _ if Refusal::NoWrapper.is_cause_of(&error) => StartError::Unfit(NO_WRAPPER),
             _ if Refusal::NoGpuDriver.is_cause_of(&error) => StartError::Failed(NO_GPU_DRIVER.into()),
+            _ if Refusal::NoBindSource.is_cause_of(&error) => {
+                StartError::Failed(format!("{text}; hint: create that path on the task's node"))
+            }
             _ if Refusal::NoContainerd.is_cause_of(&error) => {
                 StartError::Unavailable(format!("containerd does not answer: {text}"))
             }

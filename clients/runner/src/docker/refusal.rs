@@ -23,6 +23,8 @@ pub(crate) enum Refusal {
     NoGpuDriver,
     /// The engine has lost containerd.
     NoContainerd,
+    /// The host lacks the path of a bind.
+    NoBindSource,
 }
 
 impl Refusal {
@@ -35,6 +37,7 @@ impl Refusal {
             Refusal::NoWrapper => lacks_wrapper(message),
             Refusal::NoGpuDriver => lacks_gpu_driver(message),
             Refusal::NoContainerd => lacks_containerd(message),
+            Refusal::NoBindSource => message.contains("bind source path does not exist"),
         }
     }
 }

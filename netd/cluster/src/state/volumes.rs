@@ -414,10 +414,16 @@ impl State {
     ///
     /// These are the slots that have used this host's copy, or else those of the only copy in use. If no copy is in
     /// use, it is the first slot of each service that mounts the volume. Several copies in use are ambiguous.
-    fn slots_for_copy(&self, volume: &str, node: NodeId) -> Result<Users, CommandRefusal> {
+    pub fn slots_for_copy(&self, volume: &str, node: NodeId) -> Result<Users, CommandRefusal> {
         let intent = &*self.intent;
-        let record = intent.register().volumes.get(volume).cloned().unwrap_or_default();
+        let mut record = intent.register().volumes.get(volume).cloned().unwrap_or_default();
         let hostname = &self.node(node)?.hostname;
+        if volumes::replica_files::has_record(intent) {
+            for copy in record.copies.values_mut() {
+                self.drop_former_users(volume, &mut copy.users);
+                self.drop_former_users(volume, &mut copy.left_by);
+            }
+        }
 
         let host_copies = record
             .copies
@@ -443,6 +449,16 @@ impl State {
                 format!("netctl volume move {volume} {hostname} --from NODE"),
             )),
         }
+    }
+
+    /// Drops the slots that an update has taken off `volume`. Choosing a copy for them would take them from their new files.
+    fn drop_former_users(&self, volume: &str, users: &mut Users) {
+        users.retain(|name, slots| {
+            if self.intent.services.contains_key(name) {
+                slots.retain(|slot| self.uses_of(name, *slot).iter().any(|used| used.volume == volume));
+            }
+            !slots.is_empty()
+        });
     }
 
     fn first_slots_mounting(&self, volume: &str) -> Users {

@@ -34,7 +34,8 @@ pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses};
 pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, slot_mounts};
 pub use notices::{Hold, all_left_behind, hold_reason, left_behind, recorded_copies};
 pub use replica_files::{
-    FileFinding, FileOutcome, FileQuestion, expected_files, file_questions, note_waiting_successors,
+    FileFinding, FileOutcome, FileQuestion, FilesToLeave, expected_files, file_questions, note_waiting_successors,
+    refuse_gone_files, refuse_held_update,
 };
 pub(crate) use scope::templates;
 pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};

@@ -201,6 +201,18 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
         );
     }
 
+    if let [host] = hosts[..]
+        && !copies(intent, volume)
+            .any(|(id, copy)| intent.nodes.contains_key(&id) && hostname(intent, id, copy) == host)
+    {
+        return format!(
+            "{name}.{slot} has left its volume {volume} behind on {}, which has left the cluster; \
+             once that host has joined again with its files: netctl volume use {volume} {host}; \
+             to give it up: netctl volume rm {volume} --node {host} --forget",
+            and_more_in_parens(host.to_owned(), others)
+        );
+    }
+
     // Only the operator knows which of several copies counts.
     let host = if let [only] = hosts[..] { only } else { "NODE" };
     let hosts = and_more_in_parens(hosts.join(" and "), others);

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 use cluster::{
     state::{Command, State},
     upgrade,
-    volumes::{VolumeChange, is_bind},
+    volumes::{VolumeChange, is_bind, refuse_gone_files},
 };
 use model::{
     ApiError, Code, Intent, NodeId, Release,
@@ -138,6 +138,13 @@ impl Leader {
             let message = format!("{} has no volume {name}", self.hostname(node));
             ApiError::new(Code::NotFound, message, "netctl volume ls")
         })
+    }
+
+    /// Fails if a replica would wait for its files in the volume `name` on `node`, because they are gone.
+    pub async fn require_files(&self, node: NodeId, name: &str) -> Result<(), ApiError> {
+        let names = BTreeSet::from([name.to_owned()]);
+        let data = self.data_on(node, &search_for(&names)).await?;
+        refuse_gone_files(&self.intent(), node, &names, &data)
     }
 
     /// Prefixes the message of `error` with the node on which it happened.

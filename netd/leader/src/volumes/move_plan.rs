@@ -151,6 +151,8 @@ impl<'a> Source<'a> {
         let intent = leader.intent();
         let host = leader.hostname(from);
         let group = Group::around(&intent, [name.to_owned()].into(), from);
+        volumes::refuse_held_update(&intent, from, &group)?;
+
         let binds = if ignore_binds {
             Vec::new()
         } else {
@@ -202,6 +204,8 @@ impl<'a> Source<'a> {
                 },
             );
         }
+
+        volumes::refuse_gone_files(&intent, from, &(&search.volumes | &search.paths), &data)?;
 
         Ok(Source {
             leader,

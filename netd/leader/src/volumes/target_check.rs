@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster::volumes::{self, Group};
+use cluster::volumes::{self, FilesToLeave, Group};
 use futures_util::future::BoxFuture;
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
@@ -16,7 +16,7 @@ use netd_manager::without_binds;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{
-    leader::{Leader, NODE_TIMEOUT},
+    leader::{Leader, NODE_TIMEOUT, search_for},
     transfer::is_lost,
 };
 use crate::{images::controller::provide_copy, task_check::build_check};
@@ -55,14 +55,43 @@ pub(super) async fn prepare_until(
     }
 }
 
-/// Refuses to take running tasks to the copy of `volume` on `to` if they could not start there.
+/// Refuses to take running tasks to the copy of `volume` on `to` if they could not start there, or only empty.
 ///
 /// A slow pull is no obstacle, because a user who chooses another copy wants the writes to the present one to end.
 pub async fn before_choice(leader: &Leader, volume: &str, to: NodeId) -> Result<(), ApiError> {
     let deadline = Instant::now() + REQUEST_WAIT;
+    refuse_empty_copies(leader, volume, to).await?;
+
     for copy in volumes::recorded_copies(&leader.intent()) {
         if copy.name == volume && copy.node != to && !is_lost(leader, copy.node) {
             prepare_until(leader, [copy.name].into(), copy.node, to, deadline).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks each volume and bind that the choice of `volume` on `to` would exchange for an empty one.
+async fn refuse_empty_copies(leader: &Leader, volume: &str, to: NodeId) -> Result<(), ApiError> {
+    let intent = leader.intent();
+    let slots = leader.manager.store.with(|state| state.slots_for_copy(volume, to))?;
+    let mut to_leave = FilesToLeave::list(&intent, &slots, to);
+    if to_leave.is_empty() {
+        return Ok(());
+    }
+
+    let search = search_for(&to_leave.iter().map(|files| files.location().1.to_owned()).collect());
+    let chosen = leader.data_on(to, &search).await?;
+    to_leave.retain(|files| !files.has_substitute(&chosen));
+
+    let nodes = BTreeSet::from_iter(to_leave.iter().map(|files| files.location().0));
+    for node in nodes {
+        let present = if is_lost(leader, node) {
+            None
+        } else {
+            leader.data_on(node, &search).await.ok()
+        };
+        for files in to_leave.iter().filter(|files| files.location().0 == node) {
+            files.check_empty_start(&leader.hostname(to), present.as_ref())?;
         }
     }
     Ok(())

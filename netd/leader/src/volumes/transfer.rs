@@ -196,6 +196,8 @@ impl Transfer {
         let leader = &self.leader;
         let VolumeMove { from, to, .. } = &self.entry;
         let of_docker = self.with_retries(|| leader.require_copy(*from, name)).await?;
+        // The node may have come back with an empty disk since the move was checked.
+        self.with_retries(|| leader.require_files(*from, name)).await?;
         let (VolumeFacts { labels, .. }, _) = leader
             .request_action(*from, name, of_docker, VolumeAction::Examine)
             .await?;

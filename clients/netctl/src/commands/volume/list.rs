@@ -18,7 +18,7 @@ use crate::{
     CommandResult,
     commands::upgrade::explain_older_netd,
     context::{Context, ListArgs},
-    output::{Cell, Column, Table, Tone, cell, column, optional_cell},
+    output::{Cell, Column, Table, Tone, cell, column, optional_cell, stderr},
 };
 
 /// A volume on one node.
@@ -91,6 +91,7 @@ pub(super) async fn list(cx: &Context, list: &ListArgs) -> CommandResult {
     let (reports, register) = fetch_volumes(cx, "/v1/volumes").await?;
     cx.out
         .print_table(&table(&collect_copies(&reports, &register)), &list.filter)?;
+    stderr(&describe_former_nodes(&reports, &register));
     require_all_answered(&reports)
 }
 
@@ -109,6 +110,24 @@ pub(super) async fn inspect(cx: &Context, name: &str) -> CommandResult {
 
     cx.out.print_object(name, &copies)?;
     require_all_answered(&reports)
+}
+
+/// Returns a note for each removed node with recorded copies. Its host name may now be that of a healthy node.
+fn describe_former_nodes(reports: &[DataReport], register: &[RecordedCopy]) -> String {
+    let members = BTreeSet::from_iter(reports.iter().map(|report| report.node));
+    let of_former_nodes = register
+        .iter()
+        .filter(|copy| copy.state != CopyState::Unbound && !members.contains(&copy.node));
+
+    BTreeMap::from_iter(of_former_nodes.map(|copy| (copy.node, &copy.hostname)))
+        .into_iter()
+        .map(|(node, host)| {
+            format!(
+                "note: the former {host} ({node}) has left the cluster, so its copies are unreachable; \
+                 if one is lost for good: netctl volume rm NAME --node {node} --forget\n"
+            )
+        })
+        .collect()
 }
 
 /// Fails if a node did not report, so that no script takes it for a node without volumes.

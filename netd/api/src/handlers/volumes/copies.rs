@@ -216,7 +216,7 @@ fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<
     }
 }
 
-/// Fails unless the volume has current copies, and all of them exist. Otherwise the outdated copy on `host` may
+/// Fails unless the volume has current copies, all with their files. Otherwise the outdated copy on `host` may
 /// be all that is left of the data.
 async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<(), Fail> {
     let copies = volumes::recorded_copies(&leader.intent());
@@ -225,11 +225,10 @@ async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<()
         .iter()
         .filter(|copy| copy.name == name && copy.state == CopyState::Current)
     {
-        found = leader
-            .require_copy(copy.node, name)
-            .await
-            .map(drop)
-            .map_err(|e| e.message);
+        found = match leader.require_copy(copy.node, name).await {
+            Ok(_) => leader.require_files(copy.node, name).await.map_err(|e| e.message),
+            Err(e) => Err(e.message),
+        };
         if found.is_err() {
             break;
         }

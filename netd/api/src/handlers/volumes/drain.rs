@@ -73,6 +73,17 @@ async fn prepare_node(leader: Leader, node: NodeId, ignore_binds: bool) -> Resul
         }
     }
 
+    // A volume that an update has dropped is in none of the groups.
+    let all_tasks = Group {
+        slots,
+        ..Group::default()
+    };
+    if let Err(held) = volumes::refuse_held_update(&intent, node, &all_tasks)
+        && refusals.iter().all(|refusal| refusal.message != held.message)
+    {
+        refusals.push(held);
+    }
+
     let outcome = format!(
         "not all data on {} can move, so no task was stopped",
         leader.hostname(node)

@@ -53,6 +53,9 @@ impl State {
         // This comes last, so that no other finding brings back an entry that it removes.
         for (entry, sharers) in started {
             self.supersede_earlier_files(index, &intent, entry, sharers);
+            if entry.files.state != FilesState::Current {
+                self.end_releases_for_successor(index, entry);
+            }
         }
     }
 

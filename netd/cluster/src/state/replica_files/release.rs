@@ -1,9 +1,13 @@
 //! Lets replicas go on without their files, for `netctl volume release` and `netctl volume rm`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use model::{
     Intent, Name, NodeId,
+    handover::departed_siblings,
     intent::{Availability, Service},
     replica_files::FilesState,
 };
@@ -116,6 +120,26 @@ impl State {
         }
     }
 
+    /// Protects the files of a running service again, once the successors for which they were released have `started`.
+    ///
+    /// Otherwise that release would also let the service's own next update start empty.
+    pub(super) fn end_releases_for_successor(&mut self, index: u64, started: Entry<'_>) {
+        let intent = self.intent();
+        let stack = stack_entries(&intent, &started.replica.stack, &started.replica.service);
+        for released in &stack {
+            if released.files.state != FilesState::Released || !is_successor(&intent, &started, released) {
+                continue;
+            }
+
+            let is_still_needed = stack
+                .iter()
+                .any(|other| other.files.state == FilesState::Placed && is_successor(&intent, other, released));
+            if !is_still_needed {
+                self.reset_files(index, &intent, *released);
+            }
+        }
+    }
+
     /// Forgets that any replica has had files in the copy of `volume` on `node`.
     pub(in crate::state) fn forget_files(&mut self, index: u64, volume: &str, node: NodeId) {
         let intent = self.intent();
@@ -135,6 +159,22 @@ impl State {
             files.was_replaced = false;
         });
     }
+}
+
+/// Whether `entry` takes the place of `earlier`, whose service still exists but is not of the same stack file.
+fn is_successor(intent: &Intent, entry: &Entry<'_>, earlier: &Entry<'_>) -> bool {
+    let Some((service, owner)) = entry.service(intent).zip(earlier.service(intent)) else {
+        return false;
+    };
+
+    let path = Path::new(&entry.files.target);
+    let earlier_path = Path::new(&earlier.files.target);
+    earlier.fits_slot(&service.spec, entry.replica.slot)
+        && (path.starts_with(earlier_path) || earlier_path.starts_with(path))
+        && entry.location() != earlier.location()
+        && entry.is_mounted(intent)
+        && (departed_siblings(&service.spec).contains(&earlier.replica.service)
+            || departed_siblings(&owner.spec).contains(&entry.replica.service))
 }
 
 /// Whether the replica mounts these files once the service's update, if any, has reached it.

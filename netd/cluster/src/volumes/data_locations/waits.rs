@@ -17,6 +17,8 @@ use crate::{
 
 /// The safe remedy for a node that is down, and the condition for any other.
 const AWAIT_NODE: &str = "it starts when that node is back; if the node is lost for good, ";
+/// Docker creates a missing volume, but not the source of a bind.
+const WITHOUT_BIND: &str = "to start without it, create that folder on the other nodes, then";
 
 impl Seeder<'_> {
     /// Why a slot waits until the operator says which of the `candidates` has its files.
@@ -54,7 +56,10 @@ impl Seeder<'_> {
     pub(super) fn explain_wait(&self, slot: &Slot, location: &DataLocation<'_>, filter: Filter) -> String {
         let volume = location.volume;
         let host = hostname(self.intent, location.node, location.copy);
-        let give_up = match copies(self.intent, volume).find(|(_, copy)| copy.state == CopyState::Outdated) {
+        let source_of_move = copies(self.intent, volume)
+            .filter(|(node, _)| self.intent.nodes.contains_key(node) || !has_record(self.intent))
+            .find(|(_, copy)| copy.state == CopyState::Outdated);
+        let give_up = match source_of_move {
             Some((node, copy)) => format!(
                 "to go back to its state before the move: netctl volume use {volume} {}",
                 hostname(self.intent, node, copy)
@@ -72,6 +77,12 @@ impl Seeder<'_> {
         let activate = format!("{take_along}; to run it there: netctl node activate {host}");
         let is_unavailable = matches!(filter, Filter::Availability);
         let (state, remedy) = match (self.intent.nodes.get(&location.node), filter) {
+            (None, _) if has_record(self.intent) => (
+                "has left the cluster".to_owned(),
+                format!(
+                    "once its files are in that volume on a new {host}: netctl volume use {volume} {host}; {give_up}"
+                ),
+            ),
             (None, _) => (
                 "has left the cluster".to_owned(),
                 format!("if it has joined again: netctl volume use {volume} {host}; {give_up}"),
@@ -84,6 +95,13 @@ impl Seeder<'_> {
             _ => (format!("is excluded by {}", self.check.describe(filter)), take_along),
         };
 
+        // A new node may have the same host name.
+        let awaited = if has_record(self.intent) && !self.intent.nodes.contains_key(&location.node) {
+            format!("the former {host}")
+        } else {
+            host.to_owned()
+        };
+
         if is_bind(volume) {
             let name = self.name;
             let activate = if is_unavailable {
@@ -92,12 +110,10 @@ impl Seeder<'_> {
                 await_node.to_owned()
             };
             let give_up = match self.entry_for(slot, location) {
-                Some(entry) => entry.release_command(self.intent),
-                None => format!("netctl service update {name} --volumes move"),
+                Some(entry) => format!("{WITHOUT_BIND}: {}", entry.release_command(self.intent)),
+                None => format!("to start without it: netctl service update {name} --volumes move"),
             };
-            return format!(
-                "waits for {host}, which has its folder {volume} and {state}; {activate}to start without it: {give_up}"
-            );
+            return format!("waits for {awaited}, which has its folder {volume} and {state}; {activate}{give_up}");
         }
 
         let mut unnamed = unnamed_of_slot(self.intent, self.name, slot.number)
@@ -109,11 +125,11 @@ impl Seeder<'_> {
         {
             let name = self.name;
             return format!(
-                "waits for {host}, which has its unnamed volume at {target} and {state}; {remedy}; \
+                "waits for {awaited}, which has its unnamed volume at {target} and {state}; {remedy}; \
                  if that is only a cache: netctl service update {name} --volumes move"
             );
         }
-        format!("waits for {host}, which has its volume {volume} and {state}; {remedy}")
+        format!("waits for {awaited}, which has its volume {volume} and {state}; {remedy}")
     }
 
     /// Like [`Self::explain_wait`], for files that only the record of replicas ties to the slot.
@@ -132,8 +148,12 @@ impl Seeder<'_> {
             "has"
         };
         let source = &entry.files.source;
-        let kind = if is_bind(source) { "folder" } else { "volume" };
+        let (kind, give_up) = if is_bind(source) {
+            ("folder", WITHOUT_BIND)
+        } else {
+            ("volume", "to start without it")
+        };
         let release = entry.release_command(self.intent);
-        format!("waits for {host}, which {has} its {kind} {source} and {obstacle}to start without it: {release}")
+        format!("waits for {host}, which {has} its {kind} {source} and {obstacle}{give_up}: {release}")
     }
 }

@@ -1,13 +1,13 @@
 //! Lists the files that a task must not start without. netd-run judges them by [`model::data_rules::check_files`].
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
     data_rules::DataRules,
     handover::departed_siblings,
     intent::Service,
-    replica_files::{Expectation, ExpectedFiles, FilesState},
+    replica_files::{Expectation, ExpectedFiles, FilesState, RecordedFiles},
     spec::Mode,
 };
 
@@ -59,6 +59,13 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
         for kind in by_rule_1.into_iter().chain(task.no_empty_start(entry)) {
             let mut files = ExpectedFiles::new(kind, entry.replica.service.clone(), entry.files, node);
             entry.hostname(intent).clone_into(&mut files.hostname);
+            if kind == Expectation::Inherited
+                && entry.replica.service != *name
+                && entry.is_mounted(intent)
+                && !task.has_service_run()
+            {
+                files.successor = Some(name.clone());
+            }
             if !expected.contains(&files) {
                 expected.push(files);
             }
@@ -72,10 +79,8 @@ impl Task<'_> {
     /// files into it, which its owner would then take for its data.
     fn must_find(&self, entry: &Entry<'_>) -> bool {
         let files = entry.files;
-        let has_held_files =
-            files.state == FilesState::Current || (files.state == FilesState::Placed && files.directory.is_some());
         files.node == self.node
-            && has_held_files
+            && entry.has_held_files()
             && self.mounts.iter().any(|mount| mount.source == files.source)
             && stays_with(self.intent, self.spec, &files.source)
     }
@@ -106,7 +111,21 @@ impl Task<'_> {
         } else {
             return None;
         };
-        (!self.is_taken_over(entry)).then_some(kind)
+        (!self.is_taken_over(entry) || self.misses_swapped_files(entry)).then_some(kind)
+    }
+
+    /// Whether the task's new source in place of `entry` is one that another service has given up, but only on other
+    /// nodes. A replica that cannot follow those files must not start empty because its own have found a new writer.
+    fn misses_swapped_files(&self, entry: &Entry<'_>) -> bool {
+        let given_up = self.stack.iter().filter(|other| {
+            other.replica.service != *self.name
+                && other.files.state == FilesState::Current
+                && other.files.target == entry.files.target
+                && self.mounts.iter().any(|mount| mount.leads_to(other.files))
+                && !other.is_specified(self.intent)
+        });
+        let nodes = Vec::from_iter(given_up.map(|other| other.files.node));
+        self.is_own(entry) && !nodes.is_empty() && !nodes.contains(&self.node)
     }
 
     /// Whether a service runs on these files that was created by hand, by a rollback, or from a file without this one.
@@ -128,6 +147,13 @@ impl Task<'_> {
             .any(|entry| entry.replica.service == *self.name && entry.has_run_at(target))
     }
 
+    /// Whether this service has had files of its own anywhere. Its removal is then no harmless advice.
+    fn has_service_run(&self) -> bool {
+        self.stack
+            .iter()
+            .any(|entry| entry.replica.service == *self.name && entry.has_run_at(&entry.files.target))
+    }
+
     fn is_rule_2_in_force(&self, entry: &Entry<'_>) -> bool {
         match DataRules::of(self.intent, self.spec) {
             _ if !is_recorded(self.spec) => false,
@@ -139,20 +165,46 @@ impl Task<'_> {
         }
     }
 
-    /// Whether the service is global, and its task on the node of these files mounts them once the update reaches it.
-    /// If this task waited for that, the update would never get there.
+    /// Whether a global service's task on the node of these files mounts them once the update reaches it.
+    ///
+    /// If this task waited for its own service's update, that would never get there. Neither would the updates of two
+    /// services that have the same path, and wait for each other's files.
     fn goes_to_another_global_task(&self, entry: &Entry<'_>) -> bool {
         let files = entry.files;
-        if self.spec.mode != Mode::Global || files.node == self.node {
+        if self.spec.mode != Mode::Global {
+            return false;
+        }
+        if files.node != self.node && self.gets_files(self.name, self.spec, files) {
+            return true;
+        }
+        if files.state != FilesState::Orphaned {
             return false;
         }
 
-        // That task's mounts differ from this one's if a volume is named after the slot or the node.
-        self.intent.slots(self.name, files.node).is_some_and(|slots| {
+        let mut siblings = BTreeSet::from_iter(self.stack.iter().map(|other| &other.replica.service));
+        siblings.remove(self.name);
+        // `is_taken_over` judges those that have the files already.
+        for other in &self.stack {
+            if other.location() == entry.location() && other.is_mounted(self.intent) {
+                siblings.remove(&other.replica.service);
+            }
+        }
+        siblings.into_iter().any(|name| {
+            self.intent
+                .services
+                .get(name)
+                .is_some_and(|sibling| sibling.spec.mode == Mode::Global && self.gets_files(name, &sibling.spec, files))
+        })
+    }
+
+    /// Whether the service `name` has a task on the node of `files`, which writes to them once it runs `spec`.
+    fn gets_files(&self, name: &Name, spec: &ServiceSpec, files: &RecordedFiles) -> bool {
+        // Each task has other mounts if a volume is named after the slot or the node.
+        self.intent.slots(name, files.node).is_some_and(|slots| {
             slots
                 .iter()
-                .flat_map(|slot| mounts_by_spec(self.intent, self.name, self.spec, slot, files.node))
-                .any(|mount| mount.leads_to(files))
+                .flat_map(|slot| mounts_by_spec(self.intent, name, spec, slot, files.node))
+                .any(|mount| mount.writes && mount.leads_to(files))
         })
     }
 

@@ -7,11 +7,13 @@
 //! - `expected` lists the files that a task must not start without.
 //! - `questions` lists what the leader asks the nodes, and draws conclusions from their responses.
 //! - `successors` finds the services that wait for a removed one's files.
+//! - `relocation` checks a move, or the choice of another copy.
 //! - `abandoned` names the files that replicas go on without.
 
 mod abandoned;
 mod expected;
 mod questions;
+mod relocation;
 mod successors;
 
 use model::{
@@ -29,6 +31,7 @@ use model::{
 pub(super) use abandoned::abandoned_files;
 pub use expected::expected_files;
 pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
+pub use relocation::{FilesToLeave, refuse_gone_files, refuse_held_update};
 pub use successors::note_waiting_successors;
 pub(crate) use successors::waiting_successors;
 
@@ -120,7 +123,13 @@ pub(crate) fn task_mounts(intent: &Intent, name: &Name, service: &Service, slot:
 }
 
 /// Returns the mounts that a slot would have on `node` if it ran `spec`.
-fn mounts_by_spec(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u32, node: NodeId) -> Vec<TaskMount> {
+pub(crate) fn mounts_by_spec(
+    intent: &Intent,
+    name: &Name,
+    spec: &ServiceSpec,
+    slot: u32,
+    node: NodeId,
+) -> Vec<TaskMount> {
     let task = TaskContext {
         intent,
         service: name,
@@ -203,6 +212,12 @@ impl<'a> Entry<'a> {
             self.files.state,
             FilesState::Placed | FilesState::Current | FilesState::Orphaned
         )
+    }
+
+    /// Whether the directory is known to have been in use, and has not been given up.
+    fn has_held_files(&self) -> bool {
+        let files = self.files;
+        files.state == FilesState::Current || (files.state == FilesState::Placed && files.directory.is_some())
     }
 
     /// Whether the replica has run with these files at `target`, and still has them there.

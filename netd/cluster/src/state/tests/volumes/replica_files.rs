@@ -161,6 +161,24 @@ impl Cluster {
         self.log.ok(release_of(service, None, None));
     }
 
+    fn move_data_to_n3(&mut self) {
+        let volume = "data".to_owned();
+        self.log.ok(Command::Volumes(VolumeChange::BeginMove {
+            volume: volume.clone(),
+            volumes: [volume.clone()].into(),
+            from: N2,
+            to: N3,
+        }));
+        let began = self.log.state.intent.revision;
+        self.write(N3, "data");
+        self.log.ok(Command::Volumes(VolumeChange::EndMove {
+            volume,
+            began,
+            failure: None,
+        }));
+        self.run();
+    }
+
     fn notes(&self) -> String {
         volumes::all_left_behind(&self.log.state.intent)
             .into_iter()
@@ -268,6 +286,65 @@ fn a_writer_goes_to_its_new_volume_only_when_the_update_reaches_it() {
             assert!(!cluster.log.state.intent.holds(&name("db"), N2, 1), "{rules}, {old}");
         }
     }
+}
+
+#[test]
+fn an_update_sends_a_replica_to_an_existing_volume_or_makes_it_wait_for_that_node() {
+    for rules in ["stay", "stay-all", "strict"] {
+        for is_down in [false, true] {
+            let mut cluster = Cluster::new(rules).with_db(store("old"));
+            cluster.write(N1, "data");
+            cluster.log.ok(found(N1));
+            cluster.log.ok(down(N1, is_down));
+            cluster.put("db", store("data"));
+            assert_eq!(node_of(&cluster.log, "db", 1), Some(N2), "{rules}");
+
+            cluster.advance("db", &[1], &[]);
+            assert!(!cluster.log.state.intent.holds(&name("db"), N2, 1), "{rules}");
+            assert_eq!(node_of(&cluster.log, "db", 1).is_none(), is_down, "{rules}");
+
+            // Another placement before its start does not take it back.
+            cluster.log.ok(down(N1, false));
+            cluster.log.ok(scale("db", 2));
+            assert_eq!(node_of(&cluster.log, "db", 1), Some(N1), "{rules}");
+            assert!(cluster.may_start("db", 1), "{rules}");
+
+            cluster.update("db", store("old"));
+            assert_eq!(node_of(&cluster.log, "db", 1), Some(N2), "{rules}");
+        }
+    }
+}
+
+#[test]
+fn a_replica_that_cannot_follow_a_swap_does_not_start_empty() {
+    let with_logs = |source| {
+        let mut spec = store(source);
+        let logs = json!({"type": "volume", "source": "logs", "target": "/logs"});
+        spec["run"]["mounts"].as_array_mut().unwrap().push(logs);
+        spec
+    };
+    let mut cluster = Cluster::new("strict").with_db(with_logs("old"));
+    cluster.put("pg", store("data"));
+    cluster.run();
+
+    cluster.update("db", with_logs("data"));
+    cluster.update("pg", store("old"));
+    assert_eq!(node_of(&cluster.log, "pg", 1), Some(N2));
+    assert!(!cluster.may_start("db", 1));
+
+    let refusal = cluster.log.state.clone().try_volume_change(&VolumeChange::BeginMove {
+        volume: "data".into(),
+        volumes: ["data".into()].into(),
+        from: N1,
+        to: N2,
+    });
+    assert!(format!("{refusal:?}").contains("service rollback db"), "{refusal:?}");
+
+    // A choice of `data` concerns the volumes of its new user, and not those of its former one.
+    assert_eq!(
+        Vec::from_iter(cluster.log.state.chosen_with("data", N1)),
+        ["data", "logs"]
+    );
 }
 
 #[test]
@@ -460,6 +537,28 @@ fn a_service_that_returns_as_global_waits_unless_one_task_gets_its_files() {
 }
 
 #[test]
+fn two_global_successors_with_one_path_do_not_wait_for_each_other() {
+    let global = |source: &str| with(store(source), "mode", json!("global"));
+    let mut cluster = Cluster::new("strict").with_db(store("rows"));
+    cluster.log.ok(down(N1, true));
+    cluster.put("cache", store("keys"));
+    cluster.log.ok(down(N1, false));
+    cluster.run();
+
+    cluster.log.ok(remove_db());
+    cluster.log.ok(Command::RemoveService { name: name("cache") });
+    cluster.put("pg", global("new-rows"));
+    cluster.put("redis", global("new-keys"));
+
+    // Both updates begin on n1, which has none of the files.
+    cluster.update("pg", global("rows"));
+    assert!(!cluster.may_start("pg", 1), "nobody takes the cache's files");
+    cluster.update("redis", global("keys"));
+    assert!(cluster.may_start("pg", 1));
+    assert!(cluster.may_start("redis", 1));
+}
+
+#[test]
 fn a_removed_services_files_count_until_they_are_deleted() {
     for mode in ["replicated", "global"] {
         let mut cluster = Cluster::new("strict").with_db(store("data"));
@@ -491,6 +590,14 @@ fn a_successor_goes_on_waiting_when_its_predecessor_returns() {
 
         cluster.release("db");
         assert!(cluster.may_start("pg", 1));
+
+        // A successor uses the release up, so that it does not cover the predecessor's next update too.
+        cluster.run();
+        cluster.run();
+        assert!(cluster.may_start("db", 1) && cluster.may_start("pg", 1));
+        cluster.update("db", store("third"));
+        assert_eq!(cluster.may_start("db", 1), is_in_same_file);
+        assert_eq!(cluster.notes().contains("left behind in data"), !is_in_same_file);
     }
 }
 
@@ -567,21 +674,7 @@ fn a_twin_that_never_ran_starts_on_a_directory_of_its_own() {
 #[test]
 fn the_record_follows_a_move_a_choice_and_a_lost_node() {
     let mut cluster = Cluster::new("strict").with_db(store("data"));
-    let volume = "data".to_owned();
-    cluster.log.ok(Command::Volumes(VolumeChange::BeginMove {
-        volume: volume.clone(),
-        volumes: [volume.clone()].into(),
-        from: N2,
-        to: N3,
-    }));
-    let began = cluster.log.state.intent.revision;
-    cluster.write(N3, "data");
-    cluster.log.ok(Command::Volumes(VolumeChange::EndMove {
-        volume,
-        began,
-        failure: None,
-    }));
-    cluster.run();
+    cluster.move_data_to_n3();
     assert_eq!(node_of(&cluster.log, "db", 1), Some(N3));
     assert!(cluster.may_start("db", 1));
     assert_eq!(cluster.notes(), "");
@@ -597,6 +690,56 @@ fn the_record_follows_a_move_a_choice_and_a_lost_node() {
     cluster.log.no(release_of("db", None, Some("data")));
     cluster.log.ok(release_of("db", Some(N2), None));
     assert!(cluster.may_start("db", 1));
+}
+
+#[test]
+fn a_wait_offers_no_copy_on_a_removed_node() {
+    for lost_nodes in [[N2, N3], [N3, N2]] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.move_data_to_n3();
+        for node in lost_nodes {
+            cluster.log.ok(down(node, true));
+            cluster.log.ok(Command::RemoveNode { node });
+        }
+        assert_waits(&cluster.log, "the former host3");
+        assert_waits(&cluster.log, "netctl volume rm data --node host3 --forget");
+
+        cluster.log.ok(forget(N3));
+        assert!(cluster.may_start("db", 1));
+    }
+}
+
+#[test]
+fn only_a_release_lets_a_move_or_a_choice_end_in_an_empty_start() {
+    for (rules, is_empty, is_replaced, may_move, may_choose_empty) in [
+        ("move", true, true, true, true),
+        ("stay", true, true, false, false),
+        ("stay", false, false, true, true),
+        ("strict", true, true, false, false),
+        ("strict", true, false, true, true),
+        ("strict", false, true, true, false),
+    ] {
+        let mut cluster = Cluster::new(rules).with_db(store("data"));
+        let mut data = model::api::NodeData::default();
+        let found = data.volumes.entry("data".into()).or_default();
+        found.path = Some("/volumes/data".into());
+        found.empty = is_empty;
+        found.directory = cluster.disks[&(N2, "data".to_owned())].id;
+        if is_replaced {
+            found.directory = Some(DirectoryId::new(8, None));
+        }
+
+        for expected in [(may_move, may_choose_empty), (true, true)] {
+            let intent = cluster.log.state.intent();
+            let slots = cluster.log.state.slots_for_copy("data", N3).unwrap();
+            let moves = volumes::refuse_gone_files(&intent, N2, &["data".into()].into(), &data).is_ok();
+            let chooses = volumes::FilesToLeave::list(&intent, &slots, N3)
+                .iter()
+                .all(|files| files.check_empty_start("host3", Some(&data)).is_ok());
+            assert_eq!((moves, chooses), expected, "{rules}, {is_empty}, {is_replaced}");
+            cluster.release("db");
+        }
+    }
 }
 
 #[test]

@@ -1,0 +1,153 @@
+//! Refuses the moves and choices of copies that would get around rules 1 and 2.
+//!
+//! When the register gives a replica another copy, the record takes whatever is there for the replica's files. So the
+//! leader makes these checks first. They are no part of the state machine, since most need a node's response.
+
+use std::collections::BTreeSet;
+
+use model::{
+    ApiError, Code, Intent, NodeId,
+    api::NodeData,
+    data_rules::{DataRules, Directory, is_gone},
+    register::Users,
+    replica_files::FilesState,
+};
+
+use super::{Entry, all_entries, stays_with};
+use crate::volumes::{Group, contains_slot, find_copy, is_bind};
+
+/// Fails if a replica would wait for one of `sources` on `node`, because its files are gone by that node's `data`.
+pub fn refuse_gone_files(
+    intent: &Intent,
+    node: NodeId,
+    sources: &BTreeSet<String>,
+    data: &NodeData,
+) -> Result<(), ApiError> {
+    let gone = all_entries(intent)
+        .filter(|entry| entry.files.node == node && sources.contains(&entry.files.source))
+        .find(|entry| is_awaited(intent, entry) && is_gone(find_directory(data, entry), entry.files.directory));
+    let Some(entry) = gone else {
+        return Ok(());
+    };
+
+    let message = format!(
+        "the files of {} in {} on {} are gone",
+        entry.replica.service,
+        entry.files.source,
+        entry.hostname(intent)
+    );
+    let hint = format!(
+        "put them back, and repeat the command\n{}",
+        release_hint(intent, &entry)
+    );
+    Err(ApiError::new(Code::Conflict, message, hint))
+}
+
+/// Fails if rule 2 holds the update of a task in `group`. Only its old task serves, and could not be started again.
+pub fn refuse_held_update(intent: &Intent, node: NodeId, group: &Group) -> Result<(), ApiError> {
+    let held = all_entries(intent).find(|entry| {
+        let Entry { replica, files } = entry;
+        files.node == node
+            && files.state == FilesState::Current
+            && !files.is_global
+            && (group.volumes.contains(&files.source) || contains_slot(&group.slots, &replica.service, replica.slot))
+            && intent.holds(&replica.service, node, replica.slot)
+            && is_strict(intent, entry)
+            && !entry.is_specified(intent)
+    });
+    let Some(entry) = held else {
+        return Ok(());
+    };
+
+    let service = &entry.replica.service;
+    let message = format!(
+        "an unfinished update takes {} from {service}, so its task might not start again after a move",
+        entry.files.source
+    );
+    let hint = format!(
+        "to see what the update waits for: netctl service ps {service}\nto undo it: netctl service rollback {service}"
+    );
+    Err(ApiError::new(Code::Conflict, message, hint))
+}
+
+/// Protected files that a replica would leave for another node's copy.
+pub struct FilesToLeave<'a> {
+    intent: &'a Intent,
+    entry: Entry<'a>,
+}
+
+impl<'a> FilesToLeave<'a> {
+    /// Lists the files that `slots` leave if they are sent to the node `to`.
+    pub fn list(intent: &'a Intent, slots: &Users, to: NodeId) -> Vec<FilesToLeave<'a>> {
+        let left = all_entries(intent).filter(|entry| {
+            let Entry { replica, files } = entry;
+            files.node != to
+                && contains_slot(slots, &replica.service, replica.slot)
+                && find_copy(intent, &files.source, files.node).is_some()
+                && is_awaited(intent, entry)
+                && entry.is_specified(intent)
+        });
+        left.map(|entry| FilesToLeave { intent, entry }).collect()
+    }
+
+    /// Returns their node, and the name of their volume or the path of their bind.
+    pub fn location(&self) -> (NodeId, &'a str) {
+        self.entry.location()
+    }
+
+    /// Whether the node that has reported `data` has any file in their place.
+    pub fn has_substitute(&self, data: &NodeData) -> bool {
+        find_directory(data, &self.entry).is_some_and(|found| !found.is_empty)
+    }
+
+    /// Fails unless the replica may exchange these files for an empty directory on `host`.
+    ///
+    /// `present` is the report of the node with the files, or `None` if that node does not respond.
+    pub fn check_empty_start(&self, host: &str, present: Option<&NodeData>) -> Result<(), ApiError> {
+        let FilesToLeave { intent, entry } = self;
+        let is_allowed = match present.map(|data| find_directory(data, entry)) {
+            Some(found) if is_gone(found, entry.files.directory) => false,
+            // A spool that is empty on both nodes loses nothing.
+            Some(Some(found)) if found.is_empty => true,
+            _ => !is_strict(intent, entry),
+        };
+        if is_allowed {
+            return Ok(());
+        }
+
+        let message = format!(
+            "{host} has no files in {}, so {} would start empty",
+            entry.files.source, entry.replica.service
+        );
+        let hint = format!(
+            "put its files there, and repeat the command\n{}",
+            release_hint(intent, entry)
+        );
+        Err(ApiError::new(Code::Conflict, message, hint))
+    }
+}
+
+/// Whether rule 1 holds for these files.
+fn is_awaited(intent: &Intent, entry: &Entry<'_>) -> bool {
+    let service = entry.service(intent);
+    entry.has_held_files() && service.is_some_and(|service| stays_with(intent, &service.spec, &entry.files.source))
+}
+
+fn is_strict(intent: &Intent, entry: &Entry<'_>) -> bool {
+    let service = entry.service(intent);
+    service.is_some_and(|service| DataRules::of(intent, &service.spec) == DataRules::Strict)
+}
+
+fn find_directory(data: &NodeData, entry: &Entry<'_>) -> Option<Directory> {
+    let source = &entry.files.source;
+    let store = if is_bind(source) {
+        data.paths.get(source)
+    } else {
+        data.volume(source)
+    };
+    store.map(Directory::from)
+}
+
+fn release_hint(intent: &Intent, entry: &Entry<'_>) -> String {
+    format!("only if it may start empty, first: {}", entry.release_command(intent))
+}
