@@ -1,7 +1,9 @@
-//! A fixed history that no seed draws: replicated databases exchange their volumes under `protection=strict`.
+//! A fixed history that no seed draws: replicated databases exchange their volumes.
+
+use std::collections::BTreeSet;
 
 use cluster::state::Command;
-use model::{Name, intent::Availability};
+use model::{Name, NodeId, intent::Availability};
 use stack_edits::{DATABASE_PATHS, Mode, Rng, Role, Service, Source, StackFile};
 
 use crate::{
@@ -13,18 +15,35 @@ use crate::{
 const STACK: &str = "prod";
 const REPLICAS: u32 = NODES.len() as u32;
 
-/// A stack of the databases `db0`, `db1` and so on. Each has a replica on every node, and a volume with its number.
+/// A stack of the databases `db0`, `db1` and so on. Each has a volume with its number.
 pub struct Swap {
     world: World,
     file: StackFile,
     client: Client,
+    replicas: u32,
+    /// The volumes that the first deployments have made.
+    volumes: BTreeSet<(NodeId, String)>,
 }
 
 impl Swap {
-    /// Deploys `count` databases, whose first replicas are on different nodes. `seed` decides the client and the timing.
+    /// Deploys `count` databases with a replica on every node, under strict rules. `seed` decides the client and the timing.
     pub fn new(count: u32, seed: u64) -> Swap {
+        Swap::with_replicas(count, REPLICAS, seed)
+    }
+
+    /// Deploys `count` databases, whose first replicas are on different nodes.
+    pub fn with_replicas(count: u32, replicas: u32, seed: u64) -> Swap {
+        Swap::with_settings(Settings::Strict, count, replicas, seed)
+    }
+
+    /// Deploys two databases under the default settings.
+    pub fn with_defaults(replicas: u32, seed: u64) -> Swap {
+        Swap::with_settings(Settings::Move, 2, replicas, seed)
+    }
+
+    fn with_settings(settings: Settings, count: u32, replicas: u32, seed: u64) -> Swap {
         let mut world = World::new(&History {
-            settings: Settings::Strict,
+            settings,
             ..History::generate(seed)
         });
         world.rng = Rng::new(seed);
@@ -33,16 +52,32 @@ impl Swap {
             client: *world.rng.pick(&[Client::Netctl, Client::Docker]),
             file: StackFile::default(),
             world,
+            replicas,
+            volumes: BTreeSet::new(),
         };
 
         for number in 0..count {
+            let mut database = new_database(number, replicas);
+            // Under weaker settings, only exact twins wait for each other.
+            if settings != Settings::Strict {
+                database.variables.remove("NUMBER");
+            }
+
             swap.set_availability(number, Availability::Pause);
-            swap.file.services.insert(format!("db{number}"), new_database(number));
+            swap.file.services.insert(format!("db{number}"), database);
             swap.deploy();
             swap.set_availability(number, Availability::Active);
             swap.world.settle();
         }
+        swap.volumes = swap.volumes_in_use();
         swap
+    }
+
+    fn volumes_in_use(&self) -> BTreeSet<(NodeId, String)> {
+        let nodes = self.world.nodes.values();
+        nodes
+            .flat_map(|node| writers_on(node).map(|writer| (node.id, writer.source)))
+            .collect()
     }
 
     /// Changes the first `count` nodes.
@@ -82,7 +117,7 @@ impl Swap {
     }
 
     pub fn scale_to_zero_and_back(&mut self, name: &Name) {
-        for replicas in [0, REPLICAS] {
+        for replicas in [0, self.replicas] {
             self.world.propose(Command::Scale {
                 name: name.clone(),
                 replicas,
@@ -112,6 +147,9 @@ impl Swap {
                 faults.push(format!("{writer} has not been updated"));
             }
         }
+        for (node, volume) in self.volumes.symmetric_difference(&self.volumes_in_use()) {
+            faults.push(format!("{volume} on node {node} is new, or no longer in use"));
+        }
         if faults.is_empty() {
             return Ok(());
         }
@@ -125,7 +163,7 @@ fn without_stack(name: &str) -> &str {
     name.split_once('_').map_or(name, |(_stack, rest)| rest)
 }
 
-fn new_database(number: u32) -> Service {
+fn new_database(number: u32, replicas: u32) -> Service {
     Service {
         role: Role::Database,
         dataset: number,
@@ -138,7 +176,7 @@ fn new_database(number: u32) -> Service {
         .into(),
         source: Source::Volume(format!("data{number}")),
         path: DATABASE_PATHS[0],
-        mode: Mode::Replicas(REPLICAS),
+        mode: Mode::Replicas(replicas),
         start_first: false,
     }
 }

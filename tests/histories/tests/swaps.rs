@@ -48,6 +48,34 @@ fn a_ring_of_three_needs_no_command() {
 }
 
 #[test]
+fn replicas_follow_their_new_volumes_to_other_nodes() {
+    for (count, replicas) in [(2, 1), (2, 2), (3, 1), (3, 2)] {
+        for seed in 0..3 {
+            let mut swap = Swap::with_replicas(count, replicas, seed);
+            for _ in 0..count {
+                swap.rotate_volumes();
+                swap.deploy();
+                assert_complete(&swap, seed);
+            }
+        }
+    }
+}
+
+#[test]
+fn twins_swap_under_the_default_settings() {
+    for replicas in 1..=3 {
+        for seed in 0..3 {
+            let mut swap = Swap::with_defaults(replicas, seed);
+            for _ in 0..2 {
+                swap.rotate_volumes();
+                swap.deploy();
+                assert_complete(&swap, seed);
+            }
+        }
+    }
+}
+
+#[test]
 fn the_hints_complete_an_interrupted_swap() {
     for seed in 0..4 {
         let mut swap = Swap::new(2, seed);

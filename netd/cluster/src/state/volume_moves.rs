@@ -57,6 +57,22 @@ impl State {
         let group = Group::around(&self.intent, group_volumes.clone(), from);
         let on_target = Group::around(&self.intent, group_volumes.clone(), to);
         if let Some(name) = on_target.slots.keys().next() {
+            let has_copy = group_volumes
+                .iter()
+                .any(|volume| volumes::find_copy(&self.intent, volume, to).is_some());
+            let is_updating = self
+                .service(name)?
+                .rollout
+                .as_ref()
+                .is_some_and(|rollout| rollout.is_open());
+            if is_updating && !has_copy {
+                return Err(CommandRefusal::conflict(
+                    Cause::new("in_use", "volume", volume),
+                    format!("{name} is being updated on {target}, and could start there on an unfinished copy"),
+                    format!("undo the update, move the volume, and update again: netctl service rollback {name}"),
+                ));
+            }
+
             let message = format!("{name} has data of its own under the same name on {target}");
             return Err(CommandRefusal::conflict(
                 Cause::new("in_use", "volume", volume),

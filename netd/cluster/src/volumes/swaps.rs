@@ -11,16 +11,14 @@ use model::{
     data_rules::DataRules,
     data_sharing::{source_of, written_sources},
     intent::{Service, SlotSet},
+    rivalry::Rivalry,
     spec::Mount,
 };
 
-use super::writers::{compare_names, expand_mounts, is_on_shared_storage};
+use super::writers::{PlacedWriter, compare_names, expand_mounts, is_on_shared_storage};
 
 /// Returns the old slots of a service that hold up an update for which its own update waits, directly or through others.
 pub fn slots_in_circle(intent: &Intent, name: &Name) -> SlotSet {
-    if !intent.fields.cluster.strict_protection {
-        return SlotSet::default();
-    }
     let Some(own) = intent
         .services
         .get(name)
@@ -45,9 +43,10 @@ pub fn slots_in_circle(intent: &Intent, name: &Name) -> SlotSet {
 
 /// A running update that takes a service off some files, and brings it to others.
 struct Exchange {
+    name: Name,
     is_strict: bool,
-    /// The mounts that the updated tasks have gained, by node and source.
-    gained: BTreeMap<(NodeId, String), Mount>,
+    /// The mounts that the updated tasks have gained, by node and source, each with one of its slots.
+    gained: BTreeMap<(NodeId, String), (u32, Mount)>,
     /// The mounts that the other tasks will lose, each with its slot.
     given_up: BTreeMap<NodeId, Vec<(u32, Mount)>>,
 }
@@ -65,6 +64,7 @@ impl Exchange {
         }
 
         let mut exchange = Exchange {
+            name: name.clone(),
             is_strict: DataRules::of(intent, &service.spec) == DataRules::Strict,
             gained: BTreeMap::new(),
             given_up: BTreeMap::new(),
@@ -76,7 +76,7 @@ impl Exchange {
                     if given_up.contains(&source) {
                         exchange.given_up.entry(*node).or_default().push((slot, mount));
                     } else if gained.contains(&source) {
-                        exchange.gained.insert((*node, source_of(&mount)), mount);
+                        exchange.gained.insert((*node, source_of(&mount)), (slot, mount));
                     }
                 }
             }
@@ -86,13 +86,13 @@ impl Exchange {
 
     /// Returns this service's old slots that write to files which an updated task of `waiter` needs.
     fn slots_in_way_of(&self, intent: &Intent, waiter: &Exchange) -> BTreeSet<u32> {
-        let mut slots = BTreeSet::new();
         if !self.is_strict && !waiter.is_strict {
-            return slots;
+            return self.evident_copies_of(intent, waiter);
         }
 
+        let mut slots = BTreeSet::new();
         let mut searched_everywhere = BTreeSet::new();
-        for ((node, source), wanted) in &waiter.gained {
+        for ((node, source), (_, wanted)) in &waiter.gained {
             // Shared files have the same writers for every node that wants them, so one search is enough.
             let files = (source, &wanted.driver_options);
             if searched_everywhere.contains(&files) {
@@ -112,6 +112,32 @@ impl Exchange {
         }
         slots
     }
+
+    /// Like [`Self::slots_in_way_of`] without strict rules. A task then waits only for an evident copy on its own node.
+    fn evident_copies_of(&self, intent: &Intent, waiter: &Exchange) -> BTreeSet<u32> {
+        let mut slots = BTreeSet::new();
+        for ((node, _), (waiting_slot, wanted)) in &waiter.gained {
+            for (slot, held) in self.given_up.get(node).into_iter().flatten() {
+                if compare_names(wanted, held).is_some()
+                    && let Some(new_task) = PlacedWriter::new(intent, &waiter.name, *waiting_slot, *node)
+                    && let Some(old_task) = PlacedWriter::new(intent, &self.name, *slot, *node)
+                    && must_wait_for(&new_task, &old_task)
+                {
+                    slots.insert(*slot);
+                }
+            }
+        }
+        slots
+    }
+}
+
+fn must_wait_for(new_task: &PlacedWriter<'_>, old_task: &PlacedWriter<'_>) -> bool {
+    let held = old_task.accesses();
+    new_task.accesses().iter().any(|ours| {
+        held.iter()
+            .filter_map(|theirs| Rivalry::find(ours, theirs, compare_names(ours.mount, theirs.mount)?))
+            .any(|rivalry| rivalry.is_enforced)
+    })
 }
 
 /// Returns a task's writable mounts with their templates expanded, each with its source as `spec` spells it.

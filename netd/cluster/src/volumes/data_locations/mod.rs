@@ -5,6 +5,7 @@
 //! the same service under an earlier name. If that node cannot run the slot, the policies `stay` and `stay-all` make
 //! it wait, and `move` lets it start without its data. docs/design/volumes.md#placement has all cases.
 
+mod new_volumes;
 mod recorded;
 mod updates;
 mod waits;
@@ -226,6 +227,11 @@ impl<'a> Seeder<'a> {
             Err(dispute)
         } else if let Some(location) = location {
             self.place_at(slot, &location)
+        } else if let Some(node) = self.follow_new_volume(slot) {
+            if node.as_ref().ok() != slot.current_node.as_ref() {
+                self.stop_at_once(slot);
+            }
+            node
         } else {
             self.place_by_record(slot).unwrap_or_else(|| self.adopt_copy(slot))
         };
@@ -238,6 +244,7 @@ impl<'a> Seeder<'a> {
                 self.seeded.placed.entry(node).or_default()
             }
             Err(why) => {
+                self.stop_if_data_is_elsewhere(slot);
                 self.seeded
                     .problem
                     .get_or_insert(format!("{}.{} {why}", self.name, slot.number));
@@ -280,6 +287,7 @@ impl<'a> Seeder<'a> {
             .filter(|other| other.copy.state == CopyState::Current && !is_bind(other.volume))
             .filter(|other| !self.is_in_use(other.copy))
             .filter(|other| copies(self.intent, other.volume).all(|(node, _)| node != location.node))
+            .filter(|other| !self.will_follow(slot, other.volume, location.node))
             .find(|other| self.is_adoptable(other));
         let Some(other) = elsewhere else {
             return Ok(location.node);
@@ -307,11 +315,16 @@ impl<'a> Seeder<'a> {
             return Ok(present);
         }
 
-        let adoptable = self.adoptable_copies(slot);
+        self.adopt_first(slot, &self.adoptable_copies(slot))
+    }
+
+    /// Sends a slot to the first of the `adoptable` copies, unless the user has to choose between them.
+    fn adopt_first(&self, slot: &'a Slot, adoptable: &[DataLocation<'a>]) -> Result<NodeId, String> {
+        let present = self.usable_current_node(slot);
         let Some(best) = adoptable.first() else {
             return Ok(present);
         };
-        self.check_binds_are_unambiguous(slot, best.node, &adoptable)?;
+        self.check_binds_are_unambiguous(slot, best.node, adoptable)?;
 
         let alternatives = Vec::from_iter(adoptable.iter().filter(|location| location.volume == best.volume));
         self.check_volume_is_unambiguous(slot, &alternatives)?;

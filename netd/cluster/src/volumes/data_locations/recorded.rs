@@ -67,6 +67,14 @@ impl<'a> RecordedData<'a> {
         !self.own.is_empty()
     }
 
+    /// Lists the slots that their own files tie to a node, each with that node.
+    pub(super) fn nodes_of_slots(&self) -> impl Iterator<Item = (u32, NodeId)> {
+        self.own
+            .values()
+            .flatten()
+            .map(|entry| (entry.replica.slot, entry.files.node))
+    }
+
     /// Whether any of the files can decide where `slot` goes.
     pub(super) fn concerns(&self, slot: &Slot) -> bool {
         self.own.contains_key(&slot.number)
@@ -163,7 +171,7 @@ impl<'a> Seeder<'a> {
             )
     }
 
-    fn is_allowed_on(&self, node: NodeId) -> bool {
+    pub(super) fn is_allowed_on(&self, node: NodeId) -> bool {
         self.host(node)
             .is_some_and(|host| self.check.is_within_constraints(host))
     }
@@ -214,7 +222,7 @@ impl<'a> Seeder<'a> {
         )))
     }
 
-    fn go_to(&self, entry: &Entry<'_>) -> Result<NodeId, String> {
+    pub(super) fn go_to(&self, entry: &Entry<'_>) -> Result<NodeId, String> {
         match self.obstacle(entry.files.node) {
             None => Ok(entry.files.node),
             Some(filter) => Err(self.explain_recorded_wait(entry, filter)),
@@ -275,6 +283,6 @@ impl<'a> Seeder<'a> {
     }
 }
 
-fn has_user_with_number(location: &DataLocation<'_>, slot: &Slot) -> bool {
+pub(super) fn has_user_with_number(location: &DataLocation<'_>, slot: &Slot) -> bool {
     location.copy.users.values().any(|slots| slots.contains(&slot.number))
 }

@@ -24,11 +24,20 @@ impl<'a> Seeder<'a> {
             return present;
         }
 
-        if self.has_only_former_files_on(slot, present) {
-            let moved = SlotSet(vec![(slot.number, slot.number)]);
-            self.seeded.stop_at_once = slots::union(&self.seeded.stop_at_once, &moved);
-        }
+        self.stop_if_data_is_elsewhere(slot);
         target
+    }
+
+    /// Keeps an updated slot from starting on the node that it leaves, whether it has another node yet or not.
+    pub(super) fn stop_if_data_is_elsewhere(&mut self, slot: &'a Slot) {
+        if self.has_only_former_files_on(slot, self.usable_current_node(slot)) {
+            self.stop_at_once(slot);
+        }
+    }
+
+    pub(super) fn stop_at_once(&mut self, slot: &Slot) {
+        let stopped = SlotSet(vec![(slot.number, slot.number)]);
+        self.seeded.stop_at_once = slots::union(&self.seeded.stop_at_once, &stopped);
     }
 
     /// Whether the slot's old task writes files on `present`, and only its new task has a reason to go to `target`.
@@ -76,14 +85,19 @@ impl<'a> Seeder<'a> {
         !was_registered && self.has_only_former_files_on(slot, node)
     }
 
-    /// Returns the slot's recorded files on `node`, without those that it has left behind.
     fn entries_on(&self, slot: &Slot, node: NodeId) -> Vec<Entry<'a>> {
+        self.latest_entries(slot)
+            .filter(|entry| entry.files.node == node)
+            .collect()
+    }
+
+    /// Returns the slot's recorded files, without those that it has left behind.
+    pub(super) fn latest_entries(&self, slot: &Slot) -> impl Iterator<Item = Entry<'a>> + use<'a> {
         let key = replica_key(stack_of(&self.service.spec), self.name, slot.number);
         let replica = self.intent.fields.cluster.replica_files.get(&key);
         replica
             .into_iter()
             .flat_map(entries_of)
-            .filter(|entry| entry.files.node == node && entry.files.state != FilesState::Left)
-            .collect()
+            .filter(|entry| entry.files.state != FilesState::Left)
     }
 }

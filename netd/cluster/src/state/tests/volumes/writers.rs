@@ -167,15 +167,18 @@ fn a_twin_that_waits_in_the_runner_does_not_hold_the_service_that_runs() {
 #[test]
 fn only_a_circle_of_updates_takes_slots_out_of_turn() {
     // `db` goes from the volume `left` to `right`, which `pg` leaves.
-    for (is_strict, is_shared, next_of_pg, expected) in [
-        (true, false, "left", 1),
-        (true, true, "left", 2),
-        (true, true, "third", 0),
-        (false, true, "left", 0),
+    for (rules, is_shared, next_of_pg, expected) in [
+        ("strict", false, "left", 1),
+        ("strict", true, "left", 2),
+        ("strict", true, "third", 0),
+        // Twins outside stacks wait for each other only from `stay-all` on, and only on one node.
+        ("stay-all", true, "left", 1),
+        ("stay", true, "left", 0),
     ] {
+        let is_strict = rules == "strict";
         let mut log = Log::new(2);
         set_format(&mut log, Release(0, 6));
-        set(&mut log, "volumes", "stay-all");
+        set(&mut log, "volumes", if is_strict { "stay-all" } else { rules });
         if is_strict {
             set(&mut log, "protection", "strict");
         }
@@ -201,11 +204,7 @@ fn only_a_circle_of_updates_takes_slots_out_of_turn() {
 
         for service in ["db", "pg"] {
             let slots = volumes::slots_in_circle(&log.state.intent, &name(service));
-            assert_eq!(
-                slots.len(),
-                expected,
-                "{service}: {is_strict}, {is_shared}, {next_of_pg}"
-            );
+            assert_eq!(slots.len(), expected, "{service}: {rules}, {is_shared}, {next_of_pg}");
         }
 
         // A paused `pg` keeps its old tasks, so `db` would stop its own in vain.
