@@ -65,7 +65,8 @@ impl State {
                 .rollout
                 .as_ref()
                 .is_some_and(|rollout| rollout.is_open());
-            if is_updating && !has_copy {
+            // Managers of an older release must come to the same refusal.
+            if is_updating && !has_copy && volumes::replica_files::has_record(&self.intent) {
                 return Err(CommandRefusal::conflict(
                     Cause::new("in_use", "volume", volume),
                     format!("{name} is being updated on {target}, and could start there on an unfinished copy"),

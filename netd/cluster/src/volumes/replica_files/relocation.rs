@@ -64,8 +64,12 @@ pub fn refuse_held_update(intent: &Intent, node: NodeId, group: &Group) -> Resul
         "an unfinished update takes {} from {service}, so its task might not start again after a move",
         entry.files.source
     );
+    // An update that only drops a mount may have ended, since no start on new files then supersedes the entry.
     let hint = format!(
-        "to see what the update waits for: netctl service ps {service}\nto undo it: netctl service rollback {service}"
+        "to see what the update waits for: netctl service ps {service}\n\
+         to undo it: netctl service rollback {service}\n\
+         only if {service} no longer needs those files: {}",
+        entry.release_command(intent)
     );
     Err(ApiError::new(Code::Conflict, message, hint))
 }

@@ -9,7 +9,7 @@ use model::{
     data_rules::release_command,
     data_sharing::written_mounts,
     register::CopyState,
-    spec::Mount,
+    spec::{Mount, VolumePolicy},
 };
 use netd_client::Client;
 
@@ -72,6 +72,11 @@ fn find_succession<'a>(
     copy: &'a RecordedCopy,
     settings: &[SettingView],
 ) -> Option<Succession<'a>> {
+    // Under `move`, the successor does not wait for a silent node, but starts on another one.
+    if !stays_with_files(settings, planned.spec()) {
+        return None;
+    }
+
     let mut running = plan.pruned.iter().filter(|info| runs_replicas(&info.service.spec));
     let former = running.find(|info| copy.services.contains(&info.name))?;
 
@@ -95,15 +100,25 @@ fn find_written_mount<'a>(spec: &'a ServiceSpec, volume: &str) -> Option<&'a Mou
     written_mounts(spec.run()).find(|mount| names_volume(&mount.source, volume))
 }
 
+/// Whether the service is under `stay` or `stay-all`.
+fn stays_with_files(settings: &[SettingView], spec: &ServiceSpec) -> bool {
+    match spec.fields.volumes {
+        Some(policy) => policy == VolumePolicy::Stay,
+        None => is_set(settings, "volumes", "stay") || is_set(settings, "volumes", "stay-all"),
+    }
+}
+
+fn is_set(settings: &[SettingView], key: &str, value: &str) -> bool {
+    settings
+        .iter()
+        .any(|setting| setting.key == key && setting.value == value)
+}
+
 /// Whether the service is under `stay-all` with `protection=strict`.
 fn forbids_empty_start(settings: &[SettingView], spec: &ServiceSpec) -> bool {
-    let is_set = |key: &str, value: &str| {
-        settings
-            .iter()
-            .any(|setting| setting.key == key && setting.value == value)
-    };
     let follows_cluster = spec.fields.volumes.is_none();
-    is_set("protection", "strict") && (spec.fields.stay_all || (follows_cluster && is_set("volumes", "stay-all")))
+    is_set(settings, "protection", "strict")
+        && (spec.fields.stay_all || (follows_cluster && is_set(settings, "volumes", "stay-all")))
 }
 
 /// Whether a server or a step of the deployment may fill the `new` mount, or the `old` one stays in use.
