@@ -23,7 +23,7 @@ use netd_client::Client;
 use serde_json::{Value, json};
 
 use super::folder::{self, Host, Lab, MAX_NODES};
-use crate::{CommandResult, context::Context, progress::Progress, wait::Poller};
+use crate::{CommandResult, context::Context, interrupt::cancel_on_ctrl_c, progress::Progress, wait::Poller};
 
 /// The time that each node gets for each step of the start.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -62,7 +62,7 @@ pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> CommandResult
 
     // An interrupted start leaves its files.
     lab.remove_hosts()?;
-    if let Err(e) = start_lab(lab, args, &mut Progress::new(cx.out)).await {
+    if let Err(e) = cancel_on_ctrl_c(start_lab(lab, args, &mut Progress::new(cx.out))).await {
         lab.remove()?;
         return Err(e);
     }
