@@ -12,6 +12,9 @@ use crate::{
     progress::Progress,
 };
 
+/// The tasks of a larger service are too costly to list at every poll.
+const MAX_LISTED_TASKS: u32 = 200;
+
 /// What the user has asked for. A completed rollback is a success for one, and a failure for the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RolloutTarget {
@@ -150,8 +153,12 @@ pub(crate) async fn rolled_out(
                     poller.extend(args.timeout);
                 }
 
-                // Only the leader knows the tasks. Without it, the count includes the batch that has begun.
-                let tasks: Vec<TaskView> = cx.client.get(&format!("{path}/tasks")).await.unwrap_or_default();
+                // Without the tasks, which only the leader knows, the count includes the batch that has begun.
+                let tasks: Vec<TaskView> = if view.wanted <= MAX_LISTED_TASKS {
+                    cx.client.get(&format!("{path}/tasks")).await.unwrap_or_default()
+                } else {
+                    Vec::new()
+                };
                 let status = progress_of_tasks(&view, &tasks, target);
                 if let Some(why) = status.failed {
                     return Err(not_converged(why, &format!("netctl service ps {name}")));
