@@ -152,8 +152,7 @@ fn place_beside_data(
 ) -> (PlacementPlan, Option<String>) {
     let mut request = request.clone();
     request.replicas -= seeded.waiting.len();
-    let mut plan = place_off_shunned_nodes(&seeded, hosts, &request)
-        .unwrap_or_else(|| placement::place(&seeded.placed, hosts, &request));
+    let mut plan = place_off_shunned_nodes(&seeded, hosts, &request);
     plan.moves.retain(|moved| moved.from != volumes::NOWHERE);
     plan.wanted += seeded.waiting.len();
 
@@ -167,21 +166,35 @@ fn place_beside_data(
     (plan, (!problems.is_empty()).then(|| problems.join("; ")))
 }
 
-/// Places the new slots away from the files of other stacks. Returns `None` if there are no such files, or if a slot
-/// would then have no node.
+/// Places the new slots away from the files of other stacks, as far as the other nodes have room.
 fn place_off_shunned_nodes(
     seeded: &Seeded,
     hosts: &[CandidateNode<'_>],
     request: &PlacementRequest<'_>,
-) -> Option<PlacementPlan> {
+) -> PlacementPlan {
     if seeded.shunned.is_empty() {
-        return None;
+        return placement::place(&seeded.placed, hosts, request);
     }
 
-    let mut hosts = hosts.to_vec();
-    for host in &mut hosts {
+    let mut preferred_hosts = hosts.to_vec();
+    for host in &mut preferred_hosts {
         host.avoid |= seeded.shunned.contains(&host.id);
     }
-    let plan = placement::place(&seeded.placed, &hosts, request);
-    (plan.unplaced == 0).then_some(plan)
+    let preferred = placement::place(&seeded.placed, &preferred_hosts, request);
+    if preferred.unplaced == 0 {
+        return preferred;
+    }
+
+    // The slots that found no room start from their former nodes again, so that they keep their numbers.
+    let (done, failed): (Vec<_>, Vec<_>) = preferred.moves.into_iter().partition(|moved| moved.to.is_some());
+    let mut placed = preferred.placed;
+    for moved in failed {
+        let on_node = placed.entry(moved.from).or_default();
+        *on_node = slots::union(on_node, &moved.slots);
+    }
+
+    let mut plan = placement::place(&placed, hosts, request);
+    plan.moves.extend(done);
+    plan.moves.sort_by_key(|moved| moved.slots.iter().next());
+    plan
 }
