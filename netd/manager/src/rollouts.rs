@@ -335,6 +335,7 @@ fn observe_task(
         process: status.pid,
         declined: status.is_declined(),
         check_undecided: status.has_reason(TaskReason::CheckUndecided),
+        awaits_data: status.has_reason(TaskReason::AwaitsData),
         over: status.exhausted || never_restarts,
         message: status.message.chars().take(MAX_MESSAGE_CHARS).collect(),
     }

@@ -70,6 +70,8 @@ pub struct ObservedTask {
     pub declined: bool,
     /// Its health check has failed, but not often enough for a verdict.
     pub check_undecided: bool,
+    /// A rule for data holds its start, or its replacement if it runs.
+    pub awaits_data: bool,
     /// It has ended, and is not started there again.
     pub over: bool,
     /// The node's status message.
@@ -228,6 +230,8 @@ struct SlotStatus {
     failed: bool,
     /// Its task has ended for good, so no other needs to stand in for it.
     ended: bool,
+    /// Its task does not run, because a rule for data holds its start.
+    awaits_data: bool,
 }
 
 impl SlotNode {
@@ -374,6 +378,7 @@ impl RolloutMemory {
             tested: false,
             failed: false,
             ended: current.is_some_and(|task| job::is_final(service, slot, &task.status())),
+            awaits_data: current.is_some_and(|task| task.awaits_data && task.state != TaskState::Running),
         };
 
         if pending {

@@ -210,11 +210,13 @@ fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: 
     let mut candidates: Vec<&SlotStatus> = regular_slots(slots)
         .filter(|status| status.pending && !status.leaving && status.alive && !status.kept)
         .collect();
-    candidates.sort_by_key(|status| (status.ready, status.slot));
+    candidates.sort_by_key(|status| (status.ready, !status.awaits_data, status.slot));
 
     let mut batch = Vec::new();
     for status in candidates {
-        if batch.len() == batch_size {
+        // All tasks that wait for data go at once. If the update ends their wait, one that it has not reached would
+        // start with the old mounts, and write files that then hold the update.
+        if batch.len() >= batch_size && !status.awaits_data {
             break;
         }
         if status.ready {

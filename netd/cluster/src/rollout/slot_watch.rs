@@ -250,6 +250,7 @@ mod tests {
             process: None,
             declined: false,
             check_undecided: false,
+            awaits_data: false,
             over: false,
             message: String::new(),
         };

@@ -182,6 +182,7 @@ fn observe_task(status: &TaskStatus) -> ObservedTask {
         process: status.pid,
         declined: status.is_declined(),
         check_undecided: false,
+        awaits_data: status.has_reason(TaskReason::AwaitsData),
         over: status.exhausted,
         message: status.message.clone(),
     }

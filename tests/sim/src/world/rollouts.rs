@@ -79,6 +79,7 @@ impl World {
                 process: None,
                 declined: false,
                 check_undecided: false,
+                awaits_data: false,
                 over: false,
                 message: String::new(),
             }),

@@ -72,6 +72,7 @@ fn a_task_in_the_start_period_of_its_image_is_not_late() {
             process: None,
             declined: false,
             check_undecided,
+            awaits_data: false,
             over: false,
             message: String::new(),
         };
@@ -88,5 +89,47 @@ fn a_task_in_the_start_period_of_its_image_is_not_late() {
             watch.describe_timeout(now, Some(&task)).is_some()
         });
         assert_eq!(verdicts, [false, late]);
+    }
+}
+
+#[test]
+fn all_tasks_that_wait_for_data_are_updated_in_one_batch() {
+    let [old, new] = ["a", "b"].map(|command| with(command, 3, rules(1, Order::StopFirst, FailureAction::Pause)));
+    let mut world = World::new(3, old);
+    let generation = world.service().generation;
+    world.replace(new);
+
+    // A running task reports that reason while its update is held, and may still serve.
+    for (state, awaits_data, batch_size) in [
+        (TaskState::Preparing, true, 3),
+        (TaskState::Preparing, false, 1),
+        (TaskState::Running, true, 1),
+    ] {
+        let task = ObservedTask {
+            state,
+            generation,
+            ready: false,
+            fit: false,
+            restarts: 0,
+            process: None,
+            declined: false,
+            check_undecided: false,
+            awaits_data,
+            over: false,
+            message: String::new(),
+        };
+        let slots = [1, 2, 3].map(|slot| SlotNode {
+            slot,
+            node: NodeId(slot.into()),
+            leaving: false,
+            alive: true,
+            seen: Some(task.clone()),
+        });
+
+        let step = Rollouts::default().step(Duration::ZERO, &world.name(), &world.service(), &slots);
+        assert!(
+            matches!(&step.commands[..], [Command::Advance { slots, .. }] if slots.len() == batch_size),
+            "{state:?}, {awaits_data}: {step:?}"
+        );
     }
 }

@@ -55,6 +55,7 @@ fn a_stop_first_move_is_released_once_its_task_has_stopped_but_not_for_good() {
             process: None,
             declined: false,
             check_undecided: false,
+            awaits_data: false,
             over: false,
             message: String::new(),
         };

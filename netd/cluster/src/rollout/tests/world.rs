@@ -381,6 +381,7 @@ impl World {
                             process: Some(t.process as u32),
                             declined: t.declined,
                             check_undecided: false,
+                            awaits_data: false,
                             over: false,
                             message: match t.state {
                                 Life::Failed => "exit status 1".into(),

@@ -23,6 +23,8 @@ struct Task<'a> {
     spec: &'a ServiceSpec,
     slot: u32,
     node: NodeId,
+    /// An update has yet to reach the slot, so `mounts` are its old ones.
+    is_pending: bool,
     mounts: Vec<TaskMount>,
     stack: Vec<Entry<'a>>,
 }
@@ -40,6 +42,7 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
         spec,
         slot,
         node,
+        is_pending: service.rollout.as_ref().is_some_and(|rollout| rollout.is_pending(slot)),
         mounts: task_mounts(intent, name, service, slot, node),
         stack: stack_entries(intent, stack_of(spec), name),
     };
@@ -171,7 +174,7 @@ impl Task<'_> {
     /// services that have the same path, and wait for each other's files.
     fn goes_to_another_global_task(&self, entry: &Entry<'_>) -> bool {
         let files = entry.files;
-        if self.spec.mode != Mode::Global {
+        if self.spec.mode != Mode::Global || self.is_pending {
             return false;
         }
         if files.node != self.node && self.gets_files(self.name, self.spec, files) {

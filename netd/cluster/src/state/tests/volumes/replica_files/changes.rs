@@ -1,0 +1,90 @@
+//! How moves, choices and findings change the record.
+
+use super::*;
+
+#[test]
+fn the_record_follows_a_move_a_choice_and_a_lost_node() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    cluster.move_data_to_n3();
+    assert_eq!(node_of(&cluster.log, "db", 1), Some(N3));
+    assert!(cluster.may_start("db", 1));
+    assert_eq!(cluster.notes(), "");
+
+    cluster.log.ok(choose(N2));
+    assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+    assert!(cluster.may_start("db", 1));
+
+    cluster.log.ok(down(N2, true));
+    cluster.log.ok(Command::RemoveNode { node: N2 });
+    assert_waits(&cluster.log, "has left the cluster");
+    // The replica has also left a copy on n3.
+    cluster.log.no(release_of("db", None, Some("data")));
+    cluster.log.ok(release_of("db", Some(N2), None));
+    assert!(cluster.may_start("db", 1));
+}
+
+#[test]
+fn a_wait_offers_no_copy_on_a_removed_node() {
+    for lost_nodes in [[N2, N3], [N3, N2]] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.move_data_to_n3();
+        for node in lost_nodes {
+            cluster.log.ok(down(node, true));
+            cluster.log.ok(Command::RemoveNode { node });
+        }
+        assert_waits(&cluster.log, "the former host3");
+        assert_waits(&cluster.log, "netctl volume rm data --node host3 --forget");
+
+        cluster.log.ok(forget(N3));
+        assert!(cluster.may_start("db", 1));
+    }
+}
+
+#[test]
+fn only_a_release_lets_a_move_or_a_choice_end_in_an_empty_start() {
+    for (rules, is_empty, is_replaced, may_move, may_choose_empty) in [
+        ("move", true, true, true, true),
+        ("stay", true, true, false, false),
+        ("stay", false, false, true, true),
+        ("strict", true, true, false, false),
+        ("strict", true, false, true, true),
+        ("strict", false, true, true, false),
+    ] {
+        let mut cluster = Cluster::new(rules).with_db(store("data"));
+        let mut data = model::api::NodeData::default();
+        let found = data.volumes.entry("data".into()).or_default();
+        found.path = Some("/volumes/data".into());
+        found.empty = is_empty;
+        found.directory = cluster.disks[&(N2, "data".to_owned())].id;
+        if is_replaced {
+            found.directory = Some(DirectoryId::new(8, None));
+        }
+
+        for expected in [(may_move, may_choose_empty), (true, true)] {
+            let intent = cluster.log.state.intent();
+            let slots = cluster.log.state.slots_for_copy("data", N3).unwrap();
+            let moves = volumes::refuse_gone_files(&intent, N2, &["data".into()].into(), &data).is_ok();
+            let chooses = volumes::FilesToLeave::list(&intent, &slots, N3)
+                .iter()
+                .all(|files| files.check_empty_start("host3", Some(&data)).is_ok());
+            assert_eq!((moves, chooses), expected, "{rules}, {is_empty}, {is_replaced}");
+            cluster.release("db");
+        }
+    }
+}
+
+#[test]
+fn a_finding_concerns_only_the_slots_that_expect_files() {
+    for (rules, expected) in [("move", 0), ("stay", 1)] {
+        let mut cluster = Cluster::new(rules).with_db(store("data"));
+        let before = cluster.log.state.intent();
+        cluster.disks.clear();
+        cluster.write(N2, "data");
+        cluster.run();
+
+        let now = cluster.log.state.intent();
+        assert_ne!(before.fields, now.fields);
+        let changed = crate::task_changes::changed_slots(&before, &now, N2);
+        assert_eq!(changed.map(|slots| slots.len()), Some(expected), "{rules}");
+    }
+}

@@ -1,0 +1,144 @@
+//! Services that take the place of another one.
+
+use super::*;
+
+#[test]
+fn only_a_service_that_takes_the_files_over_lifts_the_rule() {
+    for has_shared in [false, true] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.put("other", store("data"));
+        if has_shared {
+            cluster.run();
+        }
+
+        cluster.update("db", store("rows"));
+        assert_eq!(cluster.may_start("db", 1), !has_shared);
+        cluster.run();
+        assert_eq!(cluster.may_start("db", 1), !has_shared);
+    }
+}
+
+#[test]
+fn a_service_that_returns_as_global_waits_unless_one_task_gets_its_files() {
+    // The files of slot 1 are on n2, where a global service has slot 2.
+    for (source, may_start) in [("data", true), ("data{{.Task.Slot}}", false)] {
+        let mut cluster = Cluster::new("strict").with_db(store(source));
+        cluster.log.ok(remove_db());
+        cluster.put("db", with(store(source), "mode", json!("global")));
+        assert_eq!(cluster.may_start("db", 1), may_start, "{source}");
+    }
+}
+
+#[test]
+fn two_global_successors_with_one_path_do_not_wait_for_each_other() {
+    let global = |source: &str| with(store(source), "mode", json!("global"));
+    let mut cluster = Cluster::new("strict").with_db(store("rows"));
+    cluster.log.ok(down(N1, true));
+    cluster.put("cache", store("keys"));
+    cluster.log.ok(down(N1, false));
+    cluster.run();
+
+    cluster.log.ok(remove_db());
+    cluster.log.ok(Command::RemoveService { name: name("cache") });
+    cluster.put("pg", global("new-rows"));
+    cluster.put("redis", global("new-keys"));
+
+    // Both updates begin on n1, which has none of the files.
+    cluster.update("pg", global("rows"));
+    assert!(!cluster.may_start("pg", 1), "nobody takes the cache's files");
+    cluster.update("redis", global("keys"));
+    assert!(cluster.may_start("pg", 1));
+    assert!(cluster.may_start("redis", 1));
+    assert!(!cluster.may_start("pg", 3), "it still has the former volume");
+}
+
+#[test]
+fn a_removed_services_files_count_until_they_are_deleted() {
+    for mode in ["replicated", "global"] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.log.ok(remove_db());
+        cluster.put("pg", with(store("rows"), "mode", json!(mode)));
+        assert!(!cluster.may_start("pg", 1), "{mode}");
+
+        cluster.disks.clear();
+        cluster.run();
+        assert!(cluster.may_start("pg", 1), "{mode}");
+    }
+}
+
+#[test]
+fn a_successor_goes_on_waiting_when_its_predecessor_returns() {
+    for is_in_same_file in [false, true] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.log.ok(remove_db());
+        cluster.put("pg", store("rows"));
+
+        let mut returned: ServiceSpec = serde_json::from_value(store("data")).unwrap();
+        if !is_in_same_file {
+            model::handover::mark_departed(&mut returned, &name("pg"));
+        }
+        cluster.put("db", with(store("data"), "annotations", json!(returned.annotations)));
+        cluster.run();
+        assert!(cluster.may_start("db", 1));
+        assert_eq!(cluster.may_start("pg", 1), is_in_same_file);
+
+        cluster.release("db");
+        assert!(cluster.may_start("pg", 1));
+
+        // A successor uses the release up, so that it does not cover the predecessor's next update too.
+        cluster.run();
+        cluster.run();
+        assert!(cluster.may_start("db", 1) && cluster.may_start("pg", 1));
+        cluster.update("db", store("third"));
+        assert_eq!(cluster.may_start("db", 1), is_in_same_file);
+        assert_eq!(cluster.notes().contains("left behind in data"), !is_in_same_file);
+    }
+}
+
+#[test]
+fn a_successor_goes_on_waiting_when_its_predecessor_is_created_by_hand() {
+    for (labels, replicas) in [
+        (json!({STACK_LABEL: "shop"}), 1),
+        (json!({STACK_LABEL: "shop"}), 0),
+        (json!({}), 1),
+    ] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.put("cache", store("cache"));
+        cluster.run();
+        cluster.log.ok(remove_db());
+        cluster.put("pg", with(store("rows"), "replicas", json!(replicas)));
+
+        let by_hand = with(store("data"), "labels", labels);
+        let mut spec: ServiceSpec = serde_json::from_value(by_hand.clone()).unwrap();
+        volumes::note_waiting_successors(&cluster.log.state.intent, &name("db"), &mut spec);
+        assert!(!model::handover::departed_siblings(&spec).contains(&name("cache")));
+        cluster.put("db", with(by_hand.clone(), "annotations", json!(spec.annotations)));
+        cluster.run();
+
+        let stored = &cluster.log.service("db").spec;
+        let mut repeated = stored.clone();
+        repeated.annotations.clear();
+        volumes::note_waiting_successors(&cluster.log.state.intent, &name("db"), &mut repeated);
+        assert_eq!(repeated, *stored);
+
+        cluster.log.ok(scale("pg", 1));
+        assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+        assert!(cluster.may_start("db", 1) && !cluster.may_start("pg", 1), "{by_hand}");
+
+        cluster.release("db");
+        assert!(cluster.may_start("pg", 1), "{by_hand}");
+    }
+}
+
+#[test]
+fn a_sibling_with_fewer_replicas_is_no_successor() {
+    let mut cluster = Cluster::new("strict").with_db(store("data-{{.Task.Slot}}"));
+    cluster.log.ok(scale("db", 2));
+    cluster.put("cache", store("cache"));
+    cluster.run();
+    let mut spec = cluster.log.service("db").spec.clone();
+    cluster.log.ok(remove_db());
+
+    volumes::note_waiting_successors(&cluster.log.state.intent, &name("db"), &mut spec);
+    assert!(model::handover::departed_siblings(&spec).is_empty());
+}
