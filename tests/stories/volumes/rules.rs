@@ -68,7 +68,7 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
     n1.netctl(&format!("{mount}=third"))?.ok()?;
     says(n1, "service ps db", "would start without the files in second on n2")?;
     for line in ["volume move second n3", "node drain n2 --move-volumes"] {
-        refuses(n1, line, "an unfinished update takes second from db")?;
+        refuses(n1, line, "an update takes second from db")?;
     }
     n1.netctl("node activate n2")?.ok()?;
     ensure!(in_task(n1, "db.1", "cat /mnt/rows")? == "row");

@@ -230,7 +230,10 @@ struct SlotStatus {
     failed: bool,
     /// Its task has ended for good, so no other needs to stand in for it.
     ended: bool,
-    /// Its task does not run, because a rule for data holds its start.
+    /// It runs on no node, because a rule for data holds its start.
+    ///
+    /// All such slots join one batch. If the update ends their wait, one that it has not reached would otherwise start
+    /// with the old mounts, and write files that then hold the update.
     awaits_data: bool,
 }
 
@@ -378,7 +381,9 @@ impl RolloutMemory {
             tested: false,
             failed: false,
             ended: current.is_some_and(|task| job::is_final(service, slot, &task.status())),
-            awaits_data: current.is_some_and(|task| task.awaits_data && task.state != TaskState::Running),
+            // A moving slot may wait on its new node for the task that still serves on its old one.
+            awaits_data: !self.moving.contains_key(&slot)
+                && current.is_some_and(|task| task.awaits_data && task.state != TaskState::Running),
         };
 
         if pending {

@@ -214,8 +214,6 @@ fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: 
 
     let mut batch = Vec::new();
     for status in candidates {
-        // All tasks that wait for data go at once. If the update ends their wait, one that it has not reached would
-        // start with the old mounts, and write files that then hold the update.
         if batch.len() >= batch_size && !status.awaits_data {
             break;
         }

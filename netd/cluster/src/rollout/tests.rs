@@ -2,6 +2,7 @@
 
 mod any_events;
 mod failures;
+mod data_waits;
 mod frozen_nodes;
 mod health;
 mod moves;

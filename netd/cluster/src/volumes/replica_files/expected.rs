@@ -174,6 +174,7 @@ impl Task<'_> {
     /// services that have the same path, and wait for each other's files.
     fn goes_to_another_global_task(&self, entry: &Entry<'_>) -> bool {
         let files = entry.files;
+        // A pending task waits for its own turn, since it would start on its old mounts.
         if self.spec.mode != Mode::Global || self.is_pending {
             return false;
         }

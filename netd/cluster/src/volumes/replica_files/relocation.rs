@@ -61,7 +61,7 @@ pub fn refuse_held_update(intent: &Intent, node: NodeId, group: &Group) -> Resul
 
     let service = &entry.replica.service;
     let message = format!(
-        "an unfinished update takes {} from {service}, so its task might not start again after a move",
+        "an update takes {} from {service}, so its task might not start again after a move",
         entry.files.source
     );
     // An update that only drops a mount may have ended, since no start on new files then supersedes the entry.
