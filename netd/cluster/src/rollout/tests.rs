@@ -1,8 +1,8 @@
 //! Table and property tests of rollouts, with the real state machine and simulated runners.
 
 mod any_events;
-mod failures;
 mod data_waits;
+mod failures;
 mod frozen_nodes;
 mod health;
 mod moves;
