@@ -124,6 +124,9 @@ fn raise_open_file_limit() {
 const STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(5);
 /// A hung runtime sees neither SIGTERM nor the end of [`STOP_LIMIT`]. After this long the watchdog ends the process.
 const FORCED_STOP_LIMIT: std::time::Duration = std::time::Duration::from_secs(8);
+/// How long open connections outlive a fatal error. The request that has met it must still get its response, which
+/// tells the user what to do. netd cannot wait for all connections to end, since watches never do.
+const LAST_RESPONSE_GRACE: std::time::Duration = std::time::Duration::from_millis(500);
 
 /// Runs the daemon until a signal or a fatal error, and then stops it.
 async fn serve(config: Config) -> anyhow::Result<()> {
@@ -220,6 +223,10 @@ async fn serve(config: Config) -> anyhow::Result<()> {
 
     // The file is ours alone: a second daemon would have refused to start.
     let _ = std::fs::remove_file(&socket);
+    if stop_reason.is_err() {
+        tokio::time::sleep(LAST_RESPONSE_GRACE).await;
+    }
+
     let why = stop_reason?;
     tracing::info!("{why}: stopped; the data path keeps running");
     Ok(())
