@@ -24,6 +24,62 @@ fn failed_preparations_stop_nothing(survivor: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A log on a mount point passes the rehearsal, and fails once the member has stopped. Follows the error's hint, up to
+/// the repetition of the command.
+fn a_failed_exchange_of_logs_resumes_the_manager(survivor: &Host) -> anyhow::Result<()> {
+    let dir = survivor.folder().join("state/raft").display().to_string();
+    survivor.run(&["mount", "--bind", &dir, &dir])?.ok()?;
+
+    let failed = survivor.netctl("cluster init --force-new")?;
+    let hint = format!("stop netd, move the files in {dir} into a new subdirectory, set cluster.log_dir");
+    ensure!(failed.code == 1 && failed.stderr.contains(&hint), "{failed:?}");
+    ensure!(voters(survivor)?.len() == 3, "the old log is in use");
+
+    survivor.stop_netd()?;
+    survivor
+        .run(&[
+            "sh",
+            "-c",
+            &format!("cd {dir} && files=$(ls) && mkdir inner && mv $files inner"),
+        ])?
+        .ok()?;
+    survivor.configure(&format!("[cluster]\nlog_dir = \"{dir}/inner\""))?;
+    survivor.start_netd()?;
+    Ok(())
+}
+
+/// Fails the last step of a recovery, the start of the member on its new log, and follows the error's first hint.
+fn a_restart_completes_a_recovery_that_could_not_resume(survivor: &Host) -> anyhow::Result<()> {
+    let tasks = survivor.processes("lab-tool serve --port 80")?;
+    ensure!(!tasks.is_empty(), "no task runs on the survivor");
+
+    // Only a starting manager writes this file.
+    let blocked = survivor.folder().join("state/log-dir");
+    std::fs::remove_file(&blocked)?;
+    std::fs::create_dir(&blocked)?;
+
+    let failed = survivor.netctl("cluster init --force-new")?;
+    let first_hint = failed.stderr.lines().find_map(|line| line.strip_prefix("try: "));
+    ensure!(
+        failed.code == 1 && first_hint == Some("systemctl restart netd"),
+        "{failed:?}"
+    );
+    ensure!(failed.stderr.contains(&blocked.display().to_string()), "{failed:?}");
+    ensure!(failed.stderr.contains("the recovery is saved"), "{failed:?}");
+    ensure!(survivor.wait_for_netd(SETTLED)?.code == 1);
+
+    std::fs::remove_dir(&blocked)?;
+    survivor.start_netd()?;
+    all_reached(survivor, 1)?;
+    survivor.netctl("network create recovered")?.ok()?;
+    let tasks_after = survivor.processes("lab-tool serve --port 80")?;
+    ensure!(
+        tasks.iter().all(|task| tasks_after.contains(task)),
+        "{tasks:?}, {tasks_after:?}"
+    );
+    Ok(())
+}
+
 #[test]
 fn a_survivor_goes_on_alone() {
     in_lab("survivor", 4, |lab| {
@@ -68,6 +124,7 @@ fn a_survivor_goes_on_alone() {
         let before = own()?;
         ensure!(!before.is_empty(), "no task runs on n1");
         failed_preparations_stop_nothing(n1)?;
+        a_failed_exchange_of_logs_resumes_the_manager(n1)?;
         let said = n1.netctl("cluster init --force-new")?.ok()?;
         ensure!(
             said.stdout.contains("n2 (@2)") && said.stdout.contains("n3 (@3)"),
@@ -97,8 +154,11 @@ fn a_survivor_goes_on_alone() {
         n1.netctl("node promote n2 n3")?.ok()?;
         ensure!(voters(n1)?.len() == 3, "three again");
         ensure!(leader(lab, n4)?.name() == "n1", "n1 leads");
-        n2.netctl("service scale web=2")?.ok()?;
-        Ok(())
+        n2.netctl("service scale web=4")?.ok()?;
+
+        n2.kill_netd()?;
+        n3.kill_netd()?;
+        a_restart_completes_a_recovery_that_could_not_resume(n1)
     });
 }
 

@@ -70,7 +70,8 @@ fn record_dir(config: &Config) -> Result<(), ApiError> {
     if std::fs::read(&file).is_ok_and(|old| old == text) {
         return Ok(());
     }
-    netd_config::write_atomic(&file, text, 0o600).map_err(|e| ApiError::internal("cannot save the log's location", e))
+    netd_config::write_atomic(&file, text, 0o600)
+        .map_err(|e| ApiError::internal(&format!("cannot save the log's location in {}", file.display()), e))
 }
 
 /// Refuses a `log_dir` that does not contain the existing log. Otherwise this node would start an empty log or, as the

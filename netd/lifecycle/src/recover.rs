@@ -23,11 +23,21 @@ pub(crate) fn other_managers(intent: &Intent, me: Option<NodeId>) -> Vec<String>
 
 /// Runs a step of the recovery that blocks on the disk.
 async fn run_on_log(step: impl FnOnce() -> Result<(), StoreError> + Send + 'static) -> Result<(), ApiError> {
-    const OUTCOME: &str = "the recovery has failed, and this manager runs as before";
+    const OUTCOME: &str = "the recovery has failed, and this manager keeps its old log";
     let result = netd_sync::spawn_blocking(step)
         .await
         .map_err(|e| ApiError::internal(OUTCOME, e))?;
-    result.map_err(|e| ApiError::internal(OUTCOME, e))
+
+    result.map_err(|cause| {
+        let mut error = ApiError::internal(OUTCOME, &cause);
+        if let StoreError::MountPoint(dir) = cause {
+            error.hint = format!(
+                "stop netd, move the files in {dir} into a new subdirectory, set cluster.log_dir to that, \
+                 start netd, and repeat the command"
+            );
+        }
+        error
+    })
 }
 
 impl Daemon {
@@ -71,7 +81,15 @@ impl Daemon {
         let rebuilt = run_on_log(move || Store::recover(&dir, key, &me)).await;
 
         // Resume even after a failure, which leaves the old log in place.
-        let member = self.resume_member().await.map_err(|e| self.exit_for_restart(e))?;
+        let member = self.resume_member().await.map_err(|mut error| {
+            // The user must know whether to repeat the recovery after the restart.
+            let outcome = match &rebuilt {
+                Ok(()) => "the recovery is saved, and takes effect when netd starts",
+                Err(failure) => failure.message.as_str(),
+            };
+            error.message = format!("{}; {outcome}", error.message);
+            self.exit_for_restart(error)
+        })?;
         rebuilt?;
 
         tracing::warn!(?former, "the cluster was re-created with this node as its only manager");

@@ -54,6 +54,9 @@ pub enum StoreError {
     /// Another netd has it open.
     #[error("the log in {0} is open in another process; hint: stop the other netd, or set another state folder")]
     Locked(String),
+    /// A recovery renames the log's directory, which the kernel refuses for a mount point.
+    #[error("the log's directory {0} is a mount point, so it cannot be replaced")]
+    MountPoint(String),
     /// There is no log.
     #[error(
         "there is no log in {0}; hint: check that its disk is mounted; if the log is lost, go back to a backup: netctl cluster restore FILE"

@@ -12,7 +12,10 @@ use std::{
 use cluster::state::{NewNode, Restart, State};
 use netd_raft::{log::Disk, node::salvage};
 use netd_util::clock::unix_ms;
-use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use nix::{
+    errno::Errno,
+    fcntl::{AT_FDCWD, RenameFlags, renameat2},
+};
 
 use super::{Store, StoreError, directory_error, driver};
 
@@ -30,8 +33,10 @@ impl Store {
     pub fn recover(dir: &Path, log_key: [u8; 32], me: &NewNode) -> Result<(), StoreError> {
         let state = salvage(Store::files(dir)?, &log_key, driver::random()?)?;
         let staged = StagedLog::build(dir, log_key, state, me)?;
-        renameat2(AT_FDCWD, &staged.0, AT_FDCWD, dir, RenameFlags::RENAME_EXCHANGE)
-            .map_err(|e| directory_error(dir, e.into()))?;
+        renameat2(AT_FDCWD, &staged.0, AT_FDCWD, dir, RenameFlags::RENAME_EXCHANGE).map_err(|e| match e {
+            Errno::EBUSY => StoreError::MountPoint(dir.display().to_string()),
+            _ => directory_error(dir, e.into()),
+        })?;
 
         // Dropping `staged` now deletes the old log. A power cut must not undo the exchange after that.
         File::open(dir.join(".."))

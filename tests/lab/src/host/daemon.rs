@@ -314,9 +314,10 @@ impl Host {
         let cluster = self.daemon_options.cluster.replace("{name}", self.name());
         let more = self.more_config()?;
         // A section may stand only once.
-        let (datapath, more) = match more.strip_prefix("[datapath]\n") {
-            Some(lines) if !self.daemon_options.no_addresses => (lines, ""),
-            _ => ("", more.as_str()),
+        let (cluster, datapath, more) = match more.split_once('\n') {
+            Some(("[cluster]", lines)) if !self.daemon_options.no_addresses => (format!("{cluster}\n{lines}"), "", ""),
+            Some(("[datapath]", lines)) if !self.daemon_options.no_addresses => (cluster, lines, ""),
+            _ => (cluster, "", more.as_str()),
         };
         let addresses = match self.daemon_options.no_addresses {
             true => String::new(),
