@@ -182,6 +182,8 @@ fn check_updated_slots(memory: &mut RolloutMemory, service: &Service, slots: &[S
 }
 
 /// The slots to update now. Those that are not serving go first, since replacing them costs nothing.
+///
+/// Slots that [wait for data](SlotStatus::awaits_data) lead the batch, and may exceed `batch_size`.
 fn next_batch(slots: &[SlotStatus], mode: Mode, rules: &RollingUpdate, no_room: bool, batch_size: usize) -> Vec<u32> {
     // Only updated surge slots help, and not those that have failed for good.
     let has_useful_surge = slots

@@ -30,6 +30,8 @@ struct Task<'a> {
 }
 
 /// Returns the expected files for the assignment of a slot on `node`. It lists only those whose rule holds.
+///
+/// The state machine calls this too, through `waiting_successors`, so a change here can alter how a log replays.
 pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Vec<ExpectedFiles> {
     let spec = &service.spec;
     if DataRules::of(intent, spec) == DataRules::Move || spec.runner.is_some() || is_surge(service, slot) {
