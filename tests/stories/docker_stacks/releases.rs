@@ -50,6 +50,7 @@ pub(crate) fn story(lab: &Lab) -> Result<()> {
     shop.only_one_service_is_deployed().context("--only")?;
     shop.a_refusal_stops_nothing().context("checks before --prune")?;
     shop.doubts_about_data_stop_nothing().context("data before --prune")?;
+    shop.released_guards_stop_nothing().context("guards before --prune")?;
     shop.the_first_hint_restores().context("a failure after --prune")?;
     shop.ctrl_c_ends_the_deployment().context("Ctrl-C")?;
     shop.dockers_deployment_is_undone().context("docker stack deploy")?;
@@ -251,6 +252,33 @@ impl<'a> Shop<'a> {
             .netctl("cluster update volumes=move protection=standard")?
             .ok()
             .map(drop)
+    }
+
+    /// A removed service has left guards on port 5002, and its gateway is gone.
+    fn released_guards_stop_nothing(&self) -> Result<()> {
+        let flags = "--replicas 0 --network shop_default --label com.docker.stack.namespace=shop";
+        let guards = "--publish 5002:80 --allow-from 203.0.113.0/24 --egress shop_vpn";
+        for line in [
+            &format!("service create shop_vpn {flags} --gateway -- sleep 1"),
+            &format!("service create shop_old {flags} {guards} -- sleep 1"),
+            "service rm shop_old",
+            "service rm shop_vpn",
+        ] {
+            self.host.netctl(line)?.ok()?;
+        }
+
+        let before = self.revisions_of_siblings()?;
+        for (takes_port, words) in [
+            (
+                ("environment: {WEB: one}", "ports: ['5002:80']"),
+                "shop_web would take over from shop_old",
+            ),
+            (("5000:80", "5002:80"), "shop_store inherits"),
+        ] {
+            fails_with(&self.deploy(&[RENAME, takes_port], "--prune")?, words)?;
+            ensure!(self.revisions_of_siblings()? == before, "{words}");
+        }
+        Ok(())
     }
 
     /// The registry resolves the tag `damaged`, but has lost the image's layer.

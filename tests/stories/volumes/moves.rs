@@ -87,11 +87,27 @@ pub(super) fn whole(lab: &Lab) -> Result<()> {
 
     in_task(n1, "db.1", "echo later >/mnt/rows")?;
     refuses(n1, "node drain n3 --move-volumes", "the source of an earlier move")?;
+    source_stays_while_moved_files_are_gone(n1, n3)?;
+    has_files(n2, &files)?;
     n1.netctl("volume rm db")?.ok()?;
     n1.netctl("node drain n3 --move-volumes")?.ok()?;
     runs_on(n1, "db", "n2")?;
     ensure!(in_task(n1, "db.1", "cat /mnt/rows")? == "later");
     n1.netctl("status")?.ok().map(drop)
+}
+
+/// An empty directory takes the place of the current copy, as if its disk were not mounted.
+fn source_stays_while_moved_files_are_gone(n1: &Host, n3: &Host) -> Result<()> {
+    n1.netctl("cluster update volumes=stay")?.ok()?;
+    n3.script("mv $1 $1.aside; mkdir $1", &[&folder(n3, "db")])?;
+    refuses(
+        n1,
+        "volume rm db",
+        "n2 may have the last copy of db: the files of db in db on n3 are gone",
+    )?;
+
+    n3.script("mv -T $1.aside $1", &[&folder(n3, "db")])?;
+    n1.netctl("cluster update volumes=move")?.ok().map(drop)
 }
 
 pub(super) fn interrupted(lab: &Lab) -> Result<()> {

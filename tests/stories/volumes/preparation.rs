@@ -1,4 +1,5 @@
 //! Fails each step of a move before and after the copy. `moves` interrupts the copy itself.
+//! Then deploys a stack whose volume is on a node that takes no tasks.
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, Output};
@@ -33,7 +34,63 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     lab.client()?.sh("nft delete table stall")?.ok()?;
     prints_on(n1, "db", "n2", READ, "row").context("a slow pull")?;
 
-    the_first_hint_undoes_a_move(n1, n2).context("a task that fails on the target")
+    the_first_hint_undoes_a_move(n1, n2).context("a task that fails on the target")?;
+    a_deployment_stops_nothing_without_its_node(lab, &image).context("a node without netd-run")
+}
+
+fn a_deployment_stops_nothing_without_its_node(lab: &Lab, image: &str) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    let n2 = lab.host("n2")?;
+    n1.netctl("cluster update volumes=move protection=standard")?.ok()?;
+    n1.netctl("node pause n1")?.ok()?;
+    n1.netctl(&write_stack(lab, image, "old", "move")?)?.ok()?;
+    prints_on(n1, "shop_old", "n2", "echo row | tee /mnt/rows", "row")?;
+    says(n1, "volume ls", "shop_old")?;
+
+    n1.netctl("node pause n2")?.ok()?;
+    let rename = write_stack(lab, image, "new", "move")?;
+    fails_with(
+        n1,
+        &format!("{rename} --timeout 100ms"),
+        "n2, which is paused; nothing was changed",
+    )?;
+    for node in ["n1", "n2"] {
+        n1.netctl(&format!("node activate {node}"))?.ok()?;
+    }
+
+    n2.kill_runner()?;
+    says(n1, &format!("{rename} --dry-run"), "shop_new would wait for n2")?;
+    let stay_all = write_stack(lab, image, "old", "stay-all")?;
+    fails_with(n1, &format!("{stay_all} --dry-run"), "stay-all is not turned on")?;
+
+    let mut deployment = n1.spawn("rename", &["sh", "-c", &format!("netctl {rename}")])?;
+    deployment.line("waiting, since", SETTLED)?;
+    tests::inspect_service(n1, "shop_old")?;
+    n2.start_runner()?;
+    deployment.wait(SETTLED * 4)?.ok()?;
+    prints_on(n1, "shop_new", "n2", READ, "row")
+}
+
+/// Writes a stack file with one service, and returns the arguments that deploy it.
+fn write_stack(lab: &Lab, image: &str, service: &str, policy: &str) -> Result<String> {
+    let text = format!(
+        "
+services:
+  {service}:
+    image: {image}
+    entrypoint: [sleep, '86400']
+    stop_grace_period: 100ms
+    volumes: ['rows:/mnt']
+    deploy: {{labels: {{netd.volumes: {policy}}}}}
+volumes: {{rows: {{}}}}
+"
+    );
+    let path = lab.folder().join(format!("{service}-{policy}.yml"));
+    std::fs::write(&path, text)?;
+    Ok(format!(
+        "stack deploy --with-registry-auth --prune -c {} shop",
+        path.display()
+    ))
 }
 
 fn create_on_n1(n1: &Host, name: &str, flags: &str) -> Result<()> {

@@ -79,12 +79,13 @@ pub(crate) async fn list_images(State(daemon): State<ApiState>) -> Result<Answer
 /// Checks the volumes and the guards of a service that a deployment will store, and writes nothing.
 ///
 /// A preview cannot do that: it asks no node, and gets the service without the ports and routes that it takes over.
+/// Returns the service with the guards that it inherits, which the client then checks against its other steps.
 pub(crate) async fn preflight_service(
     State(daemon): State<ApiState>,
     path: Path<String>,
     Query(query): Query<PreflightQuery>,
     Body(mut spec): Body<ServiceSpec>,
-) -> Result<Answer<ChangeAnswer>, Fail> {
+) -> Result<Answer<ServiceSpec>, Fail> {
     let name: Name = parse_segment(path)?;
     let manager = daemon.cluster()?.manager()?;
     let intent = manager.store.intent().borrow().clone();
@@ -110,10 +111,7 @@ pub(crate) async fn preflight_service(
     }
     check_new_volumes(&daemon, &name, &spec, current).await?;
 
-    Ok(Answer(ChangeAnswer {
-        revision: intent.revision,
-        message: format!("the volumes and guards of {name} allow its deployment"),
-    }))
+    Ok(Answer(spec))
 }
 
 /// Runs the checks that need the stack's secrets or the hosts: the image, the binds, the hosts' ports and the routes' secrets.

@@ -12,7 +12,7 @@ use proptest::{
 use super::*;
 use crate::{
     allow_list,
-    released::{INHERITED_GUARDS, drop_outdated_note},
+    released::{INHERITED_GUARDS, drop_outdated_note, simulate_deployment},
     with_service,
 };
 
@@ -101,6 +101,28 @@ fn a_route_moves_without_the_password_of_a_path_that_stays() {
             .deploy("front", json!({"labels": {"netd.https": "a.test=80"}}))
             .is_ok()
     );
+}
+
+#[test]
+fn a_simulation_refuses_the_step_that_would_open_a_guarded_path() {
+    let mut stack = Stack::default();
+    stack.store("web", &in_stack(routes(&[("a.test", ""), ("a.test/admin", "staff")])));
+    let site = in_stack(routes(&[("a.test", "")]));
+    let guarded = in_stack(routes(&[("a.test/admin", "staff")]));
+    let declining = in_stack(json!({"labels": {"netd.https": "a.test=80", "netd.https.password": "none"}}));
+    let [web, front, office] = ["web", "front", "office"].map(name);
+
+    for (written, is_allowed) in [
+        ([(&front, &site), (&office, &guarded)], false),
+        ([(&office, &guarded), (&front, &site)], true),
+        ([(&front, &declining), (&office, &guarded)], true),
+    ] {
+        // The result of each deployment has the password.
+        crate::admission::admit_deployment(&stack.intent, &written, [&web]).unwrap();
+
+        let result = simulate_deployment(stack.intent.clone(), &[&web], &written);
+        assert_eq!(result.is_ok(), is_allowed, "{written:?}");
+    }
 }
 
 #[test]

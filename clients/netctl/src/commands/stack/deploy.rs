@@ -82,7 +82,12 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     plan_notes.extend(selected.narrow_plan(&mut plan));
     if plan.id.is_some() {
         data::check_successors(netd, &plan).await?;
-        host_checks::preflight_services(cx, &plan).await?;
+        let guarded = host_checks::preflight_services(cx, &plan).await?;
+        planner.adopt_inherited_guards(&mut plan, guarded).await?;
+
+        let pruned_first = plan.pruned.iter().filter(|info| !apply::is_pruned_last(&plan, info));
+        planner.check_released_guards(&plan, &Vec::from_iter(pruned_first.map(|info| &info.name)))?;
+        data::wait_for_nodes_of_successors(&args.wait, args.dry_run, &planner, &plan).await?;
     }
 
     plan_notes.extend(versions.note_other_users(cluster, &plan));

@@ -2,10 +2,10 @@
 //!
 //! netd makes the same checks when a service is stored. By then, `--prune` or a `pre_start` may have stopped tasks.
 
-use std::{path::Path, time::Instant};
+use std::{collections::BTreeMap, path::Path, time::Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use model::{Name, ServiceSpec, api::ChangeAnswer, spec::PortList};
+use model::{ApiError, Name, ServiceSpec, spec::PortList};
 use netd_swarm::{file_versions::replace_in_routes, service};
 use serde_json::Value;
 
@@ -26,21 +26,27 @@ pub(super) const CONCURRENT_CHECKS: usize = 8;
 
 /// Has the leader check the volumes and guards of all services. This needs nothing that the plan creates.
 ///
-/// The cluster must have the format of release 0.6.
-pub(super) async fn preflight_services(cx: &Context, plan: &Plan<'_>) -> CommandResult {
+/// Returns the services with the guards that they inherit. The cluster must have the format of release 0.6.
+pub(super) async fn preflight_services(cx: &Context, plan: &Plan<'_>) -> Result<BTreeMap<Name, ServiceSpec>, ApiError> {
     let checks = plan.services.iter().map(|planned| async move {
         let (name, mut spec) = service::dry_run(&cx.client, planned.body).await?;
         replace_in_routes(&mut spec, &plan.secret_versions);
         let lift_guards = false;
-        preflight(cx, &name, &spec, lift_guards).await
+        let guarded = preflight(cx, &name, &spec, lift_guards).await?;
+        Ok((name, guarded))
     });
     stream::iter(checks).buffered(CONCURRENT_CHECKS).try_collect().await
 }
 
-pub(super) async fn preflight(cx: &Context, name: &Name, spec: &ServiceSpec, lift_guards: bool) -> CommandResult {
+pub(super) async fn preflight(
+    cx: &Context,
+    name: &Name,
+    spec: &ServiceSpec,
+    lift_guards: bool,
+) -> Result<ServiceSpec, ApiError> {
     let path = format!("/v1/services/{name}/preflight?lift_guards={lift_guards}");
-    let response = cx.client.post::<ChangeAnswer>(&path, spec).await;
-    response.map(drop).map_err(with_object_name("service", name))
+    let response = cx.client.post(&path, spec).await;
+    response.map_err(with_object_name("service", name))
 }
 
 /// Checks all services of the plan, and their hooks. `requests` has the body and the options of each service.
@@ -74,6 +80,10 @@ async fn check_service(
 ) -> CommandResult {
     let netd = &pre_start.cx.client;
     let (name, mut spec) = service::dry_run(netd, body).await?;
+    if planned.stored.is_none() {
+        // The body lacks the addresses that its ports inherit.
+        PortList::of(planned.spec()).store(&mut spec);
+    }
     omit_what_earlier_steps_provide(plan, planned, &mut spec);
     // In these cases the old tasks stop before any new one is placed, so its node would pull only then.
     let follows_stop = !planned.hooks.is_empty() || (planned.stored.is_none() && !plan.pruned.is_empty());

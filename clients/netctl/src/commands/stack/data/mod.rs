@@ -35,7 +35,7 @@ use model::ApiError;
 use netd_client::Client;
 use netd_compose::Conversion;
 pub(super) use relations::{describe_deployment, describe_partial_deployment, note_renames};
-pub(super) use successors::check_successors;
+pub(super) use successors::{check_successors, wait_for_nodes_of_successors};
 use survey::Survey;
 pub(super) use unnamed_volumes::note_adopted;
 

@@ -3,11 +3,14 @@
 //! The leader and the nodes protect the files in any case, but by then the old service is gone. These checks only
 //! spare that outage, so they pass wherever they are in doubt.
 
+use std::collections::BTreeMap;
+
 use model::{
-    ApiError, Code, Name, ServiceSpec,
-    api::{ClusterView, DataSearch, RecordedCopy, SettingView},
+    ApiError, Code, Name, NodeId, Outage, ServiceSpec,
+    api::{ClusterView, DataSearch, NodeHealth, NodeOutage, NodeView, RecordedCopy, SettingView},
     data_rules::release_command,
     data_sharing::written_mounts,
+    intent::Availability,
     register::CopyState,
     spec::{Mount, VolumePolicy},
 };
@@ -20,7 +23,11 @@ use super::{
 };
 use crate::{
     CommandResult,
-    commands::stack::plan::{Plan, PlannedService},
+    commands::stack::plan::{Plan, PlannedService, Planner},
+    context::WaitArgs,
+    interrupt,
+    output::stderr,
+    wait::{self, Poller},
 };
 
 /// A volume of a pruned service, and the mount of a new service that takes it over or replaces it.
@@ -62,6 +69,89 @@ pub(in crate::commands::stack) async fn check_successors(netd: &Client, plan: &P
     successions.iter().try_for_each(|succession| succession.check(&survey))
 }
 
+/// Waits while a successor needs a node that keeps its tasks running, but takes no new ones.
+///
+/// That happens under every policy. The pruned service still serves there, and a rollback could not start it again.
+/// The deployment would otherwise spend the same time after `--prune`, and end with the same exit status.
+pub(in crate::commands::stack) async fn wait_for_nodes_of_successors(
+    args: &WaitArgs,
+    is_dry_run: bool,
+    planner: &Planner<'_>,
+    plan: &Plan<'_>,
+) -> CommandResult {
+    let Some(problem) = find_unplaced_successor(planner, plan).await? else {
+        return Ok(());
+    };
+    if is_dry_run || args.detach {
+        stderr(&format!("warning: {}\n", problem.message));
+        return Ok(());
+    }
+
+    stderr(&format!("waiting, since {}\n", problem.message));
+    let mut poller = Poller::new(args.timeout);
+    while let Some(mut problem) = find_unplaced_successor(planner, plan).await? {
+        if !poller.wait().await {
+            interrupt::check()?;
+            problem.message.push_str("; nothing was changed");
+            return Err(problem);
+        }
+    }
+    Ok(())
+}
+
+/// Describes a successor that would get no task, while its files are on a node that is paused or lacks a daemon.
+async fn find_unplaced_successor(planner: &Planner<'_>, plan: &Plan<'_>) -> Result<Option<ApiError>, ApiError> {
+    let running = plan.pruned.iter().filter(|info| runs_replicas(&info.service.spec));
+    let predecessors = Vec::from_iter(running.filter(|info| plan.mounts_data_of(info)));
+    if predecessors.is_empty() {
+        return Ok(None);
+    }
+
+    let closed_nodes = list_closed_nodes(planner.netd).await?;
+    let register: Vec<RecordedCopy> = planner.netd.get("/v1/volumes/register").await?;
+    let created = plan.services.iter().filter(|planned| planned.stored.is_none());
+    for planned in created.filter(|planned| runs_replicas(planned.spec())) {
+        let found = register.iter().find_map(|copy| {
+            let former = predecessors.iter().find(|info| copy.services.contains(&info.name))?;
+            find_written_mount(planned.spec(), &copy.name)?;
+            Some((&former.name, &copy.hostname, *closed_nodes.get(&copy.node)?))
+        });
+        let Some((former, host, outage)) = found else {
+            continue;
+        };
+
+        // Only the leader knows whether the policy and the constraints let the tasks start elsewhere.
+        let successor = &planned.name;
+        let placement = planner.preview(successor, planned.spec().clone()).await?;
+        if placement.nodes.iter().all(|node| node.after.is_empty()) {
+            let (cause, remedy) = match outage {
+                Some(outage) => (format!("where {}", outage.cause()), outage.remedy().to_owned()),
+                None => ("which is paused".to_owned(), format!("netctl node activate {host}")),
+            };
+            return Ok(Some(wait::not_converged(
+                format!("--prune removes {former}, but {successor} would wait for {host}, {cause}"),
+                &format!("{remedy}\nthen deploy again; to remove {former} without waiting, add --detach"),
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the living nodes that take no new tasks, each with its outage. One without an outage is paused.
+async fn list_closed_nodes(netd: &Client) -> Result<BTreeMap<NodeId, Option<Outage>>, ApiError> {
+    let outages: Vec<NodeOutage> = netd.get("/v1/cluster/outages").await?;
+    let mut closed = BTreeMap::from_iter(outages.iter().map(|outage| (outage.node, Some(outage.cause))));
+
+    for node in netd.get::<Vec<NodeView>>("/v1/nodes").await? {
+        if node.health == NodeHealth::Down {
+            closed.remove(&node.id);
+        } else if node.availability == Availability::Pause {
+            closed.entry(node.id).or_default();
+        }
+    }
+    Ok(closed)
+}
+
 fn runs_replicas(spec: &ServiceSpec) -> bool {
     spec.job.is_none() && spec.replicas > 0
 }
@@ -72,7 +162,7 @@ fn find_succession<'a>(
     copy: &'a RecordedCopy,
     settings: &[SettingView],
 ) -> Option<Succession<'a>> {
-    // Under `move`, the successor does not wait for a silent node, but starts on another one.
+    // Under `move`, the successor starts without a dead node. `wait_for_nodes_of_successors` covers a living one.
     if !stays_with_files(settings, planned.spec()) {
         return None;
     }

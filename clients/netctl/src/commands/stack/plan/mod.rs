@@ -6,6 +6,7 @@
 //! starts.
 
 pub(super) mod gateways;
+mod inherited_guards;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -523,7 +524,7 @@ impl<'a> Planner<'a> {
     /// Lets the leader check a service, less the parts that depend on earlier steps of the plan.
     ///
     /// The leader checks against the present cluster, in which those steps have not happened.
-    async fn preview(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
+    pub(super) async fn preview(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
         let is_missing = |network: &Name| self.cluster.network(network).is_none();
         let way_out_may_appear = spec.networks.iter().any(is_missing) || egress::gateway_of(&spec).is_some();
         self.omit_missing_networks(&mut spec);
