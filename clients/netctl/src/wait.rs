@@ -30,7 +30,7 @@ pub(crate) use observation::{judge_service, read_service_and_tasks};
 pub(crate) use poller::Poller;
 pub(crate) use readiness::{ServiceProgress, service_progress};
 pub(crate) use rollout::{RolloutTarget, rolled_out, rollout_progress};
-pub(crate) use service::{service_ready, service_ready_with, service_steady, service_steady_with};
+pub(crate) use service::{service_ready, service_steady};
 pub(crate) use stale_nodes::{stops_tasks, warn_of_stale_nodes};
 
 /// Prints `note`, unless an earlier wait of this command has.

@@ -15,21 +15,12 @@ use crate::{
     progress::Progress,
 };
 
-/// Waits until a service has all its requested backends.
+/// Waits until a service has all its requested backends. Replicas that wait for a dead node and are not `required`
+/// only cause a warning.
 ///
 /// # Errors
 /// [`Code::NotConverged`] if none is ready in time, [`Code::Degraded`] if only some are.
 pub(crate) async fn service_ready(
-    cx: &Context,
-    args: &WaitArgs,
-    name: &Name,
-    progress: &mut Progress,
-) -> Result<ServiceProgress, ApiError> {
-    service_ready_with(cx, args, name, Required::All, progress).await
-}
-
-/// Like [`service_ready`], but only warns of replicas that wait for a dead node and are not `required`.
-pub(crate) async fn service_ready_with(
     cx: &Context,
     args: &WaitArgs,
     name: &Name,
@@ -44,16 +35,6 @@ pub(crate) async fn service_ready_with(
 /// # Errors
 /// Also [`Code::NotConverged`] if ready tasks exit.
 pub(crate) async fn service_steady(
-    cx: &Context,
-    args: &WaitArgs,
-    name: &Name,
-    progress: &mut Progress,
-) -> Result<ServiceProgress, ApiError> {
-    service_steady_with(cx, args, name, Required::All, progress).await
-}
-
-/// Like [`service_steady`], but only warns of replicas that wait for a dead node and are not `required`.
-pub(crate) async fn service_steady_with(
     cx: &Context,
     args: &WaitArgs,
     name: &Name,

@@ -90,7 +90,7 @@ impl Importer<'_> {
         let cx = self.cx;
         let mut progress = Progress::new(cx.out);
         wait::rolled_out(cx, &self.wait, name, RolloutTarget::Update, &mut progress).await?;
-        wait::service_steady(cx, &self.wait, name, &mut progress).await?;
+        wait::service_steady(cx, &self.wait, name, wait::Required::All, &mut progress).await?;
         let view = self.await_listeners(name, &mut progress).await?;
         if view.wanted == 0 {
             let message = format!("{name} has tasks in the swarm, but none here");

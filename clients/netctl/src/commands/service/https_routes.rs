@@ -59,7 +59,7 @@ pub(super) async fn publish(
     }
     if let Some(port) = route.port.filter(|_| !holders.is_empty()) {
         view = wait_for_listener(cx, &view.name, port, wait).await?;
-        wait::service_ready_with(
+        wait::service_ready(
             cx,
             wait,
             &view.name,

@@ -283,7 +283,7 @@ async fn wait_and_report_at<T: serde::Serialize>(
 
     let mut progress = Progress::new(cx.out);
     wait::until_applied(cx, wait, revision, &mut progress).await?;
-    let readiness = wait::service_steady_with(cx, wait, name, required, &mut progress).await?;
+    let readiness = wait::service_steady(cx, wait, name, required, &mut progress).await?;
     drop(progress);
 
     let state = if readiness.job { "completed" } else { "healthy" };

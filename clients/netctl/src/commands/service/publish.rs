@@ -254,7 +254,7 @@ pub(super) async fn publish(cx: &Context, PublishArgs { ports, route }: PublishA
 
     let mut progress = Progress::new(cx.out);
     let nodes = wait::until_applied(cx, &ports.wait, answer.revision, &mut progress).await?;
-    let ready = wait::service_ready_with(
+    let ready = wait::service_ready(
         cx,
         &ports.wait,
         &answer.service,

@@ -87,6 +87,6 @@ async fn move_in_batches(cx: &Context, args: &RebalanceArgs) -> Result<Rebalance
             progress.note("note: the tasks move in batches; if you interrupt this, run it again for the rest");
         }
         wait::until_applied(cx, &args.wait, answer.revision, &mut progress).await?;
-        wait::service_steady(cx, &args.wait, &args.name, &mut progress).await?;
+        wait::service_steady(cx, &args.wait, &args.name, wait::Required::All, &mut progress).await?;
     }
 }

@@ -374,7 +374,7 @@ async fn wait_for_services(
         let required = planned.map_or(wait::Required::All, |planned| planned.required_replicas(info));
         let steady = async {
             depends_on::wait_for_rollout(cx, args, info, progress).await?;
-            wait::service_steady_with(cx, args, &info.name, required, progress).await
+            wait::service_steady(cx, args, &info.name, required, progress).await
         };
         match steady.await {
             Ok(tasks) => {

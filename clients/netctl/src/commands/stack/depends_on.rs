@@ -133,7 +133,7 @@ async fn wait_for_condition(
     }
     wait_for_rollout(cx, args, info, progress).await?;
     // For a job, this waits for its end.
-    wait::service_ready_with(cx, args, &info.name, required, progress)
+    wait::service_ready(cx, args, &info.name, required, progress)
         .await
         .map(drop)
 }

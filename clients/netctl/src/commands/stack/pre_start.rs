@@ -111,7 +111,14 @@ impl PreStart<'_> {
         if self.cx.out.format != Format::Name {
             stderr(&format!("waiting until {} has completed\n", info.name));
         }
-        let ended = wait::service_ready(self.cx, self.wait, &info.name, &mut silent_progress()).await;
+        let ended = wait::service_ready(
+            self.cx,
+            self.wait,
+            &info.name,
+            wait::Required::All,
+            &mut silent_progress(),
+        )
+        .await;
         ended.map_err(|e| wait::not_converged(e.message, &e.hint))?;
         self.remove(&info).await
     }

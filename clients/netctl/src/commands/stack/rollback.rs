@@ -265,7 +265,7 @@ async fn wait_for_services(
         };
         let steady = async {
             wait::rolled_out(cx, args, name, target, progress).await?;
-            wait::service_steady_with(cx, args, name, required, progress).await
+            wait::service_steady(cx, args, name, required, progress).await
         };
         tokio::select! {
             tasks = steady => {

@@ -201,7 +201,7 @@ async fn use_copy(cx: &Context, name: &str, node: String, args: &WaitArgs) -> Co
             .filter(|copy| copy.name == name)
             .flat_map(|copy| &copy.services)
         {
-            wait::service_ready(cx, args, service, &mut progress).await?;
+            wait::service_ready(cx, args, service, wait::Required::All, &mut progress).await?;
         }
     }
     cx.out.print_result(&answer.message, name, &answer)

@@ -201,7 +201,7 @@ async fn await_tasks(cx: &Context, moved: &MoveView, services: &BTreeSet<Name>, 
     let MoveView { from, to, volumes, .. } = moved;
     let mut progress = Progress::new(cx.out);
     for service in services {
-        let Err(mut error) = wait::service_ready(cx, args, service, &mut progress).await else {
+        let Err(mut error) = wait::service_ready(cx, args, service, wait::Required::All, &mut progress).await else {
             continue;
         };
 
