@@ -12,7 +12,7 @@ const DEFAULT_SEEDS: Range<u64> = 0..150;
 
 /// Later seeds that fail if one of the rarer protections is taken out. A change of the generator changes their meaning.
 const RARE_SEEDS: &[u64] = &[
-    210, 269, 276, 296, 399, 444, 470, 528, 595, 649, 1710, 2153, 3663, 3733, 4383, 4991, 5222, 92089,
+    210, 269, 276, 296, 399, 444, 470, 528, 595, 649, 1710, 2153, 3663, 3733, 4383, 4991, 5222, 92089, 200_197,
 ];
 
 fn parse_seeds(text: &str) -> Option<Range<u64>> {

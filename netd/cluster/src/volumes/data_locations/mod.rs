@@ -218,7 +218,8 @@ impl<'a> Seeder<'a> {
     fn own_copy(&self, slot: &'a Slot) -> Option<DataLocation<'a>> {
         let own = self
             .copies_of(slot)
-            .filter(|location| contains_slot(&location.copy.users, self.name, slot.number));
+            .filter(|location| contains_slot(&location.copy.users, self.name, slot.number))
+            .filter(|location| !self.is_superseded(slot, location));
         own.min_by_key(|location| Some(location.node) != slot.current_node)
     }
 

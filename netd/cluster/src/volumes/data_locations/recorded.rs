@@ -19,9 +19,10 @@ use super::{DataLocation, NOWHERE, Seeder, Slot};
 use crate::{
     placement::Filter,
     volumes::{
-        mounts::{copies, old_and_new_mounts},
+        mounts::{contains_slot, copies, old_and_new_mounts},
         replica_files::{
-            Entry, all_entries, has_record, is_recorded, may_hold_files, stack_entries, stack_of, stays_with,
+            Entry, all_entries, has_record, is_recorded, may_hold_files, mounts_by_spec, stack_entries, stack_of,
+            stays_with,
         },
     },
 };
@@ -34,6 +35,8 @@ pub(super) struct RecordedData<'a> {
     of_predecessors: Vec<Entry<'a>>,
     /// The files on which the stack's replicated services have run, by slot and source.
     numbered: BTreeMap<(u32, &'a str), Entry<'a>>,
+    /// The stack's files by source and node, except those that their replicas have left.
+    by_source: BTreeMap<&'a str, BTreeMap<NodeId, Vec<Entry<'a>>>>,
 }
 
 impl<'a> RecordedData<'a> {
@@ -45,6 +48,11 @@ impl<'a> RecordedData<'a> {
         }
 
         for entry in stack_entries(intent, stack_of(spec), name) {
+            if entry.files.state != FilesState::Left {
+                let by_node = data.by_source.entry(&entry.files.source).or_default();
+                by_node.entry(entry.files.node).or_default().push(entry);
+            }
+
             // The register deals with removed nodes, since it also notices when their hosts return.
             let is_on_member = intent.nodes.contains_key(&entry.files.node);
             if !entry.is_protected() || !is_on_member || !stays_with(intent, spec, &entry.files.source) {
@@ -236,7 +244,39 @@ impl<'a> Seeder<'a> {
             .min_by_key(|entry| (entry.replica.service != *self.name, entry.replica.slot != slot.number))
     }
 
-    /// Drops the copies that only other stacks write, and those that belong to slots with other numbers.
+    /// Whether the stack has released or left this copy, while another node's copy holds its present data.
+    ///
+    /// The register cannot tell, since it keeps a removed service as the user of its copy even after a release.
+    pub(super) fn is_superseded(&self, slot: &Slot, location: &DataLocation<'a>) -> bool {
+        let Some(by_node) = self.recorded.by_source.get(location.volume) else {
+            return false;
+        };
+        if slot.current_node == Some(location.node) || by_node.contains_key(&location.node) {
+            return false;
+        }
+
+        // The record also lacks the copies of readers, and of services that were removed before format 6. So only the
+        // data that this slot would continue counts, and not, for example, the separate copy of a backup service.
+        let spec = &self.service.spec;
+        let is_listed = contains_slot(&location.copy.users, self.name, slot.number);
+        by_node.values().flatten().any(|entry| {
+            // A service that is created again returns to its own copy, unless it succeeds the service with the data.
+            let is_of_sibling = entry.replica.service != *self.name && !entry.is_of_predecessor(self.name, spec);
+            if is_listed && is_of_sibling {
+                return false;
+            }
+
+            let node = entry.files.node;
+            matches!(entry.files.state, FilesState::Current | FilesState::Orphaned)
+                && entry.fits_slot(spec, slot.number)
+                && self.is_allowed_on(node)
+                && mounts_by_spec(self.intent, self.name, spec, slot.number, node)
+                    .iter()
+                    .any(|mount| mount.writes && mount.leads_to(entry.files))
+        })
+    }
+
+    /// Drops the copies that only other stacks write, that belong to slots with other numbers, or that are superseded.
     pub(super) fn narrow_adoptable(&self, slot: &Slot, adoptable: &mut Vec<DataLocation<'a>>) {
         if !has_record(self.intent) {
             return;
@@ -256,6 +296,8 @@ impl<'a> Seeder<'a> {
             let mut numbers = location.copy.users.values().flatten();
             has_user_with_number(location, slot) || numbers.all(|number| *number > spec.replicas)
         });
+
+        adoptable.retain(|location| !self.is_superseded(slot, location));
 
         let same_number = adoptable.iter().filter(|location| has_user_with_number(location, slot));
         let decided = BTreeSet::from_iter(same_number.map(|location| location.volume));

@@ -22,6 +22,44 @@ fn a_writer_that_stays_gets_no_additional_task() {
 }
 
 #[test]
+fn a_released_copy_yields_to_the_present_data() {
+    for (rules, source) in [
+        ("stay", "data"),
+        ("stay-all", "/srv/db"),
+        ("strict", "data"),
+        ("strict", "/srv/db"),
+    ] {
+        for (newcomer, is_rename, node) in [
+            ("worker", false, N3),
+            ("postgres", true, N3),
+            ("db", true, N3),
+            ("db", false, N2),
+        ] {
+            let mut cluster = Cluster::new(rules).with_db(store(source));
+            cluster.log.ok(remove_db());
+            cluster.release("db");
+
+            let on_host3 = json!({"constraints": ["node.hostname==host3"]});
+            cluster.put("pg", with(store(source), "placement", on_host3));
+            cluster.run();
+            if is_rename {
+                cluster.log.ok(Command::RemoveService { name: name("pg") });
+            }
+
+            // Each command places the slot again: before the leader has seen it start, and afterwards.
+            let case = format!("{rules}, {source}, {newcomer}, renamed: {is_rename}");
+            cluster.put(newcomer, store(source));
+            for variable in ["1", "2"] {
+                assert_eq!(node_of(&cluster.log, newcomer, 1), Some(node), "{case}");
+                cluster.update(newcomer, with(store(source), "env", json!({"A": variable})));
+                cluster.run();
+            }
+            assert_eq!(node_of(&cluster.log, newcomer, 1), Some(node), "{case}");
+        }
+    }
+}
+
+#[test]
 fn a_new_role_leaves_a_replica_on_its_files() {
     for (cluster, node) in [
         (Cluster::new("move"), N2),
