@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use model::{EndpointId, Name, NodeId, STACK_LABEL, intent::Service, task_data::mount_at};
+use model::{EndpointId, Intent, Name, NodeId, STACK_LABEL, task_data::mount_at};
 
 use crate::{
     disk::{Row, is_bind},
@@ -115,8 +115,8 @@ struct LastRow {
     created_at: Duration,
     /// When its service was removed.
     removed_at: Option<Duration>,
-    /// By then, an update had given the replica a volume or bind at this path, although it may not have run on that.
-    was_mounted_over: bool,
+    /// An update has taken this source from the replica, and rule 2 has not held that update.
+    was_dropped: bool,
     /// When the first row went to this directory.
     since: Duration,
     /// Its node has failed or was drained, or its service was scaled. Under `move`, the replica may then go elsewhere.
@@ -182,6 +182,7 @@ impl Oracle {
                 let found = self.check_last_row(&writer, nodes);
                 // A release lasts for the successors that exist by then, even if the files get another row.
                 let found = found.filter(|last| !last.is_released);
+                self.note_new_source(&writer);
                 self.acknowledge_row(&writer, found.map_or(self.now, |last| last.since));
             }
         }
@@ -262,8 +263,10 @@ impl Oracle {
         let is_second_service = first_name(&writer.service) != first_name(&earlier.service);
         // Deleted files are forgotten with their service, or with its mount where rule 2 does not hold. They are no longer
         // "gone" once their directory has other files.
-        let is_forgotten =
-            last.removed_at.is_some() || (is_second_service && self.settings < Settings::Strict) || has_files;
+        let is_forgotten = last.removed_at.is_some()
+            || last.was_dropped
+            || (is_second_service && self.settings < Settings::Strict)
+            || has_files;
         if last.is_released || (is_forgotten && !last.is_on_disk(nodes)) {
             return false;
         }
@@ -282,12 +285,12 @@ impl Oracle {
 
         let starts_empty = writer.path == earlier.path && !has_files;
         let has_lapsed = databases_beside(earlier, nodes).any(|other| other.path == earlier.path);
-        let holds_from = if is_renamed && earlier.is_volume_of_image && !last.was_mounted_over {
+        let holds_from = if is_renamed && earlier.is_volume_of_image {
             Settings::StayAll
         } else {
             Settings::Strict
         };
-        starts_empty && !has_lapsed && self.settings >= holds_from
+        starts_empty && !has_lapsed && !last.was_dropped && self.settings >= holds_from
     }
 
     /// Whether `writer` is a database for whose source rule 1 holds.
@@ -315,7 +318,7 @@ impl Oracle {
             is_released: false,
             created_at: self.creation_times[&writer.service],
             removed_at: None,
-            was_mounted_over: false,
+            was_dropped: false,
             since,
             may_have_moved: self.drained_nodes.contains(&writer.node),
             is_abandoned: false,
@@ -359,11 +362,36 @@ impl Oracle {
             .retain(|last| !last.writer.is_volume_of_image || last.since + INVENTORY_DELAY <= self.now);
     }
 
-    pub(crate) fn note_removal(&mut self, name: &Name, service: &Service) {
+    /// Notes that a replica has started, and so has dropped its other sources. `check_last_row` has judged that start.
+    fn note_new_source(&mut self, writer: &Writer) {
+        for last in self.rows_of(&writer.service) {
+            let is_same_task = last.writer.identity == writer.identity && last.writer.slot == writer.slot;
+            last.was_dropped |= is_same_task && last.writer.source != writer.source;
+        }
+    }
+
+    /// Without rule 2, a replica drops a source as soon as the update reaches it, even if it cannot start.
+    pub(crate) fn note_updates(&mut self, intent: &Intent) {
+        if self.settings == Settings::Strict {
+            return;
+        }
+        for last in self.last_rows.iter_mut().filter(|last| last.removed_at.is_none()) {
+            let Some(service) = intent.services.get(&last.writer.service) else {
+                continue;
+            };
+            let (spec, _generation) = service.template(last.writer.slot);
+            let mounts = &spec.run().mounts;
+            last.was_dropped |= if last.writer.is_volume_of_image {
+                mount_at(mounts, &last.writer.path).is_some()
+            } else {
+                mounts.iter().all(|mount| mount.source != last.writer.source)
+            };
+        }
+    }
+
+    pub(crate) fn note_removal(&mut self, name: &Name) {
         let now = self.now;
         for last in self.rows_of(name).filter(|last| last.removed_at.is_none()) {
-            let (spec, _generation) = service.template(last.writer.slot);
-            last.was_mounted_over = mount_at(&spec.run().mounts, &last.writer.path).is_some();
             last.removed_at = Some(now);
         }
     }

@@ -123,6 +123,8 @@ impl User {
         }
         if matches!(edit.change, Change::Mode(_)) {
             self.note_scaling();
+            // This may remove the replica to which a major upgrade is about to hand the files.
+            self.databases_may_wait |= self.has_unfinished_update();
         }
 
         if removal == Removal::WholeStack {

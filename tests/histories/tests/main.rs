@@ -12,7 +12,9 @@ const DEFAULT_SEEDS: Range<u64> = 0..150;
 
 /// Later seeds that fail if one of the rarer protections is taken out. A change of the generator changes their meaning.
 const RARE_SEEDS: &[u64] = &[
-    210, 269, 276, 296, 399, 444, 470, 528, 595, 649, 1710, 2153, 3663, 3733, 4383, 4991, 5222, 92089, 200_197,
+    210, 269, 276, 296, 399, 444, 470, 528, 595, 649, 1710, 2153, 3663, 3733, 4383, 4991, 5222, 12873, 92089, 200_197,
+    301_055, 306_707, 311_725, 313_362, 314_662, 318_975, 320_451, 322_081, 400_011, 402_860, 407_370, 419_194,
+    425_718,
 ];
 
 fn parse_seeds(text: &str) -> Option<Range<u64>> {

@@ -269,6 +269,12 @@ impl SlotNode {
                 .is_some_and(|task| task.ready && task.state == TaskState::Running)
     }
 
+    /// Whether a rule for data keeps the task from starting on this node.
+    fn awaits_data_to_start(&self, service: &Service) -> bool {
+        self.current_task(service)
+            .is_some_and(|task| task.awaits_data && task.state != TaskState::Running)
+    }
+
     /// Whether the task of a leaving slot no longer runs, so that a successor may start.
     fn has_stopped(&self, service: &Service) -> bool {
         let Some(task) = &self.seen else { return false };
@@ -382,8 +388,7 @@ impl RolloutMemory {
             failed: false,
             ended: current.is_some_and(|task| job::is_final(service, slot, &task.status())),
             // A moving slot may wait on its new node for the task that still serves on its old one.
-            awaits_data: !self.moving.contains_key(&slot)
-                && current.is_some_and(|task| task.awaits_data && task.state != TaskState::Running),
+            awaits_data: !self.moving.contains_key(&slot) && replica.awaits_data_to_start(service),
         };
 
         if pending {
@@ -435,6 +440,8 @@ fn unplaced_idle_slots(slot_nodes: &[SlotNode], placed: &BTreeSet<u32>) -> BTree
 }
 
 /// Releases slots from their old nodes once they are ready on the new ones or, with `stops_first`, have stopped.
+///
+/// A task that waits for its data serves nobody. If it stayed, the end of the wait would start the slot on both nodes.
 fn release_commands(name: &Name, service: &Service, slot_nodes: &[SlotNode], stops_first: bool) -> Vec<Command> {
     let leaving = slot_nodes.iter().filter(|replica| replica.leaving);
     let moving: BTreeSet<u32> = leaving.clone().map(|replica| replica.slot).collect();
@@ -449,8 +456,12 @@ fn release_commands(name: &Name, service: &Service, slot_nodes: &[SlotNode], sto
 
     let mut released: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
     for replica in leaving {
-        let successor_waits = stops_first && placed.contains(&replica.slot);
-        if ready.contains(&replica.slot) || (successor_waits && replica.has_stopped(service)) {
+        let is_idle = if stops_first {
+            replica.has_stopped(service)
+        } else {
+            replica.awaits_data_to_start(service)
+        };
+        if ready.contains(&replica.slot) || (is_idle && placed.contains(&replica.slot)) {
             released.entry(replica.node).or_default().push(replica.slot);
         }
     }

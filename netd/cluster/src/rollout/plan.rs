@@ -86,8 +86,12 @@ pub(super) fn plan(
     let only_monitors = service.spec.monitor_overlaps
         && failed == 0
         && regular_slots(slots).all(|status| !status.pending && status.settled);
+    let waiting = pending_slots_awaiting_data(slots);
     let (mut batch, surge) = if only_monitors {
         (Vec::new(), SlotSet::default())
+    } else if rules.order == Order::StartFirst && !waiting.is_empty() {
+        // No rule for data holds a surge slot. In place of these slots, it would serve on its image's empty volume.
+        (if is_due { waiting } else { Vec::new() }, rollout.surge.clone())
     } else if memory.differs_by_slot && rules.order == Order::StartFirst {
         stand_ins::advance(memory, slots, batch_size, is_due)
     } else {
@@ -112,6 +116,13 @@ pub(super) fn plan(
             surge,
         });
     }
+}
+
+fn pending_slots_awaiting_data(slots: &[SlotStatus]) -> Vec<u32> {
+    regular_slots(slots)
+        .filter(|status| status.pending && status.alive && status.awaits_data)
+        .map(|status| status.slot)
+        .collect()
 }
 
 /// Returns whether the next batch may start. Records when the last one passed, and wakes the caller through `step`

@@ -65,6 +65,12 @@ impl State {
             writes: mount.is_none_or(|mount| !mount.read_only),
         };
 
+        let is_known = volumes::unnamed_of_slot(&self.intent, &found.service, found.slot)
+            .is_some_and(|targets| targets.contains_key(&found.target));
+        if used.writes && !is_known {
+            self.record_kept_files(index, node, found);
+        }
+
         self.record_uses(index, node, &[used], unbound)?;
         self.set_unnamed(index, &found.service, found.slot, &found.target, volume);
         Ok(())

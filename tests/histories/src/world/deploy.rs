@@ -165,11 +165,11 @@ impl World {
     }
 
     pub(crate) fn remove_service(&mut self, name: &Name) {
-        let Some(service) = self.intent().services.get(name).cloned() else {
+        if !self.intent().services.contains_key(name) {
             return;
-        };
+        }
         self.propose(Command::RemoveService { name: name.clone() });
-        self.oracle.note_removal(name, &service);
+        self.oracle.note_removal(name);
     }
 }
 

@@ -112,6 +112,7 @@ impl World {
         };
         let (revision, _) = self.state.apply(index, &envelope)?;
         if revision == index {
+            self.oracle.note_updates(&self.state.intent());
             match &envelope.command {
                 Command::CreateService { name, .. } => self.note_event(format_args!("  log: create {name}")),
                 Command::ReplaceService { name, .. } => self.note_event(format_args!("  log: update {name}")),

@@ -19,7 +19,7 @@ use model::{
 
 use super::State;
 use crate::volumes::{
-    self,
+    self, UnnamedUse,
     replica_files::{
         Entry, TaskMount, all_entries, has_record, is_recorded, program_name, service_entries, stack_entries, stack_of,
         task_mounts, writes_files,
@@ -126,6 +126,38 @@ impl State {
         }
     }
 
+    /// Records an unnamed volume that `node` has just reported.
+    ///
+    /// The placement does not lead to it if the replica is leaving that node, or if an update has hidden the volume.
+    pub(in crate::state) fn record_kept_files(&mut self, index: u64, node: NodeId, found: &UnnamedUse) {
+        let intent = self.intent();
+        let Some(service) = intent
+            .services
+            .get(&found.service)
+            .filter(|service| is_recorded(&service.spec))
+        else {
+            return;
+        };
+        if !has_record(&intent)
+            || !intent.holds(&found.service, node, found.slot)
+            || volumes::is_surge(service, found.slot)
+        {
+            return;
+        }
+
+        let mount = TaskMount {
+            target: found.target.clone(),
+            source: found.volume.clone(),
+            writes: true,
+            is_unnamed: true,
+        };
+        let entry = Entry {
+            replica: &ReplicaFiles::new(stack_of(&service.spec).to_owned(), found.service.clone(), found.slot),
+            files: &new_files(service, found.slot, node, mount),
+        };
+        self.edit_files(index, entry, |_| {});
+    }
+
     /// Starts the record of an upgraded cluster. Only the register knows the replicas that wait or are scaled away.
     fn record_users_of_register(&mut self, index: u64, intent: &Intent) {
         for (source, record) in &intent.register().volumes {
@@ -222,12 +254,20 @@ fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesS
         }
         // Nothing holds this update, and a later change of the settings must not stop the task that it starts.
         (FilesState::Current, Some(new))
-            if DataRules::of(intent, &new.spec) != DataRules::Strict && !entry.is_specified(intent) =>
+            if DataRules::of(intent, &new.spec) != DataRules::Strict && !keeps_source(intent, entry, new) =>
         {
             Some(FilesState::Left)
         }
         (state, _) => Some(state),
     }
+}
+
+/// Whether the replica still mounts these files, or writes to them at another path. Rule 1 holds in both cases.
+fn keeps_source(intent: &Intent, entry: Entry<'_>, service: &Service) -> bool {
+    let Entry { replica, files } = entry;
+    task_mounts(intent, &replica.service, service, replica.slot, files.node)
+        .iter()
+        .any(|mount| mount.leads_to(files) || (mount.writes && mount.source == files.source))
 }
 
 fn is_still_in_stack(intent: &Intent, entry: Entry<'_>) -> bool {

@@ -195,6 +195,8 @@ fn has_given_up(intent: &Intent, entry: &Entry<'_>) -> bool {
     match FilesRole::of(intent, entry) {
         // The register keeps track of another node's copy of a volume that is still mounted.
         FilesRole::Left => is_bind(&entry.files.source) || !entry.is_specified(intent),
+        // The release may let this replica start, and does not cover what it then writes.
+        FilesRole::Dropped if entry.files.state == FilesState::Placed => !entry.is_mounted(intent),
         FilesRole::Dropped => true,
         FilesRole::InUse => false,
     }

@@ -35,7 +35,7 @@ pub(super) struct RecordedData<'a> {
     of_predecessors: Vec<Entry<'a>>,
     /// The files on which the stack's replicated services have run, by slot and source.
     numbered: BTreeMap<(u32, &'a str), Entry<'a>>,
-    /// The stack's files by source and node, except those that their replicas have left.
+    /// All files of the stack, by source and node.
     by_source: BTreeMap<&'a str, BTreeMap<NodeId, Vec<Entry<'a>>>>,
 }
 
@@ -48,19 +48,18 @@ impl<'a> RecordedData<'a> {
         }
 
         for entry in stack_entries(intent, stack_of(spec), name) {
-            if entry.files.state != FilesState::Left {
-                let by_node = data.by_source.entry(&entry.files.source).or_default();
-                by_node.entry(entry.files.node).or_default().push(entry);
-            }
+            let by_node = data.by_source.entry(&entry.files.source).or_default();
+            by_node.entry(entry.files.node).or_default().push(entry);
 
             // The register deals with removed nodes, since it also notices when their hosts return.
             let is_on_member = intent.nodes.contains_key(&entry.files.node);
-            if !entry.is_protected() || !is_on_member || !stays_with(intent, spec, &entry.files.source) {
+            if !is_on_member || !stays_with(intent, spec, &entry.files.source) {
                 continue;
             }
 
-            if !entry.files.is_global && entry.files.state != FilesState::Placed {
-                data.numbered.insert((entry.replica.slot, &entry.files.source), entry);
+            data.add_numbered(entry);
+            if !entry.is_protected() {
+                continue;
             }
             if entry.is_of_predecessor(name, spec) {
                 data.of_predecessors.push(entry);
@@ -69,6 +68,35 @@ impl<'a> RecordedData<'a> {
             }
         }
         data
+    }
+
+    /// Files that a replica has left count only if no replica with that number has the source now.
+    fn add_numbered(&mut self, entry: Entry<'a>) {
+        let key = (entry.replica.slot, entry.files.source.as_str());
+        let counts = match entry.files.state {
+            FilesState::Current | FilesState::Orphaned => true,
+            FilesState::Left => self.numbered.get(&key).is_none_or(|known| !known.is_protected()),
+            _ => false,
+        };
+        if counts && !entry.files.is_global {
+            self.numbered.insert(key, entry);
+        }
+    }
+
+    fn entries_of_source(&self, source: &str) -> impl Iterator<Item = &Entry<'a>> {
+        self.by_source
+            .get(source)
+            .into_iter()
+            .flat_map(BTreeMap::values)
+            .flatten()
+    }
+
+    fn entries_at(&self, location: &DataLocation<'_>) -> impl Iterator<Item = &Entry<'a>> {
+        let by_node = self.by_source.get(location.volume);
+        by_node
+            .and_then(|by_node| by_node.get(&location.node))
+            .into_iter()
+            .flatten()
     }
 
     pub(super) fn has_own_files(&self) -> bool {
@@ -161,7 +189,9 @@ impl<'a> Seeder<'a> {
         }
 
         match own.iter().rfind(|entry| self.may_have_written(entry)) {
-            Some(entry) => Some(self.go_to(entry)),
+            Some(entry) if slot.mounts_source(&entry.files.source) => Some(self.go_to(entry)),
+            // A corrected mount leads to the predecessor's files, and not back to the node of the mistaken one.
+            Some(entry) => self.follow_predecessor(slot).or_else(|| Some(self.go_to(entry))),
             None => self.follow_predecessor(slot),
         }
     }
@@ -244,36 +274,59 @@ impl<'a> Seeder<'a> {
             .min_by_key(|entry| (entry.replica.service != *self.name, entry.replica.slot != slot.number))
     }
 
-    /// Whether the stack has released or left this copy, while another node's copy holds its present data.
+    /// Whether the stack's data for this slot is in another node's copy, and this one is older or not the stack's.
     ///
-    /// The register cannot tell, since it keeps a removed service as the user of its copy even after a release.
+    /// The register cannot tell. It knows no stacks, and keeps a removed service as a user even after a release.
     pub(super) fn is_superseded(&self, slot: &Slot, location: &DataLocation<'a>) -> bool {
-        let Some(by_node) = self.recorded.by_source.get(location.volume) else {
-            return false;
-        };
-        if slot.current_node == Some(location.node) || by_node.contains_key(&location.node) {
+        if slot.current_node == Some(location.node) {
             return false;
         }
 
-        // The record also lacks the copies of readers, and of services that were removed before format 6. So only the
-        // data that this slot would continue counts, and not, for example, the separate copy of a backup service.
         let spec = &self.service.spec;
-        let is_listed = contains_slot(&location.copy.users, self.name, slot.number);
-        by_node.values().flatten().any(|entry| {
-            // A service that is created again returns to its own copy, unless it succeeds the service with the data.
-            let is_of_sibling = entry.replica.service != *self.name && !entry.is_of_predecessor(self.name, spec);
-            if is_listed && is_of_sibling {
-                return false;
-            }
+        let is_for_slot = |entry: &&Entry<'_>| entry.fits_slot(spec, slot.number);
+        let here = Vec::from_iter(self.recorded.entries_at(location).filter(is_for_slot));
+        if here.iter().any(|entry| entry.files.state != FilesState::Left) {
+            return false;
+        }
 
-            let node = entry.files.node;
-            matches!(entry.files.state, FilesState::Current | FilesState::Orphaned)
-                && entry.fits_slot(spec, slot.number)
-                && self.is_allowed_on(node)
-                && mounts_by_spec(self.intent, self.name, spec, slot.number, node)
-                    .iter()
-                    .any(|mount| mount.writes && mount.leads_to(entry.files))
-        })
+        let is_listed = contains_slot(&location.copy.users, self.name, slot.number);
+        self.recorded
+            .entries_of_source(location.volume)
+            .filter(is_for_slot)
+            .any(|entry| {
+                let is_of_sibling = entry.replica.service != *self.name && !entry.is_of_predecessor(self.name, spec);
+                let is_preferred = match entry.files.state {
+                    // A service that is created again returns to its own copy, unless it succeeds the one with the data.
+                    FilesState::Current | FilesState::Orphaned => !is_listed || !is_of_sibling,
+                    // In a major upgrade, the update may leave the files before their next service is created.
+                    FilesState::Left => !is_listed && here.is_empty(),
+                    _ => false,
+                };
+                is_preferred && self.would_continue(slot, entry)
+            })
+    }
+
+    /// Whether the slot may run on these files, and would write to them at the same path.
+    ///
+    /// Other files say nothing about its data. A backup service, for example, may have a copy of its own.
+    fn would_continue(&self, slot: &Slot, entry: &Entry<'_>) -> bool {
+        let node = entry.files.node;
+        self.is_allowed_on(node)
+            && mounts_by_spec(self.intent, self.name, &self.service.spec, slot.number, node)
+                .iter()
+                .any(|mount| mount.writes && mount.leads_to(entry.files))
+    }
+
+    /// Returns the numbers of the slots that use a copy. The record has them sooner than the register.
+    fn numbers_of_users(&self, location: &DataLocation<'a>) -> BTreeSet<u32> {
+        if !location.copy.users.is_empty() {
+            return location.copy.users.values().flatten().copied().collect();
+        }
+        self.recorded
+            .entries_at(location)
+            .filter(|entry| entry.is_protected() && !entry.files.is_global)
+            .map(|entry| entry.replica.slot)
+            .collect()
     }
 
     /// Drops the copies that only other stacks write, that belong to slots with other numbers, or that are superseded.
@@ -288,13 +341,18 @@ impl<'a> Seeder<'a> {
                 .users
                 .keys()
                 .filter_map(|user| self.intent.services.get(user));
-            !self.seeded.shunned.contains(&location.node) || users.any(|user| stack_of(&user.spec) == stack_of(spec))
+            !self.seeded.shunned.contains(&location.node)
+                || users.any(|user| stack_of(&user.spec) == stack_of(spec))
+                || self
+                    .recorded
+                    .entries_at(location)
+                    .any(|entry| entry.files.state != FilesState::Placed)
         });
 
         // A copy is reserved for the slot with the number of its user.
         adoptable.retain(|location| {
-            let mut numbers = location.copy.users.values().flatten();
-            has_user_with_number(location, slot) || numbers.all(|number| *number > spec.replicas)
+            let numbers = self.numbers_of_users(location);
+            numbers.contains(&slot.number) || numbers.iter().all(|number| *number > spec.replicas)
         });
 
         adoptable.retain(|location| !self.is_superseded(slot, location));

@@ -77,9 +77,9 @@ fn is_abandoned(intent: &Intent, entry: &Entry<'_>) -> bool {
                 .into_iter()
                 .any(|slots| contains_slot(slots, &replica.service, replica.slot))
         });
-    // A replica that waits, or that scaling has removed, returns to its files.
+    // A replica that waits, or that scaling has removed, returns to its files, but not to those that it has left.
     let mut placed = intent.placements.get(&replica.service).into_iter().flatten();
-    !is_in_register && placed.any(|(_, slots)| slots.contains(replica.slot))
+    !is_in_register && (files.state == FilesState::Left || placed.any(|(_, slots)| slots.contains(replica.slot)))
 }
 
 /// Finds the task of the entry's replica, or else another one of its service.

@@ -245,6 +245,7 @@ impl Task<'_> {
     ///
     /// A service that has shared them all along does not count. If a web server and its worker both got a new volume,
     /// the one that is updated first would start empty, and the other would follow it.
+    /// Nor does a service that has left the stack's file, and only waits for those files.
     fn is_taken_over(&self, entry: &Entry<'_>) -> bool {
         self.stack.iter().any(|other| {
             let is_same_service =
@@ -254,6 +255,7 @@ impl Task<'_> {
                 && other.files.target == entry.files.target
                 && !is_same_service
                 && !have_shared
+                && !departed_siblings(self.spec).contains(&other.replica.service)
                 && other.is_mounted(self.intent)
         })
     }

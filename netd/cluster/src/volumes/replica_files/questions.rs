@@ -11,7 +11,7 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, all_entries, stays_with};
+use super::{Entry, all_entries, stack_entries, stays_with};
 
 /// Asks what a node has at the source of one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +30,8 @@ pub struct FileQuestion {
     is_specified: bool,
     /// The replica has lost this node, but its task may still start or run there.
     is_leaving: bool,
+    /// The replica has lost this node before it could take the files over from another service.
+    is_taking_over: bool,
     /// The replica waits if these files are gone.
     stays: bool,
 }
@@ -93,6 +95,7 @@ impl FileQuestion {
             directory: files.directory,
             is_specified: entry.is_specified(intent),
             is_leaving: template.is_none() && intent.holds(&replica.service, files.node, replica.slot),
+            is_taking_over: template.is_none() && is_taking_over(intent, entry),
             stays: service.is_some_and(|service| stays_with(intent, &service.spec, &files.source)),
         }
     }
@@ -143,8 +146,9 @@ impl FileQuestion {
     }
 
     fn judge_unused(&self, found: Option<Directory>) -> Option<FileOutcome> {
-        // The replica must go on waiting for these files when it returns to their node.
-        let is_expected = self.state == FilesState::Placed && self.directory.is_some() && self.is_specified;
+        // The replica must go on waiting for these files when it returns to their node, and so must a service that
+        // gets them from it.
+        let is_expected = self.state == FilesState::Placed && self.directory.is_some();
         if is_expected && self.stays && is_gone(found, self.directory) {
             return None;
         }
@@ -156,8 +160,27 @@ impl FileQuestion {
         }
 
         let found = found?;
-        (self.state == FilesState::Placed && !found.is_empty).then_some(FileOutcome::Found(found.id))
+        (self.state == FilesState::Placed && !found.is_empty && !self.is_taking_over)
+            .then_some(FileOutcome::Found(found.id))
     }
+}
+
+/// Whether the replica will return to these files, which are still another service's.
+///
+/// They must not become its current files yet. The leader would then await no start, and only a start ends the entry
+/// of the other service.
+fn is_taking_over(intent: &Intent, entry: Entry<'_>) -> bool {
+    let Entry { replica, files } = entry;
+    files.state == FilesState::Placed
+        && entry.is_specified(intent)
+        && stack_entries(intent, &replica.stack, &replica.service)
+            .iter()
+            .any(|other| {
+                other.replica.service != replica.service
+                    && matches!(other.files.state, FilesState::Current | FilesState::Orphaned)
+                    && other.location() == entry.location()
+                    && other.files.target == files.target
+            })
 }
 
 /// An empty directory does not count while it is in use: Redis may write its first file when it stops.
