@@ -80,6 +80,7 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
 
     let mut plan_notes = data::check_kept_volumes(netd, &stack, cluster, &plan, &whole_file).await?;
     plan_notes.extend(selected.narrow_plan(&mut plan));
+    // These checks need a cluster with the format of release 0.6, and only there does a plan have an id.
     if plan.id.is_some() {
         data::check_successors(netd, &plan).await?;
         let guarded = host_checks::preflight_services(cx, &plan).await?;

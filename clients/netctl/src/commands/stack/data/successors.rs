@@ -12,7 +12,7 @@ use model::{
     data_sharing::written_mounts,
     intent::Availability,
     register::CopyState,
-    spec::{Mount, VolumePolicy},
+    spec::{Mount, Resources, VolumePolicy},
 };
 use netd_client::Client;
 
@@ -72,7 +72,7 @@ pub(in crate::commands::stack) async fn check_successors(netd: &Client, plan: &P
 /// Waits while a successor needs a node that keeps its tasks running, but takes no new ones.
 ///
 /// That happens under every policy. The pruned service still serves there, and a rollback could not start it again.
-/// The deployment would otherwise spend the same time after `--prune`, and end with the same exit status.
+/// This waits instead of refusing, since a deployment must succeed if the node reopens within `--timeout`.
 pub(in crate::commands::stack) async fn wait_for_nodes_of_successors(
     args: &WaitArgs,
     is_dry_run: bool,
@@ -96,7 +96,9 @@ pub(in crate::commands::stack) async fn wait_for_nodes_of_successors(
             return Err(problem);
         }
     }
-    Ok(())
+
+    // The wait also ends if the node dies, as when it was paused for a reboot.
+    check_successors(planner.netd, plan).await
 }
 
 /// Describes a successor that would get no task, while its files are on a node that is paused or lacks a daemon.
@@ -110,7 +112,8 @@ async fn find_unplaced_successor(planner: &Planner<'_>, plan: &Plan<'_>) -> Resu
     let closed_nodes = list_closed_nodes(planner.netd).await?;
     let register: Vec<RecordedCopy> = planner.netd.get("/v1/volumes/register").await?;
     let created = plan.services.iter().filter(|planned| planned.stored.is_none());
-    for planned in created.filter(|planned| runs_replicas(planned.spec())) {
+    // A deployment succeeds without its optional services.
+    for planned in created.filter(|planned| runs_replicas(planned.spec()) && !plan.is_optional(&planned.name)) {
         let found = register.iter().find_map(|copy| {
             let former = predecessors.iter().find(|info| copy.services.contains(&info.name))?;
             find_written_mount(planned.spec(), &copy.name)?;
@@ -120,9 +123,14 @@ async fn find_unplaced_successor(planner: &Planner<'_>, plan: &Plan<'_>) -> Resu
             continue;
         };
 
+        // A preview still counts the reservations of the pruned services, so an open node could look full.
+        let mut spec = planned.spec().clone();
+        spec.placement.reserve = Resources::default();
+        spec.fields.generic_resources.clear();
+
         // Only the leader knows whether the policy and the constraints let the tasks start elsewhere.
         let successor = &planned.name;
-        let placement = planner.preview(successor, planned.spec().clone()).await?;
+        let placement = planner.preview(successor, spec).await?;
         if placement.nodes.iter().all(|node| node.after.is_empty()) {
             let (cause, remedy) = match outage {
                 Some(outage) => (format!("where {}", outage.cause()), outage.remedy().to_owned()),
