@@ -24,11 +24,33 @@ fn failed_preparations_stop_nothing(survivor: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A log on a mount point passes the rehearsal, and fails once the member has stopped. Follows the error's hint, up to
-/// the repetition of the command.
+fn a_log_on_a_mount_point_stops_nothing(survivor: &Host) -> anyhow::Result<()> {
+    let state = survivor.folder().join("state").display().to_string();
+    // A manager that starts again writes `log-dir` anew.
+    survivor.script("cd $1; mount --bind raft raft; mv log-dir log-dir.aside", &[&state])?;
+
+    let refused = survivor.netctl("cluster init --force-new")?;
+    ensure!(
+        refused.code == 1 && refused.stderr.contains("is a mount point"),
+        "{refused:?}"
+    );
+    ensure!(
+        !survivor.folder().join("state/log-dir").exists(),
+        "the manager has restarted"
+    );
+
+    survivor.script("cd $1; umount --lazy raft; mv log-dir.aside log-dir", &[&state])?;
+    Ok(())
+}
+
+/// A directory that is a mount point only under another path passes the rehearsal, and fails once the member has
+/// stopped. Follows the error's hint, up to the repetition of the command.
 fn a_failed_exchange_of_logs_resumes_the_manager(survivor: &Host) -> anyhow::Result<()> {
     let dir = survivor.folder().join("state/raft").display().to_string();
-    survivor.run(&["mount", "--bind", &dir, &dir])?.ok()?;
+    survivor.script(
+        "cd $1; mkdir view; mount --bind state view; mount --make-private view; mount --bind view/raft view/raft",
+        &[&survivor.folder().display().to_string()],
+    )?;
 
     let failed = survivor.netctl("cluster init --force-new")?;
     let hint = format!("stop netd, move the files in {dir} into a new subdirectory, set cluster.log_dir");
@@ -124,6 +146,7 @@ fn a_survivor_goes_on_alone() {
         let before = own()?;
         ensure!(!before.is_empty(), "no task runs on n1");
         failed_preparations_stop_nothing(n1)?;
+        a_log_on_a_mount_point_stops_nothing(n1)?;
         a_failed_exchange_of_logs_resumes_the_manager(n1)?;
         let said = n1.netctl("cluster init --force-new")?.ok()?;
         ensure!(

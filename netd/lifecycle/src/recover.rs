@@ -28,15 +28,19 @@ async fn run_on_log(step: impl FnOnce() -> Result<(), StoreError> + Send + 'stat
         .await
         .map_err(|e| ApiError::internal(OUTCOME, e))?;
 
-    result.map_err(|cause| {
-        let mut error = ApiError::internal(OUTCOME, &cause);
-        if let StoreError::MountPoint(dir) = cause {
-            error.hint = format!(
+    result.map_err(|cause| match &cause {
+        StoreError::MountPoint(dir) => ApiError {
+            hint: format!(
                 "stop netd, move the files in {dir} into a new subdirectory, set cluster.log_dir to that, \
                  start netd, and repeat the command"
-            );
-        }
-        error
+            ),
+            ..ApiError::internal(OUTCOME, &cause)
+        },
+        StoreError::ExchangeNotSynced { old_log, .. } => ApiError {
+            hint: format!("check the disk, then: sync -f {old_log}\nonce that succeeds, delete {old_log}"),
+            ..ApiError::internal("the recovery is saved, but a power cut may undo it", &cause)
+        },
+        _ => ApiError::internal(OUTCOME, &cause),
     })
 }
 
@@ -80,7 +84,7 @@ impl Daemon {
         self.suspend_member(member).await?;
         let rebuilt = run_on_log(move || Store::recover(&dir, key, &me)).await;
 
-        // Resume even after a failure, which leaves the old log in place.
+        // Resume even after a failure, since the directory always holds a whole log, old or new.
         let member = self.resume_member().await.map_err(|mut error| {
             // The user must know whether to repeat the recovery after the restart.
             let outcome = match &rebuilt {

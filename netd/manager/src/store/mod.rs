@@ -57,6 +57,9 @@ pub enum StoreError {
     /// A recovery renames the log's directory, which the kernel refuses for a mount point.
     #[error("the log's directory {0} is a mount point, so it cannot be replaced")]
     MountPoint(String),
+    /// A recovery has put its new log in place, but the disk has not confirmed that.
+    #[error("cannot sync the exchange of the logs, so the old one stays in {old_log}: {source}")]
+    ExchangeNotSynced { old_log: String, source: io::Error },
     /// There is no log.
     #[error(
         "there is no log in {0}; hint: check that its disk is mounted; if the log is lost, go back to a backup: netctl cluster restore FILE"

@@ -16,20 +16,27 @@ use nix::{
     errno::Errno,
     fcntl::{AT_FDCWD, RenameFlags, renameat2},
 };
+use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
 
 use super::{Store, StoreError, directory_error, driver};
 
 impl Store {
     /// Builds the log that [`Store::recover`] would, and discards it. The log in `dir` may be open, and is not changed.
     ///
-    /// This finds a damaged log or a full disk while the manager still runs. The result cannot be kept, because the
-    /// manager may accept further entries until it stops.
+    /// This finds a damaged log, a full disk or a mount point while the manager still runs. The result cannot be kept,
+    /// because the manager may accept further entries until it stops.
     pub fn rehearse_recovery(dir: &Path, log_key: [u8; 32], me: &NewNode) -> Result<(), StoreError> {
+        if is_mount_point(dir) {
+            return Err(StoreError::MountPoint(dir.display().to_string()));
+        }
+
         let state = salvage(ReadOnlyFiles(dir), &log_key, driver::random()?)?;
         StagedLog::build(dir, log_key, state, me).map(drop)
     }
 
     /// Atomically replaces the log with one that has the same state and only this manager.
+    ///
+    /// Every error but [`StoreError::ExchangeNotSynced`] leaves the old log in `dir`.
     pub fn recover(dir: &Path, log_key: [u8; 32], me: &NewNode) -> Result<(), StoreError> {
         let state = salvage(Store::files(dir)?, &log_key, driver::random()?)?;
         let staged = StagedLog::build(dir, log_key, state, me)?;
@@ -39,10 +46,19 @@ impl Store {
         })?;
 
         // Dropping `staged` now deletes the old log. A power cut must not undo the exchange after that.
-        File::open(dir.join(".."))
-            .and_then(|parent| parent.sync_all())
-            .map_err(|e| directory_error(dir, e))
+        if let Err(source) = File::open(dir.join("..")).and_then(|parent| parent.sync_all()) {
+            let old_log = staged.0.display().to_string();
+            std::mem::forget(staged);
+            return Err(StoreError::ExchangeNotSynced { old_log, source });
+        }
+        Ok(())
     }
+}
+
+/// Unlike a comparison of device numbers, this also finds a bind mount. In doubt, it leaves the verdict to the exchange.
+fn is_mount_point(dir: &Path) -> bool {
+    statx(AT_FDCWD, dir, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())
+        .is_ok_and(|status| status.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }
 
 /// The staging directory. It is deleted on drop, since it takes room and holds the cluster's secrets.
