@@ -69,25 +69,37 @@ impl Planner<'_> {
 
         let deployed = self.cluster.services.iter();
         let intent = netd_guards::intent_of(deployed.map(|info| (&info.name, &info.service.spec)));
-        released::simulate_deployment(intent, removed, &order_of_writes(plan))
+        // Nobody knows how long a hook or a dependency takes, and a deployment that can succeed must not be refused.
+        let simulate = |timing| released::simulate_deployment(intent.clone(), removed, &order_of_writes(plan, timing));
+        simulate(Timing::EarlierEndsFirst).or_else(|refusal| simulate(Timing::LaterEndsFirst).map_err(|_| refusal))
     }
 }
 
-/// Predicts the order of the writes. The services wait concurrently, so those with less to wait for come first.
-fn order_of_writes<'a>(plan: &'a Plan<'_>) -> Vec<(&'a Name, &'a ServiceSpec)> {
-    let mut order = Vec::new();
-    let mut pending = Vec::from_iter(&plan.services);
-    loop {
-        let (blocked, mut ready): (Vec<&PlannedService<'_>>, Vec<_>) = pending
-            .iter()
-            .copied()
-            .partition(|planned| pending.iter().any(|other| planned.comes_after(other)));
-        if ready.is_empty() {
-            return order;
-        }
+/// Which of the plan's services is written first if several wait concurrently.
+#[derive(Clone, Copy)]
+enum Timing {
+    EarlierEndsFirst,
+    LaterEndsFirst,
+}
 
-        ready.sort_by_key(|planned| planned.hooks.len());
-        order.extend(ready.into_iter().map(|planned| (&planned.name, &planned.spec)));
-        pending = blocked;
+/// Returns a possible order of the writes. The services that wait for nothing come first, in the plan's order.
+fn order_of_writes<'a>(plan: &'a Plan<'_>, timing: Timing) -> Vec<(&'a Name, &'a ServiceSpec)> {
+    let (mut order, mut pending): (Vec<&PlannedService<'_>>, Vec<_>) = plan
+        .services
+        .iter()
+        .partition(|planned| planned.hooks.is_empty() && !plan.services.iter().any(|other| planned.comes_after(other)));
+    if matches!(timing, Timing::LaterEndsFirst) {
+        pending.reverse();
     }
+
+    while let Some(ready) = pending
+        .iter()
+        .position(|planned| !pending.iter().any(|other| planned.comes_after(other)))
+    {
+        order.push(pending.remove(ready));
+    }
+    order
+        .into_iter()
+        .map(|planned| (&planned.name, &planned.spec))
+        .collect()
 }
