@@ -124,7 +124,7 @@ impl User {
         if matches!(edit.change, Change::Mode(_)) {
             self.note_scaling();
             // This may remove the replica to which a major upgrade is about to hand the files.
-            self.databases_may_wait |= self.has_unfinished_update();
+            self.databases_may_wait |= edit.service.starts_with("old") && self.has_unfinished_update();
         }
 
         if removal == Removal::WholeStack {

@@ -64,10 +64,7 @@ pub(super) fn advance(
         .filter(|status| !status.surge && status.pending && !status.leaving && status.alive && !status.kept)
         .collect();
     candidates.sort_by_key(|regular| (stand_in_of(regular).is_none(), regular.ready, regular.slot));
-
-    // The batch has no limit for slots that wait for data; see `SlotStatus::awaits_data`.
-    let beyond_batch = candidates.split_off(batch_size.min(candidates.len()));
-    candidates.extend(beyond_batch.into_iter().filter(|regular| regular.awaits_data));
+    candidates.truncate(batch_size);
 
     let has_batch_begun = candidates
         .iter()

@@ -67,11 +67,12 @@ impl State {
 
         let is_known = volumes::unnamed_of_slot(&self.intent, &found.service, found.slot)
             .is_some_and(|targets| targets.contains_key(&found.target));
-        if used.writes && !is_known {
-            self.record_kept_files(index, node, found);
-        }
+        let has_new_files = used.writes && !is_known;
 
         self.record_uses(index, node, &[used], unbound)?;
+        if has_new_files {
+            self.record_kept_files(index, node, found);
+        }
         self.set_unnamed(index, &found.service, found.slot, &found.target, volume);
         Ok(())
     }

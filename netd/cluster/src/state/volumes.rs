@@ -338,6 +338,7 @@ impl State {
         });
         for used in uses {
             self.assign_chosen_copy(index, &used, node, &hostname);
+            self.record_choice_for_removed(index, &used, node);
         }
 
         // A slot may be on another node although its record has not changed yet.

@@ -19,7 +19,7 @@ use model::{
 
 use super::State;
 use crate::volumes::{
-    self, UnnamedUse,
+    self, UnnamedUse, Use,
     replica_files::{
         Entry, TaskMount, all_entries, has_record, is_recorded, program_name, service_entries, stack_entries, stack_of,
         task_mounts, writes_files,
@@ -126,9 +126,9 @@ impl State {
         }
     }
 
-    /// Records an unnamed volume that `node` has just reported.
+    /// Records an unnamed volume that `node` has just reported, if the register has accepted it.
     ///
-    /// The placement does not lead to it if the replica is leaving that node, or if an update has hidden the volume.
+    /// The placement does not lead to it if the replica has lost that node, or if an update has hidden the volume.
     pub(in crate::state) fn record_kept_files(&mut self, index: u64, node: NodeId, found: &UnnamedUse) {
         let intent = self.intent();
         let Some(service) = intent
@@ -138,10 +138,9 @@ impl State {
         else {
             return;
         };
-        if !has_record(&intent)
-            || !intent.holds(&found.service, node, found.slot)
-            || volumes::is_surge(service, found.slot)
-        {
+        let is_registered = volumes::find_copy(&intent, &found.volume, node)
+            .is_some_and(|copy| volumes::contains_slot(&copy.users, &found.service, found.slot));
+        if !has_record(&intent) || !is_registered || volumes::is_surge(service, found.slot) {
             return;
         }
 
@@ -156,6 +155,42 @@ impl State {
             files: &new_files(service, found.slot, node, mount),
         };
         self.edit_files(index, entry, |_| {});
+
+        // The replica may just have been sent away as one without data. It would now wait for a node that it avoids.
+        if volumes::stays(&intent, &service.spec) && self.avoids(&found.service, node) {
+            self.avoided.remove(&found.service);
+        }
+    }
+
+    /// Records that the user has chosen the copy on `node` for a removed service, whose own entry has ended.
+    ///
+    /// If that service were created again, it would otherwise go to the files of its removed successor.
+    pub(in crate::state) fn record_choice_for_removed(&mut self, index: u64, used: &Use, node: NodeId) {
+        let intent = self.intent();
+        if intent.services.contains_key(&used.service) {
+            return;
+        }
+
+        let orphans = Vec::from_iter(all_entries(&intent).filter(|entry| {
+            entry.files.state == FilesState::Orphaned
+                && entry.files.source == used.volume
+                && entry.replica.slot == used.slot
+                && !entry.files.is_global
+        }));
+        if orphans
+            .iter()
+            .any(|entry| entry.replica.service == used.service || entry.files.node == node)
+        {
+            return;
+        }
+
+        for successor in orphans {
+            let entry = Entry {
+                replica: &ReplicaFiles::new(successor.replica.stack.clone(), used.service.clone(), used.slot),
+                files: &RecordedFiles::new(successor.files.target.clone(), used.volume.clone(), node),
+            };
+            self.edit_files(index, entry, |files| files.state = FilesState::Orphaned);
+        }
     }
 
     /// Starts the record of an upgraded cluster. Only the register knows the replicas that wait or are scaled away.

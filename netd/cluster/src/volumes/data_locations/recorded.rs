@@ -35,8 +35,10 @@ pub(super) struct RecordedData<'a> {
     of_predecessors: Vec<Entry<'a>>,
     /// The files on which the stack's replicated services have run, by slot and source.
     numbered: BTreeMap<(u32, &'a str), Entry<'a>>,
-    /// All files of the stack, by source and node.
-    by_source: BTreeMap<&'a str, BTreeMap<NodeId, Vec<Entry<'a>>>>,
+    /// All files of the stack, by node and source.
+    by_location: BTreeMap<(NodeId, &'a str), Vec<Entry<'a>>>,
+    /// The same, by slot and source. A global service's files fit any slot, and are listed under `None`.
+    by_slot: BTreeMap<(Option<u32>, &'a str), Vec<Entry<'a>>>,
 }
 
 impl<'a> RecordedData<'a> {
@@ -48,8 +50,9 @@ impl<'a> RecordedData<'a> {
         }
 
         for entry in stack_entries(intent, stack_of(spec), name) {
-            let by_node = data.by_source.entry(&entry.files.source).or_default();
-            by_node.entry(entry.files.node).or_default().push(entry);
+            let slot = (!entry.files.is_global).then_some(entry.replica.slot);
+            data.by_slot.entry((slot, &entry.files.source)).or_default().push(entry);
+            data.by_location.entry(entry.location()).or_default().push(entry);
 
             // The register deals with removed nodes, since it also notices when their hosts return.
             let is_on_member = intent.nodes.contains_key(&entry.files.node);
@@ -83,18 +86,16 @@ impl<'a> RecordedData<'a> {
         }
     }
 
-    fn entries_of_source(&self, source: &str) -> impl Iterator<Item = &Entry<'a>> {
-        self.by_source
-            .get(source)
+    fn entries_for_slot(&self, slot: u32, source: &'a str) -> impl Iterator<Item = &Entry<'a>> {
+        [(Some(slot), source), (None, source)]
             .into_iter()
-            .flat_map(BTreeMap::values)
+            .filter_map(|key| self.by_slot.get(&key))
             .flatten()
     }
 
-    fn entries_at(&self, location: &DataLocation<'_>) -> impl Iterator<Item = &Entry<'a>> {
-        let by_node = self.by_source.get(location.volume);
-        by_node
-            .and_then(|by_node| by_node.get(&location.node))
+    fn entries_at(&self, location: &DataLocation<'a>) -> impl Iterator<Item = &Entry<'a>> {
+        self.by_location
+            .get(&(location.node, location.volume))
             .into_iter()
             .flatten()
     }
@@ -219,8 +220,14 @@ impl<'a> Seeder<'a> {
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
         for entry in &self.recorded.of_predecessors {
             // Once a replica with this number has gone on with one copy of a global service, the others are out of date.
+            // Files that it has left may also be older than the global service.
             let continued = self.recorded.numbered.get(&(slot.number, entry.files.source.as_str()));
-            let entry = continued.filter(|_| entry.files.is_global).unwrap_or(entry);
+            let entry = continued
+                .filter(|continued| {
+                    entry.files.is_global
+                        && (continued.is_protected() || continued.files.revision > entry.files.revision)
+                })
+                .unwrap_or(entry);
 
             let node = entry.files.node;
             // Each copy of a global service goes to one slot.
@@ -283,23 +290,29 @@ impl<'a> Seeder<'a> {
         }
 
         let spec = &self.service.spec;
-        let is_for_slot = |entry: &&Entry<'_>| entry.fits_slot(spec, slot.number);
-        let here = Vec::from_iter(self.recorded.entries_at(location).filter(is_for_slot));
+        let here = Vec::from_iter(
+            self.recorded
+                .entries_at(location)
+                .filter(|entry| entry.fits_slot(spec, slot.number)),
+        );
         if here.iter().any(|entry| entry.files.state != FilesState::Left) {
             return false;
         }
 
-        let is_listed = contains_slot(&location.copy.users, self.name, slot.number);
+        let is_own_copy = contains_slot(&location.copy.users, self.name, slot.number);
         self.recorded
-            .entries_of_source(location.volume)
-            .filter(is_for_slot)
+            .entries_for_slot(slot.number, location.volume)
             .any(|entry| {
-                let is_of_sibling = entry.replica.service != *self.name && !entry.is_of_predecessor(self.name, spec);
                 let is_preferred = match entry.files.state {
-                    // A service that is created again returns to its own copy, unless it succeeds the one with the data.
-                    FilesState::Current | FilesState::Orphaned => !is_listed || !is_of_sibling,
+                    // A replica keeps the copy that it has had, or that the user has chosen, unless it has gone on under
+                    // another name.
+                    FilesState::Current | FilesState::Orphaned if is_own_copy => {
+                        !entry.files.is_global
+                            && (entry.replica.service == *self.name || entry.is_of_predecessor(self.name, spec))
+                    }
+                    FilesState::Current | FilesState::Orphaned => true,
                     // In a major upgrade, the update may leave the files before their next service is created.
-                    FilesState::Left => !is_listed && here.is_empty(),
+                    FilesState::Left => !is_own_copy && here.is_empty(),
                     _ => false,
                 };
                 is_preferred && self.would_continue(slot, entry)

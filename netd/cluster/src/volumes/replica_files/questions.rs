@@ -11,7 +11,7 @@ use model::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, all_entries, stack_entries, stays_with};
+use super::{Entry, all_entries, stays_with};
 
 /// Asks what a node has at the source of one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,20 +63,27 @@ pub enum FileOutcome {
 
 /// Returns the questions for each node.
 pub fn file_questions(intent: &Intent) -> BTreeMap<NodeId, Vec<FileQuestion>> {
+    let mut by_location = BTreeMap::<_, Vec<_>>::new();
+    for entry in all_entries(intent) {
+        by_location.entry(entry.location()).or_default().push(entry);
+    }
+
     let mut questions = BTreeMap::<_, Vec<_>>::new();
     for entry in all_entries(intent) {
         if entry.files.state != FilesState::Shared && intent.nodes.contains_key(&entry.files.node) {
-            questions
-                .entry(entry.files.node)
-                .or_default()
-                .push(FileQuestion::about(intent, entry));
+            questions.entry(entry.files.node).or_default().push(FileQuestion::about(
+                intent,
+                entry,
+                &by_location[&entry.location()],
+            ));
         }
     }
     questions
 }
 
 impl FileQuestion {
-    fn about(intent: &Intent, entry: Entry<'_>) -> FileQuestion {
+    /// `sharers` has all entries of the same directory.
+    fn about(intent: &Intent, entry: Entry<'_>, sharers: &[Entry<'_>]) -> FileQuestion {
         let Entry { replica, files } = entry;
         let service = entry.service(intent);
         let template = service
@@ -95,7 +102,7 @@ impl FileQuestion {
             directory: files.directory,
             is_specified: entry.is_specified(intent),
             is_leaving: template.is_none() && intent.holds(&replica.service, files.node, replica.slot),
-            is_taking_over: template.is_none() && is_taking_over(intent, entry),
+            is_taking_over: template.is_none() && is_taking_over(intent, entry, sharers),
             stays: service.is_some_and(|service| stays_with(intent, &service.spec, &files.source)),
         }
     }
@@ -169,18 +176,16 @@ impl FileQuestion {
 ///
 /// They must not become its current files yet. The leader would then await no start, and only a start ends the entry
 /// of the other service.
-fn is_taking_over(intent: &Intent, entry: Entry<'_>) -> bool {
+fn is_taking_over(intent: &Intent, entry: Entry<'_>, sharers: &[Entry<'_>]) -> bool {
     let Entry { replica, files } = entry;
     files.state == FilesState::Placed
         && entry.is_specified(intent)
-        && stack_entries(intent, &replica.stack, &replica.service)
-            .iter()
-            .any(|other| {
-                other.replica.service != replica.service
-                    && matches!(other.files.state, FilesState::Current | FilesState::Orphaned)
-                    && other.location() == entry.location()
-                    && other.files.target == files.target
-            })
+        && sharers.iter().any(|other| {
+            other.replica.stack == replica.stack
+                && other.replica.service != replica.service
+                && matches!(other.files.state, FilesState::Current | FilesState::Orphaned)
+                && other.files.target == files.target
+        })
 }
 
 /// An empty directory does not count while it is in use: Redis may write its first file when it stops.

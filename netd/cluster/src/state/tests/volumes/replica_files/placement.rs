@@ -60,6 +60,46 @@ fn a_released_copy_yields_to_the_present_data() {
 }
 
 #[test]
+fn the_users_choice_brings_a_released_copy_back() {
+    let mut cluster = Cluster::new("stay").with_db(store("data"));
+    cluster.log.ok(remove_db());
+    cluster.release("db");
+    cluster.put(
+        "pg",
+        with(
+            store("data"),
+            "placement",
+            json!({"constraints": ["node.hostname==host3"]}),
+        ),
+    );
+    cluster.run();
+    cluster.log.ok(Command::RemoveService { name: name("pg") });
+
+    cluster.log.ok(Command::Volumes(VolumeChange::Choose {
+        volume: "data".into(),
+        node: N2,
+    }));
+    cluster.put("db", store("data"));
+    assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+}
+
+#[test]
+fn a_global_services_copy_comes_before_one_that_was_left_earlier() {
+    let mut cluster = Cluster::new("stay").with_db(store("data"));
+    cluster.update("db", store("rows"));
+    let global = with(store("data"), "mode", json!("global"));
+    cluster.put(
+        "agent",
+        with(global, "placement", json!({"constraints": ["node.hostname==host3"]})),
+    );
+    cluster.run();
+
+    cluster.log.ok(Command::RemoveService { name: name("agent") });
+    cluster.put("pg", store("data"));
+    assert_eq!(node_of(&cluster.log, "pg", 1), Some(N3));
+}
+
+#[test]
 fn a_new_role_leaves_a_replica_on_its_files() {
     for (cluster, node) in [
         (Cluster::new("move"), N2),
