@@ -424,6 +424,9 @@ impl State {
                 self.drop_former_users(volume, &mut copy.users);
                 self.drop_former_users(volume, &mut copy.left_by);
             }
+            if let Some(slots) = self.find_successors_on_other_copy(&record, node) {
+                return Ok(slots);
+            }
         }
 
         let host_copies = record
@@ -449,6 +452,26 @@ impl State {
                 ),
                 format!("netctl volume move {volume} {hostname} --from NODE"),
             )),
+        }
+    }
+
+    /// Returns the slots of the only copy in use, if the copy on `node` has been used by removed services alone.
+    ///
+    /// A service that was renamed while that node was away has started on another copy.
+    fn find_successors_on_other_copy(&self, record: &VolumeRecord, node: NodeId) -> Option<Users> {
+        let exists = |name: &Name| self.intent.services.contains_key(name);
+        let chosen = record.copies.get(&node)?;
+        if chosen.state != CopyState::Current
+            || chosen.users.is_empty()
+            || chosen.users.keys().chain(chosen.left_by.keys()).any(exists)
+        {
+            return None;
+        }
+
+        let in_use = Vec::from_iter(record.copies.values().filter(|copy| copy.users.keys().any(exists)));
+        match in_use[..] {
+            [only] => Some(only.users.clone()),
+            _ => None,
         }
     }
 

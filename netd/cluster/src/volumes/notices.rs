@@ -224,12 +224,21 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
 
 /// The register's volumes, with those of their users that still mount them.
 pub fn recorded_copies(intent: &Intent) -> Vec<RecordedCopy> {
+    describe_copies(intent, |source| !is_bind(source))
+}
+
+/// Like [`recorded_copies`], for the register's binds.
+pub fn recorded_binds(intent: &Intent) -> Vec<RecordedCopy> {
+    describe_copies(intent, is_bind)
+}
+
+fn describe_copies(intent: &Intent, is_wanted: impl Fn(&str) -> bool) -> Vec<RecordedCopy> {
     let unnamed = intent.fields.cluster.unnamed_volumes.values();
     let unnamed = unnamed.flat_map(|slots| slots.values()).flatten();
     let targets = BTreeMap::from_iter(unnamed.map(|(target, volume)| (&volume.name, target)));
 
     let mut recorded = Vec::new();
-    for (volume, record) in intent.register().volumes.iter().filter(|(source, _)| !is_bind(source)) {
+    for (volume, record) in intent.register().volumes.iter().filter(|(source, _)| is_wanted(source)) {
         for (node, copy) in &record.copies {
             let removed_services = copy.users.keys().filter(|name| !intent.services.contains_key(*name));
             recorded.push(RecordedCopy {

@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Intent, NodeId,
+    data_rules::Directory,
     register::{CopyState, Register, VolumeRecord},
-    replica_files::FilesState,
+    replica_files::{DirectoryId, FilesState},
 };
 
 use super::{State, key_of};
 use crate::volumes::{
     FileFinding, FileOutcome, contains_slot, find_copy, is_bind,
-    replica_files::{Entry, all_entries, entries_of, stack_entries, waiting_successors},
+    replica_files::{Entry, all_entries, entries_of, stack_entries, stays_with, waiting_successors},
 };
 
 impl State {
@@ -65,6 +66,7 @@ impl State {
         match outcome {
             FileOutcome::Started(directory) if is_mounted => {
                 self.edit_files(index, entry, |files| {
+                    files.was_replaced |= has_found_another_directory(intent, entry, directory);
                     files.state = FilesState::Current;
                     files.directory = directory;
                 });
@@ -205,6 +207,19 @@ fn has_yielded_to_another_stack(intent: &Intent, entry: Entry<'_>, sharers: &[En
                 && other.files.state == FilesState::Current
                 && other.is_mounted(intent)
         })
+}
+
+/// Whether a replica that waits for no files was sent to a directory in use, and has started on a later one.
+fn has_found_another_directory(intent: &Intent, entry: Entry<'_>, id: Option<DirectoryId>) -> bool {
+    let found = Directory {
+        id,
+        ..Directory::default()
+    };
+    entry.files.state == FilesState::Placed
+        && found.differs_from(entry.files.directory)
+        && entry
+            .service(intent)
+            .is_some_and(|service| !stays_with(intent, &service.spec, &entry.files.source))
 }
 
 /// Whether the entry's replica has left these files, and another service runs on them at the same path.

@@ -125,8 +125,14 @@ fn describe_mounted(intent: &Intent, entry: &Entry<'_>) -> Option<String> {
 
 fn describe_unmounted(intent: &Intent, entry: &Entry<'_>) -> String {
     let Entry { replica, files } = entry;
+
+    // While rule 2 holds an update, the old task goes on writing to these files.
+    let is_held = files.state == FilesState::Current
+        && entry.service(intent).is_some()
+        && intent.holds(&replica.service, files.node, replica.slot);
+    let (had, are) = if is_held { ("has", "would be") } else { ("had", "are") };
     format!(
-        "the files that {}.{} had at {} are left behind in {} on {}; \
+        "the files that {}.{} {had} at {} {are} left behind in {} on {}; \
          mount or copy them; or, if they are not needed: {}",
         replica.service,
         replica.slot,

@@ -29,6 +29,21 @@ fn under_move_a_wiped_disk_is_only_named() {
 }
 
 #[test]
+fn a_new_path_does_not_hide_that_the_files_are_gone() {
+    for rules in ["move", "stay"] {
+        let mut cluster = Cluster::new(rules).with_db(store("data"));
+        cluster.disks.clear();
+        let mut moved = store("data");
+        moved["run"]["mounts"][0]["target"] = json!("/store");
+        cluster.update("db", moved);
+        cluster.run();
+
+        assert_eq!(cluster.may_start("db", 1), rules == "move");
+        assert_eq!(cluster.notes().contains("is a new directory"), rules == "move");
+    }
+}
+
+#[test]
 fn an_upgrade_protects_the_files_of_a_service_without_tasks() {
     let mut cluster = Cluster::before_upgrade("stay").with_db(store("data"));
     cluster.log.ok(scale("db", 0));
@@ -49,6 +64,7 @@ fn a_renamed_volume_is_named_everywhere_and_holds_the_update_if_strict() {
         cluster.run();
         assert_eq!(cluster.may_start("db", 1), rules != "strict", "{rules}");
         assert!(cluster.notes().contains("left behind in data on host2"), "{rules}");
+        assert_eq!(cluster.notes().contains("would be left"), rules == "strict");
 
         // While the update is held, the replica has had no other files.
         cluster
