@@ -27,6 +27,7 @@ use crate::{
         volume::has_format,
     },
     context::{Context, WaitArgs},
+    interrupt::{self, cancel_on_ctrl_c},
     output::{Format, stderr},
     progress::Progress,
     wait::{self, Required, RolloutTarget},
@@ -94,9 +95,10 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
         prepare::pull_images(cx, &args.wait, cluster, &plan).await?;
     }
 
+    interrupt::catch();
     record::close(cx, stack).await?;
     for step in &plan.steps {
-        apply_step(cx, &args.wait, cluster, step, &mut report)
+        cancel_on_ctrl_c(apply_step(cx, &args.wait, cluster, step, &mut report))
             .await
             .map_err(|mut error| {
                 error
