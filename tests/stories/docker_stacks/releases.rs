@@ -248,10 +248,46 @@ impl<'a> Shop<'a> {
 
         self.host
             .script("docker rm -f stranger; docker volume rm shop_busy", &[])?;
+        self.a_mistyped_bind_stops_nothing()?;
         self.host
             .netctl("cluster update volumes=move protection=standard")?
             .ok()
             .map(drop)
+    }
+
+    fn a_mistyped_bind_stops_nothing(&self) -> Result<()> {
+        // netd takes nothing below /run, where the lab's directories are, for data.
+        self.host.script(
+            "mkdir -p $1/srv/pages $1/srv/texts; mount --bind $1/srv /srv",
+            &[&self.host.folder().to_string_lossy()],
+        )?;
+
+        let deploy = |service: &str| {
+            let file = self.lab.folder().join("wiki.yml");
+            let text = format!(
+                "
+services:
+  {service}:
+    image: {}:1
+    volumes: ['/srv/{service}:/data']
+    deploy: {{update_config: {{monitor: 300ms}}}}
+",
+                self.image
+            );
+            fs::write(&file, text)?;
+            self.host.netctl(&format!(
+                "stack deploy --with-registry-auth --prune -c {} wiki",
+                file.display()
+            ))
+        };
+
+        deploy("pages")?.ok()?;
+        in_task(self.host, "wiki_pages.1", "echo row >/data/rows")?;
+        lab::eventually("the bind is recorded", SETTLED, || {
+            Ok(tests::managers::fresh(self.host, "/v1/volumes/register?binds=true")?.contains("wiki_pages"))
+        })?;
+        fails_with(&deploy("texts")?, "wiki_texts would wait")?;
+        self.host.netctl("stack rm wiki")?.ok().map(drop)
     }
 
     /// A removed service has left guards on port 5002, and its gateway is gone.

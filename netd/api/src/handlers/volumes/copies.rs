@@ -22,13 +22,29 @@ use crate::{
         answer::{Answer, Fail, parse_segment},
         body::Body,
         node_ref,
+        parameters::Query,
     },
 };
 
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct RegisterQuery {
+    /// Also list the binds that tie a replica to a node, each with its path as its name.
+    #[serde(default)]
+    binds: bool,
+}
+
 /// Lists the recorded copies.
-pub(crate) async fn register(State(daemon): State<ApiState>) -> Result<Answer<Vec<RecordedCopy>>, Fail> {
+pub(crate) async fn register(
+    State(daemon): State<ApiState>,
+    Query(query): Query<RegisterQuery>,
+) -> Result<Answer<Vec<RecordedCopy>>, Fail> {
     let intent = daemon.cluster()?.manager()?.store.intent().borrow().clone();
     let mut copies = volumes::recorded_copies(&intent);
+    if query.binds {
+        copies.extend(volumes::recorded_binds(&intent));
+    }
+
     for recorded in &mut copies {
         // A project that is deployed anew must know which copies its removed services had left.
         let left_by = volumes::find_copy(&intent, &recorded.name, recorded.node)

@@ -30,7 +30,9 @@ use crate::{
     wait::{self, Poller},
 };
 
-/// A volume of a pruned service, and the mount of a new service that takes it over or replaces it.
+const REGISTER_WITH_BINDS: &str = "/v1/volumes/register?binds=true";
+
+/// A volume or bind of a pruned service, and the mount of a new service that takes it over or replaces it.
 pub(super) struct Succession<'a> {
     pub(super) former: &'a Name,
     pub(super) copy: &'a RecordedCopy,
@@ -46,7 +48,7 @@ pub(in crate::commands::stack) async fn check_successors(netd: &Client, plan: &P
         return Ok(());
     }
 
-    let register: Vec<RecordedCopy> = netd.get("/v1/volumes/register").await?;
+    let register: Vec<RecordedCopy> = netd.get(REGISTER_WITH_BINDS).await?;
     let settings = netd.get::<ClusterView>("/v1/cluster").await?.table;
     let mut successions = Vec::new();
     for copy in register.iter().filter(|copy| copy.state == CopyState::Current) {
@@ -110,7 +112,7 @@ async fn find_unplaced_successor(planner: &Planner<'_>, plan: &Plan<'_>) -> Resu
     }
 
     let closed_nodes = list_closed_nodes(planner.netd).await?;
-    let register: Vec<RecordedCopy> = planner.netd.get("/v1/volumes/register").await?;
+    let register: Vec<RecordedCopy> = planner.netd.get(REGISTER_WITH_BINDS).await?;
     let created = plan.services.iter().filter(|planned| planned.stored.is_none());
     // A deployment succeeds without its optional services.
     for planned in created.filter(|planned| runs_replicas(planned.spec()) && !plan.is_optional(&planned.name)) {
@@ -172,6 +174,12 @@ fn find_succession<'a>(
 ) -> Option<Succession<'a>> {
     // Under `move`, the successor starts without a dead node. `wait_for_nodes_of_successors` covers a living one.
     if !stays_with_files(settings, planned.spec()) {
+        return None;
+    }
+
+    // Unrelated services share paths, so a bind is a weak sign of a rename.
+    let is_bind = matches!(Source::parse(&copy.name), Some(Source::Path(_)));
+    if is_bind && !forbids_empty_start(settings, planned.spec()) {
         return None;
     }
 
