@@ -413,7 +413,7 @@ impl State {
 
     /// Decides which slots go to the copy on `node` when it is chosen.
     ///
-    /// These are the slots that have used this host's copy, or else those of the only copy in use. If no copy is in
+    /// These are the slots that have used this host's copy and their successors, or else those of the only copy in use. If no copy is in
     /// use, it is the first slot of each service that mounts the volume. Several copies in use are ambiguous.
     pub fn slots_for_copy(&self, volume: &str, node: NodeId) -> Result<Users, CommandRefusal> {
         let intent = &*self.intent;
@@ -423,9 +423,6 @@ impl State {
             for copy in record.copies.values_mut() {
                 self.drop_former_users(volume, &mut copy.users);
                 self.drop_former_users(volume, &mut copy.left_by);
-            }
-            if let Some(slots) = self.find_successors_on_other_copy(&record, node) {
-                return Ok(slots);
             }
         }
 
@@ -437,7 +434,14 @@ impl State {
             .flat_map(|(_, copy)| [&copy.left_by, &copy.users])
             .find(|slots| !slots.is_empty())
         {
-            return Ok(slots.clone());
+            let mut slots = slots.clone();
+            for successor in volumes::replica_files::successors_on_other_copy(intent, volume, node) {
+                slots
+                    .entry(successor.replica.service.clone())
+                    .or_default()
+                    .insert(successor.replica.slot);
+            }
+            return Ok(slots);
         }
 
         let used = Vec::from_iter(record.copies.values().filter(|copy| !copy.users.is_empty()));
@@ -452,26 +456,6 @@ impl State {
                 ),
                 format!("netctl volume move {volume} {hostname} --from NODE"),
             )),
-        }
-    }
-
-    /// Returns the slots of the only copy in use, if the copy on `node` has been used by removed services alone.
-    ///
-    /// A service that was renamed while that node was away has started on another copy.
-    fn find_successors_on_other_copy(&self, record: &VolumeRecord, node: NodeId) -> Option<Users> {
-        let exists = |name: &Name| self.intent.services.contains_key(name);
-        let chosen = record.copies.get(&node)?;
-        if chosen.state != CopyState::Current
-            || chosen.users.is_empty()
-            || chosen.users.keys().chain(chosen.left_by.keys()).any(exists)
-        {
-            return None;
-        }
-
-        let in_use = Vec::from_iter(record.copies.values().filter(|copy| copy.users.keys().any(exists)));
-        match in_use[..] {
-            [only] => Some(only.users.clone()),
-            _ => None,
         }
     }
 

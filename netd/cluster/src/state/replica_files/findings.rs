@@ -86,6 +86,8 @@ impl State {
                 files.directory = directory;
                 files.was_replaced = true;
             }),
+            // A finding names no mode. This one is about an entry that the service had in its other mode.
+            FileOutcome::Nothing if entry.files.state == FilesState::Current && entry.is_specified(intent) => {}
             FileOutcome::Nothing if !is_mounted => self.remove_files(index, entry),
             // The replica has come or gone since the question, so the leader asks another one.
             FileOutcome::Started(_) | FileOutcome::StartedOnShared | FileOutcome::Nothing => {}
@@ -209,7 +211,9 @@ fn has_yielded_to_another_stack(intent: &Intent, entry: Entry<'_>, sharers: &[En
         })
 }
 
-/// Whether a replica that waits for no files was sent to a directory in use, and has started on a later one.
+/// Whether a replica without rule 1 has started on another directory than the one that it was sent to.
+///
+/// For example, its volume was pruned, and then an update mounted that volume at a new path.
 fn has_found_another_directory(intent: &Intent, entry: Entry<'_>, id: Option<DirectoryId>) -> bool {
     let found = Directory {
         id,

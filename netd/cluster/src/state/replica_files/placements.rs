@@ -157,8 +157,10 @@ impl State {
         self.edit_files(index, entry, |_| {});
 
         // The replica may just have been sent away as one without data. It would now wait for a node that it avoids.
-        if volumes::stays(&intent, &service.spec) && self.avoids(&found.service, node) {
-            self.avoided.remove(&found.service);
+        if volumes::stays(&intent, &service.spec)
+            && let Some(nodes) = self.avoided.get_mut(&found.service)
+        {
+            nodes.remove(&node);
         }
     }
 
@@ -185,6 +187,12 @@ impl State {
         }
 
         for successor in orphans {
+            // Only the name still tells the stack of the service.
+            let prefix = format!("{}_", successor.replica.stack);
+            if successor.replica.service.as_str().starts_with(&prefix) && !used.service.as_str().starts_with(&prefix) {
+                continue;
+            }
+
             let entry = Entry {
                 replica: &ReplicaFiles::new(successor.replica.stack.clone(), used.service.clone(), used.slot),
                 files: &RecordedFiles::new(successor.files.target.clone(), used.volume.clone(), node),

@@ -305,7 +305,8 @@ impl<'a> Seeder<'a> {
             .any(|entry| {
                 let is_preferred = match entry.files.state {
                     // A replica keeps the copy that it has had, or that the user has chosen, unless it has gone on under
-                    // another name.
+                    // another name. After its return to the first name, those later files become its own entry. A global
+                    // service has files on every node, so they single out none.
                     FilesState::Current | FilesState::Orphaned if is_own_copy => {
                         !entry.files.is_global
                             && (entry.replica.service == *self.name || entry.is_of_predecessor(self.name, spec))

@@ -33,7 +33,7 @@ pub use expected::expected_files;
 pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
 pub use relocation::{FilesToLeave, refuse_gone_files, refuse_held_update};
 pub use successors::note_waiting_successors;
-pub(crate) use successors::waiting_successors;
+pub(crate) use successors::{successors_on_other_copy, waiting_successors};
 
 use super::{
     mounts::is_bind,

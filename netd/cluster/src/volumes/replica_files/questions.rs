@@ -175,14 +175,15 @@ impl FileQuestion {
 /// Whether the replica will return to these files, which are still another service's.
 ///
 /// They must not become its current files yet. The leader would then await no start, and only a start ends the entry
-/// of the other service.
+/// of the other service. Services without a stack count as one stack here, and a change of mode makes another service.
 fn is_taking_over(intent: &Intent, entry: Entry<'_>, sharers: &[Entry<'_>]) -> bool {
     let Entry { replica, files } = entry;
     files.state == FilesState::Placed
         && entry.is_specified(intent)
         && sharers.iter().any(|other| {
+            let is_same_service = other.replica.service == replica.service && other.files.is_global == files.is_global;
             other.replica.stack == replica.stack
-                && other.replica.service != replica.service
+                && !is_same_service
                 && matches!(other.files.state, FilesState::Current | FilesState::Orphaned)
                 && other.files.target == files.target
         })

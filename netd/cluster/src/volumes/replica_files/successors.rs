@@ -1,13 +1,13 @@
 //! Keeps a renamed service from starting empty when something else comes to the files of its removed predecessor.
 
 use model::{
-    Intent, Name, ServiceSpec, handover,
+    Intent, Name, NodeId, ServiceSpec, handover,
     intent::Service,
     replica_files::{Expectation, FilesState},
     task_data::mount_at,
 };
 
-use super::{Entry, expected_files, program_name, service_entries, stack_of};
+use super::{Entry, all_entries, expected_files, program_name, service_entries, stack_of};
 
 /// Notes in `spec` which services wait for the files that a removed service called `name` has left.
 ///
@@ -45,6 +45,34 @@ pub(crate) fn waiting_successors<'a>(intent: &'a Intent, entry: &Entry<'_>) -> V
         is_sibling && writes_at_path_of(&service.spec, entry) && inherits_files(intent, name, service, entry)
     });
     successors.map(|(name, _)| name).collect()
+}
+
+/// Returns the replicas that go on elsewhere with a `volume` which a removed service of their stack has had on `node`.
+///
+/// That happens under `move` if a service is renamed while its node is down. Returns none if several nodes qualify.
+pub(crate) fn successors_on_other_copy<'a>(intent: &'a Intent, volume: &str, node: NodeId) -> Vec<Entry<'a>> {
+    let (here, mut elsewhere): (Vec<_>, Vec<_>) = all_entries(intent)
+        .filter(|entry| entry.files.source == volume && !entry.files.is_global)
+        .partition(|entry| entry.files.node == node);
+
+    elsewhere.retain(|entry| {
+        let has_copy =
+            entry.files.state == FilesState::Orphaned || (entry.is_protected() && entry.is_specified(intent));
+        has_copy
+            && here.iter().any(|former| {
+                former.files.state == FilesState::Orphaned
+                && former.replica.stack == entry.replica.stack
+                && former.replica.slot == entry.replica.slot
+                && former.files.target == entry.files.target
+                // Without a stack, nothing says that the two belong together.
+                && !entry.replica.stack.is_empty()
+            })
+    });
+
+    let are_on_one_node = elsewhere
+        .windows(2)
+        .all(|pair| pair[0].files.node == pair[1].files.node);
+    if are_on_one_node { elsewhere } else { Vec::new() }
 }
 
 fn writes_at_path_of(spec: &ServiceSpec, entry: &Entry<'_>) -> bool {

@@ -101,19 +101,31 @@ fn a_global_services_copy_comes_before_one_that_was_left_earlier() {
 
 #[test]
 fn a_choice_sends_a_renamed_service_to_the_copy_of_its_former_name() {
-    let mut cluster = Cluster::new("move").with_db(store("data"));
-    cluster.log.ok(remove_db());
-    cluster.log.ok(down(N2, true));
-    cluster.put("pg", store("data"));
-    cluster.run();
-    cluster.log.ok(down(N2, false));
-    assert_ne!(node_of(&cluster.log, "pg", 1), Some(N2));
+    for (stack, has_sidecar, follows) in [("shop", false, true), ("shop", true, true), ("blog", false, false)] {
+        let mut cluster = Cluster::new("move").with_db(store("data"));
+        if has_sidecar {
+            cluster.put("backup", store("data"));
+            cluster.run();
+        }
 
-    cluster.log.ok(Command::Volumes(VolumeChange::Choose {
-        volume: "data".into(),
-        node: N2,
-    }));
-    assert_eq!(node_of(&cluster.log, "pg", 1), Some(N2));
+        cluster.log.ok(remove_db());
+        cluster.log.ok(down(N2, true));
+        cluster.run();
+        cluster.put("pg", with(store("data"), "labels", json!({STACK_LABEL: stack})));
+        cluster.run();
+        cluster.log.ok(down(N2, false));
+        assert_ne!(node_of(&cluster.log, "pg", 1), Some(N2));
+
+        cluster.log.ok(Command::Volumes(VolumeChange::Choose {
+            volume: "data".into(),
+            node: N2,
+        }));
+        assert_eq!(
+            node_of(&cluster.log, "pg", 1) == Some(N2),
+            follows,
+            "{stack}, sidecar: {has_sidecar}"
+        );
+    }
 }
 
 #[test]
