@@ -413,7 +413,8 @@ impl State {
 
     /// Decides which slots go to the copy on `node` when it is chosen.
     ///
-    /// These are the slots that have used this host's copy and their successors, or else those of the only copy in use. If no copy is in
+    /// These are the slots that have used this host's copy and their successors.
+    /// Failing that, they are the slots of the only copy in use. If no copy is in
     /// use, it is the first slot of each service that mounts the volume. Several copies in use are ambiguous.
     pub fn slots_for_copy(&self, volume: &str, node: NodeId) -> Result<Users, CommandRefusal> {
         let intent = &*self.intent;

@@ -86,7 +86,7 @@ impl State {
                 files.directory = directory;
                 files.was_replaced = true;
             }),
-            // A finding names no mode. This one is about an entry that the service had in its other mode.
+            // Findings name no mode, so this finding is about an entry that the service had in its other mode.
             FileOutcome::Nothing if entry.files.state == FilesState::Current && entry.is_specified(intent) => {}
             FileOutcome::Nothing if !is_mounted => self.remove_files(index, entry),
             // The replica has come or gone since the question, so the leader asks another one.

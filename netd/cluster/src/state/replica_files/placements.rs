@@ -161,6 +161,7 @@ impl State {
             && let Some(nodes) = self.avoided.get_mut(&found.service)
         {
             nodes.remove(&node);
+            self.avoided.retain(|_, nodes| !nodes.is_empty());
         }
     }
 
@@ -187,7 +188,8 @@ impl State {
         }
 
         for successor in orphans {
-            // Only the name still tells the stack of the service.
+            // Without an entry, only the prefix of its name tells the stack of `used.service`. That takes a service of
+            // `shop_eu` for one of `shop`, whose next service may then have to choose between the two copies.
             let prefix = format!("{}_", successor.replica.stack);
             if successor.replica.service.as_str().starts_with(&prefix) && !used.service.as_str().starts_with(&prefix) {
                 continue;

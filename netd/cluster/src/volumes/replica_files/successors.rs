@@ -56,8 +56,9 @@ pub(crate) fn successors_on_other_copy<'a>(intent: &'a Intent, volume: &str, nod
         .partition(|entry| entry.files.node == node);
 
     elsewhere.retain(|entry| {
-        let has_copy =
-            entry.files.state == FilesState::Orphaned || (entry.is_protected() && entry.is_specified(intent));
+        let is_removed = !intent.services.contains_key(&entry.replica.service);
+        let has_copy = (entry.files.state == FilesState::Orphaned && is_removed)
+            || (entry.is_protected() && entry.is_specified(intent));
         has_copy
             && here.iter().any(|former| {
                 former.files.state == FilesState::Orphaned
@@ -68,6 +69,11 @@ pub(crate) fn successors_on_other_copy<'a>(intent: &'a Intent, volume: &str, nod
                 && !entry.replica.stack.is_empty()
             })
     });
+
+    // After several renames, the service that exists matters.
+    if elsewhere.iter().any(|entry| entry.service(intent).is_some()) {
+        elsewhere.retain(|entry| entry.service(intent).is_some());
+    }
 
     let are_on_one_node = elsewhere
         .windows(2)

@@ -44,6 +44,19 @@ fn a_new_path_does_not_hide_that_the_files_are_gone() {
 }
 
 #[test]
+fn a_service_that_has_waited_for_gone_files_cannot_drop_them() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    cluster.disks.clear();
+    cluster.put("old", store("data"));
+    cluster.update("db", store("rows"));
+    cluster.run();
+
+    cluster.update("old", store("archive"));
+    cluster.run();
+    assert!(!cluster.may_start("old", 1));
+}
+
+#[test]
 fn an_upgrade_protects_the_files_of_a_service_without_tasks() {
     let mut cluster = Cluster::before_upgrade("stay").with_db(store("data"));
     cluster.log.ok(scale("db", 0));
