@@ -247,6 +247,7 @@ impl Task<'_> {
     /// the one that is updated first would start empty, and the other would follow it.
     /// Nor does a service that has left the stack's file, and only waits for the present user of the files.
     fn is_taken_over(&self, entry: &Entry<'_>) -> bool {
+        let departed = departed_siblings(self.spec);
         let is_still_in_use = self.stack.iter().any(|user| {
             user.location() == entry.location()
                 && user.files.state == FilesState::Current
@@ -257,7 +258,7 @@ impl Task<'_> {
             let is_same_service =
                 other.replica.service == entry.replica.service && other.files.is_global == entry.files.is_global;
             let have_shared = other.files.state == FilesState::Current && entry.files.state != FilesState::Placed;
-            let is_leftover = is_still_in_use && departed_siblings(self.spec).contains(&other.replica.service);
+            let is_leftover = is_still_in_use && departed.contains(&other.replica.service);
             other.location() == entry.location()
                 && other.files.target == entry.files.target
                 && !is_same_service

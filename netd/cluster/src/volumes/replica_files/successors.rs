@@ -53,6 +53,8 @@ pub(crate) fn waiting_successors<'a>(intent: &'a Intent, entry: &Entry<'_>) -> V
 pub(crate) fn successors_on_other_copy<'a>(intent: &'a Intent, volume: &str, node: NodeId) -> Vec<Entry<'a>> {
     let (here, mut elsewhere): (Vec<_>, Vec<_>) = all_entries(intent)
         .filter(|entry| entry.files.source == volume && !entry.files.is_global)
+        // Without a stack, nothing says that two services belong together.
+        .filter(|entry| !entry.replica.stack.is_empty())
         .partition(|entry| entry.files.node == node);
 
     elsewhere.retain(|entry| {
@@ -62,11 +64,9 @@ pub(crate) fn successors_on_other_copy<'a>(intent: &'a Intent, volume: &str, nod
         has_copy
             && here.iter().any(|former| {
                 former.files.state == FilesState::Orphaned
-                && former.replica.stack == entry.replica.stack
-                && former.replica.slot == entry.replica.slot
-                && former.files.target == entry.files.target
-                // Without a stack, nothing says that the two belong together.
-                && !entry.replica.stack.is_empty()
+                    && former.replica.stack == entry.replica.stack
+                    && former.replica.slot == entry.replica.slot
+                    && former.files.target == entry.files.target
             })
     });
 
