@@ -330,7 +330,7 @@ pub const STORIES: &[Package] = &[
     Package {
         name: "conntrack",
         program: "conntrack",
-        purpose: "listing the flows that a kernel tracks",
+        purpose: "listing and deleting the flows that a kernel tracks",
     },
     Package {
         name: "fail2ban",

@@ -25,16 +25,30 @@ def now_ms() -> int:
     return int(time.time() * 1000)
 
 
+def forget_flows(address: str, former_target: str) -> None:
+    """A provider translates each packet by itself. Linux remembers the target of a flow for up to two minutes after
+    its last packet, and would send a client that happens to use the same port again to the former holder."""
+    family = "ipv6" if ":" in address else "ipv4"
+    flows = ["--family", family, "--orig-dst", address, "--reply-src", former_target]
+    deleted = subprocess.run(["conntrack", "--delete", *flows], capture_output=True, text=True)
+    # The exit status is also 1 if there was no flow.
+    if "have been deleted" not in deleted.stderr:
+        raise RuntimeError(f"cannot delete the flows to {address}: {deleted.stderr}")
+
+
 def deliver(address: str, target: str) -> None:
     if address not in TRANSLATED:
         subprocess.run(["ip", "route", "replace", address, "via", target], check=True)
         return
     program = "ip6tables-legacy" if ":" in address else "iptables-legacy"
-    for action, to in [("-I", target), ("-D", translations.get(address))]:
+    former_target = translations.get(address)
+    for action, to in [("-I", target), ("-D", former_target)]:
         if to:
             rule = ["PREROUTING", "-d", address, "-j", "DNAT", "--to-destination", to]
             subprocess.run([program, "-w", "-t", "nat", action, *rule], check=True)
     translations[address] = target
+    if former_target and former_target != target:
+        forget_flows(address, former_target)
 
 
 class Api(BaseHTTPRequestHandler):
