@@ -67,6 +67,7 @@ mod tests;
 mod traffic;
 mod unnamed_volumes;
 mod update_placements;
+mod volume_choice;
 mod volume_moves;
 mod volumes;
 
