@@ -13,6 +13,7 @@ pub(super) fn steps(lab: &Lab) -> Result<()> {
     global_writer_stops_first(n1)?;
     gone_files_are_awaited(n1, n2)?;
     renamed_volume_holds_the_update(n1, n2)?;
+    running_twin_holds_the_update(n1)?;
     successor_outwaits_a_creation_by_hand(n1)?;
     demotion_leaves_the_replica(n1)
 }
@@ -73,6 +74,15 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
     n1.netctl("node activate n2")?.ok()?;
     ensure!(in_task(n1, "db.1", "cat /mnt/rows")? == "row");
 
+    // The files of a twin would end the hold.
+    create(n1, "third", "--constraint node.hostname==n2 --detach")?;
+    says(
+        n1,
+        "service ps third",
+        "waits for db.1, whose update is to run the same program",
+    )?;
+    n1.netctl("service rm third")?.ok()?;
+
     let release = "volume release db /mnt --node n2";
     says(n1, release, &format!("left behind: netctl {release} --source db"))?;
     says(n1, &format!("{release} --source db"), "/mnt: db on n2; none is deleted")?;
@@ -87,6 +97,26 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
     prints_on(n1, "db", "n2", "ls /mnt", "")?;
     ensure!(std::fs::exists(folder(n2, "second/rows"))?);
     Ok(())
+}
+
+fn running_twin_holds_the_update(n1: &Host) -> Result<()> {
+    for name in ["live", "trial"] {
+        create(n1, name, "--constraint node.hostname==n3")?;
+        in_task(n1, &format!("{name}.1"), &format!("echo {name} >/mnt/rows"))?;
+    }
+
+    n1.netctl("service update live --detach --mount-rm /mnt --mount-add type=volume,target=/mnt,source=trial")?
+        .ok()?;
+    says(
+        n1,
+        "service ps live",
+        "go on with those files, run `netctl service rm trial`",
+    )?;
+    ensure!(in_task(n1, "live.1", "cat /mnt/rows")? == "live");
+
+    n1.netctl("service rm trial")?.ok()?;
+    prints_on(n1, "live", "n3", "cat /mnt/rows", "trial")?;
+    n1.netctl("service rm live")?.ok().map(drop)
 }
 
 fn successor_outwaits_a_creation_by_hand(n1: &Host) -> Result<()> {

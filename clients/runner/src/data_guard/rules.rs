@@ -28,6 +28,8 @@ use super::source::{Location, Source};
 pub(crate) enum Stage {
     /// The task has no process, and is about to start or to start again.
     Upcoming,
+    /// It belongs to an update that is held, while the former task of its slot goes on.
+    Held,
     /// It has passed the check, and may have processes.
     Active,
     /// It may have processes, and is being stopped for its successor in the same slot.
@@ -45,6 +47,21 @@ pub(crate) struct Writer<'a> {
     pub(crate) is_incumbent: bool,
     /// The task that its slot has started last, since the host booted.
     pub(crate) last_started: Option<&'a Assignment>,
+}
+
+impl<'a> Writer<'a> {
+    /// Describes an update that is held, since its task would start without its files.
+    ///
+    /// It takes its turn among rivals, so that no newer twin fills its empty directory. It is no incumbent there, so a
+    /// twin that has the directory already keeps it through a restart.
+    pub(crate) fn of_held_update(task: &'a Assignment) -> Writer<'a> {
+        Writer {
+            task,
+            stage: Stage::Held,
+            is_incumbent: false,
+            last_started: None,
+        }
+    }
 }
 
 /// A service's name, and the identity that tells it from an earlier service of that name.
@@ -105,11 +122,25 @@ pub(crate) enum Conflict {
         source: Source,
         rivalry: Rivalry,
     },
+    /// The update of the service `updated` is held, since `twin` has its new source.
+    TwinHoldsUpdate {
+        other: EndpointId,
+        source: Source,
+        updated: Name,
+        twin: Name,
+    },
+    /// The service `twin` waits, since a held update of `updated` is to get the source.
+    ReservedForUpdate {
+        other: EndpointId,
+        source: Source,
+        updated: Name,
+        twin: Name,
+    },
 }
 
 impl Conflict {
     pub(crate) fn is_rival(&self) -> bool {
-        matches!(self, Conflict::Rival { .. })
+        !matches!(self, Conflict::Stopping { .. })
     }
 }
 
@@ -121,6 +152,28 @@ impl fmt::Display for Conflict {
                 "waits for {other}, which is stopping and still uses {source}; hint: it starts when that task has ended"
             ),
             Conflict::Rival { other, source, rivalry } => write!(f, "waits for {other}, {}", rivalry.explain(source)),
+            Conflict::TwinHoldsUpdate {
+                other,
+                source,
+                updated,
+                twin,
+            } => write!(
+                f,
+                "waits for {other}, which runs the same program on {source}; \
+                 hint: give each its own files, or undo the update with `netctl service rollback {updated}`; \
+                 if {twin} is obsolete and {updated} is to go on with those files, run `netctl service rm {twin}`"
+            ),
+            Conflict::ReservedForUpdate {
+                other,
+                source,
+                updated,
+                twin,
+            } => write!(
+                f,
+                "waits for {other}, whose update is to run the same program on {source}; \
+                 hint: give each its own files; `netctl service ps {updated}` says why that update waits; \
+                 if {twin} is obsolete, run `netctl service rm {twin}`"
+            ),
         }
     }
 }
@@ -156,6 +209,56 @@ pub(crate) fn find_conflict(candidate: &Writer<'_>, writers: &[Writer<'_>], find
         .or_else(|| find_ending_writer(candidate, writers, findings))
         .or_else(|| find_active_rival(task, writers, findings))
         .or_else(|| find_preceding_rival(candidate, writers, findings))
+        .or_else(|| find_preceding_held_update(candidate, writers))
+}
+
+/// Finds a twin that has files which a held `update` mounts, and that will keep them. Compares sources as spelled.
+///
+/// The twin's files must not end the hold: the running task would be stopped for a successor that cannot start.
+/// A twin that is giving them up does not count, since two services that swap theirs would wait for each other.
+pub(crate) fn find_lasting_twin(update: &Assignment, writers: &[Writer<'_>]) -> Option<Conflict> {
+    // Every assigned slot has an upcoming task, also while it runs. So this covers running and restarting twins.
+    of_other_services(update, writers)
+        .filter(|other| other.stage == Stage::Upcoming && other.is_incumbent)
+        .find_map(|twin| {
+            let source = source_kept_by_twin(update, twin.task)?;
+            let mut of_its_slot = writers.iter().filter(|other| other.task.id == twin.task.id);
+            of_its_slot
+                .all(|other| source_kept_by_twin(update, other.task).is_some())
+                .then(|| Conflict::TwinHoldsUpdate {
+                    other: twin.task.id.clone(),
+                    source,
+                    updated: update.service.clone(),
+                    twin: twin.task.service.clone(),
+                })
+        })
+}
+
+/// Returns the source on which `other` is a twin of `task`, unless an update takes that source from it.
+fn source_kept_by_twin(task: &Assignment, other: &Assignment) -> Option<Source> {
+    let mut kept = list_accesses(other);
+    kept.retain(|access| !access.writer.gives_up.contains(&access.source));
+
+    let (mount, rivalry) = find_rivalry(task, other, |ours, theirs| {
+        let overlap = Findings::default().compare(task, ours, other, theirs);
+        overlap.filter(|_| kept.iter().any(|access| access.mount == theirs))
+    })?;
+    (rivalry.kind == RivalryKind::Twins).then(|| Source::of(task, mount))
+}
+
+/// Finds a held update that is to run a twin of `candidate`, and has its turn before it.
+fn find_preceding_held_update(candidate: &Writer<'_>, writers: &[Writer<'_>]) -> Option<Conflict> {
+    let task = candidate.task;
+    of_other_services(task, writers)
+        .filter(|other| other.stage == Stage::Held && precedence(other) < precedence(candidate))
+        .find_map(|held| {
+            Some(Conflict::ReservedForUpdate {
+                source: source_kept_by_twin(task, held.task)?,
+                other: held.task.id.clone(),
+                updated: held.task.service.clone(),
+                twin: task.service.clone(),
+            })
+        })
 }
 
 /// Finds a rival that does not run yet, but has its turn before `candidate`.
@@ -271,14 +374,14 @@ fn ending_accesses<'a>(task: &Assignment, other: &Writer<'a>) -> Vec<Access<'a>>
             accesses.retain(|access| theirs.gives_up.contains(&access.source));
             accesses
         }
-        Stage::Active | Stage::Upcoming => Vec::new(),
+        Stage::Active | Stage::Upcoming | Stage::Held => Vec::new(),
     }
 }
 
 /// Finds a rival of `task` that may have processes.
 fn find_active_rival(task: &Assignment, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
     of_other_services(task, writers)
-        .filter(|other| other.stage != Stage::Upcoming)
+        .filter(|other| !matches!(other.stage, Stage::Upcoming | Stage::Held))
         .find_map(|other| compare_tasks(task, other.task, findings))
 }
 

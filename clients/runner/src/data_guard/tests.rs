@@ -134,6 +134,55 @@ fn a_copy_waits() {
 }
 
 #[test]
+fn a_held_update_precedes_a_newer_twin_unless_that_has_the_files_already() {
+    let update = postgres("db", 1);
+    let mut twin = postgres("copy", 2);
+    description(&mut twin).gives_up.insert("unrelated".into());
+    for is_incumbent in [false, true] {
+        let candidate = Writer {
+            is_incumbent,
+            ..writer(&twin, Stage::Upcoming)
+        };
+        let writers = [Writer::of_held_update(&update), candidate];
+
+        assert_eq!(
+            find_conflict(&candidate, &writers, &Findings::default()).is_none(),
+            is_incumbent
+        );
+        assert_eq!(find_lasting_twin(&update, &writers).is_some(), is_incumbent);
+    }
+}
+
+#[test]
+fn a_twin_that_is_leaving_the_files_holds_no_update() {
+    let update = postgres("db", 1);
+    let twin = postgres("copy", 2);
+    let mut pending = twin.clone();
+    description(&mut pending).gives_up.insert("data".into());
+    let mut moved = twin.clone();
+    moved.run.mounts = vec![bind("/srv/copy")];
+
+    let incumbent = |task| Writer {
+        is_incumbent: true,
+        ..writer(task, Stage::Upcoming)
+    };
+    for (name, writers) in [
+        ("removed", vec![writer(&twin, Stage::Unassigned)]),
+        ("its update is pending", vec![incumbent(&pending)]),
+        (
+            "its update is held",
+            vec![incumbent(&twin), Writer::of_held_update(&moved)],
+        ),
+        (
+            "being replaced",
+            vec![writer(&twin, Stage::Replaced), incumbent(&moved)],
+        ),
+    ] {
+        assert_eq!(find_lasting_twin(&update, &writers), None, "{name}");
+    }
+}
+
+#[test]
 fn ordinary_sharing_starts() {
     let cases: &[(&str, Change)] = &[
         ("a worker with its own command", |_, new| {

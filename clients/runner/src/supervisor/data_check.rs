@@ -3,9 +3,9 @@
 //! Looking at the host takes time, during which other tasks start and stop. So the inspection only collects findings.
 //! The decision uses the tasks as they are when the findings arrive, and the task begins its start in the same step.
 
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
-use model::EndpointId;
+use model::{EndpointId, api::Assignment};
 
 use super::{Supervisor, slot::TaskSlot};
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl TaskSlot {
-    /// The task that may have processes, and the one that the slot starts next.
+    /// The task that may have processes, the one that the slot starts next, and that of a held update.
     fn writers(&self) -> impl Iterator<Item = Writer<'_>> {
         let assigned = self.task.assigned().map(|order| &order.task);
 
@@ -43,12 +43,13 @@ impl TaskSlot {
         };
 
         let upcoming = assigned.map(|task| (task, Stage::Upcoming));
-        active.into_iter().chain(upcoming).map(|(task, stage)| Writer {
+        let accepted = active.into_iter().chain(upcoming).map(|(task, stage)| Writer {
             task,
             stage,
             is_incumbent: self.data_check.is_incumbent,
             last_started: self.order.as_ref().map(|order| &order.task),
-        })
+        });
+        accepted.chain(self.task.held_order().map(|order| Writer::of_held_update(&order.task)))
     }
 }
 
@@ -62,6 +63,14 @@ impl Supervisor {
             .is_some_and(|slot| slot.container.is_some() && slot.task.current() == Some(&*order));
         if is_adopted {
             return self.feed(&id, TaskEvent::FilesChecked(order, Ok(())));
+        }
+
+        if self.slots.get(&id).and_then(|slot| slot.task.held_order()) == Some(&*order) {
+            let tasks = self.tasks_with_kept_volumes();
+            let writers = self.writers_of(&tasks);
+            if let Some(conflict) = data_guard::find_lasting_twin(&with_kept_volumes(&order.task), &writers) {
+                return self.feed(&id, TaskEvent::FilesChecked(order, Err(conflict.to_string())));
+            }
         }
 
         let engine = self.engine.clone();
@@ -97,18 +106,9 @@ impl Supervisor {
             return self.delay_for_data(id, DataWait { why, move_away: false });
         }
 
-        // Unnamed volumes that netd keeps have names, by which other services can mount them.
         let task = with_kept_volumes(&order.task);
-        let as_assigned: Vec<Writer<'_>> = self.slots.values().flat_map(TaskSlot::writers).collect();
-        let tasks: Vec<_> = as_assigned
-            .iter()
-            .map(|writer| with_kept_volumes(writer.task))
-            .collect();
-        let writers: Vec<Writer<'_>> = as_assigned
-            .iter()
-            .zip(&tasks)
-            .map(|(writer, task)| Writer { task, ..*writer })
-            .collect();
+        let tasks = self.tasks_with_kept_volumes();
+        let writers = self.writers_of(&tasks);
 
         let questions = data_guard::list_questions(&task, &writers);
         if !inspection.findings.cover(&questions) {
@@ -128,6 +128,21 @@ impl Supervisor {
             (None, Some(error)) => self.wait_for_docker(id, &error),
             (Some(conflict), _) => self.wait_for_rival(id, &conflict),
         }
+    }
+
+    /// Lists the tasks of all writers. Unnamed volumes that netd keeps have names, by which other services can mount them.
+    fn tasks_with_kept_volumes(&self) -> Vec<Cow<'_, Assignment>> {
+        let writers = self.slots.values().flat_map(TaskSlot::writers);
+        writers.map(|writer| with_kept_volumes(writer.task)).collect()
+    }
+
+    /// Lists all writers. `tasks` must come from [`Self::tasks_with_kept_volumes`].
+    fn writers_of<'a>(&'a self, tasks: &'a [Cow<'a, Assignment>]) -> Vec<Writer<'a>> {
+        let writers = self.slots.values().flat_map(TaskSlot::writers);
+        writers
+            .zip(tasks)
+            .map(|(writer, task)| Writer { task, ..writer })
+            .collect()
     }
 
     /// Gets `questions` answered in the background. The answers return to [`Self::check_data`].

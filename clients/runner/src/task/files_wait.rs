@@ -52,6 +52,11 @@ impl Task {
         }
     }
 
+    /// Returns the assignment of the update that is held, if any.
+    pub(crate) fn held_order(&self) -> Option<&TaskOrder> {
+        self.held_update.as_ref().map(|held| &held.order)
+    }
+
     pub(super) fn recheck_held_update(&mut self, now: Duration, out: &mut Vec<TaskAction>) {
         if let Some(held) = &mut self.held_update
             && held.check_at.take_if(|at| *at <= now).is_some()

@@ -16,7 +16,7 @@ use stack_edits::{DATABASE_PATHS, Rng};
 
 use self::product::{
     assignments::Assignments,
-    data_check::find_conflict,
+    data_check::{find_conflict, find_twin_of_held_update},
     task::{DataWait, ProcessEnd, Task, TaskAction, TaskEvent, TaskOrder},
     unnamed_volumes::named_mounts,
 };
@@ -266,6 +266,10 @@ impl Node {
     }
 
     fn check_files(&self, order: Box<TaskOrder>) -> TaskEvent {
+        if let Some(conflict) = find_twin_of_held_update(self, &order) {
+            return TaskEvent::FilesChecked(order, Err(conflict.to_string()));
+        }
+
         let result = data_rules::check_files(&order.task.details.expected_files, &mounts_of(&order.task), |source| {
             self.describe_source(source).as_ref().map(Into::into)
         });

@@ -1,9 +1,12 @@
 //! Asks the data guard whether a task may start, as netd-run's supervisor does.
 
-use model::{EndpointId, Intent};
+use std::borrow::Cow;
+
+use model::{EndpointId, Intent, api::Assignment};
 
 use super::{
     rules::{self, Conflict, Findings, Stage, Writer},
+    task::TaskOrder,
     unnamed_volumes::with_kept_volumes,
 };
 use crate::node::{Node, TaskSlot};
@@ -19,14 +22,8 @@ pub(crate) fn find_conflict(node: &Node, id: &EndpointId, intent: &Intent) -> Op
         last_started: last_started.as_deref(),
     };
 
-    let as_assigned = Vec::from_iter(node.slots.values().flat_map(list_writers));
-    let tasks = Vec::from_iter(as_assigned.iter().map(|writer| with_kept_volumes(writer.task)));
-    let writers = Vec::from_iter(
-        as_assigned
-            .iter()
-            .zip(&tasks)
-            .map(|(writer, task)| Writer { task, ..*writer }),
-    );
+    let tasks = tasks_with_kept_volumes(node);
+    let writers = writers_of(node, &tasks);
 
     // A simulated disk has no links, so each source is where its spelling says.
     let mut findings = Findings::default();
@@ -38,6 +35,28 @@ pub(crate) fn find_conflict(node: &Node, id: &EndpointId, intent: &Intent) -> Op
         findings.exists.insert((name, identity), exists);
     }
     rules::find_conflict(&candidate, &writers, &findings)
+}
+
+pub(crate) fn find_twin_of_held_update(node: &Node, order: &TaskOrder) -> Option<Conflict> {
+    if node.slots[&order.task.id].task.held_order() != Some(order) {
+        return None;
+    }
+    let tasks = tasks_with_kept_volumes(node);
+    let writers = writers_of(node, &tasks);
+    rules::find_lasting_twin(&with_kept_volumes(&order.task), &writers)
+}
+
+fn tasks_with_kept_volumes(node: &Node) -> Vec<Cow<'_, Assignment>> {
+    let writers = node.slots.values().flat_map(list_writers);
+    writers.map(|writer| with_kept_volumes(writer.task)).collect()
+}
+
+fn writers_of<'a>(node: &'a Node, tasks: &'a [Cow<'a, Assignment>]) -> Vec<Writer<'a>> {
+    let writers = node.slots.values().flat_map(list_writers);
+    writers
+        .zip(tasks)
+        .map(|(writer, task)| Writer { task, ..writer })
+        .collect()
 }
 
 fn list_writers(slot: &TaskSlot) -> impl Iterator<Item = Writer<'_>> {
@@ -58,10 +77,11 @@ fn list_writers(slot: &TaskSlot) -> impl Iterator<Item = Writer<'_>> {
         });
 
     let upcoming = assigned.map(|task| (task, Stage::Upcoming));
-    active.into_iter().chain(upcoming).map(|(task, stage)| Writer {
+    let accepted = active.into_iter().chain(upcoming).map(|(task, stage)| Writer {
         task,
         stage,
         is_incumbent: slot.is_incumbent,
         last_started: slot.last_started.as_ref(),
-    })
+    });
+    accepted.chain(slot.task.held_order().map(|order| Writer::of_held_update(&order.task)))
 }
