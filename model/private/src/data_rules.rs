@@ -31,7 +31,7 @@ pub enum DataRules {
     Move,
     /// Rule 1 holds, and every writer is updated stop-first.
     Stay,
-    /// Binds and unnamed volumes count too. Rule 2 holds for the unnamed volumes of a renamed service.
+    /// Binds and unnamed volumes count too. Rule 2 holds for the unnamed volumes of a service that changes its name or mode.
     StayAll,
     /// `stay-all` with `protection=strict`: all rules hold in full.
     Strict,

@@ -32,7 +32,9 @@ pub(crate) use data_locations::{NOWHERE, Seeded, place_by_data};
 pub use group::Group;
 pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses};
 pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, slot_mounts};
-pub use notices::{Hold, all_left_behind, hold_reason, left_behind, recorded_binds, recorded_copies};
+pub use notices::{
+    Hold, all_left_behind, describe_chosen_copy, hold_reason, left_behind, recorded_binds, recorded_copies,
+};
 pub use replica_files::{
     FileFinding, FileOutcome, FileQuestion, FilesToLeave, expected_files, file_questions, note_waiting_successors,
     refuse_gone_files, refuse_held_update,

@@ -97,6 +97,41 @@ pub(super) fn describe_choice(volume: &str, hosts: &[&str]) -> String {
     }
 }
 
+/// Says what the choice of the copy on `node` has achieved. `intent` must include that choice.
+pub fn describe_chosen_copy(intent: &Intent, volume: &str, node: NodeId) -> String {
+    let host = intent
+        .nodes
+        .get(&node)
+        .map_or("its node", |node| node.hostname.as_str());
+    let (here, elsewhere): (Vec<_>, Vec<_>) = describe_copies(intent, |source| source == volume)
+        .into_iter()
+        .filter(|copy| !copy.services.is_empty())
+        .partition(|copy| copy.node == node);
+    if !here.is_empty() || elsewhere.is_empty() {
+        return format!("the tasks of {volume} use its copy on {host}");
+    }
+
+    // Outside a stack, nothing tells a renamed service from an unrelated one, which must not get other files.
+    let unmoved = Vec::from_iter(elsewhere.iter().flat_map(|copy| {
+        copy.services
+            .iter()
+            .map(|service| format!("{service} keeps its copy on {}", copy.hostname))
+    }));
+    let result = format!(
+        "no task has moved, since the copy of {volume} on {host} belongs to a removed service: {}",
+        unmoved.join(", ")
+    );
+
+    // With several users, the second command would be refused, or would move unrelated ones too.
+    if unmoved.len() > 1 {
+        return result;
+    }
+    format!(
+        "{result}; if that is its new name, and it may run on {host}: \
+         netctl volume rm {volume} --node {host} --forget && netctl volume use {volume} {host}"
+    )
+}
+
 /// A volume that a slot goes on without.
 struct Abandoned<'a> {
     slot: u32,

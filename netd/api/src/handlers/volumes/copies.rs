@@ -116,7 +116,6 @@ pub(crate) async fn choose(
         }
     }
 
-    let message = format!("the tasks of {name} use its copy on {host}");
     let change = VolumeChange::Choose {
         volume: name.clone(),
         node,
@@ -126,10 +125,12 @@ pub(crate) async fn choose(
 
     // The log does not know a move that still waits for its images. It would later overrule this choice.
     pending_moves::cancel(&leader.member, &name).await;
-    Ok(Answer(ChangeAnswer {
-        revision: leader.record(change).await?,
-        message,
-    }))
+    let revision = leader.record(change).await?;
+    let message = leader
+        .manager
+        .store
+        .with(|state| volumes::describe_chosen_copy(&state.intent(), &name, node));
+    Ok(Answer(ChangeAnswer { revision, message }))
 }
 
 /// Deletes one copy and its record. With `forget`, removes only the record.

@@ -219,7 +219,7 @@ impl<'a> Seeder<'a> {
         let own = self
             .copies_of(slot)
             .filter(|location| contains_slot(&location.copy.users, self.name, slot.number))
-            .filter(|location| !self.is_superseded(slot, location));
+            .filter(|location| !self.is_superseded(slot, location) && !self.is_kept_for_global_task(slot, location));
         own.min_by_key(|location| Some(location.node) != slot.current_node)
     }
 

@@ -9,6 +9,7 @@ use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
     data_rules::DataRules,
     data_sharing::{Program, has_share_label},
+    handover,
     intent::Service,
     register::CopyState,
     replica_files::FilesState,
@@ -24,6 +25,7 @@ use crate::{
             Entry, all_entries, has_record, is_recorded, may_hold_files, mounts_by_spec, stack_entries, stack_of,
             stays_with,
         },
+        unnamed::unnamed_of_slot,
     },
 };
 
@@ -33,6 +35,8 @@ pub(super) struct RecordedData<'a> {
     /// The service's own files, by slot.
     own: BTreeMap<u32, Vec<Entry<'a>>>,
     of_predecessors: Vec<Entry<'a>>,
+    /// Whether some of those are from a global service with this one's name.
+    was_global: bool,
     /// The files on which the stack's replicated services have run, by slot and source.
     numbered: BTreeMap<(u32, &'a str), Entry<'a>>,
     /// All files of the stack, by node and source.
@@ -66,6 +70,7 @@ impl<'a> RecordedData<'a> {
             }
             if entry.is_of_predecessor(name, spec) {
                 data.of_predecessors.push(entry);
+                data.was_global |= entry.files.is_global && entry.replica.service == *name;
             } else if entry.replica.service == *name && ties_replica_to_node(intent, service, &entry) {
                 data.own.entry(entry.replica.slot).or_default().push(entry);
             }
@@ -245,12 +250,21 @@ impl<'a> Seeder<'a> {
         let count_sources =
             |entries: &[&Entry<'_>]| BTreeSet::from_iter(entries.iter().map(|entry| &entry.files.source)).len();
         let most = by_node.values().map(|entries| count_sources(entries)).max()?;
-        let candidates = Vec::from_iter(
+        let mut candidates = Vec::from_iter(
             by_node
                 .values()
                 .filter(|entries| count_sources(entries) == most)
                 .map(|entries| entries[0]),
         );
+
+        // A removed service is not the only candidate if a running one hands the same source over, as in a major upgrade.
+        for orphan in by_node.values().flatten() {
+            for entry in self.handed_over_since_removal(slot, orphan) {
+                if candidates.iter().all(|known| known.files.node != entry.files.node) {
+                    candidates.push(entry);
+                }
+            }
+        }
 
         let has_slot_for_each =
             candidates.iter().all(|entry| entry.files.is_global) && candidates.len() <= spec.replicas as usize;
@@ -265,6 +279,55 @@ impl<'a> Seeder<'a> {
             places.collect(),
             spec.replicas as usize,
         )))
+    }
+
+    /// Returns the copies of a removed service's source that a sibling gives up now, or has given up since that removal.
+    fn handed_over_since_removal(&self, slot: &Slot, orphan: &Entry<'a>) -> Vec<&Entry<'a>> {
+        if orphan.files.state != FilesState::Orphaned {
+            return Vec::new();
+        }
+
+        let copies = self.recorded.entries_for_slot(slot.number, &orphan.files.source);
+        copies
+            .filter(|entry| match entry.files.state {
+                FilesState::Current => true,
+                FilesState::Left => entry.files.revision > orphan.files.revision,
+                _ => false,
+            })
+            .filter(|entry| {
+                !entry.files.is_global && self.would_continue(slot, entry) && self.is_given_up_by_sibling(entry)
+            })
+            .collect()
+    }
+
+    /// Whether another service's newest specification lacks these files, or the deployment under way takes them from it.
+    fn is_given_up_by_sibling(&self, entry: &Entry<'_>) -> bool {
+        let Entry { replica, files } = entry;
+        let Some(sibling) = entry.service(self.intent).filter(|_| replica.service != *self.name) else {
+            return false;
+        };
+
+        let is_dropped = mounts_by_spec(self.intent, &replica.service, &sibling.spec, replica.slot, files.node)
+            .iter()
+            .all(|mount| mount.source != files.source);
+        is_dropped
+            || handover::read(&self.service.spec)
+                .get(&replica.service)
+                .is_some_and(|handover| handover.theirs.contains(&files.source))
+    }
+
+    /// Whether the copy lists this new slot only because a task of the service had that number while it was global.
+    ///
+    /// Such a number says nothing about the node that has the slot's other data.
+    pub(super) fn is_kept_for_global_task(&self, slot: &Slot, location: &DataLocation<'a>) -> bool {
+        let mut kept = unnamed_of_slot(self.intent, self.name, slot.number)
+            .into_iter()
+            .flatten();
+        self.recorded.was_global
+            && slot.current_node != Some(location.node)
+            && kept.any(|(_, volume)| volume.name == location.volume)
+            // An empty volume has no entry.
+            && self.recorded.entries_at(location).all(|entry| entry.files.is_global)
     }
 
     pub(super) fn go_to(&self, entry: &Entry<'_>) -> Result<NodeId, String> {
@@ -306,9 +369,9 @@ impl<'a> Seeder<'a> {
                 let is_preferred = match entry.files.state {
                     // A replica keeps the copy that it has had, or that the user has chosen, unless it has gone on under
                     // another name. After its return to the first name, those later files become its own entry. A global
-                    // service has files on every node, so they single out none.
+                    // service has files on every node, so they single out none, except for a volume kept for one task.
                     FilesState::Current | FilesState::Orphaned if is_own_copy => {
-                        !entry.files.is_global
+                        (!entry.files.is_global || entry.files.kept_for.is_some())
                             && (entry.replica.service == *self.name || entry.is_of_predecessor(self.name, spec))
                     }
                     FilesState::Current | FilesState::Orphaned => true,

@@ -70,12 +70,12 @@ fn is_abandoned(intent: &Intent, entry: &Entry<'_>) -> bool {
         return true;
     }
 
-    // The register has its own notice for a volume that a replica has left on another node.
+    // The register has its own notice for a volume that a replica has left on another node. It takes a copy
+    // that lists another replica as still in use, and says nothing, even if scaling has removed that replica.
     let is_in_register = !is_bind(&files.source)
-        && find_copy(intent, &files.source, files.node).is_some_and(|copy| {
-            [&copy.users, &copy.left_by]
-                .into_iter()
-                .any(|slots| contains_slot(slots, &replica.service, replica.slot))
+        && find_copy(intent, &files.source, files.node).is_some_and(|copy| match copy.users.get(&replica.service) {
+            Some(users) => users.contains(&replica.slot),
+            None => contains_slot(&copy.left_by, &replica.service, replica.slot),
         });
     // A replica that waits, or that scaling has removed, returns to its files, but not to those that it has left.
     let mut placed = intent.placements.get(&replica.service).into_iter().flatten();

@@ -164,7 +164,9 @@ impl Task<'_> {
             _ if !is_recorded(self.spec) => false,
             DataRules::Strict => true,
             DataRules::StayAll => {
-                entry.replica.service != *self.name && entry.files.kept_for.as_deref() == Some(program_name(self.spec))
+                // A kept volume is named after its service and slot, and a change of mode numbers the slots anew.
+                let is_of_other_service = entry.replica.service != *self.name || !entry.has_mode_of(self.spec);
+                is_of_other_service && entry.files.kept_for.as_deref() == Some(program_name(self.spec))
             }
             DataRules::Move | DataRules::Stay => false,
         }

@@ -125,6 +125,52 @@ fn a_choice_sends_a_renamed_service_to_the_copy_of_its_former_name() {
             follows,
             "{stack}, sidecar: {has_sidecar}"
         );
+
+        let result = volumes::describe_chosen_copy(&cluster.log.state.intent, "data", N2);
+        assert_eq!(result == "the tasks of data use its copy on host2", follows, "{result}");
+        if !follows {
+            assert!(
+                result.ends_with("volume rm data --node host2 --forget && netctl volume use data host2"),
+                "{result}"
+            );
+            cluster.log.ok(Command::Volumes(VolumeChange::Forget {
+                volume: "data".into(),
+                node: N2,
+            }));
+            cluster.log.ok(Command::Volumes(VolumeChange::Choose {
+                volume: "data".into(),
+                node: N2,
+            }));
+            assert_eq!(node_of(&cluster.log, "pg", 1), Some(N2));
+        }
+    }
+}
+
+#[test]
+fn a_new_service_asks_whether_it_succeeds_a_removed_service_or_one_that_hands_its_files_over() {
+    for is_created_first in [false, true] {
+        let mut cluster = Cluster::new("stay-all").with_db(store("/srv/db"));
+        let on_host3 = json!({"constraints": ["node.hostname==host3"]});
+        cluster.put("trial", with(store("/srv/db"), "placement", on_host3));
+        cluster.run();
+        cluster.log.ok(Command::RemoveService { name: name("trial") });
+
+        let mut old = store("/srv/db");
+        if is_created_first {
+            let handovers = json!({"db": {"ours": ["/srv/db"], "theirs": ["/srv/db"]}});
+            old["annotations"] = json!({(model::handover::ANNOTATION): handovers.to_string()});
+        } else {
+            cluster.update("db", store("/srv/new"));
+        }
+        cluster.put("old", old.clone());
+        let problem = cluster.log.service("old").problem.clone().unwrap_or_default();
+        assert!(problem.contains("host2 (db), host3 (trial)"), "{problem}");
+
+        cluster.put(
+            "old",
+            with(old, "placement", json!({"constraints": ["node.hostname==host2"]})),
+        );
+        assert_eq!(node_of(&cluster.log, "old", 1), Some(N2));
     }
 }
 
