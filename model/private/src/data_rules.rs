@@ -22,7 +22,7 @@ use crate::{
 pub const RELEASE: Release = Release(0, 6);
 
 /// netd cuts a task's message to this many characters.
-const MAX_MESSAGE_CHARS: usize = 300;
+pub const MAX_MESSAGE_CHARS: usize = 300;
 
 /// The protection of a service's data. Each level includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,6 +17,7 @@ use std::{
 use model::{
     EndpointId, Name,
     api::Assignment,
+    data_rules::MAX_MESSAGE_CHARS,
     data_sharing::{self, Program, may_have_same_source, written_mounts},
     rivalry::{Access, Overlap, Rivalry, RivalryKind},
     spec::Mount,
@@ -39,6 +40,7 @@ pub(crate) enum Stage {
 }
 
 /// A task of this node. A slot that is being updated has two: the active one and its upcoming successor.
+/// A held update adds another.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Writer<'a> {
     pub(crate) task: &'a Assignment,
@@ -142,39 +144,47 @@ impl Conflict {
     pub(crate) fn is_rival(&self) -> bool {
         !matches!(self, Conflict::Stopping { .. })
     }
-}
 
-impl fmt::Display for Conflict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn full_message(&self) -> String {
         match self {
-            Conflict::Stopping { other, source } => write!(
-                f,
+            Conflict::Stopping { other, source } => format!(
                 "waits for {other}, which is stopping and still uses {source}; hint: it starts when that task has ended"
             ),
-            Conflict::Rival { other, source, rivalry } => write!(f, "waits for {other}, {}", rivalry.explain(source)),
+            Conflict::Rival { other, source, rivalry } => format!("waits for {other}, {}", rivalry.explain(source)),
             Conflict::TwinHoldsUpdate {
                 other,
                 source,
                 updated,
                 twin,
-            } => write!(
-                f,
+            } => format!(
                 "waits for {other}, which runs the same program on {source}; \
-                 hint: give each its own files, or undo the update with `netctl service rollback {updated}`; \
-                 if {twin} is obsolete and {updated} is to go on with those files, run `netctl service rm {twin}`"
+                 hint: give each its own files, or run `netctl service rollback {updated}`; \
+                 to go on with those files, run `netctl service rm {twin}`"
             ),
             Conflict::ReservedForUpdate {
                 other,
                 source,
                 updated,
                 twin,
-            } => write!(
-                f,
+            } => format!(
                 "waits for {other}, whose update is to run the same program on {source}; \
                  hint: give each its own files; `netctl service ps {updated}` says why that update waits; \
                  if {twin} is obsolete, run `netctl service rm {twin}`"
             ),
         }
+    }
+}
+
+impl fmt::Display for Conflict {
+    /// Leaves out the hints that do not fit into a task's status. A command without its end could name another service.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut message = self.full_message();
+        while message.chars().count() > MAX_MESSAGE_CHARS
+            && let Some(last_hint) = message.rfind("; ")
+        {
+            message.truncate(last_hint);
+        }
+        f.write_str(&message)
     }
 }
 
@@ -250,7 +260,19 @@ fn source_kept_by_twin(task: &Assignment, other: &Assignment) -> Option<Source> 
 fn find_preceding_held_update(candidate: &Writer<'_>, writers: &[Writer<'_>]) -> Option<Conflict> {
     let task = candidate.task;
     of_other_services(task, writers)
-        .filter(|other| other.stage == Stage::Held && precedence(other) < precedence(candidate))
+        .filter(|other| other.stage == Stage::Held)
+        .filter(|held| {
+            // A slot that has run on other files is no incumbent of these.
+            let has_run_there = candidate
+                .last_started
+                .is_some_and(|last| source_kept_by_twin(last, held.task).is_some());
+            let is_incumbent = candidate.is_incumbent && has_run_there;
+            precedence(held)
+                < precedence(&Writer {
+                    is_incumbent,
+                    ..*candidate
+                })
+        })
         .find_map(|held| {
             Some(Conflict::ReservedForUpdate {
                 source: source_kept_by_twin(task, held.task)?,

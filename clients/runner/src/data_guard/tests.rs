@@ -141,6 +141,7 @@ fn a_held_update_precedes_a_newer_twin_unless_that_has_the_files_already() {
     for is_incumbent in [false, true] {
         let candidate = Writer {
             is_incumbent,
+            last_started: Some(&twin),
             ..writer(&twin, Stage::Upcoming)
         };
         let writers = [Writer::of_held_update(&update), candidate];
@@ -150,6 +151,29 @@ fn a_held_update_precedes_a_newer_twin_unless_that_has_the_files_already() {
             is_incumbent
         );
         assert_eq!(find_lasting_twin(&update, &writers).is_some(), is_incumbent);
+    }
+}
+
+#[test]
+fn a_twin_that_comes_from_other_files_waits_for_a_held_update_and_gets_only_whole_commands() {
+    for length in 1..60 {
+        let update = postgres(&"d".repeat(length), 1);
+        let twin = postgres(&format!("{}_old", update.service), 2);
+        let mut former = twin.clone();
+        former.run.mounts.clear();
+        let candidate = Writer {
+            is_incumbent: true,
+            last_started: Some(&former),
+            ..writer(&twin, Stage::Upcoming)
+        };
+
+        let found = find_conflict(&candidate, &[Writer::of_held_update(&update)], &Findings::default());
+        let message = found.unwrap().to_string();
+        assert!(message.len() <= model::data_rules::MAX_MESSAGE_CHARS, "{message}");
+        assert!(
+            message.ends_with("_old`") || !message.contains("service rm"),
+            "{message}"
+        );
     }
 }
 

@@ -118,7 +118,7 @@ pub fn describe_chosen_copy(intent: &Intent, volume: &str, node: NodeId) -> Stri
             .map(|service| format!("{service} keeps its copy on {}", copy.hostname))
     }));
     let result = format!(
-        "no task has moved, since the copy of {volume} on {host} belongs to a removed service: {}",
+        "no task has moved, since the copy of {volume} on {host} belongs to a removed service; {}",
         unmoved.join(", ")
     );
 
@@ -127,7 +127,7 @@ pub fn describe_chosen_copy(intent: &Intent, volume: &str, node: NodeId) -> Stri
         return result;
     }
     format!(
-        "{result}; if that is its new name, and it may run on {host}: \
+        "{result}; if it is the same service under a new name, and may run on {host}: \
          netctl volume rm {volume} --node {host} --forget && netctl volume use {volume} {host}"
     )
 }

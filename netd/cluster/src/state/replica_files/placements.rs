@@ -21,8 +21,8 @@ use super::State;
 use crate::volumes::{
     self, UnnamedUse, Use,
     replica_files::{
-        Entry, TaskMount, all_entries, has_record, is_recorded, program_name, service_entries, stack_entries, stack_of,
-        task_mounts, writes_files,
+        Entry, TaskMount, all_entries, entries_of, has_record, is_recorded, program_name, service_entries,
+        stack_entries, stack_of, task_mounts, writes_files,
     },
 };
 
@@ -75,6 +75,15 @@ impl State {
                         Some(state) if state == entry.files.state => {}
                         Some(state) => self.set_files_state(index, entry, state),
                         None => self.remove_files(index, entry),
+                    }
+
+                    // A node may be about to report that the old task has started on these files. That would pass for
+                    // the start of the new one, and end the protection of the files which the new one lacks.
+                    let is_orphaned_again = entry.files.state == FilesState::Orphaned
+                        && entry.has_mode_of(&old.spec)
+                        && !intent.services.contains_key(name);
+                    if is_orphaned_again || outlasts_dropped_files(&intent, entry, old) {
+                        self.edit_files(index, entry, |files| files.revision = index);
                     }
                 }
             }
@@ -305,6 +314,16 @@ fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesS
         }
         (state, _) => Some(state),
     }
+}
+
+/// Whether an update has just reached the entry's replica, which keeps these files but loses protected ones.
+fn outlasts_dropped_files(intent: &Intent, entry: Entry<'_>, old: &Service) -> bool {
+    let slot = entry.replica.slot;
+    entry
+        .service(intent)
+        .is_some_and(|new| new.template(slot).1 != old.template(slot).1)
+        && entry.is_mounted(intent)
+        && entries_of(entry.replica).any(|other| other.is_protected() && !other.is_specified(intent))
 }
 
 /// Whether the replica still mounts these files, or writes to them at another path. Rule 1 holds in both cases.

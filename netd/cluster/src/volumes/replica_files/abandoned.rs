@@ -22,20 +22,14 @@ pub(in crate::volumes) fn abandoned_files(intent: &Intent) -> Vec<LeftBehind> {
     let mut users_of_paths = BTreeMap::new();
     for entry in &mounted {
         let place = (&entry.replica.service, entry.replica.slot, entry.files.node);
-        if !entry.replica.stack.is_empty() {
-            users_of_paths
-                .entry((&entry.replica.stack, &entry.files.target))
-                .or_insert(place);
-        }
+        users_of_paths.entry(succession_key(entry)).or_insert(place);
         notes.extend(describe_mounted(intent, entry).map(|message| note(place, message)));
     }
 
     let tasks_of_stacks = LazyCell::new(|| find_tasks_of_stacks(intent));
     let mut accounted_for = BTreeSet::from_iter(mounted.iter().map(Entry::location));
     for entry in unmounted.iter().filter(|entry| is_abandoned(intent, entry)) {
-        let successor = users_of_paths
-            .get(&(&entry.replica.stack, &entry.files.target))
-            .copied();
+        let successor = users_of_paths.get(&succession_key(entry)).copied();
         if let Some(place) = find_task_of_service(intent, entry)
             .or(successor)
             .or_else(|| tasks_of_stacks.get(entry.replica.stack.as_str()).copied())
@@ -45,6 +39,13 @@ pub(in crate::volumes) fn abandoned_files(intent: &Intent) -> Vec<LeftBehind> {
         }
     }
     notes
+}
+
+/// Returns what a successor has in common with `entry`: its stack and path, and outside stacks also its source.
+fn succession_key<'a>(entry: &Entry<'a>) -> (&'a str, &'a str, Option<&'a str>) {
+    let Entry { replica, files } = *entry;
+    let source = replica.stack.is_empty().then_some(files.source.as_str());
+    (&replica.stack, &files.target, source)
 }
 
 fn note((service, slot, node): TaskPlace<'_>, message: String) -> LeftBehind {
@@ -74,7 +75,7 @@ fn is_abandoned(intent: &Intent, entry: &Entry<'_>) -> bool {
     // that lists another replica as still in use, and says nothing, even if scaling has removed that replica.
     let is_in_register = !is_bind(&files.source)
         && find_copy(intent, &files.source, files.node).is_some_and(|copy| match copy.users.get(&replica.service) {
-            Some(users) => users.contains(&replica.slot),
+            Some(users) => users.iter().eq([&replica.slot]),
             None => contains_slot(&copy.left_by, &replica.service, replica.slot),
         });
     // A replica that waits, or that scaling has removed, returns to its files, but not to those that it has left.

@@ -63,7 +63,10 @@ pub(crate) fn successors_on_other_copy<'a>(intent: &'a Intent, volume: &str, nod
             || (entry.is_protected() && entry.is_specified(intent));
         has_copy
             && here.iter().any(|former| {
-                former.files.state == FilesState::Orphaned
+                // The service may have gone on elsewhere before it was renamed.
+                let was_left =
+                    former.files.state == FilesState::Left && !intent.services.contains_key(&former.replica.service);
+                (former.files.state == FilesState::Orphaned || was_left)
                     && former.replica.stack == entry.replica.stack
                     && former.replica.slot == entry.replica.slot
                     && former.files.target == entry.files.target

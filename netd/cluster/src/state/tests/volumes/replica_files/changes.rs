@@ -24,6 +24,39 @@ fn the_record_follows_a_move_a_choice_and_a_lost_node() {
 }
 
 #[test]
+fn a_late_report_of_the_old_tasks_start_does_not_end_a_hold() {
+    let logs = json!({"type": "volume", "source": "logs", "target": "/logs"});
+    let data = |source| json!({"type": "volume", "source": source, "target": "/data"});
+    let mounting = |mounts: Value| with(store("data"), "run", json!({"image": "db", "mounts": mounts}));
+
+    for next in [json!([logs]), json!([logs, data("rows")])] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.update("db", mounting(json!([logs, data("data")])));
+        cluster.put("db", mounting(next.clone()));
+        let seen = cluster.log.state.intent.revision;
+        cluster.advance("db", &[1], &[]);
+
+        let findings = vec![volumes::FileFinding {
+            service: name("db"),
+            slot: 1,
+            target: "/logs".into(),
+            source: "logs".into(),
+            outcome: volumes::FileOutcome::Started(None),
+        }];
+        cluster.write(N2, "logs");
+        cluster.log.ok(Command::Volumes(VolumeChange::Examined {
+            node: N2,
+            findings,
+            seen,
+        }));
+        assert!(!cluster.may_start("db", 1), "{next}");
+
+        cluster.release("db");
+        assert!(cluster.may_start("db", 1), "{next}");
+    }
+}
+
+#[test]
 fn a_wait_offers_no_copy_on_a_removed_node() {
     for lost_nodes in [[N2, N3], [N3, N2]] {
         let mut cluster = Cluster::new("strict").with_db(store("data"));

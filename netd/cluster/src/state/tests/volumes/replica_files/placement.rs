@@ -147,6 +147,28 @@ fn a_choice_sends_a_renamed_service_to_the_copy_of_its_former_name() {
 }
 
 #[test]
+fn a_copy_that_was_left_before_a_rename_is_named_and_can_be_chosen_within_a_stack() {
+    for (labels, follows) in [(json!({STACK_LABEL: "shop"}), true), (json!({}), false)] {
+        let spec = with(store("data"), "labels", labels);
+        let mut cluster = Cluster::new("move").with_db(spec.clone());
+        cluster.log.ok(down(N2, true));
+        cluster.run();
+        cluster.log.ok(remove_db());
+        cluster.put("pg", spec);
+        cluster.run();
+        assert!(
+            cluster.notes().contains("left behind in data on host2"),
+            "{}",
+            cluster.notes()
+        );
+
+        cluster.log.ok(down(N2, false));
+        cluster.log.ok(choose(N2));
+        assert_eq!(node_of(&cluster.log, "pg", 1) == Some(N2), follows);
+    }
+}
+
+#[test]
 fn a_new_service_asks_whether_it_succeeds_a_removed_service_or_one_that_hands_its_files_over() {
     for is_created_first in [false, true] {
         let mut cluster = Cluster::new("stay-all").with_db(store("/srv/db"));
