@@ -110,7 +110,7 @@ fn running_twin_holds_the_update(n1: &Host) -> Result<()> {
     says(
         n1,
         "service ps live",
-        "go on with those files, run `netctl service rm trial`",
+        "if the other is obsolete, run `netctl service rm trial`",
     )?;
     ensure!(in_task(n1, "live.1", "cat /mnt/rows")? == "live");
 

@@ -159,7 +159,7 @@ impl Conflict {
             } => format!(
                 "waits for {other}, which runs the same program on {source}; \
                  hint: give each its own files, or run `netctl service rollback {updated}`; \
-                 to go on with those files, run `netctl service rm {twin}`"
+                 if the other is obsolete, run `netctl service rm {twin}`"
             ),
             Conflict::ReservedForUpdate {
                 other,

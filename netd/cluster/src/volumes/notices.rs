@@ -128,7 +128,7 @@ pub fn describe_chosen_copy(intent: &Intent, volume: &str, node: NodeId) -> Stri
     }
     format!(
         "{result}; if it is the same service under a new name, and may run on {host}: \
-         netctl volume rm {volume} --node {host} --forget && netctl volume use {volume} {host}"
+         netctl volume rm {volume} --node {host} --forget; then: netctl volume use {volume} {host}"
     )
 }
 

@@ -79,6 +79,7 @@ impl State {
 
                     // A node may be about to report that the old task has started on these files. That would pass for
                     // the start of the new one, and end the protection of the files which the new one lacks.
+                    // The new task may come from an update, or from a service that is removed and created in quick succession.
                     let is_orphaned_again = entry.files.state == FilesState::Orphaned
                         && entry.has_mode_of(&old.spec)
                         && !intent.services.contains_key(name);

@@ -68,6 +68,7 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
                 && entry.replica.service != *name
                 && entry.is_mounted(intent)
                 && !task.has_service_run()
+                && (entry.is_of_predecessor(name, spec) || task.is_of_returned_predecessor(entry))
             {
                 files.successor = Some(name.clone());
             }
@@ -106,7 +107,10 @@ impl Task<'_> {
             return None;
         }
 
-        let kind = if entry.is_of_predecessor(self.name, self.spec) || self.is_of_returned_predecessor(entry) {
+        let is_inherited = entry.is_of_predecessor(self.name, self.spec)
+            || self.is_of_returned_predecessor(entry)
+            || self.mounts_replacement_of(entry);
+        let kind = if is_inherited {
             if self.has_own_files_at(&files.target) || self.goes_to_another_global_task(entry) {
                 return None;
             }
@@ -143,6 +147,37 @@ impl Task<'_> {
                 .service(self.intent)
                 .is_some_and(|owner| departed_siblings(&owner.spec).contains(self.name))
             && !self.has_service_run_at(&entry.files.target)
+    }
+
+    /// Whether this task writes to the source that a sibling's update puts in the place of these files.
+    ///
+    /// If it started empty, its first file would pass for copied data, and end the hold of that update.
+    fn mounts_replacement_of(&self, entry: &Entry<'_>) -> bool {
+        let Entry { replica, files } = entry;
+        let Some(ours) = self
+            .mounts
+            .iter()
+            .find(|mount| mount.writes && mount.target == files.target)
+        else {
+            return false;
+        };
+        // A service that has both sources may be the one that copies the files.
+        let has_former_source = self.mounts.iter().any(|mount| mount.source == files.source);
+        if replica.service == *self.name || files.state != FilesState::Current || has_former_source {
+            return false;
+        }
+
+        entry.service(self.intent).is_some_and(|sibling| {
+            let spec = &sibling.spec;
+            // At 0 replicas the wait goes on, since users copy the files then.
+            let is_scaled_away = !files.is_global && spec.replicas > 0 && replica.slot > spec.replicas;
+            let theirs = mounts_by_spec(self.intent, &replica.service, spec, replica.slot, files.node);
+            DataRules::of(self.intent, spec) == DataRules::Strict
+                && !is_scaled_away
+                && theirs
+                    .iter()
+                    .any(|mount| mount.target == ours.target && mount.source == ours.source)
+        })
     }
 
     /// Whether any replica of this service has files at `target`. The service then waits to succeed nobody there.

@@ -8,6 +8,7 @@ use model::{
 };
 
 use super::{Entry, all_entries, expected_files, program_name, service_entries, stack_of};
+use crate::volumes::find_copy;
 
 /// Notes in `spec` which services wait for the files that a removed service called `name` has left.
 ///
@@ -63,9 +64,11 @@ pub(crate) fn successors_on_other_copy<'a>(intent: &'a Intent, volume: &str, nod
             || (entry.is_protected() && entry.is_specified(intent));
         has_copy
             && here.iter().any(|former| {
-                // The service may have gone on elsewhere before it was renamed.
-                let was_left =
-                    former.files.state == FilesState::Left && !intent.services.contains_key(&former.replica.service);
+                // The service may have gone on with the other copy before it was renamed.
+                let was_left = former.files.state == FilesState::Left
+                    && !intent.services.contains_key(&former.replica.service)
+                    && find_copy(intent, volume, entry.files.node)
+                        .is_some_and(|copy| copy.users.contains_key(&former.replica.service));
                 (former.files.state == FilesState::Orphaned || was_left)
                     && former.replica.stack == entry.replica.stack
                     && former.replica.slot == entry.replica.slot

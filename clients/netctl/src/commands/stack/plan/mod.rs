@@ -7,6 +7,7 @@
 
 pub(super) mod gateways;
 mod inherited_guards;
+mod order;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,6 +22,7 @@ use netd_compose::{Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_STA
 use netd_swarm::{file, file_versions::Replacements, network, service};
 use serde_json::Value;
 
+use self::order::sort_for_deployment;
 use super::{
     ended::Ended,
     inventory::{Inventory, stack_of},
@@ -593,28 +595,6 @@ impl<'a> Planner<'a> {
         }
         Ok(())
     }
-}
-
-/// Sorts topologically: a service follows its dependencies, and those whose ports it takes. Fails on a
-/// cycle.
-fn sort_for_deployment(services: &mut [PlannedService]) -> CommandResult {
-    for sorted in 0..services.len() {
-        let rest = &mut services[sorted..];
-        let is_unblocked = |planned: &PlannedService| !rest.iter().any(|other| planned.comes_after(other));
-        let Some(next) = rest.iter().position(is_unblocked) else {
-            let names = Vec::from_iter(rest.iter().map(|planned| planned.name.as_str())).join(", ");
-            let message =
-                format!("the services {names} wait for each other's published ports, public names or gateways");
-            return Err(ApiError::new(
-                Code::Conflict,
-                message,
-                "deploy once without the ports that move, then with them",
-            ));
-        };
-        // Move it to the front, and keep the order of the others.
-        rest[..=next].rotate_right(1);
-    }
-    Ok(())
 }
 
 /// Whether `taker` needs a port or a public name that `holder` has before the deployment.

@@ -57,6 +57,33 @@ fn a_late_report_of_the_old_tasks_start_does_not_end_a_hold() {
 }
 
 #[test]
+fn a_new_sibling_does_not_fill_the_empty_source_of_a_held_update() {
+    for (rules, replicas, waits) in [("strict", 1, true), ("strict", 0, true), ("stay-all", 1, false)] {
+        for is_copied in [false, true] {
+            let mut cluster = Cluster::new(rules).with_db(store("data"));
+            cluster.put("db", with(store("rows"), "replicas", json!(replicas)));
+            cluster.put("worker", store("rows"));
+            cluster.put("cache", store("pages"));
+            assert_eq!(cluster.may_start("worker", 1), !waits, "{rules}, {replicas}");
+            assert!(cluster.may_start("cache", 1));
+
+            let mut copier = store("rows");
+            let former = json!({"type": "volume", "source": "data", "target": "/old", "read_only": true});
+            copier["run"]["mounts"].as_array_mut().unwrap().push(former);
+            cluster.put("copier", copier);
+            assert!(cluster.may_start("copier", 1));
+
+            if is_copied {
+                cluster.write(node_of(&cluster.log, "worker", 1).unwrap(), "rows");
+            } else {
+                cluster.release("db");
+            }
+            assert!(cluster.may_start("worker", 1), "{rules}, {replicas}");
+        }
+    }
+}
+
+#[test]
 fn a_wait_offers_no_copy_on_a_removed_node() {
     for lost_nodes in [[N2, N3], [N3, N2]] {
         let mut cluster = Cluster::new("strict").with_db(store("data"));

@@ -130,7 +130,7 @@ fn a_choice_sends_a_renamed_service_to_the_copy_of_its_former_name() {
         assert_eq!(result == "the tasks of data use its copy on host2", follows, "{result}");
         if !follows {
             assert!(
-                result.ends_with("volume rm data --node host2 --forget && netctl volume use data host2"),
+                result.ends_with("volume rm data --node host2 --forget; then: netctl volume use data host2"),
                 "{result}"
             );
             cluster.log.ok(Command::Volumes(VolumeChange::Forget {
