@@ -287,16 +287,19 @@ impl<'a> Seeder<'a> {
             return Vec::new();
         }
 
-        let copies = self.recorded.entries_for_slot(slot.number, &orphan.files.source);
+        let copies = self
+            .recorded
+            .by_slot
+            .get(&(Some(slot.number), orphan.files.source.as_str()));
         copies
+            .into_iter()
+            .flatten()
             .filter(|entry| match entry.files.state {
                 FilesState::Current => true,
                 FilesState::Left => entry.files.revision > orphan.files.revision,
                 _ => false,
             })
-            .filter(|entry| {
-                !entry.files.is_global && self.would_continue(slot, entry) && self.is_given_up_by_sibling(entry)
-            })
+            .filter(|entry| self.would_continue(slot, entry) && self.is_given_up_by_sibling(entry))
             .collect()
     }
 
