@@ -5,7 +5,7 @@
 
 use std::{
     borrow::Cow,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
 };
 
@@ -73,6 +73,20 @@ pub(crate) fn with_kept_volumes(task: &Assignment) -> Cow<'_, Assignment> {
     let mut named = task.clone();
     named.run.mounts = named_mounts(task, []);
     Cow::Owned(named)
+}
+
+/// Returns the names that kept volumes would have beneath the task's mounts, by target, unless netd has recorded them.
+///
+/// Such a volume exists if an update has covered it right after the slot's first start, before the leader could ask.
+pub(crate) fn covered_volumes(task: &Assignment) -> BTreeMap<String, String> {
+    let mounts = task.run.mounts.iter().filter(|mount| !is_unnamed_volume(mount));
+    mounts
+        .map(|mount| normalize_target(&mount.target))
+        .filter(|target| task.details.keeps_unnamed_volumes && !task.details.unnamed_volumes.contains_key(target))
+        .map(|target| (target.clone(), derived_name(task, &target)))
+        // A Compose project mounts its unnamed volumes by these names.
+        .filter(|(_, name)| task.run.mounts.iter().all(|mount| mount.source != *name))
+        .collect()
 }
 
 /// Returns the name for the volume at `target`, or `None` if that volume ends with the task.

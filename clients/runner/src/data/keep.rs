@@ -20,7 +20,7 @@ use crate::{
     container::Engine,
     process::{Processes, format_error},
     record::RecordStore,
-    unnamed_volumes::{TARGET_LABEL, TASK_LABEL, derived_name, mark_path},
+    unnamed_volumes::{TARGET_LABEL, TASK_LABEL, covered_volumes, derived_name, mark_path},
 };
 
 /// Returns the names of the tasks' unnamed volumes, all of which now outlive their tasks.
@@ -75,9 +75,13 @@ fn running_mounts<'a>(contents: &'a Contents, id: &'a EndpointId) -> impl Iterat
     of_tasks.filter(move |mount| mount.user.running && mount.user.name == id.as_str())
 }
 
-/// Marks the unnamed volumes of a task's running container. Returns their names by target.
+/// Marks the unnamed volumes of a task's running container. Returns their names by target, together with
+/// those of kept volumes that its mounts cover.
 fn keep_of_container(contents: &Contents, task: &Assignment) -> anyhow::Result<BTreeMap<String, String>> {
-    let mut kept = BTreeMap::new();
+    let labelled = find_by_labels(contents, &task.id);
+    let mut kept = covered_volumes(task);
+    kept.retain(|target, name| labelled.get(target) == Some(name));
+
     for mount in running_mounts(contents, &task.id) {
         let target = normalize_target(&mount.user.target);
         let Some(name) = &mount.volume else { continue };

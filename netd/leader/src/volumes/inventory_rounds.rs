@@ -100,6 +100,7 @@ impl InventoryRounds {
         let before = std::mem::replace(&mut self.last_intent, intent.clone());
         let mut changed = BTreeSet::from_iter(before.services.diff(&intent.services).map(|(name, ..)| name));
         changed.extend(before.placements.diff(&intent.placements).map(|(name, ..)| name));
+        changed.extend(before.leaving.diff(&intent.leaving).map(|(name, ..)| name));
         if before.fields.cluster.stay_all != intent.fields.cluster.stay_all {
             changed.extend(intent.services.keys());
         }
@@ -199,7 +200,8 @@ pub(super) fn needs_inventory(intent: &Intent, name: &Name, service: &Service) -
 
 /// Returns the runs of a service. That includes a job's ended slots, which may have run between two rounds.
 fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run> {
-    let placed = intent.placements.get(name).into_iter().flatten();
+    // A task may start on a node that it is leaving, as after a drain during the pull of its image.
+    let held = [&intent.placements, &intent.leaving].map(|by_service| by_service.get(name));
     // A job keeps its unnamed volumes only if it sets the policy itself, and not by the cluster's default.
     let job_progress = if service.spec.fields.stay_all {
         intent.jobs.get(name)
@@ -209,7 +211,7 @@ fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run
     let ended = job_progress.into_iter().flat_map(|progress| &progress.ran_on);
 
     let mut runs = BTreeSet::new();
-    for (&node, slots) in placed.chain(ended) {
+    for (&node, slots) in held.into_iter().flatten().flatten().chain(ended) {
         // The additional task of a start-first update has no data of its own.
         let regular = slots.iter().filter(|slot| !volumes::is_surge(service, *slot));
         runs.extend(regular.map(|slot| Run {
@@ -262,6 +264,11 @@ mod tests {
         placed.insert(NodeId(3), [slot].into_iter().collect());
     }
 
+    fn leave_third_node(intent: &mut Intent) {
+        let leaving = model::intent::Placed::from([(NodeId(3), [1].into_iter().collect())]);
+        intent.leaving.insert(db(), model::Shared::new(leaving));
+    }
+
     /// Starts an update that has reached slot 1 but not slot 2, and that has slot 3 as its additional task.
     fn start_update(intent: &mut Intent) {
         place_on_third_node(intent, 3);
@@ -303,13 +310,14 @@ mod tests {
 
     #[test]
     fn an_inventory_is_repeated_only_for_a_new_run_or_a_forgotten_volume() {
-        let cases: [(&str, Edit, &[u32]); 8] = [
+        let cases: [(&str, Edit, &[u32]); 9] = [
             ("no change", |_| {}, &[]),
             ("same generation", |intent| service(intent).changed += 1, &[]),
             ("new generation", |intent| service(intent).generation += 1, &[1, 2]),
             ("partial update", start_update, &[1]),
             ("new slot", |intent| place_on_third_node(intent, 3), &[3]),
             ("moved slot", |intent| place_on_third_node(intent, 2), &[2]),
+            ("leaving slot", leave_third_node, &[1]),
             ("further volume", |intent| record_volumes(intent, &[1, 2]), &[]),
             ("forgotten volume", |intent| record_volumes(intent, &[]), &[1, 2]),
         ];
