@@ -18,6 +18,8 @@ pub struct ReplicaFiles {
     pub slot: u32,
     /// The oldest come first.
     pub files: Vec<RecordedFiles>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub mount_change: Option<MountChange>,
 }
 
 impl ReplicaFiles {
@@ -27,6 +29,29 @@ impl ReplicaFiles {
             service,
             slot,
             files: Vec::new(),
+            mount_change: None,
+        }
+    }
+}
+
+/// An update that gives a replica other mounts, for as long as a rule may hold it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct MountChange {
+    /// The generation that the replica had before. The service's rollout keeps its template.
+    pub former_generation: u64,
+    /// A service that has the new files, and beside which the replica must not write. It is stored so that its
+    /// change renews the replica's placement and assignment.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rival: Option<Name>,
+}
+
+impl MountChange {
+    pub fn new(former_generation: u64, rival: Option<Name>) -> MountChange {
+        MountChange {
+            former_generation,
+            rival,
         }
     }
 }
@@ -126,8 +151,10 @@ pub struct ExpectedFiles {
     pub service: Name,
     /// Whether that service was removed since.
     pub is_orphaned: bool,
-    /// The task's own service, if it would succeed one that still has these files; else null.
+    /// The task's own service, if it would replace or take over from one that still has these files; else null.
     pub successor: Option<Name>,
+    /// The source that an update of that service puts in their place, if the task writes to it; else null.
+    pub replacement: Option<String>,
     /// Their path inside that service's task.
     pub target: String,
     /// The name of a volume, or the path of a bind.
@@ -150,6 +177,7 @@ impl ExpectedFiles {
             service,
             is_orphaned: files.state == FilesState::Orphaned,
             successor: None,
+            replacement: None,
             target: files.target.clone(),
             source: files.source.clone(),
             node: files.node,
@@ -172,4 +200,6 @@ pub enum Expectation {
     Former,
     /// An earlier service of its stack had them. The task waits if it has an empty mount at their path.
     Inherited,
+    /// An update gives them to the task, but a service that must not share them keeps them. The task waits.
+    Contested,
 }

@@ -14,7 +14,7 @@ use crate::{
     data_guard::Inspection,
     pidfd,
     secret_files::{PrepareError, PreparedFiles},
-    task::{AttachFailure, ProcessEnd, TaskEvent, TaskOrder},
+    task::{AttachFailure, ProcessEnd, TaskEvent},
 };
 
 /// An input to the supervisor's event loop. Slow work runs in background tasks, which send their results as these.
@@ -31,8 +31,6 @@ pub(crate) enum SupervisorMessage {
     Attached(EndpointId, Result<Box<EndpointView>, AttachFailure>),
     /// The findings for a task that waits to start on its data.
     DataInspected(EndpointId, Box<Inspection>),
-    /// Whether the host has the files that an assignment expects, or else why its task waits.
-    FilesInspected(EndpointId, Box<TaskOrder>, Result<(), String>),
     /// The result of starting a process task.
     ProcessStarted(EndpointId, anyhow::Result<Process>),
     /// A task's main process has exited.

@@ -15,6 +15,7 @@ use released_model::{
 
 use crate::{
     api::DataStore,
+    data_sharing::SHARE_LABEL,
     task_data::{mount_at, normalize_target},
 };
 
@@ -107,11 +108,29 @@ impl fmt::Display for FilesWait {
             successor,
             ..
         } = &self.files;
+        if let (Expectation::Contested, Some(updated)) = (self.files.kind, successor) {
+            return f.write_str(&join_clauses(&[
+                format!("waits for {service}, which has {source} on {hostname} and must not share it"),
+                format!("hint: give each its own files, or run `netctl service rollback {updated}`"),
+                format!("if both may write there, add the label {SHARE_LABEL}=true"),
+                format!("if the other is obsolete, run `netctl service rm {service}`"),
+            ]));
+        }
+
         let reason = |place: &str| match (self.files.kind, successor) {
             (_, Some(successor)) => format!(
                 "waits, since it would start without the files {place}; \
                  to keep {service}: netctl service rm {successor}; else mount or copy them"
             ),
+            _ if self.files.replacement.is_some() => format!(
+                "waits, since after its first write {service} would start without the files {place}; \
+                 scale that to 0 and copy them, or remove this one"
+            ),
+            (Expectation::Former, _) => {
+                format!(
+                    "waits, since it would start without the files {place}; mount them, or scale to 0 and copy them"
+                )
+            }
             (Expectation::Mounted, _) => format!("waits, since the files {place} are gone; put them back"),
             _ => format!("waits, since it would start without the files {place}; mount or copy them"),
         };
@@ -145,6 +164,19 @@ impl fmt::Display for FilesWait {
         let room = MAX_MESSAGE_CHARS.saturating_sub(last_resort.chars().count());
         write!(f, "{full_reason:.room$}{last_resort}")
     }
+}
+
+/// Joins as many of `clauses` as fit into a task's message. A command without its end could name another service.
+pub fn join_clauses(clauses: &[String]) -> String {
+    let mut message = clauses.first().cloned().unwrap_or_default();
+    for clause in clauses.iter().skip(1) {
+        let longer = format!("{message}; {clause}");
+        if longer.chars().count() > MAX_MESSAGE_CHARS {
+            break;
+        }
+        message = longer;
+    }
+    message
 }
 
 /// Returns the command that lifts rules 1 and 2 for the files that `service` has had at `target` on one node.
@@ -186,6 +218,7 @@ pub fn check_files(
     for files in expected {
         let must_wait = match files.kind {
             Expectation::Mounted => is_gone(look(&files.source), files.directory),
+            Expectation::Contested => true,
             _ => would_start_empty(files, mounts, &look) && is_worth_waiting_for(files, &look),
         };
         if must_wait {
@@ -196,6 +229,10 @@ pub fn check_files(
 }
 
 fn would_start_empty(files: &ExpectedFiles, mounts: &[Mount], look: &impl Fn(&str) -> Option<Directory>) -> bool {
+    if let Some(source) = &files.replacement {
+        return look(source).is_none_or(|found| found.is_empty);
+    }
+
     let has_files = |mount: &Mount| look(&mount.source).is_some_and(|found| !found.is_empty);
     let is_inherited = files.kind == Expectation::Inherited;
 

@@ -123,21 +123,31 @@ impl Rivalry {
 
     /// Completes "waits for OTHER, " or "runs beside OTHER, ", with a hint.
     pub fn explain(&self, source: impl Display) -> String {
+        self.explain_in_clauses(source).join("; ")
+    }
+
+    /// Returns the parts of [`Self::explain`]: the cause, and then the remedies.
+    pub fn explain_in_clauses(&self, source: impl Display) -> Vec<String> {
         let leftover = &self.leftover;
         let label = format!("add the label {SHARE_LABEL}=true");
         match self.kind {
-            RivalryKind::Twins => format!(
-                "which runs the same program on {source}; hint: after a rename, run `netctl service rm {leftover}`; \
-                 if both may write there, {label}; otherwise give each its own files"
-            ),
-            RivalryKind::LeftFile => format!(
-                "which still writes to {source}; hint: after a rename, run `netctl service rm {leftover}`; \
-                 if both may write there, deploy them from one file, or {label}"
-            ),
-            RivalryKind::GaveUp => format!(
-                "which still writes to {source}; hint: deploy {leftover} without those files; \
-                 if its update is stuck, scale it to 0 and back; if it is obsolete, run `netctl service rm {leftover}`"
-            ),
+            RivalryKind::Twins => vec![
+                format!("which runs the same program on {source}"),
+                format!("hint: after a rename, run `netctl service rm {leftover}`"),
+                format!("if both may write there, {label}"),
+                "otherwise give each its own files".to_owned(),
+            ],
+            RivalryKind::LeftFile => vec![
+                format!("which still writes to {source}"),
+                format!("hint: after a rename, run `netctl service rm {leftover}`"),
+                format!("if both may write there, deploy them from one file, or {label}"),
+            ],
+            RivalryKind::GaveUp => vec![
+                format!("which still writes to {source}"),
+                format!("hint: deploy {leftover} without those files"),
+                "if its update is stuck, scale it to 0 and back".to_owned(),
+                format!("if it is obsolete, run `netctl service rm {leftover}`"),
+            ],
         }
     }
 }

@@ -402,6 +402,10 @@ pub struct TaskDetails {
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub expected_files: Vec<crate::replica_files::ExpectedFiles>,
+    /// The slot's task from before its update, which runs while this one waits for `expected_files`.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub former_task: Option<Box<Assignment>>,
 }
 
 #[cfg(test)]

@@ -134,7 +134,8 @@ pub struct Rollout {
     /// Progress of the update.
     pub state: RolloutState,
     /// Slots that the update has not reached, grouped by what they run. A change in the middle of an update adds a
-    /// group. All other slots run the new specification.
+    /// group. All other slots run the new specification. A group stays without slots while a rule for data may hold
+    /// their update.
     pub pending: Vec<Pending>,
     /// Additional slots that take over while others are replaced (start-first).
     pub surge: SlotSet,
@@ -171,6 +172,11 @@ impl Rollout {
             self.state,
             RolloutState::RollbackStarted | RolloutState::RollbackPaused | RolloutState::RollbackCompleted
         )
+    }
+
+    /// Whether the update has reached every slot.
+    pub fn has_reached_all(&self) -> bool {
+        self.pending.iter().all(|group| group.slots.is_empty())
     }
 
     /// Whether the update has not reached a slot.

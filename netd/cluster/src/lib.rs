@@ -48,6 +48,7 @@ pub mod outside_peers;
 pub mod placement;
 pub mod port_set;
 pub mod recovery;
+pub mod replica_record;
 pub mod rollout;
 pub mod rows;
 pub mod seal;

@@ -39,7 +39,7 @@ impl Manager {
 /// A rollback does not wait, because the tasks that it replaces are failing already.
 pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, service: &Service) -> Option<String> {
     let rollout = service.rollout.as_ref()?;
-    if !rollout.is_moving() || rollout.is_rollback() || rollout.pending.is_empty() {
+    if !rollout.is_moving() || rollout.is_rollback() || rollout.has_reached_all() {
         return None;
     }
 

@@ -128,6 +128,7 @@ impl RolloutDriver {
         let served = self.served.entry(name.clone()).or_default();
         let slots = observe_slots(manager, intent, facts, name, service, served);
         self.rollouts.differs_by_slot = cluster::rollout::differs_by_slot(intent, &service.spec);
+        self.rollouts.keeps_unnamed_volumes = cluster::volumes::keeps_unnamed(intent, &service.spec);
         self.rollouts.slots_in_circle = cluster::volumes::slots_in_circle(intent, name);
         let frozen_node = cluster::rollout::find_frozen_node(intent, facts, name, service, &slots, |node| {
             manager.dispatcher.is_connected(node)

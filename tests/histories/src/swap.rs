@@ -1,4 +1,4 @@
-//! A fixed history that no seed draws: replicated databases exchange their volumes.
+//! Fixed histories that no seed draws: replicated databases exchange their volumes, or get ones that hold their update.
 
 use std::collections::BTreeSet;
 
@@ -99,6 +99,71 @@ impl Swap {
         }
     }
 
+    /// Edits the file, so that `db0` has `volume`, and is a twin of `db1`.
+    pub fn give_first_database(&mut self, volume: &str) {
+        let database = self.file.services.get_mut("db0").expect("the file has a database");
+        database.source = Source::Volume(volume.to_owned());
+        database.variables.insert("NUMBER".to_owned(), "1".to_owned());
+    }
+
+    /// Switches each node off in turn. Its slots lose their place if `seconds` exceeds the nodes' grace period.
+    pub fn reboot_nodes(&mut self, seconds: u64) {
+        for node in NODES {
+            self.world.node_mut(node).power_off();
+            self.world.pass_seconds(seconds);
+            self.world.node_mut(node).is_on = true;
+            self.world.note_event(format_args!("node {node} is back"));
+            self.world.settle();
+        }
+    }
+
+    pub fn drain_and_activate_nodes(&mut self) {
+        for availability in [Availability::Drain, Availability::Active] {
+            self.set_availability(REPLICAS, availability);
+            self.world.settle();
+        }
+    }
+
+    /// Deploys another tag of `db0` while no node is on.
+    pub fn update_during_outage(&mut self) {
+        for down in [true, false] {
+            for node in NODES {
+                self.world.node_mut(node).power_off();
+                self.world.node_mut(node).is_on = !down;
+                self.world.propose(Command::SetNodeDown { node, down });
+            }
+            if down {
+                self.file.services.get_mut("db0").expect("the file has a database").tag += 1;
+                self.deploy();
+            }
+        }
+        self.world.settle();
+    }
+
+    pub fn run(&mut self, command: Command) {
+        self.world.commit(command).expect("the command is valid");
+        self.world.settle();
+    }
+
+    /// Lists the running tasks, each with its volume and its node.
+    pub fn list_writers(&self) -> BTreeSet<String> {
+        assert_eq!(self.world.oracle.violation, None, "{}", self.events());
+        let writers = self.world.nodes.values().flat_map(writers_on);
+        writers.map(|writer| writer.to_string()).collect()
+    }
+
+    /// Counts the earlier templates that the log keeps.
+    pub fn count_old_templates(&self) -> usize {
+        let services = self.world.services_of(STACK).into_values();
+        services
+            .filter_map(|service| Some(service.rollout?.pending.len()))
+            .sum()
+    }
+
+    pub fn events(&self) -> String {
+        self.world.trace.as_deref().unwrap_or_default().join("\n")
+    }
+
     pub fn hide_circles_from_leader(&mut self) {
         self.world.leader.overlooks_circles = true;
     }
@@ -154,8 +219,7 @@ impl Swap {
             return Ok(());
         }
 
-        let events = self.world.trace.clone().unwrap_or_default();
-        Err([events, faults].concat().join("\n"))
+        Err(format!("{}\n{}", self.events(), faults.join("\n")))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Runs the histories. `NETD_HISTORIES=5000..9000` chooses other seeds, and `NETD_HISTORIES=17` a single one, whose
 //! failure then lists every event.
 
+mod held_updates;
 mod old_logs;
 mod swaps;
 
@@ -12,9 +13,9 @@ const DEFAULT_SEEDS: Range<u64> = 0..150;
 
 /// Later seeds that fail if one of the rarer protections is taken out. A change of the generator changes their meaning.
 const RARE_SEEDS: &[u64] = &[
-    210, 269, 276, 296, 399, 444, 470, 528, 595, 649, 1710, 2153, 3663, 3733, 4383, 4991, 5222, 12873, 92089, 200_197,
-    301_055, 306_707, 313_362, 314_662, 318_975, 320_450, 320_451, 322_061, 322_081, 400_011, 402_860, 403_279,
-    407_370, 419_194, 425_718, 428_940, 513_559, 514_011, 520_156, 610_799,
+    210, 269, 276, 296, 399, 444, 470, 528, 595, 649, 1710, 2153, 3663, 3733, 4383, 4991, 5222, 12298, 12873, 92089,
+    200_197, 301_055, 306_660, 306_707, 313_362, 314_662, 318_975, 320_450, 320_451, 322_061, 322_081, 400_011,
+    402_860, 403_279, 407_370, 419_194, 425_718, 428_940, 513_559, 514_011, 520_156, 607_520, 610_799,
 ];
 
 fn parse_seeds(text: &str) -> Option<Range<u64>> {

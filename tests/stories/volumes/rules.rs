@@ -74,6 +74,10 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
     n1.netctl("node activate n2")?.ok()?;
     ensure!(in_task(n1, "db.1", "cat /mnt/rows")? == "row");
 
+    n2.power_cut()?;
+    n2.power_on()?;
+    prints_on(n1, "db", "n2", "cat /mnt/rows", "row")?;
+
     // The files of a twin would end the hold.
     create(n1, "third", "--constraint node.hostname==n2 --detach")?;
     says(
@@ -102,6 +106,7 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
 fn running_twin_holds_the_update(n1: &Host) -> Result<()> {
     for name in ["live", "trial"] {
         create(n1, name, "--constraint node.hostname==n3")?;
+        runs_on(n1, name, "n3")?;
         in_task(n1, &format!("{name}.1"), &format!("echo {name} >/mnt/rows"))?;
     }
 

@@ -41,7 +41,10 @@ const UNFIT_RETRY: Duration = Duration::from_secs(2);
 
 /// Returns why a task must wait for its files.
 pub(crate) type FileCheck =
-    for<'a> fn(&'a Engine, &'a Assignment) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+    for<'a> fn(
+        &'a Engine,
+        &'a Assignment,
+    ) -> Pin<Box<dyn Future<Output = Result<(), crate::task::FilesObstacle>> + Send + 'a>>;
 
 /// A task's container, as its record holds it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -297,7 +300,9 @@ impl Engine {
         // The check before this start could not see the volumes of an image that had yet to be pulled.
         let task = &start.order.task;
         if model::data_rules::may_hold_update(&task.details.expected_files) {
-            check_files(self, task).await.map_err(StartError::AwaitsFiles)?;
+            check_files(self, task)
+                .await
+                .map_err(|obstacle| StartError::AwaitsFiles(obstacle.why))?;
         }
 
         // No cancelling from here on: Docker would go on, and run the container beside its successor.

@@ -18,7 +18,7 @@ use model::{
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{disk, engine, examine_docker_volume};
-use crate::{container::Engine, docker::escape, unnamed_volumes::named_mounts};
+use crate::{container::Engine, docker::escape, task::FilesObstacle, unnamed_volumes::named_mounts};
 
 /// Time limit of a whole check.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,17 +33,20 @@ pub(crate) async fn check_expected_files(
     engine: &Engine,
     process_volumes: Option<&Path>,
     task: &Assignment,
-) -> Result<(), String> {
+) -> Result<(), FilesObstacle> {
     let examined = timeout(TIMEOUT, examine_sources(engine, process_volumes, task)).await;
     let (mounts, found) = examined
         .context("Docker or the file system does not answer")
         .and_then(|examined| examined)
-        .map_err(|e| format!("waits, since netd-run cannot examine its files: {e:#}; try: netctl doctor"))?;
+        .map_err(|e| FilesObstacle {
+            why: format!("waits, since netd-run cannot examine its files: {e:#}; try: netctl doctor"),
+            is_due_to_mounts: false,
+        })?;
 
     data_rules::check_files(&task.details.expected_files, &mounts, |source| {
         found.get(source).copied()
     })
-    .map_err(|wait| wait.to_string())
+    .map_err(FilesObstacle::from)
 }
 
 /// Returns the task's mounts, and what this node has at the sources that matter.

@@ -11,4 +11,4 @@ mod source;
 mod tests;
 
 pub(crate) use inspect::{Inspection, inspect};
-pub(crate) use rules::{Conflict, Questions, Stage, Writer, find_conflict, find_lasting_twin, list_questions};
+pub(crate) use rules::{Conflict, Questions, Stage, Writer, find_conflict, list_questions};

@@ -17,8 +17,9 @@ use std::{
 use model::{
     EndpointId, Name,
     api::Assignment,
-    data_rules::MAX_MESSAGE_CHARS,
+    data_rules::join_clauses,
     data_sharing::{self, Program, may_have_same_source, written_mounts},
+    replica_files::Expectation,
     rivalry::{Access, Overlap, Rivalry, RivalryKind},
     spec::Mount,
 };
@@ -53,9 +54,6 @@ pub(crate) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     /// Describes an update that is held, since its task would start without its files.
-    ///
-    /// It takes its turn among rivals, so that no newer twin fills its empty directory. It is no incumbent there, so a
-    /// twin that has the directory already keeps it through a restart.
     pub(crate) fn of_held_update(task: &'a Assignment) -> Writer<'a> {
         Writer {
             task,
@@ -124,13 +122,6 @@ pub(crate) enum Conflict {
         source: Source,
         rivalry: Rivalry,
     },
-    /// The update of the service `updated` is held, since `twin` has its new source.
-    TwinHoldsUpdate {
-        other: EndpointId,
-        source: Source,
-        updated: Name,
-        twin: Name,
-    },
     /// The service `twin` waits, since a held update of `updated` is to get the source.
     ReservedForUpdate {
         other: EndpointId,
@@ -144,47 +135,33 @@ impl Conflict {
     pub(crate) fn is_rival(&self) -> bool {
         !matches!(self, Conflict::Stopping { .. })
     }
+}
 
-    fn full_message(&self) -> String {
-        match self {
-            Conflict::Stopping { other, source } => format!(
-                "waits for {other}, which is stopping and still uses {source}; hint: it starts when that task has ended"
-            ),
-            Conflict::Rival { other, source, rivalry } => format!("waits for {other}, {}", rivalry.explain(source)),
-            Conflict::TwinHoldsUpdate {
-                other,
-                source,
-                updated,
-                twin,
-            } => format!(
-                "waits for {other}, which runs the same program on {source}; \
-                 hint: give each its own files, or run `netctl service rollback {updated}`; \
-                 if the other is obsolete, run `netctl service rm {twin}`"
-            ),
+impl fmt::Display for Conflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let clauses = match self {
+            Conflict::Stopping { other, source } => vec![
+                format!("waits for {other}, which is stopping and still uses {source}"),
+                "hint: it starts when that task has ended".to_owned(),
+            ],
+            Conflict::Rival { other, source, rivalry } => {
+                let mut clauses = rivalry.explain_in_clauses(source);
+                clauses[0] = format!("waits for {other}, {}", clauses[0]);
+                clauses
+            }
             Conflict::ReservedForUpdate {
                 other,
                 source,
                 updated,
                 twin,
-            } => format!(
-                "waits for {other}, whose update is to run the same program on {source}; \
-                 hint: give each its own files; `netctl service ps {updated}` says why that update waits; \
-                 if {twin} is obsolete, run `netctl service rm {twin}`"
-            ),
-        }
-    }
-}
-
-impl fmt::Display for Conflict {
-    /// Leaves out the hints that do not fit into a task's status. A command without its end could name another service.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut message = self.full_message();
-        while message.chars().count() > MAX_MESSAGE_CHARS
-            && let Some(last_hint) = message.rfind("; ")
-        {
-            message.truncate(last_hint);
-        }
-        f.write_str(&message)
+            } => vec![
+                format!("waits for {other}, whose update is to run the same program on {source}"),
+                "hint: give each its own files".to_owned(),
+                format!("`netctl service ps {updated}` says why that update waits"),
+                format!("if {twin} is obsolete, run `netctl service rm {twin}`"),
+            ],
+        };
+        f.write_str(&join_clauses(&clauses))
     }
 }
 
@@ -218,30 +195,8 @@ pub(crate) fn find_conflict(candidate: &Writer<'_>, writers: &[Writer<'_>], find
     find_removed_service(task, writers, findings)
         .or_else(|| find_ending_writer(candidate, writers, findings))
         .or_else(|| find_active_rival(task, writers, findings))
+        .or_else(|| find_preceding_update(candidate, writers))
         .or_else(|| find_preceding_rival(candidate, writers, findings))
-        .or_else(|| find_preceding_held_update(candidate, writers))
-}
-
-/// Finds a twin that has files which a held `update` mounts, and that will keep them. Compares sources as spelled.
-///
-/// The twin's files must not end the hold: the running task would be stopped for a successor that cannot start.
-/// A twin that is giving them up does not count, since two services that swap theirs would wait for each other.
-pub(crate) fn find_lasting_twin(update: &Assignment, writers: &[Writer<'_>]) -> Option<Conflict> {
-    // Every assigned slot has an upcoming task, also while it runs. So this covers running and restarting twins.
-    of_other_services(update, writers)
-        .filter(|other| other.stage == Stage::Upcoming && other.is_incumbent)
-        .find_map(|twin| {
-            let source = source_kept_by_twin(update, twin.task)?;
-            let mut of_its_slot = writers.iter().filter(|other| other.task.id == twin.task.id);
-            of_its_slot
-                .all(|other| source_kept_by_twin(update, other.task).is_some())
-                .then(|| Conflict::TwinHoldsUpdate {
-                    other: twin.task.id.clone(),
-                    source,
-                    updated: update.service.clone(),
-                    twin: twin.task.service.clone(),
-                })
-        })
 }
 
 /// Returns the source on which `other` is a twin of `task`, unless an update takes that source from it.
@@ -256,31 +211,40 @@ fn source_kept_by_twin(task: &Assignment, other: &Assignment) -> Option<Source> 
     (rivalry.kind == RivalryKind::Twins).then(|| Source::of(task, mount))
 }
 
-/// Finds a held update that is to run a twin of `candidate`, and has its turn before it.
-fn find_preceding_held_update(candidate: &Writer<'_>, writers: &[Writer<'_>]) -> Option<Conflict> {
+/// Finds an update that is to run a twin of `candidate`, and whose hold the first file of `candidate` would end.
+///
+/// If a twin had the files before that update, the leader has marked them as contested.
+fn find_preceding_update(candidate: &Writer<'_>, writers: &[Writer<'_>]) -> Option<Conflict> {
     let task = candidate.task;
     of_other_services(task, writers)
-        .filter(|other| other.stage == Stage::Held)
-        .filter(|held| {
-            // A slot that has run on other files is no incumbent of these.
-            let has_run_there = candidate
-                .last_started
-                .is_some_and(|last| source_kept_by_twin(last, held.task).is_some());
-            let is_incumbent = candidate.is_incumbent && has_run_there;
-            precedence(held)
-                < precedence(&Writer {
-                    is_incumbent,
-                    ..*candidate
-                })
+        .filter(|other| match other.stage {
+            Stage::Held => true,
+            // No old task goes on in its slot, so it takes its turn like any rival.
+            Stage::Upcoming => expects(other.task, Expectation::Former) && precedence(other) < precedence(candidate),
+            Stage::Active | Stage::Replaced | Stage::Unassigned => false,
         })
-        .find_map(|held| {
-            Some(Conflict::ReservedForUpdate {
-                source: source_kept_by_twin(task, held.task)?,
-                other: held.task.id.clone(),
-                updated: held.task.service.clone(),
+        .filter(|update| !expects(update.task, Expectation::Contested))
+        .find_map(|update| {
+            let source = source_kept_by_twin(task, update.task)?;
+            (!has_run_on(candidate, &source)).then(|| Conflict::ReservedForUpdate {
+                source,
+                other: update.task.id.clone(),
+                updated: update.task.service.clone(),
                 twin: task.service.clone(),
             })
         })
+}
+
+fn expects(task: &Assignment, kind: Expectation) -> bool {
+    task.details.expected_files.iter().any(|files| files.kind == kind)
+}
+
+/// Whether the writer's slot was the last to run on `source`.
+fn has_run_on(writer: &Writer<'_>, source: &Source) -> bool {
+    writer.is_incumbent
+        && writer
+            .last_started
+            .is_some_and(|last| written_mounts(&last.run).any(|mount| Source::of(last, mount) == *source))
 }
 
 /// Finds a rival that does not run yet, but has its turn before `candidate`.
@@ -293,8 +257,9 @@ fn find_preceding_rival(candidate: &Writer<'_>, writers: &[Writer<'_>], findings
         .filter(|other| other.stage == Stage::Upcoming && precedence(other) < precedence(candidate))
         .find_map(|other| {
             let conflict = compare_tasks(task, other.task, findings)?;
-            // A rival that must itself wait for an active task holds up nobody.
-            let is_blocked = find_active_rival(other.task, writers, findings).is_some();
+            // A rival that must itself wait for another holds up nobody.
+            let is_blocked = expects(other.task, Expectation::Contested)
+                || find_active_rival(other.task, writers, findings).is_some();
             if is_blocked { None } else { Some(conflict) }
         })
 }

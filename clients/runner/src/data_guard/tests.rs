@@ -150,7 +150,6 @@ fn a_held_update_precedes_a_newer_twin_unless_that_has_the_files_already() {
             find_conflict(&candidate, &writers, &Findings::default()).is_none(),
             is_incumbent
         );
-        assert_eq!(find_lasting_twin(&update, &writers).is_some(), is_incumbent);
     }
 }
 
@@ -174,35 +173,6 @@ fn a_twin_that_comes_from_other_files_waits_for_a_held_update_and_gets_only_whol
             message.ends_with("_old`") || !message.contains("service rm"),
             "{message}"
         );
-    }
-}
-
-#[test]
-fn a_twin_that_is_leaving_the_files_holds_no_update() {
-    let update = postgres("db", 1);
-    let twin = postgres("copy", 2);
-    let mut pending = twin.clone();
-    description(&mut pending).gives_up.insert("data".into());
-    let mut moved = twin.clone();
-    moved.run.mounts = vec![bind("/srv/copy")];
-
-    let incumbent = |task| Writer {
-        is_incumbent: true,
-        ..writer(task, Stage::Upcoming)
-    };
-    for (name, writers) in [
-        ("removed", vec![writer(&twin, Stage::Unassigned)]),
-        ("its update is pending", vec![incumbent(&pending)]),
-        (
-            "its update is held",
-            vec![incumbent(&twin), Writer::of_held_update(&moved)],
-        ),
-        (
-            "being replaced",
-            vec![writer(&twin, Stage::Replaced), incumbent(&moved)],
-        ),
-    ] {
-        assert_eq!(find_lasting_twin(&update, &writers), None, "{name}");
     }
 }
 

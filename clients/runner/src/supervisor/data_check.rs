@@ -71,26 +71,12 @@ impl Supervisor {
         netd_sync::spawn(async move {
             let result = check_expected_files(&engine, Some(&process_volumes), &order.task).await;
             tracing::debug!(task = %id, ?result, "checked the expected files");
-            send(&sender, SupervisorMessage::FilesInspected(id, order, result)).await;
+            send(
+                &sender,
+                SupervisorMessage::Task(id, TaskEvent::FilesChecked(order, result)),
+            )
+            .await;
         });
-    }
-
-    /// Passes the `result` of [`Self::check_files`] to the task, unless a twin holds its update.
-    pub(super) fn conclude_files_check(
-        &mut self,
-        id: &EndpointId,
-        order: Box<TaskOrder>,
-        mut result: Result<(), String>,
-    ) {
-        if self.slots.get(id).and_then(|slot| slot.task.held_order()) == Some(&*order) {
-            let tasks = self.tasks_with_kept_volumes();
-            let writers = self.writers_of(&tasks);
-            if let Some(conflict) = data_guard::find_lasting_twin(&with_kept_volumes(&order.task), &writers) {
-                result = Err(conflict.to_string());
-            }
-        }
-
-        self.feed(id, TaskEvent::FilesChecked(order, result));
     }
 
     /// Answers a task's `CheckData`. If `inspection` leaves questions open, this runs again with a new one.

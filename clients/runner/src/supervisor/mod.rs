@@ -260,7 +260,6 @@ impl Supervisor {
             SupervisorMessage::Attached(id, Ok(view)) => self.on_attached(&id, &view),
             SupervisorMessage::Attached(id, Err(why)) => self.feed(&id, TaskEvent::NotAttached(why)),
             SupervisorMessage::DataInspected(id, inspection) => self.check_data(&id, *inspection),
-            SupervisorMessage::FilesInspected(id, order, result) => self.conclude_files_check(&id, order, result),
             SupervisorMessage::ProcessStarted(id, Ok(process)) => self.on_process_started(&id, process),
             SupervisorMessage::ProcessStarted(id, Err(e)) => {
                 let why = process::format_error(e.as_ref());

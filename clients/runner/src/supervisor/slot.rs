@@ -160,6 +160,11 @@ impl TaskSlot {
     ///
     /// The first report after a restart begins a new run. A resumed start keeps its container, and so its run.
     pub(super) fn update_run_and_add_to(&mut self, status: &mut TaskStatus) {
+        // A new slot may report before it knows which task to start. Its first run is still to come.
+        if self.reported_restarts.is_none() && self.task.current().is_none() {
+            return;
+        }
+
         let has_restarted = self.reported_restarts != Some(status.restarts);
         self.reported_restarts = Some(status.restarts);
         if has_restarted && !self.resumes_start(status.generation) {

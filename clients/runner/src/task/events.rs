@@ -8,7 +8,9 @@ use std::{collections::BTreeMap, time::Duration};
 use model::{
     ApiError, NodeId,
     api::{Assignment, EndpointCreate, TaskStatus},
+    data_rules::FilesWait,
     reasons::TaskReason,
+    replica_files::Expectation,
     spec::Health,
 };
 use serde::{Deserialize, Serialize};
@@ -67,7 +69,7 @@ pub(crate) enum TaskEvent {
     /// Attaching failed, with the reason.
     NotAttached(AttachFailure),
     /// The files that this assignment expects are there, or why its task must wait.
-    FilesChecked(Box<TaskOrder>, Result<(), String>),
+    FilesChecked(Box<TaskOrder>, Result<(), FilesObstacle>),
     /// Whether the task may start on its volumes and binds.
     DataChecked(Result<(), DataWait>),
     /// The start takes long.
@@ -151,6 +153,23 @@ pub(crate) struct DataWait {
     pub(crate) why: String,
     /// Another node should take the task if one can.
     pub(crate) move_away: bool,
+}
+
+/// Why a task has not passed the check of its expected files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct FilesObstacle {
+    pub(crate) why: String,
+    /// The task's mounts are the cause. They are not if files are gone, or cannot be examined.
+    pub(crate) is_due_to_mounts: bool,
+}
+
+impl From<Box<FilesWait>> for FilesObstacle {
+    fn from(wait: Box<FilesWait>) -> FilesObstacle {
+        FilesObstacle {
+            why: wait.to_string(),
+            is_due_to_mounts: wait.files.kind != Expectation::Mounted,
+        }
+    }
 }
 
 /// How a process ended.

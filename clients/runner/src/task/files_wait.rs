@@ -2,6 +2,8 @@
 //!
 //! The check comes before each start. It also comes before a running task is stopped for an update. Until it passes,
 //! the update is *held*: the task goes on as if it had not got the new assignment.
+//!
+//! After a reboot or a drain there is no task to go on. The node then starts the *former task* that the assignment has.
 
 use std::time::Duration;
 
@@ -11,7 +13,10 @@ use model::{
     reasons::TaskReason,
 };
 
-use super::{DataWait, Phase, Task, TaskAction, TaskOrder, data_wait::RECHECK_INTERVAL};
+use super::{DataWait, FilesObstacle, Phase, Task, TaskAction, TaskOrder, data_wait::RECHECK_INTERVAL};
+
+/// A task that is between two starts holds an update only if it has not had more recent restarts than this.
+const MAX_RESTARTS_TO_HOLD: u32 = 1;
 
 #[derive(Debug)]
 pub(super) struct HeldUpdate {
@@ -22,17 +27,27 @@ pub(super) struct HeldUpdate {
     why: Option<String>,
 }
 
+impl TaskOrder {
+    fn former(&self) -> Option<TaskOrder> {
+        Some(TaskOrder {
+            node: self.node,
+            task: self.task.details.former_task.as_deref()?.clone(),
+        })
+    }
+}
+
 impl Task {
     /// Accepts an assignment, or holds it until its files are checked.
     pub(super) fn accept_or_hold(&mut self, now: Duration, order: TaskOrder, out: &mut Vec<TaskAction>) {
-        let is_serving = matches!(self.phase, Phase::Running { .. }) || self.held_update.is_some();
-        let replaces_task = self.current.as_ref().is_some_and(|current| {
-            current.task.identity == order.task.identity
-                && !current.is_same_task(&order)
-                && !current.can_update_to(&order)
-        });
-        if !(is_serving && replaces_task && may_hold_update(&order.task.details.expected_files)) {
+        let former = order.former();
+        if self.is_new() && former.is_some() {
+            // Nothing starts before the check, but the former task already keeps rivals off its files.
+            self.wanted = former;
+        } else if !self.must_hold(&order, former.as_ref()) {
             return self.accept(now, order, out);
+        } else if let Some(former) = former.filter(|former| self.is_wanted(former)) {
+            // The files that the old task expects may change during the hold, and so may its rivals.
+            self.on_assigned(now, former, out);
         }
 
         out.push(TaskAction::CheckFiles(Box::new(order.clone())));
@@ -42,6 +57,40 @@ impl Task {
             check_at: None,
             why,
         }));
+    }
+
+    /// Whether the slot has just come to this node, or the node has booted.
+    fn is_new(&self) -> bool {
+        self.current.is_none() && matches!(self.phase, Phase::Idle) && !self.attached
+    }
+
+    fn is_wanted(&self, order: &TaskOrder) -> bool {
+        self.wanted.as_ref().is_some_and(|wanted| wanted.is_same_task(order))
+    }
+
+    /// Whether `order` replaces a task that should go on until the new one has its files.
+    fn must_hold(&self, order: &TaskOrder, former: Option<&TaskOrder>) -> bool {
+        let replaces_task = self.current.as_ref().is_some_and(|current| {
+            current.task.identity == order.task.identity
+                && !current.is_same_task(order)
+                && !current.can_update_to(order)
+        });
+
+        let is_former = former.is_some_and(|former| self.is_wanted(former));
+        let is_held = self.held_update.is_some();
+        let is_worth_keeping = match self.phase {
+            Phase::Running { .. } => true,
+            // It may be waiting for files that the user has released. Only a former task is told of that.
+            Phase::AwaitingData { .. } => is_former,
+            // The messages of a task that keeps failing would hide why its update waits.
+            _ => {
+                is_held
+                    || (is_former
+                        && self.final_status.is_none()
+                        && self.policy.recent_restarts() <= MAX_RESTARTS_TO_HOLD)
+            }
+        };
+        replaces_task && is_worth_keeping && may_hold_update(&order.task.details.expected_files)
     }
 
     fn accept(&mut self, now: Duration, order: TaskOrder, out: &mut Vec<TaskAction>) {
@@ -75,15 +124,18 @@ impl Task {
         &mut self,
         now: Duration,
         order: TaskOrder,
-        result: Result<(), String>,
+        result: Result<(), FilesObstacle>,
         out: &mut Vec<TaskAction>,
     ) {
         if let Some(held) = self.held_update.as_mut().filter(|held| held.order == order) {
-            let Err(why) = result else {
+            let Err(obstacle) = result else {
                 return self.accept(now, order, out);
             };
-            held.why = Some(why);
+            held.why = Some(obstacle.why.clone());
             held.check_at = Some(now + RECHECK_INTERVAL);
+            if self.is_new() {
+                return self.start_former_or_wait(now, &order, &obstacle, out);
+            }
             return self.report_running(out);
         }
         if !matches!(self.phase, Phase::AwaitingData { check_at: None }) {
@@ -94,8 +146,29 @@ impl Task {
             // The assignment has changed during the check.
             _ if self.current() != Some(&order) => self.check_data(out),
             Ok(()) => out.push(TaskAction::CheckData),
-            Err(why) => self.on_data_checked(now, Err(DataWait { why, move_away: false }), out),
+            Err(FilesObstacle { why, .. }) => self.on_data_checked(now, Err(DataWait { why, move_away: false }), out),
         }
+    }
+
+    /// Starts the former task of a new slot, whose `update` has met `obstacle`.
+    ///
+    /// If the mounts are not the cause, the slot only waits. The update may have run before a reboot, and an older
+    /// version must not come to its data.
+    fn start_former_or_wait(
+        &mut self,
+        now: Duration,
+        update: &TaskOrder,
+        obstacle: &FilesObstacle,
+        out: &mut Vec<TaskAction>,
+    ) {
+        if obstacle.is_due_to_mounts {
+            return self.reconcile(now, out);
+        }
+
+        let mut status = self.status(TaskState::Preparing, &obstacle.why, None);
+        status.generation = update.task.generation;
+        status.reason = Some(TaskReason::AwaitsData);
+        self.report_if_changed(status, out);
     }
 
     /// Tells in the status of a running task why its update is held.

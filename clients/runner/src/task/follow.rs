@@ -73,6 +73,7 @@ fn lasting_details(order: &TaskOrder) -> TaskDetails {
     // These only decide when a task may start.
     details.data_writer = None;
     details.expected_files.clear();
+    details.former_task = None;
     details
 }
 

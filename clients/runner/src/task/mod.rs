@@ -42,7 +42,9 @@ use netd_util::Backoff;
 
 pub(crate) use check_rules::CheckRules;
 use checks::Checks;
-pub(crate) use events::{AdoptedTask, AttachFailure, DataWait, ProcessEnd, TaskAction, TaskEvent, TaskOrder};
+pub(crate) use events::{
+    AdoptedTask, AttachFailure, DataWait, FilesObstacle, ProcessEnd, TaskAction, TaskEvent, TaskOrder,
+};
 use files_wait::HeldUpdate;
 use follow::Trial;
 use lease::Lease;
@@ -123,7 +125,7 @@ struct HealthFailure {
 #[derive(Debug)]
 pub(crate) struct Task {
     id: EndpointId,
-    /// netd's latest assignment; `None` if the task is not assigned here.
+    /// netd's latest assignment, or the old task while that one is held; `None` if the task is not assigned here.
     wanted: Option<TaskOrder>,
     /// A newer assignment, whose task would start without its files.
     held_update: Option<Box<HeldUpdate>>,

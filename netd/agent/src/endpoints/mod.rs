@@ -174,7 +174,18 @@ pub struct TaskOrigin {
 impl TaskOrigin {
     /// The origin of a task that would start in this slot now.
     pub fn now(intent: &Intent, service: Option<&Name>, slot: Option<u32>) -> Option<TaskOrigin> {
-        let (spec, generation) = intent.services.get(service?)?.template(slot?);
+        let (_, generation) = intent.services.get(service?)?.template(slot?);
+        TaskOrigin::of_generation(intent, service, slot, generation)
+    }
+
+    /// The origin of a task of `generation`, if this slot may run that one.
+    fn of_generation(
+        intent: &Intent,
+        service: Option<&Name>,
+        slot: Option<u32>,
+        generation: u64,
+    ) -> Option<TaskOrigin> {
+        let spec = cluster::replica_record::template_of_task(intent, service?, slot?, generation)?;
         Some(TaskOrigin {
             generation,
             publish: spec.publish.clone(),
@@ -467,9 +478,9 @@ impl Endpoints {
             endpoint.running = running;
             endpoint.healthy = status.health;
 
-            // The task may have adopted the slot's current spec without a restart.
-            if let Some(current) = endpoint.current_origin(intent)
-                && current.generation == status.generation
+            // The task may have adopted the slot's current spec without a restart, or run in place of a held update.
+            if let Some(current) =
+                TaskOrigin::of_generation(intent, endpoint.service.as_ref(), endpoint.slot, status.generation)
                 && endpoint.origin.as_ref() != Some(&current)
             {
                 endpoint.origin = Some(current);

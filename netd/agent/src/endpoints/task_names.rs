@@ -28,12 +28,14 @@ pub(super) fn from_report(intent: &Intent, me: NodeId, endpoint: &Endpoint, stat
         return names;
     };
 
-    let (spec, generation) = service.template(slot);
+    let spec = match status.generation {
+        0 => Some(service.template(slot).0),
+        generation => cluster::replica_record::template_of_task(intent, name, slot, generation),
+    };
     // The specification of a task that waits for its replacement is no longer known, so it keeps its names.
-    let is_outdated = status.generation != 0 && status.generation != generation;
-    if is_outdated {
+    let Some(spec) = spec else {
         return endpoint.names.clone();
-    }
+    };
     if spec.run().host_network {
         return names;
     }

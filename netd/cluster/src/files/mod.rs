@@ -251,8 +251,8 @@ pub fn placed_task<'a>(
     generation: u64,
 ) -> Result<(Name, u32, &'a ServiceSpec), ApiError> {
     let found = id.slot().and_then(|(service, slot)| {
-        let (spec, current) = intent.services.get(&service)?.template(slot);
-        (current == generation && intent.holds(&service, node, slot)).then_some((service, slot, spec))
+        let spec = crate::replica_record::template_of_task(intent, &service, slot, generation)?;
+        intent.holds(&service, node, slot).then_some((service, slot, spec))
     });
     found.ok_or_else(|| {
         let message = format!("generation {generation} of the task {id} is not placed on {node}");

@@ -48,7 +48,7 @@ fn can_wait(service: &Service) -> bool {
         .pending
         .iter()
         .all(|group| group.spec.networks == service.spec.networks);
-    rollout.is_moving() && !rollout.is_rollback() && !rollout.pending.is_empty() && keeps_networks
+    rollout.is_moving() && !rollout.is_rollback() && !rollout.has_reached_all() && keeps_networks
 }
 
 fn is_in_use(intent: &Intent, node: NodeId) -> bool {

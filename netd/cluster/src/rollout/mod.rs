@@ -109,6 +109,8 @@ pub struct Rollouts {
     /// Whether only tasks that are known not to serve may be replaced. Set it before each step, by
     /// [`find_frozen_node`].
     pub keeps_serving_tasks: bool,
+    /// Set it before each step: [`crate::volumes::keeps_unnamed`] for that service.
+    pub keeps_unnamed_volumes: bool,
 }
 
 /// Identifies a rollout, so that the observations of an earlier one are discarded.
@@ -171,7 +173,7 @@ impl Rollouts {
     pub fn step(&mut self, now: Duration, name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> RolloutStep {
         let stops_first = crate::moves::order(service) == Order::StopFirst;
         let mut step = RolloutStep {
-            commands: release_commands(name, service, slot_nodes, stops_first),
+            commands: release_commands(name, service, slot_nodes, stops_first, self.keeps_unnamed_volumes),
             next: None,
         };
         let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_moving()) else {
@@ -235,6 +237,8 @@ struct SlotStatus {
     /// All such slots join one batch. If the update ends their wait, one that it has not reached would otherwise start
     /// with the old mounts, and write files that then hold the update.
     awaits_data: bool,
+    /// Its old task goes on, because a rule for data holds the update.
+    is_held: bool,
 }
 
 impl SlotNode {
@@ -245,7 +249,7 @@ impl SlotNode {
             return false;
         };
         // `stack rollback` sends an ordinary update, which takes up the generation of the tasks that still run.
-        let reuses_tasks = rollout.pending.is_empty() && service.generation < service.changed;
+        let reuses_tasks = rollout.has_reached_all() && service.generation < service.changed;
 
         !self.alive
             && (rollout.is_rollback() || reuses_tasks)
@@ -273,6 +277,13 @@ impl SlotNode {
     fn awaits_data_to_start(&self, service: &Service) -> bool {
         self.current_task(service)
             .is_some_and(|task| task.awaits_data && task.state != TaskState::Running)
+    }
+
+    /// Whether its runner is preparing the slot's first task on this node, for example by pulling the image.
+    fn is_before_first_start(&self) -> bool {
+        self.seen
+            .as_ref()
+            .is_some_and(|task| task.restarts == 0 && (TaskState::Preparing..TaskState::Running).contains(&task.state))
     }
 
     /// Whether the task of a leaving slot no longer runs, so that a successor may start.
@@ -389,6 +400,7 @@ impl RolloutMemory {
             ended: current.is_some_and(|task| job::is_final(service, slot, &task.status())),
             // A moving slot may wait on its new node for the task that still serves on its old one.
             awaits_data: !self.moving.contains_key(&slot) && replica.awaits_data_to_start(service),
+            is_held: current.is_none() && replica.seen.as_ref().is_some_and(|task| task.awaits_data),
         };
 
         if pending {
@@ -442,7 +454,14 @@ fn unplaced_idle_slots(slot_nodes: &[SlotNode], placed: &BTreeSet<u32>) -> BTree
 /// Releases slots from their old nodes once they are ready on the new ones or, with `stops_first`, have stopped.
 ///
 /// A task that waits for its data serves nobody. If it stayed, the end of the wait would start the slot on both nodes.
-fn release_commands(name: &Name, service: &Service, slot_nodes: &[SlotNode], stops_first: bool) -> Vec<Command> {
+/// Nor does a task that has never run. With `keeps_unnamed_volumes`, it would write data to a node that it is leaving.
+fn release_commands(
+    name: &Name,
+    service: &Service,
+    slot_nodes: &[SlotNode],
+    stops_first: bool,
+    keeps_unnamed_volumes: bool,
+) -> Vec<Command> {
     let leaving = slot_nodes.iter().filter(|replica| replica.leaving);
     let moving: BTreeSet<u32> = leaving.clone().map(|replica| replica.slot).collect();
     let successors = slot_nodes
@@ -459,7 +478,7 @@ fn release_commands(name: &Name, service: &Service, slot_nodes: &[SlotNode], sto
         let is_idle = if stops_first {
             replica.has_stopped(service)
         } else {
-            replica.awaits_data_to_start(service)
+            replica.awaits_data_to_start(service) || (keeps_unnamed_volumes && replica.is_before_first_start())
         };
         if ready.contains(&replica.slot) || (is_idle && placed.contains(&replica.slot)) {
             released.entry(replica.node).or_default().push(replica.slot);

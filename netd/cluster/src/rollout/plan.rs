@@ -57,8 +57,12 @@ pub(super) fn plan(
     let replicas = regular_slots(slots).count();
     let failed = slots.iter().filter(|status| status.failed).count();
     if let Some(end) = end_by_failures(rules, rollout, failed, replicas) {
-        step.commands
-            .push(end_command(name, service, end, describe_failures(memory, replicas)));
+        let mut message = describe_failures(memory, replicas);
+        // The end of a hold starts that task, but does not resume the update.
+        if end == RolloutEnd::Paused && !rollout.is_rollback() && slots.iter().any(|status| status.is_held) {
+            message.push_str("; unless you roll the update back, repeat it afterwards to finish it");
+        }
+        step.commands.push(end_command(name, service, end, message));
         return;
     }
 

@@ -151,13 +151,14 @@ impl State {
 
     /// Makes the service's update treat the `selected` slots as already reached.
     fn remove_from_pending(&mut self, index: u64, name: &Name, selected: &SlotSet) {
+        let intent = self.intent();
         if let Some(service) = self.intent_mut(index).services.get_mut(name)
             && let Some(rollout) = &mut service.rollout
         {
             for group in &mut rollout.pending {
                 group.slots = slots::minus(&group.slots, selected);
             }
-            rollout.pending.retain(|group| !group.slots.is_empty());
+            crate::volumes::replica_files::drop_unused_templates(&intent, name, &mut rollout.pending);
         }
     }
 

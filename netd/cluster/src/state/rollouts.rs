@@ -13,7 +13,10 @@ use model::{
 };
 
 use super::{Applied, Cause, CommandRefusal, GuardedRollback, RolloutEnd, State};
-use crate::placement::slots::{intersection, minus, union_all};
+use crate::{
+    placement::slots::{intersection, minus, union_all},
+    volumes::replica_files::drop_unused_templates,
+};
 
 /// Maximum number of old templates in one rollout. This limits how many updates can interrupt each other.
 const MAX_PENDING: usize = 8;
@@ -82,48 +85,48 @@ impl State {
         old: &Service,
         spec: &ServiceSpec,
     ) -> Result<(u64, Option<Rollout>), CommandRefusal> {
+        // Drop the result of a finished rollout, unless it keeps the former template of a held update.
+        let earlier = old
+            .rollout
+            .as_ref()
+            .filter(|rollout| rollout.is_open() || keeps_former_template(&rollout.pending));
         if !old.spec.replaces(spec) {
-            // Drop the result of a finished rollout.
-            return Ok((old.generation, old.rollout.clone().filter(Rollout::is_open)));
+            return Ok((old.generation, earlier.cloned()));
         }
 
         // The slots that were up to date become pending, beside those that an earlier update has not reached.
         let existing = self.held_slots(name);
-        let open = old.rollout.as_ref().filter(|rollout| rollout.is_open());
-        let mut pending: Vec<Pending> = open.map(|rollout| rollout.pending.clone()).unwrap_or_default();
+        let mut pending: Vec<Pending> = earlier.map(|rollout| rollout.pending.clone()).unwrap_or_default();
         let on_old_spec = minus(&existing, &union_all(pending.iter().map(|group| &group.slots)));
-        if !on_old_spec.is_empty() {
-            pending.insert(
-                0,
-                Pending {
-                    spec: Box::new(old.spec.clone()),
-                    generation: old.generation,
-                    slots: on_old_spec,
-                },
-            );
-        }
+        pending.insert(
+            0,
+            Pending {
+                spec: Box::new(old.spec.clone()),
+                generation: old.generation,
+                slots: on_old_spec,
+            },
+        );
+        drop_unused_templates(&self.intent, name, &mut pending);
 
         // Leave slots that already run this template, so that reverting half-way costs half the work.
         let same = pending.iter().position(|group| !group.spec.replaces(spec));
         let generation = same.map_or(index, |position| pending.remove(position).generation);
-        if pending.len() > MAX_PENDING {
+        let versions = pending.iter().filter(|group| !group.slots.is_empty()).count();
+        if versions > MAX_PENDING {
             return Err(CommandRefusal::conflict(
                 Cause::new("wrong_state", "service", name),
-                format!(
-                    "tasks of {name} run {} different versions already, left by overlapping updates",
-                    pending.len()
-                ),
+                format!("tasks of {name} run {versions} different versions already, left by overlapping updates"),
                 format!("wait for the change that is being carried out, or netctl service rollback {name}"),
             ));
         }
 
-        if existing.is_empty() {
+        if existing.is_empty() && !keeps_former_template(&pending) {
             return Ok((generation, None));
         }
         let rollout = Rollout {
             state: RolloutState::Updating,
             pending,
-            surge: open.map(|rollout| rollout.surge.clone()).unwrap_or_default(),
+            surge: earlier.map(|rollout| rollout.surge.clone()).unwrap_or_default(),
             message: String::new(),
         };
         Ok((generation, Some(rollout)))
@@ -236,7 +239,7 @@ impl State {
         for group in &mut rollout.pending {
             group.slots = minus(&group.slots, slots);
         }
-        rollout.pending.retain(|group| !group.slots.is_empty());
+        drop_unused_templates(&self.intent, name, &mut rollout.pending);
 
         // A regular slot must not become a surge slot: its task would be stopped when the rollout ends.
         let regular = minus(&self.placed_slots(name), &rollout.surge);
@@ -296,12 +299,15 @@ impl State {
             message.push_str(&format!("; the update had failed too: {earlier}"));
         }
 
-        let Some(service) = self.intent_mut(index).services.get_mut(name) else {
-            return Ok(Applied::Unchanged);
-        };
+        let completed = end == RolloutEnd::Completed;
+        // The message of a completed rollout lists its tolerated failures.
+        if completed && message.is_empty() {
+            self.end_mount_changes(index, name);
+        }
+
+        let mut ended = old.rollout;
         let mut dropped = SlotSet::default();
-        if let Some(rollout) = &mut service.rollout {
-            let completed = end == RolloutEnd::Completed;
+        if let Some(rollout) = &mut ended {
             rollout.state = match (completed, is_rollback) {
                 (true, false) => RolloutState::Completed,
                 (true, true) => RolloutState::RollbackCompleted,
@@ -309,13 +315,19 @@ impl State {
                 (false, true) => RolloutState::RollbackPaused,
             };
             if completed {
-                rollout.pending.clear();
+                for group in &mut rollout.pending {
+                    group.slots = SlotSet::default();
+                }
+                drop_unused_templates(&self.intent, name, &mut rollout.pending);
                 dropped = std::mem::take(&mut rollout.surge);
             }
             // Keep the reason for the rollback visible.
             if !message.is_empty() {
                 rollout.message = message;
             }
+        }
+        if let Some(service) = self.intent_mut(index).services.get_mut(name) {
+            service.rollout = ended;
         }
 
         let freed = !dropped.is_empty();
@@ -354,6 +366,11 @@ impl State {
         self.place_waiting(index);
         Ok(Applied::Done)
     }
+}
+
+/// Whether a group is there only because a replica may return to its template while its update is held.
+fn keeps_former_template(pending: &[Pending]) -> bool {
+    pending.iter().any(|group| group.slots.is_empty())
 }
 
 /// The rollback target after a change from `old` to `spec`. From format 6 on, an update skips the stop for its `pre_start`.

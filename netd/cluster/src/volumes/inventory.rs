@@ -12,7 +12,10 @@ use super::{
     mounts::{contains_slot, copies, find_copy, is_moving, is_tracked, slot_mounts},
     scope::is_surge,
 };
-use crate::job;
+use crate::{
+    job,
+    replica_record::{find_record, rival_of},
+};
 
 /// A slot that mounts a volume.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -40,8 +43,10 @@ impl Use {
             return false;
         }
 
+        // While a rival holds the slot's update, it is the old task that runs. It does not use the rival's copy.
+        let has_rival = find_record(intent, service, *slot).is_some_and(|record| rival_of(record).is_some());
         find_copy(intent, volume, node)
-            .is_none_or(|copy| matches!(copy.state, CopyState::Current | CopyState::Unconfirmed))
+            .is_none_or(|copy| matches!(copy.state, CopyState::Current | CopyState::Unconfirmed) && !has_rival)
     }
 }
 

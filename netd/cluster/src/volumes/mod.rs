@@ -36,8 +36,8 @@ pub use notices::{
     Hold, all_left_behind, describe_chosen_copy, hold_reason, left_behind, recorded_binds, recorded_copies,
 };
 pub use replica_files::{
-    FileFinding, FileOutcome, FileQuestion, FilesToLeave, expected_files, file_questions, note_waiting_successors,
-    refuse_gone_files, refuse_held_update,
+    FileFinding, FileOutcome, FileQuestion, FilesToLeave, before_mount_change, expected_files, file_questions,
+    note_waiting_successors, refuse_gone_files, refuse_held_update,
 };
 pub(crate) use scope::templates;
 pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};

@@ -55,7 +55,8 @@ impl Exchange {
     fn of(intent: &Intent, name: &Name, service: &Service) -> Option<Exchange> {
         // A paused update stops no further task. Slots that went out of turn for it would all wait, and serve nobody.
         let rollout = service.rollout.as_ref().filter(|rollout| rollout.is_moving())?;
-        let old_sources = BTreeSet::from_iter(rollout.pending.iter().flat_map(|old| written_sources(old.spec.run())));
+        let pending = rollout.pending.iter().filter(|group| !group.slots.is_empty());
+        let old_sources = BTreeSet::from_iter(pending.flat_map(|old| written_sources(old.spec.run())));
         let new_sources = written_sources(service.spec.run());
         let gained = &new_sources - &old_sources;
         let given_up = &old_sources - &new_sources;

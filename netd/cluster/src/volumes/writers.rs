@@ -105,7 +105,17 @@ pub(super) struct PlacedWriter<'a> {
 
 impl<'a> PlacedWriter<'a> {
     pub(super) fn new(intent: &'a Intent, name: &'a Name, slot: u32, node: NodeId) -> Option<Self> {
-        let service = intent.services.get(name)?;
+        PlacedWriter::of_service(intent, name, intent.services.get(name)?, slot, node)
+    }
+
+    /// Like [`Self::new`], for another version of the service than the stored one.
+    pub(super) fn of_service(
+        intent: &'a Intent,
+        name: &'a Name,
+        service: &'a Service,
+        slot: u32,
+        node: NodeId,
+    ) -> Option<Self> {
         let description = describe_writer(intent, name, service, slot, &intent.fields.cluster.older_sharers)?;
         let (spec, _) = service.template(slot);
         Some(PlacedWriter {

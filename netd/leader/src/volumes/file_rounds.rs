@@ -101,8 +101,7 @@ impl FileRounds {
             let state = states
                 .get(&(&question.service, question.slot, *node, question.awaited_generation))
                 .copied();
-            // A task is also shut down if it has only waited.
-            if state.is_some_and(|state| has_started(state) && state != TaskState::Shutdown) {
+            if state.is_some_and(|state| has_started(state) && question.accepts_state(state)) {
                 started.entry(*node).or_default().push((question.clone(), state));
             }
         }

@@ -16,7 +16,7 @@ use stack_edits::{DATABASE_PATHS, Rng};
 
 use self::product::{
     assignments::Assignments,
-    data_check::{find_conflict, find_twin_of_held_update},
+    data_check::find_conflict,
     task::{DataWait, ProcessEnd, Task, TaskAction, TaskEvent, TaskOrder},
     unnamed_volumes::named_mounts,
 };
@@ -266,14 +266,10 @@ impl Node {
     }
 
     fn check_files(&self, order: Box<TaskOrder>) -> TaskEvent {
-        if let Some(conflict) = find_twin_of_held_update(self, &order) {
-            return TaskEvent::FilesChecked(order, Err(conflict.to_string()));
-        }
-
         let result = data_rules::check_files(&order.task.details.expected_files, &mounts_of(&order.task), |source| {
             self.describe_source(source).as_ref().map(Into::into)
         });
-        TaskEvent::FilesChecked(order, result.map_err(|wait| wait.to_string()))
+        TaskEvent::FilesChecked(order, result.map_err(Into::into))
     }
 
     fn check_data(&mut self, id: &EndpointId, intent: &Intent) -> Option<TaskEvent> {

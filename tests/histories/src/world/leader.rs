@@ -133,6 +133,7 @@ impl World {
             let service = site_order::in_effect(&intent, name, service);
             let slots = self.observe_slots(&intent, name);
             self.leader.rollouts.differs_by_slot = rollout::differs_by_slot(&intent, &service.spec);
+            self.leader.rollouts.keeps_unnamed_volumes = cluster::volumes::keeps_unnamed(&intent, &service.spec);
             if !self.leader.overlooks_circles {
                 self.leader.rollouts.slots_in_circle = slots_in_circle(&intent, name);
             }

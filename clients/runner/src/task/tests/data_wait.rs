@@ -88,7 +88,14 @@ fn update_without_files() -> TaskOrder {
     update
 }
 
-fn files_checked(result: Result<(), String>) -> TaskEvent {
+fn obstacle(is_due_to_mounts: bool) -> Result<(), FilesObstacle> {
+    Err(FilesObstacle {
+        why: "waits".into(),
+        is_due_to_mounts,
+    })
+}
+
+fn files_checked(result: Result<(), FilesObstacle>) -> TaskEvent {
     TaskEvent::FilesChecked(Box::new(update_without_files()), result)
 }
 
@@ -100,7 +107,7 @@ fn holding_an_update() -> Task {
             (0, FREE, &["Starting", "start 0"]),
             (0, TaskEvent::Started { pid: 7 }, &["Running"]),
             (0, wanted(update_without_files()), &["check files"]),
-            (0, files_checked(Err("waits".into())), &["Running: waits"]),
+            (0, files_checked(obstacle(true)), &["Running: waits"]),
             (500, TaskEvent::Tick, &["check files"]),
         ],
     );
@@ -113,6 +120,35 @@ fn a_task_runs_on_until_its_successor_has_the_files() {
     assert!(task.is_up());
     task.handle(Duration::from_secs(1), files_checked(Ok(())));
     assert!(task.is_stopping());
+}
+
+#[test]
+fn the_former_task_returns_only_for_an_update_that_is_held_and_has_never_run() {
+    let mut update = update_without_files();
+    update.task.details.former_task = Some(Box::new(order(1).task));
+    let checked = |result| TaskEvent::FilesChecked(Box::new(update.clone()), result);
+
+    for (has_run, is_due_to_mounts, generation) in [(false, true, Some(1)), (false, false, None), (true, true, Some(2))]
+    {
+        let mut events = vec![wanted(update.clone())];
+        if has_run {
+            events.extend([checked(Ok(())), TaskEvent::Attached { same_netns: true }]);
+            events.extend([checked(Ok(())), FREE, TaskEvent::Started { pid: 7 }]);
+            events.extend([bad("crash"), TaskEvent::NoProcessLeft, TaskEvent::Tick]);
+        }
+        let mut task = task();
+        for (second, event) in (0..).zip(events) {
+            task.handle(Duration::from_secs(second), event);
+        }
+        assert_eq!(task.awaits_data(), has_run);
+
+        task.handle(Duration::from_secs(10), checked(obstacle(is_due_to_mounts)));
+        assert_eq!(
+            task.current().map(|order| order.task.generation),
+            generation,
+            "{has_run}, {is_due_to_mounts}"
+        );
+    }
 }
 
 #[test]

@@ -8,7 +8,9 @@ use cluster::{files::TaskContext, volumes};
 use model::{
     EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{Assignment, DockerNetwork, EngineDescription, GenericResource, TaskDetails},
+    data_rules::may_hold_update,
     intent::{ObjectKey, Service},
+    replica_files::Expectation,
     spec::{DockerHealth, RestartBackoff},
 };
 
@@ -21,6 +23,22 @@ pub(super) fn build_assignment(
     slot: &Slot<'_>,
     older_sharers: &BTreeMap<Name, u32>,
 ) -> Assignment {
+    let mut task = build_task(me, intent, slot, older_sharers);
+    if may_hold_update(&task.details.expected_files)
+        && let Some(service) = &volumes::before_mount_change(intent, slot.name, slot.number, me)
+    {
+        let mut former = build_task(me, intent, &Slot { service, ..*slot }, older_sharers);
+        // It has run before, so it needs only the files that it had.
+        former
+            .details
+            .expected_files
+            .retain(|files| files.kind == Expectation::Mounted);
+        task.details.former_task = Some(Box::new(former));
+    }
+    task
+}
+
+fn build_task(me: NodeId, intent: &Intent, slot: &Slot<'_>, older_sharers: &BTreeMap<Name, u32>) -> Assignment {
     let Slot {
         name,
         service,

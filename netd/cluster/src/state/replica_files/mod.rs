@@ -2,10 +2,12 @@
 //!
 //! - `placements` adds an entry as soon as a replica is placed, and follows the changes of services.
 //! - `findings` applies what the nodes have found, and follows the register when a volume moves.
+//! - `mount_changes` follows the updates that a rule may hold.
 //! - `node_index` finds the entries of one node.
 //! - `release` gives files up at the user's request.
 
 mod findings;
+mod mount_changes;
 mod node_index;
 mod placements;
 mod release;
@@ -73,7 +75,7 @@ impl State {
         let key = key_of(entry);
         let stored = self.intent.fields.cluster.replica_files.get(&key);
         let before = stored.map_or(&[][..], |stored| &stored.files[..]);
-        let mut replica = entry.replica.clone();
+        let mut replica = stored.unwrap_or(entry.replica).clone();
         replica.files = before.to_vec();
         edit(&mut replica.files);
         if replica.files == before {

@@ -11,8 +11,8 @@ use std::{
 use model::{
     Intent, Map, Name, NodeId, Shared,
     data_rules::DataRules,
+    fields::ClusterFields,
     intent::{Placed, Service},
-    register::UnnamedVolumes,
     replica_files::{DirectoryId, FilesState, RecordedFiles, ReplicaFiles},
     spec::Mode,
 };
@@ -31,9 +31,10 @@ use crate::volumes::{
 pub(in crate::state) struct RecordInputs {
     has_record: bool,
     node_count: usize,
+    /// The cluster's settings, its register, and the record itself.
+    cluster: Shared<ClusterFields>,
     services: Map<Name, Service>,
     placements: Map<Name, Shared<Placed>>,
-    unnamed_volumes: Map<Name, UnnamedVolumes>,
 }
 
 impl RecordInputs {
@@ -47,7 +48,7 @@ impl RecordInputs {
             node_count: intent.nodes.len(),
             services: intent.services.clone(),
             placements: intent.placements.clone(),
-            unnamed_volumes: intent.fields.cluster.unnamed_volumes.clone(),
+            cluster: intent.fields.cluster.clone(),
         }
     }
 }
@@ -67,8 +68,14 @@ impl State {
         let unnamed_volumes = &intent.fields.cluster.unnamed_volumes;
         let mut changed = BTreeSet::from_iter(before.services.diff(&intent.services).map(|(name, ..)| name));
         changed.extend(before.placements.diff(&intent.placements).map(|(name, ..)| name));
-        changed.extend(before.unnamed_volumes.diff(unnamed_volumes).map(|(name, ..)| name));
-        for name in changed {
+        changed.extend(
+            before
+                .cluster
+                .unnamed_volumes
+                .diff(unnamed_volumes)
+                .map(|(name, ..)| name),
+        );
+        for &name in &changed {
             if let Some(old) = before.services.get(name) {
                 for entry in service_entries(&intent, stack_of(&old.spec), name) {
                     match next_state(&intent, entry, old) {
@@ -94,9 +101,20 @@ impl State {
         if intent.nodes.len() < before.node_count {
             self.forget_removed_nodes(index);
         }
+
+        if before.cluster.strict_protection || intent.fields.cluster.strict_protection {
+            let records = before.cluster.replica_files.diff(&intent.fields.cluster.replica_files);
+            changed.extend(records.filter_map(|(_, old, new)| Some(&new.or(old)?.service)));
+            // Most commands concern no files, and need no visit of the record.
+            let concerns_files =
+                before.cluster != self.intent.fields.cluster || changed.iter().any(|name| has_entries(&intent, name));
+            if concerns_files {
+                self.update_mount_changes(index, &changed);
+            }
+        }
     }
 
-    fn record_placed_replicas(&mut self, index: u64, intent: &Intent, name: &Name) {
+    pub(super) fn record_placed_replicas(&mut self, index: u64, intent: &Intent, name: &Name) {
         let Some(service) = intent.services.get(name).filter(|service| is_recorded(&service.spec)) else {
             return;
         };
@@ -260,6 +278,11 @@ impl State {
             }
         }
     }
+}
+
+fn has_entries(intent: &Intent, name: &Name) -> bool {
+    let service = intent.services.get(name);
+    service.is_some_and(|service| !service_entries(intent, stack_of(&service.spec), name).is_empty())
 }
 
 /// Returns the directories in use that the service's mounts may lead to. Those of a bind may be another stack's.

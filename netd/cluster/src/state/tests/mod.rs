@@ -301,7 +301,11 @@ fn check(state: &State) {
             }
         }
         for p in s.rollout.iter().flat_map(|r| &r.pending) {
-            assert!(!p.slots.is_empty() && p.generation != s.generation);
+            let is_former = i.fields.cluster.replica_files.values().any(|replica| {
+                let change = replica.mount_change.as_ref();
+                replica.service == *name && change.is_some_and(|change| change.former_generation == p.generation)
+            });
+            assert!((!p.slots.is_empty() || is_former) && p.generation != s.generation);
             let left = i.leaving.get(name).into_iter().flatten();
             let there: Vec<u32> = left.flat_map(|(_, s)| s.iter()).chain(slots.iter().copied()).collect();
             assert!(p.slots.iter().all(|s| there.contains(&s)), "nobody to be replaced");

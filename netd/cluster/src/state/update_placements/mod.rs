@@ -182,7 +182,7 @@ impl State {
         for group in &mut updated.pending {
             group.slots = slots::intersection(&group.slots, &held);
         }
-        updated.pending.retain(|group| !group.slots.is_empty());
+        crate::volumes::replica_files::drop_unused_templates(&self.intent, name, &mut updated.pending);
         if updated != *rollout
             && let Some(service) = self.intent_mut(index).services.get_mut(name)
         {

@@ -226,6 +226,8 @@ impl<'a> Seeder<'a> {
     fn place_slot(&mut self, slot: &'a Slot, location: Option<DataLocation<'a>>) {
         let node = if let Some(dispute) = notices::describe_dispute(self.intent, self.name, slot.number, &slot.mounts) {
             Err(dispute)
+        } else if let Some(node) = self.stay_while_contested(slot) {
+            node
         } else if let Some(location) = location {
             self.place_at(slot, &location)
         } else if let Some(node) = self.follow_new_volume(slot) {

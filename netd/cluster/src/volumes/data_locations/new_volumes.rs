@@ -13,11 +13,19 @@ use super::{
 };
 use crate::volumes::{
     mounts::{copies, find_copy, is_bind},
-    replica_files::{Entry, mounts_by_spec, task_mounts},
+    replica_files::{Entry, OtherUsers, Replica, mounts_by_spec, task_mounts},
     scope::stays,
 };
 
 impl<'a> Seeder<'a> {
+    /// Keeps a slot with its former files while a rival has its new ones, so that its old task can go on.
+    pub(super) fn stay_while_contested(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
+        let replica = Replica::with_mount_change(self.intent, self.name, slot.number)?;
+        replica
+            .find_rival(&mut OtherUsers::default())
+            .map(|_| self.go_to(&replica.home))
+    }
+
     /// Returns the node of the slot's new volume, or the reason why it waits. Returns `None` if it has no new volume on
     /// another node, or keeps some of its files.
     pub(super) fn follow_new_volume(&self, slot: &'a Slot) -> Option<Result<NodeId, String>> {

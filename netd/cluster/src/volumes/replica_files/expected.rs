@@ -1,19 +1,24 @@
 //! Lists the files that a task must not start without. netd-run judges them by [`model::data_rules::check_files`].
 
-use std::{collections::BTreeSet, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
+    api::Handover,
     data_rules::DataRules,
-    handover::departed_siblings,
+    handover::{self, departed_siblings},
     intent::Service,
     replica_files::{Expectation, ExpectedFiles, FilesState, RecordedFiles},
     spec::Mode,
+    task_data::mount_at,
 };
 
 use super::{
-    Entry, TaskMount, is_recorded, is_surge, mounts_by_spec, program_name, stack_entries, stack_of, stays_with,
-    task_mounts,
+    Entry, OtherUsers, Replica, TaskMount, is_recorded, is_surge, mounts_by_spec, program_name, stack_entries,
+    stack_of, stays_with, task_mounts,
 };
 
 /// A task, and the record of its stack.
@@ -27,6 +32,7 @@ struct Task<'a> {
     is_pending: bool,
     mounts: Vec<TaskMount>,
     stack: Vec<Entry<'a>>,
+    handovers: BTreeMap<Name, Handover>,
 }
 
 /// Returns the expected files for the assignment of a slot on `node`. It lists only those whose rule holds.
@@ -47,6 +53,7 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
         is_pending: service.rollout.as_ref().is_some_and(|rollout| rollout.is_pending(slot)),
         mounts: task_mounts(intent, name, service, slot, node),
         stack: stack_entries(intent, stack_of(spec), name),
+        handovers: handover::read(spec),
     };
 
     // The first files that fail make the task's message. It should name those of its own service, or else of its own
@@ -58,7 +65,7 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
         (entry.replica.service != *name, !is_of_same_program)
     });
 
-    let mut expected = Vec::new();
+    let mut expected = Vec::from_iter(task.contested_files());
     for entry in &entries {
         let by_rule_1 = task.must_find(entry).then_some(Expectation::Mounted);
         for kind in by_rule_1.into_iter().chain(task.no_empty_start(entry)) {
@@ -77,10 +84,22 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
             }
         }
     }
+    expected.extend(task.stack.iter().filter_map(|entry| task.replaced_files(entry)));
     expected
 }
 
 impl Task<'_> {
+    /// Rules 3 and 4, where they hold an update. The node would only apply them after it has stopped the old task.
+    fn contested_files(&self) -> Option<ExpectedFiles> {
+        let rival =
+            Replica::with_mount_change(self.intent, self.name, self.slot)?.find_rival(&mut OtherUsers::default())?;
+        let owner = rival.replica.service.clone();
+        let mut files = ExpectedFiles::new(Expectation::Contested, owner, rival.files, self.node);
+        rival.hostname(self.intent).clone_into(&mut files.hostname);
+        files.successor = Some(self.name.clone());
+        Some(files)
+    }
+
     /// Rule 1. The files of other replicas count too: a job or a sidecar that started on a wiped volume would put
     /// files into it, which its owner would then take for its data.
     fn must_find(&self, entry: &Entry<'_>) -> bool {
@@ -107,9 +126,7 @@ impl Task<'_> {
             return None;
         }
 
-        let is_inherited = entry.is_of_predecessor(self.name, self.spec)
-            || self.is_of_returned_predecessor(entry)
-            || self.mounts_replacement_of(entry);
+        let is_inherited = entry.is_of_predecessor(self.name, self.spec) || self.is_of_returned_predecessor(entry);
         let kind = if is_inherited {
             if self.has_own_files_at(&files.target) || self.goes_to_another_global_task(entry) {
                 return None;
@@ -149,35 +166,58 @@ impl Task<'_> {
             && !self.has_service_run_at(&entry.files.target)
     }
 
-    /// Whether this task writes to the source that a sibling's update puts in the place of these files.
+    /// Rule 2 for a sibling, if its update puts a source in the place of these files to which this task writes.
     ///
-    /// If it started empty, its first file would pass for copied data, and end the hold of that update.
-    fn mounts_replacement_of(&self, entry: &Entry<'_>) -> bool {
+    /// If the task started on that empty source, its first file would pass for copied data, and end the update's hold.
+    fn replaced_files(&self, entry: &Entry<'_>) -> Option<ExpectedFiles> {
         let Entry { replica, files } = entry;
-        let Some(ours) = self
-            .mounts
-            .iter()
-            .find(|mount| mount.writes && mount.target == files.target)
-        else {
-            return false;
-        };
+        let is_concerned = files.node == self.node || entry.fits_slot(self.spec, self.slot);
+        if replica.service == *self.name || files.state != FilesState::Current || !is_concerned {
+            return None;
+        }
         // A service that has both sources may be the one that copies the files.
-        let has_former_source = self.mounts.iter().any(|mount| mount.source == files.source);
-        if replica.service == *self.name || files.state != FilesState::Current || has_former_source {
-            return false;
+        if self.mounts.iter().any(|mount| mount.source == files.source) {
+            return None;
         }
 
-        entry.service(self.intent).is_some_and(|sibling| {
-            let spec = &sibling.spec;
-            // At 0 replicas the wait goes on, since users copy the files then.
-            let is_scaled_away = !files.is_global && spec.replicas > 0 && replica.slot > spec.replicas;
-            let theirs = mounts_by_spec(self.intent, &replica.service, spec, replica.slot, files.node);
-            DataRules::of(self.intent, spec) == DataRules::Strict
-                && !is_scaled_away
-                && theirs
-                    .iter()
-                    .any(|mount| mount.target == ours.target && mount.source == ours.source)
-        })
+        let sibling = &entry.service(self.intent)?.spec;
+        // At 0 replicas the wait goes on, since users copy the files then.
+        let is_scaled_away = !files.is_global && sibling.replicas > 0 && replica.slot > sibling.replicas;
+        if is_scaled_away || DataRules::of(self.intent, sibling) != DataRules::Strict {
+            return None;
+        }
+
+        let mut written = self.mounts.iter().filter(|mount| mount.writes);
+        let ours = written.find(|mount| self.is_replacement(mount, entry, sibling))?;
+        let has_run_on_it = self
+            .stack
+            .iter()
+            .any(|own| self.is_own(own) && own.has_run() && own.files.source == ours.source);
+        if has_run_on_it || self.is_taken_over(entry) {
+            return None;
+        }
+
+        let mut expected = ExpectedFiles::new(Expectation::Inherited, replica.service.clone(), files, self.node);
+        entry.hostname(self.intent).clone_into(&mut expected.hostname);
+        expected.replacement = Some(ours.source.clone());
+        Some(expected)
+    }
+
+    /// Whether the `sibling` has the source of `ours` in place of `entry`, or a deployment has announced that it will.
+    fn is_replacement(&self, ours: &TaskMount, entry: &Entry<'_>, sibling: &ServiceSpec) -> bool {
+        let Entry { replica, files } = entry;
+        let is_stored = mounts_by_spec(self.intent, &replica.service, sibling, replica.slot, files.node)
+            .iter()
+            .any(|theirs| theirs.target == files.target && theirs.source == ours.source);
+
+        let announced = self
+            .handovers
+            .get(&replica.service)
+            .and_then(|handover| handover.announced.get(&files.target));
+        // An announced source may be a template, which gives each slot other files.
+        let as_specified = mount_at(&self.spec.run().mounts, &ours.target)
+            .filter(|mount| mount.source == ours.source || entry.fits_slot(self.spec, self.slot));
+        is_stored || as_specified.is_some_and(|mount| Some(&mount.source) == announced)
     }
 
     /// Whether any replica of this service has files at `target`. The service then waits to succeed nobody there.

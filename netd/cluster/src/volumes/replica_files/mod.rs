@@ -5,6 +5,7 @@
 //! docs/design/volumes.md.
 //!
 //! - `expected` lists the files that a task must not start without.
+//! - `mount_changes` keeps a replica serving while its update is held.
 //! - `questions` lists what the leader asks the nodes, and draws conclusions from their responses.
 //! - `successors` finds the services that wait for a removed one's files.
 //! - `relocation` checks a move, or the choice of another copy.
@@ -12,12 +13,13 @@
 
 mod abandoned;
 mod expected;
+mod mount_changes;
 mod questions;
 mod relocation;
 mod successors;
 
 use model::{
-    Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
+    Intent, Name, NodeId, ServiceSpec,
     data_rules::{self, DataRules},
     format,
     handover::departed_siblings,
@@ -30,6 +32,8 @@ use model::{
 
 pub(super) use abandoned::abandoned_files;
 pub use expected::expected_files;
+pub use mount_changes::before_mount_change;
+pub(crate) use mount_changes::{OtherUsers, Replica, drop_unused_templates};
 pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
 pub use relocation::{FilesToLeave, refuse_gone_files, refuse_held_update};
 pub use successors::note_waiting_successors;
@@ -41,6 +45,7 @@ use super::{
     unnamed,
 };
 use crate::files::TaskContext;
+pub(crate) use crate::replica_record::{replica_key, stack_of};
 
 /// Whether the cluster's format has the record. Older logs must replay without the rules that came with it.
 pub(crate) fn has_record(intent: &Intent) -> bool {
@@ -50,16 +55,6 @@ pub(crate) fn has_record(intent: &Intent) -> bool {
 /// Whether the record follows the service's replicas. A job has none that last, and only netd-run reports files.
 pub(crate) fn is_recorded(spec: &ServiceSpec) -> bool {
     spec.job.is_none() && spec.runner.is_none() && (spec.mode == Mode::Global || spec.replicas <= MAX_SLOTS)
-}
-
-/// Returns the service's stack, or an empty name.
-pub(crate) fn stack_of(spec: &ServiceSpec) -> &str {
-    spec.labels.get(STACK_LABEL).map_or("", String::as_str)
-}
-
-/// Returns a replica's key in the record. The keys of one stack are adjacent, and so are those of one service.
-pub(crate) fn replica_key(stack: &str, service: &Name, slot: u32) -> String {
-    format!("{stack}/{service}/{slot}")
 }
 
 /// Whether `mount` is a named volume, or a bind of anything but the host's own paths and sockets.
@@ -222,11 +217,15 @@ impl<'a> Entry<'a> {
 
     /// Whether the replica has run with these files at `target`, and still has them there.
     fn has_run_at(&self, target: &str) -> bool {
-        self.files.target == target
-            && matches!(
-                self.files.state,
-                FilesState::Current | FilesState::Released | FilesState::Shared
-            )
+        self.files.target == target && self.has_run()
+    }
+
+    /// Whether the replica has run with these files, and has not left them.
+    fn has_run(&self) -> bool {
+        matches!(
+            self.files.state,
+            FilesState::Current | FilesState::Released | FilesState::Shared
+        )
     }
 
     /// Whether they belong to a predecessor of the service `name`, or to that service in another mode.

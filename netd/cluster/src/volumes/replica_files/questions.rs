@@ -6,12 +6,13 @@ use std::collections::BTreeMap;
 
 use model::{
     Intent, Name, NodeId,
+    api::TaskState,
     data_rules::{Directory, is_gone},
     replica_files::{DirectoryId, FilesState},
 };
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, all_entries, stays_with};
+use super::{Entry, all_entries, entries_of, stays_with};
 
 /// Asks what a node has at the source of one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,6 +33,8 @@ pub struct FileQuestion {
     is_leaving: bool,
     /// The replica has lost this node before it could take the files over from another service.
     is_taking_over: bool,
+    /// An update has dropped other files of the replica, which stay protected until its new task is seen to start.
+    has_dropped_others: bool,
     /// The replica waits if these files are gone.
     stays: bool,
 }
@@ -89,7 +92,13 @@ impl FileQuestion {
         let template = service
             .filter(|_| entry.is_mounted(intent))
             .map(|service| service.template(replica.slot));
-        let is_confirmed = files.state == FilesState::Current && files.directory.is_some();
+        let has_dropped_others = files.state == FilesState::Current
+            && entries_of(replica).any(|other| {
+                other.files.state == FilesState::Current
+                    && other.files.is_global == files.is_global
+                    && !other.is_specified(intent)
+            });
+        let is_confirmed = files.state == FilesState::Current && files.directory.is_some() && !has_dropped_others;
 
         FileQuestion {
             service: replica.service.clone(),
@@ -103,6 +112,7 @@ impl FileQuestion {
             is_specified: entry.is_specified(intent),
             is_leaving: template.is_none() && intent.holds(&replica.service, files.node, replica.slot),
             is_taking_over: template.is_none() && is_taking_over(intent, entry, sharers),
+            has_dropped_others,
             stays: service.is_some_and(|service| stays_with(intent, &service.spec, &files.source)),
         }
     }
@@ -126,6 +136,14 @@ impl FileQuestion {
         })
     }
 
+    /// Whether a task that has got to `Starting` or further counts as started in `state`.
+    ///
+    /// Files that the old task has written say nothing about the new one, which may still be held after its pull.
+    pub fn accepts_state(&self, state: TaskState) -> bool {
+        // A task is also shut down if it has only waited.
+        state != TaskState::Shutdown && (state >= TaskState::Running || !self.has_dropped_others)
+    }
+
     fn judge_start(&self, found: Directory) -> Option<FileOutcome> {
         if found.is_shared {
             return Some(FileOutcome::StartedOnShared);
@@ -133,7 +151,7 @@ impl FileQuestion {
 
         // A release that was given ahead of an update lasts while the replica still runs on those files.
         let is_settled = matches!(self.state, FilesState::Current | FilesState::Released) && found.id == self.directory;
-        (!is_settled).then_some(FileOutcome::Started(found.id))
+        (!is_settled || self.has_dropped_others).then_some(FileOutcome::Started(found.id))
     }
 
     fn judge_current(&self, found: Option<Directory>) -> Option<FileOutcome> {

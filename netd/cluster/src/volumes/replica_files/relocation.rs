@@ -64,7 +64,7 @@ pub fn refuse_held_update(intent: &Intent, node: NodeId, group: &Group) -> Resul
         "an update takes {} from {service}, so its task might not start again after a move",
         entry.files.source
     );
-    // An update that only drops a mount may have ended, since no start on new files then supersedes the entry.
+    // An update that drops the last mount may have ended, since no start on other files then supersedes the entry.
     let hint = format!(
         "to see what the update waits for: netctl service ps {service}\n\
          to undo it: netctl service rollback {service}\n\

@@ -6,7 +6,6 @@ use model::{EndpointId, Intent, api::Assignment};
 
 use super::{
     rules::{self, Conflict, Findings, Stage, Writer},
-    task::TaskOrder,
     unnamed_volumes::with_kept_volumes,
 };
 use crate::node::{Node, TaskSlot};
@@ -35,15 +34,6 @@ pub(crate) fn find_conflict(node: &Node, id: &EndpointId, intent: &Intent) -> Op
         findings.exists.insert((name, identity), exists);
     }
     rules::find_conflict(&candidate, &writers, &findings)
-}
-
-pub(crate) fn find_twin_of_held_update(node: &Node, order: &TaskOrder) -> Option<Conflict> {
-    if node.slots[&order.task.id].task.held_order() != Some(order) {
-        return None;
-    }
-    let tasks = tasks_with_kept_volumes(node);
-    let writers = writers_of(node, &tasks);
-    rules::find_lasting_twin(&with_kept_volumes(&order.task), &writers)
 }
 
 fn tasks_with_kept_volumes(node: &Node) -> Vec<Cow<'_, Assignment>> {

@@ -3,15 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::volumes::{self, FileQuestion, UnnamedUse, VolumeChange, is_bind};
-use model::{
-    EndpointId, Intent, NodeId,
-    api::{NodeData, TaskState},
-    data_rules::Directory,
-};
+use model::{EndpointId, Intent, NodeId, api::NodeData, data_rules::Directory};
 
 use super::{
     plan::{self, Finding},
-    unnamed_volumes::TARGET_LABEL,
+    unnamed_volumes::{TARGET_LABEL, covered_volumes},
 };
 use crate::node::Node;
 
@@ -97,17 +93,22 @@ fn take_inventory(intent: &Intent, node: &Node) -> Option<VolumeChange> {
         }
 
         let recorded = volumes::unnamed_of_slot(intent, name, slot);
-        for mount in process
+        let task = node.slots[&EndpointId::task(name, slot)].last_started.as_ref();
+        let mut kept = task.map(covered_volumes).unwrap_or_default();
+        kept.retain(|_, volume| node.disk.directories.contains_key(volume));
+        let mounted = process
             .mounts
             .iter()
-            .filter(|mount| mount.labels.contains_key(TARGET_LABEL))
-        {
-            if recorded.is_none_or(|recorded| !recorded.contains_key(&mount.target)) {
+            .filter(|mount| mount.labels.contains_key(TARGET_LABEL));
+        kept.extend(mounted.map(|mount| (mount.target.clone(), mount.source.clone())));
+
+        for (target, volume) in kept {
+            if recorded.is_none_or(|recorded| !recorded.contains_key(&target)) {
                 unnamed.push(UnnamedUse {
                     service: name.clone(),
                     slot,
-                    target: mount.target.clone(),
-                    volume: mount.source.clone(),
+                    target,
+                    volume,
                 });
             }
         }
@@ -130,7 +131,7 @@ fn examine_files(questions: &Questions, node: &Node, data: &NodeData) -> Option<
         let has_started = status.is_some_and(|status| {
             Some(status.generation) == question.awaited_generation
                 && plan::has_started(status.state)
-                && status.state != TaskState::Shutdown
+                && question.accepts_state(status.state)
                 && plan::confirms_use(store, status.state)
         });
         findings.extend(question.conclude(has_started, store.map(Directory::from)));

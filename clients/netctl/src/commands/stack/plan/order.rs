@@ -1,10 +1,6 @@
 //! Decides in which order a deployment writes its services.
 
-use model::{
-    ApiError, Code,
-    data_sharing::written_mounts,
-    task_data::{mount_at, normalize_target},
-};
+use model::{ApiError, Code};
 
 use super::PlannedService;
 use crate::CommandResult;
@@ -15,10 +11,7 @@ pub(super) fn sort_for_deployment(services: &mut [PlannedService]) -> CommandRes
     for sorted in 0..services.len() {
         let rest = &mut services[sorted..];
         let is_unblocked = |planned: &PlannedService| !rest.iter().any(|other| planned.comes_after(other));
-        let preferred = rest
-            .iter()
-            .position(|planned| is_unblocked(planned) && !rest.iter().any(|other| joins_new_source_of(planned, other)));
-        let Some(next) = preferred.or_else(|| rest.iter().position(is_unblocked)) else {
+        let Some(next) = rest.iter().position(is_unblocked) else {
             let names = Vec::from_iter(rest.iter().map(|planned| planned.name.as_str())).join(", ");
             let message =
                 format!("the services {names} wait for each other's published ports, public names or gateways");
@@ -32,21 +25,4 @@ pub(super) fn sort_for_deployment(services: &mut [PlannedService]) -> CommandRes
         rest[..=next].rotate_right(1);
     }
     Ok(())
-}
-
-/// Whether `created` is a new service that writes to a source which `updated` gets in place of another.
-///
-/// The leader should get the update first. Only then can it keep the new service from filling that source, in case the
-/// update has to wait for its former files.
-fn joins_new_source_of(created: &PlannedService, updated: &PlannedService) -> bool {
-    let (None, Some(stored)) = (created.stored, updated.stored) else {
-        return false;
-    };
-    written_mounts(created.spec.run()).any(|ours| {
-        let target = normalize_target(&ours.target);
-        let before = mount_at(&stored.service.spec.run().mounts, &target);
-        let after = mount_at(&updated.spec.run().mounts, &target);
-        before.is_some_and(|mount| mount.source != ours.source)
-            && after.is_some_and(|mount| mount.source == ours.source)
-    })
 }

@@ -84,6 +84,164 @@ fn a_new_sibling_does_not_fill_the_empty_source_of_a_held_update() {
 }
 
 #[test]
+fn a_new_sibling_also_waits_for_an_update_that_its_deployment_has_yet_to_write() {
+    let parse = |spec| serde_json::from_value::<ServiceSpec>(spec).unwrap();
+    let mut sidecar = store("rows");
+    sidecar["run"]["mounts"][0]["target"] = json!("/mnt");
+    let mut job = parse(store("rows"));
+    job.job = Some(Default::default());
+
+    for mut sibling in [parse(store("rows")), parse(sidecar), job] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        let mut stored = None;
+
+        // The second file takes the database's new source back.
+        for (source_of_db, waits) in [("rows", true), ("data", false)] {
+            let deployment = model::handover::Deployment {
+                in_file: [(name("db"), parse(store(source_of_db)))].into(),
+                siblings: [(name("db"), cluster.log.service("db").clone())].into(),
+                ..Default::default()
+            };
+            deployment.annotate(&name("sibling"), &mut sibling, stored.as_ref());
+            cluster.put("sibling", serde_json::to_value(&sibling).unwrap());
+            assert_eq!(cluster.may_start("sibling", 1), !waits, "{source_of_db}: {sibling:?}");
+            stored = Some(sibling.clone());
+        }
+    }
+}
+
+#[test]
+fn no_replica_of_a_new_sibling_fills_the_source_on_the_node_of_a_held_update() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    cluster.update("db", store("rows"));
+    cluster.put("worker", with(store("rows"), "replicas", json!(6)));
+
+    let beside = cluster.log.state.intent.slots(&name("worker"), N2).unwrap();
+    assert!(beside.len() > 1 && beside.iter().all(|slot| !cluster.may_start("worker", slot)));
+}
+
+#[test]
+fn a_third_twin_that_holds_one_side_of_a_swap_holds_both() {
+    let of_stack = |stack, source| with(store(source), "labels", json!({STACK_LABEL: stack}));
+    let mut cluster = Cluster::new("strict");
+    cluster.log.ok(down(N2, true));
+    cluster.log.ok(down(N3, true));
+    for (service, source) in [("a", "of_a"), ("b", "of_b"), ("c", "of_c")] {
+        cluster.put(service, of_stack(service, source));
+        cluster.run();
+    }
+
+    cluster.update("b", of_stack("b", "of_a"));
+    let mut with_both = of_stack("a", "of_b");
+    let third = json!({"type": "volume", "source": "of_c", "target": "/more"});
+    with_both["run"]["mounts"].as_array_mut().unwrap().push(third);
+    cluster.put("a", with_both);
+    assert!(!cluster.may_start("b", 1));
+    cluster.advance("a", &[1], &[]);
+    assert!(!cluster.may_start("a", 1) && !cluster.may_start("b", 1));
+
+    cluster.log.ok(Command::RemoveService { name: name("c") });
+    assert!(cluster.may_start("a", 1) && cluster.may_start("b", 1));
+}
+
+#[test]
+fn a_replica_that_was_scaled_away_during_its_hold_follows_the_freed_volume() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    cluster.put("twin", store("rows"));
+    cluster.run();
+    let node_of_twin = node_of(&cluster.log, "twin", 1);
+
+    cluster.update("db", store("rows"));
+    cluster.put("db", with(store("rows"), "replicas", json!(0)));
+    cluster.log.ok(Command::RemoveService { name: name("twin") });
+    cluster.put("db", store("rows"));
+    assert_eq!(node_of(&cluster.log, "db", 1), node_of_twin);
+}
+
+#[test]
+fn a_chain_of_held_updates_stops_nobody_and_ends_with_its_last_link() {
+    let of_stack = |stack, source| with(store(source), "labels", json!({STACK_LABEL: stack}));
+    let mut cluster = Cluster::new("strict");
+    for (service, source) in [("a", "of_a"), ("b", "of_b"), ("c", "of_c")] {
+        cluster.put(service, of_stack(service, source));
+        cluster.run();
+    }
+    let node_of_c = node_of(&cluster.log, "c", 1);
+
+    for (service, source) in [("c", "empty"), ("b", "of_c"), ("a", "of_b")] {
+        cluster.update(service, of_stack(service, source));
+        assert!(!cluster.may_start(service, 1), "{service}");
+    }
+
+    cluster.put("c", with(of_stack("c", "empty"), "replicas", json!(0)));
+    assert_eq!(node_of(&cluster.log, "b", 1), node_of_c);
+}
+
+#[test]
+fn only_a_held_update_leaves_the_former_task_its_secrets() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    let former = cluster.log.service("db").generation;
+    let task = model::EndpointId::task(&name("db"), 1);
+    let gets_secrets =
+        |cluster: &Cluster, node| crate::files::placed_task(&cluster.log.state.intent, node, &task, former).is_ok();
+
+    for source in ["rows", "pages"] {
+        cluster.update("db", store(source));
+        cluster.run();
+        assert!(gets_secrets(&cluster, N2) && !gets_secrets(&cluster, N1), "{source}");
+    }
+
+    cluster.write(N2, "pages");
+    cluster.run();
+    assert!(!gets_secrets(&cluster, N2));
+    assert_eq!(cluster.log.service("db").rollout.as_ref().unwrap().pending, []);
+}
+
+#[test]
+fn a_former_version_cannot_return_once_an_update_that_only_drops_a_mount_has_run() {
+    let mut with_log = store("data");
+    let log = json!({"type": "volume", "source": "wal", "target": "/data/wal"});
+    with_log["run"]["mounts"].as_array_mut().unwrap().push(log);
+    let mut cluster = Cluster::new("strict").with_db(with_log);
+
+    cluster.update("db", store("data"));
+    let migrated = cluster.log.service("db").generation;
+    cluster.run();
+    cluster.update("db", store("rows"));
+
+    let former = volumes::before_mount_change(&cluster.log.state.intent, &name("db"), 1, N2).unwrap();
+    assert_eq!(former.template(1).1, migrated);
+    assert!(cluster.notes().contains("left behind in wal"), "{}", cluster.notes());
+}
+
+#[test]
+fn a_twin_of_another_stack_holds_an_update_until_it_has_left_the_files_or_swaps_them() {
+    let of_trial = |source| with(store(source), "labels", json!({STACK_LABEL: "trial"}));
+    for (next_source, is_swap) in [("empty", false), ("data", true)] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.put("twin", of_trial("rows"));
+        cluster.run();
+        let node_of_twin = node_of(&cluster.log, "twin", 1).unwrap();
+        assert_ne!(node_of_twin, N2);
+
+        cluster.update("db", store("rows"));
+        cluster.update("twin", of_trial(next_source));
+        if !is_swap {
+            cluster.run();
+            assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+            assert!(!cluster.may_start("db", 1));
+            cluster.release("twin");
+        }
+
+        assert_eq!(node_of(&cluster.log, "db", 1), Some(node_of_twin), "{next_source}");
+        assert!(
+            cluster.may_start("db", 1) && cluster.may_start("twin", 1),
+            "{next_source}"
+        );
+    }
+}
+
+#[test]
 fn a_wait_offers_no_copy_on_a_removed_node() {
     for lost_nodes in [[N2, N3], [N3, N2]] {
         let mut cluster = Cluster::new("strict").with_db(store("data"));
