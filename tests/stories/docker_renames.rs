@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tests::containers::in_task;
 use tests::docker_api::{Tool, form_cluster};
 use tests::stores::{Client, Store};
-use tests::tasks_of;
+use tests::{inspect_service, tasks_of};
 
 const LIMIT: Duration = Duration::from_secs(90);
 
@@ -309,8 +309,18 @@ impl Lockers<'_> {
             .ok()?;
         wait_until_running(manager, &old)?;
         wait_until_running(manager, &pg)?;
+        eventually("the upgrade to end", LIMIT, || {
+            let rollout = inspect_service(manager, &pg)?.service.rollout;
+            Ok(rollout.is_none_or(|rollout| !rollout.is_open()))
+        })?;
         manager.netctl(&format!("service rollback {pg} --detach"))?.ok()?;
-        wait_for_message(manager, &pg, &format!("waits for {old}.1, which still writes"))?;
+        if self.file_system == "nfs" {
+            wait_for_message(manager, &pg, &format!("waits for {old}.1, which still writes"))?;
+        } else {
+            // With files on its own node, the present task goes on meanwhile.
+            wait_for_message(manager, &pg, &format!("waits for {old}, which has {stack}_v16"))?;
+            in_task(manager, &format!("{pg}.1"), "true")?;
+        }
 
         manager.netctl(&format!("service rm {pg} --detach"))?.ok()?;
         self.deploy(&[["last", "v16", other_node]], "--prune")?.ok()?;
