@@ -1,4 +1,4 @@
-//! Unpacks the tools of the lane `docker` into the lab's cache, and installs none.
+//! Unpacks the tools of the stories into the lab's cache, and installs none.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -28,6 +28,27 @@ pub(crate) fn fetch_missing() -> Vec<String> {
 pub(crate) fn is_missing_for(test: &str) -> bool {
     let missing = |tool: Tool| test.contains(&tool.tests()) && !tool.path().exists();
     Tool::ALL.into_iter().any(missing)
+}
+
+/// Fetches the tools that `stories` run, also outside the lane `docker`.
+pub(crate) fn ensure_for(stories: &[Suite]) -> anyhow::Result<()> {
+    for tool in Tool::ALL {
+        if stories.iter().any(|story| is_needed_by(tool, story)) {
+            ensure(tool).with_context(|| format!("fetching {}", tool.name()))?;
+        }
+    }
+    Ok(())
+}
+
+fn is_needed_by(tool: Tool, story: &Suite) -> bool {
+    // Most tests name their tools. These stories run one in all of theirs.
+    let stories: &[&str] = match tool {
+        Tool::Sshd => &["docker_first_cluster", "docker_node_add", "docker_setup", "forward"],
+        Tool::SystemdResolved => &["behaviours", "docker_behaviours"],
+        _ => &[],
+    };
+    let mut tests = story.tests.iter().filter(|test| story.include_ignored || !test.ignored);
+    stories.contains(&story.name.as_str()) || tests.any(|test| test.name.contains(&tool.tests()))
 }
 
 pub(crate) fn ensure(tool: Tool) -> anyhow::Result<()> {
@@ -137,15 +158,6 @@ fn unpack_systemd_resolved(link: &Path) -> anyhow::Result<PathBuf> {
     link_with_libraries(&program, Path::new(&libraries), link)
 }
 
-/// Fetches systemd-resolved if one of the stories runs it.
-pub(crate) fn ensure_systemd_resolved_for(stories: &[Suite]) -> anyhow::Result<()> {
-    let is_needed = |story: &Suite| ["behaviours", "docker_behaviours"].contains(&story.name.as_str());
-    if stories.iter().any(is_needed) {
-        ensure(Tool::SystemdResolved)?;
-    }
-    Ok(())
-}
-
 /// Returns the permanent place for the packages of a tool, without the remains of an interrupted attempt.
 fn empty_packages_directory(tool: Tool) -> anyhow::Result<PathBuf> {
     let directory = tool.path().with_extension("packages");
@@ -175,4 +187,24 @@ fn from_conda_forge(program: &str, release: &str, root: &Path) -> anyhow::Result
     ];
     output(Command::new("micromamba").args(create).arg(root)).context("it comes from conda-forge, by micromamba")?;
     Ok(root.join("bin").join(program))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::suite::tests::stories_of;
+
+    #[test]
+    fn a_run_fetches_the_tools_of_the_tests_that_it_does_not_ignore() {
+        let needed = |story: &Suite| {
+            let tools = Tool::ALL.into_iter().filter(|tool| is_needed_by(*tool, story));
+            Vec::from_iter(tools.map(Tool::name))
+        };
+        let mut story = stories_of(&["docker_https::the_real_caddy_serves"]).remove(0);
+        assert_eq!(needed(&story), ["caddy", "pebble-ari"]);
+
+        story.tests[0].ignored = true;
+        assert!(needed(&story).is_empty());
+        assert_eq!(needed(&stories_of(&["forward::main"])[0]), ["sshd"]);
+    }
 }

@@ -322,12 +322,7 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
         "xtask/src/test/schedule.rs lists {unknown:?}, but tests/stories has no such story"
     );
     crate::released_types::build_readers_for(chosen)?;
-    // The only stories outside the lanes that need one of the lane's tools.
-    let with_ssh = ["docker_first_cluster", "docker_node_add", "docker_setup", "forward"];
-    if chosen.iter().any(|story| with_ssh.contains(&&*story.name)) {
-        crate::tools::ensure(lab::Tool::Sshd)?;
-    }
-    crate::tools::ensure_systemd_resolved_for(chosen)?;
+    crate::tools::ensure_for(chosen)?;
     let seconds = stories::run(chosen, &build::programs_for_stories()?, args.record, report)?;
     if args.record {
         stories::record(seconds, all)?;

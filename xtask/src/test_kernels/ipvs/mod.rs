@@ -128,7 +128,7 @@ fn stories(wanted: &str) -> anyhow::Result<Vec<Work>> {
     // For the stories with a load, a debug build is too slow on the guest's single CPU.
     let programs = build::optimised_programs_for_stories()?;
     let stories = suite::stories_alone()?;
-    crate::tools::ensure_systemd_resolved_for(&stories)?;
+    crate::tools::ensure_for(&stories)?;
     Ok(story_tests(&stories, wanted, &programs))
 }
 

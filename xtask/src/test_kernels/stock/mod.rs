@@ -245,7 +245,7 @@ fn stories(filter: Option<&str>, sieve: &mut Sieve) -> anyhow::Result<Vec<Work>>
     if stories.iter().any(Suite::needs_registries) {
         packages::ensure(packages::REGISTRIES)?;
     }
-    crate::tools::ensure_systemd_resolved_for(&stories)?;
+    crate::tools::ensure_for(&stories)?;
     // Debug programs are too slow for these stories' loads on emulated CPUs.
     let built = build::optimised_programs_for_stories()?;
     let folder = quoted(&built.display().to_string());
