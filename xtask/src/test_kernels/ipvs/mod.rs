@@ -127,7 +127,8 @@ fn kernel_tests(kernel: &Suite, wanted: &str) -> Vec<Work> {
 fn stories(wanted: &str) -> anyhow::Result<Vec<Work>> {
     // For the stories with a load, a debug build is too slow on the guest's single CPU.
     let programs = build::optimised_programs_for_stories()?;
-    let stories = suite::stories_alone()?;
+    let mut stories = suite::stories_alone()?;
+    stories.retain(|story| !story.needs_docker());
     crate::tools::ensure_for(&stories)?;
     Ok(story_tests(&stories, wanted, &programs))
 }
@@ -137,7 +138,7 @@ fn story_tests(stories: &[Suite], wanted: &str, programs: &Path) -> Vec<Work> {
     let environment = program::environment(programs);
     let mut sieve = Sieve::new(LACKING);
     let mut work = Vec::new();
-    for story in stories.iter().filter(|story| !story.needs_docker()) {
+    for story in stories {
         if let Some(chosen) = story.select(|test| test.contains(wanted) && sieve.admits(test)) {
             let options = if story.include_ignored {
                 " --include-ignored"
