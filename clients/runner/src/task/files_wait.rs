@@ -4,6 +4,7 @@
 //! the update is *held*: the task goes on as if it had not got the new assignment.
 //!
 //! After a reboot or a drain there is no task to go on. The node then starts the *former task* that the assignment has.
+//! It also restarts the old task as that one if the update has moved the service to another network.
 
 use std::time::Duration;
 
@@ -14,9 +15,6 @@ use model::{
 };
 
 use super::{DataWait, FilesObstacle, Phase, Task, TaskAction, TaskOrder, data_wait::RECHECK_INTERVAL};
-
-/// A task that is between two starts holds an update only if it has not had more recent restarts than this.
-const MAX_RESTARTS_TO_HOLD: u32 = 1;
 
 #[derive(Debug)]
 pub(super) struct HeldUpdate {
@@ -61,11 +59,18 @@ impl Task {
 
     /// Whether the slot has just come to this node, or the node has booted.
     fn is_new(&self) -> bool {
-        self.current.is_none() && matches!(self.phase, Phase::Idle) && !self.attached
+        self.current.is_none() && matches!(self.phase, Phase::Idle)
     }
 
     fn is_wanted(&self, order: &TaskOrder) -> bool {
         self.wanted.as_ref().is_some_and(|wanted| wanted.is_same_task(order))
+    }
+
+    /// Whether the wanted task is of the generation of `former`, but on other networks.
+    fn has_other_networks_than(&self, former: &TaskOrder) -> bool {
+        self.wanted.as_ref().is_some_and(|wanted| {
+            wanted.task.generation == former.task.generation && wanted.task.networks != former.task.networks
+        })
     }
 
     /// Whether `order` replaces a task that should go on until the new one has its files.
@@ -76,21 +81,18 @@ impl Task {
                 && !current.can_update_to(order)
         });
 
-        let is_former = former.is_some_and(|former| self.is_wanted(former));
+        let is_former = former.is_some_and(|former| self.is_wanted(former) || self.has_other_networks_than(former));
         let is_held = self.held_update.is_some();
+        // The former task is about to be attached, after the removal of an endpoint that an earlier netd-run has left.
+        let awaits_former = self.current.is_none() && is_held && is_former;
         let is_worth_keeping = match self.phase {
             Phase::Running { .. } => true,
             // It may be waiting for files that the user has released. Only a former task is told of that.
             Phase::AwaitingData { .. } => is_former,
             // The messages of a task that keeps failing would hide why its update waits.
-            _ => {
-                is_held
-                    || (is_former
-                        && self.final_status.is_none()
-                        && self.policy.recent_restarts() <= MAX_RESTARTS_TO_HOLD)
-            }
+            _ => is_held || (is_former && self.final_status.is_none() && !self.policy.is_in_crash_loop()),
         };
-        replaces_task && is_worth_keeping && may_hold_update(&order.task.details.expected_files)
+        (replaces_task || awaits_former) && is_worth_keeping && may_hold_update(&order.task.details.expected_files)
     }
 
     fn accept(&mut self, now: Duration, order: TaskOrder, out: &mut Vec<TaskAction>) {
@@ -135,6 +137,12 @@ impl Task {
             held.check_at = Some(now + RECHECK_INTERVAL);
             if self.is_new() {
                 return self.start_former_or_wait(now, &order, &obstacle, out);
+            }
+            // Only now is it clear that the update will not restart the task anyway.
+            if let Some(former) = order.former().filter(|former| self.has_other_networks_than(former))
+                && obstacle.is_due_to_mounts
+            {
+                return self.on_assigned(now, former, out);
             }
             return self.report_running(out);
         }

@@ -12,6 +12,8 @@ pub(super) const MAX_DELAY: Duration = Duration::from_secs(30);
 pub(super) const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 /// Base of the backoff if the service sets no delay.
 const MIN_DELAY: Duration = Duration::from_millis(100);
+/// So many early exits in a row are no accident.
+const EXITS_OF_CRASH_LOOP: u32 = 4;
 /// Bounds the entries of the restart history.
 const MAX_HISTORY: usize = 1_000;
 
@@ -48,6 +50,11 @@ impl RestartPolicy {
         self.restarts
             .iter()
             .fold(0, |sum, (_, count)| sum.saturating_add(*count))
+    }
+
+    /// Whether the task has exited again and again, without running stably in between.
+    pub(super) fn is_in_crash_loop(&self) -> bool {
+        self.early_exits >= EXITS_OF_CRASH_LOOP
     }
 
     /// Decides what follows an exit after running for `ran`. `succeeded` means status 0.

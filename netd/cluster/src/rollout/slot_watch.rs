@@ -76,6 +76,8 @@ impl RolloutMemory {
         current: Option<&ObservedTask>,
         ready: bool,
     ) -> &mut SlotWatch {
+        // `stack rollback`, or the former stack file, sends an ordinary update that takes up an earlier generation.
+        let returns_by_update = service.generation < service.changed && self.previous_tasks.contains_key(&replica.slot);
         let watch = self.watched.entry(replica.slot).or_insert_with(|| {
             let mut watch = SlotWatch::new(now, service, replica.node);
             if let Some(task) = current {
@@ -83,9 +85,9 @@ impl RolloutMemory {
                 if has_failed && !self.has_observed && !task.over {
                     watch.restarts_at_old_failure = Some(task.restarts);
                 }
-                // A rollback may find a task of its generation that the update is already stopping. Its next start is
-                // no failure.
-                if !has_failed && self.id.is_rollback {
+                // A rollback may find a task of its generation that the update is already stopping, or has moved to
+                // other networks while it was held. Its next start is no failure.
+                if !has_failed && (self.id.is_rollback || returns_by_update) {
                     watch.restarts_before_rollback = Some(task.restarts);
                 }
             }
@@ -112,7 +114,7 @@ impl RolloutMemory {
         } else {
             watch.record_unready(now, service, current);
         }
-        if kept_running.is_some() {
+        if kept_running.is_some() && watch.restarts_before_rollback.is_none() {
             watch.deadline = watch.deadline.min(watch.since + IN_PLACE_UPDATE_TIMEOUT);
         }
         watch

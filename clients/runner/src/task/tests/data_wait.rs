@@ -152,6 +152,79 @@ fn the_former_task_returns_only_for_an_update_that_is_held_and_has_never_run() {
 }
 
 #[test]
+fn a_task_between_two_starts_holds_an_update_unless_it_is_in_a_crash_loop() {
+    for (seconds_per_run, network, is_held) in [(3600, "app", true), (3600, "back", true), (1, "app", false)] {
+        let mut former = order(1).task;
+        former.networks = vec![network.parse().unwrap()];
+        let mut update = update_without_files();
+        update.task.details.former_task = Some(Box::new(former));
+
+        let mut task = waiting();
+        let mut now = Duration::ZERO;
+        for _ in 0..5 {
+            task.handle(now, TaskEvent::Tick);
+            task.handle(now, FREE);
+            task.handle(now, TaskEvent::Started { pid: 7 });
+            now += Duration::from_secs(seconds_per_run);
+            task.handle(now, bad("crash"));
+            task.handle(now, TaskEvent::NoProcessLeft);
+            now = task.next_timer().unwrap();
+        }
+
+        task.handle(now, wanted(update));
+        assert_eq!(task.held_order().is_some(), is_held, "{seconds_per_run}, {network}");
+    }
+}
+
+#[test]
+fn the_former_task_returns_after_an_interrupted_attach() {
+    let mut update = update_without_files();
+    update.task.details.former_task = Some(Box::new(order(1).task));
+    let checked = || TaskEvent::FilesChecked(Box::new(update.clone()), obstacle(true));
+
+    let mut task = Task::adopt_attaching(update.task.id.clone());
+    for event in [
+        wanted(update.clone()),
+        checked(),
+        wanted(update.clone()),
+        TaskEvent::Detached,
+    ] {
+        task.handle(Duration::ZERO, event);
+    }
+    assert_eq!(task.current().map(|order| order.task.generation), Some(1));
+}
+
+#[test]
+fn the_old_task_moves_to_the_networks_of_an_update_only_if_that_is_held() {
+    let mut update = update_without_files();
+    update.task.networks = vec!["back".parse().unwrap()];
+    let mut former = order(1).task;
+    former.networks.clone_from(&update.task.networks);
+    update.task.details.former_task = Some(Box::new(former));
+
+    for (result, generation) in [(obstacle(true), 1), (Ok(()), 2)] {
+        let mut task = holding_an_update();
+        task.handle(Duration::from_secs(1), wanted(update.clone()));
+        assert!(task.is_up());
+
+        let checked = TaskEvent::FilesChecked(Box::new(update.clone()), result);
+        for event in [
+            checked,
+            TaskEvent::Drained,
+            TaskEvent::NoProcessLeft,
+            TaskEvent::Detached,
+        ] {
+            task.handle(Duration::from_secs(2), event);
+        }
+        let current = &task.current().unwrap().task;
+        assert_eq!(
+            (current.generation, &current.networks),
+            (generation, &update.task.networks)
+        );
+    }
+}
+
+#[test]
 fn a_rollback_of_a_held_update_stops_nothing() {
     let mut task = holding_an_update();
     let former = task.current().unwrap().clone();

@@ -101,13 +101,32 @@ pub fn before_mount_change(intent: &Intent, name: &Name, slot: u32, node: NodeId
         return None;
     }
 
+    let mut former = spec.clone();
+    keep_reachable(&mut former, replica.service.template(slot).0);
+
     let mut service = replica.service.clone();
     service.rollout.as_mut()?.pending = vec![Pending {
-        spec: Box::new(spec.clone()),
+        spec: Box::new(former),
         generation,
         slots: SlotSet::from_iter([slot]),
     }];
     Some(service)
+}
+
+/// Gives the `former` template those parts of an `update` that the cluster acts on at once, whether it is held or not.
+fn keep_reachable(former: &mut ServiceSpec, update: &ServiceSpec) {
+    // The service's name and virtual addresses have moved to the new networks, and its clients follow them.
+    let gains_network = update.networks.iter().any(|name| !former.networks.contains(name));
+    let has_own_namespace = |spec: &ServiceSpec| !spec.run().host_network && spec.fields.joins.network.is_none();
+    if gains_network && has_own_namespace(former) && has_own_namespace(update) {
+        former.networks.clone_from(&update.networks);
+        former.fields.network_options.clone_from(&update.fields.network_options);
+    }
+
+    // The slot's node no longer renews a lease, so a task that needed one would stop.
+    if update.fields.stop_when_cut_off_ms.is_none() {
+        former.fields.stop_when_cut_off_ms = None;
+    }
 }
 
 /// Removes the templates from the `pending` groups of a service that no slot runs, and to which no replica may return.
