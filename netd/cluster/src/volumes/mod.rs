@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use data_locations::{NOWHERE, Seeded, place_by_data};
 pub use group::Group;
 pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses};
-pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, slot_mounts};
+pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, needs_source, slot_mounts};
 pub use notices::{
     Hold, all_left_behind, describe_chosen_copy, hold_reason, left_behind, recorded_binds, recorded_copies,
 };

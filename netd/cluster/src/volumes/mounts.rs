@@ -14,7 +14,10 @@ use super::{
     scope::{DataMount, MAX_SLOTS, stays_with_all},
     unnamed,
 };
-use crate::files::TaskContext;
+use crate::{
+    files::TaskContext,
+    replica_record::{find_record, former_template},
+};
 
 /// Whether `source` is the path of a bind mount, and not the name of a volume.
 pub fn is_bind(source: &str) -> bool {
@@ -104,6 +107,18 @@ pub(super) fn old_and_new_mounts(
         }
     }
     mounts
+}
+
+/// Whether a slot mounts `source` now, will after an update, or goes on with it while that update is held.
+pub fn needs_source(intent: &Intent, name: &Name, service: &model::intent::Service, slot: u32, source: &str) -> bool {
+    let former = find_record(intent, name, slot).and_then(|record| former_template(service, record));
+    let mut mounts = old_and_new_mounts(intent, name, service, slot);
+    mounts.extend(
+        former
+            .into_iter()
+            .flat_map(|(spec, _)| slot_mounts(intent, name, spec, slot)),
+    );
+    mounts.iter().any(|mount| mount.source == source)
 }
 
 /// Looks up the copy of `volume` on `node`.

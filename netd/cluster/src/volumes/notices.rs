@@ -16,7 +16,7 @@ use model::{
 use netd_util::text::and_more_in_parens;
 
 use super::{
-    mounts::{contains_slot, copies, find_copy, hostname, is_bind, is_moving, is_tracked, slot_mounts},
+    mounts::{contains_slot, copies, find_copy, hostname, is_bind, is_moving, is_tracked, needs_source, slot_mounts},
     replica_files::abandoned_files,
     scope::DataMount,
 };
@@ -299,8 +299,7 @@ fn services_mounting(intent: &Intent, users: &Users, volume: &str) -> impl Itera
         };
         slots
             .iter()
-            .flat_map(|slot| slot_mounts(intent, name, &service.spec, *slot))
-            .any(|mount| mount.source == volume)
+            .any(|slot| needs_source(intent, name, service, *slot, volume))
     });
     mounting.map(|(name, _)| name.clone())
 }

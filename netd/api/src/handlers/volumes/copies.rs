@@ -274,11 +274,7 @@ fn refuse_while_needed(intent: &Intent, name: &str, node: NodeId, host: &str) ->
         listed.filter(|(user, service, _)| service.problem.is_some() || !intent.placements.contains_key(*user));
     let mut users = intent.tasks_on(node).chain(waiting);
 
-    let needed_by = users.find(|(user, service, slot)| {
-        volumes::slot_mounts(intent, user, &service.spec, *slot)
-            .iter()
-            .any(|mount| mount.source == name)
-    });
+    let needed_by = users.find(|(user, service, slot)| volumes::needs_source(intent, user, service, *slot, name));
     match needed_by {
         Some((user, ..)) => Err(Fail::new(
             Code::Conflict,
