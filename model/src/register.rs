@@ -48,6 +48,9 @@ pub struct VolumeCopy {
     /// The slots that wrote here, and went on with another copy.
     #[serde(skip_serializing_if = "is_default")]
     pub left_by: Users,
+    /// A task's start has created it, so its files may be only those of tasks. Set from format 6 on.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_made_by_task: bool,
 }
 
 /// Whether tasks may use a copy.

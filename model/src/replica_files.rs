@@ -153,8 +153,8 @@ pub struct ExpectedFiles {
     pub is_orphaned: bool,
     /// The task's own service, if it would replace or take over from one that still has these files; else null.
     pub successor: Option<Name>,
-    /// The source that an update of that service puts in their place, if the task writes to it; else null.
-    pub replacement: Option<String>,
+    /// Whether another service has given up the source that the task has at their path, or was removed from it.
+    pub is_source_handed_over: bool,
     /// Their path inside that service's task.
     pub target: String,
     /// The name of a volume, or the path of a bind.
@@ -177,7 +177,7 @@ impl ExpectedFiles {
             service,
             is_orphaned: files.state == FilesState::Orphaned,
             successor: None,
-            replacement: None,
+            is_source_handed_over: false,
             target: files.target.clone(),
             source: files.source.clone(),
             node: files.node,

@@ -102,6 +102,18 @@ async fn serve_connection(
             let found = data::find(&checker.engine, &checker.processes, store, search).await;
             reply(&mut stream, found).await
         }
+        RunnerRequest::FileWaits { task } => {
+            let files = data::TaskFiles {
+                engine: &checker.engine,
+                process_volumes: &checker.processes.volume_folder(),
+                task: &task,
+            };
+            let waits = files.list_waits().await.map_err(|e| {
+                let message = format!("netd-run cannot examine the files of {}: {e:#}", task.id);
+                ApiError::new(Code::Unavailable, message, "netctl doctor")
+            });
+            reply(&mut stream, waits).await
+        }
         RunnerRequest::DeclaredVolumes { question } => {
             let targets = container::declared_volumes(checker.engine.docker(), &question).await;
             let targets = targets.map_err(|why| {

@@ -5,17 +5,19 @@
 //!
 //! Each assignment lists the files that these rules protect. netd-run examines them, and [`check_files`] decides.
 
-use std::{fmt, path::Path};
+use std::{collections::BTreeMap, fmt};
 
 use released_model::{
     Intent, Name, Release, ServiceSpec,
     replica_files::{DirectoryId, Expectation, ExpectedFiles},
     spec::{Mount, VolumePolicy},
 };
+use serde::{Deserialize, Serialize};
 
 use crate::{
     api::DataStore,
     data_sharing::SHARE_LABEL,
+    handover::is_nested,
     task_data::{mount_at, normalize_target},
 };
 
@@ -61,6 +63,8 @@ impl DataRules {
 pub struct Directory {
     pub id: Option<DirectoryId>,
     pub is_empty: bool,
+    /// It has entries, but no file among them. Only the check before a task's start looks that far.
+    pub has_only_directories: bool,
     /// It is on a server or in memory, or is a socket or a device.
     pub is_shared: bool,
     /// A running task or container mounts it.
@@ -68,6 +72,10 @@ pub struct Directory {
 }
 
 impl Directory {
+    pub fn has_files(&self) -> bool {
+        !self.is_empty && !self.has_only_directories
+    }
+
     /// Whether this is known to be another directory than the `recorded` one.
     pub fn differs_from(&self, recorded: Option<DirectoryId>) -> bool {
         self.id.zip(recorded).is_some_and(|(found, recorded)| found != recorded)
@@ -79,6 +87,7 @@ impl From<&DataStore> for Directory {
         Directory {
             id: store.directory,
             is_empty: store.empty,
+            has_only_directories: false,
             is_shared: store.remote || store.external || (store.empty && store.path.is_none()),
             is_in_use: store.users.iter().any(|user| user.running && !user.nested),
         }
@@ -93,9 +102,14 @@ pub fn is_gone(found: Option<Directory>, recorded: Option<DirectoryId>) -> bool 
 }
 
 /// The files for which a task waits.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FilesWait {
+    /// The files, and how they concern the task.
     pub files: ExpectedFiles,
+    /// The service or job that has started on the directory which the task has in their place, while that was empty.
+    /// No file in it then ends the wait. Null in all other cases.
+    pub first_user: Option<Name>,
 }
 
 impl fmt::Display for FilesWait {
@@ -117,30 +131,32 @@ impl fmt::Display for FilesWait {
             ]));
         }
 
-        let reason = |place: &str| match (self.files.kind, successor) {
-            (_, Some(successor)) => format!(
+        let reason = |place: &str| match (self.files.kind, successor, &self.first_user) {
+            (_, Some(successor), _) => format!(
                 "waits, since it would start without the files {place}; \
                  to keep {service}: netctl service rm {successor}; else mount or copy them"
             ),
-            _ if self.files.replacement.is_some() => format!(
-                "waits, since after its first write {service} would start without the files {place}; \
-                 scale that to 0 and copy them, or remove this one"
-            ),
-            (Expectation::Former, _) => {
+            (_, _, Some(user)) => {
+                format!(
+                    "waits, since it would start in a directory of {user}, maybe without the files {place}; mount them"
+                )
+            }
+            (Expectation::Former, ..) => {
                 format!(
                     "waits, since it would start without the files {place}; mount them, or scale to 0 and copy them"
                 )
             }
-            (Expectation::Mounted, _) => format!("waits, since the files {place} are gone; put them back"),
+            (Expectation::Mounted, ..) => format!("waits, since the files {place} are gone; put them back"),
             _ => format!("waits, since it would start without the files {place}; mount or copy them"),
         };
-        let outcome = match successor {
-            Some(_) => "run empty beside it",
-            None => "start empty",
+        let purpose = match (successor, &self.first_user) {
+            (Some(_), _) => "to run empty beside it",
+            (None, Some(_)) => "once they are copied or obsolete",
+            (None, None) => "to start empty",
         };
         let last_resort = |source| {
             format!(
-                "; or, to {outcome}: {}",
+                "; or, {purpose}: {}",
                 release_command(service, target, hostname, source)
             )
         };
@@ -207,71 +223,118 @@ pub fn may_hold_update(expected: &[ExpectedFiles]) -> bool {
     expected.iter().any(|files| files.kind != Expectation::Mounted)
 }
 
-/// Decides whether a task may start. `mounts` must include the volumes that netd keeps for its image.
-///
-/// `look` returns what this node has under the name of a volume or at the path of a bind.
-pub fn check_files(
-    expected: &[ExpectedFiles],
-    mounts: &[Mount],
-    look: impl Fn(&str) -> Option<Directory>,
-) -> Result<(), Box<FilesWait>> {
-    for files in expected {
-        let must_wait = match files.kind {
-            Expectation::Mounted => is_gone(look(&files.source), files.directory),
-            Expectation::Contested => true,
-            _ => would_start_empty(files, mounts, &look) && is_worth_waiting_for(files, &look),
-        };
-        if must_wait {
-            return Err(Box::new(FilesWait { files: files.clone() }));
-        }
-    }
-    Ok(())
+/// Says that neither a task's service nor a twin of it has written the files in one of the task's directories.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForeignFiles {
+    pub first_user: Name,
+    /// A service with the same program, but other variables, has had the directory at the same path.
+    pub has_same_program: bool,
 }
 
-fn would_start_empty(files: &ExpectedFiles, mounts: &[Mount], look: &impl Fn(&str) -> Option<Directory>) -> bool {
-    if let Some(source) = &files.replacement {
-        return look(source).is_none_or(|found| found.is_empty);
+/// What a node has at the sources that matter to a task, by the name of a volume or the path of a bind.
+#[derive(Debug, Default)]
+pub struct NodeSources {
+    /// A source that does not exist has no entry.
+    pub directories: BTreeMap<String, Directory>,
+    /// The sources whose origin shows that they are not the task's own.
+    pub foreign: BTreeMap<String, ForeignFiles>,
+}
+
+impl NodeSources {
+    fn look(&self, source: &str) -> Option<Directory> {
+        self.directories.get(source).copied()
     }
 
-    let has_files = |mount: &Mount| look(&mount.source).is_some_and(|found| !found.is_empty);
-    let is_inherited = files.kind == Expectation::Inherited;
+    /// Returns the first user of `source`, if no file there can be taken for a copy of `files`.
+    fn find_other_user(&self, source: &str, files: &ExpectedFiles) -> Option<&Name> {
+        let foreign = self.foreign.get(source)?;
+        // After a rename or a swap, the task has the data of a service whose variables may differ from its own.
+        let is_succession = files.kind == Expectation::Inherited || files.is_source_handed_over;
+        (!(is_succession && foreign.has_same_program)).then_some(&foreign.first_user)
+    }
 
+    fn may_have_copy(&self, source: &str, files: &ExpectedFiles) -> bool {
+        self.look(source).is_some_and(|found| found.has_files()) && self.find_other_user(source, files).is_none()
+    }
+}
+
+/// Decides whether a task may start. `mounts` must include the volumes that netd keeps for its image.
+pub fn check_files(expected: &[ExpectedFiles], mounts: &[Mount], found: &NodeSources) -> Result<(), Box<FilesWait>> {
+    match expected.iter().find_map(|files| find_wait(files, mounts, found)) {
+        Some(wait) => Err(Box::new(wait)),
+        None => Ok(()),
+    }
+}
+
+/// Like [`check_files`], for one of the expectations.
+pub fn find_wait(files: &ExpectedFiles, mounts: &[Mount], found: &NodeSources) -> Option<FilesWait> {
+    let wait = |first_user: Option<&Name>| FilesWait {
+        files: files.clone(),
+        first_user: first_user.cloned(),
+    };
+    match files.kind {
+        Expectation::Mounted => is_gone(found.look(&files.source), files.directory).then(|| wait(None)),
+        Expectation::Contested => Some(wait(None)),
+        _ => {
+            let Need::FilesInOneOf(substitutes) = find_need(files, mounts) else {
+                return None;
+            };
+            let mut sources = substitutes.iter().map(|mount| &mount.source);
+            if sources.clone().any(|source| found.may_have_copy(source, files)) || !is_worth_waiting_for(files, found) {
+                return None;
+            }
+            Some(wait(sources.find_map(|source| found.find_other_user(source, files))))
+        }
+    }
+}
+
+/// What a task needs in place of some earlier files, by rule 2.
+enum Need<'a> {
+    Nothing,
+    /// The list is empty if the task keeps nothing at their path.
+    FilesInOneOf(Vec<&'a Mount>),
+}
+
+fn find_need<'a>(files: &ExpectedFiles, mounts: &'a [Mount]) -> Need<'a> {
+    let is_inherited = files.kind == Expectation::Inherited;
+    let keeps_files = |mount: &Mount| !mount.read_only && !mount.source.is_empty();
     if let Some(mount) = mount_at(mounts, &files.target) {
         // A service that can keep nothing at this path does not succeed the one that did.
-        let keeps_nothing = mount.read_only || mount.source.is_empty();
-        if is_inherited && keeps_nothing {
-            return false;
+        if is_inherited && !keeps_files(mount) {
+            return Need::Nothing;
         }
-        return !has_files(mount);
+        return Need::FilesInOneOf(vec![mount]);
     }
     if files.is_local && mounts.iter().any(|mount| mount.source == files.source) {
-        return false;
+        return Need::Nothing;
     }
 
     // The files may have been copied into a mount above or below their path, as PostgreSQL 18 wants it.
-    let nested = Vec::from_iter(mounts.iter().filter(|mount| {
-        let target = normalize_target(&mount.target);
-        let is_nested = Path::new(&target).starts_with(&files.target) || Path::new(&files.target).starts_with(&target);
-        is_nested && !mount.read_only && !mount.source.is_empty()
-    }));
-    if nested.is_empty() {
-        return !is_inherited;
+    let nested = Vec::from_iter(
+        mounts
+            .iter()
+            .filter(|mount| keeps_files(mount) && is_nested(&normalize_target(&mount.target), &files.target)),
+    );
+    if is_inherited && nested.is_empty() {
+        return Need::Nothing;
     }
-    !nested.into_iter().any(has_files)
+    Need::FilesInOneOf(nested)
 }
 
 /// Whether earlier files exist, or may exist, or were lost without the user's consent.
-fn is_worth_waiting_for(files: &ExpectedFiles, look: &impl Fn(&str) -> Option<Directory>) -> bool {
+fn is_worth_waiting_for(files: &ExpectedFiles, sources: &NodeSources) -> bool {
     if !files.is_local {
         return true;
     }
 
-    let found = look(&files.source);
-    if is_gone(found, files.directory) {
+    let found = sources.look(&files.source);
+    // Docker creates the missing directories of binds, also where a disk has not been mounted.
+    let is_skeleton = found.is_some_and(|found| found.has_only_directories && found.differs_from(files.directory));
+    if is_skeleton || is_gone(found, files.directory) {
         // Whoever removes a service and then its volume wants to start afresh.
         return !files.is_orphaned && files.directory.is_some();
     }
-    found.is_some_and(|found| !found.is_empty)
+    found.is_some_and(|found| found.has_files())
 }
 
 #[cfg(test)]
@@ -293,11 +356,14 @@ mod tests {
             "emptied" => (1, true),
             "restored" => (2, false),
             "wiped" => (2, true),
+            "skeleton" => (2, false),
+            "hollow" => (1, false),
             _ => return None,
         };
         Some(Directory {
             id: Some(DirectoryId::new(7, Some(born))),
             is_empty,
+            has_only_directories: matches!(source, "skeleton" | "hollow"),
             ..Directory::default()
         })
     }
@@ -324,6 +390,9 @@ mod tests {
             (Former, "intact", "new", "/db", false),
             (Former, "intact", "restored", "/other", false),
             (Former, "wiped", "new", "/db/data", false),
+            (Former, "intact", "skeleton", "/db/data", false),
+            (Former, "skeleton", "new", "/db/data", false),
+            (Former, "hollow", "new", "/db/data", true),
             (Former, "intact", "restored", "/db/data", true),
             (Former, "intact", "restored", "/db", true),
             (Former, "intact", "intact", "/other", true),
@@ -339,7 +408,13 @@ mod tests {
                 target: target.into(),
                 ..Mount::default()
             };
-            let result = check_files(&[expect(kind, recorded)], &[mount], look);
+            let mut found = NodeSources::default();
+            for name in [recorded, source] {
+                found
+                    .directories
+                    .extend(look(name).map(|found| (name.to_owned(), found)));
+            }
+            let result = check_files(&[expect(kind, recorded)], &[mount], &found);
             assert_eq!(result.is_ok(), starts, "{kind:?} {recorded}, then {source}:{target}");
         }
     }
@@ -349,7 +424,11 @@ mod tests {
         for length in [4, 80, 255] {
             let mut files = expect(Inherited, &"x".repeat(length));
             files.successor = Some("pg".parse().unwrap());
-            let message = FilesWait { files }.to_string();
+            let message = FilesWait {
+                files,
+                first_user: None,
+            }
+            .to_string();
 
             let (_, commands) = message.split_once("netctl ").unwrap();
             assert!(commands.starts_with("service rm pg;"), "{message}");
@@ -365,7 +444,11 @@ mod tests {
             ("x".repeat(255), String::new()),
         ] {
             let files = expect(Former, &source);
-            let message = FilesWait { files }.to_string();
+            let message = FilesWait {
+                files,
+                first_user: None,
+            }
+            .to_string();
             assert!(message.len() <= MAX_MESSAGE_CHARS, "{message}");
             assert!(
                 message.ends_with(&format!("release db /db/data --node n1{ending}")),

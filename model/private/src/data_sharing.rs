@@ -171,6 +171,12 @@ impl<'a> Program<'a> {
         Program::new(spec.run(), &spec.command)
     }
 
+    /// Returns a hash that equal programs share. Nodes store it, so all releases must agree on it.
+    pub fn digest(&self) -> String {
+        let parts = serde_json::json!([self.repository, self.entrypoint, self.command]);
+        released_model::intent::object_id(&parts.to_string())
+    }
+
     /// Whether a rename of its service could turn `self` into `other`, together with a change of its options.
     ///
     /// They may also differ in the name of a pushed image, because a build names the image after its service.

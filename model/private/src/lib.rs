@@ -11,6 +11,7 @@ pub mod api;
 pub mod bypass;
 pub mod data_rules;
 pub mod data_sharing;
+pub mod directory_origin;
 pub mod egress;
 pub mod format;
 pub mod handover;

@@ -64,8 +64,4 @@ pub struct Handover {
     pub ours: BTreeSet<String>,
     /// Sources of the sibling that may be the same files.
     pub theirs: BTreeSet<String>,
-    /// Sources that one file gives to both, but that the sibling did not have yet, by their paths in the sibling.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-keys-are-names" = true)))]
-    pub announced: BTreeMap<String, String>,
 }

@@ -402,6 +402,10 @@ pub struct TaskDetails {
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub expected_files: Vec<crate::replica_files::ExpectedFiles>,
+    /// Whether the runner must record that the task starts on an empty volume or bind. A change needs no new task.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub records_origins: bool,
     /// The slot's task from before its update, which runs while this one waits for `expected_files`.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]

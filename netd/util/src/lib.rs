@@ -4,8 +4,9 @@
 //! - [`IgnorePoison`] takes a lock even if an earlier holder panicked.
 //! - [`text`] shortens lists for messages.
 //! - [`escape`] makes foreign text safe for terminals and logs.
-//! - [`clock`] reads the wall clock. Deterministic packages may use everything but this.
+//! - [`clock`] reads the wall clock, and [`atomic_file`] replaces a file. Deterministic packages may use all but these two.
 
+pub mod atomic_file;
 mod backoff;
 pub mod clock;
 pub mod escape;

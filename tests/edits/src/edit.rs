@@ -35,6 +35,12 @@ pub enum Change {
     UpdateOrder,
     NewVolume,
     NewBind,
+    /// The database gets a new source, and a new sidecar or job writes to that too.
+    NewSharedSource {
+        writer: Role,
+        is_bind: bool,
+        at_same_path: bool,
+    },
     DropMount,
     /// The database gets a new volume, and a new service with one more variable gets the former source.
     MajorUpgrade,
@@ -69,10 +75,28 @@ pub struct Project {
 impl Edit {
     /// Draws an edit that applies to `project`.
     pub fn random(rng: &mut Rng, project: &Project) -> Edit {
+        Edit::draw(rng, project, Change::random)
+    }
+
+    /// Like [`Edit::random`], but often a [`Change::NewSharedSource`], which that one never draws.
+    pub fn random_with_shared_sources(rng: &mut Rng, project: &Project) -> Edit {
+        Edit::draw(rng, project, |rng| {
+            if !rng.percent(25) {
+                return Change::random(rng);
+            }
+            Change::NewSharedSource {
+                writer: *rng.pick(&[Role::Sidecar, Role::Import]),
+                is_bind: rng.percent(30),
+                at_same_path: rng.percent(40),
+            }
+        })
+    }
+
+    fn draw(rng: &mut Rng, project: &Project, draw_change: fn(&mut Rng) -> Change) -> Edit {
         loop {
             let (stack, file) = *rng.pick(&Vec::from_iter(&project.files));
             let service = *rng.pick(&Vec::from_iter(file.services.keys()));
-            let change = Change::random(rng);
+            let change = draw_change(rng);
             let stack = if change == Change::CopyStack {
                 SECOND_STACK
             } else {
@@ -134,7 +158,7 @@ impl Change {
                 true
             }
             Change::Rename { path: false, .. } | Change::Mode(Mode::Replicas(_)) | Change::UpdateOrder => {
-                role != Role::Backup
+                !role.is_job()
             }
             _ => role == Role::Database,
         }
@@ -266,6 +290,19 @@ impl Project {
             Change::UpdateOrder => service.start_first = !service.start_first,
             Change::NewVolume => service.source = Source::Volume(format!("data{serial}")),
             Change::NewBind => service.source = Source::Bind(format!("data{serial}")),
+            Change::NewSharedSource {
+                writer,
+                is_bind,
+                at_same_path,
+            } => {
+                let source = if is_bind { Source::Bind } else { Source::Volume };
+                service.source = source(format!("data{serial}"));
+
+                let mut added = new_service(writer, serial);
+                added.source = service.source.clone();
+                added.path = if at_same_path { service.path } else { "/shared" };
+                file.services.insert(format!("writer{serial}"), added);
+            }
             Change::DropMount | Change::MajorUpgrade | Change::Paste if service.source == Source::Image => return None,
             Change::DropMount if service.path != DATABASE_PATHS[0] => return None,
             Change::DropMount => service.source = Source::Image,
@@ -315,7 +352,7 @@ fn new_service(role: Role, serial: u32) -> Service {
     let (volume, path) = match role {
         Role::Database => (format!("data{serial}"), DATABASE_PATHS[0]),
         Role::Web | Role::Worker | Role::Sidecar => ("uploads".to_owned(), UPLOADS_PATH),
-        Role::Backup => ("uploads".to_owned(), "/source"),
+        Role::Backup | Role::Import => ("uploads".to_owned(), "/source"),
     };
     Service {
         role,

@@ -18,6 +18,14 @@ pub enum Role {
     Sidecar,
     /// A job that reads a database's volume.
     Backup,
+    /// A job that writes to a database's volume, as a `pre_start` does.
+    Import,
+}
+
+impl Role {
+    pub fn is_job(self) -> bool {
+        matches!(self, Role::Backup | Role::Import)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -113,7 +121,7 @@ impl Service {
 
         lines.push("deploy:".to_owned());
         match self.mode {
-            _ if self.role == Role::Backup => lines.push("  mode: replicated-job".to_owned()),
+            _ if self.role.is_job() => lines.push("  mode: replicated-job".to_owned()),
             Mode::Global => lines.push("  mode: global".to_owned()),
             Mode::Replicas(count) => {
                 lines.push(format!("  replicas: {count}"));

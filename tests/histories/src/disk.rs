@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use model::directory_origin::Origin;
+
 /// Numbers one write. No two writes of a history have the same number.
 pub(crate) type Row = u32;
 
@@ -15,6 +17,8 @@ pub(crate) struct Directory {
 pub(crate) struct Disk {
     /// By the name of the volume, or the path of the bind.
     pub(crate) directories: BTreeMap<String, Directory>,
+    /// netd-run's own files. They outlast the directories that they describe.
+    pub(crate) origins: BTreeMap<String, Origin>,
     last_birth: u64,
 }
 

@@ -7,6 +7,12 @@ use stack_edits::{Edit, Project, Rng};
 
 pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
+/// From this seed on, a database's new source often has a second writer. Earlier seeds keep their meaning, since CI runs
+/// those that have found a fault.
+pub const FIRST_SEED_WITH_SHARED_SOURCES: u64 = 1_000_000;
+
+type DrawEdit = fn(&mut Rng, &Project) -> Edit;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Client {
     /// Knows the whole file before its first call.
@@ -78,6 +84,11 @@ impl History {
     pub fn generate(seed: u64) -> History {
         use Settings::{Move, Stay, StayAll, Strict};
 
+        let draw_edit: DrawEdit = if seed < FIRST_SEED_WITH_SHARED_SOURCES {
+            Edit::random
+        } else {
+            Edit::random_with_shared_sources
+        };
         let rng = &mut Rng::new(seed);
         let mut project = Project::random(rng);
         let mut history = History {
@@ -90,16 +101,13 @@ impl History {
 
         for _ in 0..2 + rng.below(8) {
             history.steps.push(Step {
-                action: random_action(rng, &mut project),
+                action: random_action(rng, &mut project, draw_edit),
                 pause: rng.percent(30).then(|| rng.below(8)),
                 timing: rng.below(u64::MAX),
             });
         }
         if rng.percent(20) {
-            history.compared_edit = Some((
-                Edit::random(rng, &project),
-                *rng.pick(&[Removal::Nothing, Removal::Prune]),
-            ));
+            history.compared_edit = Some((draw_edit(rng, &project), *rng.pick(&[Removal::Nothing, Removal::Prune])));
         }
         history
     }
@@ -154,7 +162,7 @@ impl History {
     }
 }
 
-fn random_action(rng: &mut Rng, project: &mut Project) -> Action {
+fn random_action(rng: &mut Rng, project: &mut Project, draw_edit: DrawEdit) -> Action {
     const FAULTS: [Fault; 8] = [
         Fault::CrashProcesses,
         Fault::Reboot,
@@ -168,7 +176,7 @@ fn random_action(rng: &mut Rng, project: &mut Project) -> Action {
 
     match rng.below(100) {
         0..55 => {
-            let edit = Edit::random(rng, project);
+            let edit = draw_edit(rng, project);
             project.apply(&edit);
             let removal = match rng.below(10) {
                 0 => Removal::WholeStack,

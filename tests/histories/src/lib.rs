@@ -14,7 +14,7 @@ mod swap;
 mod user;
 mod world;
 
-pub use history::History;
+pub use history::{FIRST_SEED_WITH_SHARED_SOURCES, History};
 pub use oracle::Violation;
 // netd-run's state machine expects this module at the root of its package.
 use node::product::unnamed_volumes;

@@ -3,7 +3,11 @@
 //! Every process writes one row when it starts. The oracle remembers the last row of each replica, and what the user
 //! has done since. It reads nothing that netd has recorded about files.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    time::Duration,
+};
 
 use model::{EndpointId, Intent, Name, NodeId, STACK_LABEL, task_data::mount_at};
 
@@ -142,6 +146,8 @@ pub(crate) struct Oracle {
     pub(crate) now: Duration,
     creation_times: BTreeMap<Name, Duration>,
     pub(crate) rows_written: Row,
+    /// The rows that databases have written. Those of a sidecar or a job are not a database's files.
+    database_rows: BTreeSet<Row>,
     /// How many databases have found their last row.
     pub(crate) rows_found: u32,
     pub(crate) has_seen_faults: bool,
@@ -158,6 +164,7 @@ impl Oracle {
             now: Duration::ZERO,
             creation_times: BTreeMap::new(),
             rows_written: 0,
+            database_rows: BTreeSet::new(),
             rows_found: 0,
             has_seen_faults: false,
             drained_nodes: Vec::new(),
@@ -178,6 +185,7 @@ impl Oracle {
 
         if writer.dataset.is_some() {
             self.check_overlap(&writer, nodes);
+            self.database_rows.insert(self.rows_written);
             if !is_additional {
                 let found = self.check_last_row(&writer, nodes);
                 // A release lasts for the successors that exist by then, even if the files get another row.
@@ -283,7 +291,11 @@ impl Oracle {
             return false;
         }
 
-        let starts_empty = writer.path == earlier.path && !has_files;
+        let disk = &nodes[&writer.node].disk;
+        let finds_database = self.database_rows.iter().any(|row| disk.has_row(&writer.source, *row));
+        // Only the strict rules tell a database's files from others.
+        let finds_data = finds_database || (has_files && self.settings < Settings::Strict);
+        let starts_empty = writer.path == earlier.path && !finds_data;
         let has_lapsed = databases_beside(earlier, nodes).any(|other| other.path == earlier.path);
         let holds_from = if is_renamed && earlier.is_volume_of_image {
             Settings::StayAll

@@ -121,6 +121,8 @@ impl User {
             }
             _ => self.databases_may_wait = true,
         }
+        // A sidecar at the database's path passes for the successor of a database that has left the file.
+        self.sharers_may_wait |= matches!(edit.change, Change::NewSharedSource { at_same_path: true, .. });
         if matches!(edit.change, Change::Mode(_)) {
             self.note_scaling();
             // This may remove the replica to which a major upgrade is about to hand the files.
@@ -255,7 +257,7 @@ impl User {
         // A fault can pause an update before it has handed the files over.
         let is_interrupted = self.world.oracle.has_seen_faults && self.has_unfinished_update();
         match self.world.intent().services[&wait.service].spec.env["ROLE"].as_str() {
-            "database" | "backup" => self.databases_may_wait || is_interrupted,
+            "database" | "backup" | "import" => self.databases_may_wait || is_interrupted,
             _ => self.sharers_may_wait,
         }
     }
@@ -382,6 +384,7 @@ fn is_routine(change: Change, service: &stack_edits::Service, removal: Removal) 
         Change::Mode(mode) => mode != Mode::Global && service.mode != Mode::Global,
         Change::Rename { .. } => removes_leftovers && service.source != Source::Image,
         Change::Remove => removes_leftovers && service.role != Role::Database,
-        Change::NewVolume | Change::NewBind | Change::DropMount | Change::Paste | Change::CopyStack => false,
+        Change::NewVolume | Change::NewBind | Change::NewSharedSource { .. } | Change::DropMount => false,
+        Change::Paste | Change::CopyStack => false,
     }
 }

@@ -7,7 +7,7 @@ mod swaps;
 
 use std::{ops::Range, panic::catch_unwind};
 
-use histories::{History, Report};
+use histories::{FIRST_SEED_WITH_SHARED_SOURCES, History, Report};
 
 const DEFAULT_SEEDS: Range<u64> = 0..150;
 
@@ -60,6 +60,13 @@ fn random_histories_keep_the_invariants() {
     let reports = Vec::from_iter(DEFAULT_SEEDS.map(|seed| check_seed(seed, false)));
     assert!(reports.iter().filter(|report| report.rows_found > 0).count() > reports.len() / 2);
     assert!(reports.iter().filter(|report| report.hints_followed > 0).count() > reports.len() / 10);
+}
+
+#[test]
+fn histories_with_shared_sources_keep_the_invariants() {
+    for seed in (FIRST_SEED_WITH_SHARED_SOURCES..).take(100) {
+        check_seed(seed, false);
+    }
 }
 
 #[test]

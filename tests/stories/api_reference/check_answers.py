@@ -142,6 +142,7 @@ def run_service():
     before = call("GET /v1/stacks/shop/deployment")["services"]["web"]["before"]
     call("POST /v1/services/web/preflight", before)
     call("POST /v1/services/web/check", before)
+    call("POST /v1/services/web/file-waits", before)
     call("POST /v1/stacks/shop/deployment/close")
     call("GET /v1/images/rollbacks")
     read_everything()

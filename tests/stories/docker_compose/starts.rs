@@ -57,6 +57,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     ensure!(!services.contains("pre-start"), "{services}");
     the_old_tasks_return_without_a_step(&scene).context("the ways back")?;
     the_data_of_a_sibling_refuses_no_hotfix(&scene).context("--only")?;
+    no_step_stops_a_database_that_could_not_start_again(&scene).context("a new volume")?;
     a_running_step_is_not_cut_short(&scene).context("an interrupted deployment")?;
     a_file_without_the_failed_step_clears_its_job(&scene)
 }
@@ -104,6 +105,22 @@ fn the_data_of_a_sibling_refuses_no_hotfix(scene: &Scene) -> Result<()> {
     )?;
     scene.deploy("-c compose.yaml -c busy.yaml --only web")?.ok()?;
     scene.manager.script("docker rm -f writer", &[]).map(drop)
+}
+
+fn no_step_stops_a_database_that_could_not_start_again(scene: &Scene) -> Result<()> {
+    let set_rules = |settings: &str| scene.manager.netctl(&format!("cluster update {settings}"))?.ok();
+    set_rules("volumes=stay-all protection=strict")?;
+    let project = PROJECT.replace("volumes: [/data]", "volumes: ['fresh:/data']") + "volumes: {fresh: }";
+    scene.write("fresh.yaml", &project)?;
+    scene.prints("shop_db.1", "echo row >/data/log", "")?;
+
+    let refusal = [
+        "shop_db would be stopped for its pre_start, and could not start again without the files in",
+        "has changed no service",
+    ];
+    says(&scene.deploy("-c fresh.yaml")?, &refusal)?;
+    scene.prints("shop_db.1", LOG, "row")?;
+    set_rules("volumes=move protection=standard").map(drop)
 }
 
 fn a_running_step_is_not_cut_short(scene: &Scene) -> Result<()> {

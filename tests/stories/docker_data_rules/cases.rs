@@ -38,6 +38,7 @@ const CASES: &[(&str, &str, Case)] = &[
     ("major-upgrade", STRICT, major_upgrade),
     ("staging", STRICT, second_stack_with_the_same_bind),
     ("renamed-volume", STRICT, renamed_volume),
+    ("sidecar-first", STRICT, renamed_volume_after_its_sidecar),
     ("rename-with-image-volume", STRICT, rename_with_a_volume_of_the_image),
     ("back-as-global", STRICT, removed_stack_returns_as_global),
     ("global-with-image-volume", STRICT, image_volume_returns_as_global),
@@ -311,6 +312,37 @@ fn renamed_volume(stack: &mut Stack<'_>) -> Result<()> {
             .context("a release must delete nothing")?;
     }
     Ok(())
+}
+
+/// The first deployment makes the order in which Docker's client may send the services of the second one.
+fn renamed_volume_after_its_sidecar(stack: &mut Stack<'_>) -> Result<()> {
+    let service = store_with(json!({}));
+    stack.begin(&service)?;
+
+    let sidecar = json!({
+        "image": "lab:1",
+        "command": ["sh", "-c", "date >/shared/log; exec sleep 86400"],
+        "volumes": ["STORE-renamed:/shared"],
+        "stop_grace_period": "1s",
+        "deploy": {"placement": {"constraints": [format!("node.hostname=={HOME}")]}},
+    });
+    stack.deploy(&json!({"STORE": service, "sidecar-STORE": sidecar}), "")?;
+    let home = stack.cluster.lab.host(HOME)?;
+    for volume in stack.names("STORE-renamed") {
+        eventually("the sidecar to write", LIMIT, || {
+            home.script("test -s $1/$2/_data/log", &[VOLUMES, &volume])
+                .map(|_| true)
+        })?;
+    }
+
+    let renamed = store_with(json!({"volumes": ["STORE-renamed:/data"]}));
+    stack.deploy(&json!({"STORE": renamed, "sidecar-STORE": sidecar}), "")?;
+    stack.expect_wait("STORE", "in a directory of")?;
+    stack.check_rows()?;
+
+    stack.deploy(&json!({"STORE": service}), "--prune")?;
+    stack.wait_until_updated("STORE")?;
+    stack.check_rows()
 }
 
 fn rename_with_a_volume_of_the_image(stack: &mut Stack<'_>) -> Result<()> {

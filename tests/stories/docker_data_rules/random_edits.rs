@@ -76,6 +76,7 @@ fn program_of(service: &Service) -> Program {
         Role::Web | Role::Worker => ("app", SHARER),
         Role::Sidecar => ("helper", SHARER),
         Role::Backup => ("helper", "ls $DATA_PATH"),
+        Role::Import => ("helper", "touch $DATA_PATH/imported"),
     };
 
     let mut extra_lines = vec![format!("hostname: {:?}", hostname_template(service))];

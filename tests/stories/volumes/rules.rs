@@ -13,6 +13,8 @@ pub(super) fn steps(lab: &Lab) -> Result<()> {
     global_writer_stops_first(n1)?;
     gone_files_are_awaited(n1, n2)?;
     renamed_volume_holds_the_update(n1, n2)?;
+    files_of_a_sidecar_end_no_hold(n1, n2)?;
+    held_task_follows_its_service_to_another_network(n1)?;
     running_twin_holds_the_update(n1)?;
     successor_outwaits_a_creation_by_hand(n1)?;
     demotion_leaves_the_replica(n1)
@@ -66,6 +68,7 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
 
     in_task(n1, "db.1", "echo row >/mnt/rows")?;
     n1.netctl("cluster update volumes=stay-all protection=strict")?.ok()?;
+    std::fs::create_dir_all(folder(n2, "third/no/file"))?;
     n1.netctl(&format!("{mount}=third"))?.ok()?;
     says(n1, "service ps db", "would start without the files in second on n2")?;
     for line in ["volume move second n3", "node drain n2 --move-volumes"] {
@@ -98,9 +101,63 @@ fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
         &format!("{release} --source second"),
         "/mnt: second on n2; none is deleted",
     )?;
-    prints_on(n1, "db", "n2", "ls /mnt", "")?;
+    prints_on(n1, "db", "n2", "ls /mnt", "no")?;
     ensure!(std::fs::exists(folder(n2, "second/rows"))?);
     Ok(())
+}
+
+fn files_of_a_sidecar_end_no_hold(n1: &Host, n2: &Host) -> Result<()> {
+    in_task(n1, "db.1", "echo row >/mnt/rows")?;
+    n1.netctl(
+        "service create sidecar --network app --stop-grace-period 1s --constraint node.hostname==n2 \
+         --mount type=volume,source=fourth,target=/mnt -- sleep 99999",
+    )?
+    .ok()?;
+    in_task(n1, "sidecar.1", "echo line >/mnt/log")?;
+    n1.netctl("service rm sidecar")?.ok()?;
+
+    n1.netctl("service update db --detach --mount-rm /mnt --mount-add type=volume,target=/mnt,source=fourth")?
+        .ok()?;
+    says(
+        n1,
+        "service ps db",
+        "in a directory of sidecar, maybe without the files in third on n2",
+    )?;
+    n2.power_cut()?;
+    n2.power_on()?;
+    prints_on(n1, "db", "n2", "cat /mnt/rows", "row")?;
+
+    // Only the held task still has that volume.
+    says(
+        n1,
+        "node drain n2 --detach",
+        "warning: the volume third of db stays on n2",
+    )?;
+    refuses(n1, "volume rm third --node n2", "db has its data in the volume third")?;
+    n1.netctl("node activate n2")?.ok()?;
+    prints_on(n1, "db", "n2", "cat /mnt/rows", "row")
+}
+
+/// The update of `db` is held.
+fn held_task_follows_its_service_to_another_network(n1: &Host) -> Result<()> {
+    n1.netctl("network create back --subnet 10.91.0.0/16")?.ok()?;
+    n1.netctl("service update db --detach --network back")?.ok()?;
+    let rows_and_subnet = "echo $(cat /mnt/rows) $(ip -o -4 address | grep -c ' 10[.]91[.]')";
+    prints_on(n1, "db", "n2", rows_and_subnet, "row 1")?;
+    says(n1, "service ps db", "in a directory of sidecar")?;
+
+    // The restart by which the task returns to its network is no failure of that update.
+    let mount = "--mount-rm /mnt --mount-add type=volume,target=/mnt,source";
+    n1.netctl(&format!(
+        "service update db --update-monitor 3s --network app {mount}=third"
+    ))?
+    .ok()?;
+    prints_on(n1, "db", "n2", rows_and_subnet, "row 0")?;
+
+    n1.netctl(&format!("service update db --detach {mount}=fourth"))?.ok()?;
+    says(n1, "service ps db", "in a directory of sidecar")?;
+    n1.netctl("volume release db /mnt --node n2 --source third")?.ok()?;
+    prints_on(n1, "db", "n2", "ls /mnt", "log")
 }
 
 fn running_twin_holds_the_update(n1: &Host) -> Result<()> {

@@ -39,12 +39,17 @@ const CANCELLED: &str = "the start was cancelled";
 /// Pause between two tries on a node that cannot run containers.
 const UNFIT_RETRY: Duration = Duration::from_secs(2);
 
-/// Returns why a task must wait for its files.
-pub(crate) type FileCheck =
-    for<'a> fn(
-        &'a Engine,
-        &'a Assignment,
-    ) -> Pin<Box<dyn Future<Output = Result<(), crate::task::FilesObstacle>> + Send + 'a>>;
+/// Does the last work on a task's volumes and binds before its container is created.
+pub(crate) type PrepareFiles =
+    dyn Fn(Assignment) -> Pin<Box<dyn Future<Output = Result<(), FilesNotReady>> + Send>> + Send + Sync;
+
+/// Why [`PrepareFiles`] has failed.
+pub(crate) enum FilesNotReady {
+    /// A rule for data holds the task.
+    Held(String),
+    /// netd-run cannot do its own work on them, as on a full disk.
+    Unavailable(String),
+}
 
 /// A task's container, as its record holds it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +104,7 @@ impl Delay {
 }
 
 enum StartError {
-    /// dockerd or containerd may be back soon.
+    /// dockerd or containerd may be back soon, or netd-run cannot write to its disk for now.
     Unavailable(String),
     /// This node runs no containers until somebody changes it.
     Unfit(&'static str),
@@ -199,7 +204,7 @@ impl Engine {
         &self,
         name: &str,
         start: &ContainerStart,
-        check_files: FileCheck,
+        prepare_files: &PrepareFiles,
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
     ) -> Result<Launched, String> {
@@ -210,7 +215,7 @@ impl Engine {
         let mut away_since = self.state().unreachable_since;
         let mut this_try = Try::First;
         loop {
-            let obstacle = match self.try_launch(name, start, check_files, this_try, stop, delay).await {
+            let obstacle = match self.try_launch(name, start, prepare_files, this_try, stop, delay).await {
                 Ok(launched) => return Ok(launched),
                 Err(StartError::Failed(why)) => return Err(why),
                 Err(StartError::AwaitsFiles(why)) => Delay {
@@ -279,7 +284,7 @@ impl Engine {
         &self,
         name: &str,
         start: &ContainerStart,
-        check_files: FileCheck,
+        prepare_files: &PrepareFiles,
         this_try: Try,
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
@@ -297,13 +302,10 @@ impl Engine {
         let (info, image) = prepared?;
         let start = &with_named_volumes(start, &image);
 
-        // The check before this start could not see the volumes of an image that had yet to be pulled.
-        let task = &start.order.task;
-        if model::data_rules::may_hold_update(&task.details.expected_files) {
-            check_files(self, task)
-                .await
-                .map_err(|obstacle| StartError::AwaitsFiles(obstacle.why))?;
-        }
+        prepare_files(start.order.task.clone()).await.map_err(|e| match e {
+            FilesNotReady::Held(why) => StartError::AwaitsFiles(why),
+            FilesNotReady::Unavailable(why) => StartError::Unavailable(why),
+        })?;
 
         // No cancelling from here on: Docker would go on, and run the container beside its successor.
         self.create_and_start(name, start, this_try, &info).await?;

@@ -52,6 +52,6 @@ pub(crate) use engine::{Claim, Engine};
 pub(crate) use engine_settings::read_settings;
 pub(crate) use engine_setup::EngineSetup;
 pub(crate) use image::declared_volumes;
-pub(crate) use launch::{ContainerRecord, Delay, FileCheck, Launched};
+pub(crate) use launch::{ContainerRecord, Delay, FilesNotReady, Launched, PrepareFiles};
 pub(crate) use partners::{Partners, TaskNetwork};
 pub(crate) use probe::probe;

@@ -17,6 +17,9 @@ use model::{api::DataStore, replica_files::DirectoryId};
 /// The unit of `st_blocks`, in bytes: stat(2).
 const BLOCK: u64 = 512;
 
+/// How many directories a search for a file visits. A larger tree counts as data.
+const MAX_DIRECTORIES: usize = 1000;
+
 /// Resolves `path` and checks whether it is empty. Returns `None` if it does not exist.
 pub(super) fn examine(path: &Path) -> anyhow::Result<Option<DataStore>> {
     let read = || -> io::Result<DataStore> {
@@ -54,7 +57,7 @@ fn is_external(path: &Path) -> io::Result<bool> {
 }
 
 /// A single file gets no id, because editors replace it with each change.
-fn identify_directory(path: &Path) -> io::Result<Option<DirectoryId>> {
+pub(super) fn identify_directory(path: &Path) -> io::Result<Option<DirectoryId>> {
     let metadata = fs::metadata(path)?;
     let born = metadata
         .created()
@@ -77,6 +80,33 @@ fn is_empty(path: &Path) -> io::Result<bool> {
         }
     }
     Ok(true)
+}
+
+/// Whether nothing but directories lies below `root`, outside those that `is_ignored` accepts. In doubt it says no.
+pub(super) fn has_only_directories(root: &Path, is_ignored: impl Fn(&Path) -> bool) -> bool {
+    let mut directories = vec![root.to_owned()];
+    for _ in 0..MAX_DIRECTORIES {
+        let Some(directory) = directories.pop() else {
+            return true;
+        };
+        if directory != root && is_ignored(&directory) {
+            continue;
+        }
+
+        let Ok(entries) = fs::read_dir(directory) else {
+            return false;
+        };
+        for entry in entries {
+            match entry {
+                Ok(entry) if entry.file_type().is_ok_and(|kind| kind.is_dir()) => directories.push(entry.path()),
+                _ => return false,
+            }
+            if directories.len() > MAX_DIRECTORIES {
+                return false;
+            }
+        }
+    }
+    false
 }
 
 /// The space on disk, as `du` counts it. `None` if that takes until after the deadline.

@@ -12,6 +12,7 @@ mod engine;
 mod expected;
 pub(crate) mod keep;
 mod network_file_systems;
+mod origins;
 mod volume;
 
 use std::{
@@ -21,7 +22,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-pub(crate) use expected::check_expected_files;
+pub(crate) use expected::TaskFiles;
 use model::{
     ApiError, Code,
     api::{DataSearch, DataStore, DataUser, MAX_RUNNER_LINE, NodeData},

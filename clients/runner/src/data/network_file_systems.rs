@@ -13,7 +13,7 @@ const SHARED_TYPES: [&str; 21] = [
     "fuse.seaweedfs", "fuse.mfs", "fuse.moosefs",
 ];
 
-/// Whether `path`, which must be canonical, lies on one of the [`SHARED_TYPES`].
+/// Whether `path` lies on one of the [`SHARED_TYPES`]. This follows no link, and touches no file system.
 pub(super) fn is_shared(path: &Path) -> io::Result<bool> {
     let table = fs::read("/proc/self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);

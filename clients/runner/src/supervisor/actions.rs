@@ -287,11 +287,7 @@ impl Supervisor {
     pub(super) fn delay_start(&self, id: &EndpointId, why: String) {
         let id = id.clone();
         let sender = self.sender.clone();
-        netd_sync::spawn(async move {
-            tokio::time::sleep(START_RETRY_DELAY).await;
-            let error = PrepareError { why, retryable: true };
-            send(&sender, SupervisorMessage::NotPrepared(id, error)).await;
-        });
+        netd_sync::spawn(async move { retry_start(&sender, id, why).await });
     }
 
     /// Retries or fails a start that could not be prepared. A retryable error, such as an absent manager, is no
@@ -344,4 +340,11 @@ impl Supervisor {
             None => self.start_process(id, order),
         }
     }
+}
+
+/// Pauses, and then has the supervisor try a start again.
+pub(super) async fn retry_start(sender: &tokio::sync::mpsc::Sender<SupervisorMessage>, id: EndpointId, why: String) {
+    tokio::time::sleep(START_RETRY_DELAY).await;
+    let error = PrepareError { why, retryable: true };
+    send(sender, SupervisorMessage::NotPrepared(id, error)).await;
 }

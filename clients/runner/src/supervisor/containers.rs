@@ -3,10 +3,10 @@
 //! The calls to the [`Engine`] run in background tasks. Their results come back to the supervisor as the messages
 //! `Launched` and `ContainerEnded`, which this module turns into events of the task's state machine.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, path::PathBuf, time::Duration};
 
 use kernel::netns::Process;
-use model::{EndpointId, api::TaskState};
+use model::{EndpointId, api::TaskState, data_rules::may_hold_update};
 use netd_sync::watch;
 use tokio::{sync::mpsc, time::sleep};
 
@@ -15,8 +15,10 @@ use super::{
     slot::{Container, TaskSlot},
 };
 use crate::{
-    container::{ContainerRecord, ContainerStart, Delay, Engine, FileCheck, Launched, Partners, api_mounts},
-    data::check_expected_files,
+    container::{
+        ContainerRecord, ContainerStart, Delay, Engine, FilesNotReady, Launched, Partners, PrepareFiles, api_mounts,
+    },
+    data::TaskFiles,
     messages::{SupervisorMessage, send},
     pidfd, process,
     secret_files::PreparedFiles,
@@ -111,18 +113,29 @@ impl Supervisor {
         let logs = self.logs.clone();
         let task = id.clone();
         let engine = self.engine.clone();
+        let process_volumes = self.processes.volume_folder();
         let sender = self.sender.clone();
         netd_sync::spawn(async move {
             // `track_for_service` logs its own failures, none of which should prevent the start.
             let _ = netd_sync::spawn_blocking(move || logs.track_for_service(&task, &identity)).await;
             engine.use_host_gateway(&mut start.order.task).await;
-            let check_files: FileCheck = |engine, task| Box::pin(check_expected_files(engine, None, task));
+            let prepare_files = prepare_files(engine.clone(), process_volumes.clone());
             let (delay, delays) = watch::channel(Delay::default());
             let launched = tokio::select! {
-                launched = engine.launch(&name, &start, check_files, &stop, &delay) => launched,
+                launched = engine.launch(&name, &start, &*prepare_files, &stop, &delay) => launched,
                 never = report_delays(&id, delays, &sender) => match never {},
             };
+            let has_started = launched.is_ok();
             send(&sender, SupervisorMessage::Launched(id, launched.map(Box::new))).await;
+
+            if has_started {
+                let files = TaskFiles {
+                    engine: &engine,
+                    process_volumes: &process_volumes,
+                    task: &start.order.task,
+                };
+                files.complete_origins().await;
+            }
         });
     }
 
@@ -270,4 +283,26 @@ async fn report_pauses(
         .await;
     }
     std::future::pending().await
+}
+
+fn prepare_files(engine: Engine, process_volumes: PathBuf) -> Box<PrepareFiles> {
+    Box::new(move |task| {
+        let engine = engine.clone();
+        let process_volumes = process_volumes.clone();
+        Box::pin(async move {
+            let files = TaskFiles {
+                engine: &engine,
+                process_volumes: &process_volumes,
+                task: &task,
+            };
+            // The check before this start could not see the volumes of an image that had yet to be pulled.
+            if may_hold_update(&task.details.expected_files) {
+                files
+                    .check()
+                    .await
+                    .map_err(|obstacle| FilesNotReady::Held(obstacle.why))?;
+            }
+            files.record_origins().await.map_err(FilesNotReady::Unavailable)
+        })
+    })
 }

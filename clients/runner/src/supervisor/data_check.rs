@@ -9,7 +9,7 @@ use model::{EndpointId, api::Assignment};
 
 use super::{Supervisor, slot::TaskSlot};
 use crate::{
-    data::check_expected_files,
+    data::TaskFiles,
     data_guard::{self, Conflict, Inspection, Questions, Stage, Writer},
     docker::DockerError,
     messages::{SupervisorMessage, send},
@@ -69,7 +69,12 @@ impl Supervisor {
         let process_volumes = self.processes.volume_folder();
         let sender = self.sender.clone();
         netd_sync::spawn(async move {
-            let result = check_expected_files(&engine, Some(&process_volumes), &order.task).await;
+            let files = TaskFiles {
+                engine: &engine,
+                process_volumes: &process_volumes,
+                task: &order.task,
+            };
+            let result = files.check().await;
             tracing::debug!(task = %id, ?result, "checked the expected files");
             send(
                 &sender,
@@ -182,6 +187,7 @@ impl Supervisor {
             .clone_from(&current.task.details.unnamed_volumes);
         details.data_writer.clone_from(&current.task.details.data_writer);
         details.expected_files.clone_from(&current.task.details.expected_files);
+        details.records_origins = current.task.details.records_origins;
         if details != recorded.task.details {
             recorded.task.details = details;
             self.save_running(id);

@@ -10,8 +10,9 @@ use model::{EndpointId, api::TaskState, spec::linux};
 use nix::sys::signal::Signal;
 use tokio::time::sleep;
 
-use super::{Supervisor, slot::TaskSlot};
+use super::{Supervisor, actions::retry_start, slot::TaskSlot};
 use crate::{
+    data::TaskFiles,
     messages::{SupervisorMessage, send, watch_process},
     process,
     task::{TaskEvent, TaskOrder},
@@ -59,8 +60,18 @@ impl Supervisor {
         let logs = self.logs.clone();
         let sender = self.sender.clone();
         let processes = self.processes.clone();
+        let engine = self.engine.clone();
 
         netd_sync::spawn(async move {
+            let task_files = TaskFiles {
+                engine: &engine,
+                process_volumes: &processes.volume_folder(),
+                task: &order.task.clone(),
+            };
+            if let Err(why) = task_files.record_origins().await {
+                return retry_start(&sender, id, why).await;
+            }
+
             let task = id.clone();
             let log = logs.path(&id);
             let started = netd_sync::spawn_blocking(move || {
@@ -74,7 +85,11 @@ impl Supervisor {
                 // The blocking pool only shuts down at exit.
                 Err(e) => SupervisorMessage::Task(id, TaskEvent::NotStarted(e.to_string())),
             };
+            let has_started = matches!(answer, SupervisorMessage::ProcessStarted(_, Ok(_)));
             send(&sender, answer).await;
+            if has_started {
+                task_files.complete_origins().await;
+            }
         });
     }
 

@@ -74,6 +74,7 @@ fn lasting_details(order: &TaskOrder) -> TaskDetails {
     details.data_writer = None;
     details.expected_files.clear();
     details.former_task = None;
+    details.records_origins = false;
     details
 }
 

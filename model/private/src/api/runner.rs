@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use released_model::{
     EndpointId,
-    api::{Exec, TaskCheck},
+    api::{Assignment, Exec, TaskCheck},
 };
 use serde::{Deserialize, Serialize};
 
@@ -23,6 +23,8 @@ pub enum RunnerRequest {
     Check(Box<TaskCheck>),
     /// Asks netd-run for the node's data. The answer is a [`super::NodeData`].
     Data { search: DataSearch },
+    /// Asks for which files this task would wait. The answer is a list of [`crate::data_rules::FilesWait`].
+    FileWaits { task: Box<Assignment> },
     /// Asks which volumes an image declares. The answer is a [`super::DeclaredVolumes`].
     DeclaredVolumes { question: ImageQuestion },
     /// Asks for the settings of the node's Docker engine. The answer is an [`EngineSettings`].

@@ -82,20 +82,8 @@ impl Deployment {
         let mut replaces = Relation::Replaces.read(spec);
 
         for (sibling, deployed) in &self.siblings {
-            if sibling == name || deployed.spec.job.is_some() {
-                continue;
-            }
-            if let Some(next) = self.in_file.get(sibling) {
-                let announced = find_announced(stored, spec, &deployed.spec, next);
-                handovers
-                    .entry(sibling.clone())
-                    .or_default()
-                    .announced
-                    .extend(announced);
-            }
-
             // A job, such as a backup or a migration, is meant to run beside the owner of the files.
-            if spec.job.is_some() {
+            if sibling == name || deployed.spec.job.is_some() || spec.job.is_some() {
                 continue;
             }
             if let Some(found) = find_handover(stored, spec, sibling, deployed) {
@@ -218,36 +206,11 @@ fn find_handover(
     Some(handover)
 }
 
-/// Lists the sources that a service gains with `spec`, and that a sibling gains with `next`, by their paths in `next`.
-///
-/// A dependency or a hook may delay that update. The service must not fill the sibling's new directory meanwhile.
-fn find_announced(
-    stored: Option<&ServiceSpec>,
-    spec: &ServiceSpec,
-    deployed: &ServiceSpec,
-    next: &ServiceSpec,
-) -> BTreeMap<String, String> {
-    let writes = |spec: &ServiceSpec, source: &str| written_mounts(spec.run()).any(|ours| ours.source == source);
-    written_mounts(next.run())
-        .filter(|theirs| writes(spec, &theirs.source) && !stored.is_some_and(|stored| writes(stored, &theirs.source)))
-        .map(|theirs| (normalize_target(&theirs.target), theirs.source.clone()))
-        .filter(|(target, source)| !has_source_at(deployed, source, target))
-        .collect()
-}
-
-fn has_source_at(spec: &ServiceSpec, source: &str, target: &str) -> bool {
-    mount_at(&spec.run().mounts, target).is_some_and(|mount| mount.source == source)
-}
-
-/// Takes the sources that one file gives to the two services out of their handover. An announcement lasts for as long
-/// as the file bears it out, since a rollback may undo the sibling's update.
+/// Takes the sources that one file gives to the two services out of their handover.
 fn confirm_sources(handover: &mut Handover, spec: &ServiceSpec, sibling: &Name, sibling_spec: &ServiceSpec) {
     let sibling_sources = written_sources(sibling_spec.run());
     handover.has_left_file = false;
     handover.theirs.retain(|source| !sibling_sources.contains(source));
-    handover
-        .announced
-        .retain(|target, source| has_source_at(sibling_spec, source, target));
 
     for mount in written_mounts(spec.run()) {
         // A kept volume is in no specification. The sibling gives it up by mounting something else in its place.
@@ -270,7 +233,8 @@ pub fn is_nested(first: &str, second: &str) -> bool {
     Path::new(first).starts_with(second) || Path::new(second).starts_with(first)
 }
 
-fn have_same_program_and_variables(first: &ServiceSpec, second: &ServiceSpec) -> bool {
+/// Whether the two are twins wherever they write to the same files.
+pub fn have_same_program_and_variables(first: &ServiceSpec, second: &ServiceSpec) -> bool {
     Program::of(first) == Program::of(second) && user_variables(first).eq(user_variables(second))
 }
 

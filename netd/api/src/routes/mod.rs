@@ -230,6 +230,8 @@ fn socket_routes() -> Vec<Route> {
             "Check volumes and guards before a deployment"),
         route("POST /v1/services/{name}/check", Leader(Assumed), Operate, deployments::check_service,
             "Check image, binds and ports on the hosts"),
+        route("POST /v1/services/{name}/file-waits", Leader(Assumed), Operate, assignments::list_file_waits,
+            "Files for which an update would wait"),
         route("POST /v1/services/{name}/homes", Leader(Assumed), Operate, copies::set_homes,
             "Say where its slots have data"),
         route("GET /v1/services/{name}/tasks", Reports, Read, services::tasks, "Tasks of a service"),

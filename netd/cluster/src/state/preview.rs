@@ -3,8 +3,10 @@
 //! The change runs through the real state machine on a copy of the state, which is then dropped. So a preview has
 //! no rules of its own that could differ from those of the change.
 
+use std::sync::Arc;
+
 use model::{
-    Name, ServiceSpec,
+    Intent, Name, ServiceSpec,
     api::AwaitedNodes,
     intent::{Placed, SlotSet},
 };
@@ -76,6 +78,36 @@ impl State {
         })
     }
 
+    /// Returns the intent once an update has given all slots of a service the program and the mounts of `spec`.
+    /// This changes the state, so call it on a copy.
+    ///
+    /// The rest of `spec` is left out, because its ports or routes may be another service's until a deployment frees them.
+    pub fn preview_mount_change(mut self, name: &Name, spec: &ServiceSpec) -> Result<Arc<Intent>, CommandRefusal> {
+        let stored = self.service(name)?;
+        let seen = stored.changed;
+        let spec = with_data_settings(stored.spec.clone(), spec);
+
+        let mut index = self.applied + 1;
+        self.intent_mut(index).fields.apply(&extended_syntax::patch());
+        let name = name.clone();
+        let update = Command::ReplaceService {
+            name: name.clone(),
+            spec,
+            seen,
+        };
+        self.run_and_stamp(index, &update)?;
+
+        index += 1;
+        let advance = Command::Advance {
+            generation: self.service(&name)?.generation,
+            slots: self.placed_slots(&name),
+            surge: SlotSet::default(),
+            service: name,
+        };
+        self.run_and_stamp(index, &advance)?;
+        Ok(self.intent())
+    }
+
     /// Whether [`State::awaited_nodes`] can find any. This needs no copy of the state.
     pub fn may_await_nodes(&self, name: &Name) -> bool {
         self.lacks_nodes(name) && self.intent.nodes.values().any(|node| node.down)
@@ -139,4 +171,26 @@ impl State {
             .map(|placed| Placed::clone(placed))
             .unwrap_or_default()
     }
+}
+
+/// Gives `spec` those parts of `next` that the rules for data read, and those that must match its mounts.
+fn with_data_settings(mut spec: ServiceSpec, next: &ServiceSpec) -> ServiceSpec {
+    let next = next.clone();
+    spec.replicas = next.replicas;
+    spec.placement.constraints = next.placement.constraints;
+    spec.command = next.command;
+    spec.env = next.env;
+    spec.labels = next.labels;
+    spec.annotations = next.annotations;
+    spec.fields.volumes = next.fields.volumes;
+    spec.fields.stay_all = next.fields.stay_all;
+    spec.fields.bind_options = next.fields.bind_options;
+    spec.fields.tmpfs_owners = next.fields.tmpfs_owners;
+
+    let next_run = next.run.unwrap_or_default();
+    let run = spec.run_mut();
+    run.image = next_run.image;
+    run.entrypoint = next_run.entrypoint;
+    run.mounts = next_run.mounts;
+    spec
 }

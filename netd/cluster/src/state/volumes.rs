@@ -8,13 +8,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    Name, NodeId, ServiceSpec,
+    Intent, Name, NodeId, ServiceSpec,
     reasons::v0_4,
     register::{CopyState, Register, Users, VolumeCopy, VolumeRecord},
 };
 
 use super::{Applied, Cause, CommandRefusal, State};
-use crate::volumes::{self, Group, MAX_SLOTS, Use, VolumeChange};
+use crate::volumes::{
+    self, Group, MAX_SLOTS, Use, VolumeChange,
+    replica_files::{has_record, task_mounts},
+};
 
 impl State {
     /// Applies a change, and then places the services whose data it concerns.
@@ -223,9 +226,14 @@ impl State {
         unbound: &BTreeSet<String>,
     ) -> Result<(), CommandRefusal> {
         self.node(node)?;
+        let marks_new_copies = has_record(&self.intent);
         for used in uses {
             if used.changes_register(&self.intent, node) {
                 self.edit_volume(index, &used.volume, |record| {
+                    // The leader has searched for the volume before it stored the service, and would have found a copy.
+                    if marks_new_copies && !volumes::is_bind(&used.volume) && !record.copies.contains_key(&node) {
+                        record.copies.entry(node).or_default().is_made_by_task = true;
+                    }
                     assign(record, used, node);
                     if unbound.contains(&used.volume)
                         && let Some(copy) = record.copies.get_mut(&node)
@@ -244,6 +252,7 @@ impl State {
     fn record_found(&mut self, index: u64, node: NodeId, found: &BTreeSet<String>) -> Result<(), CommandRefusal> {
         self.node(node)?;
         let is_confined = self.intent.is_confined(node);
+        let in_use = volumes_mounted_on(&self.intent, node);
         for volume in found {
             if !is_confined {
                 self.inherit_copy(index, volume, node);
@@ -255,6 +264,8 @@ impl State {
             } else {
                 CopyState::Current
             };
+            // A search may find the volume of a task before the leader has heard of that task's start.
+            copy.is_made_by_task = in_use.contains(volume);
             self.edit_volume(index, volume, |record| {
                 record.copies.entry(node).or_insert(copy);
             });
@@ -387,6 +398,19 @@ fn remove_user(users: &mut Users, used: &Use) -> bool {
         .is_some_and(|slots| slots.remove(&used.slot));
     users.retain(|_, slots| !slots.is_empty());
     was_listed
+}
+
+/// Returns the volumes that the slots on `node` mount. Before format 6, it returns none.
+fn volumes_mounted_on(intent: &Intent, node: NodeId) -> BTreeSet<String> {
+    if !has_record(intent) {
+        return BTreeSet::new();
+    }
+    intent
+        .tasks_on(node)
+        .flat_map(|(name, service, slot)| task_mounts(intent, name, service, slot, node))
+        .filter(|mount| !volumes::is_bind(&mount.source))
+        .map(|mount| mount.source)
+        .collect()
 }
 
 /// Makes the copy on `node` the slot's. Its former copy is left behind.

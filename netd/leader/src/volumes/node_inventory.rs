@@ -16,6 +16,7 @@ use model::{
     api::{NodeData, TaskState},
     intent::Availability,
     register::{CopyState, VolumeCopy},
+    replica_files::FilesState,
 };
 use netd_lifecycle::Daemon;
 
@@ -327,6 +328,33 @@ pub(super) async fn check_copies(
         Differences::find(intent, node, &data, &names, &copies.idle)
             .record(leader, intent, node)
             .await?;
+    }
+    Ok(())
+}
+
+/// Records the volumes to which the replicas of `service` were sent, if a user has created them on their nodes since.
+///
+/// A release would otherwise send such a replica to another node's copy. It must also work while a node is dead, so a
+/// node that does not answer is skipped.
+pub async fn find_placed_volumes(leader: &Leader, service: &Name) -> Result<(), ApiError> {
+    let intent = leader.intent();
+    let replicas = intent.fields.cluster.replica_files.values();
+    let mut unrecorded = BTreeMap::<_, BTreeSet<_>>::new();
+    for replica in replicas.filter(|replica| replica.service == *service) {
+        for files in replica.files.iter().filter(|files| files.state == FilesState::Placed) {
+            if !is_bind(&files.source) && volumes::find_copy(&intent, &files.source, files.node).is_none() {
+                unrecorded.entry(files.node).or_default().insert(files.source.clone());
+            }
+        }
+    }
+
+    let names = BTreeSet::from_iter(unrecorded.values().flatten().take(MAX_SOURCES).cloned());
+    let call = leader.search(&search_for(&names)).timeout(SEARCH_TIMEOUT);
+    for (node, response) in call.on_each::<NodeData>(unrecorded.keys().copied().collect()).await {
+        if let (Ok(data), Some(names)) = (response, unrecorded.get(&node)) {
+            let differences = Differences::find(&intent, node, &data, names, &BTreeSet::new());
+            differences.record(leader, &intent, node).await?;
+        }
     }
     Ok(())
 }

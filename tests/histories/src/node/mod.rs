@@ -8,7 +8,8 @@ use cluster::rows::Facts;
 use model::{
     EndpointId, Intent, NodeId,
     api::{Assignment, DataStore, DataUser, NodeData, TaskStatus},
-    data_rules,
+    data_rules::{self, Directory, NodeSources},
+    directory_origin::{Origin, mounts_to_record},
     replica_files::DirectoryId,
     spec::Mount,
 };
@@ -195,7 +196,7 @@ impl Node {
     fn start_process(&mut self, id: &EndpointId, tick: &mut Tick<'_>) {
         let slot = self.slots.get_mut(id).expect("the slot has asked for this start");
         let task = slot.last_started.as_ref().expect("a start stores its task");
-        if task.env["ROLE"] == "backup" {
+        if matches!(task.env["ROLE"].as_str(), "backup" | "import") {
             slot.pending = Some((tick.now + Duration::from_secs(2), exit_with(0)));
         }
 
@@ -226,10 +227,12 @@ impl Node {
                 (1, TaskEvent::Attached { same_netns: true })
             }
             TaskAction::Start { order, .. } => {
+                slot.last_started = Some(order.task.clone());
+                self.record_origins(&order.task);
                 for mount in mounts_of(&order.task) {
                     self.disk.open(&mount.source);
                 }
-                slot.last_started = Some(order.task);
+                self.record_origins(&order.task);
                 (
                     2,
                     TaskEvent::Started {
@@ -261,14 +264,40 @@ impl Node {
             TaskAction::SaveRecord { .. } | TaskAction::Probe { .. } => return None,
         };
 
-        slot.pending = Some((tick.now + Duration::from_secs(tick.rng.below(max_seconds + 1)), result));
+        let due = tick.now + Duration::from_secs(tick.rng.below(max_seconds + 1));
+        self.slots.get_mut(id)?.pending = Some((due, result));
         None
     }
 
+    fn examine(&self, source: &str) -> Option<Directory> {
+        self.describe_source(source).as_ref().map(Into::into)
+    }
+
+    fn record_origins(&mut self, task: &Assignment) {
+        for mount in mounts_to_record(task) {
+            let stored = self.disk.origins.remove(&mount.source);
+            if let Some(origin) = Origin::after_start(stored, self.examine(&mount.source), task, mount) {
+                self.disk.origins.insert(mount.source.clone(), origin);
+            }
+        }
+    }
+
     fn check_files(&self, order: Box<TaskOrder>) -> TaskEvent {
-        let result = data_rules::check_files(&order.task.details.expected_files, &mounts_of(&order.task), |source| {
-            self.describe_source(source).as_ref().map(Into::into)
-        });
+        let task = &order.task;
+        let mounts = mounts_of(task);
+        let find_foreign = |mount: &Mount| {
+            let origin = self.disk.origins.get(&mount.source)?;
+            let foreign = origin.find_foreign_files(self.examine(&mount.source)?, task, mount)?;
+            Some((mount.source.clone(), foreign))
+        };
+        let sources = self.disk.directories.keys();
+        let found = NodeSources {
+            directories: sources
+                .filter_map(|source| Some((source.clone(), self.examine(source)?)))
+                .collect(),
+            foreign: mounts.iter().filter_map(find_foreign).collect(),
+        };
+        let result = data_rules::check_files(&task.details.expected_files, &mounts, &found);
         TaskEvent::FilesChecked(order, result.map_err(Into::into))
     }
 

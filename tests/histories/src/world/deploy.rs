@@ -185,7 +185,7 @@ fn choose_program(service: &stack_edits::Service) -> Program {
         Role::Database => "store",
         Role::Web | Role::Worker => "shop",
         Role::Sidecar => "proxy",
-        Role::Backup => "archiver",
+        Role::Backup | Role::Import => "archiver",
     };
     // The oracle reads these labels of the container. No rule for data does.
     let labels = format!(

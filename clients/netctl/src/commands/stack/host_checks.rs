@@ -10,6 +10,7 @@ use netd_swarm::{file_versions::replace_in_routes, service};
 use serde_json::Value;
 
 use super::{
+    data,
     plan::{Digest, Plan, PlannedService},
     pre_start::PreStart,
     report::with_object_name,
@@ -100,6 +101,8 @@ async fn check_service(
     if !planned.starts_anew_with(&with_same_digest) && !planned.restarts_with(&[]) {
         return Ok(());
     }
+    data::check_update_can_start(pre_start.cx, plan, planned).await?;
+
     for job in planned.hooks.iter().map(|hook| hook.job(body)) {
         let (name, mut spec) = service::dry_run(netd, &job).await?;
         let lift_guards = false;

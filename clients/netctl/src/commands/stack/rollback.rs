@@ -25,6 +25,7 @@ use crate::{
     commands::{
         service::{SpecChange, wait_for_tasks_to_end},
         volume::has_format,
+        volume::notes_on_left_data,
     },
     context::{Context, WaitArgs},
     interrupt::{self, cancel_on_ctrl_c},
@@ -119,6 +120,8 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
     let (healthy, wanted) = wait_for_services(cx, &args.wait, cluster, &plan, report.revision).await?;
     let (others_healthy, others_wanted) =
         siblings::count_tasks(cx, |name| plan.restored.contains(name), &mut report).await?;
+    // A service that returns to its former volume no longer sees what it has written to the new one.
+    stderr(&notes_on_left_data(cx, |name| plan.restored.contains(name)).await);
     report.print(
         cx,
         &format!(

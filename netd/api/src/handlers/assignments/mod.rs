@@ -5,6 +5,7 @@
 //! back through the handlers in this file.
 
 mod build;
+mod file_waits;
 mod list;
 mod runner_watch;
 
@@ -15,7 +16,7 @@ use model::{
     reasons::TaskReason,
 };
 
-pub(crate) use self::runner_watch::RunnerWatch;
+pub(crate) use self::{file_waits::list_file_waits, runner_watch::RunnerWatch};
 use crate::{
     ApiState,
     http::{

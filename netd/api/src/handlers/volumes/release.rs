@@ -11,7 +11,7 @@ use model::{
     replica_files::RecordedFiles,
     task_data::normalize_target,
 };
-use netd_leader::volumes::leader::Leader;
+use netd_leader::volumes::{find_placed_volumes, leader::Leader};
 
 use crate::{
     ApiState,
@@ -36,6 +36,7 @@ pub(crate) async fn release(
         Some(text) => Some(find_node(&leader, &before, text)?),
         None => None,
     };
+    find_placed_volumes(&leader, &request.service).await?;
     let change = VolumeChange::Release {
         service: request.service.clone(),
         target: request.path.clone(),

@@ -60,10 +60,11 @@ impl State {
         intent.fields.cluster.replica_files != self.intent.fields.cluster.replica_files
     }
 
-    /// Lets replicas go to their new volumes, once no rival has those any more.
+    /// Lets replicas go to their new volumes, once their updates are no longer held.
     ///
-    /// An entry for a new source says that a task may have started on it. While these had a rival, they could not.
-    fn place_freed_replicas(&mut self, index: u64, name: &Name, records: &[&ReplicaFiles]) {
+    /// An entry for a new source says that a task may have started on it. A rival has prevented that. Before a release,
+    /// the leader has asked their nodes for those sources.
+    pub(super) fn place_freed_replicas(&mut self, index: u64, name: &Name, records: &[&ReplicaFiles]) {
         let intent = self.intent();
         let (absent, present): (Vec<_>, Vec<_>) = records
             .iter()

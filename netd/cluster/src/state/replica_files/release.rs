@@ -5,18 +5,15 @@ use std::{
     path::Path,
 };
 
-use model::{
-    Intent, Name, NodeId,
-    handover::departed_siblings,
-    intent::{Availability, Service},
-    replica_files::FilesState,
-};
+use model::{Intent, Name, NodeId, handover::departed_siblings, intent::Availability, replica_files::FilesState};
 
+use super::key_of;
 use crate::{
+    replica_record::rival_of,
     state::{CommandRefusal, State, listed},
     volumes::{
         contains_slot, find_copy, is_bind,
-        replica_files::{Entry, all_entries, stack_entries, task_mounts},
+        replica_files::{Entry, all_entries, entries_of, stack_entries},
     },
 };
 
@@ -37,10 +34,10 @@ impl FilesRole {
     fn of(intent: &Intent, entry: &Entry<'_>) -> FilesRole {
         if entry.files.state == FilesState::Left && !entry.is_mounted(intent) {
             FilesRole::Left
-        } else if is_in_newest_spec(intent, entry) {
-            FilesRole::InUse
-        } else {
+        } else if entry.is_given_up(intent) {
             FilesRole::Dropped
+        } else {
+            FilesRole::InUse
         }
     }
 }
@@ -106,7 +103,12 @@ impl State {
                 }
             });
         }
-        self.remove_files(index, entry);
+
+        if holds_update(intent, &entry) {
+            self.end_hold(index, entry);
+        } else {
+            self.remove_files(index, entry);
+        }
 
         // The register would make the replica, or its successor, wait for that node all the same.
         let is_registered = find_copy(intent, &files.source, files.node)
@@ -117,6 +119,27 @@ impl State {
             .is_some_and(|node| !node.down && node.availability == Availability::Active);
         if is_registered && (entry.is_specified(intent) || !is_node_usable) {
             self.remove_copy(index, &files.source, files.node);
+        }
+    }
+
+    /// Releases files for which a replica's update waits. With the last ones, the replica may follow its new volume: it
+    /// has stayed if another service or a job has made that volume on another node.
+    fn end_hold(&mut self, index: u64, entry: Entry<'_>) {
+        // Placement needs all released entries, to know at which paths the replica has new sources.
+        self.set_files_state(index, entry, FilesState::Released);
+        let intent = self.intent();
+        let Some(replica) = intent.fields.cluster.replica_files.get(&key_of(entry)) else {
+            return;
+        };
+        if entries_of(replica).any(|other| holds_update(&intent, &other)) {
+            return;
+        }
+
+        self.place_freed_replicas(index, &replica.service, &[replica]);
+        for released in entries_of(replica) {
+            if released.files.state == FilesState::Released && !released.is_specified(&intent) {
+                self.remove_files(index, released);
+            }
         }
     }
 
@@ -161,6 +184,14 @@ impl State {
     }
 }
 
+/// Whether an update has dropped these files, and the replica has not started on its new ones. A rival holds it anyway.
+fn holds_update(intent: &Intent, entry: &Entry<'_>) -> bool {
+    entry.files.state == FilesState::Current
+        && !entry.is_specified(intent)
+        && rival_of(entry.replica).is_none()
+        && entries_of(entry.replica).any(|new| new.files.state == FilesState::Placed && new.is_specified(intent))
+}
+
 /// Whether `entry` takes the place of `earlier`, whose service still exists but is not of the same stack file.
 fn is_successor(intent: &Intent, entry: &Entry<'_>, earlier: &Entry<'_>) -> bool {
     let Some((service, owner)) = entry.service(intent).zip(earlier.service(intent)) else {
@@ -175,19 +206,6 @@ fn is_successor(intent: &Intent, entry: &Entry<'_>, earlier: &Entry<'_>) -> bool
         && entry.is_mounted(intent)
         && (departed_siblings(&service.spec).contains(&earlier.replica.service)
             || departed_siblings(&owner.spec).contains(&entry.replica.service))
-}
-
-/// Whether the replica mounts these files once the service's update, if any, has reached it.
-fn is_in_newest_spec(intent: &Intent, entry: &Entry<'_>) -> bool {
-    let Entry { replica, files } = entry;
-    entry.service(intent).is_some_and(|service| {
-        let updated = Service {
-            rollout: None,
-            ..service.clone()
-        };
-        let mounts = task_mounts(intent, &replica.service, &updated, replica.slot, files.node);
-        mounts.iter().any(|mount| mount.leads_to(files))
-    })
 }
 
 /// Whether a service that shares released files has no further use for them.

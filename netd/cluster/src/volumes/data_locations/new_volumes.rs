@@ -5,7 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use model::{NodeId, register::CopyState, replica_files::FilesState};
+use model::{
+    NodeId, data_rules::DataRules, data_sharing::Program, handover::have_same_program_and_variables,
+    register::CopyState, replica_files::FilesState,
+};
 
 use super::{
     DataLocation, Seeder, Slot,
@@ -13,7 +16,7 @@ use super::{
 };
 use crate::volumes::{
     mounts::{copies, find_copy, is_bind},
-    replica_files::{Entry, OtherUsers, Replica, mounts_by_spec, task_mounts},
+    replica_files::{Entry, OtherUsers, Replica, all_entries, mounts_by_spec, stack_of, task_mounts},
     scope::stays,
 };
 
@@ -60,8 +63,57 @@ impl<'a> Seeder<'a> {
             return stays(self.intent, &self.service.spec).then(|| self.go_to(entry));
         }
 
-        let candidates = Vec::from_iter(volumes.iter().flat_map(|volume| self.free_copies(slot, volume)));
+        let mut candidates = Vec::from_iter(volumes.iter().flat_map(|volume| self.free_copies(slot, volume)));
+        // The old task would stop for the move, and the new one would then wait. That ends once all files are released.
+        let may_be_held = dropped.iter().any(Entry::is_protected);
+        if may_be_held && DataRules::of(self.intent, &self.service.spec) == DataRules::Strict {
+            candidates.retain(|location| self.would_start_on(location, &dropped));
+        }
         (!candidates.is_empty()).then(|| self.adopt_first(slot, &candidates))
+    }
+
+    /// Whether the slot's new task would start on a copy, in place of its `dropped` files.
+    ///
+    /// This foresees the answer of [`model::directory_origin`] on that node. If tasks have made the copy, one of them must
+    /// have had it at the same path, and be of this service, of its twin, or of one with its program that gives it up.
+    /// In a swap, any service will do.
+    fn would_start_on(&self, location: &DataLocation<'_>, dropped: &[Entry<'_>]) -> bool {
+        // Only the register still knows a twin that has released the copy.
+        let users = location.copy.users.keys();
+        let has_twin = users
+            .filter_map(|user| self.intent.services.get(user))
+            .any(|user| user.spec.job.is_none() && have_same_program_and_variables(&user.spec, &self.service.spec));
+        if !location.copy.is_made_by_task || has_twin {
+            return true;
+        }
+
+        let mut writers = all_entries(self.intent).filter(|entry| {
+            entry.location() == (location.node, location.volume)
+                && dropped.iter().any(|former| former.files.target == entry.files.target)
+        });
+        writers.any(|entry| match entry.service(self.intent) {
+            Some(writer) if entry.replica.service != *self.name => {
+                let has_same_program = Program::of(&writer.spec) == Program::of(&self.service.spec);
+                have_same_program_and_variables(&writer.spec, &self.service.spec)
+                    || (has_same_program && entry.is_given_up(self.intent))
+                    || dropped.iter().any(|former| self.goes_to_another_service(former))
+            }
+            // The log no longer knows what a removed service ran.
+            _ => true,
+        })
+    }
+
+    /// Whether another service of the stack is to get the files of `entry` at their path, which lifts rule 2.
+    fn goes_to_another_service(&self, entry: &Entry<'_>) -> bool {
+        let Entry { replica, files } = entry;
+        let services = self.intent.services.iter();
+        let mut siblings =
+            services.filter(|(name, other)| *name != self.name && stack_of(&other.spec) == replica.stack);
+        siblings.any(|(name, sibling)| {
+            mounts_by_spec(self.intent, name, &sibling.spec, replica.slot, files.node)
+                .iter()
+                .any(|mount| mount.writes && mount.leads_to(files))
+        })
     }
 
     /// Whether a pending update drops all files of the slot on `node`, and puts `volume` in the place of some.

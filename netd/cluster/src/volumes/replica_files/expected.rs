@@ -1,19 +1,14 @@
 //! Lists the files that a task must not start without. netd-run judges them by [`model::data_rules::check_files`].
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::{collections::BTreeSet, path::Path};
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
-    api::Handover,
     data_rules::DataRules,
-    handover::{self, departed_siblings},
+    handover::departed_siblings,
     intent::Service,
     replica_files::{Expectation, ExpectedFiles, FilesState, RecordedFiles},
     spec::Mode,
-    task_data::mount_at,
 };
 
 use super::{
@@ -32,7 +27,6 @@ struct Task<'a> {
     is_pending: bool,
     mounts: Vec<TaskMount>,
     stack: Vec<Entry<'a>>,
-    handovers: BTreeMap<Name, Handover>,
 }
 
 /// Returns the expected files for the assignment of a slot on `node`. It lists only those whose rule holds.
@@ -53,7 +47,6 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
         is_pending: service.rollout.as_ref().is_some_and(|rollout| rollout.is_pending(slot)),
         mounts: task_mounts(intent, name, service, slot, node),
         stack: stack_entries(intent, stack_of(spec), name),
-        handovers: handover::read(spec),
     };
 
     // The first files that fail make the task's message. It should name those of its own service, or else of its own
@@ -71,6 +64,7 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
         for kind in by_rule_1.into_iter().chain(task.no_empty_start(entry)) {
             let mut files = ExpectedFiles::new(kind, entry.replica.service.clone(), entry.files, node);
             entry.hostname(intent).clone_into(&mut files.hostname);
+            files.is_source_handed_over = kind == Expectation::Former && task.gets_handover_at(&entry.files.target);
             if kind == Expectation::Inherited
                 && entry.replica.service != *name
                 && entry.is_mounted(intent)
@@ -84,7 +78,6 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
             }
         }
     }
-    expected.extend(task.stack.iter().filter_map(|entry| task.replaced_files(entry)));
     expected
 }
 
@@ -166,58 +159,15 @@ impl Task<'_> {
             && !self.has_service_run_at(&entry.files.target)
     }
 
-    /// Rule 2 for a sibling, if its update puts a source in the place of these files to which this task writes.
-    ///
-    /// If the task started on that empty source, its first file would pass for copied data, and end the update's hold.
-    fn replaced_files(&self, entry: &Entry<'_>) -> Option<ExpectedFiles> {
-        let Entry { replica, files } = entry;
-        let is_concerned = files.node == self.node || entry.fits_slot(self.spec, self.slot);
-        if replica.service == *self.name || files.state != FilesState::Current || !is_concerned {
-            return None;
-        }
-        // A service that has both sources may be the one that copies the files.
-        if self.mounts.iter().any(|mount| mount.source == files.source) {
-            return None;
-        }
-
-        let sibling = &entry.service(self.intent)?.spec;
-        // At 0 replicas the wait goes on, since users copy the files then.
-        let is_scaled_away = !files.is_global && sibling.replicas > 0 && replica.slot > sibling.replicas;
-        if is_scaled_away || DataRules::of(self.intent, sibling) != DataRules::Strict {
-            return None;
-        }
-
-        let mut written = self.mounts.iter().filter(|mount| mount.writes);
-        let ours = written.find(|mount| self.is_replacement(mount, entry, sibling))?;
-        let has_run_on_it = self
-            .stack
-            .iter()
-            .any(|own| self.is_own(own) && own.has_run() && own.files.source == ours.source);
-        if has_run_on_it || self.is_taken_over(entry) {
-            return None;
-        }
-
-        let mut expected = ExpectedFiles::new(Expectation::Inherited, replica.service.clone(), files, self.node);
-        entry.hostname(self.intent).clone_into(&mut expected.hostname);
-        expected.replacement = Some(ours.source.clone());
-        Some(expected)
-    }
-
-    /// Whether the `sibling` has the source of `ours` in place of `entry`, or a deployment has announced that it will.
-    fn is_replacement(&self, ours: &TaskMount, entry: &Entry<'_>, sibling: &ServiceSpec) -> bool {
-        let Entry { replica, files } = entry;
-        let is_stored = mounts_by_spec(self.intent, &replica.service, sibling, replica.slot, files.node)
-            .iter()
-            .any(|theirs| theirs.target == files.target && theirs.source == ours.source);
-
-        let announced = self
-            .handovers
-            .get(&replica.service)
-            .and_then(|handover| handover.announced.get(&files.target));
-        // An announced source may be a template, which gives each slot other files.
-        let as_specified = mount_at(&self.spec.run().mounts, &ours.target)
-            .filter(|mount| mount.source == ours.source || entry.fits_slot(self.spec, self.slot));
-        is_stored || as_specified.is_some_and(|mount| Some(&mount.source) == announced)
+    /// Whether the task's source at `target` is one that another service of the stack has given up there.
+    fn gets_handover_at(&self, target: &str) -> bool {
+        self.stack.iter().any(|other| {
+            other.replica.service != *self.name
+                && other.files.node == self.node
+                && other.files.target == target
+                && self.mounts.iter().any(|mount| mount.leads_to(other.files))
+                && other.is_given_up(self.intent)
+        })
     }
 
     /// Whether any replica of this service has files at `target`. The service then waits to succeed nobody there.

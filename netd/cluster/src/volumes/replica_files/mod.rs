@@ -192,6 +192,15 @@ impl<'a> Entry<'a> {
         })
     }
 
+    /// Whether the replica's service was removed, or its newest specification lacks these files.
+    pub(crate) fn is_given_up(&self, intent: &Intent) -> bool {
+        let Entry { replica, files } = self;
+        self.service(intent).is_none_or(|service| {
+            let mounts = mounts_by_spec(intent, &replica.service, &service.spec, replica.slot, files.node);
+            !mounts.iter().any(|mount| mount.leads_to(files))
+        })
+    }
+
     /// Whether the replica is placed on the node of these files, and mounts them.
     pub(crate) fn is_mounted(&self, intent: &Intent) -> bool {
         let slot = self.replica.slot;

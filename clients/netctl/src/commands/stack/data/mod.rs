@@ -5,13 +5,15 @@
 //!
 //! - `mounts` reads a body's mounts, and `survey` asks the nodes what they have of them;
 //! - `unnamed_volumes`, `image_volumes` and `kept_volumes` look after volumes that the file does not name;
-//! - `successors` keeps `--prune` from removing a service whose successor would only wait;
+//! - `successors` keeps `--prune` from removing a service whose successor would only wait, and `held_updates` keeps
+//!   `pre_start` from stopping one that would;
 //! - `writers` and `relations` prevent a second writer;
 //! - `groups`, `homes` and `pins` bind the services of a Compose project to the node with their data;
 //! - `dead_homes` frees those without data in a rollback.
 
 mod dead_homes;
 mod groups;
+mod held_updates;
 mod homes;
 mod image_volumes;
 mod kept_volumes;
@@ -29,6 +31,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 pub(super) use dead_homes::free_from_dead_homes;
+pub(super) use held_updates::check_update_can_start;
 pub(super) use image_volumes::{Pull, add_image_volumes};
 pub(super) use kept_volumes::check_kept_volumes;
 use model::ApiError;

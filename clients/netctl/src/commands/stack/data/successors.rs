@@ -191,7 +191,7 @@ fn find_succession<'a>(
         let new = written_mounts(planned.spec().run()).find(|new| new.target == old.target)?;
         let would_wait = forbids_empty_start(settings, &former.service.spec)
             && forbids_empty_start(settings, planned.spec())
-            && !may_get_files(plan, planned, old, new);
+            && !may_get_files(plan, planned, old);
         would_wait.then_some(new)
     })?;
     Some(Succession {
@@ -227,13 +227,12 @@ fn forbids_empty_start(settings: &[SettingView], spec: &ServiceSpec) -> bool {
         && (spec.fields.stay_all || (follows_cluster && is_set(settings, "volumes", "stay-all")))
 }
 
-/// Whether a server or a step of the deployment may fill the `new` mount, or the `old` one stays in use.
-fn may_get_files(plan: &Plan<'_>, planned: &PlannedService<'_>, old: &Mount, new: &Mount) -> bool {
-    let all_mounts = plan.services.iter().flat_map(|other| &other.spec().run().mounts);
-    let uses =
-        all_mounts.filter(|mount| mount.source == old.source || (mount.source == new.source && !mount.read_only));
-    uses.count() > 1
-        || !planned.hooks.is_empty()
+/// Whether the new mount may be on a server, or another service takes the `old` one over. What a job or a sidecar writes
+/// ends no wait.
+fn may_get_files(plan: &Plan<'_>, planned: &PlannedService<'_>, old: &Mount) -> bool {
+    let services = plan.services.iter().filter(|other| runs_replicas(other.spec()));
+    let mut written = services.flat_map(|other| written_mounts(other.spec().run()));
+    written.any(|mount| mount.source == old.source && mount.target == old.target)
         || mounts::data_mounts(planned.body, None)
             .iter()
             .any(|mount| mount.is_remote)

@@ -57,70 +57,6 @@ fn a_late_report_of_the_old_tasks_start_does_not_end_a_hold() {
 }
 
 #[test]
-fn a_new_sibling_does_not_fill_the_empty_source_of_a_held_update() {
-    for (rules, replicas, waits) in [("strict", 1, true), ("strict", 0, true), ("stay-all", 1, false)] {
-        for is_copied in [false, true] {
-            let mut cluster = Cluster::new(rules).with_db(store("data"));
-            cluster.put("db", with(store("rows"), "replicas", json!(replicas)));
-            cluster.put("worker", store("rows"));
-            cluster.put("cache", store("pages"));
-            assert_eq!(cluster.may_start("worker", 1), !waits, "{rules}, {replicas}");
-            assert!(cluster.may_start("cache", 1));
-
-            let mut copier = store("rows");
-            let former = json!({"type": "volume", "source": "data", "target": "/old", "read_only": true});
-            copier["run"]["mounts"].as_array_mut().unwrap().push(former);
-            cluster.put("copier", copier);
-            assert!(cluster.may_start("copier", 1));
-
-            if is_copied {
-                cluster.write(node_of(&cluster.log, "worker", 1).unwrap(), "rows");
-            } else {
-                cluster.release("db");
-            }
-            assert!(cluster.may_start("worker", 1), "{rules}, {replicas}");
-        }
-    }
-}
-
-#[test]
-fn a_new_sibling_also_waits_for_an_update_that_its_deployment_has_yet_to_write() {
-    let parse = |spec| serde_json::from_value::<ServiceSpec>(spec).unwrap();
-    let mut sidecar = store("rows");
-    sidecar["run"]["mounts"][0]["target"] = json!("/mnt");
-    let mut job = parse(store("rows"));
-    job.job = Some(Default::default());
-
-    for mut sibling in [parse(store("rows")), parse(sidecar), job] {
-        let mut cluster = Cluster::new("strict").with_db(store("data"));
-        let mut stored = None;
-
-        // The second file takes the database's new source back.
-        for (source_of_db, waits) in [("rows", true), ("data", false)] {
-            let deployment = model::handover::Deployment {
-                in_file: [(name("db"), parse(store(source_of_db)))].into(),
-                siblings: [(name("db"), cluster.log.service("db").clone())].into(),
-                ..Default::default()
-            };
-            deployment.annotate(&name("sibling"), &mut sibling, stored.as_ref());
-            cluster.put("sibling", serde_json::to_value(&sibling).unwrap());
-            assert_eq!(cluster.may_start("sibling", 1), !waits, "{source_of_db}: {sibling:?}");
-            stored = Some(sibling.clone());
-        }
-    }
-}
-
-#[test]
-fn no_replica_of_a_new_sibling_fills_the_source_on_the_node_of_a_held_update() {
-    let mut cluster = Cluster::new("strict").with_db(store("data"));
-    cluster.update("db", store("rows"));
-    cluster.put("worker", with(store("rows"), "replicas", json!(6)));
-
-    let beside = cluster.log.state.intent.slots(&name("worker"), N2).unwrap();
-    assert!(beside.len() > 1 && beside.iter().all(|slot| !cluster.may_start("worker", slot)));
-}
-
-#[test]
 fn a_third_twin_that_holds_one_side_of_a_swap_holds_both() {
     let of_stack = |stack, source| with(store(source), "labels", json!({STACK_LABEL: stack}));
     let mut cluster = Cluster::new("strict");
@@ -212,6 +148,63 @@ fn a_former_version_cannot_return_once_an_update_that_only_drops_a_mount_has_run
     let former = volumes::before_mount_change(&cluster.log.state.intent, &name("db"), 1, N2).unwrap();
     assert_eq!(former.template(1).1, migrated);
     assert!(cluster.notes().contains("left behind in wal"), "{}", cluster.notes());
+}
+
+#[test]
+fn the_former_task_needs_no_lease_that_its_update_has_ended() {
+    let mut cluster = Cluster::new("strict").with_db(with(store("data"), "stop_when_cut_off_ms", json!(30_000)));
+    cluster.update("db", store("rows"));
+
+    let former = volumes::before_mount_change(&cluster.log.state.intent, &name("db"), 1, N2).unwrap();
+    assert_eq!(former.template(1).0.fields.stop_when_cut_off_ms, None);
+}
+
+#[test]
+fn a_replica_follows_a_restored_volume_but_not_one_that_its_sidecar_has_made() {
+    let found = || {
+        Command::Volumes(VolumeChange::Found {
+            node: N1,
+            volumes: ["rows".to_owned()].into(),
+        })
+    };
+    for (target, is_restored, node) in [("/logs", true, N1), ("/logs", false, N2), ("/data", false, N2)] {
+        let mut sidecar = with(store("rows"), "command", json!(["watch"]));
+        sidecar["run"]["mounts"][0]["target"] = json!(target);
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        if is_restored {
+            cluster.log.ok(found());
+        }
+        cluster.put("sidecar", sidecar);
+        assert_eq!(node_of(&cluster.log, "sidecar", 1), Some(N1));
+
+        cluster.log.ok(found());
+        cluster.update("db", store("rows"));
+        assert_eq!(node_of(&cluster.log, "db", 1), Some(node), "{target}, {is_restored}");
+    }
+}
+
+#[test]
+fn a_release_sends_a_replica_to_the_volume_that_a_job_has_filled_on_another_node() {
+    for is_released_ahead in [false, true] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.put("restore", with(store("rows"), "job", json!({})));
+        assert_eq!(node_of(&cluster.log, "restore", 1), Some(N1));
+        cluster.log.ok(Command::Volumes(VolumeChange::Found {
+            node: N1,
+            volumes: ["rows".to_owned()].into(),
+        }));
+
+        if is_released_ahead {
+            cluster.release("db");
+        }
+        cluster.update("db", store("rows"));
+        if !is_released_ahead {
+            assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+            cluster.release("db");
+        }
+        assert_eq!(node_of(&cluster.log, "db", 1), Some(N1), "{is_released_ahead}");
+        assert!(cluster.may_start("db", 1) && !cluster.log.state.intent.holds(&name("db"), N2, 1));
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ mod successors;
 
 use model::{
     STACK_LABEL, ServiceSpec,
-    data_rules::{Directory, check_files},
+    data_rules::{Directory, NodeSources, check_files},
     replica_files::DirectoryId,
 };
 
@@ -119,8 +119,12 @@ impl Cluster {
         };
         let stored = self.log.service(service);
         let expected = volumes::expected_files(&self.log.state.intent, &name(service), stored, slot, node);
-        let look = |source: &str| self.disks.get(&(node, source.to_owned())).copied();
-        check_files(&expected, &stored.template(slot).0.run().mounts, look).is_ok()
+        let on_node = self.disks.iter().filter(|((holder, _), _)| *holder == node);
+        let found = NodeSources {
+            directories: on_node.map(|((_, source), found)| (source.clone(), *found)).collect(),
+            ..NodeSources::default()
+        };
+        check_files(&expected, &stored.template(slot).0.run().mounts, &found).is_ok()
     }
 
     fn write(&mut self, node: NodeId, source: &str) {

@@ -1,0 +1,85 @@
+//! Stores the [`Origin`] of each directory that a task has found empty, so that it outlasts a reboot.
+//!
+//! Each source has one small file, which the origin of a later directory with that name replaces.
+
+use std::{
+    fs::{self, DirBuilder},
+    io::ErrorKind,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    sync::Mutex,
+};
+
+use anyhow::Context;
+use model::{api::Assignment, directory_origin::Origin};
+use netd_util::IgnorePoison;
+
+/// Below the volumes of process tasks, since netd-run has no other directory on the disk. No volume's name starts with a dot.
+const DIRECTORY: &str = ".origins";
+
+/// Makes the comparison and the write of [`OriginFile::replace`] one step.
+static WRITER: Mutex<()> = Mutex::new(());
+
+/// The file for one volume or bind. Its methods block.
+#[derive(Debug, Clone)]
+pub(super) struct OriginFile {
+    directory: PathBuf,
+    name: String,
+}
+
+impl OriginFile {
+    /// Returns the file for a `source` of `task`. `process_volumes` is the directory with the volumes of process tasks.
+    pub(super) fn new(process_volumes: &Path, task: &Assignment, source: &str) -> OriginFile {
+        // Docker and process tasks may each have a volume of the same name.
+        if task.run.image.is_some() && !source.starts_with('/') {
+            OriginFile::of_kind(process_volumes, "docker", source)
+        } else {
+            OriginFile::of_bind(process_volumes, source)
+        }
+    }
+
+    /// Like [`OriginFile::new`], for a path on the host or the volume of a process.
+    pub(super) fn of_bind(process_volumes: &Path, source: &str) -> OriginFile {
+        OriginFile::of_kind(process_volumes, "host", source.trim_end_matches('/'))
+    }
+
+    fn of_kind(process_volumes: &Path, kind: &str, source: &str) -> OriginFile {
+        OriginFile {
+            directory: process_volumes.join(DIRECTORY),
+            name: netd_swarm::derived_id(&[kind, source]),
+        }
+    }
+
+    fn path(&self) -> PathBuf {
+        self.directory.join(&self.name)
+    }
+
+    pub(super) fn read(&self) -> anyhow::Result<Option<Origin>> {
+        let path = self.path();
+        let bytes = match fs::read(&path) {
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+            bytes => bytes.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        let origin = serde_json::from_slice(&bytes);
+        origin.with_context(|| format!("{} is damaged, and must be removed", path.display()))
+    }
+
+    /// Stores `next` if the file still has `expected`. Returns `false` if another task has changed it meanwhile.
+    pub(super) fn replace(&self, expected: Option<&Origin>, next: Option<&Origin>) -> anyhow::Result<bool> {
+        let _writer = WRITER.lock().ignore_poison();
+        if self.read()?.as_ref() != expected {
+            return Ok(false);
+        }
+
+        let path = self.path();
+        let write = || match next {
+            Some(origin) => {
+                DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+                netd_util::atomic_file::write_atomic(&path, &serde_json::to_vec(origin)?, 0o600)
+            }
+            None => fs::remove_file(&path),
+        };
+        write().with_context(|| format!("cannot write {}", path.display()))?;
+        Ok(true)
+    }
+}

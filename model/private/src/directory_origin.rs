@@ -1,0 +1,232 @@
+//! Tells a replica's data from the files that another service or a job has left in the replica's new directory.
+//!
+//! Rule 2 of [`crate::data_rules`] holds an update until the new directory has files. Other tasks may write there first,
+//! and whether they do depends on the order of a client's calls. So when a task starts on an empty directory, its node
+//! keeps an [`Origin`] for that directory. A directory without one got its files from outside netd, as a restored backup does.
+
+use std::collections::BTreeMap;
+
+use released_model::{
+    Name,
+    api::Assignment,
+    replica_files::DirectoryId,
+    spec::{Mount, MountKind},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    data_rules::{Directory, ForeignFiles},
+    data_sharing::{Program, holds_data},
+    task_data::normalize_target,
+};
+
+/// The tasks that have started on a directory since it was empty. Nodes store this, so a new field needs a default.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// `None` if the directory did not exist yet. The origin then describes whichever one is found under its name.
+    directory: Option<DirectoryId>,
+    /// The service or job that started on the empty directory.
+    first_user: Name,
+    /// The services that have written to it, by the path at which they had it. Jobs are left out, since they keep no
+    /// files of their own.
+    writers: BTreeMap<String, BTreeMap<Name, Writer>>,
+}
+
+/// What a service ran at its latest start. Both fields are hashes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Writer {
+    program: String,
+    variables: String,
+}
+
+impl Writer {
+    /// Returns `None` for a job, and for a task that writes no data.
+    fn of(task: &Assignment) -> Option<Writer> {
+        let described = task.details.data_writer.as_ref().filter(|writer| !writer.is_job)?;
+        Some(Writer {
+            program: Program::new(&task.run, &task.command).digest(),
+            variables: described.environment.clone(),
+        })
+    }
+}
+
+/// Returns the mounts whose origin must be up to date before `task` starts.
+pub fn mounts_to_record(task: &Assignment) -> Vec<&Mount> {
+    if !task.details.records_origins {
+        return Vec::new();
+    }
+
+    // Docker copies the image's files into an empty volume, even for a task that only reads it.
+    let gets_files_of_image =
+        |mount: &Mount| task.run.image.is_some() && mount.kind == MountKind::Volume && !mount.no_copy;
+    let mounts = task.run.mounts.iter().enumerate();
+    mounts
+        .filter(|(position, mount)| holds_data(mount) && !is_named_after_run(task, *position))
+        .map(|(_, mount)| mount)
+        .filter(|mount| !mount.read_only || gets_files_of_image(mount))
+        .collect()
+}
+
+/// Whether the mount at `position` has another source in each run. The node would keep an origin for every one.
+fn is_named_after_run(task: &Assignment, position: usize) -> bool {
+    let writer = task.details.data_writer.as_ref();
+    writer
+        .and_then(|writer| writer.sources.get(position))
+        .is_some_and(|template| template.contains(".Task.ID") || template.contains(".Task.Name"))
+}
+
+impl Origin {
+    /// Returns the origin that the directory of `mount` has once `task` starts on it.
+    ///
+    /// `stored` is the last one under that name, and `found` is what the node has there now.
+    pub fn after_start(
+        stored: Option<Origin>,
+        found: Option<Directory>,
+        task: &Assignment,
+        mount: &Mount,
+    ) -> Option<Origin> {
+        // Single files and the volumes of plug-ins have no id, so an origin would outlast their replacement.
+        if found.is_some_and(|found| found.is_shared || found.id.is_none()) {
+            return None;
+        }
+
+        let mut origin = match stored.filter(|stored| found.is_some_and(|found| stored.describes(found.id))) {
+            Some(stored) => stored,
+            None if found.is_some_and(|found| found.has_files()) => return None,
+            None => Origin {
+                directory: None,
+                first_user: task.service.clone(),
+                writers: BTreeMap::new(),
+            },
+        };
+        origin.directory = found.and_then(|found| found.id);
+
+        if let Some(writer) = Writer::of(task).filter(|_| !mount.read_only) {
+            let at_path = origin.writers.entry(normalize_target(&mount.target)).or_default();
+            at_path.insert(task.service.clone(), writer);
+        }
+        Some(origin)
+    }
+
+    /// Whether this is the origin of the directory `id`, and not of an earlier one with its name.
+    pub fn describes(&self, id: Option<DirectoryId>) -> bool {
+        self.directory.zip(id).is_none_or(|(recorded, found)| recorded == found)
+    }
+
+    /// Whether `service` has written to the directory at `path`.
+    pub fn has_writer(&self, service: &Name, path: &str) -> bool {
+        self.writers
+            .get(path)
+            .is_some_and(|writers| writers.contains_key(service))
+    }
+
+    /// Judges the directory that `task` finds at `mount`. Returns `None` if its files may be that task's data.
+    pub fn find_foreign_files(&self, found: Directory, task: &Assignment, mount: &Mount) -> Option<ForeignFiles> {
+        // A task that only reads is meant to see what others have written.
+        let ours = Writer::of(task).filter(|_| !mount.read_only && self.describes(found.id))?;
+
+        let at_path = self.writers.get(&normalize_target(&mount.target));
+        let writers = || at_path.into_iter().flatten();
+        if writers().any(|(service, writer)| *service == task.service || *writer == ours) {
+            return None;
+        }
+        Some(ForeignFiles {
+            first_user: self.first_user.clone(),
+            has_same_program: writers().any(|(_, writer)| writer.program == ours.program),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use released_model::api::DataWriter;
+
+    use super::*;
+
+    fn mount(source: &str, target: &str) -> Mount {
+        Mount {
+            source: source.into(),
+            target: target.into(),
+            ..Mount::default()
+        }
+    }
+
+    /// Returns a task of the service `name`. Each has the volume `new`, and differs from `db` as its name says.
+    fn task(name: &str) -> Assignment {
+        let mut task: Assignment = serde_json::from_value(serde_json::json!({
+            "id": "task.1", "service": name, "slot": 1, "networks": [], "command": [], "env": {}, "generation": 1,
+            "restart": {}, "stop_grace_ms": 0, "drain_timeout_ms": 0,
+        }))
+        .unwrap();
+        task.run.image = Some(if name == "other-image" { "agent:1" } else { "store:1" }.to_owned());
+        task.run.mounts = vec![mount("new", if name == "other-path" { "/logs" } else { "/data/" })];
+        task.run.mounts[0].read_only = name == "reader";
+
+        let mut writer = DataWriter::default();
+        writer.is_job = name == "job";
+        writer.environment = if name == "other-variables" { "b" } else { "a" }.to_owned();
+        task.details.data_writer = Some(Box::new(writer));
+        task.details.records_origins = true;
+        task
+    }
+
+    fn directory(born: u64, is_empty: bool) -> Option<Directory> {
+        Some(Directory {
+            id: Some(DirectoryId::new(7, Some(born))),
+            is_empty,
+            ..Directory::default()
+        })
+    }
+
+    #[test]
+    fn only_lasting_sources_that_a_start_can_fill_get_an_origin() {
+        let mut task = task("db");
+        let sources = ["new", "", "of_a_run", "read", "/srv/read"];
+        task.run.mounts = sources.map(|source| mount(source, "/a")).into();
+        task.run.mounts[3].read_only = true;
+        task.run.mounts[4].read_only = true;
+        task.run.mounts[4].kind = MountKind::Bind;
+        let writer = task.details.data_writer.as_mut().unwrap();
+        writer.sources = ["new", "", "of_{{.Task.ID}}"].map(str::to_owned).into();
+        assert_eq!(mounts_to_record(&task), [&task.run.mounts[0], &task.run.mounts[3]]);
+
+        task.details.records_origins = false;
+        assert!(mounts_to_record(&task).is_empty());
+    }
+
+    #[test]
+    fn files_are_foreign_unless_they_come_from_outside_the_service_itself_or_its_twin() {
+        let missing = None;
+        let empty = directory(1, true);
+        let filled = directory(1, false);
+        let restored = directory(2, false);
+        let plain_file = Some(Directory {
+            is_empty: true,
+            ..Directory::default()
+        });
+
+        for (starts, is_foreign) in [
+            (vec![("other-path", missing)], true),
+            (vec![("other-image", empty), ("other-image", filled)], true),
+            (vec![("other-variables", empty)], true),
+            (vec![("job", missing), ("job", filled)], true),
+            (vec![("reader", missing)], true),
+            (vec![("db", empty), ("job", missing)], true),
+            (vec![("job", filled)], false),
+            (vec![("job", plain_file)], false),
+            (vec![("job", empty), ("db", filled)], false),
+            (vec![("db", empty), ("job", empty)], false),
+            (vec![("twin", empty)], false),
+            (vec![("job", missing), ("job", filled), ("job", restored)], false),
+        ] {
+            let origin = starts.iter().fold(None, |stored, (name, found)| {
+                let task = task(name);
+                Origin::after_start(stored, *found, &task, &task.run.mounts[0])
+            });
+
+            let db = task("db");
+            let foreign = origin.and_then(|origin| origin.find_foreign_files(filled.unwrap(), &db, &db.run.mounts[0]));
+            assert_eq!(foreign.is_some(), is_foreign, "{starts:?}");
+        }
+    }
+}
