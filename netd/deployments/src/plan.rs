@@ -19,7 +19,7 @@ use netd_guards::{Guard, LostGuard, is_moved_port, lost_guards, with_service};
 
 use crate::{
     differs, order, restored_spec,
-    step::{Action, Step, publishes, spec_of},
+    step::{Action, Step, publishes, spec_of, written_sources},
 };
 
 /// The changes that undo a deployment.
@@ -302,12 +302,6 @@ fn needs_storing(intent: &Intent, name: &Name, action: Action, spec: &ServiceSpe
         .as_ref()
         .is_some_and(|rollout| rollout.is_open() && !rollout.is_moving());
     differs(&service.spec, spec) || action == Action::Stop || (action == Action::Restore && is_paused)
-}
-
-fn written_sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let mounts = spec.run().mounts.iter().filter(|mount| !mount.read_only);
-    let sources = mounts.map(|mount| mount.source.as_str());
-    sources.filter(|source| !source.is_empty() && !model::task_data::is_system_path(source))
 }
 
 /// Whether the service `name` begins with `restored` to write to files that `other` writes to.

@@ -309,3 +309,22 @@ fn services_that_were_removed_since_are_named() {
     assert!(notes.contains("db was removed since"), "{notes}");
     assert!(notes.contains("web was removed since"), "{notes}");
 }
+
+#[test]
+fn a_port_returns_only_after_the_files() {
+    for (before, deployed, has_first_stage) in [
+        ("v1 volume=data port=80:80", "v2 volume=next", true),
+        ("v1 volume=data port=80:80", "v2 volume=next port=81:80", true),
+        ("v1 volume=data port=80:80", "v2 volume=next port=80:80", false),
+        ("v1 volume=data port=80:80", "v2 volume=data", false),
+        ("v1 volume=data port=80:80", "v2 volume=next replicas=0", false),
+    ] {
+        let (intent, record, _) = parse_rows(&[&format!("db | {before} | {deployed}")]);
+        let plan = plan_rollback(&intent, &record).unwrap();
+        let current = parse_spec(deployed).unwrap();
+
+        let first = plan.steps[0].spec_without_new_ports(&current);
+        assert_eq!(first.is_some(), has_first_stage, "{deployed}");
+        assert!(first.is_none_or(|first| first.publish == current.publish && !first.replaces(&plan.steps[0].spec)));
+    }
+}

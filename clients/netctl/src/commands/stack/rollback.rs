@@ -5,7 +5,7 @@ mod prepare;
 
 use clap::Args;
 use model::{
-    ApiError, Code, Name,
+    ApiError, Code, Name, ServiceSpec,
     api::{ChangeAnswer, DeploymentRecord, GuardOwner, Replace, ServiceInfo},
     format,
 };
@@ -184,10 +184,10 @@ async fn apply_step(
 
     // Either request fails if somebody has changed the service since the plan was made.
     let stored = if let Some(current) = cluster.service(name) {
-        let request = Replace::new(&current.service, step.spec.clone());
-        cx.client
-            .post(&format!("/v1/services/{name}/update?{WRITE_QUERY}"), &request)
-            .await
+        match step.spec_without_new_ports(&current.service.spec) {
+            Some(first_stage) => restore_in_two_stages(cx, args, current, first_stage, &step.spec).await,
+            None => replace_service(cx, current, step.spec.clone()).await,
+        }
     } else {
         let netd = cx.client.with_header("if-none-match", "*");
         netd.put(&format!("/v1/services/{name}?{WRITE_QUERY}"), &step.spec)
@@ -208,6 +208,29 @@ async fn apply_step(
         wait_for_tasks_to_end(cx, name, args, progress).await?;
     }
     Ok(())
+}
+
+/// Rolls `first_stage` out, and then stores `restored`, which differs from it only in its ports.
+async fn restore_in_two_stages(
+    cx: &Context,
+    args: &WaitArgs,
+    current: &ServiceInfo,
+    first_stage: ServiceSpec,
+    restored: &ServiceSpec,
+) -> Result<ChangeAnswer, ApiError> {
+    let name = &current.name;
+    let args = &depends_on::with_time_for_health(args, restored);
+    let answer = replace_service(cx, current, first_stage).await?;
+
+    let progress = &mut Progress::new(cx.out);
+    wait::until_applied(cx, args, answer.revision, progress).await?;
+    wait::rolled_out(cx, args, name, RolloutTarget::Update, progress).await?;
+    replace_service(cx, &read_service(cx, name).await?, restored.clone()).await
+}
+
+async fn replace_service(cx: &Context, current: &ServiceInfo, spec: ServiceSpec) -> Result<ChangeAnswer, ApiError> {
+    let path = format!("/v1/services/{}/update?{WRITE_QUERY}", current.name);
+    cx.client.post(&path, &Replace::new(&current.service, spec)).await
 }
 
 async fn read_service(cx: &Context, name: &Name) -> Result<ServiceInfo, ApiError> {
