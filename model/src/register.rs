@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Map, Name, NodeId, defaults::is_default};
+use crate::{Map, Name, NodeId, defaults::is_default, replica_files::DirectoryWriter};
 
 /// Slots by service.
 pub type Users = BTreeMap<Name, BTreeSet<u32>>;
@@ -48,9 +48,10 @@ pub struct VolumeCopy {
     /// The slots that wrote here, and went on with another copy.
     #[serde(skip_serializing_if = "is_default")]
     pub left_by: Users,
-    /// A task's start has created it, so its files may be only those of tasks. Set from format 6 on.
+    /// The services that have written to it, as of the last search for it. `None` if its node does not know who has
+    /// begun it, as for a restored backup or a moved volume. Only `protection=strict` sets this.
     #[serde(skip_serializing_if = "is_default")]
-    pub is_made_by_task: bool,
+    pub writers: Option<Vec<DirectoryWriter>>,
 }
 
 /// Whether tasks may use a copy.

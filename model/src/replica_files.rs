@@ -83,6 +83,12 @@ pub struct RecordedFiles {
     /// Another directory has taken the place of the recorded one, while no rule made the replica wait.
     #[serde(default, skip_serializing_if = "is_default")]
     pub was_replaced: bool,
+    /// The entry was orphaned or released before the leader had seen the replica start on these files.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_unwitnessed: bool,
+    /// Another service has begun to write to these files while the replica was away, and it has not started since.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub was_lent: bool,
 }
 
 impl RecordedFiles {
@@ -99,6 +105,8 @@ impl RecordedFiles {
             is_global: false,
             kept_for: None,
             was_replaced: false,
+            is_unwitnessed: false,
+            was_lent: false,
         }
     }
 }
@@ -140,6 +148,32 @@ impl DirectoryId {
     }
 }
 
+/// A service that has had a directory as a writable mount since that directory was empty.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct DirectoryWriter {
+    /// Its name. It may have been removed since.
+    pub service: Name,
+    /// The path of the mount inside its tasks.
+    pub target: String,
+    /// A hash of the image's repository, the entry point and the command of its latest start there.
+    pub program: String,
+    /// A hash of its variables at that start.
+    pub variables: String,
+}
+
+impl DirectoryWriter {
+    pub fn new(service: Name, target: String, program: String, variables: String) -> DirectoryWriter {
+        DirectoryWriter {
+            service,
+            target,
+            program,
+            variables,
+        }
+    }
+}
+
 /// Files that a task must not start without.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -149,6 +183,8 @@ pub struct ExpectedFiles {
     pub kind: Expectation,
     /// The service that has written them.
     pub service: Name,
+    /// Whether one of its replicas has run on them, and no other service has come to them in its absence.
+    pub is_current: bool,
     /// Whether that service was removed since.
     pub is_orphaned: bool,
     /// The task's own service, if it would replace or take over from one that still has these files; else null.
@@ -175,6 +211,7 @@ impl ExpectedFiles {
         ExpectedFiles {
             kind,
             service,
+            is_current: files.state == FilesState::Current && !files.was_lent,
             is_orphaned: files.state == FilesState::Orphaned,
             successor: None,
             is_source_handed_over: false,

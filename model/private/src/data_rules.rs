@@ -63,7 +63,7 @@ impl DataRules {
 pub struct Directory {
     pub id: Option<DirectoryId>,
     pub is_empty: bool,
-    /// It has entries, but no file among them. Only the check before a task's start looks that far.
+    /// It has entries, but no file among them. Only the check before a task's start sets this.
     pub has_only_directories: bool,
     /// It is on a server or in memory, or is a socket or a device.
     pub is_shared: bool,

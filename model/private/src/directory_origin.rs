@@ -4,12 +4,10 @@
 //! and whether they do depends on the order of a client's calls. So when a task starts on an empty directory, its node
 //! keeps an [`Origin`] for that directory. A directory without one got its files from outside netd, as a restored backup does.
 
-use std::collections::BTreeMap;
-
 use released_model::{
     Name,
     api::Assignment,
-    replica_files::DirectoryId,
+    replica_files::{DirectoryId, DirectoryWriter},
     spec::{Mount, MountKind},
 };
 use serde::{Deserialize, Serialize};
@@ -27,27 +25,59 @@ pub struct Origin {
     directory: Option<DirectoryId>,
     /// The service or job that started on the empty directory.
     first_user: Name,
-    /// The services that have written to it, by the path at which they had it. Jobs are left out, since they keep no
-    /// files of their own.
-    writers: BTreeMap<String, BTreeMap<Name, Writer>>,
+    /// The services that have written to it, once for each path at which they had it. Jobs are left out, since they
+    /// keep no files of their own.
+    writers: Vec<DirectoryWriter>,
 }
 
-/// What a service ran at its latest start. Both fields are hashes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Writer {
-    program: String,
-    variables: String,
+/// Describes `task` as a writer of `mount`. Returns `None` for a job, and for a task that only reads there.
+fn describe_writer(task: &Assignment, mount: &Mount) -> Option<DirectoryWriter> {
+    let described = task.details.data_writer.as_ref()?;
+    (!described.is_job && !mount.read_only).then(|| {
+        DirectoryWriter::new(
+            task.service.clone(),
+            normalize_target(&mount.target),
+            Program::new(&task.run, &task.command).digest(),
+            described.environment.clone(),
+        )
+    })
 }
 
-impl Writer {
-    /// Returns `None` for a job, and for a task that writes no data.
-    fn of(task: &Assignment) -> Option<Writer> {
-        let described = task.details.data_writer.as_ref().filter(|writer| !writer.is_job)?;
-        Some(Writer {
-            program: Program::new(&task.run, &task.command).digest(),
-            variables: described.environment.clone(),
-        })
+/// What the earlier writers of a directory are to a service that gets it, from the closest relation to none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kinship {
+    /// The service itself has had the directory at that path, or one with the same program and variables has.
+    OwnOrTwin,
+    /// One with the same program has, but with other variables.
+    SameProgram,
+    /// Only other programs have.
+    SamePath,
+    Unrelated,
+}
+
+impl Kinship {
+    /// Returns the closest relation between `ours` and any of the `earlier` writers.
+    pub fn between(ours: &DirectoryWriter, earlier: &[DirectoryWriter]) -> Kinship {
+        let at_path = earlier.iter().filter(|theirs| theirs.target == ours.target);
+        let relations = at_path.map(|theirs| {
+            let has_same_program = theirs.program == ours.program;
+            if theirs.service == ours.service || (has_same_program && theirs.variables == ours.variables) {
+                Kinship::OwnOrTwin
+            } else if has_same_program {
+                Kinship::SameProgram
+            } else {
+                Kinship::SamePath
+            }
+        });
+        relations.min().unwrap_or(Kinship::Unrelated)
     }
+}
+
+/// Whether `service` is among the `writers` of a directory, and has had it at `path`.
+pub fn has_written(writers: &[DirectoryWriter], service: &Name, path: &str) -> bool {
+    writers
+        .iter()
+        .any(|writer| writer.service == *service && writer.target == path)
 }
 
 /// Returns the mounts whose origin must be up to date before `task` starts.
@@ -96,43 +126,39 @@ impl Origin {
             None => Origin {
                 directory: None,
                 first_user: task.service.clone(),
-                writers: BTreeMap::new(),
+                writers: Vec::new(),
             },
         };
         origin.directory = found.and_then(|found| found.id);
 
-        if let Some(writer) = Writer::of(task).filter(|_| !mount.read_only) {
-            let at_path = origin.writers.entry(normalize_target(&mount.target)).or_default();
-            at_path.insert(task.service.clone(), writer);
+        if let Some(writer) = describe_writer(task, mount) {
+            let mut known = origin.writers.iter_mut();
+            match known.find(|known| known.service == writer.service && known.target == writer.target) {
+                Some(known) => *known = writer,
+                None => origin.writers.push(writer),
+            }
         }
         Some(origin)
     }
 
     /// Whether this is the origin of the directory `id`, and not of an earlier one with its name.
-    pub fn describes(&self, id: Option<DirectoryId>) -> bool {
+    fn describes(&self, id: Option<DirectoryId>) -> bool {
         self.directory.zip(id).is_none_or(|(recorded, found)| recorded == found)
     }
 
-    /// Whether `service` has written to the directory at `path`.
-    pub fn has_writer(&self, service: &Name, path: &str) -> bool {
-        self.writers
-            .get(path)
-            .is_some_and(|writers| writers.contains_key(service))
+    /// Returns the writers of the directory `id`, or `None` if this is the origin of another directory.
+    pub fn writers_of(&self, id: Option<DirectoryId>) -> Option<&[DirectoryWriter]> {
+        self.describes(id).then_some(&self.writers)
     }
 
     /// Judges the directory that `task` finds at `mount`. Returns `None` if its files may be that task's data.
     pub fn find_foreign_files(&self, found: Directory, task: &Assignment, mount: &Mount) -> Option<ForeignFiles> {
         // A task that only reads is meant to see what others have written.
-        let ours = Writer::of(task).filter(|_| !mount.read_only && self.describes(found.id))?;
-
-        let at_path = self.writers.get(&normalize_target(&mount.target));
-        let writers = || at_path.into_iter().flatten();
-        if writers().any(|(service, writer)| *service == task.service || *writer == ours) {
-            return None;
-        }
-        Some(ForeignFiles {
+        let ours = describe_writer(task, mount)?;
+        let kinship = Kinship::between(&ours, self.writers_of(found.id)?);
+        (kinship != Kinship::OwnOrTwin).then(|| ForeignFiles {
             first_user: self.first_user.clone(),
-            has_same_program: writers().any(|(_, writer)| writer.program == ours.program),
+            has_same_program: kinship == Kinship::SameProgram,
         })
     }
 }

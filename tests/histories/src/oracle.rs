@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use model::{EndpointId, Intent, Name, NodeId, STACK_LABEL, task_data::mount_at};
+use model::{EndpointId, Intent, Name, NodeId, STACK_LABEL, reasons::TaskReason, task_data::mount_at};
 
 use crate::{
     disk::{Row, is_bind},
@@ -121,6 +121,8 @@ struct LastRow {
     removed_at: Option<Duration>,
     /// An update has taken this source from the replica, and rule 2 has not held that update.
     was_dropped: bool,
+    /// When a database of another stack first started on its directory, after the removal of its service.
+    taken_by_another_stack_at: Option<Duration>,
     /// When the first row went to this directory.
     since: Duration,
     /// Its node has failed or was drained, or its service was scaled. Under `move`, the replica may then go elsewhere.
@@ -191,6 +193,7 @@ impl Oracle {
                 // A release lasts for the successors that exist by then, even if the files get another row.
                 let found = found.filter(|last| !last.is_released);
                 self.note_new_source(&writer);
+                self.note_takeover(&writer);
                 self.acknowledge_row(&writer, found.map_or(self.now, |last| last.since));
             }
         }
@@ -235,6 +238,7 @@ impl Oracle {
             let is_inherited = last.since.max(last.created_at) <= self.creation_times[&writer.service];
             !last.is_abandoned
                 && writer.is_same_replica(&last.writer)
+                && !goes_to_another_slot(&last.writer, writer, nodes)
                 && (is_inherited || last.writer.service == writer.service)
         });
         let (position, last) = of_replica.max_by_key(|(_, last)| {
@@ -275,7 +279,11 @@ impl Oracle {
             || last.was_dropped
             || (is_second_service && self.settings < Settings::Strict)
             || has_files;
-        if last.is_released || (is_forgotten && !last.is_on_disk(nodes)) {
+        // A successor that existed before such a takeover still has to wait.
+        let is_of_another_stack = last
+            .taken_by_another_stack_at
+            .is_some_and(|at| at <= self.creation_times[&writer.service]);
+        if last.is_released || is_of_another_stack || (is_forgotten && !last.is_on_disk(nodes)) {
             return false;
         }
 
@@ -296,7 +304,8 @@ impl Oracle {
         // Only the strict rules tell a database's files from others.
         let finds_data = finds_database || (has_files && self.settings < Settings::Strict);
         let starts_empty = writer.path == earlier.path && !finds_data;
-        let has_lapsed = databases_beside(earlier, nodes).any(|other| other.path == earlier.path);
+        let has_lapsed = databases_beside(earlier, nodes).any(|other| other.path == earlier.path)
+            || is_about_to_be_taken_over(earlier, &nodes[&earlier.node]);
         let holds_from = if is_renamed && earlier.is_volume_of_image {
             Settings::StayAll
         } else {
@@ -331,6 +340,7 @@ impl Oracle {
             created_at: self.creation_times[&writer.service],
             removed_at: None,
             was_dropped: false,
+            taken_by_another_stack_at: None,
             since,
             may_have_moved: self.drained_nodes.contains(&writer.node),
             is_abandoned: false,
@@ -382,6 +392,18 @@ impl Oracle {
         }
     }
 
+    /// Notes that a database has started on the files of removed services. Those of other stacks lose their claim.
+    fn note_takeover(&mut self, writer: &Writer) {
+        for last in self.last_rows.iter_mut().filter(|last| last.removed_at.is_some()) {
+            let earlier = &last.writer;
+            let is_same_place =
+                earlier.node == writer.node && earlier.source == writer.source && earlier.path == writer.path;
+            if is_same_place && earlier.stack != writer.stack {
+                last.taken_by_another_stack_at.get_or_insert(self.now);
+            }
+        }
+    }
+
     /// Without rule 2, a replica drops a source as soon as the update reaches it, even if it cannot start.
     pub(crate) fn note_updates(&mut self, intent: &Intent) {
         if self.settings == Settings::Strict {
@@ -426,6 +448,35 @@ impl Oracle {
 /// A rename only adds a suffix.
 fn first_name(service: &Name) -> Option<&str> {
     service.as_str().split('-').next()
+}
+
+/// Whether another database of its stack is about to start on the directory of `writer`, at its path. One that waits does not count.
+fn is_about_to_be_taken_over(writer: &Writer, node: &Node) -> bool {
+    let tasks = node.slots.values().filter_map(|slot| Some(&slot.task.assigned()?.task));
+    tasks
+        .filter(|task| task.service != writer.service && task.env["ROLE"] == "database")
+        .filter(|task| task.labels[STACK_LABEL] == writer.stack)
+        .any(|task| {
+            let is_waiting = node
+                .reports
+                .get(&task.id)
+                .is_some_and(|status| status.has_reason(TaskReason::AwaitsData));
+            let mount = mount_at(&task.run.mounts, &writer.path);
+            !is_waiting && mount.is_some_and(|mount| mount.source == writer.source)
+        })
+}
+
+/// Whether `earlier` is a task of a global service, and another replica than `writer` is assigned to its files.
+fn goes_to_another_slot(earlier: &Writer, writer: &Writer, nodes: &Nodes) -> bool {
+    let is_change_of_mode = earlier.is_global && !writer.is_global;
+    if !is_change_of_mode || earlier.source != writer.source || earlier.node == writer.node {
+        return false;
+    }
+    let mut tasks = nodes[&earlier.node]
+        .slots
+        .values()
+        .filter_map(|slot| slot.task.assigned());
+    tasks.any(|order| order.task.identity == writer.identity && order.task.slot != writer.slot)
 }
 
 pub(crate) fn writers_on(node: &Node) -> impl Iterator<Item = Writer> {

@@ -114,6 +114,9 @@ impl User {
             return;
         }
 
+        // The user must choose which node's copy a sidecar of a global database gets.
+        self.sharers_may_wait |= matches!(edit.change, Change::NewSharedSource { .. })
+            && edited.as_ref().is_some_and(|service| service.mode == Mode::Global);
         match edited {
             Some(service) if is_routine(edit.change, &service, removal) => {}
             Some(service) if service.role != Role::Database && edit.change != Change::Add(Role::Database) => {

@@ -36,6 +36,7 @@ const CASES: &[(&str, &str, Case)] = &[
     ("rename-with-path", STRICT, rename_with_another_path),
     ("rename-with-repository", STRICT, rename_with_another_repository),
     ("major-upgrade", STRICT, major_upgrade),
+    ("undone-upgrade", STRICT, rollback_of_a_major_upgrade),
     ("staging", STRICT, second_stack_with_the_same_bind),
     ("renamed-volume", STRICT, renamed_volume),
     ("sidecar-first", STRICT, renamed_volume_after_its_sidecar),
@@ -244,7 +245,8 @@ fn rename_without_pruning(stack: &mut Stack<'_>, changes: Value) -> Result<()> {
 
 /// `new-STORE` waits while `STORE` serves, and has all its rows once the hint has removed that.
 fn take_over_by_hint(stack: &mut Stack<'_>) -> Result<()> {
-    let messages = stack.expect_wait("new-STORE", REMOVE)?;
+    // Until the other store's new service is created, a task may also wait for that store's files, with another hint.
+    let messages = stack.expect_wait("new-STORE", &format!("after a rename, run `{REMOVE}"))?;
     stack.check_rows()?;
 
     stack.follow_hints(&messages, REMOVE)?;
@@ -262,6 +264,27 @@ fn major_upgrade(stack: &mut Stack<'_>) -> Result<()> {
     stack.deploy(&services, "")?;
     stack.wait_until_updated("old-STORE")?;
     stack.expect_empty_starts(1)?;
+    stack.check_rows()
+}
+
+/// The old server is an exact twin of the one that the rollback restores.
+fn rollback_of_a_major_upgrade(stack: &mut Stack<'_>) -> Result<()> {
+    stack.begin(&store_with(json!({})))?;
+
+    let services = json!({
+        "STORE": store_with(json!({"volumes": ["STORE-next:/data"], "ports": []})),
+        "old-STORE": store_with(json!({"ports": [NEW_PORT]})),
+    });
+    stack.deploy(&services, "")?;
+    stack.wait_until_updated("old-STORE")?;
+    stack.wait_until_updated("STORE")?;
+    stack.expect_empty_starts(1)?;
+    stack.check_rows()?;
+
+    stack
+        .cluster
+        .netctl(&format!("stack rollback {} --no-pull --detach", stack.name))?;
+    stack.wait_until_updated("STORE")?;
     stack.check_rows()
 }
 

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use lab::{Host, Lab};
 use tests::containers::in_task;
 
-use super::scene::{create, folder, prints_on, refuses, runs_on, says, status_passes};
+use super::scene::{create, folder, pause_all_but_n2, prints_on, refuses, runs_on, says, status_passes};
 
 pub(super) fn steps(lab: &Lab) -> Result<()> {
     let n1 = lab.host("n1")?;
@@ -15,6 +15,7 @@ pub(super) fn steps(lab: &Lab) -> Result<()> {
     renamed_volume_holds_the_update(n1, n2)?;
     files_of_a_sidecar_end_no_hold(n1, n2)?;
     held_task_follows_its_service_to_another_network(n1)?;
+    copied_files_come_before_other_volumes(lab)?;
     running_twin_holds_the_update(n1)?;
     successor_outwaits_a_creation_by_hand(n1)?;
     demotion_leaves_the_replica(n1)
@@ -131,7 +132,7 @@ fn files_of_a_sidecar_end_no_hold(n1: &Host, n2: &Host) -> Result<()> {
     says(
         n1,
         "node drain n2 --detach",
-        "warning: the volume third of db stays on n2",
+        "warning: db.1 waits for n2, which has its volume third",
     )?;
     refuses(n1, "volume rm third --node n2", "db has its data in the volume third")?;
     n1.netctl("node activate n2")?.ok()?;
@@ -158,6 +159,37 @@ fn held_task_follows_its_service_to_another_network(n1: &Host) -> Result<()> {
     says(n1, "service ps db", "in a directory of sidecar")?;
     n1.netctl("volume release db /mnt --node n2 --source third")?.ok()?;
     prints_on(n1, "db", "n2", "ls /mnt", "log")
+}
+
+fn copied_files_come_before_other_volumes(lab: &Lab) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    let n2 = lab.host("n2")?;
+    pause_all_but_n2(lab)?;
+    create(n1, "books", "")?;
+    runs_on(n1, "books", "n2")?;
+    n1.netctl("node activate n1 n3")?.ok()?;
+    in_task(n1, "books.1", "echo row >/mnt/rows")?;
+
+    let mount = "service update books --detach --mount-rm /mnt --mount-add type=volume,target=/mnt,source";
+    std::fs::create_dir_all(folder(lab.host("n3")?, "hollow/no/file"))?;
+    n1.netctl(&format!("{mount}=hollow"))?.ok()?;
+    says(n1, "service ps books", "would start without the files in books on n2")?;
+    prints_on(n1, "books", "n2", "cat /mnt/rows", "row")?;
+
+    n1.netctl(
+        "service create copied --network app --stop-grace-period 1s --constraint node.hostname==n3 \
+         --mount type=volume,source=copied,target=/mnt -- sleep 99999",
+    )?
+    .ok()?;
+    in_task(n1, "copied.1", "echo line >/mnt/log")?;
+    runs_on(n1, "copied", "n3")?;
+    n1.netctl(&format!("{mount}=copied"))?.ok()?;
+    n1.netctl("service scale books=0")?.ok()?;
+    n1.netctl("volume release books /mnt --node n2 --source books")?.ok()?;
+    n2.script("cp -a $1 $2", &[&folder(n2, "books"), &folder(n2, "copied")])?;
+    n1.netctl("service scale books=1")?.ok()?;
+    prints_on(n1, "books", "n2", "cat /mnt/rows", "row")?;
+    n1.netctl("service rm books copied")?.ok().map(drop)
 }
 
 fn running_twin_holds_the_update(n1: &Host) -> Result<()> {

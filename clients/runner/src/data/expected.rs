@@ -15,7 +15,7 @@ use anyhow::Context;
 use model::{
     api::{Assignment, DataStore},
     data_rules::{self, Directory, FilesWait, NodeSources},
-    directory_origin::{Origin, mounts_to_record},
+    directory_origin::{Origin, has_written, mounts_to_record},
     spec::Mount,
 };
 use tokio::{sync::Semaphore, time::timeout};
@@ -187,10 +187,12 @@ impl TaskFiles<'_> {
             let Some(Ok(Some(origin))) = is_new.then(read_origin) else {
                 return false;
             };
-            disk::identify_directory(path).is_ok_and(|id| origin.describes(id))
-                && !expected
-                    .iter()
-                    .any(|files| origin.has_writer(&files.service, &files.target))
+            let Ok(Some(writers)) = disk::identify_directory(path).map(|id| origin.writers_of(id)) else {
+                return false;
+            };
+            !expected
+                .iter()
+                .any(|files| has_written(writers, &files.service, &files.target))
         }
     }
 }

@@ -121,6 +121,7 @@ fn find_on_disk(
     for store in data.process_volumes.values_mut().chain(data.paths.values_mut()) {
         add_users(store, None, &mounts);
     }
+    origins::add_writers(&mut data, volume_folder);
 
     if search.sizes {
         measure_sizes(&mut data);

@@ -11,14 +11,39 @@ use std::{
 };
 
 use anyhow::Context;
-use model::{api::Assignment, directory_origin::Origin};
+use model::{
+    api::{Assignment, DataStore, NodeData},
+    directory_origin::Origin,
+};
 use netd_util::IgnorePoison;
+
+use super::disk;
 
 /// Below the volumes of process tasks, since netd-run has no other directory on the disk. No volume's name starts with a dot.
 const DIRECTORY: &str = ".origins";
 
 /// Makes the comparison and the write of [`OriginFile::replace`] one step.
 static WRITER: Mutex<()> = Mutex::new(());
+
+/// Adds the writers of each directory in `data` as far as this node knows them. This blocks.
+pub(super) fn add_writers(data: &mut NodeData, process_volumes: &Path) {
+    for (name, store) in &mut data.volumes {
+        OriginFile::of_docker_volume(process_volumes, name).report_writers(store);
+    }
+    for (source, store) in data.process_volumes.iter_mut().chain(&mut data.paths) {
+        OriginFile::of_bind(process_volumes, source).report_writers(store);
+    }
+
+    // A task would wait on a volume that has nothing but directories, so it must not pass for a restored backup.
+    for store in data.volumes.values_mut().chain(data.process_volumes.values_mut()) {
+        let is_unexplained = store.writers.is_none() && store.directory.is_some() && !store.empty && !store.remote;
+        if let Some(path) = store.path.as_deref().filter(|_| is_unexplained)
+            && disk::has_only_directories(Path::new(path), |_| false)
+        {
+            store.writers = Some(Vec::new());
+        }
+    }
+}
 
 /// The file for one volume or bind. Its methods block.
 #[derive(Debug, Clone)]
@@ -32,7 +57,7 @@ impl OriginFile {
     pub(super) fn new(process_volumes: &Path, task: &Assignment, source: &str) -> OriginFile {
         // Docker and process tasks may each have a volume of the same name.
         if task.run.image.is_some() && !source.starts_with('/') {
-            OriginFile::of_kind(process_volumes, "docker", source)
+            OriginFile::of_docker_volume(process_volumes, source)
         } else {
             OriginFile::of_bind(process_volumes, source)
         }
@@ -41,6 +66,10 @@ impl OriginFile {
     /// Like [`OriginFile::new`], for a path on the host or the volume of a process.
     pub(super) fn of_bind(process_volumes: &Path, source: &str) -> OriginFile {
         OriginFile::of_kind(process_volumes, "host", source.trim_end_matches('/'))
+    }
+
+    fn of_docker_volume(process_volumes: &Path, name: &str) -> OriginFile {
+        OriginFile::of_kind(process_volumes, "docker", name)
     }
 
     fn of_kind(process_volumes: &Path, kind: &str, source: &str) -> OriginFile {
@@ -62,6 +91,15 @@ impl OriginFile {
         };
         let origin = serde_json::from_slice(&bytes);
         origin.with_context(|| format!("{} is damaged, and must be removed", path.display()))
+    }
+
+    fn report_writers(&self, store: &mut DataStore) {
+        // Without its writers, any file counts as a replica's. A task on that source reports the failure, and waits.
+        if store.directory.is_some()
+            && let Ok(Some(origin)) = self.read()
+        {
+            store.writers = origin.writers_of(store.directory).map(<[_]>::to_vec);
+        }
     }
 
     /// Stores `next` if the file still has `expected`. Returns `false` if another task has changed it meanwhile.

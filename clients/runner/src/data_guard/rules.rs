@@ -318,6 +318,10 @@ fn find_ending_writer(candidate: &Writer<'_>, writers: &[Writer<'_>], findings: 
                     source,
                 });
             }
+            // After a reboot, only the log knows that the two have shared these files before the other's update.
+            if candidate.last_started.is_none() && has_current_files_in(task, ours) {
+                continue;
+            }
             // Its update may be paused, so the user needs a way out.
             let rivalry = Rivalry {
                 kind: RivalryKind::GaveUp,
@@ -343,6 +347,16 @@ fn is_new_writer(candidate: &Writer<'_>, mount: &Mount, writers: &[Writer<'_>]) 
     !running
         .chain(candidate.last_started)
         .any(|other| is_same_service(candidate.task, other) && writes_to(other, mount))
+}
+
+/// Whether the service of `task` has been using this node's source of `mount`, by the log. That records no subpaths.
+fn has_current_files_in(task: &Assignment, mount: &Mount) -> bool {
+    let mut own = task
+        .details
+        .expected_files
+        .iter()
+        .filter(|files| files.service == task.service);
+    mount.subpath.is_none() && own.any(|files| files.is_current && files.is_local && files.source == mount.source)
 }
 
 /// The accesses of `other` that are about to end, and for which `task` waits if it is a new writer.

@@ -4,7 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use released_model::{ApiError, Name, NodeId, replica_files::DirectoryId};
+use released_model::{
+    ApiError, Name, NodeId,
+    replica_files::{DirectoryId, DirectoryWriter},
+};
 use serde::{Deserialize, Serialize};
 
 /// `POST /v1/volumes/search`: the data to look for.
@@ -114,6 +117,11 @@ pub struct DataStore {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub directory: Option<DirectoryId>,
+    /// The services that have written to it since a task found it empty, without jobs. Absent if the node does not know
+    /// who has begun it. It records that only with `protection=strict`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub writers: Option<Vec<DirectoryWriter>>,
     /// Its space on disk in bytes; null if it was not measured, or had too many files for the time.
     pub bytes: Option<u64>,
     /// The tasks and containers that mount it, stopped ones included.

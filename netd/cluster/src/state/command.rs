@@ -433,9 +433,9 @@ impl Command {
                 ..
             } => needs(Release(0, 4), "vips"),
             Command::Addresses { .. } => needs(Release(0, 3), "ledgers"),
-            Command::Volumes(VolumeChange::Examined { .. } | VolumeChange::Release { .. }) => {
-                needs(model::data_rules::RELEASE, "replica_files")
-            }
+            Command::Volumes(
+                VolumeChange::Examined { .. } | VolumeChange::Release { .. } | VolumeChange::Writers { .. },
+            ) => needs(model::data_rules::RELEASE, "replica_files"),
             Command::Volumes(VolumeChange::Inventory { .. }) => needs(model::task_data::RELEASE, "unnamed_volumes"),
             Command::Meet { survivor, .. } if !survivor.unnamed.is_empty() => {
                 needs(model::task_data::RELEASE, "unnamed_volumes")

@@ -10,11 +10,12 @@ use std::collections::BTreeSet;
 use model::{
     Name, NodeId, STACK_LABEL, ServiceSpec, format,
     register::{CopyState, UnnamedVolume},
-    task_data::{self, is_random_name, mount_at, normalize_target},
+    spec::Mount,
+    task_data::{self, is_random_name, is_unnamed_volume, mount_at, normalize_target},
 };
 
 use super::{CommandRefusal, State, volumes::assign};
-use crate::volumes::{self, UnnamedUse, Use};
+use crate::volumes::{self, UnnamedUse, Use, replica_files::has_record};
 
 /// The maximum number of unnamed volumes of one slot. It bounds what a node can add to the log.
 const MAX_PER_SLOT: usize = 64;
@@ -54,10 +55,9 @@ impl State {
             return Ok(());
         }
 
-        // A volume without a mount in the specification comes from the image.
         let (spec, _generation) = service.template(found.slot);
         let mount = mount_at(&spec.run().mounts, &found.target);
-        let volume = UnnamedVolume::new(found.volume.clone(), mount.is_none());
+        let volume = UnnamedVolume::new(found.volume.clone(), self.is_of_image(mount));
         let used = Use {
             service: found.service.clone(),
             slot: found.slot,
@@ -87,9 +87,16 @@ impl State {
         }
 
         let (spec, _generation) = service.template(found.slot);
-        let is_of_image = mount_at(&spec.run().mounts, &found.target).is_none();
+        let is_of_image = self.is_of_image(mount_at(&spec.run().mounts, &found.target));
         let volume = UnnamedVolume::new(found.volume.clone(), is_of_image);
         self.set_unnamed(index, &found.service, found.slot, &found.target, volume);
+    }
+
+    /// Whether a kept volume comes from the image, given the `mount` that its slot now has at that path.
+    ///
+    /// An update may have covered the volume with a named mount before the report. A rollback uncovers it again.
+    fn is_of_image(&self, mount: Option<&Mount>) -> bool {
+        mount.is_none_or(|mount| has_record(&self.intent) && !is_unnamed_volume(mount))
     }
 
     /// Whether a reported volume may be recorded: it must be plausible, within the limit, and no other service's.

@@ -8,16 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    Intent, Name, NodeId, ServiceSpec,
+    Name, NodeId, ServiceSpec,
     reasons::v0_4,
     register::{CopyState, Register, Users, VolumeCopy, VolumeRecord},
+    replica_files::DirectoryWriter,
 };
 
 use super::{Applied, Cause, CommandRefusal, State};
-use crate::volumes::{
-    self, Group, MAX_SLOTS, Use, VolumeChange,
-    replica_files::{has_record, task_mounts},
-};
+use crate::volumes::{self, Group, MAX_SLOTS, Use, VolumeChange};
 
 impl State {
     /// Applies a change, and then places the services whose data it concerns.
@@ -57,6 +55,7 @@ impl State {
                 binds,
                 unbound,
             } => self.record_inventory(index, *node, unnamed, binds, unbound)?,
+            VolumeChange::Writers { node, writers } => self.record_writers(index, *node, writers),
             VolumeChange::Examined { node, findings, seen } => self.record_findings(index, *node, findings, *seen),
             VolumeChange::Release {
                 service,
@@ -71,7 +70,10 @@ impl State {
         }
 
         let spares_files = match change {
-            VolumeChange::Inventory { .. } | VolumeChange::Examined { .. } | VolumeChange::Release { .. } => true,
+            VolumeChange::Inventory { .. }
+            | VolumeChange::Examined { .. }
+            | VolumeChange::Release { .. }
+            | VolumeChange::Writers { .. } => true,
             VolumeChange::Missing { .. } => before.volumes == self.intent.register().volumes,
             _ => false,
         };
@@ -226,13 +228,12 @@ impl State {
         unbound: &BTreeSet<String>,
     ) -> Result<(), CommandRefusal> {
         self.node(node)?;
-        let marks_new_copies = has_record(&self.intent);
+        let writers = self.writers_of_new_copy();
         for used in uses {
             if used.changes_register(&self.intent, node) {
                 self.edit_volume(index, &used.volume, |record| {
-                    // The leader has searched for the volume before it stored the service, and would have found a copy.
-                    if marks_new_copies && !volumes::is_bind(&used.volume) && !record.copies.contains_key(&node) {
-                        record.copies.entry(node).or_default().is_made_by_task = true;
+                    if writers.is_some() && !volumes::is_bind(&used.volume) && !record.copies.contains_key(&node) {
+                        record.copies.entry(node).or_default().writers.clone_from(&writers);
                     }
                     assign(record, used, node);
                     if unbound.contains(&used.volume)
@@ -252,7 +253,6 @@ impl State {
     fn record_found(&mut self, index: u64, node: NodeId, found: &BTreeSet<String>) -> Result<(), CommandRefusal> {
         self.node(node)?;
         let is_confined = self.intent.is_confined(node);
-        let in_use = volumes_mounted_on(&self.intent, node);
         for volume in found {
             if !is_confined {
                 self.inherit_copy(index, volume, node);
@@ -264,13 +264,29 @@ impl State {
             } else {
                 CopyState::Current
             };
-            // A search may find the volume of a task before the leader has heard of that task's start.
-            copy.is_made_by_task = in_use.contains(volume);
+            copy.writers = self.writers_of_new_copy();
             self.edit_volume(index, volume, |record| {
                 record.copies.entry(node).or_insert(copy);
             });
         }
         Ok(())
+    }
+
+    /// Until its node reports otherwise, a copy counts as begun by a job. No replica then leaves its files for it.
+    fn writers_of_new_copy(&self) -> Option<Vec<DirectoryWriter>> {
+        self.intent.fields.cluster.strict_protection.then(Vec::new)
+    }
+
+    /// Each record keeps its revision, since no data changes. After a restore, a survivor's record must still be newer.
+    fn record_writers(&mut self, index: u64, node: NodeId, by_volume: &BTreeMap<String, Option<Vec<DirectoryWriter>>>) {
+        for (volume, writers) in by_volume {
+            if let Some(mut record) = self.intent.register().volumes.get(volume).cloned()
+                && let Some(copy) = record.copies.get_mut(&node).filter(|copy| copy.writers != *writers)
+            {
+                copy.writers.clone_from(writers);
+                self.register_mut(index).volumes.insert(volume.clone(), record);
+            }
+        }
     }
 
     /// Gives `node` the copy that its host had under a former id. The record keeps its revision, since no data changes.
@@ -398,19 +414,6 @@ fn remove_user(users: &mut Users, used: &Use) -> bool {
         .is_some_and(|slots| slots.remove(&used.slot));
     users.retain(|_, slots| !slots.is_empty());
     was_listed
-}
-
-/// Returns the volumes that the slots on `node` mount. Before format 6, it returns none.
-fn volumes_mounted_on(intent: &Intent, node: NodeId) -> BTreeSet<String> {
-    if !has_record(intent) {
-        return BTreeSet::new();
-    }
-    intent
-        .tasks_on(node)
-        .flat_map(|(name, service, slot)| task_mounts(intent, name, service, slot, node))
-        .filter(|mount| !volumes::is_bind(&mount.source))
-        .map(|mount| mount.source)
-        .collect()
 }
 
 /// Makes the copy on `node` the slot's. Its former copy is left behind.

@@ -5,10 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::{Intent, Name, NodeId, register::CopyState};
+use model::{
+    Intent, Name, NodeId,
+    api::DataStore,
+    register::CopyState,
+    replica_files::{DirectoryWriter, FilesState, ReplicaFiles},
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    describe_directory_writer,
     mounts::{contains_slot, copies, find_copy, is_moving, is_tracked, slot_mounts},
     scope::is_surge,
 };
@@ -16,6 +22,9 @@ use crate::{
     job,
     replica_record::{find_record, rival_of},
 };
+
+/// The log keeps this many writers of a copy. One that it lacks can only make an update wait for a release.
+const MAX_WRITERS: usize = 32;
 
 /// A slot that mounts a volume.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,11 +52,21 @@ impl Use {
             return false;
         }
 
-        // While a rival holds the slot's update, it is the old task that runs. It does not use the rival's copy.
-        let has_rival = find_record(intent, service, *slot).is_some_and(|record| rival_of(record).is_some());
+        // While the slot's update is held, it is the old task that runs. It uses neither a new source nor a rival's copy.
+        let record = find_record(intent, service, *slot);
+        if record.is_some_and(|record| awaits_start_on(record, volume, node)) {
+            return false;
+        }
+        let has_rival = record.is_some_and(|record| rival_of(record).is_some());
         find_copy(intent, volume, node)
             .is_none_or(|copy| matches!(copy.state, CopyState::Current | CopyState::Unconfirmed) && !has_rival)
     }
+}
+
+/// Whether an update that may be held gives the replica this `source`, and the leader has not seen it start there.
+fn awaits_start_on(record: &ReplicaFiles, source: &str, node: NodeId) -> bool {
+    let mut placed = record.files.iter().filter(|files| files.state == FilesState::Placed);
+    record.mount_change.is_some() && placed.any(|files| files.node == node && files.source == source)
 }
 
 /// Returns the uses that the register lacks. The leader records each once its task has begun.
@@ -78,6 +97,62 @@ pub fn unrecorded_uses(intent: &Intent) -> BTreeMap<NodeId, Vec<Use>> {
         }
     }
     found
+}
+
+/// Returns the writers that the register should have for the copy of `volume` which `node` describes as `store`.
+pub fn writers_to_record(
+    intent: &Intent,
+    node: NodeId,
+    volume: &str,
+    store: &DataStore,
+) -> Option<Vec<DirectoryWriter>> {
+    // A confined worker could claim to have a restored backup, and so attract a database.
+    if intent.is_confined(node) {
+        return Some(list_witnessed_writers(intent, node, volume));
+    }
+
+    match &store.writers {
+        Some(writers) => Some(writers[writers.len().saturating_sub(MAX_WRITERS)..].to_vec()),
+        // Without any file, it is no backup either.
+        None => store.empty.then(Vec::new),
+    }
+}
+
+/// Lists the services that have run on the copy of `volume` on `node`, by the leader's own records.
+fn list_witnessed_writers(intent: &Intent, node: NodeId, volume: &str) -> Vec<DirectoryWriter> {
+    let Some(copy) = find_copy(intent, volume, node) else {
+        return Vec::new();
+    };
+
+    let mut writers = Vec::new();
+    for (name, slots) in &copy.users {
+        let Some(service) = intent.services.get(name) else {
+            continue;
+        };
+        let records = slots.iter().filter_map(|slot| find_record(intent, name, *slot));
+        let targets = BTreeSet::from_iter(
+            records
+                .flat_map(|record| &record.files)
+                .filter(|files| files.node == node && files.source == volume)
+                .filter(|files| matches!(files.state, FilesState::Current | FilesState::Left))
+                .map(|files| &files.target),
+        );
+        writers.extend(
+            targets
+                .into_iter()
+                .map(|target| describe_directory_writer(name, &service.spec, target)),
+        );
+    }
+
+    // Only an earlier search can tell what a removed service ran.
+    let stored = copy.writers.iter().flatten();
+    writers.extend(
+        stored
+            .filter(|writer| !intent.services.contains_key(&writer.service))
+            .cloned(),
+    );
+    writers.truncate(MAX_WRITERS);
+    writers
 }
 
 /// Returns the copies that no service uses. Somebody may have deleted them with Docker.

@@ -25,19 +25,19 @@ mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::{Name, NodeId};
+use model::{Name, NodeId, replica_files::DirectoryWriter};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use data_locations::{NOWHERE, Seeded, place_by_data};
 pub use group::Group;
-pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses};
+pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses, writers_to_record};
 pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, needs_source, slot_mounts};
 pub use notices::{
     Hold, all_left_behind, describe_chosen_copy, hold_reason, left_behind, recorded_binds, recorded_copies,
 };
 pub use replica_files::{
-    FileFinding, FileOutcome, FileQuestion, FilesToLeave, before_mount_change, expected_files, file_questions,
-    note_waiting_successors, refuse_gone_files, refuse_held_update,
+    FileFinding, FileOutcome, FileQuestion, FilesToLeave, FilesToRelease, before_mount_change, expected_files,
+    file_questions, note_waiting_successors, refuse_gone_files, refuse_held_update,
 };
 pub(crate) use scope::templates;
 pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};
@@ -45,6 +45,7 @@ pub use shared_storage::find_shared_writer;
 pub(crate) use surge::{has_data_for_surge, must_stop_first};
 pub use swaps::slots_in_circle;
 pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};
+pub(crate) use writers::describe_directory_writer;
 pub use writers::{describe_writer, unguarded_writers};
 
 /// A change of the register. Add variants at the end.
@@ -109,5 +110,10 @@ pub enum VolumeChange {
         target: String,
         node: Option<NodeId>,
         source: Option<String>,
+    },
+    /// `node` knows these writers of its copies, by volume. Since format 6.
+    Writers {
+        node: NodeId,
+        writers: BTreeMap<String, Option<Vec<DirectoryWriter>>>,
     },
 }

@@ -17,8 +17,8 @@ use netd_util::text::and_more_in_parens;
 
 use super::{
     mounts::{contains_slot, copies, find_copy, hostname, is_bind, is_moving, is_tracked, needs_source, slot_mounts},
-    replica_files::abandoned_files,
-    scope::DataMount,
+    replica_files::{abandoned_files, has_record},
+    scope::{DataMount, templates},
 };
 
 /// Why a slot must keep off its data, with the message for its status.
@@ -183,7 +183,10 @@ fn accepts_loss(service: &Service) -> bool {
 }
 
 fn find_abandoned<'a>(intent: &'a Intent, name: &Name, service: &Service) -> Vec<Abandoned<'a>> {
-    if !is_tracked(intent, name, &service.spec) {
+    // A slot keeps its old mounts while its update is paused.
+    let counts_old_mounts = has_record(intent);
+    let has_tracked_template = templates(service).any(|spec| is_tracked(intent, name, spec));
+    if !(is_tracked(intent, name, &service.spec) || (counts_old_mounts && has_tracked_template)) {
         return Vec::new();
     }
 
@@ -195,7 +198,12 @@ fn find_abandoned<'a>(intent: &'a Intent, name: &Name, service: &Service) -> Vec
 
     let mut abandoned = Vec::new();
     for (current_node, slot) in slots {
-        for DataMount { source, writes } in slot_mounts(intent, name, &service.spec, slot) {
+        let spec = if counts_old_mounts {
+            service.template(slot).0
+        } else {
+            &service.spec
+        };
+        for DataMount { source, writes } in slot_mounts(intent, name, spec, slot) {
             let left = copies(intent, &source).filter(|(node, copy)| {
                 let has_left = match copy.users.get(name) {
                     None => contains_slot(&copy.left_by, name, slot),

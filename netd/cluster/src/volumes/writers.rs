@@ -19,6 +19,7 @@ use model::{
     handover,
     intent::{ObjectKey, Service, object_id},
     register::CopyState,
+    replica_files::DirectoryWriter,
     rivalry::{Access, Overlap, Rivalry},
     spec::{Mount, MountKind},
     task_data::{is_system_path, is_unnamed_volume, mount_at},
@@ -83,6 +84,16 @@ pub fn describe_writer(
         .retain(|_, handover| !handover.ours.is_empty() || !handover.theirs.is_empty());
 
     Some(Box::new(writer))
+}
+
+/// Returns what a node lists among the writers of a directory once the service has started on it at `target`.
+pub(crate) fn describe_directory_writer(name: &Name, spec: &ServiceSpec, target: &str) -> DirectoryWriter {
+    DirectoryWriter::new(
+        name.clone(),
+        target.to_owned(),
+        Program::of(spec).digest(),
+        hash_environment(spec),
+    )
 }
 
 fn hash_environment(spec: &ServiceSpec) -> String {

@@ -15,7 +15,6 @@ use cluster::{
 use model::{
     ApiError, Intent, NodeId,
     api::{DataStore, NodeData, TaskState},
-    data_rules::Directory,
 };
 
 use super::{
@@ -136,7 +135,7 @@ async fn examine_files(leader: Leader, node: NodeId, subject: Subject, seen: u64
         for (question, task) in batch {
             let store = find_store(&data, question);
             let has_started = task.is_some_and(|task| confirms_use(store, task));
-            findings.extend(question.conclude(has_started, store.map(Directory::from)));
+            findings.extend(question.conclude(has_started, store.map(|store| question.describe_directory(store))));
         }
         if !findings.is_empty() {
             tracing::debug!(%node, ?findings, "recording the files of replicas");

@@ -26,4 +26,4 @@ pub mod target_check;
 pub mod task_inventory;
 pub mod transfer;
 
-pub use node_inventory::{check_new_volumes, find_new_volumes, find_placed_volumes};
+pub use node_inventory::{check_new_volumes, find_copies_of_files, find_new_volumes};

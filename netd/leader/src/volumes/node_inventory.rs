@@ -10,13 +10,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::volumes::{self, Use, VolumeChange, is_bind};
+use cluster::volumes::{self, FilesToRelease, Use, VolumeChange, is_bind};
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     api::{NodeData, TaskState},
     intent::Availability,
     register::{CopyState, VolumeCopy},
-    replica_files::FilesState,
 };
 use netd_lifecycle::Daemon;
 
@@ -332,26 +331,18 @@ pub(super) async fn check_copies(
     Ok(())
 }
 
-/// Records the volumes to which the replicas of `service` were sent, if a user has created them on their nodes since.
+/// Records the volumes into which a user may have copied `files`.
 ///
-/// A release would otherwise send such a replica to another node's copy. It must also work while a node is dead, so a
+/// Their release would otherwise start a replica on another node's copy. It must also work while a node is dead, so a
 /// node that does not answer is skipped.
-pub async fn find_placed_volumes(leader: &Leader, service: &Name) -> Result<(), ApiError> {
+pub async fn find_copies_of_files(leader: &Leader, files: &FilesToRelease<'_>) -> Result<(), ApiError> {
     let intent = leader.intent();
-    let replicas = intent.fields.cluster.replica_files.values();
-    let mut unrecorded = BTreeMap::<_, BTreeSet<_>>::new();
-    for replica in replicas.filter(|replica| replica.service == *service) {
-        for files in replica.files.iter().filter(|files| files.state == FilesState::Placed) {
-            if !is_bind(&files.source) && volumes::find_copy(&intent, &files.source, files.node).is_none() {
-                unrecorded.entry(files.node).or_default().insert(files.source.clone());
-            }
-        }
-    }
+    let by_node = files.list_possible_copies(&intent);
 
-    let names = BTreeSet::from_iter(unrecorded.values().flatten().take(MAX_SOURCES).cloned());
+    let names = BTreeSet::from_iter(by_node.values().flatten().take(MAX_SOURCES).cloned());
     let call = leader.search(&search_for(&names)).timeout(SEARCH_TIMEOUT);
-    for (node, response) in call.on_each::<NodeData>(unrecorded.keys().copied().collect()).await {
-        if let (Ok(data), Some(names)) = (response, unrecorded.get(&node)) {
+    for (node, response) in call.on_each::<NodeData>(by_node.keys().copied().collect()).await {
+        if let (Ok(data), Some(names)) = (response, by_node.get(&node)) {
             let differences = Differences::find(&intent, node, &data, names, &BTreeSet::new());
             differences.record(leader, &intent, node).await?;
         }
@@ -359,10 +350,11 @@ pub async fn find_placed_volumes(leader: &Leader, service: &Name) -> Result<(), 
     Ok(())
 }
 
-/// The volumes that are new on a node, and its idle copies that are gone.
+/// The volumes that are new on a node, its idle copies that are gone, and the news about the writers of its copies.
 struct Differences {
     found: BTreeSet<String>,
     missing: BTreeSet<String>,
+    writers: Option<VolumeChange>,
 }
 
 impl Differences {
@@ -377,7 +369,11 @@ impl Differences {
                 None => continue,
             };
         }
-        Differences { found, missing }
+        Differences {
+            found,
+            missing,
+            writers: plan::compare_writers(intent, node, names, data),
+        }
     }
 
     /// Corrects the register.
@@ -385,9 +381,16 @@ impl Differences {
     /// `intent` must have been read before the node was asked. The log then keeps a copy whose record has changed in
     /// the meantime.
     async fn record(self, leader: &Leader, intent: &Intent, node: NodeId) -> Result<(), ApiError> {
-        let Differences { found, missing } = self;
+        let Differences {
+            found,
+            missing,
+            writers,
+        } = self;
         if !found.is_empty() {
             leader.record(VolumeChange::Found { node, volumes: found }).await?;
+        }
+        if let Some(change) = writers {
+            leader.record(change).await?;
         }
         if !missing.is_empty() {
             let change = VolumeChange::Missing {

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::volumes::{self, Use, is_bind};
+use cluster::volumes::{self, Use, VolumeChange, is_bind};
 use model::{
     Intent, NodeId,
     api::{DataStore, NodeData, TaskState},
@@ -97,6 +97,34 @@ pub(super) fn compare_copy(name: &str, recorded: Option<CopyState>, is_idle: boo
     } else {
         None
     }
+}
+
+/// Returns the change that tells the register who has written to the volumes `names` on `node`, if it needs one.
+///
+/// It must follow the change that adds the copies which the same `data` shows.
+pub(super) fn compare_writers(
+    intent: &Intent,
+    node: NodeId,
+    names: &BTreeSet<String>,
+    data: &NodeData,
+) -> Option<VolumeChange> {
+    if !intent.fields.cluster.strict_protection {
+        return None;
+    }
+
+    let mut writers = BTreeMap::new();
+    for name in names {
+        let Some(store) = data.volume(name) else { continue };
+        let reported = volumes::writers_to_record(intent, node, name, store);
+        let has_changed = match volumes::find_copy(intent, name, node) {
+            Some(copy) => copy.state != CopyState::Unbound && copy.writers != reported,
+            None => data.has_files(name),
+        };
+        if has_changed {
+            writers.insert(name.clone(), reported);
+        }
+    }
+    (!writers.is_empty()).then_some(VolumeChange::Writers { node, writers })
 }
 
 /// Whether a node has the bind mount's source `path`, in the sense of its `recorded` state.

@@ -137,11 +137,14 @@ impl Node {
             running: true,
             ..DataUser::default()
         });
+        // File systems reuse inodes.
+        let id = Some(DirectoryId::new(1, Some(directory.birth)));
+        let writers = self.disk.origins.get(source).and_then(|origin| origin.writers_of(id));
         Some(DataStore {
             path: Some(source.to_owned()),
             empty: directory.rows.is_empty(),
-            // File systems reuse inodes.
-            directory: Some(DirectoryId::new(1, Some(directory.birth))),
+            directory: id,
+            writers: writers.map(<[_]>::to_vec),
             users: users.collect(),
             ..DataStore::default()
         })

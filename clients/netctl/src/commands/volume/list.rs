@@ -194,6 +194,7 @@ fn mark_left_behind(copies: &mut [VolumeCopy]) {
 fn merge_register<'a>(copies: &mut Vec<VolumeCopy<'a>>, reports: &[DataReport], register: &'a [RecordedCopy]) {
     static UNKNOWN_STORE: DataStore = DataStore {
         directory: None,
+        writers: None,
         path: None,
         remote: false,
         external: false,

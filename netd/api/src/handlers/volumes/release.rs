@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use axum::extract::State;
-use cluster::{upgrade, volumes::VolumeChange};
+use cluster::{
+    upgrade,
+    volumes::{FilesToRelease, VolumeChange},
+};
 use model::{
     Intent, NodeId,
     api::{ChangeAnswer, ReleaseFiles},
@@ -11,7 +14,7 @@ use model::{
     replica_files::RecordedFiles,
     task_data::normalize_target,
 };
-use netd_leader::volumes::{find_placed_volumes, leader::Leader};
+use netd_leader::volumes::{find_copies_of_files, leader::Leader};
 
 use crate::{
     ApiState,
@@ -36,7 +39,15 @@ pub(crate) async fn release(
         Some(text) => Some(find_node(&leader, &before, text)?),
         None => None,
     };
-    find_placed_volumes(&leader, &request.service).await?;
+    let files = FilesToRelease {
+        service: &request.service,
+        target: &request.path,
+        node,
+        source: request.source.as_deref(),
+    };
+    find_copies_of_files(&leader, &files).await?;
+    files.refuse_start_elsewhere(&leader.intent())?;
+
     let change = VolumeChange::Release {
         service: request.service.clone(),
         target: request.path.clone(),

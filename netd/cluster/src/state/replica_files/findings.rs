@@ -69,6 +69,7 @@ impl State {
                     files.was_replaced |= has_found_another_directory(intent, entry, directory);
                     files.state = FilesState::Current;
                     files.directory = directory;
+                    files.was_lent = false;
                 });
                 return true;
             }
@@ -113,7 +114,14 @@ impl State {
             return;
         }
         for other in sharers {
-            if other.files.target != started.files.target || other.is_specified(intent) {
+            // The other replica is scaled to 0. On its return it is a new writer, since the two have never run together.
+            if other.files.state == FilesState::Current && other.is_specified(intent) && !other.is_mounted(intent) {
+                self.edit_stored_files(index, *other, |files| files.was_lent = true);
+            }
+            if other.files.target != started.files.target
+                || other.is_specified(intent)
+                || started.has_shared_with(other)
+            {
                 continue;
             }
 
@@ -250,7 +258,9 @@ fn awaits_start(intent: &Intent, entry: Entry<'_>) -> bool {
 fn state_of_unwitnessed(intent: &Intent, entry: Entry<'_>) -> FilesState {
     let has_other_files = entries_of(entry.replica).any(|other| {
         let has_moved_there = other.files.source == entry.files.source && other.is_mounted(intent);
-        other.files.target == entry.files.target && (other.files.state == FilesState::Current || has_moved_there)
+        // Current files that an update has dropped are older than these.
+        let has_returned = other.files.state == FilesState::Current && other.is_specified(intent);
+        other.files.target == entry.files.target && (has_returned || has_moved_there)
     });
     if has_other_files {
         FilesState::Left

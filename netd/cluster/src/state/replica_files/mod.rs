@@ -37,7 +37,11 @@ impl State {
         self.edit_replica(index, entry, |all| {
             let position = all.iter().position(|files| is_same_entry(files, entry.files));
             let mut edited = position.map_or(entry.files, |position| &all[position]).clone();
+            // `Placed` says that no start was seen. The states that can follow it without one must keep that fact.
+            let was_unwitnessed = edited.is_unwitnessed || edited.state == FilesState::Placed;
             edit(&mut edited);
+            edited.is_unwitnessed =
+                was_unwitnessed && matches!(edited.state, FilesState::Orphaned | FilesState::Released);
             if position.is_some_and(|position| all[position] == edited) {
                 return;
             }
@@ -58,9 +62,14 @@ impl State {
 
     /// Changes the state of `entry`, unless the same command has removed it.
     fn set_files_state(&mut self, index: u64, entry: Entry<'_>, state: FilesState) {
+        self.edit_stored_files(index, entry, |files| files.state = state);
+    }
+
+    /// Like [`State::edit_files`], but adds no entry.
+    fn edit_stored_files(&mut self, index: u64, entry: Entry<'_>, edit: impl FnOnce(&mut RecordedFiles)) {
         let stored = self.intent.fields.cluster.replica_files.get(&key_of(entry));
         if stored.is_some_and(|stored| stored.files.iter().any(|files| is_same_entry(files, entry.files))) {
-            self.edit_files(index, entry, |files| files.state = state);
+            self.edit_files(index, entry, edit);
         }
     }
 

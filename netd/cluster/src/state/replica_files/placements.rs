@@ -223,9 +223,11 @@ impl State {
                 continue;
             }
 
+            let mut files = RecordedFiles::new(successor.files.target.clone(), used.volume.clone(), node);
+            files.state = FilesState::Orphaned;
             let entry = Entry {
                 replica: &ReplicaFiles::new(successor.replica.stack.clone(), used.service.clone(), used.slot),
-                files: &RecordedFiles::new(successor.files.target.clone(), used.volume.clone(), node),
+                files: &files,
             };
             self.edit_files(index, entry, |files| files.state = FilesState::Orphaned);
         }

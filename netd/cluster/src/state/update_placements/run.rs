@@ -166,7 +166,7 @@ fn place_beside_data(
     (plan, (!problems.is_empty()).then(|| problems.join("; ")))
 }
 
-/// Places the new slots away from the files of other stacks, as far as the other nodes have room.
+/// Places the new slots away from the files of other stacks and of waiting slots, as far as the other nodes have room.
 fn place_off_shunned_nodes(
     seeded: &Seeded,
     hosts: &[CandidateNode<'_>],

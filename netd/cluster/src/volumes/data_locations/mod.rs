@@ -7,6 +7,7 @@
 
 mod new_volumes;
 mod recorded;
+mod sibling_copies;
 mod updates;
 mod waits;
 
@@ -44,7 +45,8 @@ pub(crate) struct Seeded {
     pub(crate) problem: Option<String>,
     /// Slots that must not go on running on their old node while they move, since it lacks their new data.
     pub(crate) stop_at_once: SlotSet,
-    /// The nodes on which another stack writes to the same sources. New slots go there only if no other node takes them.
+    /// The nodes on which another stack writes to the same sources, or which may have the files of a waiting slot.
+    /// New slots go there only if no other node takes them.
     pub(crate) shunned: BTreeSet<NodeId>,
 }
 
@@ -168,6 +170,14 @@ pub(crate) fn place_by_data(
     });
     for (slot, location) in queue {
         seeder.place_slot(slot, location);
+    }
+
+    // Ordinary placement must not give a waiting slot's files to another slot.
+    for slot in wanted.iter().filter(|slot| seeder.seeded.waiting.contains(slot.number)) {
+        seeder
+            .seeded
+            .shunned
+            .extend(seeder.recorded.nodes_of_predecessors(slot));
     }
     Some(seeder.seeded)
 }

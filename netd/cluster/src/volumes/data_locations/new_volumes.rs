@@ -6,17 +6,19 @@
 use std::collections::BTreeSet;
 
 use model::{
-    NodeId, data_rules::DataRules, data_sharing::Program, handover::have_same_program_and_variables,
-    register::CopyState, replica_files::FilesState,
+    NodeId, data_rules::DataRules, directory_origin::Kinship, intent::Service, register::CopyState,
+    replica_files::FilesState, spec::Mode,
 };
 
 use super::{
     DataLocation, Seeder, Slot,
     recorded::{has_user_with_number, nodes_of_other_stacks},
 };
+use crate::placement::nodes_within_constraints;
 use crate::volumes::{
+    describe_directory_writer,
     mounts::{copies, find_copy, is_bind},
-    replica_files::{Entry, OtherUsers, Replica, all_entries, mounts_by_spec, stack_of, task_mounts},
+    replica_files::{Entry, OtherUsers, Replica, mounts_by_spec, stack_of, task_mounts},
     scope::stays,
 };
 
@@ -67,52 +69,67 @@ impl<'a> Seeder<'a> {
         // The old task would stop for the move, and the new one would then wait. That ends once all files are released.
         let may_be_held = dropped.iter().any(Entry::is_protected);
         if may_be_held && DataRules::of(self.intent, &self.service.spec) == DataRules::Strict {
-            candidates.retain(|location| self.would_start_on(location, &dropped));
+            candidates.retain(|location| self.would_start_on(slot, location.node, &dropped));
         }
         (!candidates.is_empty()).then(|| self.adopt_first(slot, &candidates))
     }
 
-    /// Whether the slot's new task would start on a copy, in place of its `dropped` files.
-    ///
-    /// This foresees the answer of [`model::directory_origin`] on that node. If tasks have made the copy, one of them must
-    /// have had it at the same path, and be of this service, of its twin, or of one with its program that gives it up.
-    /// In a swap, any service will do.
-    fn would_start_on(&self, location: &DataLocation<'_>, dropped: &[Entry<'_>]) -> bool {
-        // Only the register still knows a twin that has released the copy.
-        let users = location.copy.users.keys();
-        let has_twin = users
-            .filter_map(|user| self.intent.services.get(user))
-            .any(|user| user.spec.job.is_none() && have_same_program_and_variables(&user.spec, &self.service.spec));
-        if !location.copy.is_made_by_task || has_twin {
-            return true;
-        }
-
-        let mut writers = all_entries(self.intent).filter(|entry| {
-            entry.location() == (location.node, location.volume)
-                && dropped.iter().any(|former| former.files.target == entry.files.target)
-        });
-        writers.any(|entry| match entry.service(self.intent) {
-            Some(writer) if entry.replica.service != *self.name => {
-                let has_same_program = Program::of(&writer.spec) == Program::of(&self.service.spec);
-                have_same_program_and_variables(&writer.spec, &self.service.spec)
-                    || (has_same_program && entry.is_given_up(self.intent))
-                    || dropped.iter().any(|former| self.goes_to_another_service(former))
+    /// Whether the slot's new task would start on `node`, since that has a substitute for each of its `dropped` files.
+    fn would_start_on(&self, slot: &'a Slot, node: NodeId, dropped: &[Entry<'a>]) -> bool {
+        let mounts = task_mounts(self.intent, self.name, self.service, slot.number, node);
+        dropped.iter().filter(|former| former.is_protected()).all(|former| {
+            let mount = mounts
+                .iter()
+                .find(|mount| mount.writes && mount.target == former.files.target);
+            let location = mount.and_then(|mount| {
+                self.copies_of(slot)
+                    .find(|location| location.node == node && location.volume == mount.source)
+            });
+            match location {
+                Some(location) => self.is_substitute(&location, former),
+                None => self.goes_to_another_service(former),
             }
-            // The log no longer knows what a removed service ran.
-            _ => true,
         })
     }
 
+    /// Whether the files in a copy can take the place of `former`.
+    ///
+    /// The copy's node decides that by the same writers, in [`model::data_rules::check_files`].
+    fn is_substitute(&self, location: &DataLocation<'a>, former: &Entry<'a>) -> bool {
+        let Some(writers) = &location.copy.writers else {
+            return true;
+        };
+
+        let target = &former.files.target;
+        let ours = describe_directory_writer(self.name, &self.service.spec, target);
+        let is_handed_over = self
+            .recorded
+            .entries_at(location)
+            .any(|entry| entry.files.target == *target && entry.is_given_up(self.intent));
+        match Kinship::between(&ours, writers) {
+            Kinship::OwnOrTwin => true,
+            Kinship::SameProgram if is_handed_over => true,
+            // In a swap, the slot's own files get a new writer. It then follows any service that had the copy at that path.
+            Kinship::SameProgram | Kinship::SamePath => self.goes_to_another_service(former),
+            Kinship::Unrelated => false,
+        }
+    }
+
     /// Whether another service of the stack is to get the files of `entry` at their path, which lifts rule 2.
-    fn goes_to_another_service(&self, entry: &Entry<'_>) -> bool {
+    ///
+    /// One that has shared them all along does not count, nor does one that cannot run on their node.
+    fn goes_to_another_service(&self, entry: &Entry<'a>) -> bool {
         let Entry { replica, files } = entry;
         let services = self.intent.services.iter();
         let mut siblings =
             services.filter(|(name, other)| *name != self.name && stack_of(&other.spec) == replica.stack);
-        siblings.any(|(name, sibling)| {
-            mounts_by_spec(self.intent, name, &sibling.spec, replica.slot, files.node)
-                .iter()
-                .any(|mount| mount.writes && mount.leads_to(files))
+        siblings.any(|(name, Service { spec, .. })| {
+            let mounts = mounts_by_spec(self.intent, name, spec, replica.slot, files.node);
+            let mut sharers = self.recorded.entries_in(entry.location());
+            mounts.iter().any(|mount| mount.writes && mount.leads_to(files))
+                && !sharers.any(|other| other.replica.service == *name && other.has_shared_with(entry))
+                && (spec.mode == Mode::Global || spec.replicas > 0)
+                && nodes_within_constraints(self.intent, name, spec).contains(&files.node)
         })
     }
 
@@ -182,21 +199,27 @@ impl<'a> Seeder<'a> {
         free
     }
 
+    /// Whether `number` is that of another slot, and one that scaling does not remove.
+    pub(super) fn is_other_slot(&self, slot: &Slot, number: u32) -> bool {
+        number != slot.number && number <= self.service.spec.replicas
+    }
+
     /// Each other slot gets the copy on its own node, or else the one whose user has its number.
     fn drop_copies_of_other_slots(&self, slot: &Slot, volume: &str, locations: &mut Vec<DataLocation<'a>>) {
-        let is_other_slot = |number: u32| number != slot.number && number <= self.service.spec.replicas;
         let placed = self
             .before
             .iter()
             .flat_map(|(node, slots)| slots.iter().map(|number| (number, *node)));
         let (served_slots, occupied_nodes): (BTreeSet<_>, BTreeSet<_>) = placed
             .chain(self.recorded.nodes_of_slots())
-            .filter(|(number, node)| is_other_slot(*number) && find_copy(self.intent, volume, *node).is_some())
+            .filter(|(number, node)| {
+                self.is_other_slot(slot, *number) && find_copy(self.intent, volume, *node).is_some()
+            })
             .unzip();
 
         locations.retain(|location| {
             let mut numbers = location.copy.users.values().flatten();
-            let is_reserved = numbers.any(|number| is_other_slot(*number) && !served_slots.contains(number));
+            let is_reserved = numbers.any(|number| self.is_other_slot(slot, *number) && !served_slots.contains(number));
             !occupied_nodes.contains(&location.node) && (has_user_with_number(location, slot) || !is_reserved)
         });
     }

@@ -9,8 +9,8 @@ use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
     data_rules::DataRules,
     data_sharing::{Program, has_share_label},
-    handover,
-    intent::Service,
+    handover::is_nested,
+    intent::{Service, SlotSet},
     register::CopyState,
     replica_files::FilesState,
     spec::{Mount, MountKind},
@@ -91,18 +91,27 @@ impl<'a> RecordedData<'a> {
         }
     }
 
-    fn entries_for_slot(&self, slot: u32, source: &'a str) -> impl Iterator<Item = &Entry<'a>> {
+    pub(super) fn entries_for_slot(&self, slot: u32, source: &'a str) -> impl Iterator<Item = &Entry<'a>> {
         [(Some(slot), source), (None, source)]
             .into_iter()
             .filter_map(|key| self.by_slot.get(&key))
             .flatten()
     }
 
-    fn entries_at(&self, location: &DataLocation<'a>) -> impl Iterator<Item = &Entry<'a>> {
-        self.by_location
-            .get(&(location.node, location.volume))
-            .into_iter()
-            .flatten()
+    pub(super) fn entries_at(&self, location: &DataLocation<'a>) -> impl Iterator<Item = &Entry<'a>> {
+        self.entries_in((location.node, location.volume))
+    }
+
+    /// Lists the stack's entries for a directory, given as its node and source.
+    pub(super) fn entries_in(&self, directory: (NodeId, &'a str)) -> impl Iterator<Item = &Entry<'a>> {
+        self.by_location.get(&directory).into_iter().flatten()
+    }
+
+    pub(super) fn entries_on(&self, node: NodeId) -> impl Iterator<Item = &Entry<'a>> {
+        let from_node = self.by_location.range((node, "")..);
+        from_node
+            .take_while(move |((holder, _), _)| *holder == node)
+            .flat_map(|(_, entries)| entries)
     }
 
     pub(super) fn has_own_files(&self) -> bool {
@@ -115,6 +124,15 @@ impl<'a> RecordedData<'a> {
             .values()
             .flatten()
             .map(|entry| (entry.replica.slot, entry.files.node))
+    }
+
+    /// Lists the nodes on which predecessors have had the files that `slot` mounts, under its number.
+    pub(super) fn nodes_of_predecessors(&self, slot: &Slot) -> impl Iterator<Item = NodeId> {
+        self.of_predecessors
+            .iter()
+            .filter(|entry| entry.replica.slot == slot.number && !entry.files.is_global)
+            .filter(|entry| slot.mounts_source(&entry.files.source))
+            .map(|entry| entry.files.node)
     }
 
     /// Whether any of the files can decide where `slot` goes.
@@ -225,12 +243,15 @@ impl<'a> Seeder<'a> {
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
         for entry in &self.recorded.of_predecessors {
             // Once a replica with this number has gone on with one copy of a global service, the others are out of date.
-            // Files that it has left may also be older than the global service.
+            // Files that it has left may also be older than the global service, and a sidecar has its own at another path.
             let continued = self.recorded.numbered.get(&(slot.number, entry.files.source.as_str()));
             let entry = continued
                 .filter(|continued| {
                     entry.files.is_global
                         && (continued.is_protected() || continued.files.revision > entry.files.revision)
+                        && (continued.replica.service == entry.replica.service
+                            || continued.files.target == entry.files.target
+                            || self.would_continue(slot, continued))
                 })
                 .unwrap_or(entry);
 
@@ -240,30 +261,56 @@ impl<'a> Seeder<'a> {
             if entry.fits_slot(spec, slot.number)
                 && slot.mounts_source(&entry.files.source)
                 && !is_taken
+                && !self.has_only_waited_for_another_slot(slot, entry)
                 && self.is_allowed_on(node)
             {
                 by_node.entry(node).or_default().push(entry);
             }
         }
 
+        // A global service is also placed on nodes where it never gets to start. Its other copies have the data.
+        let is_unused = |entries: &[&Entry<'_>]| {
+            entries
+                .iter()
+                .all(|entry| entry.files.is_global && entry.is_unwitnessed())
+        };
+        if !by_node.values().all(|entries| is_unused(entries)) {
+            by_node.retain(|_, entries| !is_unused(entries));
+        }
+
         // Unrelated services share single mounts, such as a directory for backups. The predecessor has most of them.
-        let count_sources =
-            |entries: &[&Entry<'_>]| BTreeSet::from_iter(entries.iter().map(|entry| &entry.files.source)).len();
-        let most = by_node.values().map(|entries| count_sources(entries)).max()?;
+        // Among equals, it has the slot's program or paths, which a sidecar seldom does.
+        let rank_node = |entries: &[&Entry<'_>]| {
+            let sources = BTreeSet::from_iter(entries.iter().map(|entry| &entry.files.source));
+            (
+                sources.len(),
+                entries
+                    .iter()
+                    .any(|entry| self.would_continue(slot, entry) || self.has_run_our_program(entry)),
+            )
+        };
+        let best = by_node.values().map(|entries| rank_node(entries)).max()?;
         let mut candidates = Vec::from_iter(
             by_node
                 .values()
-                .filter(|entries| count_sources(entries) == most)
+                .filter(|entries| rank_node(entries) == best)
                 .map(|entries| entries[0]),
         );
 
-        // A removed service is not the only candidate if a running one hands the same source over, as in a major upgrade.
-        for orphan in by_node.values().flatten() {
-            for entry in self.handed_over_since_removal(slot, orphan) {
+        // A predecessor is not the only candidate if a running service hands the same source over, as in a major upgrade.
+        // Until `docker stack deploy` has written it, even a sidecar of the same file looks like a predecessor.
+        for of_predecessor in by_node.values().flatten() {
+            for entry in self.list_handed_over(slot, &of_predecessor.files.source) {
                 if candidates.iter().all(|known| known.files.node != entry.files.node) {
                     candidates.push(entry);
                 }
             }
+        }
+
+        // A removed sidecar that had the slot's only source at an unrelated path does not compete with such a service.
+        let are_sidecars = by_node.values().flatten().all(|entry| !self.may_be_former_self(entry));
+        if best == (1, false) && are_sidecars && candidates.iter().any(|entry| self.would_continue(slot, entry)) {
+            candidates.retain(|entry| self.would_continue(slot, entry));
         }
 
         let has_slot_for_each =
@@ -281,42 +328,20 @@ impl<'a> Seeder<'a> {
         )))
     }
 
-    /// Returns the copies of a removed service's source that a sibling gives up now, or has given up since that removal.
-    fn handed_over_since_removal(&self, slot: &Slot, orphan: &Entry<'a>) -> Vec<&Entry<'a>> {
-        if orphan.files.state != FilesState::Orphaned {
-            return Vec::new();
-        }
-
-        let copies = self
-            .recorded
-            .by_slot
-            .get(&(Some(slot.number), orphan.files.source.as_str()));
-        copies
-            .into_iter()
-            .flatten()
-            .filter(|entry| match entry.files.state {
-                FilesState::Current => true,
-                FilesState::Left => entry.files.revision > orphan.files.revision,
-                _ => false,
+    /// Whether a predecessor has never been seen on these files, while a replica with another number runs on them.
+    fn has_only_waited_for_another_slot(&self, slot: &Slot, entry: &Entry<'a>) -> bool {
+        entry.is_unwitnessed()
+            && self.recorded.entries_in(entry.location()).any(|user| {
+                user.files.state == FilesState::Current
+                    && !user.fits_slot(&self.service.spec, slot.number)
+                    && self.would_continue(slot, user)
             })
-            .filter(|entry| self.would_continue(slot, entry) && self.is_given_up_by_sibling(entry))
-            .collect()
     }
 
-    /// Whether another service's newest specification lacks these files, or the deployment under way takes them from it.
-    fn is_given_up_by_sibling(&self, entry: &Entry<'_>) -> bool {
-        let Entry { replica, files } = entry;
-        let Some(sibling) = entry.service(self.intent).filter(|_| replica.service != *self.name) else {
-            return false;
-        };
-
-        let is_dropped = mounts_by_spec(self.intent, &replica.service, &sibling.spec, replica.slot, files.node)
-            .iter()
-            .all(|mount| mount.source != files.source);
-        is_dropped
-            || handover::read(&self.service.spec)
-                .get(&replica.service)
-                .is_some_and(|handover| handover.theirs.contains(&files.source))
+    /// Whether a predecessor had the slot's program, or its files above or below one of the slot's paths.
+    fn may_be_former_self(&self, entry: &Entry<'_>) -> bool {
+        let mounts = &self.service.spec.run().mounts;
+        self.has_run_our_program(entry) || mounts.iter().any(|mount| is_nested(&mount.target, &entry.files.target))
     }
 
     /// Whether the copy lists this new slot only because a task of the service had that number while it was global.
@@ -389,7 +414,7 @@ impl<'a> Seeder<'a> {
     /// Whether the slot may run on these files, and would write to them at the same path.
     ///
     /// Other files say nothing about its data. A backup service, for example, may have a copy of its own.
-    fn would_continue(&self, slot: &Slot, entry: &Entry<'_>) -> bool {
+    pub(super) fn would_continue(&self, slot: &Slot, entry: &Entry<'_>) -> bool {
         let node = entry.files.node;
         self.is_allowed_on(node)
             && mounts_by_spec(self.intent, self.name, &self.service.spec, slot.number, node)
@@ -397,16 +422,24 @@ impl<'a> Seeder<'a> {
                 .any(|mount| mount.writes && mount.leads_to(entry.files))
     }
 
-    /// Returns the numbers of the slots that use a copy. The record has them sooner than the register.
-    fn numbers_of_users(&self, location: &DataLocation<'a>) -> BTreeSet<u32> {
-        if !location.copy.users.is_empty() {
+    /// Returns the numbers of the slots that use a copy.
+    ///
+    /// The record has them sooner than the register. It also tells the replicas that have the copy at the path of `slot`
+    /// from jobs and sidecars, whose numbers then do not count.
+    fn numbers_of_users(&self, slot: &Slot, location: &DataLocation<'a>) -> BTreeSet<u32> {
+        let mut recorded = Vec::from_iter(self.recorded.entries_at(location));
+        recorded.retain(|entry| entry.is_protected() && !entry.files.is_global);
+        // A replica that only waits for the copy has less claim to it than one that has run there.
+        if !recorded.iter().all(|entry| entry.is_unwitnessed()) {
+            recorded.retain(|entry| !entry.is_unwitnessed());
+        }
+
+        if recorded.iter().any(|entry| self.would_continue(slot, entry)) {
+            recorded.retain(|entry| self.would_continue(slot, entry));
+        } else if !location.copy.users.is_empty() {
             return location.copy.users.values().flatten().copied().collect();
         }
-        self.recorded
-            .entries_at(location)
-            .filter(|entry| entry.is_protected() && !entry.files.is_global)
-            .map(|entry| entry.replica.slot)
-            .collect()
+        recorded.iter().map(|entry| entry.replica.slot).collect()
     }
 
     /// Drops the copies that only other stacks write, that belong to slots with other numbers, or that are superseded.
@@ -431,11 +464,20 @@ impl<'a> Seeder<'a> {
 
         // A copy is reserved for the slot with the number of its user.
         adoptable.retain(|location| {
-            let numbers = self.numbers_of_users(location);
+            let numbers = self.numbers_of_users(slot, location);
             numbers.contains(&slot.number) || numbers.iter().all(|number| *number > spec.replicas)
         });
 
-        adoptable.retain(|location| !self.is_superseded(slot, location));
+        // A slot that has a node must not push another one off the files on which that one runs.
+        if self.usable_current_node(slot) != NOWHERE {
+            adoptable.retain(|location| {
+                let mut on_node = self.before.get(&location.node).into_iter().flat_map(SlotSet::iter);
+                self.slots_sharing(slot, location.volume) == 1
+                    || !on_node.any(|number| self.is_other_slot(slot, number))
+            });
+        }
+
+        self.prefer_intended_copies(slot, adoptable);
 
         let same_number = adoptable.iter().filter(|location| has_user_with_number(location, slot));
         let decided = BTreeSet::from_iter(same_number.map(|location| location.volume));

@@ -134,7 +134,7 @@ fn describe_unmounted(intent: &Intent, entry: &Entry<'_>) -> String {
     let (had, are) = if is_held { ("has", "would be") } else { ("had", "are") };
     format!(
         "the files that {}.{} {had} at {} {are} left behind in {} on {}; \
-         mount or copy them; or, if they are not needed: {}",
+         mount or copy them; once they are copied or obsolete: {}",
         replica.service,
         replica.slot,
         files.target,

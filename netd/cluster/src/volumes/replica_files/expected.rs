@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, path::Path};
 use model::{
     Intent, Name, NodeId, ServiceSpec,
     data_rules::DataRules,
-    handover::departed_siblings,
+    data_sharing::Program,
+    handover::{self, departed_siblings},
     intent::Service,
     replica_files::{Expectation, ExpectedFiles, FilesState, RecordedFiles},
     spec::Mode,
@@ -250,19 +251,15 @@ impl Task<'_> {
         let target = Path::new(target);
         self.stack.iter().filter(|entry| self.is_own(entry)).any(|entry| {
             let own_target = Path::new(&entry.files.target);
-            let has_run = matches!(
-                entry.files.state,
-                FilesState::Current | FilesState::Released | FilesState::Shared
-            );
-            // Without a directory, the removed service was only placed there, as by an update that was held.
-            let has_returned = entry.files.state == FilesState::Orphaned
-                && entry.files.directory.is_some()
-                && entry.is_mounted(self.intent);
+            let has_run = entry.has_run() && !entry.files.is_unwitnessed;
+            let has_returned =
+                entry.is_witnessed_orphan() && entry.files.directory.is_some() && entry.is_mounted(self.intent);
             let has_handed_over = entry.files.state == FilesState::Left
-                && self
-                    .stack
-                    .iter()
-                    .any(|other| other.files.state == FilesState::Current && other.location() == entry.location());
+                && self.stack.iter().any(|other| {
+                    other.files.state == FilesState::Current
+                        && other.location() == entry.location()
+                        && other.files.target == entry.files.target
+                });
             (has_run || has_returned || has_handed_over)
                 && (own_target.starts_with(target) || target.starts_with(own_target))
         })
@@ -284,14 +281,30 @@ impl Task<'_> {
         self.stack.iter().any(|other| {
             let is_same_service =
                 other.replica.service == entry.replica.service && other.files.is_global == entry.files.is_global;
-            let have_shared = other.files.state == FilesState::Current && entry.files.state != FilesState::Placed;
             let is_leftover = is_still_in_use && departed.contains(&other.replica.service);
             other.location() == entry.location()
                 && other.files.target == entry.files.target
                 && !is_same_service
-                && !have_shared
+                && !other.has_shared_with(entry)
                 && !is_leftover
                 && other.is_mounted(self.intent)
+                && !self.is_waiting_sidecar(other, entry)
         })
+    }
+
+    /// Whether `other` was sent to this task's files only to share them, runs another program, and has not started yet.
+    fn is_waiting_sidecar(&self, other: &Entry<'_>, own: &Entry<'_>) -> bool {
+        let Some(service) = other.service(self.intent) else {
+            return false;
+        };
+        if !self.is_own(own) || other.files.state != FilesState::Placed {
+            return false;
+        }
+
+        let source = &own.files.source;
+        let takes_over = handover::read(&service.spec)
+            .get(self.name)
+            .is_some_and(|handover| handover.ours.contains(source) || handover.theirs.contains(source));
+        !takes_over && Program::of(&service.spec) != Program::of(self.spec)
     }
 }

@@ -8,7 +8,7 @@
 //! - `mount_changes` keeps a replica serving while its update is held.
 //! - `questions` lists what the leader asks the nodes, and draws conclusions from their responses.
 //! - `successors` finds the services that wait for a removed one's files.
-//! - `relocation` checks a move, or the choice of another copy.
+//! - `relocation` checks a move, a release, or the choice of another copy.
 //! - `abandoned` names the files that replicas go on without.
 
 mod abandoned;
@@ -35,7 +35,7 @@ pub use expected::expected_files;
 pub use mount_changes::before_mount_change;
 pub(crate) use mount_changes::{OtherUsers, Replica, drop_unused_templates};
 pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
-pub use relocation::{FilesToLeave, refuse_gone_files, refuse_held_update};
+pub use relocation::{FilesToLeave, FilesToRelease, refuse_gone_files, refuse_held_update};
 pub use successors::note_waiting_successors;
 pub(crate) use successors::{successors_on_other_copy, waiting_successors};
 
@@ -235,6 +235,26 @@ impl<'a> Entry<'a> {
             self.files.state,
             FilesState::Current | FilesState::Released | FilesState::Shared
         )
+    }
+
+    /// Whether the replica was sent to these files, but the leader has not seen it start on them.
+    pub(crate) fn is_unwitnessed(&self) -> bool {
+        self.files.state == FilesState::Placed || self.files.is_unwitnessed
+    }
+
+    /// Whether the replica had been seen on these files when its service was removed.
+    fn is_witnessed_orphan(&self) -> bool {
+        self.files.state == FilesState::Orphaned && !self.files.is_unwitnessed
+    }
+
+    /// Whether this replica and that of `other` have both had their common directory as their data.
+    ///
+    /// That is no takeover, since a start ends the entries of those services that have given the directory up.
+    pub(crate) fn has_shared_with(&self, other: &Entry<'_>) -> bool {
+        match self.files.state {
+            FilesState::Current => other.files.state != FilesState::Placed,
+            _ => self.is_witnessed_orphan() && other.is_witnessed_orphan() && self.replica.stack == other.replica.stack,
+        }
     }
 
     /// Whether they belong to a predecessor of the service `name`, or to that service in another mode.

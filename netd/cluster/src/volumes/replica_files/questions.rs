@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 
 use model::{
     Intent, Name, NodeId,
-    api::TaskState,
+    api::{DataStore, TaskState},
     data_rules::{Directory, is_gone},
+    directory_origin::has_written,
     replica_files::{DirectoryId, FilesState},
 };
 use serde::{Deserialize, Serialize};
@@ -33,8 +34,12 @@ pub struct FileQuestion {
     is_leaving: bool,
     /// The replica has lost this node before it could take the files over from another service.
     is_taking_over: bool,
+    /// The replica has lost these files, and only the node's list of their writers can tell whether it has run on them.
+    is_start_in_doubt: bool,
     /// An update has dropped other files of the replica, which stay protected until its new task is seen to start.
     has_dropped_others: bool,
+    /// Another service has come to the files since the replica last started on them.
+    was_lent: bool,
     /// The replica waits if these files are gone.
     stays: bool,
 }
@@ -98,7 +103,14 @@ impl FileQuestion {
                     && other.files.is_global == files.is_global
                     && !other.is_specified(intent)
             });
-        let is_confirmed = files.state == FilesState::Current && files.directory.is_some() && !has_dropped_others;
+        let is_confirmed =
+            files.state == FilesState::Current && files.directory.is_some() && !has_dropped_others && !files.was_lent;
+
+        let is_taking_over = template.is_none() && is_taking_over(intent, entry, sharers);
+        // Files that a sibling hands to the replica are its data even before it has started on them.
+        let is_in_handover = is_taking_over || (entry.is_specified(intent) && was_left_by_sibling(entry, sharers));
+        // A node lists writers only under strict protection, and not for the volumes that netd keeps for an image.
+        let would_be_listed = intent.fields.cluster.strict_protection && files.kept_for.is_none();
 
         FileQuestion {
             service: replica.service.clone(),
@@ -111,10 +123,25 @@ impl FileQuestion {
             directory: files.directory,
             is_specified: entry.is_specified(intent),
             is_leaving: template.is_none() && intent.holds(&replica.service, files.node, replica.slot),
-            is_taking_over: template.is_none() && is_taking_over(intent, entry, sharers),
+            is_taking_over,
+            is_start_in_doubt: template.is_none() && entry.is_unwitnessed() && would_be_listed && !is_in_handover,
             has_dropped_others,
+            was_lent: files.was_lent && files.state == FilesState::Current,
             stays: service.is_some_and(|service| stays_with(intent, &service.spec, &files.source)),
         }
+    }
+
+    /// Returns what the node's `store` is to the replica.
+    ///
+    /// If the replica has never started there, it counts as empty: the files are those of a sidecar or a job.
+    pub fn describe_directory(&self, store: &DataStore) -> Directory {
+        let mut found = Directory::from(store);
+        let writers = store.writers.as_deref();
+        if self.is_start_in_doubt && writers.is_some_and(|writers| !has_written(writers, &self.service, &self.target)) {
+            found.is_empty = true;
+            found.is_in_use = false;
+        }
+        found
     }
 
     /// Returns the change of the record that follows from what the node has `found`, if any.
@@ -151,7 +178,7 @@ impl FileQuestion {
 
         // A release that was given ahead of an update lasts while the replica still runs on those files.
         let is_settled = matches!(self.state, FilesState::Current | FilesState::Released) && found.id == self.directory;
-        (!is_settled || self.has_dropped_others).then_some(FileOutcome::Started(found.id))
+        (!is_settled || self.has_dropped_others || self.was_lent).then_some(FileOutcome::Started(found.id))
     }
 
     fn judge_current(&self, found: Option<Directory>) -> Option<FileOutcome> {
@@ -205,6 +232,16 @@ fn is_taking_over(intent: &Intent, entry: Entry<'_>, sharers: &[Entry<'_>]) -> b
                 && matches!(other.files.state, FilesState::Current | FilesState::Orphaned)
                 && other.files.target == files.target
         })
+}
+
+/// Whether another service of the stack has had these files at the same path, and has gone on without them.
+fn was_left_by_sibling(entry: Entry<'_>, sharers: &[Entry<'_>]) -> bool {
+    sharers.iter().any(|other| {
+        other.replica.stack == entry.replica.stack
+            && other.replica.service != entry.replica.service
+            && other.files.state == FilesState::Left
+            && other.files.target == entry.files.target
+    })
 }
 
 /// An empty directory does not count while it is in use: Redis may write its first file when it stops.

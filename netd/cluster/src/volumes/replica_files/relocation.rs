@@ -1,19 +1,20 @@
-//! Refuses the moves and choices of copies that would get around rules 1 and 2.
+//! Refuses the moves, releases and choices of copies that would get around rules 1 and 2.
 //!
 //! When the register gives a replica another copy, the record takes whatever is there for the replica's files. So the
 //! leader makes these checks first. They are no part of the state machine, since most need a node's response.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    ApiError, Code, Intent, NodeId,
+    ApiError, Code, Intent, Name, NodeId,
     api::NodeData,
     data_rules::{DataRules, Directory, is_gone},
-    register::Users,
+    register::{CopyState, Users, VolumeCopy},
     replica_files::FilesState,
 };
 
-use super::{Entry, all_entries, stays_with};
+use super::{Entry, all_entries, stack_entries, stays_with};
+use crate::placement::nodes_within_constraints;
 use crate::volumes::{Group, contains_slot, find_copy, is_bind};
 
 /// Fails if a replica would wait for one of `sources` on `node`, because its files are gone by that node's `data`.
@@ -72,6 +73,101 @@ pub fn refuse_held_update(intent: &Intent, node: NodeId, group: &Group) -> Resul
         entry.release_command(intent)
     );
     Err(ApiError::new(Code::Conflict, message, hint))
+}
+
+/// The files that a request of `netctl volume release` names.
+pub struct FilesToRelease<'a> {
+    pub service: &'a Name,
+    pub target: &'a str,
+    pub node: Option<NodeId>,
+    pub source: Option<&'a str>,
+}
+
+impl FilesToRelease<'_> {
+    /// Returns the volumes into which the user may have copied these files, by node. Search for them before the release.
+    pub fn list_possible_copies(&self, intent: &Intent) -> BTreeMap<NodeId, BTreeSet<String>> {
+        let pairs = self.pair_with_new_volumes(intent);
+        let of_pairs = pairs
+            .iter()
+            .flat_map(|(former, new)| [new.location(), (former.files.node, new.files.source.as_str())]);
+        let placed = all_entries(intent)
+            .filter(|entry| entry.replica.service == *self.service && entry.files.state == FilesState::Placed)
+            .map(|entry| entry.location());
+
+        let mut volumes = BTreeMap::<_, BTreeSet<_>>::new();
+        for (node, source) in placed.chain(of_pairs) {
+            if !is_bind(source) && intent.nodes.contains_key(&node) {
+                volumes.entry(node).or_default().insert(source.to_owned());
+            }
+        }
+        volumes
+    }
+
+    /// Fails if the release would start a replica on one node, while its volume was filled by hand beside these files.
+    pub fn refuse_start_elsewhere(&self, intent: &Intent) -> Result<(), ApiError> {
+        for (former, new) in self.pair_with_new_volumes(intent) {
+            let Some(service) = new.service(intent) else { continue };
+            let waiting = &new.replica.service;
+            let volume = &new.files.source;
+            let home = former.files.node;
+            if home == new.files.node
+                || *volume == former.files.source
+                || !find_copy(intent, volume, home).is_some_and(may_be_filled_by_hand)
+                || !nodes_within_constraints(intent, waiting, &service.spec).contains(&home)
+            {
+                continue;
+            }
+
+            let host = former.hostname(intent);
+            let present_host = new.hostname(intent);
+            // Replicas that were bound to one node would all write to its files.
+            let constraint = if service.spec.replicas > 1 {
+                format!("node.hostname!={present_host}")
+            } else {
+                format!("node.hostname=={host}")
+            };
+            let message =
+                format!("{waiting} would start on {present_host}, and not on the files in {volume} on {host}");
+            let hint = format!(
+                "to run it on those: netctl service update {waiting} --constraint-add {constraint}\n\
+                 only if they are not needed, first: netctl volume rm {volume} --node {host}"
+            );
+            return Err(ApiError::new(Code::Conflict, message, hint));
+        }
+        Ok(())
+    }
+
+    /// Pairs each entry of these files with the volumes that waiting replicas of the stack have in their place.
+    fn pair_with_new_volumes<'a>(&self, intent: &'a Intent) -> Vec<(Entry<'a>, Entry<'a>)> {
+        let named = all_entries(intent).filter(|entry| {
+            let Entry { replica, files } = entry;
+            replica.service == *self.service
+                && files.target == self.target
+                && self.node.is_none_or(|node| node == files.node)
+                && self.source.is_none_or(|source| source == files.source)
+        });
+
+        let mut pairs = Vec::new();
+        for former in named.filter(|entry| entry.is_protected() && !entry.is_mounted(intent)) {
+            let stack = stack_entries(intent, &former.replica.stack, self.service);
+            let waiting = stack.into_iter().filter(|new| {
+                new.files.state == FilesState::Placed
+                    && new.files.target == self.target
+                    && !new.files.is_global
+                    && new.replica.slot == former.replica.slot
+                    && !is_bind(&new.files.source)
+                    && new.is_mounted(intent)
+            });
+            pairs.extend(waiting.map(|new| (former, new)));
+        }
+        pairs
+    }
+}
+
+/// A confined worker's copy counts too, since a refusal brings that worker no task.
+fn may_be_filled_by_hand(copy: &VolumeCopy) -> bool {
+    let has_unknown_origin = copy.state == CopyState::Current && copy.writers.is_none();
+    copy.users.is_empty() && (has_unknown_origin || copy.state == CopyState::Unconfirmed)
 }
 
 /// Protected files that a replica would leave for another node's copy.

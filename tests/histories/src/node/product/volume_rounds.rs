@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::volumes::{self, FileQuestion, UnnamedUse, VolumeChange, is_bind};
-use model::{EndpointId, Intent, NodeId, api::NodeData, data_rules::Directory};
+use model::{EndpointId, Intent, NodeId, api::NodeData};
 
 use super::{
     plan::{self, Finding},
@@ -78,7 +78,9 @@ pub(crate) fn search_volumes(intent: &Intent, node: &Node, names: &BTreeSet<Stri
             },
         })
     });
-    changes.collect()
+    changes
+        .chain(plan::compare_writers(intent, node.id, names, &data))
+        .collect()
 }
 
 /// Reports the kept volumes of the started tasks that the log lacks.
@@ -134,7 +136,7 @@ fn examine_files(questions: &Questions, node: &Node, data: &NodeData) -> Option<
                 && question.accepts_state(status.state)
                 && plan::confirms_use(store, status.state)
         });
-        findings.extend(question.conclude(has_started, store.map(Directory::from)));
+        findings.extend(question.conclude(has_started, store.map(|store| question.describe_directory(store))));
     }
     (!findings.is_empty()).then_some(VolumeChange::Examined {
         node: node.id,

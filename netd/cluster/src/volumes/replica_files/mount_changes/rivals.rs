@@ -22,7 +22,7 @@ use super::{Replica, before_mount_change, current_entries, is_scaled_away};
 use crate::{
     placement::nodes_within_constraints,
     volumes::{
-        find_copy, is_bind,
+        contains_slot, find_copy, is_bind,
         replica_files::{Entry, all_entries, entries_of},
         writers::{PlacedWriter, compare_names},
     },
@@ -103,8 +103,12 @@ impl<'a> Replica<'a> {
             return false;
         };
 
-        // Scaling to 0 completes a handover. A twin that is only stopped will want its files back.
+        // Scaling to 0 completes a handover. A twin that is only stopped will want its files back, unless they were this
+        // replica's before, as when a major upgrade is rolled back.
+        let is_return = find_copy(self.intent, &other.files.source, other.files.node)
+            .is_some_and(|copy| contains_slot(&copy.users, &self.record.service, self.record.slot));
         let is_handover = rivalry.kind != RivalryKind::Twins
+            || is_return
             || departed_siblings(&self.service.spec).contains(&other.replica.service);
         !(is_handover && is_scaled_away(self.intent, other))
     }

@@ -161,26 +161,82 @@ fn the_former_task_needs_no_lease_that_its_update_has_ended() {
 
 #[test]
 fn a_replica_follows_a_restored_volume_but_not_one_that_its_sidecar_has_made() {
-    let found = || {
-        Command::Volumes(VolumeChange::Found {
-            node: N1,
-            volumes: ["rows".to_owned()].into(),
-        })
-    };
-    for (target, is_restored, node) in [("/logs", true, N1), ("/logs", false, N2), ("/data", false, N2)] {
+    for (target, is_restored, is_removed, node) in [
+        ("/logs", true, false, N1),
+        ("/logs", false, false, N2),
+        ("/data", false, false, N2),
+        ("/data", false, true, N2),
+    ] {
         let mut sidecar = with(store("rows"), "command", json!(["watch"]));
         sidecar["run"]["mounts"][0]["target"] = json!(target);
         let mut cluster = Cluster::new("strict").with_db(store("data"));
-        if is_restored {
-            cluster.log.ok(found());
-        }
         cluster.put("sidecar", sidecar);
         assert_eq!(node_of(&cluster.log, "sidecar", 1), Some(N1));
+        cluster.run();
 
-        cluster.log.ok(found());
+        if is_restored {
+            cluster.restore_volume(N1, "rows");
+        }
+        if is_removed {
+            cluster.log.ok(Command::RemoveService { name: name("sidecar") });
+        }
         cluster.update("db", store("rows"));
-        assert_eq!(node_of(&cluster.log, "db", 1), Some(node), "{target}, {is_restored}");
+        assert_eq!(
+            node_of(&cluster.log, "db", 1),
+            Some(node),
+            "{target}, {is_restored}, {is_removed}"
+        );
     }
+}
+
+#[test]
+fn a_replica_follows_a_restored_volume_only_if_its_other_new_volume_is_there_too() {
+    for (restored, node) in [(&["rows"][..], N2), (&["rows", "new_wal"], N1)] {
+        let with_wal = |data, wal| {
+            let mut spec = store(data);
+            let mount = json!({"type": "volume", "source": wal, "target": "/wal"});
+            spec["run"]["mounts"].as_array_mut().unwrap().push(mount);
+            spec
+        };
+        let mut cluster = Cluster::new("strict").with_db(with_wal("data", "wal"));
+        for volume in restored {
+            cluster.restore_volume(N1, volume);
+        }
+        cluster.update("db", with_wal("rows", "new_wal"));
+        assert_eq!(node_of(&cluster.log, "db", 1), Some(node), "{restored:?}");
+    }
+}
+
+#[test]
+fn a_confined_worker_cannot_pass_the_volume_of_a_sidecar_for_a_backup() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    let mut sidecar = with(store("rows"), "command", json!(["watch"]));
+    sidecar["placement"] = json!({"constraints": ["node.hostname==host3"]});
+    cluster.put("sidecar", sidecar);
+    cluster.run();
+
+    let without_origin = model::api::DataStore::default();
+    let mut intent = (*cluster.log.state.intent).clone();
+    assert_eq!(volumes::writers_to_record(&intent, N3, "rows", &without_origin), None);
+
+    intent.fields.cluster.worker_access = Some(model::api::CallerRole::Read);
+    let writers = volumes::writers_to_record(&intent, N3, "rows", &without_origin).unwrap();
+    assert_eq!(
+        Vec::from_iter(writers.iter().map(|writer| writer.service.as_str())),
+        ["sidecar"]
+    );
+}
+
+#[test]
+fn a_held_replica_is_no_user_of_its_new_volume() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    cluster.update("db", store("rows"));
+    assert!(volumes::unrecorded_uses(&cluster.log.state.intent).is_empty());
+
+    cluster.write(N2, "rows");
+    cluster.run();
+    let copy = volumes::find_copy(&cluster.log.state.intent, "rows", N2).unwrap();
+    assert!(copy.users.contains_key(&name("db")));
 }
 
 #[test]
@@ -298,4 +354,18 @@ fn a_finding_concerns_only_the_slots_that_expect_files() {
         let changed = crate::task_changes::changed_slots(&before, &now, N2);
         assert_eq!(changed.map(|slots| slots.len()), Some(expected), "{rules}");
     }
+}
+
+#[test]
+fn a_replica_takes_its_former_files_back_from_a_stopped_twin() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    cluster.update("db", store("rows"));
+    cluster.put("old", store("data"));
+    cluster.run();
+    assert!(cluster.may_start("db", 1) && cluster.may_start("old", 1));
+
+    cluster.update("db", store("data"));
+    assert!(!cluster.may_start("db", 1));
+    cluster.log.ok(scale("old", 0));
+    assert!(cluster.may_start("db", 1));
 }

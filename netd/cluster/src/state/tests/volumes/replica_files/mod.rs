@@ -8,7 +8,7 @@ mod successors;
 use model::{
     STACK_LABEL, ServiceSpec,
     data_rules::{Directory, NodeSources, check_files},
-    replica_files::DirectoryId,
+    replica_files::{DirectoryId, DirectoryWriter},
 };
 
 use super::*;
@@ -17,6 +17,8 @@ use super::*;
 struct Cluster {
     log: Log,
     disks: BTreeMap<(NodeId, String), Directory>,
+    /// The writers of those directories that a task has begun.
+    writers: BTreeMap<(NodeId, String), Vec<DirectoryWriter>>,
 }
 
 /// A service of the stack `shop` that has `source` at `/data`.
@@ -62,6 +64,7 @@ impl Cluster {
         let mut cluster = Cluster {
             log,
             disks: BTreeMap::new(),
+            writers: BTreeMap::new(),
         };
         cluster.set_format(5);
         cluster
@@ -79,6 +82,9 @@ impl Cluster {
     fn put(&mut self, service: &str, spec: Value) {
         let name = name(service);
         let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+        for mount in &spec.run().mounts {
+            self.report_writers(&mount.source);
+        }
         self.log.ok(match self.log.state.intent.services.get(&name) {
             Some(old) => Command::ReplaceService {
                 seen: old.changed,
@@ -135,6 +141,32 @@ impl Cluster {
         });
     }
 
+    /// Keeps the origin of a directory as its node does. Call it before the task writes.
+    fn add_writer(&mut self, node: NodeId, question: &volumes::FileQuestion) {
+        let key = (node, question.source.clone());
+        if self.disks.contains_key(&key) && !self.writers.contains_key(&key) {
+            return;
+        }
+
+        let (spec, _generation) = self.log.service(question.service.as_str()).template(question.slot);
+        let mounts = spec.run().mounts.iter().filter(|mount| mount.source == question.source);
+        let writers = mounts.map(|mount| volumes::describe_directory_writer(&question.service, spec, &mount.target));
+        self.writers.entry(key).or_default().extend(writers);
+    }
+
+    /// Records the writers of a volume on all nodes that have it, as the search before a service's change does.
+    fn report_writers(&mut self, volume: &str) {
+        if !self.log.state.intent.fields.cluster.strict_protection {
+            return;
+        }
+        for key in self.disks.keys().filter(|(_, source)| source == volume) {
+            self.log.ok(Command::Volumes(VolumeChange::Writers {
+                node: key.0,
+                writers: [(volume.to_owned(), self.writers.get(key).cloned())].into(),
+            }));
+        }
+    }
+
     /// Lets all tasks write that may start, and records that as the leader does.
     fn run(&mut self) {
         let intent = self.log.state.intent();
@@ -144,6 +176,7 @@ impl Cluster {
                 let has_started =
                     question.is_container.is_some() && self.may_start(question.service.as_str(), question.slot);
                 if has_started {
+                    self.add_writer(node, &question);
                     self.write(node, &question.source);
                 }
                 findings
@@ -156,7 +189,7 @@ impl Cluster {
             }));
         }
 
-        for (node, mut uses) in volumes::unrecorded_uses(&intent) {
+        for (node, mut uses) in volumes::unrecorded_uses(&self.log.state.intent()) {
             uses.retain(|used| self.may_start(used.service.as_str(), used.slot));
             self.log.ok(Command::Volumes(VolumeChange::Used {
                 node,
@@ -164,6 +197,17 @@ impl Cluster {
                 unbound: BTreeSet::new(),
             }));
         }
+    }
+
+    /// Fills `volume` on `node` from outside netd, and records a search that finds it.
+    fn restore_volume(&mut self, node: NodeId, volume: &str) {
+        self.write(node, volume);
+        self.writers.remove(&(node, volume.to_owned()));
+        self.log.ok(Command::Volumes(VolumeChange::Found {
+            node,
+            volumes: [volume.to_owned()].into(),
+        }));
+        self.report_writers(volume);
     }
 
     fn release(&mut self, service: &str) {

@@ -140,3 +140,61 @@ fn a_release_in_advance_lasts_for_one_update() {
         assert_eq!(cluster.may_start("db", 1), !has_other_update);
     }
 }
+
+/// Returns a cluster in which `db` has `data` on N2, and a sidecar has made the volume `rows` on N1.
+fn with_sidecar_on_another_node() -> Cluster {
+    let mut sidecar = with(store("rows"), "command", json!(["watch"]));
+    sidecar["run"]["mounts"][0]["target"] = json!("/logs");
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    cluster.put("sidecar", sidecar);
+    cluster.run();
+    assert_eq!(node_of(&cluster.log, "sidecar", 1), Some(N1));
+    cluster
+}
+
+#[test]
+fn a_released_replica_goes_to_the_copy_of_its_files_and_not_to_that_of_its_sidecar() {
+    let mut cluster = with_sidecar_on_another_node();
+    cluster.update("db", store("rows"));
+    cluster.log.ok(scale("db", 0));
+    cluster.run();
+    cluster.log.ok(release_of("db", Some(N2), Some("data")));
+
+    cluster.restore_volume(N2, "rows");
+    cluster.log.ok(scale("db", 1));
+    assert_eq!(node_of(&cluster.log, "db", 1), Some(N2));
+}
+
+#[test]
+fn a_successor_goes_to_the_copied_files_or_their_release_is_refused() {
+    for is_copied_first in [true, false] {
+        let mut cluster = with_sidecar_on_another_node();
+        cluster.log.ok(remove_db());
+        if is_copied_first {
+            cluster.restore_volume(N2, "rows");
+        }
+        cluster.put("pg", store("rows"));
+
+        if !is_copied_first {
+            assert_eq!(node_of(&cluster.log, "pg", 1), Some(N1));
+            let files = volumes::FilesToRelease {
+                service: &name("db"),
+                target: "/data",
+                node: Some(N2),
+                source: None,
+            };
+            assert!(files.list_possible_copies(&cluster.log.state.intent)[&N2].contains("rows"));
+
+            cluster.restore_volume(N2, "rows");
+            let refusal = files.refuse_start_elsewhere(&cluster.log.state.intent).unwrap_err();
+            assert!(
+                refusal.hint.contains("update pg --constraint-add node.hostname==host2"),
+                "{refusal:?}"
+            );
+
+            let placement = json!({"constraints": ["node.hostname==host2"]});
+            cluster.put("pg", with(store("rows"), "placement", placement));
+        }
+        assert_eq!(node_of(&cluster.log, "pg", 1), Some(N2), "{is_copied_first}");
+    }
+}

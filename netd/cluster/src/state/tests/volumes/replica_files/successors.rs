@@ -142,3 +142,67 @@ fn a_sibling_with_fewer_replicas_is_no_successor() {
     volumes::note_waiting_successors(&cluster.log.state.intent, &name("db"), &mut spec);
     assert!(model::handover::departed_siblings(&spec).is_empty());
 }
+
+#[test]
+fn a_new_worker_joins_the_copy_in_use_and_not_one_that_a_sibling_has_left() {
+    let on_host = |spec, host: &str| {
+        with(
+            spec,
+            "placement",
+            json!({"constraints": [format!("node.hostname=={host}")]}),
+        )
+    };
+    // Under strict protection the update of `trial` is held, so it is still giving the copy up.
+    for (rules, mode) in [("stay", "replicated"), ("stay", "global"), ("strict", "replicated")] {
+        let mut cluster = Cluster::new(rules);
+        cluster.put("db", on_host(with(store("data"), "mode", json!(mode)), "host2"));
+        cluster.put("trial", on_host(store("data"), "host1"));
+        cluster.run();
+        cluster.restore_volume(N2, "data");
+        cluster.update("trial", on_host(store("rows"), "host1"));
+        cluster.run();
+        assert!(cluster.notes().contains("left behind in data"), "{}", cluster.notes());
+
+        cluster.put("worker", with(store("data"), "env", json!({"ROLE": "worker"})));
+        let intent = cluster.log.state.intent();
+        let is_beside_db = node_of(&cluster.log, "worker", 1) == Some(N2);
+        assert!(is_beside_db, "{rules}, {mode}: {:?}", intent.placements);
+    }
+}
+
+#[test]
+fn a_replica_returns_as_a_new_writer_if_another_service_has_come_to_its_files() {
+    let has_current_files = |cluster: &Cluster| {
+        let expected =
+            volumes::expected_files(&cluster.log.state.intent, &name("db"), cluster.log.service("db"), 1, N2);
+        expected
+            .iter()
+            .any(|files| files.service == name("db") && files.is_current)
+    };
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    assert!(has_current_files(&cluster));
+
+    cluster.log.ok(scale("db", 0));
+    cluster.put("recovery", with(store("data"), "command", json!(["recover"])));
+    cluster.run();
+    cluster.log.ok(scale("db", 1));
+    assert!(!has_current_files(&cluster));
+
+    cluster.run();
+    assert!(has_current_files(&cluster));
+}
+
+#[test]
+fn the_old_database_gets_its_files_also_if_the_upgrade_changes_the_program() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    let sidecar = with(store("data"), "command", json!(["watch"]));
+    cluster.put(
+        "sidecar",
+        with(sidecar, "placement", json!({"constraints": ["node.hostname==host1"]})),
+    );
+    cluster.run();
+
+    cluster.update("db", with(store("rows"), "command", json!(["serve", "--new"])));
+    cluster.put("old", store("data"));
+    assert_eq!(node_of(&cluster.log, "old", 1), Some(N2));
+}
