@@ -210,7 +210,7 @@ async fn apply_step(
     Ok(())
 }
 
-/// Rolls `first_stage` out, and then stores `restored`, which differs from it only in its ports.
+/// Rolls `first_stage` out, and then gives the service the ports of `restored`.
 async fn restore_in_two_stages(
     cx: &Context,
     args: &WaitArgs,
@@ -223,9 +223,22 @@ async fn restore_in_two_stages(
     let answer = replace_service(cx, current, first_stage).await?;
 
     let progress = &mut Progress::new(cx.out);
-    wait::until_applied(cx, args, answer.revision, progress).await?;
-    wait::rolled_out(cx, args, name, RolloutTarget::Update, progress).await?;
-    replace_service(cx, &read_service(cx, name).await?, restored.clone()).await
+    let rolled_out = async {
+        wait::until_applied(cx, args, answer.revision, progress).await?;
+        wait::rolled_out(cx, args, name, RolloutTarget::Update, progress).await
+    };
+    tokio::select! {
+        result = rolled_out => result?,
+        // A dead node must not keep the later steps back. The final wait reports it.
+        _ = dead_nodes::until_blocked(cx, name, restored) => {}
+    }
+
+    // The rollout takes its time, and other changes of the service since then must stay.
+    let latest = read_service(cx, name).await?;
+    let mut spec = latest.service.spec.clone();
+    spec.publish.clone_from(&restored.publish);
+    spec.fields.port_ranges.clone_from(&restored.fields.port_ranges);
+    replace_service(cx, &latest, spec).await
 }
 
 async fn replace_service(cx: &Context, current: &ServiceInfo, spec: ServiceSpec) -> Result<ChangeAnswer, ApiError> {
