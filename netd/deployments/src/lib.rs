@@ -6,16 +6,19 @@
 //! - [`restored_spec`] combines the three into the specification that a service returns to.
 //! - [`plan_rollback`] does that for a whole stack, hands back the routes, ports and data that have passed between its
 //!   services, and orders the changes.
+//! - [`Step::first_stage`] and [`second_stage`] give a service its former files before its former ports and routes.
 
 #![forbid(unsafe_code)]
 
 mod order;
 mod plan;
 mod restore;
+mod stages;
 mod step;
 #[cfg(test)]
 mod tests;
 
 pub use plan::{RollbackPlan, plan_rollback};
 pub use restore::{differs, restored_spec};
+pub use stages::{has_same_files, second_stage};
 pub use step::{Action, Step};

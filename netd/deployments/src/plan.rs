@@ -19,6 +19,7 @@ use netd_guards::{Guard, LostGuard, is_moved_port, lost_guards, with_service};
 
 use crate::{
     differs, order, restored_spec,
+    stages::may_run_on_other_files,
     step::{Action, Step, publishes, spec_of, written_sources},
 };
 
@@ -70,6 +71,11 @@ pub fn plan_rollback(intent: &Intent, record: &DeploymentRecord) -> Result<Rollb
     let mut steps = Vec::new();
     for (name, (action, spec)) in &planner.targets {
         if needs_storing(intent, name, *action, spec) {
+            let deployed = record.services.get(name).and_then(|change| change.after.as_ref());
+            let has_other_files = match (action, deployed, spec_of(intent, name)) {
+                (Action::Restore, Some(deployed), Some(current)) => may_run_on_other_files(deployed, current, spec),
+                _ => false,
+            };
             steps.push(Step {
                 name: name.clone(),
                 action: *action,
@@ -78,6 +84,7 @@ pub fn plan_rollback(intent: &Intent, record: &DeploymentRecord) -> Result<Rollb
                     Action::Stop => Vec::new(),
                     _ => planner.takers_of_routes(name, spec),
                 },
+                has_other_files,
             });
         }
     }
@@ -279,12 +286,16 @@ impl Planner<'_> {
         let mut released = routes_of(current);
         released.retain(|key, _| !routes_of(next).contains_key(key));
 
+        let mut released_sources = BTreeSet::from_iter(written_sources(current));
+        released_sources.retain(|source| written_sources(next).all(|kept| kept != *source));
+
         let mut takers = Vec::new();
         for (name, spec) in self.restored_specs() {
-            // A service that needs the holder's files cannot become ready before the holder is changed.
-            if routes_of(spec).keys().any(|key| released.contains_key(key))
-                && !regains_files_of(self.intent, name, spec, current)
-            {
+            // A service that needs the holder's files cannot become ready before the holder is changed. After an
+            // interrupted rollback it has them in its specification already, so it does not count as regaining them.
+            let needs_files = regains_files_of(self.intent, name, spec, current)
+                || written_sources(spec).any(|source| released_sources.contains(source));
+            if routes_of(spec).keys().any(|key| released.contains_key(key)) && !needs_files {
                 takers.push(name.clone());
             }
         }

@@ -11,6 +11,9 @@ use model::{
     intent::Rollout,
     spec::{DockerHealth, PortList},
 };
+use netd_guards::port_addresses;
+
+use crate::stages;
 
 const VOLUMES_LABEL: &str = "netd.volumes";
 
@@ -55,7 +58,14 @@ pub fn restored_spec(
     current: &ServiceSpec,
 ) -> ServiceSpec {
     let mut restored = before.clone();
+    restored.annotations.remove(stages::ANNOTATION);
     let mut deployed = deployed.clone();
+
+    // What an interrupted rollback has withheld is no later change. If the deployed specification has the annotation
+    // already, that is left from the rollback of an earlier deployment.
+    let is_between_stages = current.annotations.get(stages::ANNOTATION) != deployed.annotations.get(stages::ANNOTATION);
+    let completed = stages::second_stage(current).filter(|_| is_between_stages);
+    let current = completed.as_ref().unwrap_or(current);
 
     let rollout = intent.services.get(name).and_then(|service| service.rollout.as_ref());
     let has_rolled_back =
@@ -69,9 +79,7 @@ pub fn restored_spec(
         }
     }
 
-    keep_later_settings(&mut restored, &deployed, current);
-    keep_later_ports(&mut restored, &deployed, current);
-    keep_later_routes(&mut restored, &deployed, current);
+    keep_later_changes(&mut restored, &deployed, current);
     keep_data(&mut restored, current);
 
     // These say whose files the service has taken over, which a rollback does not undo.
@@ -85,6 +93,19 @@ pub fn restored_spec(
             .filter(|(key, _)| is_about_siblings(key)),
     );
     restored
+}
+
+/// Applies those changes from `deployed` to `current` that concern the service's surroundings.
+pub(crate) fn keep_later_changes(restored: &mut ServiceSpec, deployed: &ServiceSpec, current: &ServiceSpec) {
+    keep_later_settings(restored, deployed, current);
+    keep_later_ports(restored, deployed, current);
+    keep_later_routes(restored, deployed, current);
+
+    // A later label also binds the ports that return. The leader would not do that, since the label is not new to it.
+    if current.labels.get(port_addresses::LABEL) != deployed.labels.get(port_addresses::LABEL) {
+        // The leader has accepted the label.
+        let _ = port_addresses::apply_changed_label(restored, deployed);
+    }
 }
 
 fn keep_later_settings(restored: &mut ServiceSpec, deployed: &ServiceSpec, current: &ServiceSpec) {
@@ -166,7 +187,10 @@ fn keep_later_routes(restored: &mut ServiceSpec, deployed: &ServiceSpec, current
         }
         https::set_route(restored, key, route);
     }
-    if routes_of(restored) != before {
+
+    // The leader takes a route that the service regains from its label, which may lack a password that netctl has set.
+    let regains_route = before.keys().any(|key| !current.contains_key(key));
+    if regains_route || routes_of(restored) != before {
         https::narrow_labels_to_routes(restored);
     }
 }

@@ -1,9 +1,8 @@
 //! A step of a rollback, and the queries that both planning and ordering need.
 
-use model::{
-    Intent, Name, PortRange, ServiceSpec,
-    spec::{PortList, PublishMode},
-};
+use model::{Intent, Name, PortRange, ServiceSpec, spec::PortList};
+
+use crate::stages;
 
 /// The storing of one service's specification.
 #[derive(Debug)]
@@ -13,26 +12,18 @@ pub struct Step {
     pub spec: ServiceSpec,
     /// The services that take back one of its routes. They must be ready first, so that no request is lost.
     pub waits_for: Vec<Name>,
+    /// Whether its present tasks may write to other files than those of `spec`.
+    pub has_other_files: bool,
 }
 
 impl Step {
-    /// Returns a specification to roll out first, if the service gets ports back together with other files.
-    ///
-    /// A port leads to the service's tasks at once. Until they are replaced, those would answer from the wrong files, and
-    /// acknowledge writes that the restored tasks do not have. So this specification still has the `current` ports.
-    pub fn spec_without_new_ports(&self, current: &ServiceSpec) -> Option<ServiceSpec> {
-        let leaves_files = written_sources(current).any(|old| written_sources(&self.spec).all(|new| new != old));
-        let gains_port = PortList::of(&self.spec)
-            .places()
-            .any(|place| place.mode == PublishMode::Ingress && place.first != 0 && !publishes(current, &place));
-        if self.action != Action::Restore || current.replicas == 0 || !leaves_files || !gains_port {
+    /// Returns the specification to store instead of `spec`, if a port, route or alias must wait for the former files.
+    /// Once it is rolled out, [`crate::second_stage`] gives the one to store next.
+    pub fn first_stage(&self, current: &ServiceSpec) -> Option<ServiceSpec> {
+        if !self.has_other_files {
             return None;
         }
-
-        let mut spec = self.spec.clone();
-        spec.publish.clone_from(&current.publish);
-        spec.fields.port_ranges.clone_from(&current.fields.port_ranges);
-        Some(spec)
+        stages::first_stage(&self.spec, current)
     }
 }
 

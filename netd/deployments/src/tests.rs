@@ -6,11 +6,12 @@ use model::{
     handover::{departed_siblings, mark_departed},
     https::routes_of,
     intent::{Rollout, RolloutState},
+    spec::FailureAction,
 };
-use netd_guards::with_service;
+use netd_guards::{port_addresses, with_service};
 use serde_json::json;
 
-use crate::{RollbackPlan, differs, plan_rollback, step::spec_of};
+use crate::{RollbackPlan, differs, plan_rollback, second_stage, step::spec_of};
 
 /// Marks a current specification as the result of the service's own rollback.
 const BY_ITS_OWN_ROLLBACK: &str = "(undone)";
@@ -28,6 +29,20 @@ fn parse_spec(text: &str) -> Option<ServiceSpec> {
             ("allow", subnet) => spec["allow_from"] = json!([subnet]),
             ("route", "") => spec["https"] = json!({"a.test": {"port": 80}}),
             ("route", secret) => spec["https_routes"] = json!({"a.test": {"port": 80, "password": secret}}),
+            ("staff-path", _) => spec["https_routes"]["a.test/staff"] = json!({"port": 80, "password": "staff"}),
+            ("api-path", _) => spec["https_routes"]["a.test/api"] = json!({"port": 80}),
+            ("redirect", _) => spec["https_routes"]["a.test"] = json!({"redirect": "https://b.test"}),
+            ("self-undoing", _) => spec["update"] = json!({"failure_action": "rollback"}),
+            ("routed", _) => {
+                spec["labels"]["netd.https"] = "a.test=80".into();
+                spec["https"] = json!({"a.test": {"port": 80}});
+            }
+            ("bound", port) => {
+                spec["labels"][port_addresses::LABEL] = port.into();
+                ports.push(port.parse().unwrap());
+            }
+            ("host-port", _) => ports.push("published=80,target=80,mode=host".parse().unwrap()),
+            ("alias", name) => spec["aliases"] = json!({"default": [name]}),
             ("volume", name) => spec["run"]["mounts"] = json!([{"source": name, "target": "/data"}]),
             ("label", key) => spec["labels"][key] = "1".into(),
             ("home", host) => {
@@ -310,21 +325,127 @@ fn services_that_were_removed_since_are_named() {
     assert!(notes.contains("web was removed since"), "{notes}");
 }
 
-#[test]
-fn a_port_returns_only_after_the_files() {
-    for (before, deployed, has_first_stage) in [
-        ("v1 volume=data port=80:80", "v2 volume=next", true),
-        ("v1 volume=data port=80:80", "v2 volume=next port=81:80", true),
-        ("v1 volume=data port=80:80", "v2 volume=next port=80:80", false),
-        ("v1 volume=data port=80:80", "v2 volume=data", false),
-        ("v1 volume=data port=80:80", "v2 volume=next replicas=0", false),
-    ] {
-        let (intent, record, _) = parse_rows(&[&format!("db | {before} | {deployed}")]);
-        let plan = plan_rollback(&intent, &record).unwrap();
-        let current = parse_spec(deployed).unwrap();
+/// Plans the rollback of the only service, and returns its final specification and its first stage.
+fn plan_stages(intent: &Intent, record: &DeploymentRecord) -> (ServiceSpec, Option<ServiceSpec>) {
+    let step = plan_rollback(intent, record).unwrap().steps.remove(0);
+    let first = step.first_stage(spec_of(intent, &step.name).unwrap());
+    (step.spec, first)
+}
 
-        let first = plan.steps[0].spec_without_new_ports(&current);
-        assert_eq!(first.is_some(), has_first_stage, "{deployed}");
-        assert!(first.is_none_or(|first| first.publish == current.publish && !first.replaces(&plan.steps[0].spec)));
+/// The ports, routes and aliases of a specification, as text.
+fn list_entrances(spec: &ServiceSpec) -> String {
+    let mut words = Vec::from_iter(spec.publish.iter().map(|port| port.to_string()));
+    words.extend(routes_of(spec).keys().map(ToString::to_string));
+    words.extend(spec.aliases.values().flat_map(|aliases| aliases.names().to_vec()));
+    words.join(" ")
+}
+
+#[test]
+fn ports_routes_and_aliases_return_only_after_the_files() {
+    let name: Name = "db".parse().unwrap();
+    for (before, deployed, first_entrances) in [
+        ("volume=a port=80:80", "volume=b", Some("")),
+        ("volume=a port=80:80", "volume=b port=81:80", Some("")),
+        ("volume=a port=80:80 self-undoing", "volume=b", Some("")),
+        ("volume=a port=80:80 port=9:9", "volume=b port=9:9", Some("9/tcp")),
+        (
+            "volume=a bound=127.0.0.1:80:80 port=9:9",
+            "volume=b port=9:9",
+            Some("9/tcp"),
+        ),
+        (
+            "volume=a port=80:80",
+            "volume=b bound=127.0.0.1:80:80",
+            Some("127.0.0.1:80/tcp"),
+        ),
+        ("volume=a route", "volume=b redirect", Some("")),
+        ("volume=a route=staff api-path", "volume=b api-path", Some("a.test/api")),
+        ("volume=a route", "volume=b", Some("")),
+        ("volume=a routed", "volume=b", Some("")),
+        ("volume=a staff-path", "volume=b", Some("")),
+        ("volume=a alias=store", "volume=b alias=next", Some("")),
+        ("volume=a port=80:80", "", Some("")),
+        ("port=80:80", "volume=b", Some("")),
+        ("volume=a port=80:80 global", "volume=b global", Some("")),
+        ("volume=a route staff-path", "volume=b route", None),
+        ("volume=a host-port", "volume=b host-port", None),
+        ("volume=a port=80:80 route", "volume=b port=80:80 route", None),
+        ("volume=a port=80:80", "volume=a", None),
+        ("volume=a port=80:80", "volume=b replicas=0", None),
+    ] {
+        let row = format!("db | v1 {before} | v2 {deployed}");
+        let (start, record, _) = parse_rows(&[&row]);
+        let (restored, first) = plan_stages(&start, &record);
+        assert_eq!(first.as_ref().map(list_entrances).as_deref(), first_entrances, "{row}");
+        let Some(first) = first else { continue };
+
+        // The labels bring nothing back early, and the second stage replaces no task.
+        let mut labelled = first.clone();
+        let current = spec_of(&start, &name).unwrap();
+        model::https::follow_labels(&mut labelled, current).unwrap();
+        netd_guards::labels::apply_narrowing_labels(&mut labelled, current).unwrap();
+        port_addresses::apply(&mut labelled, Some(current)).unwrap();
+        assert_eq!(list_entrances(&labelled), list_entrances(&first), "{row}");
+        assert!(!first.replaces(&restored), "{row}");
+        assert_ne!(first.update.failure_action, FailureAction::Rollback, "{row}");
+        assert_eq!(second_stage(&first).as_ref(), Some(&restored), "{row}");
+
+        // A repeated rollback has the same two stages.
+        let between = with_service(&start, &name, &first);
+        assert_eq!(plan_stages(&between, &record), (restored, Some(first)), "{row}");
     }
+}
+
+#[test]
+fn a_repeated_rollback_does_not_wait_for_a_service_that_needs_the_holders_files() {
+    let (intent, record, _) = parse_rows(&[
+        "holder | v1 volume=b | v1 volume=a route",
+        "taker | v1 volume=a route | v1 volume=b | v1 volume=a",
+    ]);
+    let plan = plan_rollback(&intent, &record).unwrap();
+    assert!(plan.steps.iter().all(|step| step.waits_for.is_empty()), "{plan:?}");
+}
+
+#[test]
+fn changes_between_the_stages_stay() {
+    let name: Name = "db".parse().unwrap();
+    let (start, record, _) = parse_rows(&["db | v1 volume=a port=80:80 port=9:9 | v2 volume=b port=9:9"]);
+
+    let mut changed = plan_stages(&start, &record).1.unwrap();
+    changed.replicas = 3;
+    changed.publish = vec!["127.0.0.1:7:7".parse().unwrap()];
+    changed.labels.insert(port_addresses::LABEL.into(), "127.0.0.1".into());
+
+    let mut expected = parse_spec("v1 volume=a port=127.0.0.1:7:7 port=127.0.0.1:80:80 replicas=3").unwrap();
+    expected.labels.clone_from(&changed.labels);
+    assert_eq!(second_stage(&changed).unwrap(), expected);
+    assert_eq!(plan_stages(&with_service(&start, &name, &changed), &record).0, expected);
+}
+
+#[test]
+fn the_first_stage_of_an_earlier_rollback_opens_nothing() {
+    let name: Name = "db".parse().unwrap();
+    let (start, mut record, _) = parse_rows(&["db | v1 volume=a port=80:80 | v2 volume=b"]);
+    let first = plan_stages(&start, &record).1.unwrap();
+
+    // A client has deployed another image, and kept the annotations.
+    let mut deployed = first.clone();
+    deployed.run_mut().image = Some("v3".into());
+    let change = record.services.get_mut(&name).unwrap();
+    change.before = Some(first);
+    change.after = Some(deployed.clone());
+
+    let stages = plan_stages(&with_service(&start, &name, &deployed), &record);
+    assert_eq!(stages, (parse_spec("v1 volume=a").unwrap(), None));
+}
+
+#[test]
+fn a_route_returns_with_a_password_that_its_label_lacks() {
+    let (intent, mut record, _) = parse_rows(&["web | v1 route=staff | v2"]);
+    let before = record.services.values_mut().next().unwrap().before.as_mut().unwrap();
+    before.labels.insert("netd.https".into(), "a.test=80".into());
+
+    let mut spec = plan_stages(&intent, &record).0;
+    model::https::follow_labels(&mut spec, &parse_spec("v2").unwrap()).unwrap();
+    assert_eq!(routes_of(&spec), routes_of(&parse_spec("v1 route=staff").unwrap()));
 }

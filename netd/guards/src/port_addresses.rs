@@ -161,7 +161,7 @@ fn rebind(list: &PortList, wanted: &Addresses, old_addresses: &Addresses) -> Por
 
 /// Binds the open ports that a new or changed label names. Unlike [`apply`], it opens no port, and leaves those that
 /// the request has bound itself.
-pub(crate) fn apply_changed_label(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Result<(), ApiError> {
+pub fn apply_changed_label(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Result<(), ApiError> {
     if !has_changed_label(spec, stored) {
         return Ok(());
     }

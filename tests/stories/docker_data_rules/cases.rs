@@ -10,6 +10,7 @@ use tests::managers::all_reached;
 use tests::stores::Store;
 
 use super::cluster::{Cluster, LIMIT, RELEASE, REMOVE, STRICT, VOLUMES};
+use super::rollbacks;
 use super::stack::{HOME, NEW_PORT, OLD_PORT, SERVER, Stack, expand, stack_file, store_with};
 
 const DEFAULT: &str = "volumes=move protection=standard";
@@ -36,7 +37,9 @@ const CASES: &[(&str, &str, Case)] = &[
     ("rename-with-path", STRICT, rename_with_another_path),
     ("rename-with-repository", STRICT, rename_with_another_repository),
     ("major-upgrade", STRICT, major_upgrade),
-    ("undone-upgrade", STRICT, rollback_of_a_major_upgrade),
+    ("undone-upgrade", STRICT, rollbacks::major_upgrade),
+    ("undone-swap", STRICT, rollbacks::swap_of_volumes),
+    ("undone-twice", STRICT, rollbacks::repeated_with_absent_node),
     ("staging", STRICT, second_stack_with_the_same_bind),
     ("renamed-volume", STRICT, renamed_volume),
     ("sidecar-first", STRICT, renamed_volume_after_its_sidecar),
@@ -264,27 +267,6 @@ fn major_upgrade(stack: &mut Stack<'_>) -> Result<()> {
     stack.deploy(&services, "")?;
     stack.wait_until_updated("old-STORE")?;
     stack.expect_empty_starts(1)?;
-    stack.check_rows()
-}
-
-/// The old server is an exact twin of the one that the rollback restores.
-fn rollback_of_a_major_upgrade(stack: &mut Stack<'_>) -> Result<()> {
-    stack.begin(&store_with(json!({})))?;
-
-    let services = json!({
-        "STORE": store_with(json!({"volumes": ["STORE-next:/data"], "ports": []})),
-        "old-STORE": store_with(json!({"ports": [NEW_PORT]})),
-    });
-    stack.deploy(&services, "")?;
-    stack.wait_until_updated("old-STORE")?;
-    stack.wait_until_updated("STORE")?;
-    stack.expect_empty_starts(1)?;
-    stack.check_rows()?;
-
-    stack
-        .cluster
-        .netctl(&format!("stack rollback {} --no-pull --detach", stack.name))?;
-    stack.wait_until_updated("STORE")?;
     stack.check_rows()
 }
 

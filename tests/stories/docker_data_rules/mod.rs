@@ -4,6 +4,7 @@ mod cases;
 mod cluster;
 mod ledger;
 mod random_edits;
+mod rollbacks;
 mod stack;
 
 /// `NETD_LAB_CASES` limits the run to the cases whose titles contain one of its comma-separated texts.

@@ -103,20 +103,21 @@ fn keep_allow_list(restored: &mut ServiceSpec, failed: &ServiceSpec) {
     restored.traffic.allow_from = common;
 }
 
-fn keep_closed_ports(restored: &mut ServiceSpec, failed: &ServiceSpec) {
-    if ports::places_beyond(restored, failed).is_empty() {
+/// Narrows the ports of `restored` to those that `newer` publishes too, and its label for their addresses with them.
+pub fn keep_closed_ports(restored: &mut ServiceSpec, newer: &ServiceSpec) {
+    if ports::places_beyond(restored, newer).is_empty() {
         return;
     }
 
     let had_host_port = has_host_port(restored);
-    ports::intersect(restored, failed).store(restored);
-    port_addresses::relabel(restored, failed);
+    ports::intersect(restored, newer).store(restored);
+    port_addresses::relabel(restored, newer);
 
     // A port of mode host rules out some orders of updates.
     if has_host_port(restored) && !had_host_port {
-        restored.update.order = failed.update.order;
-        restored.rollback.order = failed.rollback.order;
-        restored.fields.move_order = failed.fields.move_order;
+        restored.update.order = newer.update.order;
+        restored.rollback.order = newer.rollback.order;
+        restored.fields.move_order = newer.fields.move_order;
     }
 }
 

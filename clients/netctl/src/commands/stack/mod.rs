@@ -54,6 +54,9 @@ pub(crate) enum Verb {
     )]
     Deploy(deploy_args::Deploy),
     /// Undo the last deployment of a stack. Runs no job, and removes no service or data.
+    ///
+    /// If a service returns to other volumes, it regains ports, routes and aliases only once its tasks are replaced. The
+    /// command waits for that even with --detach.
     #[command(after_help = "Examples:\n  netctl stack rollback shop --dry-run\n  netctl stack rollback shop")]
     Rollback(rollback::Rollback),
     /// List the stacks.

@@ -2,11 +2,12 @@
 
 mod dead_nodes;
 mod prepare;
+mod steps;
 
 use clap::Args;
 use model::{
-    ApiError, Code, Name, ServiceSpec,
-    api::{ChangeAnswer, DeploymentRecord, GuardOwner, Replace, ServiceInfo},
+    ApiError, Code, Name,
+    api::{DeploymentRecord, GuardOwner, ServiceInfo},
     format,
 };
 use netd_deployments::{Action, RollbackPlan, Step};
@@ -17,25 +18,18 @@ use super::{
     dry_run::{Change, changed_fields},
     inventory::{Inventory, stack_of},
     record,
-    report::{self, Report, with_object_name},
+    report::Report,
     siblings,
 };
 use crate::{
     CommandResult,
-    commands::{
-        service::{SpecChange, wait_for_tasks_to_end},
-        volume::has_format,
-        volume::notes_on_left_data,
-    },
+    commands::{service::SpecChange, volume::has_format, volume::notes_on_left_data},
     context::{Context, WaitArgs},
     interrupt::{self, cancel_on_ctrl_c},
     output::{Format, stderr},
     progress::Progress,
     wait::{self, Required, RolloutTarget},
 };
-
-/// The images keep their recorded digests. The plan has judged the routes and guards as a whole.
-const WRITE_QUERY: &str = "resolve_image=false&take_routes=true&lift_guards=true";
 
 #[derive(Debug, Args)]
 pub(crate) struct Rollback {
@@ -98,16 +92,14 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
 
     interrupt::catch();
     record::close(cx, stack).await?;
-    for step in &plan.steps {
-        cancel_on_ctrl_c(apply_step(cx, &args.wait, cluster, step, &mut report))
-            .await
-            .map_err(|mut error| {
-                error
-                    .hint
-                    .push_str(&format!("\nto go on: netctl stack rollback {stack}"));
-                error
-            })?;
-    }
+    cancel_on_ctrl_c(steps::apply(cx, &args.wait, cluster, &plan.steps, &mut report))
+        .await
+        .map_err(|mut error| {
+            error
+                .hint
+                .push_str(&format!("\nto go on: netctl stack rollback {stack}"));
+            error
+        })?;
 
     let state = if plan.steps.is_empty() {
         "rolled back already"
@@ -161,89 +153,6 @@ fn describe_step(cluster: &Inventory, step: &Step) -> Change {
         change.fields = changed_fields("", &json!(current.service.spec), &json!(step.spec));
     }
     change
-}
-
-async fn apply_step(
-    cx: &Context,
-    args: &WaitArgs,
-    cluster: &Inventory,
-    step: &Step,
-    report: &mut Report,
-) -> CommandResult {
-    let name = &step.name;
-    for taker in &step.waits_for {
-        let info = read_service(cx, taker).await?;
-        tokio::select! {
-            ready = depends_on::wait_for_taker(cx, args, &info, name) => ready?,
-            mut error = dead_nodes::until_blocked(cx, taker, &info.service.spec) => {
-                error.message.push_str(&format!(", so {name} keeps its routes"));
-                return Err(error);
-            }
-        }
-    }
-
-    // Either request fails if somebody has changed the service since the plan was made.
-    let stored = if let Some(current) = cluster.service(name) {
-        match step.spec_without_new_ports(&current.service.spec) {
-            Some(first_stage) => restore_in_two_stages(cx, args, current, first_stage, &step.spec).await,
-            None => replace_service(cx, current, step.spec.clone()).await,
-        }
-    } else {
-        let netd = cx.client.with_header("if-none-match", "*");
-        netd.put(&format!("/v1/services/{name}?{WRITE_QUERY}"), &step.spec)
-            .await
-    };
-    let answer: ChangeAnswer = stored.map_err(with_object_name("service", name))?;
-    report.revision = report.revision.max(answer.revision);
-
-    let action = match step.action {
-        Action::Recreate => report::Action::Created,
-        _ => report::Action::Updated,
-    };
-    report.add("service", name.to_string(), action, &[]);
-
-    if step.action == Action::Stop {
-        let progress = &mut Progress::new(cx.out);
-        wait::until_applied(cx, args, answer.revision, progress).await?;
-        wait_for_tasks_to_end(cx, name, args, progress).await?;
-    }
-    Ok(())
-}
-
-/// Rolls `first_stage` out, and then gives the service the ports of `restored`.
-async fn restore_in_two_stages(
-    cx: &Context,
-    args: &WaitArgs,
-    current: &ServiceInfo,
-    first_stage: ServiceSpec,
-    restored: &ServiceSpec,
-) -> Result<ChangeAnswer, ApiError> {
-    let name = &current.name;
-    let args = &depends_on::with_time_for_health(args, restored);
-    let answer = replace_service(cx, current, first_stage).await?;
-
-    let progress = &mut Progress::new(cx.out);
-    let rolled_out = async {
-        wait::until_applied(cx, args, answer.revision, progress).await?;
-        wait::rolled_out(cx, args, name, RolloutTarget::Update, progress).await
-    };
-    tokio::select! {
-        result = rolled_out => result?,
-        // A dead node must not keep the later steps back. The final wait reports it.
-        _ = dead_nodes::until_blocked(cx, name, restored) => {}
-    }
-
-    // The rollout takes its time, and other changes of the service since then must stay.
-    let latest = read_service(cx, name).await?;
-    let mut spec = latest.service.spec.clone();
-    spec.publish.clone_from(&restored.publish);
-    spec.fields.port_ranges.clone_from(&restored.fields.port_ranges);
-    replace_service(cx, &latest, spec).await
-}
-
-async fn replace_service(cx: &Context, current: &ServiceInfo, spec: ServiceSpec) -> Result<ChangeAnswer, ApiError> {
-    let path = format!("/v1/services/{}/update?{WRITE_QUERY}", current.name);
-    cx.client.post(&path, &Replace::new(&current.service, spec)).await
 }
 
 async fn read_service(cx: &Context, name: &Name) -> Result<ServiceInfo, ApiError> {

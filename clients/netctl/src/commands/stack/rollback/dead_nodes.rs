@@ -38,6 +38,7 @@ pub(super) async fn free_services(
                     action: Action::Restore,
                     spec,
                     waits_for: Vec::new(),
+                    has_other_files: false,
                 };
                 plan.steps.insert(0, step);
             }

@@ -1,0 +1,159 @@
+//! Splits a service's rollback into two stages, if it gets back both its former files and a way to reach it.
+//!
+//! An *entrance* is a published port, an HTTPS route or an alias. A new one leads to the service's tasks at once. Until
+//! those are replaced, they would answer from the wrong files, and acknowledge writes that the restored tasks lack.
+//!
+//! So the first stage has only those former entrances that the service has already. It records the others in an
+//! annotation. Without that, a repeated rollback would assume that the user has closed them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{
+    ServiceSpec,
+    https::{self, routes_of},
+    spec::{FailureAction, Mode},
+};
+use netd_guards::{port_addresses, rollback::keep_closed_ports};
+use serde::{Deserialize, Serialize};
+
+use crate::{restore::keep_later_changes, step::written_sources};
+
+pub(crate) const ANNOTATION: &str = "netd.rollback.entrances";
+
+/// The value of [`ANNOTATION`]. Both specifications have only the fields in which the stages may differ.
+#[derive(Serialize, Deserialize)]
+struct Entrances {
+    first_stage: ServiceSpec,
+    second_stage: ServiceSpec,
+}
+
+/// Whether two specifications write to the same volumes and directories.
+pub fn has_same_files(first: &ServiceSpec, second: &ServiceSpec) -> bool {
+    BTreeSet::from_iter(written_sources(first)) == BTreeSet::from_iter(written_sources(second))
+}
+
+/// Whether a task of the service may run with other files than `restored` has.
+///
+/// That `current` has the former files proves nothing. An interrupted rollback may have stored them, and its rollout
+/// ends without the tasks of a node that is cut off.
+pub(crate) fn may_run_on_other_files(deployed: &ServiceSpec, current: &ServiceSpec, restored: &ServiceSpec) -> bool {
+    let has_tasks = current.mode == Mode::Global || current.replicas > 0;
+    let had_other_files = !has_same_files(deployed, restored)
+        || !has_same_files(current, restored)
+        || current.annotations.contains_key(ANNOTATION);
+    has_tasks && had_other_files
+}
+
+/// Returns `restored` without the entrances that `current` lacks, or `None` if it lacks none.
+pub(crate) fn first_stage(restored: &ServiceSpec, current: &ServiceSpec) -> Option<ServiceSpec> {
+    let mut spec = restored.clone();
+    keep_closed_ports(&mut spec, current);
+    withhold_routes(&mut spec, current);
+    withhold_aliases(&mut spec, current);
+    if spec == *restored {
+        return None;
+    }
+
+    // An automatic rollback would return to the other files, and drop the record of what is withheld.
+    if spec.update.failure_action == FailureAction::Rollback {
+        spec.update.failure_action = FailureAction::Pause;
+    }
+
+    let entrances = Entrances {
+        first_stage: only_staged_fields(&spec),
+        second_stage: only_staged_fields(restored),
+    };
+    let text = serde_json::json!(entrances).to_string();
+    spec.annotations.insert(ANNOTATION.to_owned(), text);
+    Some(spec)
+}
+
+/// Returns `stored` with the entrances that its first stage has withheld, or `None` if it is no first stage.
+///
+/// The user's changes since the first stage stay.
+pub fn second_stage(stored: &ServiceSpec) -> Option<ServiceSpec> {
+    let entrances: Entrances = serde_json::from_str(stored.annotations.get(ANNOTATION)?).ok()?;
+
+    let mut first_stage = stored.clone();
+    copy_staged_fields(&entrances.first_stage, &mut first_stage);
+
+    let mut spec = stored.clone();
+    copy_staged_fields(&entrances.second_stage, &mut spec);
+    keep_later_changes(&mut spec, &first_stage, stored);
+    spec.annotations.remove(ANNOTATION);
+    Some(spec)
+}
+
+fn withhold_routes(spec: &mut ServiceSpec, current: &ServiceSpec) {
+    let restored = routes_of(spec);
+
+    // A route without a port only redirects, and so leads to no task.
+    let mut held = routes_of(current);
+    held.retain(|key, route| route.port.is_some() && restored.contains_key(key));
+
+    for (key, route) in &restored {
+        // Without this route, a wider one of the same service would serve its requests, and ask for no password.
+        let guards_held_route = route.password.is_some() && held.keys().any(|wider| wider.covers(&key.name, &key.path));
+        if route.port.is_some() && !held.contains_key(key) && !guards_held_route {
+            https::remove_route(spec, key);
+        }
+    }
+    if routes_of(spec) != restored {
+        https::narrow_labels_to_routes(spec);
+    }
+}
+
+/// A network's entry goes with its last alias. One that was empty before stays, so that it counts as no change.
+fn withhold_aliases(spec: &mut ServiceSpec, current: &ServiceSpec) {
+    spec.aliases.retain(|network, aliases| {
+        let was_empty = aliases.names().is_empty();
+        let held = current.aliases.get(network).map_or(&[][..], |held| held.names());
+        for name in aliases.clone().names().iter().filter(|name| !held.contains(name)) {
+            aliases.remove(name);
+        }
+        was_empty || !aliases.names().is_empty()
+    });
+
+    spec.fields.literal_aliases.retain(|network, aliases| {
+        let was_empty = aliases.is_empty();
+        let held = current.fields.literal_aliases.get(network);
+        aliases.retain(|name| held.is_some_and(|held| held.contains(name)));
+        was_empty || !aliases.is_empty()
+    });
+}
+
+fn only_staged_fields(spec: &ServiceSpec) -> ServiceSpec {
+    let mut entrances = ServiceSpec {
+        run: Some(Default::default()),
+        ..ServiceSpec::default()
+    };
+    copy_staged_fields(spec, &mut entrances);
+    entrances
+}
+
+fn copy_staged_fields(from: &ServiceSpec, to: &mut ServiceSpec) {
+    to.publish.clone_from(&from.publish);
+    to.fields.port_ranges.clone_from(&from.fields.port_ranges);
+    to.fields.https.clone_from(&from.fields.https);
+    to.fields.https_routes.clone_from(&from.fields.https_routes);
+    to.aliases.clone_from(&from.aliases);
+    to.fields.literal_aliases.clone_from(&from.fields.literal_aliases);
+
+    to.update.failure_action = from.update.failure_action;
+    // The first stage may keep a port of mode host, which rules out some orders.
+    to.update.order = from.update.order;
+    to.rollback.order = from.rollback.order;
+    to.fields.move_order = from.fields.move_order;
+
+    copy_labels_of_entrances(&from.labels, &mut to.labels);
+    if let Some(run) = &mut to.run {
+        copy_labels_of_entrances(&from.run().container_labels, &mut run.container_labels);
+    }
+}
+
+fn copy_labels_of_entrances(from: &BTreeMap<String, String>, to: &mut BTreeMap<String, String>) {
+    let describes_entrance = |key: &str| key == port_addresses::LABEL || key.to_lowercase().starts_with("netd.https");
+
+    to.retain(|key, _| !describes_entrance(key));
+    to.extend(from.clone().into_iter().filter(|(key, _)| describes_entrance(key)));
+}

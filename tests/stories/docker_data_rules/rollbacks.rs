@@ -1,0 +1,101 @@
+//! Rollbacks that give a database both its former volume and its former port.
+
+use anyhow::{Result, ensure};
+use lab::{Output, eventually};
+use model::api::ServiceView;
+use serde_json::json;
+use tests::containers::crash;
+
+use super::cluster::{LIMIT, RELEASE};
+use super::stack::{HOME, NEW_PORT, Stack, store_with};
+
+/// No client writes to this port.
+const IDLE_PORT: &str = "3PORT:PORT";
+
+fn roll_back(stack: &Stack<'_>, flags: &str) -> Result<Output> {
+    let line = format!("stack rollback {} --no-pull {flags}", stack.name);
+    stack.cluster.manager.netctl(&line)
+}
+
+/// The old server is an exact twin of the one that the rollback restores.
+pub(super) fn major_upgrade(stack: &mut Stack<'_>) -> Result<()> {
+    stack.begin(&store_with(json!({})))?;
+
+    let services = json!({
+        "STORE": store_with(json!({"volumes": ["STORE-next:/data"], "ports": []})),
+        "old-STORE": store_with(json!({"ports": [NEW_PORT]})),
+    });
+    stack.deploy(&services, "")?;
+    stack.wait_until_updated("old-STORE")?;
+    stack.wait_until_updated("STORE")?;
+    stack.expect_empty_starts(1)?;
+    stack.check_rows()?;
+
+    roll_back(stack, "--detach")?.ok()?;
+    stack.wait_until_updated("STORE")?;
+    stack.check_rows()
+}
+
+/// The first service gets its files only once the step of the second one is stored.
+pub(super) fn swap_of_volumes(stack: &mut Stack<'_>) -> Result<()> {
+    stack.begin(&store_with(json!({})))?;
+    stack.cluster.netctl("node pause n1 n3")?;
+
+    let spare = store_with(json!({"volumes": ["STORE-spare:/data"], "ports": []}));
+    stack.deploy(&json!({"STORE": store_with(json!({})), "z-STORE": spare}), "")?;
+    stack.wait_until_updated("z-STORE")?;
+    stack.expect_empty_starts(1)?;
+
+    let swapped = json!({"STORE": spare, "z-STORE": store_with(json!({"ports": [IDLE_PORT]}))});
+    stack.deploy(&swapped, "")?;
+    stack.wait_until_updated("STORE")?;
+    stack.wait_until_updated("z-STORE")?;
+
+    roll_back(stack, "")?.ok()?;
+    stack.check_rows()
+}
+
+/// The node cannot replace the tasks, first for want of its runner, and then because it is dead.
+pub(super) fn repeated_with_absent_node(stack: &mut Stack<'_>) -> Result<()> {
+    let home = stack.cluster.lab.host(HOME)?;
+    stack.begin(&store_with(json!({})))?;
+    stack.cluster.netctl("node pause n1 n3")?;
+
+    let next = store_with(json!({"volumes": ["STORE-next:/data"], "ports": [IDLE_PORT]}));
+    stack.deploy(&json!({"STORE": next}), "")?;
+    let messages = stack.expect_wait("STORE", RELEASE)?;
+    stack.follow_hints(&messages, RELEASE)?;
+    stack.wait_until_updated("STORE")?;
+    stack.expect_empty_starts(1)?;
+
+    home.kill_runner()?;
+    for _ in 0..2 {
+        expect_closed_ports(stack, &roll_back(stack, "--timeout 3s")?)?;
+    }
+
+    crash(home)?;
+    eventually("the rollback to name the dead node", LIMIT, || {
+        let output = roll_back(stack, "--timeout 3s")?;
+        expect_closed_ports(stack, &output)?;
+        Ok(output.stderr.contains(&format!("bring {HOME} back")))
+    })?;
+    // By now, the rollout has ended without the dead node's tasks.
+    expect_closed_ports(stack, &roll_back(stack, "--timeout 3s")?)?;
+
+    stack.cluster.boot(home)?;
+    roll_back(stack, "")?.ok()?;
+    stack.check_rows()
+}
+
+fn expect_closed_ports(stack: &Stack<'_>, rollback: &Output) -> Result<()> {
+    ensure!(!rollback.success(), "{rollback:?}");
+    for name in stack.names("STORE") {
+        let view: ServiceView = stack.cluster.get(&format!("/v1/services/{name}"))?;
+        ensure!(view.service.ports.is_empty(), "{name} has a port: {rollback:?}");
+        ensure!(
+            rollback.stderr.contains(&format!("of {name} stay closed")),
+            "{rollback:?}"
+        );
+    }
+    Ok(())
+}
