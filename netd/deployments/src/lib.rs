@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+mod aliases;
 mod order;
 mod plan;
 mod restore;
@@ -20,5 +21,5 @@ mod tests;
 
 pub use plan::{RollbackPlan, plan_rollback};
 pub use restore::{differs, restored_spec};
-pub use stages::{has_same_files, second_stage};
+pub use stages::{ANNOTATION as FIRST_STAGE_ANNOTATION, has_same_files, second_stage};
 pub use step::{Action, Step};

@@ -1,7 +1,7 @@
 //! Plans the rollback of a whole stack.
 //!
 //! A service that the deployment has created stays. But it may have taken over from a restored one, as after a rename.
-//! It then gives back the routes and ports, and stops if both would write to the same files.
+//! It then gives back the routes, ports and aliases, and stops if both would write to the same files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,8 +18,9 @@ use model::{
 use netd_guards::{Guard, LostGuard, is_moved_port, lost_guards, with_service};
 
 use crate::{
+    aliases::{has_alias, retain_aliases},
     differs, order, restored_spec,
-    stages::may_run_on_other_files,
+    stages::{self, may_run_on_other_files},
     step::{Action, Step, publishes, spec_of, written_sources},
 };
 
@@ -113,7 +114,7 @@ impl Planner<'_> {
                 self.plan.notes.push(note);
                 return Ok(());
             }
-            (Some(before), None, None) => (Action::Recreate, before.clone()),
+            (Some(before), None, None) => (Action::Recreate, stages::completed(before)),
             // An interrupted rollback has created it already.
             (Some(_), None, Some(current)) => (Action::Restore, current.clone()),
             (Some(before), Some(deployed), Some(current)) => {
@@ -173,6 +174,12 @@ impl Planner<'_> {
             };
             spec.publish.retain(|port| !is_owed(PortRange::of(port)));
             spec.fields.port_ranges.retain(|range| !is_owed(*range));
+
+            // Services that share a name answer together, so half of the clients would stay with this one.
+            retain_aliases(&mut spec, |network, alias| {
+                let is_name_of_owner = has_alias(restored, network, alias) || alias == owner.as_str();
+                !is_name_of_owner || !has_alias(deployed, network, alias)
+            });
 
             if regains_files_of(self.intent, owner, restored, current) {
                 if spec.mode == Mode::Global {

@@ -57,12 +57,12 @@ pub fn restored_spec(
     deployed: &ServiceSpec,
     current: &ServiceSpec,
 ) -> ServiceSpec {
+    let before = &stages::completed(before);
     let mut restored = before.clone();
-    restored.annotations.remove(stages::ANNOTATION);
     let mut deployed = deployed.clone();
 
     // What an interrupted rollback has withheld is no later change. If the deployed specification has the annotation
-    // already, that is left from the rollback of an earlier deployment.
+    // already, that belongs to `before`.
     let is_between_stages = current.annotations.get(stages::ANNOTATION) != deployed.annotations.get(stages::ANNOTATION);
     let completed = stages::second_stage(current).filter(|_| is_between_stages);
     let current = completed.as_ref().unwrap_or(current);

@@ -3,8 +3,9 @@
 //! An *entrance* is a published port, an HTTPS route or an alias. A new one leads to the service's tasks at once. Until
 //! those are replaced, they would answer from the wrong files, and acknowledge writes that the restored tasks lack.
 //!
-//! So the first stage has only those former entrances that the service has already. It records the others in an
-//! annotation. Without that, a repeated rollback would assume that the user has closed them.
+//! So the first stage has only those former entrances that the service has already, and keeps their allow list and
+//! passwords. It records the rest in an annotation. Without that, a repeated rollback would assume that the user has
+//! closed them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,12 +14,21 @@ use model::{
     https::{self, routes_of},
     spec::{FailureAction, Mode},
 };
-use netd_guards::{port_addresses, rollback::keep_closed_ports};
+use netd_guards::{
+    labels::ALLOW_FROM,
+    port_addresses,
+    rollback::{keep_allow_list, keep_closed_ports},
+};
 use serde::{Deserialize, Serialize};
 
-use crate::{restore::keep_later_changes, step::written_sources};
+use crate::{
+    aliases::{has_alias, retain_aliases},
+    restore::keep_later_changes,
+    step::written_sources,
+};
 
-pub(crate) const ANNOTATION: &str = "netd.rollback.entrances";
+/// The annotation of a first stage. A deployment removes it, since the file then says which entrances there are.
+pub const ANNOTATION: &str = "netd.rollback.entrances";
 
 /// The value of [`ANNOTATION`]. Both specifications have only the fields in which the stages may differ.
 #[derive(Serialize, Deserialize)]
@@ -48,6 +58,7 @@ pub(crate) fn may_run_on_other_files(deployed: &ServiceSpec, current: &ServiceSp
 pub(crate) fn first_stage(restored: &ServiceSpec, current: &ServiceSpec) -> Option<ServiceSpec> {
     let mut spec = restored.clone();
     keep_closed_ports(&mut spec, current);
+    keep_allow_list(&mut spec, current);
     withhold_routes(&mut spec, current);
     withhold_aliases(&mut spec, current);
     if spec == *restored {
@@ -84,6 +95,11 @@ pub fn second_stage(stored: &ServiceSpec) -> Option<ServiceSpec> {
     Some(spec)
 }
 
+/// Returns the specification that `stored` stands for: its second stage, if it is the first of an interrupted rollback.
+pub(crate) fn completed(stored: &ServiceSpec) -> ServiceSpec {
+    second_stage(stored).unwrap_or_else(|| stored.clone())
+}
+
 fn withhold_routes(spec: &mut ServiceSpec, current: &ServiceSpec) {
     let restored = routes_of(spec);
 
@@ -97,29 +113,24 @@ fn withhold_routes(spec: &mut ServiceSpec, current: &ServiceSpec) {
         if route.port.is_some() && !held.contains_key(key) && !guards_held_route {
             https::remove_route(spec, key);
         }
+
+        // A password of the deployment may be what keeps clients away from the other files.
+        if let Some(password) = held.get(key).and_then(|held| held.password.clone())
+            && route.port.is_some()
+            && route.password.is_none()
+        {
+            let mut guarded = route.clone();
+            guarded.password = Some(password);
+            https::set_route(spec, key, guarded);
+        }
     }
     if routes_of(spec) != restored {
         https::narrow_labels_to_routes(spec);
     }
 }
 
-/// A network's entry goes with its last alias. One that was empty before stays, so that it counts as no change.
 fn withhold_aliases(spec: &mut ServiceSpec, current: &ServiceSpec) {
-    spec.aliases.retain(|network, aliases| {
-        let was_empty = aliases.names().is_empty();
-        let held = current.aliases.get(network).map_or(&[][..], |held| held.names());
-        for name in aliases.clone().names().iter().filter(|name| !held.contains(name)) {
-            aliases.remove(name);
-        }
-        was_empty || !aliases.names().is_empty()
-    });
-
-    spec.fields.literal_aliases.retain(|network, aliases| {
-        let was_empty = aliases.is_empty();
-        let held = current.fields.literal_aliases.get(network);
-        aliases.retain(|name| held.is_some_and(|held| held.contains(name)));
-        was_empty || !aliases.is_empty()
-    });
+    retain_aliases(spec, |network, alias| has_alias(current, network, alias));
 }
 
 fn only_staged_fields(spec: &ServiceSpec) -> ServiceSpec {
@@ -136,6 +147,7 @@ fn copy_staged_fields(from: &ServiceSpec, to: &mut ServiceSpec) {
     to.fields.port_ranges.clone_from(&from.fields.port_ranges);
     to.fields.https.clone_from(&from.fields.https);
     to.fields.https_routes.clone_from(&from.fields.https_routes);
+    to.traffic.allow_from.clone_from(&from.traffic.allow_from);
     to.aliases.clone_from(&from.aliases);
     to.fields.literal_aliases.clone_from(&from.fields.literal_aliases);
 
@@ -152,7 +164,8 @@ fn copy_staged_fields(from: &ServiceSpec, to: &mut ServiceSpec) {
 }
 
 fn copy_labels_of_entrances(from: &BTreeMap<String, String>, to: &mut BTreeMap<String, String>) {
-    let describes_entrance = |key: &str| key == port_addresses::LABEL || key.to_lowercase().starts_with("netd.https");
+    let describes_entrance =
+        |key: &str| [port_addresses::LABEL, ALLOW_FROM].contains(&key) || key.to_lowercase().starts_with("netd.https");
 
     to.retain(|key, _| !describes_entrance(key));
     to.extend(from.clone().into_iter().filter(|(key, _)| describes_entrance(key)));

@@ -35,7 +35,7 @@ pub enum Action {
     Recreate,
     /// Returns a service to its former specification.
     Restore,
-    /// Takes the ports and routes of restored services from a created one.
+    /// Takes the ports, routes and aliases of restored services from a created one.
     HandBack,
 }
 

@@ -423,20 +423,38 @@ fn changes_between_the_stages_stay() {
 }
 
 #[test]
-fn the_first_stage_of_an_earlier_rollback_opens_nothing() {
-    let name: Name = "db".parse().unwrap();
-    let (start, mut record, _) = parse_rows(&["db | v1 volume=a port=80:80 | v2 volume=b"]);
-    let first = plan_stages(&start, &record).1.unwrap();
+fn a_rollback_to_a_first_stage_completes_it() {
+    let (intent, mut record, _) = parse_rows(&["db | v1 volume=a port=80:80 | v2 volume=b port=81:80"]);
+    let stages = plan_stages(&intent, &record);
 
-    // A client has deployed another image, and kept the annotations.
-    let mut deployed = first.clone();
-    deployed.run_mut().image = Some("v3".into());
-    let change = record.services.get_mut(&name).unwrap();
-    change.before = Some(first);
-    change.after = Some(deployed.clone());
+    // The user has interrupted the rollback, and deployed the newer file again.
+    record.services.values_mut().next().unwrap().before = stages.1.clone();
+    assert_eq!(plan_stages(&intent, &record), stages);
+}
 
-    let stages = plan_stages(&with_service(&start, &name, &deployed), &record);
-    assert_eq!(stages, (parse_spec("v1 volume=a").unwrap(), None));
+#[test]
+fn a_guard_of_the_deployment_stays_until_the_files_are_back() {
+    for guard in ["route allow=192.0.2.0/24", "route=staff"] {
+        let (intent, record, _) = parse_rows(&[&format!("db | v1 volume=a route | v2 volume=b {guard}")]);
+        let (restored, first) = plan_stages(&intent, &record);
+        let mut first = first.unwrap();
+        assert_eq!(second_stage(&first), Some(restored), "{guard}");
+
+        first.annotations.clear();
+        assert_eq!(Some(first), parse_spec(&format!("v1 volume=a {guard}")));
+    }
+}
+
+#[test]
+fn a_created_service_gives_back_the_names_of_a_restored_one() {
+    for created in [
+        "new | - | v2 alias=store | | v2",
+        "new | - | v2 alias=db | | v2",
+        "new | - | v2 alias=next",
+        "new | - | v2 | v2 alias=store",
+    ] {
+        check_rollback(&["db | v1 alias=store | - | | v1 alias=store", created]);
+    }
 }
 
 #[test]

@@ -52,6 +52,18 @@ pub(super) fn swap_of_volumes(stack: &mut Stack<'_>) -> Result<()> {
     stack.wait_until_updated("z-STORE")?;
 
     roll_back(stack, "")?.ok()?;
+    stack.check_rows()?;
+
+    // A deployment between two rollbacks must not make the first stage the state to return to.
+    stack.deploy(&swapped, "")?;
+    stack.wait_until_updated("STORE")?;
+    stack.wait_until_updated("z-STORE")?;
+    expect_closed_ports(stack, &roll_back(stack, "--timeout 1s")?)?;
+    stack.deploy(&swapped, "")?;
+    let status = stack.cluster.status()?;
+    ensure!(!status.contains("its rollback ends"), "{status}");
+
+    roll_back(stack, "")?.ok()?;
     stack.check_rows()
 }
 
@@ -72,6 +84,8 @@ pub(super) fn repeated_with_absent_node(stack: &mut Stack<'_>) -> Result<()> {
     for _ in 0..2 {
         expect_closed_ports(stack, &roll_back(stack, "--timeout 3s")?)?;
     }
+
+    stack.cluster.wait_for_status("closed until its rollback ends")?;
 
     crash(home)?;
     eventually("the rollback to name the dead node", LIMIT, || {

@@ -413,6 +413,10 @@ fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Out
             ));
         }
 
+        if let Some(warning) = super::stack::warn_of_unfinished_rollback(&view.service.spec) {
+            text.push_str(&format!("warning: service {}: {warning}\n", view.name));
+        }
+
         let networks = status
             .networks
             .iter()

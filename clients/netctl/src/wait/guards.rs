@@ -100,10 +100,10 @@ pub(super) fn check_guards(convergence: &Convergence, owners: &[GuardOwner]) -> 
     }
 
     remedies.dedup();
-    let message = format!(
-        "accepted as revision {}, but {}",
-        convergence.revision,
-        lines.join("\n")
-    );
+    let message = match convergence.revision {
+        // The command has changed nothing, and only checks an earlier change.
+        0 => lines.join("\n"),
+        revision => format!("accepted as revision {revision}, but {}", lines.join("\n")),
+    };
     Err(not_converged(message, &remedies.join("\n")))
 }

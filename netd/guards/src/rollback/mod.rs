@@ -87,7 +87,8 @@ fn relabel(restored: &mut ServiceSpec, failed: &ServiceSpec, key: &str, value: &
     }
 }
 
-fn keep_allow_list(restored: &mut ServiceSpec, failed: &ServiceSpec) {
+/// Narrows the allow list of `restored` to the clients that `failed` admits too.
+pub fn keep_allow_list(restored: &mut ServiceSpec, failed: &ServiceSpec) {
     let common = allow_list::intersect(&restored.traffic.allow_from, &failed.traffic.allow_from);
     if common == restored.traffic.allow_from {
         return;

@@ -234,6 +234,7 @@ async fn write_service(
     file_versions::replace_in_routes(&mut spec, &options.secret_versions);
 
     if let Some(deployment) = &options.deployment {
+        spec.annotations.remove(netd_deployments::FIRST_STAGE_ANNOTATION);
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
         if spec.annotations.contains_key(handover::ANNOTATION) && cluster_format(netd).await? < handover::RELEASE {
             spec.annotations.remove(handover::ANNOTATION);

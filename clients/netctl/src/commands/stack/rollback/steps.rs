@@ -196,9 +196,13 @@ impl Rollback<'_> {
                 let message = "somebody has changed the service during its rollback".to_owned();
                 return Err(wait::not_converged(message, &format!("netctl service inspect {name}")));
             };
-            replace_service(cx, &latest, spec).await
+            let answer = replace_service(cx, &latest, spec).await?;
+            if cx.out.format != Format::Name {
+                stderr(&format!("service {name} has its former ports, routes and aliases\n"));
+            }
+            Ok(answer.revision)
         };
-        second.await.map(|answer| answer.revision).map_err(|mut error| {
+        second.await.map_err(|mut error| {
             error.message = format!(
                 "the former ports, routes and aliases of {name} stay closed: {}",
                 error.message

@@ -1,0 +1,32 @@
+//! Reads and removes a service's aliases, which its specification keeps in two fields.
+
+use model::{Name, ServiceSpec};
+
+pub(crate) fn has_alias(spec: &ServiceSpec, network: &Name, alias: &str) -> bool {
+    let plain = spec
+        .aliases
+        .get(network)
+        .into_iter()
+        .flat_map(|aliases| aliases.names());
+    let literal = spec.fields.literal_aliases.get(network).into_iter().flatten();
+    plain.chain(literal).any(|name| name == alias)
+}
+
+/// Removes the aliases for which `is_kept` returns false. It gets the network and the alias.
+///
+/// A network's entry goes with its last alias. One that was empty before stays, so that it counts as no change.
+pub(crate) fn retain_aliases(spec: &mut ServiceSpec, is_kept: impl Fn(&Name, &str) -> bool) {
+    spec.aliases.retain(|network, aliases| {
+        let names = aliases.names().to_vec();
+        for name in names.iter().filter(|name| !is_kept(network, name)) {
+            aliases.remove(name);
+        }
+        names.is_empty() || !aliases.names().is_empty()
+    });
+
+    spec.fields.literal_aliases.retain(|network, aliases| {
+        let was_empty = aliases.is_empty();
+        aliases.retain(|name| is_kept(network, name));
+        was_empty || !aliases.is_empty()
+    });
+}
