@@ -21,5 +21,5 @@ mod tests;
 
 pub use plan::{RollbackPlan, plan_rollback};
 pub use restore::{differs, restored_spec};
-pub use stages::{ANNOTATION as FIRST_STAGE_ANNOTATION, has_same_files, second_stage};
+pub use stages::{ANNOTATION as FIRST_STAGE_ANNOTATION, end_first_stage, has_same_files, second_stage};
 pub use step::{Action, Step};

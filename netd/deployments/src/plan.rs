@@ -178,7 +178,8 @@ impl Planner<'_> {
             // Services that share a name answer together, so half of the clients would stay with this one.
             retain_aliases(&mut spec, |network, alias| {
                 let is_name_of_owner = has_alias(restored, network, alias) || alias == owner.as_str();
-                !is_name_of_owner || !has_alias(deployed, network, alias)
+                let is_owed = is_name_of_owner && has_alias(deployed, network, alias);
+                !is_owed
             });
 
             if regains_files_of(self.intent, owner, restored, current) {
@@ -319,7 +320,8 @@ fn needs_storing(intent: &Intent, name: &Name, action: Action, spec: &ServiceSpe
         .rollout
         .as_ref()
         .is_some_and(|rollout| rollout.is_open() && !rollout.is_moving());
-    differs(&service.spec, spec) || action == Action::Stop || (action == Action::Restore && is_paused)
+    let is_unfinished = is_paused || service.spec.annotations.contains_key(stages::ANNOTATION);
+    differs(&service.spec, spec) || action == Action::Stop || (action == Action::Restore && is_unfinished)
 }
 
 /// Whether the service `name` begins with `restored` to write to files that `other` writes to.

@@ -11,7 +11,10 @@ use model::{
     intent::Rollout,
     spec::{DockerHealth, PortList},
 };
-use netd_guards::port_addresses;
+use netd_guards::{
+    labels::{ALLOW_FROM, has_labelled_allow_list},
+    port_addresses,
+};
 
 use crate::stages;
 
@@ -61,11 +64,11 @@ pub fn restored_spec(
     let mut restored = before.clone();
     let mut deployed = deployed.clone();
 
-    // What an interrupted rollback has withheld is no later change. If the deployed specification has the annotation
-    // already, that belongs to `before`.
+    // What an interrupted rollback has withheld is no later change. But the annotation may be older than the
+    // deployment, if that has only scaled a first stage to 0 for its `pre_start`.
     let is_between_stages = current.annotations.get(stages::ANNOTATION) != deployed.annotations.get(stages::ANNOTATION);
-    let completed = stages::second_stage(current).filter(|_| is_between_stages);
-    let current = completed.as_ref().unwrap_or(current);
+    let second_stage = stages::second_stage(current).filter(|_| is_between_stages);
+    let current = second_stage.as_ref().unwrap_or(current);
 
     let rollout = intent.services.get(name).and_then(|service| service.rollout.as_ref());
     let has_rolled_back =
@@ -80,6 +83,7 @@ pub fn restored_spec(
     }
 
     keep_later_changes(&mut restored, &deployed, current);
+    keep_label_of_allow_list(&mut restored, current);
     keep_data(&mut restored, current);
 
     // These say whose files the service has taken over, which a rollback does not undo.
@@ -103,8 +107,18 @@ pub(crate) fn keep_later_changes(restored: &mut ServiceSpec, deployed: &ServiceS
 
     // A later label also binds the ports that return. The leader would not do that, since the label is not new to it.
     if current.labels.get(port_addresses::LABEL) != deployed.labels.get(port_addresses::LABEL) {
-        // The leader has accepted the label.
+        // The leader has accepted the label, so this cannot fail.
         let _ = port_addresses::apply_changed_label(restored, deployed);
+    }
+}
+
+/// Keeps the label of `current` if its allow list stays, and the label of `next` names another list.
+///
+/// The leader applies a changed label unless the list changes too. That would undo a narrower list from a flag.
+pub(crate) fn keep_label_of_allow_list(next: &mut ServiceSpec, current: &ServiceSpec) {
+    let is_list_kept = next.traffic.allow_from == current.traffic.allow_from && !next.traffic.allow_from.is_empty();
+    if is_list_kept && next.labels.contains_key(ALLOW_FROM) && !has_labelled_allow_list(next) {
+        copy_label(next, current, ALLOW_FROM);
     }
 }
 
@@ -188,9 +202,9 @@ fn keep_later_routes(restored: &mut ServiceSpec, deployed: &ServiceSpec, current
         https::set_route(restored, key, route);
     }
 
-    // The leader takes a route that the service regains from its label, which may lack a password that netctl has set.
-    let regains_route = before.keys().any(|key| !current.contains_key(key));
-    if regains_route || routes_of(restored) != before {
+    // The leader takes a route from its label if that changes, and the label may lack a password that netctl has set.
+    let has_password = before.values().any(|route| route.password.is_some());
+    if has_password || routes_of(restored) != before {
         https::narrow_labels_to_routes(restored);
     }
 }
@@ -250,7 +264,7 @@ fn changed_keys<'a, K: Ord, V: PartialEq>(old: &'a BTreeMap<K, V>, new: &'a BTre
     keys.filter(|key| old.get(*key) != new.get(*key)).collect()
 }
 
-fn copy_label(restored: &mut ServiceSpec, current: &ServiceSpec, key: &str) {
+pub(crate) fn copy_label(restored: &mut ServiceSpec, current: &ServiceSpec, key: &str) {
     match current.labels.get(key) {
         Some(value) => restored.labels.insert(key.to_owned(), value.clone()),
         None => restored.labels.remove(key),

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     ServiceSpec,
     https::{self, routes_of},
-    spec::{FailureAction, Mode},
+    spec::{FailureAction, Mode, PortList},
 };
 use netd_guards::{
     labels::ALLOW_FROM,
@@ -23,16 +23,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     aliases::{has_alias, retain_aliases},
-    restore::keep_later_changes,
+    restore::{copy_label, keep_label_of_allow_list, keep_later_changes},
     step::written_sources,
 };
 
-/// The annotation of a first stage. A deployment removes it, since the file then says which entrances there are.
+/// The annotation of a first stage.
 pub const ANNOTATION: &str = "netd.rollback.entrances";
 
 /// The value of [`ANNOTATION`]. Both specifications have only the fields in which the stages may differ.
 #[derive(Serialize, Deserialize)]
-struct Entrances {
+struct StagedFields {
     first_stage: ServiceSpec,
     second_stage: ServiceSpec,
 }
@@ -58,9 +58,12 @@ pub(crate) fn may_run_on_other_files(deployed: &ServiceSpec, current: &ServiceSp
 pub(crate) fn first_stage(restored: &ServiceSpec, current: &ServiceSpec) -> Option<ServiceSpec> {
     let mut spec = restored.clone();
     keep_closed_ports(&mut spec, current);
-    keep_allow_list(&mut spec, current);
     withhold_routes(&mut spec, current);
     withhold_aliases(&mut spec, current);
+    if !PortList::of(&spec).is_empty() || https::has_routes(&spec) {
+        keep_allow_list(&mut spec, current);
+        keep_label_of_allow_list(&mut spec, current);
+    }
     if spec == *restored {
         return None;
     }
@@ -70,29 +73,40 @@ pub(crate) fn first_stage(restored: &ServiceSpec, current: &ServiceSpec) -> Opti
         spec.update.failure_action = FailureAction::Pause;
     }
 
-    let entrances = Entrances {
+    let fields = StagedFields {
         first_stage: only_staged_fields(&spec),
         second_stage: only_staged_fields(restored),
     };
-    let text = serde_json::json!(entrances).to_string();
+    let text = serde_json::json!(fields).to_string();
     spec.annotations.insert(ANNOTATION.to_owned(), text);
     Some(spec)
 }
 
 /// Returns `stored` with the entrances that its first stage has withheld, or `None` if it is no first stage.
 ///
-/// The user's changes since the first stage stay.
+/// The user's later changes of ports, routes and the allow list stay, as do those of fields that no stage concerns.
 pub fn second_stage(stored: &ServiceSpec) -> Option<ServiceSpec> {
-    let entrances: Entrances = serde_json::from_str(stored.annotations.get(ANNOTATION)?).ok()?;
+    let fields: StagedFields = serde_json::from_str(stored.annotations.get(ANNOTATION)?).ok()?;
 
     let mut first_stage = stored.clone();
-    copy_staged_fields(&entrances.first_stage, &mut first_stage);
+    copy_staged_fields(&fields.first_stage, &mut first_stage);
 
     let mut spec = stored.clone();
-    copy_staged_fields(&entrances.second_stage, &mut spec);
+    copy_staged_fields(&fields.second_stage, &mut spec);
     keep_later_changes(&mut spec, &first_stage, stored);
     spec.annotations.remove(ANNOTATION);
     Some(spec)
+}
+
+/// Prepares `stored` as the base to which a deployment applies its file. That ends an interrupted rollback.
+///
+/// A deployment keeps the addresses to which ports are bound, so it must know of the withheld ones.
+pub fn end_first_stage(stored: &mut ServiceSpec) {
+    if let Some(second) = second_stage(stored) {
+        PortList::of(&second).store(stored);
+        copy_label(stored, &second, port_addresses::LABEL);
+    }
+    stored.annotations.remove(ANNOTATION);
 }
 
 /// Returns the specification that `stored` stands for: its second stage, if it is the first of an interrupted rollback.
@@ -117,7 +131,6 @@ fn withhold_routes(spec: &mut ServiceSpec, current: &ServiceSpec) {
         // A password of the deployment may be what keeps clients away from the other files.
         if let Some(password) = held.get(key).and_then(|held| held.password.clone())
             && route.port.is_some()
-            && route.password.is_none()
         {
             let mut guarded = route.clone();
             guarded.password = Some(password);
@@ -134,12 +147,12 @@ fn withhold_aliases(spec: &mut ServiceSpec, current: &ServiceSpec) {
 }
 
 fn only_staged_fields(spec: &ServiceSpec) -> ServiceSpec {
-    let mut entrances = ServiceSpec {
+    let mut fields = ServiceSpec {
         run: Some(Default::default()),
         ..ServiceSpec::default()
     };
-    copy_staged_fields(spec, &mut entrances);
-    entrances
+    copy_staged_fields(spec, &mut fields);
+    fields
 }
 
 fn copy_staged_fields(from: &ServiceSpec, to: &mut ServiceSpec) {

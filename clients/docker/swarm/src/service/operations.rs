@@ -12,6 +12,7 @@ use model::{
     handover::{self, Deployment},
 };
 use netd_client::Client;
+use netd_deployments::end_first_stage;
 use netd_guards::admission;
 use serde_json::Value;
 
@@ -86,7 +87,10 @@ pub async fn create(netd: &Client, body: &Value, options: &Options) -> Result<Ou
 /// Updates a service for a client of Docker's API. Unlike [`apply`], it keeps the addresses of a stack's ports.
 pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) -> Result<Outcome> {
     let mut swarm = request::parse_body(body)?;
-    let stored = fetch_service(netd, name, options.version).await?;
+    let mut stored = fetch_service(netd, name, options.version).await?;
+    if options.deployment.is_some() {
+        end_first_stage(&mut stored.service.spec);
+    }
     if swarm.name.is_empty() {
         swarm.name = render::name(&stored.name, &stored.service.spec);
     }
@@ -101,7 +105,8 @@ pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) 
 pub async fn apply(netd: &Client, body: &Value, options: &Options) -> Result<Outcome> {
     let name = json::field(body, "Name").as_str().unwrap_or_default();
     match fetch_service(netd, name, options.version).await {
-        Ok(stored) => {
+        Ok(mut stored) => {
+            end_first_stage(&mut stored.service.spec);
             let swarm = request::parse_body(body)?;
             write_service(netd, &stored.name, swarm, &SentOrders::of(body), Some(&stored), options).await
         }
@@ -114,10 +119,14 @@ pub async fn apply(netd: &Client, body: &Value, options: &Options) -> Result<Out
 pub async fn dry_run(netd: &Client, body: &Value) -> Result<(Name, ServiceSpec)> {
     let swarm = request::parse_with_network_names(body)?;
     let name = check::parse_name(&swarm.name)?;
-    let stored = match fetch_service(netd, name.as_str(), None).await {
+    let mut stored = match fetch_service(netd, name.as_str(), None).await {
         Err(e) if e.status == 404 => None,
         stored => Some(stored?),
     };
+    if let Some(stored) = &mut stored {
+        end_first_stage(&mut stored.service.spec);
+    }
+
     let (spec, doubts) = build_spec(netd, &name, &swarm, &SentOrders::of(body), stored.as_ref()).await?;
     refuse_serious_doubts(&doubts)?;
     Ok((name, spec))
@@ -234,7 +243,6 @@ async fn write_service(
     file_versions::replace_in_routes(&mut spec, &options.secret_versions);
 
     if let Some(deployment) = &options.deployment {
-        spec.annotations.remove(netd_deployments::FIRST_STAGE_ANNOTATION);
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
         if spec.annotations.contains_key(handover::ANNOTATION) && cluster_format(netd).await? < handover::RELEASE {
             spec.annotations.remove(handover::ANNOTATION);

@@ -1,17 +1,18 @@
 //! Tables of deployments, later changes, and the rollbacks that they lead to.
 
+mod stages;
+
 use model::{
     Intent, Name, ServiceSpec,
     api::{DeploymentRecord, RecordedChange},
     handover::{departed_siblings, mark_departed},
     https::routes_of,
     intent::{Rollout, RolloutState},
-    spec::FailureAction,
 };
-use netd_guards::{port_addresses, with_service};
+use netd_guards::{labels::ALLOW_FROM, port_addresses, with_service};
 use serde_json::json;
 
-use crate::{RollbackPlan, differs, plan_rollback, second_stage, step::spec_of};
+use crate::{RollbackPlan, differs, plan_rollback, step::spec_of};
 
 /// Marks a current specification as the result of the service's own rollback.
 const BY_ITS_OWN_ROLLBACK: &str = "(undone)";
@@ -42,6 +43,8 @@ fn parse_spec(text: &str) -> Option<ServiceSpec> {
                 ports.push(port.parse().unwrap());
             }
             ("host-port", _) => ports.push("published=80,target=80,mode=host".parse().unwrap()),
+            ("allow-label", subnet) => spec["labels"][ALLOW_FROM] = subnet.into(),
+            ("password-label", secret) => spec["labels"]["netd.https.password"] = secret.into(),
             ("alias", name) => spec["aliases"] = json!({"default": [name]}),
             ("volume", name) => spec["run"]["mounts"] = json!([{"source": name, "target": "/data"}]),
             ("label", key) => spec["labels"][key] = "1".into(),
@@ -325,126 +328,6 @@ fn services_that_were_removed_since_are_named() {
     assert!(notes.contains("web was removed since"), "{notes}");
 }
 
-/// Plans the rollback of the only service, and returns its final specification and its first stage.
-fn plan_stages(intent: &Intent, record: &DeploymentRecord) -> (ServiceSpec, Option<ServiceSpec>) {
-    let step = plan_rollback(intent, record).unwrap().steps.remove(0);
-    let first = step.first_stage(spec_of(intent, &step.name).unwrap());
-    (step.spec, first)
-}
-
-/// The ports, routes and aliases of a specification, as text.
-fn list_entrances(spec: &ServiceSpec) -> String {
-    let mut words = Vec::from_iter(spec.publish.iter().map(|port| port.to_string()));
-    words.extend(routes_of(spec).keys().map(ToString::to_string));
-    words.extend(spec.aliases.values().flat_map(|aliases| aliases.names().to_vec()));
-    words.join(" ")
-}
-
-#[test]
-fn ports_routes_and_aliases_return_only_after_the_files() {
-    let name: Name = "db".parse().unwrap();
-    for (before, deployed, first_entrances) in [
-        ("volume=a port=80:80", "volume=b", Some("")),
-        ("volume=a port=80:80", "volume=b port=81:80", Some("")),
-        ("volume=a port=80:80 self-undoing", "volume=b", Some("")),
-        ("volume=a port=80:80 port=9:9", "volume=b port=9:9", Some("9/tcp")),
-        (
-            "volume=a bound=127.0.0.1:80:80 port=9:9",
-            "volume=b port=9:9",
-            Some("9/tcp"),
-        ),
-        (
-            "volume=a port=80:80",
-            "volume=b bound=127.0.0.1:80:80",
-            Some("127.0.0.1:80/tcp"),
-        ),
-        ("volume=a route", "volume=b redirect", Some("")),
-        ("volume=a route=staff api-path", "volume=b api-path", Some("a.test/api")),
-        ("volume=a route", "volume=b", Some("")),
-        ("volume=a routed", "volume=b", Some("")),
-        ("volume=a staff-path", "volume=b", Some("")),
-        ("volume=a alias=store", "volume=b alias=next", Some("")),
-        ("volume=a port=80:80", "", Some("")),
-        ("port=80:80", "volume=b", Some("")),
-        ("volume=a port=80:80 global", "volume=b global", Some("")),
-        ("volume=a route staff-path", "volume=b route", None),
-        ("volume=a host-port", "volume=b host-port", None),
-        ("volume=a port=80:80 route", "volume=b port=80:80 route", None),
-        ("volume=a port=80:80", "volume=a", None),
-        ("volume=a port=80:80", "volume=b replicas=0", None),
-    ] {
-        let row = format!("db | v1 {before} | v2 {deployed}");
-        let (start, record, _) = parse_rows(&[&row]);
-        let (restored, first) = plan_stages(&start, &record);
-        assert_eq!(first.as_ref().map(list_entrances).as_deref(), first_entrances, "{row}");
-        let Some(first) = first else { continue };
-
-        // The labels bring nothing back early, and the second stage replaces no task.
-        let mut labelled = first.clone();
-        let current = spec_of(&start, &name).unwrap();
-        model::https::follow_labels(&mut labelled, current).unwrap();
-        netd_guards::labels::apply_narrowing_labels(&mut labelled, current).unwrap();
-        port_addresses::apply(&mut labelled, Some(current)).unwrap();
-        assert_eq!(list_entrances(&labelled), list_entrances(&first), "{row}");
-        assert!(!first.replaces(&restored), "{row}");
-        assert_ne!(first.update.failure_action, FailureAction::Rollback, "{row}");
-        assert_eq!(second_stage(&first).as_ref(), Some(&restored), "{row}");
-
-        // A repeated rollback has the same two stages.
-        let between = with_service(&start, &name, &first);
-        assert_eq!(plan_stages(&between, &record), (restored, Some(first)), "{row}");
-    }
-}
-
-#[test]
-fn a_repeated_rollback_does_not_wait_for_a_service_that_needs_the_holders_files() {
-    let (intent, record, _) = parse_rows(&[
-        "holder | v1 volume=b | v1 volume=a route",
-        "taker | v1 volume=a route | v1 volume=b | v1 volume=a",
-    ]);
-    let plan = plan_rollback(&intent, &record).unwrap();
-    assert!(plan.steps.iter().all(|step| step.waits_for.is_empty()), "{plan:?}");
-}
-
-#[test]
-fn changes_between_the_stages_stay() {
-    let name: Name = "db".parse().unwrap();
-    let (start, record, _) = parse_rows(&["db | v1 volume=a port=80:80 port=9:9 | v2 volume=b port=9:9"]);
-
-    let mut changed = plan_stages(&start, &record).1.unwrap();
-    changed.replicas = 3;
-    changed.publish = vec!["127.0.0.1:7:7".parse().unwrap()];
-    changed.labels.insert(port_addresses::LABEL.into(), "127.0.0.1".into());
-
-    let mut expected = parse_spec("v1 volume=a port=127.0.0.1:7:7 port=127.0.0.1:80:80 replicas=3").unwrap();
-    expected.labels.clone_from(&changed.labels);
-    assert_eq!(second_stage(&changed).unwrap(), expected);
-    assert_eq!(plan_stages(&with_service(&start, &name, &changed), &record).0, expected);
-}
-
-#[test]
-fn a_rollback_to_a_first_stage_completes_it() {
-    let (intent, mut record, _) = parse_rows(&["db | v1 volume=a port=80:80 | v2 volume=b port=81:80"]);
-    let stages = plan_stages(&intent, &record);
-
-    // The user has interrupted the rollback, and deployed the newer file again.
-    record.services.values_mut().next().unwrap().before = stages.1.clone();
-    assert_eq!(plan_stages(&intent, &record), stages);
-}
-
-#[test]
-fn a_guard_of_the_deployment_stays_until_the_files_are_back() {
-    for guard in ["route allow=192.0.2.0/24", "route=staff"] {
-        let (intent, record, _) = parse_rows(&[&format!("db | v1 volume=a route | v2 volume=b {guard}")]);
-        let (restored, first) = plan_stages(&intent, &record);
-        let mut first = first.unwrap();
-        assert_eq!(second_stage(&first), Some(restored), "{guard}");
-
-        first.annotations.clear();
-        assert_eq!(Some(first), parse_spec(&format!("v1 volume=a {guard}")));
-    }
-}
-
 #[test]
 fn a_created_service_gives_back_the_names_of_a_restored_one() {
     for created in [
@@ -455,15 +338,4 @@ fn a_created_service_gives_back_the_names_of_a_restored_one() {
     ] {
         check_rollback(&["db | v1 alias=store | - | | v1 alias=store", created]);
     }
-}
-
-#[test]
-fn a_route_returns_with_a_password_that_its_label_lacks() {
-    let (intent, mut record, _) = parse_rows(&["web | v1 route=staff | v2"]);
-    let before = record.services.values_mut().next().unwrap().before.as_mut().unwrap();
-    before.labels.insert("netd.https".into(), "a.test=80".into());
-
-    let mut spec = plan_stages(&intent, &record).0;
-    model::https::follow_labels(&mut spec, &parse_spec("v2").unwrap()).unwrap();
-    assert_eq!(routes_of(&spec), routes_of(&parse_spec("v1 route=staff").unwrap()));
 }
