@@ -11,10 +11,7 @@ use model::{
     intent::Rollout,
     spec::{DockerHealth, PortList},
 };
-use netd_guards::{
-    labels::{ALLOW_FROM, has_labelled_allow_list},
-    port_addresses,
-};
+use netd_guards::{labels::keep_label_of_allow_list, port_addresses};
 
 use crate::stages;
 
@@ -112,16 +109,6 @@ pub(crate) fn keep_later_changes(restored: &mut ServiceSpec, deployed: &ServiceS
     }
 }
 
-/// Keeps the label of `current` if its allow list stays, and the label of `next` names another list.
-///
-/// The leader applies a changed label unless the list changes too. That would undo a narrower list from a flag.
-pub(crate) fn keep_label_of_allow_list(next: &mut ServiceSpec, current: &ServiceSpec) {
-    let is_list_kept = next.traffic.allow_from == current.traffic.allow_from && !next.traffic.allow_from.is_empty();
-    if is_list_kept && next.labels.contains_key(ALLOW_FROM) && !has_labelled_allow_list(next) {
-        copy_label(next, current, ALLOW_FROM);
-    }
-}
-
 fn keep_later_settings(restored: &mut ServiceSpec, deployed: &ServiceSpec, current: &ServiceSpec) {
     macro_rules! keep_if_changed {
         ($($($field:ident).+),+) => {
@@ -181,10 +168,10 @@ fn keep_later_ports(restored: &mut ServiceSpec, deployed: &ServiceSpec, current:
     ports.store(restored);
 }
 
-fn keep_later_routes(restored: &mut ServiceSpec, deployed: &ServiceSpec, current: &ServiceSpec) {
+fn keep_later_routes(restored: &mut ServiceSpec, deployed: &ServiceSpec, current_spec: &ServiceSpec) {
     let before = routes_of(restored);
     let deployed = routes_of(deployed);
-    let current = routes_of(current);
+    let current = routes_of(current_spec);
 
     for key in changed_keys(&deployed, &current) {
         let Some(mut route) = current.get(key).cloned() else {
@@ -204,7 +191,8 @@ fn keep_later_routes(restored: &mut ServiceSpec, deployed: &ServiceSpec, current
 
     // The leader takes a route from its label if that changes, and the label may lack a password that netctl has set.
     let has_password = before.values().any(|route| route.password.is_some());
-    if has_password || routes_of(restored) != before {
+    let may_lose_password = has_password && !https::has_dormant_labels(restored, current_spec);
+    if may_lose_password || routes_of(restored) != before {
         https::narrow_labels_to_routes(restored);
     }
 }

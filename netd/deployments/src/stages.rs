@@ -15,7 +15,7 @@ use model::{
     spec::{FailureAction, Mode, PortList},
 };
 use netd_guards::{
-    labels::ALLOW_FROM,
+    labels::{ALLOW_FROM, keep_label_of_allow_list},
     port_addresses,
     rollback::{keep_allow_list, keep_closed_ports},
 };
@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     aliases::{has_alias, retain_aliases},
-    restore::{copy_label, keep_label_of_allow_list, keep_later_changes},
+    restore::{copy_label, keep_later_changes},
     step::written_sources,
 };
 
@@ -100,11 +100,14 @@ pub fn second_stage(stored: &ServiceSpec) -> Option<ServiceSpec> {
 
 /// Prepares `stored` as the base to which a deployment applies its file. That ends an interrupted rollback.
 ///
-/// A deployment keeps the addresses to which ports are bound, so it must know of the withheld ones.
+/// A deployment keeps the addresses to which ports are bound, and an allow list from a flag. So it must know of
+/// the withheld ports, and must not keep the list of the first stage.
 pub fn end_first_stage(stored: &mut ServiceSpec) {
     if let Some(second) = second_stage(stored) {
         PortList::of(&second).store(stored);
         copy_label(stored, &second, port_addresses::LABEL);
+        stored.traffic.allow_from.clone_from(&second.traffic.allow_from);
+        copy_label(stored, &second, ALLOW_FROM);
     }
     stored.annotations.remove(ANNOTATION);
 }

@@ -67,6 +67,19 @@ fn apply_allow_from(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Result<Opti
     }))
 }
 
+/// Gives `next` the label of `stored`, if storing it would otherwise replace its allow list with that of its own label.
+///
+/// That happens to a list from a flag, if the label changes and the list does not.
+pub fn keep_label_of_allow_list(next: &mut ServiceSpec, stored: &ServiceSpec) {
+    let mut applied = next.clone();
+    if apply_narrowing_labels(&mut applied, stored).is_ok()
+        && applied.traffic.allow_from != next.traffic.allow_from
+        && let Some(label) = label_value(stored, ALLOW_FROM)
+    {
+        next.labels.insert(ALLOW_FROM.to_owned(), label.to_owned());
+    }
+}
+
 /// Whether the service's allow list is the one that its label names. netctl can set another one.
 pub fn has_labelled_allow_list(spec: &ServiceSpec) -> bool {
     let labelled = label_value(spec, ALLOW_FROM).and_then(|text| parse_allow_list(text).ok());

@@ -152,9 +152,13 @@ fn a_route_returns_with_a_password_that_its_label_lacks() {
 
 #[test]
 fn a_label_does_not_widen_an_allow_list_from_a_flag() {
-    let before = "v1 volume=a port=80:80 allow-label=10.0.0.0/8 allow=10.1.0.0/16";
-    for list in ["10.1.0.0/16", "10.1.1.0/24"] {
-        let deployed = format!("v2 volume=b port=80:80 allow-label={list} allow={list}");
+    for (label, list) in [
+        ("allow-label", "10.1.0.0/16"),
+        ("allow-label", "10.1.1.0/24"),
+        ("container-allow-label", "10.1.1.0/24"),
+    ] {
+        let before = &format!("v1 volume=a port=80:80 {label}=10.0.0.0/8 allow=10.1.0.0/16");
+        let deployed = format!("v2 volume=b port=80:80 {label}={list} allow={list}");
         let (intent, record, _) = parse_rows(&[&format!("db | {before} | {deployed}")]);
         let (restored, first) = plan_stages(&intent, &record);
 
@@ -171,7 +175,8 @@ fn a_label_does_not_widen_an_allow_list_from_a_flag() {
 
 #[test]
 fn a_deployment_knows_the_addresses_of_withheld_ports() {
-    let (intent, record, _) = parse_rows(&["db | v1 volume=a bound=127.0.0.1:80:80 | v2 volume=b"]);
+    let (intent, record, _) =
+        parse_rows(&["db | v1 volume=a bound=127.0.0.1:80:80 port=9:9 | v2 volume=b port=9:9 allow=192.0.2.0/24"]);
     let (restored, first) = plan_stages(&intent, &record);
 
     let mut base = first.unwrap();
