@@ -11,6 +11,8 @@
 #![forbid(unsafe_code)]
 
 mod aliases;
+mod files;
+mod later_changes;
 mod order;
 mod plan;
 mod restore;
@@ -19,7 +21,8 @@ mod step;
 #[cfg(test)]
 mod tests;
 
+pub use files::has_same_files;
 pub use plan::{RollbackPlan, plan_rollback};
 pub use restore::{differs, restored_spec};
-pub use stages::{ANNOTATION as FIRST_STAGE_ANNOTATION, end_first_stage, has_same_files, second_stage};
+pub use stages::{ANNOTATION as FIRST_STAGE_ANNOTATION, end_first_stage, second_stage};
 pub use step::{Action, Step};

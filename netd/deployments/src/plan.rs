@@ -19,9 +19,11 @@ use netd_guards::{Guard, LostGuard, is_moved_port, lost_guards, with_service};
 
 use crate::{
     aliases::{has_alias, retain_aliases},
-    differs, order, restored_spec,
+    differs,
+    files::written_sources,
+    order, restored_spec,
     stages::{self, may_run_on_other_files},
-    step::{Action, Step, publishes, spec_of, written_sources},
+    step::{Action, Step, publishes, spec_of},
 };
 
 /// The changes that undo a deployment.

@@ -7,7 +7,7 @@
 //! passwords. It records the rest in an annotation. Without that, a repeated rollback would assume that the user has
 //! closed them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use model::{
     ServiceSpec,
@@ -23,23 +23,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     aliases::{has_alias, retain_aliases},
-    restore::{copy_label, keep_later_changes},
-    step::written_sources,
+    files::has_same_files,
+    later_changes::{copy_label, keep_later_changes},
 };
 
 /// The annotation of a first stage.
-pub const ANNOTATION: &str = "netd.rollback.entrances";
+pub const ANNOTATION: &str = "rollback.first-stage";
 
 /// The value of [`ANNOTATION`]. Both specifications have only the fields in which the stages may differ.
 #[derive(Serialize, Deserialize)]
 struct StagedFields {
     first_stage: ServiceSpec,
     second_stage: ServiceSpec,
-}
-
-/// Whether two specifications write to the same volumes and directories.
-pub fn has_same_files(first: &ServiceSpec, second: &ServiceSpec) -> bool {
-    BTreeSet::from_iter(written_sources(first)) == BTreeSet::from_iter(written_sources(second))
 }
 
 /// Whether a task of the service may run with other files than `restored` has.

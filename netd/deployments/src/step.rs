@@ -39,12 +39,6 @@ pub enum Action {
     HandBack,
 }
 
-pub(crate) fn written_sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let mounts = spec.run().mounts.iter().filter(|mount| !mount.read_only);
-    let sources = mounts.map(|mount| mount.source.as_str());
-    sources.filter(|source| !source.is_empty() && !model::task_data::is_system_path(source))
-}
-
 pub(crate) fn spec_of<'a>(intent: &'a Intent, name: &Name) -> Option<&'a ServiceSpec> {
     intent.services.get(name).map(|service| &service.spec)
 }

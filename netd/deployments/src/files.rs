@@ -1,0 +1,16 @@
+//! Compares the files to which services write.
+
+use std::collections::BTreeSet;
+
+use model::ServiceSpec;
+
+pub(crate) fn written_sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let mounts = spec.run().mounts.iter().filter(|mount| !mount.read_only);
+    let sources = mounts.map(|mount| mount.source.as_str());
+    sources.filter(|source| !source.is_empty() && !model::task_data::is_system_path(source))
+}
+
+/// Whether two specifications write to the same volumes and directories.
+pub fn has_same_files(first: &ServiceSpec, second: &ServiceSpec) -> bool {
+    BTreeSet::from_iter(written_sources(first)) == BTreeSet::from_iter(written_sources(second))
+}
