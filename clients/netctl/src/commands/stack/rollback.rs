@@ -9,6 +9,7 @@ use model::{
     ApiError, Code, Name, ServiceSpec,
     api::{DeploymentRecord, GuardOwner, ServiceInfo},
     format,
+    https::routes_of,
 };
 use netd_deployments::{Action, FIRST_STAGE_ANNOTATION, RollbackPlan, Step};
 use serde_json::json;
@@ -23,7 +24,7 @@ use super::{
 };
 use crate::{
     CommandResult,
-    commands::{service::SpecChange, volume::has_format, volume::notes_on_left_data},
+    commands::{https, service::SpecChange, volume::has_format, volume::notes_on_left_data},
     context::{Context, WaitArgs},
     interrupt::{self, cancel_on_ctrl_c},
     output::{Format, stderr},
@@ -110,6 +111,10 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
         return report.print(cx, &format!("{state}; not waiting for its tasks"));
     }
     let (healthy, wanted) = wait_for_services(cx, &args.wait, cluster, &plan, report.revision).await?;
+    // Routes that have stayed are not waited for, so that a hotfix does not fail for a proxy on a dead node.
+    let regaining = plan.steps.iter().filter(|step| regains_route(cluster, step));
+    https::wait_for_labelled_names(cx, &args.wait, regaining.map(|step| &step.spec)).await?;
+
     let (others_healthy, others_wanted) =
         siblings::count_tasks(cx, |name| plan.restored.contains(name), &mut report).await?;
     // A service that returns to its former volume no longer sees what it has written to the new one.
@@ -150,6 +155,12 @@ fn nothing_to_restore_error(stack: &str, cluster: &Inventory, recorded: &Deploym
         format!("the last deployment of {stack} has changed no service that a rollback could restore")
     };
     ApiError::new(Code::Conflict, message, "deploy the file that you want to return to")
+}
+
+fn regains_route(cluster: &Inventory, step: &Step) -> bool {
+    let current = cluster.service(&step.name).map(|info| routes_of(&info.service.spec));
+    let held = current.unwrap_or_default();
+    routes_of(&step.spec).keys().any(|key| !held.contains_key(key))
 }
 
 fn describe_step(cluster: &Inventory, step: &Step) -> Change {
