@@ -72,12 +72,13 @@ fn apply_allow_from(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Result<Opti
 /// That happens to a list from a flag, if the label changes and the list does not.
 pub fn keep_label_of_allow_list(next: &mut ServiceSpec, stored: &ServiceSpec) {
     let mut applied = next.clone();
-    if apply_narrowing_labels(&mut applied, stored).is_ok()
-        && applied.traffic.allow_from != next.traffic.allow_from
-        && let Some(label) = label_value(stored, ALLOW_FROM)
-    {
-        next.labels.insert(ALLOW_FROM.to_owned(), label.to_owned());
+    if apply_narrowing_labels(&mut applied, stored).is_err() || applied.traffic.allow_from == next.traffic.allow_from {
+        return;
     }
+    match label_value(stored, ALLOW_FROM) {
+        Some(label) => next.labels.insert(ALLOW_FROM.to_owned(), label.to_owned()),
+        None => next.labels.remove(ALLOW_FROM),
+    };
 }
 
 /// Whether the service's allow list is the one that its label names. netctl can set another one.

@@ -198,17 +198,21 @@ fn removed_meanwhile(key: &RouteKey) -> ApiError {
 }
 
 /// Retries the orders for the names in the labels of these services, and waits until all are served.
+///
+/// It skips the routes for which `is_awaited` returns false.
 pub(super) async fn wait_for_labelled_names<'a>(
     cx: &Context,
     args: &WaitArgs,
     specs: impl Iterator<Item = &'a ServiceSpec>,
+    is_awaited: impl Fn(&RouteKey) -> bool,
 ) -> CommandResult {
     let mut states = Vec::new();
     for spec in specs {
         // Release 0.3 stored these labels unchecked. If such a label is wrong or cannot be served, netd makes no
         // route of it, and there is nothing to wait for.
         let stored = model::https::routes_of(spec);
-        for name in model::https::routes_from_labels(spec).unwrap_or_default().keys() {
+        let labelled = model::https::routes_from_labels(spec).unwrap_or_default();
+        for name in labelled.keys().filter(|name| is_awaited(name)) {
             if stored.contains_key(name) {
                 states.push(retry_order(cx, name).await?);
             } else {

@@ -150,6 +150,7 @@ fn one_service_returns_and_keeps_its_later_surroundings() {
         "list-by-file | v1 | v2 allow=192.0.2.0/24 | | v1",
         "list-since | v1 | v2 | v2 allow=192.0.2.0/24 | v1 allow=192.0.2.0/24",
         "list-by-flag | v1 allow-label=10.0.0.0/8 allow=10.1.0.0/16 | v2 allow=10.1.0.0/16 | | v1 allow-label=10.0.0.0/8 allow=10.1.0.0/16",
+        "wider-flag | v1 allow-label=10.1.0.0/16 allow=10.0.0.0/8 | v2 allow=10.0.0.0/8 | | v1 allow=10.0.0.0/8",
         "label-since | v1 label=trusted | v2 label=trusted | v2 | v1",
         "rule-since | v1 label=netd.allow.to | v2 label=netd.allow.to | v2 | v1",
         "port-by-file | v1 port=80:80 | v2 port=81:80 | | v1 port=80:80",

@@ -97,7 +97,8 @@ pub(super) async fn deploy(
         Err(error) => return Err(record::add_ways_back(cx, stack, plan, error).await),
     };
     close_record(cx, plan, &mut report).await;
-    https::wait_for_labelled_names(cx, &args.wait, services.iter().map(|info| &info.service.spec)).await?;
+    let specs = services.iter().map(|info| &info.service.spec);
+    https::wait_for_labelled_names(cx, &args.wait, specs, |_| true).await?;
 
     if !args.selection.only.is_empty() {
         let was_deployed = |name: &model::Name| services.iter().any(|info| info.name == *name);

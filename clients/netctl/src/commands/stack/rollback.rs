@@ -9,7 +9,7 @@ use model::{
     ApiError, Code, Name, ServiceSpec,
     api::{DeploymentRecord, GuardOwner, ServiceInfo},
     format,
-    https::routes_of,
+    https::{RouteKey, routes_of},
 };
 use netd_deployments::{Action, FIRST_STAGE_ANNOTATION, RollbackPlan, Step};
 use serde_json::json;
@@ -111,9 +111,7 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
         return report.print(cx, &format!("{state}; not waiting for its tasks"));
     }
     let (healthy, wanted) = wait_for_services(cx, &args.wait, cluster, &plan, report.revision).await?;
-    // Routes that have stayed are not waited for, so that a hotfix does not fail for a proxy on a dead node.
-    let regaining = plan.steps.iter().filter(|step| regains_route(cluster, step));
-    https::wait_for_labelled_names(cx, &args.wait, regaining.map(|step| &step.spec)).await?;
+    wait_for_routes(cx, &args.wait, cluster, &recorded, &plan).await?;
 
     let (others_healthy, others_wanted) =
         siblings::count_tasks(cx, |name| plan.restored.contains(name), &mut report).await?;
@@ -157,10 +155,26 @@ fn nothing_to_restore_error(stack: &str, cluster: &Inventory, recorded: &Deploym
     ApiError::new(Code::Conflict, message, "deploy the file that you want to return to")
 }
 
-fn regains_route(cluster: &Inventory, step: &Step) -> bool {
-    let current = cluster.service(&step.name).map(|info| routes_of(&info.service.spec));
-    let held = current.unwrap_or_default();
-    routes_of(&step.spec).keys().any(|key| !held.contains_key(key))
+/// Waits until the proxy serves the routes that the restored services regain, also those of an interrupted rollback.
+///
+/// Routes that have stayed do not count, so that a hotfix does not fail for a fault that it has not caused.
+async fn wait_for_routes(
+    cx: &Context,
+    args: &WaitArgs,
+    cluster: &Inventory,
+    recorded: &DeploymentRecord,
+    plan: &RollbackPlan,
+) -> CommandResult {
+    for name in &plan.restored {
+        let deployed = recorded.services.get(name).and_then(|change| change.after.as_ref());
+        let current = cluster.service(name).map(|info| &info.service.spec);
+        let earlier_routes = [deployed, current].map(|spec| spec.map(routes_of).unwrap_or_default());
+        let is_regained = |key: &RouteKey| earlier_routes.iter().any(|routes| !routes.contains_key(key));
+
+        let restored = read_service(cx, name).await?.service.spec;
+        https::wait_for_labelled_names(cx, args, [&restored].into_iter(), is_regained).await?;
+    }
+    Ok(())
 }
 
 fn describe_step(cluster: &Inventory, step: &Step) -> Change {
