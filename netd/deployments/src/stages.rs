@@ -54,7 +54,7 @@ pub(crate) fn first_stage(restored: &ServiceSpec, current: &ServiceSpec) -> Opti
     let mut spec = restored.clone();
     keep_closed_ports(&mut spec, current);
     withhold_routes(&mut spec, current);
-    withhold_aliases(&mut spec, current);
+    retain_aliases(&mut spec, |network, alias| has_alias(current, network, alias));
     if !PortList::of(&spec).is_empty() || https::has_routes(&spec) {
         keep_allow_list(&mut spec, current);
         keep_label_of_allow_list(&mut spec, current);
@@ -138,10 +138,6 @@ fn withhold_routes(spec: &mut ServiceSpec, current: &ServiceSpec) {
     if routes_of(spec) != restored {
         https::narrow_labels_to_routes(spec);
     }
-}
-
-fn withhold_aliases(spec: &mut ServiceSpec, current: &ServiceSpec) {
-    retain_aliases(spec, |network, alias| has_alias(current, network, alias));
 }
 
 fn only_staged_fields(spec: &ServiceSpec) -> ServiceSpec {

@@ -58,6 +58,7 @@ pub(super) fn swap_of_volumes(stack: &mut Stack<'_>) -> Result<()> {
     stack.deploy(&swapped, "")?;
     stack.wait_until_updated("STORE")?;
     stack.wait_until_updated("z-STORE")?;
+    // The servers take three seconds to stop, so this rollback ends between its stages.
     expect_closed_ports(stack, &roll_back(stack, "--timeout 1s")?)?;
     stack.deploy(&swapped, "")?;
     let status = stack.cluster.status()?;

@@ -133,7 +133,8 @@ pub(crate) fn warn_of_unfinished_rollback(spec: &ServiceSpec) -> Option<String> 
     spec.annotations.contains_key(FIRST_STAGE_ANNOTATION).then(|| {
         format!(
             "its former ports, routes and aliases are closed until its rollback ends; \
-             hint: if that was interrupted, deploy the file, or unless you have deployed since: netctl stack rollback {stack}"
+             hint: if that was interrupted, run `netctl stack rollback {stack}`; \
+             if you have deployed other services since, deploy the whole file instead"
         )
     })
 }

@@ -211,7 +211,8 @@ impl Rollback<'_> {
         })
     }
 
-    /// Waits until the tasks on the living nodes are ready, with the files of the `first` stage. Returns the service as it is then.
+    /// Waits until the tasks on the living nodes are ready, with the files of the `first` stage.
+    /// Returns the service as it is then.
     async fn wait_for_files(&self, name: &Name, first: &ServiceSpec, revision: u64) -> Result<ServiceInfo, ApiError> {
         let cx = self.cx;
         let args = &depends_on::with_time_for_health(self.args, first);
