@@ -2,14 +2,18 @@
 
 use model::{Name, ServiceSpec};
 
-pub(crate) fn has_alias(spec: &ServiceSpec, network: &Name, alias: &str) -> bool {
+pub(crate) fn aliases_on<'a>(spec: &'a ServiceSpec, network: &Name) -> impl Iterator<Item = &'a String> + use<'a> {
     let plain = spec
         .aliases
         .get(network)
         .into_iter()
         .flat_map(|aliases| aliases.names());
     let literal = spec.fields.literal_aliases.get(network).into_iter().flatten();
-    plain.chain(literal).any(|name| name == alias)
+    plain.chain(literal)
+}
+
+pub(crate) fn has_alias(spec: &ServiceSpec, network: &Name, alias: &str) -> bool {
+    aliases_on(spec, network).any(|name| name == alias)
 }
 
 /// Removes the aliases for which `is_kept` returns false. It gets the network and the alias.

@@ -7,10 +7,12 @@
 //! - [`plan_rollback`] does that for a whole stack, hands back the routes, ports and data that have passed between its
 //!   services, and orders the changes.
 //! - [`Step::first_stage`] and [`second_stage`] give a service its former files before its former ports and routes.
+//!   [`EarlyEntrance`] finds any other change that lacks this order.
 
 #![forbid(unsafe_code)]
 
 mod aliases;
+mod entrances;
 mod files;
 mod later_changes;
 mod order;
@@ -21,6 +23,7 @@ mod step;
 #[cfg(test)]
 mod tests;
 
+pub use entrances::EarlyEntrance;
 pub use files::has_same_files;
 pub use plan::{RollbackPlan, plan_rollback};
 pub use restore::{differs, restored_spec};

@@ -1,11 +1,8 @@
 //! Splits a service's rollback into two stages, if it gets back both its former files and a way to reach it.
 //!
-//! An *entrance* is a published port, an HTTPS route or an alias. A new one leads to the service's tasks at once. Until
-//! those are replaced, they would answer from the wrong files, and acknowledge writes that the restored tasks lack.
-//!
-//! So the first stage has only those former entrances that the service has already, and keeps their allow list and
-//! passwords. It records the rest in an annotation. Without that, a repeated rollback would assume that the user has
-//! closed them.
+//! The first stage has only those former [entrances](crate::entrances) that the service has already, and keeps their
+//! allow list and passwords. It records the rest in an annotation. Without that, a repeated rollback would assume that
+//! the user has closed them.
 
 use std::collections::BTreeMap;
 

@@ -20,7 +20,7 @@ mod compare;
 mod guard;
 pub mod labels;
 pub mod port_addresses;
-mod ports;
+pub mod ports;
 pub mod released;
 pub mod renames;
 pub mod rollback;

@@ -89,7 +89,7 @@ pub(crate) fn places_of(spec: &ServiceSpec) -> Vec<Place> {
 }
 
 /// Lists the places at which `spec` answers and `other` does not.
-pub(crate) fn places_beyond(spec: &ServiceSpec, other: &ServiceSpec) -> Vec<Place> {
+pub fn places_beyond(spec: &ServiceSpec, other: &ServiceSpec) -> Vec<Place> {
     if PortList::of(spec) == PortList::of(other) {
         return Vec::new();
     }

@@ -38,6 +38,7 @@ const CASES: &[(&str, &str, Case)] = &[
     ("rename-with-repository", STRICT, rename_with_another_repository),
     ("major-upgrade", STRICT, major_upgrade),
     ("undone-upgrade", STRICT, rollbacks::major_upgrade),
+    ("swap-and-port", STRICT, rollbacks::swap_with_new_port),
     ("undone-swap", STRICT, rollbacks::swap_of_volumes),
     ("undone-twice", STRICT, rollbacks::repeated_with_absent_node),
     ("staging", STRICT, second_stack_with_the_same_bind),

@@ -1,4 +1,4 @@
-//! Rollbacks that give a database both its former volume and its former port.
+//! Rollbacks and updates that give a database both another volume and another port.
 
 use anyhow::{Result, ensure};
 use lab::{Output, eventually};
@@ -8,9 +8,6 @@ use tests::containers::crash;
 
 use super::cluster::{LIMIT, RELEASE};
 use super::stack::{HOME, NEW_PORT, Stack, store_with};
-
-/// No client writes to this port.
-const IDLE_PORT: &str = "3PORT:PORT";
 
 fn roll_back(stack: &Stack<'_>, flags: &str) -> Result<Output> {
     let line = format!("stack rollback {} --no-pull {flags}", stack.name);
@@ -36,6 +33,30 @@ pub(super) fn major_upgrade(stack: &mut Stack<'_>) -> Result<()> {
     stack.check_rows()
 }
 
+/// The clients of the new port would write to the volume that the service gives up.
+pub(super) fn swap_with_new_port(stack: &mut Stack<'_>) -> Result<()> {
+    stack.begin(&store_with(json!({})))?;
+    stack.cluster.netctl("node pause n1 n3")?;
+
+    let spare = store_with(json!({"volumes": ["STORE-spare:/data"], "ports": []}));
+    stack.deploy(&json!({"STORE": store_with(json!({})), "z-STORE": spare}), "")?;
+    stack.wait_until_updated("z-STORE")?;
+    stack.expect_empty_starts(1)?;
+
+    let with_port = json!({"STORE": spare, "z-STORE": store_with(json!({"ports": [NEW_PORT]}))});
+    stack.expect_refusal(&with_port, "change the mounts first")?;
+
+    let without_port = json!({"STORE": spare, "z-STORE": store_with(json!({"ports": []}))});
+    stack.deploy(&without_port, "")?;
+    // The old tasks take three seconds to stop.
+    stack.expect_refusal(&with_port, "change the mounts first")?;
+    stack.wait_until_updated("STORE")?;
+    stack.wait_until_updated("z-STORE")?;
+
+    stack.deploy(&with_port, "")?;
+    stack.check_rows()
+}
+
 /// The first service gets its files only once the step of the second one is stored.
 pub(super) fn swap_of_volumes(stack: &mut Stack<'_>) -> Result<()> {
     stack.begin(&store_with(json!({})))?;
@@ -46,7 +67,7 @@ pub(super) fn swap_of_volumes(stack: &mut Stack<'_>) -> Result<()> {
     stack.wait_until_updated("z-STORE")?;
     stack.expect_empty_starts(1)?;
 
-    let swapped = json!({"STORE": spare, "z-STORE": store_with(json!({"ports": [IDLE_PORT]}))});
+    let swapped = json!({"STORE": spare, "z-STORE": store_with(json!({"ports": []}))});
     stack.deploy(&swapped, "")?;
     stack.wait_until_updated("STORE")?;
     stack.wait_until_updated("z-STORE")?;
@@ -74,7 +95,7 @@ pub(super) fn repeated_with_absent_node(stack: &mut Stack<'_>) -> Result<()> {
     stack.begin(&store_with(json!({})))?;
     stack.cluster.netctl("node pause n1 n3")?;
 
-    let next = store_with(json!({"volumes": ["STORE-next:/data"], "ports": [IDLE_PORT]}));
+    let next = store_with(json!({"volumes": ["STORE-next:/data"], "ports": []}));
     stack.deploy(&json!({"STORE": next}), "")?;
     let messages = stack.expect_wait("STORE", RELEASE)?;
     stack.follow_hints(&messages, RELEASE)?;

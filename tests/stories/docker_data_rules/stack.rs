@@ -126,6 +126,14 @@ impl<'a> Stack<'a> {
         Ok(())
     }
 
+    /// Deploys a file that the leader must refuse to either client, with `remedy` in its message.
+    pub(super) fn expect_refusal(&self, services: &Value, remedy: &str) -> Result<()> {
+        let output = self.run_deployment(services, "")?;
+        ensure!(!output.success() && output.stderr.contains(remedy), "{output:?}");
+        println!("    refused: {}", output.stderr.trim());
+        Ok(())
+    }
+
     /// Starts the service `STORE` on [`HOME`], and has rows written to it.
     pub(super) fn begin(&mut self, service: &Value) -> Result<()> {
         self.cluster.netctl("node pause n1 n3")?;

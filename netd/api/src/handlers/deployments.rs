@@ -10,7 +10,7 @@ use netd_leader::{
     deployments::{self, Retraction},
     pulls,
     task_check::{self, CheckQuery},
-    volumes::{check_new_volumes, leader::Leader, stay_all},
+    volumes::{check_new_volumes, early_entrances, leader::Leader, stay_all},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
@@ -87,7 +87,8 @@ pub(crate) async fn preflight_service(
     Body(mut spec): Body<ServiceSpec>,
 ) -> Result<Answer<ServiceSpec>, Fail> {
     let name: Name = parse_segment(path)?;
-    let manager = daemon.cluster()?.manager()?;
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
     let intent = manager.store.intent().borrow().clone();
     let stored = intent.services.get(&name);
     let current = stored.map(|service| &service.spec);
@@ -106,6 +107,8 @@ pub(crate) async fn preflight_service(
     )?;
 
     stay_all::complete_policy(&mut spec, current);
+    // A mere warning comes with the write.
+    early_entrances::check_change(&member, &name, &spec)?;
     if let Some(stored) = stored {
         stay_all::check_service(&daemon, &name, stored, &spec).await?;
     }

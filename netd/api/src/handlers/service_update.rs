@@ -21,7 +21,7 @@ use model::{
 use netd_leader::{
     deployments::{self, Retraction, ServiceWrite},
     task_check::{self, CheckQuery},
-    volumes::{find_new_volumes, stay_all},
+    volumes::{early_entrances, find_new_volumes, stay_all},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Condition};
@@ -200,6 +200,7 @@ async fn prepare_replacement(
     let member = &daemon.cluster()?;
     stay_all::complete_policy(&mut spec, Some(&stored.spec));
     warnings.extend(admission::admit(member, name, &mut spec, &stored.spec, query).await?);
+    warnings.extend(early_entrances::check_change(member, name, &spec)?);
     task_check::before_update(member, name, &mut spec, &stored.spec, query).await?;
 
     spec.fields.behaviour =

@@ -31,7 +31,7 @@ use model::{
 use netd_leader::{
     deployments::{self, Retraction, ServiceWrite},
     task_check,
-    volumes::{find_new_volumes, stay_all},
+    volumes::{early_entrances, find_new_volumes, stay_all},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
@@ -329,6 +329,7 @@ pub(crate) async fn rollback(
     let member = daemon.cluster()?;
 
     let mut warnings = Vec::new();
+    let mut early_warning = None;
     let prepare = async {
         let intent = member.manager()?.store.intent().borrow().clone();
         // Without a previous specification there is nothing to check: the state machine refuses the command.
@@ -342,6 +343,7 @@ pub(crate) async fn rollback(
                 .manager()?
                 .check_new_ports_free(&name, previous, &service.spec)
                 .await?;
+            early_warning = early_entrances::check_change(&member, &name, previous)?;
             stay_all::prepare_service(&daemon, &name, service, previous).await?;
             warnings = netd_guards::admission::admit_rollback(&intent, &name, previous);
         }
@@ -349,7 +351,8 @@ pub(crate) async fn rollback(
     };
 
     let Changed { revision, .. } = commit(&member, &condition, prepare).await?;
-    let warnings = admission::warn_of_rollback(&member.intent(), &name, revision).unwrap_or(warnings);
+    let mut warnings = admission::warn_of_rollback(&member.intent(), &name, revision).unwrap_or(warnings);
+    warnings.extend(early_warning);
 
     // A client of an older release reads only the message.
     let mut message = format!("service {name} is rolling back");

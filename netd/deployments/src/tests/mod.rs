@@ -1,5 +1,6 @@
 //! Tables of deployments, later changes, and the rollbacks that they lead to.
 
+mod entrances;
 mod stages;
 
 use model::{

@@ -8,11 +8,13 @@
 //! - [`task_inventory`] records the unnamed volumes and binds of tasks. `inventory_rounds` does that for each new
 //!   task under the policy `stay-all`, and [`stay_all`] for running tasks when the policy is turned on.
 //! - `file_rounds` keeps the record of each replica's files up to date.
+//! - [`early_entrances`] keeps a new port, route or alias away from files that a service gives up.
 //! - [`move_plan`] checks a move, and [`target_check`] gets its target ready for the tasks. It waits in
 //!   [`pending_moves`] if that takes long. [`transfer`] carries it out.
 //! - [`leader`] gives all of them access to the log and to the nodes.
 
 pub mod controller;
+pub mod early_entrances;
 mod file_rounds;
 mod inventory_rounds;
 pub mod leader;

@@ -49,11 +49,16 @@ pub(super) async fn check_steps(
         }
     }
 
-    for Step { name, spec, .. } in &mut plan.steps {
+    for step in &mut plan.steps {
+        renew_login(cluster, stack, &step.name, &mut step.spec);
+        let Step { name, spec, .. } = &*step;
         check_references(cluster, spec).map_err(with_object_name("service", &name))?;
-        renew_login(cluster, stack, name, spec);
+
+        // The leader would refuse a second stage while the present tasks run.
+        let current = cluster.service(name);
+        let first_stage = current.and_then(|info| step.first_stage(&info.service.spec));
         let lift_guards = true;
-        preflight(cx, name, spec, lift_guards).await?;
+        preflight(cx, name, first_stage.as_ref().unwrap_or(spec), lift_guards).await?;
 
         let pull = false;
         service::check_on_hosts(&cx.client, name, spec.clone(), &service::Options::default(), pull)

@@ -1,0 +1,116 @@
+//! Finds the changes that would open a new *entrance* to files which the service is giving up.
+//!
+//! An entrance is a published port, an HTTPS route or an alias. A new one leads to the service's present tasks at once,
+//! although its clients expect the new files. Until those tasks are replaced, they would acknowledge writes that their
+//! successors lack.
+
+use std::fmt;
+
+use model::{
+    ApiError, Code, Name, ServiceSpec,
+    https::{RouteKey, routes_of},
+    spec::Mode,
+};
+use netd_guards::ports::{Place, places_beyond};
+
+use crate::{
+    aliases::{aliases_on, has_alias},
+    files::written_sources,
+};
+
+#[derive(Debug)]
+enum Entrance {
+    Port(Place),
+    Route(RouteKey),
+    Alias(String),
+}
+
+impl fmt::Display for Entrance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Entrance::Port(place) => write!(f, "port {place}"),
+            Entrance::Route(key) => write!(f, "route {key}"),
+            Entrance::Alias(alias) => write!(f, "alias {alias}"),
+        }
+    }
+}
+
+/// A new entrance that would lead to a task on files which the service gives up.
+#[derive(Debug)]
+pub struct EarlyEntrance {
+    entrance: Entrance,
+    /// The volume or directory to which that task writes.
+    source: String,
+}
+
+impl EarlyEntrance {
+    /// Checks the change of a service from `current` to `next`. `tasks` are the specifications that its tasks run.
+    pub fn find<'a>(
+        current: &ServiceSpec,
+        next: &ServiceSpec,
+        tasks: impl IntoIterator<Item = &'a ServiceSpec>,
+    ) -> Option<Self> {
+        if next.mode != Mode::Global && next.replicas == 0 {
+            return None;
+        }
+
+        let entrance = find_new_entrance(current, next)?;
+        let mut sources = tasks.into_iter().flat_map(written_sources);
+        let source = sources.find(|source| !is_still_mounted(next, source))?.to_owned();
+        Some(EarlyEntrance { entrance, source })
+    }
+
+    pub fn to_refusal(&self, service: &Name) -> ApiError {
+        let EarlyEntrance { entrance, source } = self;
+        let message = format!(
+            "{service} cannot get the {entrance} yet: it would lead to tasks that still write to {source}, which the \
+             service gives up"
+        );
+        let hint = format!(
+            "change the mounts first, and add the {entrance} when `netctl service ps {service}` shows only new tasks\n\
+             to undo a stack's last deployment, use `netctl stack rollback`, which keeps that order by itself"
+        );
+        ApiError::new(Code::Conflict, message, hint)
+            .because("early_entrance")
+            .about("service", service)
+    }
+
+    pub fn to_warning(&self, service: &Name) -> String {
+        let EarlyEntrance { entrance, source } = self;
+        format!("until the tasks of {service} are replaced, writes through its new {entrance} still go to {source}")
+    }
+}
+
+/// A source that `next` only reads still shows the writes of the former tasks.
+fn is_still_mounted(next: &ServiceSpec, source: &str) -> bool {
+    next.run().mounts.iter().any(|mount| mount.source == source)
+}
+
+fn find_new_entrance(current: &ServiceSpec, next: &ServiceSpec) -> Option<Entrance> {
+    let port = places_beyond(next, current).into_iter().next().map(Entrance::Port);
+    port.or_else(|| find_new_route(current, next).map(Entrance::Route))
+        .or_else(|| find_new_alias(current, next).map(Entrance::Alias))
+}
+
+/// A route below one that the service has already brings it no new clients.
+fn find_new_route(current: &ServiceSpec, next: &ServiceSpec) -> Option<RouteKey> {
+    // A route without a port only redirects, and so leads to no task.
+    let served = |spec| {
+        let routes = routes_of(spec).into_iter();
+        routes.filter_map(|(key, route)| route.port.map(|_| key))
+    };
+    let held = Vec::from_iter(served(current));
+    served(next).find(|key| {
+        !held
+            .iter()
+            .any(|wider| wider == key || wider.covers(&key.name, &key.path))
+    })
+}
+
+/// An alias on a network that the service is only now joining leads to none of its present tasks.
+fn find_new_alias(current: &ServiceSpec, next: &ServiceSpec) -> Option<String> {
+    current.networks.iter().find_map(|network| {
+        let mut aliases = aliases_on(next, network);
+        aliases.find(|alias| !has_alias(current, network, alias)).cloned()
+    })
+}

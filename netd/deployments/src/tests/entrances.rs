@@ -1,0 +1,67 @@
+//! Changes that give a service other files and a new entrance.
+
+use super::parse_spec;
+use crate::EarlyEntrance;
+
+#[test]
+fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
+    let name = "db".parse().unwrap();
+    // The columns are the stored service, what its task runs, the next specification, and the early entrance.
+    for (current, task, next, expected) in [
+        ("volume=a", "volume=a", "volume=b port=80:80", Some("port 80/tcp")),
+        ("volume=a", "volume=a", "port=80:80", Some("port 80/tcp")),
+        (
+            "volume=a global",
+            "volume=a",
+            "volume=b global host-port",
+            Some("port 80/tcp"),
+        ),
+        (
+            "volume=a port=80:80",
+            "volume=a",
+            "volume=b port=81:80",
+            Some("port 81/tcp"),
+        ),
+        (
+            "volume=a bound=127.0.0.1:80:80",
+            "volume=a",
+            "volume=b port=80:80",
+            Some("port 80/tcp"),
+        ),
+        ("volume=a", "volume=a", "volume=b route", Some("route a.test")),
+        ("volume=a redirect", "volume=a", "volume=b route", Some("route a.test")),
+        ("volume=a api-path", "volume=a", "volume=b route", Some("route a.test")),
+        ("volume=a", "volume=a", "volume=b alias=store", Some("alias store")),
+        // The mounts have changed in an earlier update, which has not replaced the task yet.
+        ("volume=b", "volume=a", "volume=b port=80:80", Some("port 80/tcp")),
+        ("volume=b", "volume=b", "volume=b port=80:80", None),
+        // That update is undone before it has replaced the task.
+        ("volume=b", "volume=a", "volume=a port=80:80", None),
+        ("volume=a", "-", "volume=b port=80:80", None),
+        ("volume=a", "volume=a", "volume=b port=80:80 replicas=0", None),
+        ("", "", "volume=b port=80:80", None),
+        ("volume=a port=80:80", "volume=a", "volume=b port=80:90", None),
+        (
+            "volume=a port=80:80",
+            "volume=a",
+            "volume=b bound=127.0.0.1:80:80",
+            None,
+        ),
+        ("volume=a route", "volume=a", "volume=b route=staff api-path", None),
+        ("volume=a", "volume=a", "volume=b redirect", None),
+        ("volume=a alias=store", "volume=a", "volume=b alias=store", None),
+    ] {
+        let found = EarlyEntrance::find(
+            &parse_spec(current).unwrap(),
+            &parse_spec(next).unwrap(),
+            &parse_spec(task),
+        );
+
+        let warning = found.map(|early| early.to_warning(&name));
+        let context = format!("{current} to {next}, with a task of {task}: {warning:?}");
+        assert_eq!(warning.is_some(), expected.is_some(), "{context}");
+        if let Some((warning, entrance)) = warning.zip(expected) {
+            assert!(warning.contains(entrance) && warning.ends_with("go to a"), "{context}");
+        }
+    }
+}
