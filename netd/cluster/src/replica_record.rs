@@ -37,6 +37,12 @@ pub(crate) fn former_template<'a>(service: &'a Service, record: &ReplicaFiles) -
     Some((&groups.find(|group| group.generation == generation)?.spec, generation))
 }
 
+/// Returns the template that a slot goes on with if a rule holds its update.
+pub fn former_template_of_slot<'a>(intent: &'a Intent, name: &Name, slot: u32) -> Option<&'a ServiceSpec> {
+    let (spec, _) = former_template(intent.services.get(name)?, find_record(intent, name, slot)?)?;
+    Some(spec)
+}
+
 /// Returns the specification of a slot's task of `generation`, if the slot may run that generation.
 pub fn template_of_task<'a>(intent: &'a Intent, name: &Name, slot: u32, generation: u64) -> Option<&'a ServiceSpec> {
     let service = intent.services.get(name)?;

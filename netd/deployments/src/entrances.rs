@@ -4,19 +4,17 @@
 //! although its clients expect the new files. Until those tasks are replaced, they would acknowledge writes that their
 //! successors lack.
 
-use std::fmt;
+use std::{fmt, path::Path};
 
 use model::{
     ApiError, Code, Name, ServiceSpec,
+    data_sharing::{source_of, written_sources},
     https::{RouteKey, routes_of},
     spec::Mode,
 };
 use netd_guards::ports::{Place, places_beyond};
 
-use crate::{
-    aliases::{aliases_on, has_alias},
-    files::written_sources,
-};
+use crate::aliases::{aliases_on, has_alias};
 
 #[derive(Debug)]
 enum Entrance {
@@ -55,21 +53,23 @@ impl EarlyEntrance {
         }
 
         let entrance = find_new_entrance(current, next)?;
-        let mut sources = tasks.into_iter().flat_map(written_sources);
-        let source = sources.find(|source| !is_still_mounted(next, source))?.to_owned();
+        let mut sources = tasks.into_iter().flat_map(|task| written_sources(task.run()));
+        let source = sources.find(|source| !is_still_mounted(next, source))?;
         Some(EarlyEntrance { entrance, source })
     }
 
-    pub fn to_refusal(&self, service: &Name) -> ApiError {
+    pub fn to_refusal(&self, service: &Name, current: &ServiceSpec) -> ApiError {
         let EarlyEntrance { entrance, source } = self;
         let message = format!(
             "{service} cannot get the {entrance} yet: it would lead to tasks that still write to {source}, which the \
              service gives up"
         );
-        let hint = format!(
-            "change the mounts first, and add the {entrance} when `netctl service ps {service}` shows only new tasks\n\
-             to undo a stack's last deployment, use `netctl stack rollback`, which keeps that order by itself"
-        );
+        let mut hint = format!("change the mounts first, and add the {entrance} once the tasks are replaced");
+        if current.mode != Mode::Global {
+            hint.push_str(&format!(
+                "\nor stop the tasks first, with `netctl service scale {service}=0`"
+            ));
+        }
         ApiError::new(Code::Conflict, message, hint)
             .because("early_entrance")
             .about("service", service)
@@ -81,9 +81,10 @@ impl EarlyEntrance {
     }
 }
 
-/// A source that `next` only reads still shows the writes of the former tasks.
+/// Whether `next` still sees the files in `source`, if only to read them, or through a directory above them.
 fn is_still_mounted(next: &ServiceSpec, source: &str) -> bool {
-    next.run().mounts.iter().any(|mount| mount.source == source)
+    let named = next.run().mounts.iter().filter(|mount| !mount.source.is_empty());
+    named.map(source_of).any(|kept| Path::new(source).starts_with(kept))
 }
 
 fn find_new_entrance(current: &ServiceSpec, next: &ServiceSpec) -> Option<Entrance> {

@@ -1,8 +1,6 @@
 //! Compares the files to which services write.
 
-use std::collections::BTreeSet;
-
-use model::ServiceSpec;
+use model::{ServiceSpec, data_sharing};
 
 pub(crate) fn written_sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     let mounts = spec.run().mounts.iter().filter(|mount| !mount.read_only);
@@ -12,5 +10,5 @@ pub(crate) fn written_sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> 
 
 /// Whether two specifications write to the same volumes and directories.
 pub fn has_same_files(first: &ServiceSpec, second: &ServiceSpec) -> bool {
-    BTreeSet::from_iter(written_sources(first)) == BTreeSet::from_iter(written_sources(second))
+    data_sharing::written_sources(first.run()) == data_sharing::written_sources(second.run())
 }

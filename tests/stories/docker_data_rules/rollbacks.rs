@@ -35,6 +35,8 @@ pub(super) fn major_upgrade(stack: &mut Stack<'_>) -> Result<()> {
 
 /// The clients of the new port would write to the volume that the service gives up.
 pub(super) fn swap_with_new_port(stack: &mut Stack<'_>) -> Result<()> {
+    const REMEDY: &str = "change the mounts first";
+
     stack.begin(&store_with(json!({})))?;
     stack.cluster.netctl("node pause n1 n3")?;
 
@@ -44,12 +46,23 @@ pub(super) fn swap_with_new_port(stack: &mut Stack<'_>) -> Result<()> {
     stack.expect_empty_starts(1)?;
 
     let with_port = json!({"STORE": spare, "z-STORE": store_with(json!({"ports": [NEW_PORT]}))});
-    stack.expect_refusal(&with_port, "change the mounts first")?;
+    stack.expect_refusal(&with_port, REMEDY)?;
 
+    // Without its runner, the node keeps the old tasks although the log has the new mounts.
+    let home = stack.cluster.lab.host(HOME)?;
+    home.kill_runner()?;
     let without_port = json!({"STORE": spare, "z-STORE": store_with(json!({"ports": []}))});
     stack.deploy(&without_port, "")?;
-    // The old tasks take three seconds to stop.
-    stack.expect_refusal(&with_port, "change the mounts first")?;
+    stack.expect_refusal(&with_port, REMEDY)?;
+    for name in stack.names("z-STORE") {
+        let output = stack
+            .cluster
+            .manager
+            .netctl(&format!("service publish {name} 8080:80"))?;
+        ensure!(output.stderr.contains(REMEDY), "{output:?}");
+    }
+
+    home.start_runner()?;
     stack.wait_until_updated("STORE")?;
     stack.wait_until_updated("z-STORE")?;
 

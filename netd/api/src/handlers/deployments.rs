@@ -48,6 +48,8 @@ pub(crate) struct ImageQuery {
 pub(crate) struct PreflightQuery {
     /// Whether the service will be stored with this parameter, and so needs no guard of a predecessor. Default: false.
     lift_guards: Option<bool>,
+    /// Whether the client ends the service's tasks before it stores the service. Default: false.
+    stops_first: Option<bool>,
 }
 
 pub(crate) async fn inspect(
@@ -107,8 +109,10 @@ pub(crate) async fn preflight_service(
     )?;
 
     stay_all::complete_policy(&mut spec, current);
-    // A mere warning comes with the write.
-    early_entrances::check_change(&member, &name, &spec)?;
+    if query.stops_first != Some(true) {
+        // Only a refusal matters here. The client gets any warning when it stores the service.
+        early_entrances::check_change(&member, &name, &spec)?;
+    }
     if let Some(stored) = stored {
         stay_all::check_service(&daemon, &name, stored, &spec).await?;
     }

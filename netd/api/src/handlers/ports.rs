@@ -16,6 +16,7 @@ use model::{
     api::{CallerRole, Publish, PublishAnswer, TaskState, TaskView},
     intent::Service,
 };
+use netd_leader::volumes::early_entrances;
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Manager};
 use netd_peer::Caller;
@@ -166,13 +167,15 @@ pub(crate) async fn publish(
             Some(service) => service,
             None => choose_service(&member, &manager, req.port).await?,
         };
-        if !member.intent().services.contains_key(&service) {
+        let Some(mut spec) = member.intent().services.get(&service).map(|stored| stored.spec.clone()) else {
             return Err(Fail::new(
                 Code::NotFound,
                 format!("no service {service}"),
                 "netctl service ls",
             ));
-        }
+        };
+        spec.publish.push(req.port);
+        early_entrances::check_change(&member, &service, &spec)?;
 
         manager.check_port_free_except(req.port, &programs).await?;
         Ok(Command::Publish {
@@ -209,6 +212,7 @@ async fn add_range(member: &ClusterMember, name: &Name, range: PortRange, take_f
         spec.fields.port_ranges.push(range);
     }
 
+    early_entrances::check_change(member, name, &spec)?;
     member.manager()?.check_ranges_free(name, &spec, take_from).await?;
     Ok(Command::ReplaceService {
         name: name.clone(),

@@ -329,7 +329,7 @@ pub(crate) async fn rollback(
     let member = daemon.cluster()?;
 
     let mut warnings = Vec::new();
-    let mut early_warning = None;
+    let mut entrance_warning = None;
     let prepare = async {
         let intent = member.manager()?.store.intent().borrow().clone();
         // Without a previous specification there is nothing to check: the state machine refuses the command.
@@ -343,7 +343,7 @@ pub(crate) async fn rollback(
                 .manager()?
                 .check_new_ports_free(&name, previous, &service.spec)
                 .await?;
-            early_warning = early_entrances::check_change(&member, &name, previous)?;
+            entrance_warning = early_entrances::check_change(&member, &name, previous)?;
             stay_all::prepare_service(&daemon, &name, service, previous).await?;
             warnings = netd_guards::admission::admit_rollback(&intent, &name, previous);
         }
@@ -352,7 +352,7 @@ pub(crate) async fn rollback(
 
     let Changed { revision, .. } = commit(&member, &condition, prepare).await?;
     let mut warnings = admission::warn_of_rollback(&member.intent(), &name, revision).unwrap_or(warnings);
-    warnings.extend(early_warning);
+    warnings.extend(entrance_warning);
 
     // A client of an older release reads only the message.
     let mut message = format!("service {name} is rolling back");

@@ -32,6 +32,18 @@ fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
         ("volume=a redirect", "volume=a", "volume=b route", Some("route a.test")),
         ("volume=a api-path", "volume=a", "volume=b route", Some("route a.test")),
         ("volume=a", "volume=a", "volume=b alias=store", Some("alias store")),
+        (
+            "volume=a",
+            "volume=a",
+            "volume=a subpath=17 port=80:80",
+            Some("port 80/tcp"),
+        ),
+        (
+            "volume=a subpath=16",
+            "volume=a subpath=16",
+            "volume=a port=80:80",
+            None,
+        ),
         // The mounts have changed in an earlier update, which has not replaced the task yet.
         ("volume=b", "volume=a", "volume=b port=80:80", Some("port 80/tcp")),
         ("volume=b", "volume=b", "volume=b port=80:80", None),

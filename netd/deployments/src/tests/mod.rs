@@ -49,6 +49,7 @@ fn parse_spec(text: &str) -> Option<ServiceSpec> {
             ("container-allow-label", subnet) => spec["run"]["container_labels"][ALLOW_FROM] = subnet.into(),
             ("alias", name) => spec["aliases"] = json!({"default": [name]}),
             ("volume", name) => spec["run"]["mounts"] = json!([{"source": name, "target": "/data"}]),
+            ("subpath", path) => spec["run"]["mounts"][0]["subpath"] = path.into(),
             ("label", key) => spec["labels"][key] = "1".into(),
             ("home", host) => {
                 spec["labels"][ServiceSpec::HOME_LABEL] = host.into();

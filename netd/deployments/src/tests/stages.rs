@@ -26,6 +26,7 @@ fn ports_routes_and_aliases_return_only_after_the_files() {
     let name: Name = "db".parse().unwrap();
     for (before, deployed, first_entrances) in [
         ("volume=a port=80:80", "volume=b", Some("")),
+        ("volume=a subpath=16 port=80:80", "volume=a subpath=17", Some("")),
         ("volume=a port=80:80", "volume=b port=81:80", Some("")),
         ("volume=a port=80:80 self-undoing", "volume=b", Some("")),
         ("volume=a port=80:80 port=9:9", "volume=b port=9:9", Some("9/tcp")),

@@ -1,6 +1,6 @@
 //! Keeps a new port, route or alias from leading to tasks that write to files which their service gives up.
 
-use cluster::replica_record::template_of_task;
+use cluster::replica_record::{former_template_of_slot, template_of_task};
 use model::{
     ApiError, EndpointId, Intent, Name, ServiceSpec,
     api::{NodeHealth, TaskState, TaskStatus},
@@ -11,8 +11,9 @@ use model::{
 use netd_deployments::EarlyEntrance;
 use netd_lifecycle::ClusterMember;
 
-/// Checks `next` as the new specification of the service `name`. Returns a warning, or refuses the change if all rules
-/// for data hold for the service.
+/// Checks `next` as the new specification of the service `name`.
+///
+/// With `stay-all` and `protection=strict`, an early entrance is refused. Under other settings it yields a warning.
 pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> Result<Option<String>, ApiError> {
     let manager = member.manager()?;
     let intent = manager.store.intent().borrow().clone();
@@ -22,23 +23,30 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
 
     let facts = member.facts();
     let reports = manager.dispatcher.snapshot();
-    let placed = intent.placements.get(name).into_iter().flatten();
-    let slots = placed.flat_map(|(node, slots)| slots.iter().map(move |slot| (node, slot)));
+    let slots_by_node = [intent.placements.get(name), intent.leaving.get(name)];
+    let slots = slots_by_node.into_iter().flatten().flatten();
+    let slots = slots.flat_map(|(node, slots)| slots.iter().map(move |slot| (node, slot)));
     let tasks = slots.filter_map(|(node, slot)| {
-        // The last report of a dead node would hold the change until that node is back.
-        let is_alive = facts.health.get(node) == Some(&NodeHealth::Ready);
-        let report = reports.get(node).filter(|_| is_alive);
+        // A dead node gets no connections, and its last report would hold the change until it is back.
+        if facts.health.get(node) == Some(&NodeHealth::Down) {
+            return Some(service.template(slot).0);
+        }
+        let report = reports.get(node);
         let status = report.and_then(|entry| entry.report.tasks.get(&EndpointId::task(name, slot)));
         spec_of_task(&intent, name, service, slot, status)
     });
 
     match EarlyEntrance::find(&service.spec, next, tasks) {
-        Some(early) if DataRules::of(&intent, &service.spec) == DataRules::Strict => Err(early.to_refusal(name)),
+        Some(early) if DataRules::of(&intent, &service.spec) == DataRules::Strict => {
+            Err(early.to_refusal(name, &service.spec))
+        }
         early => Ok(early.map(|early| early.to_warning(name))),
     }
 }
 
-/// Returns the specification that a slot's task runs, or `None` if a rule for data keeps the task from starting.
+/// Returns the specification that a slot's task runs.
+///
+/// Returns `None` if the task has ended or waits for its files, and if the log no longer has its specification.
 fn spec_of_task<'a>(
     intent: &'a Intent,
     name: &Name,
@@ -47,9 +55,11 @@ fn spec_of_task<'a>(
     status: Option<&TaskStatus>,
 ) -> Option<&'a ServiceSpec> {
     let Some(status) = status.filter(|status| status.generation != 0) else {
-        return Some(service.template(slot).0);
+        // A new leader has no reports yet. While a rule may hold the slot's update, its former task goes on.
+        return former_template_of_slot(intent, name, slot).or(Some(service.template(slot).0));
     };
-    if status.has_reason(TaskReason::AwaitsData) && status.state < TaskState::Starting {
+    let awaits_files = status.state < TaskState::Starting && status.has_reason(TaskReason::AwaitsData);
+    if awaits_files || status.state.is_end() {
         return None;
     }
 

@@ -25,6 +25,15 @@ use crate::{
 /// A check may wait some seconds for a registry.
 pub(super) const CONCURRENT_CHECKS: usize = 8;
 
+/// How netctl is going to store a service that the leader checks.
+#[derive(Clone, Copy, Default)]
+pub(super) struct PreflightQuery {
+    /// The service needs no guard of a predecessor.
+    pub(super) lift_guards: bool,
+    /// Its present tasks will have ended by then.
+    pub(super) stops_first: bool,
+}
+
 /// Has the leader check the volumes and guards of all services. This needs nothing that the plan creates.
 ///
 /// Returns the services with the guards that they inherit. The cluster must have the format of release 0.6.
@@ -32,8 +41,11 @@ pub(super) async fn preflight_services(cx: &Context, plan: &Plan<'_>) -> Result<
     let checks = plan.services.iter().map(|planned| async move {
         let (name, mut spec) = service::dry_run(&cx.client, planned.body).await?;
         replace_in_routes(&mut spec, &plan.secret_versions);
-        let lift_guards = false;
-        let guarded = preflight(cx, &name, &spec, lift_guards).await?;
+        let query = PreflightQuery {
+            stops_first: !planned.hooks.is_empty(),
+            ..Default::default()
+        };
+        let guarded = preflight(cx, &name, &spec, query).await?;
         Ok((name, guarded))
     });
     stream::iter(checks).buffered(CONCURRENT_CHECKS).try_collect().await
@@ -43,9 +55,13 @@ pub(super) async fn preflight(
     cx: &Context,
     name: &Name,
     spec: &ServiceSpec,
-    lift_guards: bool,
+    query: PreflightQuery,
 ) -> Result<ServiceSpec, ApiError> {
-    let path = format!("/v1/services/{name}/preflight?lift_guards={lift_guards}");
+    let PreflightQuery {
+        lift_guards,
+        stops_first,
+    } = query;
+    let path = format!("/v1/services/{name}/preflight?lift_guards={lift_guards}&stops_first={stops_first}");
     let response = cx.client.post(&path, spec).await;
     response.map_err(with_object_name("service", name))
 }
@@ -105,8 +121,7 @@ async fn check_service(
 
     for job in planned.hooks.iter().map(|hook| hook.job(body)) {
         let (name, mut spec) = service::dry_run(netd, &job).await?;
-        let lift_guards = false;
-        preflight(pre_start.cx, &name, &spec, lift_guards).await?;
+        preflight(pre_start.cx, &name, &spec, PreflightQuery::default()).await?;
 
         omit_what_earlier_steps_provide(plan, planned, &mut spec);
         ask_hosts(

@@ -15,7 +15,7 @@ use super::services_of;
 use crate::{
     CommandResult,
     commands::stack::{
-        host_checks::{CONCURRENT_CHECKS, ask_hosts, preflight},
+        host_checks::{CONCURRENT_CHECKS, PreflightQuery, ask_hosts, preflight},
         inventory::Inventory,
         pre_start,
         report::with_object_name,
@@ -54,11 +54,14 @@ pub(super) async fn check_steps(
         let Step { name, spec, .. } = &*step;
         check_references(cluster, spec).map_err(with_object_name("service", &name))?;
 
-        // The leader would refuse a second stage while the present tasks run.
+        // Of two stages, check the first, because the leader accepts the second only once the tasks are replaced.
         let current = cluster.service(name);
         let first_stage = current.and_then(|info| step.first_stage(&info.service.spec));
-        let lift_guards = true;
-        preflight(cx, name, first_stage.as_ref().unwrap_or(spec), lift_guards).await?;
+        let query = PreflightQuery {
+            lift_guards: true,
+            ..Default::default()
+        };
+        preflight(cx, name, first_stage.as_ref().unwrap_or(spec), query).await?;
 
         let pull = false;
         service::check_on_hosts(&cx.client, name, spec.clone(), &service::Options::default(), pull)
