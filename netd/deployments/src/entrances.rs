@@ -8,13 +8,16 @@ use std::{fmt, path::Path};
 
 use model::{
     ApiError, Code, Name, ServiceSpec,
-    data_sharing::{source_of, written_sources},
+    data_sharing::source_of,
     https::{RouteKey, routes_of},
     spec::Mode,
 };
 use netd_guards::ports::{Place, places_beyond};
 
-use crate::aliases::{aliases_on, has_alias};
+use crate::{
+    aliases::{aliases_on, has_alias},
+    files::written_directories,
+};
 
 #[derive(Debug)]
 enum Entrance {
@@ -53,7 +56,7 @@ impl EarlyEntrance {
         }
 
         let entrance = find_new_entrance(current, next)?;
-        let mut sources = tasks.into_iter().flat_map(|task| written_sources(task.run()));
+        let mut sources = tasks.into_iter().flat_map(written_directories);
         let source = sources.find(|source| !is_still_mounted(next, source))?;
         Some(EarlyEntrance { entrance, source })
     }
@@ -81,10 +84,11 @@ impl EarlyEntrance {
     }
 }
 
-/// Whether `next` still sees the files in `source`, if only to read them, or through a directory above them.
+/// Whether `next` still mounts `source`, if only to read it, or writes to a directory above it.
 fn is_still_mounted(next: &ServiceSpec, source: &str) -> bool {
-    let named = next.run().mounts.iter().filter(|mount| !mount.source.is_empty());
-    named.map(source_of).any(|kept| Path::new(source).starts_with(kept))
+    let is_mounted = next.run().mounts.iter().any(|mount| source_of(mount) == source);
+    let parents = written_directories(next);
+    is_mounted || parents.iter().any(|parent| Path::new(source).starts_with(parent))
 }
 
 fn find_new_entrance(current: &ServiceSpec, next: &ServiceSpec) -> Option<Entrance> {

@@ -1,14 +1,24 @@
 //! Compares the files to which services write.
 
-use model::{ServiceSpec, data_sharing};
+use std::collections::BTreeSet;
 
+use model::{ServiceSpec, data_sharing, spec::Mount, task_data::is_system_path};
+
+fn written_mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+    data_sharing::written_mounts(spec.run()).filter(|mount| !is_system_path(&mount.source))
+}
+
+/// The volumes and binds to which a service writes. Subpaths do not count, since another service may mount the whole.
 pub(crate) fn written_sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
-    let mounts = spec.run().mounts.iter().filter(|mount| !mount.read_only);
-    let sources = mounts.map(|mount| mount.source.as_str());
-    sources.filter(|source| !source.is_empty() && !model::task_data::is_system_path(source))
+    written_mounts(spec).map(|mount| mount.source.as_str())
+}
+
+/// The [`written_sources`], each with its subpath.
+pub(crate) fn written_directories(spec: &ServiceSpec) -> BTreeSet<String> {
+    written_mounts(spec).map(data_sharing::source_of).collect()
 }
 
 /// Whether two specifications write to the same volumes and directories.
 pub fn has_same_files(first: &ServiceSpec, second: &ServiceSpec) -> bool {
-    data_sharing::written_sources(first.run()) == data_sharing::written_sources(second.run())
+    written_directories(first) == written_directories(second)
 }

@@ -49,7 +49,7 @@ pub(crate) struct PreflightQuery {
     /// Whether the service will be stored with this parameter, and so needs no guard of a predecessor. Default: false.
     lift_guards: Option<bool>,
     /// Whether the client ends the service's tasks before it stores the service. Default: false.
-    stops_first: Option<bool>,
+    ends_tasks_before: Option<bool>,
 }
 
 pub(crate) async fn inspect(
@@ -109,7 +109,7 @@ pub(crate) async fn preflight_service(
     )?;
 
     stay_all::complete_policy(&mut spec, current);
-    if query.stops_first != Some(true) {
+    if query.ends_tasks_before != Some(true) {
         // Only a refusal matters here. The client gets any warning when it stores the service.
         early_entrances::check_change(&member, &name, &spec)?;
     }

@@ -44,6 +44,14 @@ fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
             "volume=a port=80:80",
             None,
         ),
+        (
+            "bind=/srv/a",
+            "bind=/srv/a",
+            "read-only=/srv port=80:80",
+            Some("port 80/tcp"),
+        ),
+        ("bind=/srv/a", "bind=/srv/a", "read-only=/srv/a port=80:80", None),
+        ("bind=/var/log/a", "bind=/var/log/a", "port=80:80", None),
         // The mounts have changed in an earlier update, which has not replaced the task yet.
         ("volume=b", "volume=a", "volume=b port=80:80", Some("port 80/tcp")),
         ("volume=b", "volume=b", "volume=b port=80:80", None),
@@ -73,7 +81,7 @@ fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
         let context = format!("{current} to {next}, with a task of {task}: {warning:?}");
         assert_eq!(warning.is_some(), expected.is_some(), "{context}");
         if let Some((warning, entrance)) = warning.zip(expected) {
-            assert!(warning.contains(entrance) && warning.ends_with("go to a"), "{context}");
+            assert!(warning.contains(entrance) && warning.ends_with('a'), "{context}");
         }
     }
 }

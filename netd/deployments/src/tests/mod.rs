@@ -49,6 +49,12 @@ fn parse_spec(text: &str) -> Option<ServiceSpec> {
             ("container-allow-label", subnet) => spec["run"]["container_labels"][ALLOW_FROM] = subnet.into(),
             ("alias", name) => spec["aliases"] = json!({"default": [name]}),
             ("volume", name) => spec["run"]["mounts"] = json!([{"source": name, "target": "/data"}]),
+            (mode @ ("bind" | "read-only"), path) => {
+                let mount = json!({"type": "bind", "source": path, "target": path, "read_only": mode != "bind"});
+                let mut mounts = spec["run"]["mounts"].as_array().cloned().unwrap_or_default();
+                mounts.push(mount);
+                spec["run"]["mounts"] = mounts.into();
+            }
             ("subpath", path) => spec["run"]["mounts"][0]["subpath"] = path.into(),
             ("label", key) => spec["labels"][key] = "1".into(),
             ("home", host) => {

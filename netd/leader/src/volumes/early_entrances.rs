@@ -7,6 +7,7 @@ use model::{
     data_rules::DataRules,
     intent::Service,
     reasons::TaskReason,
+    spec::Condition,
 };
 use netd_deployments::EarlyEntrance;
 use netd_lifecycle::ClusterMember;
@@ -23,11 +24,14 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
 
     let facts = member.facts();
     let reports = manager.dispatcher.snapshot();
-    let slots_by_node = [intent.placements.get(name), intent.leaving.get(name)];
-    let slots = slots_by_node.into_iter().flatten().flatten();
-    let slots = slots.flat_map(|(node, slots)| slots.iter().map(move |slot| (node, slot)));
+    let placed = intent.placements.get(name).into_iter().flatten();
+    let leaving = intent.leaving.get(name).into_iter().flatten();
+    let slots = placed
+        .chain(leaving)
+        .flat_map(|(node, slots)| slots.iter().map(move |slot| (node, slot)));
     let tasks = slots.filter_map(|(node, slot)| {
-        // A dead node gets no connections, and its last report would hold the change until it is back.
+        // A dead node's last report would hold the change until the node is back. A rollout passes its slots
+        // meanwhile, so their templates hold the change only until then.
         if facts.health.get(node) == Some(&NodeHealth::Down) {
             return Some(service.template(slot).0);
         }
@@ -46,7 +50,7 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
 
 /// Returns the specification that a slot's task runs.
 ///
-/// Returns `None` if the task has ended or waits for its files, and if the log no longer has its specification.
+/// Returns `None` for a task that waits for its files, or has ended and will not restart.
 fn spec_of_task<'a>(
     intent: &'a Intent,
     name: &Name,
@@ -59,7 +63,9 @@ fn spec_of_task<'a>(
         return former_template_of_slot(intent, name, slot).or(Some(service.template(slot).0));
     };
     let awaits_files = status.state < TaskState::Starting && status.has_reason(TaskReason::AwaitsData);
-    if awaits_files || status.state.is_end() {
+    let may_restart = !status.exhausted && service.spec.restart.condition != Condition::None;
+    let has_ended = status.state == TaskState::Shutdown || (status.state.is_end() && !may_restart);
+    if awaits_files || has_ended {
         return None;
     }
 

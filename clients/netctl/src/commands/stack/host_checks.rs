@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, path::Path, time::Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use model::{ApiError, Name, ServiceSpec, spec::PortList};
+use netd_deployments::has_same_files;
 use netd_swarm::{file_versions::replace_in_routes, service};
 use serde_json::Value;
 
@@ -31,7 +32,7 @@ pub(super) struct PreflightQuery {
     /// The service needs no guard of a predecessor.
     pub(super) lift_guards: bool,
     /// Its present tasks will have ended by then.
-    pub(super) stops_first: bool,
+    pub(super) ends_tasks_before: bool,
 }
 
 /// Has the leader check the volumes and guards of all services. This needs nothing that the plan creates.
@@ -41,8 +42,13 @@ pub(super) async fn preflight_services(cx: &Context, plan: &Plan<'_>) -> Result<
     let checks = plan.services.iter().map(|planned| async move {
         let (name, mut spec) = service::dry_run(&cx.client, planned.body).await?;
         replace_in_routes(&mut spec, &plan.secret_versions);
+
+        // Other mounts need new tasks, and so make a `pre_start` due, which stops the present ones.
+        let changes_files = planned
+            .stored
+            .is_some_and(|info| !has_same_files(&info.service.spec, &spec));
         let query = PreflightQuery {
-            stops_first: !planned.hooks.is_empty(),
+            ends_tasks_before: changes_files && !planned.hooks.is_empty(),
             ..Default::default()
         };
         let guarded = preflight(cx, &name, &spec, query).await?;
@@ -59,9 +65,9 @@ pub(super) async fn preflight(
 ) -> Result<ServiceSpec, ApiError> {
     let PreflightQuery {
         lift_guards,
-        stops_first,
+        ends_tasks_before,
     } = query;
-    let path = format!("/v1/services/{name}/preflight?lift_guards={lift_guards}&stops_first={stops_first}");
+    let path = format!("/v1/services/{name}/preflight?lift_guards={lift_guards}&ends_tasks_before={ends_tasks_before}");
     let response = cx.client.post(&path, spec).await;
     response.map_err(with_object_name("service", name))
 }
