@@ -15,7 +15,7 @@ pub(crate) fn replica_key(stack: &str, service: &Name, slot: u32) -> String {
     format!("{stack}/{service}/{slot}")
 }
 
-pub(crate) fn find_record<'a>(intent: &'a Intent, name: &Name, slot: u32) -> Option<&'a ReplicaFiles> {
+pub fn find_record<'a>(intent: &'a Intent, name: &Name, slot: u32) -> Option<&'a ReplicaFiles> {
     let key = replica_key(stack_of(&intent.services.get(name)?.spec), name, slot);
     intent.fields.cluster.replica_files.get(&key)
 }

@@ -10,7 +10,9 @@ use model::{
     ApiError, Code, Name, ServiceSpec,
     data_sharing::source_of,
     https::{RouteKey, routes_of},
+    replica_files::RecordedFiles,
     spec::Mode,
+    task_data::mount_at,
 };
 use netd_guards::ports::{Place, places_beyond};
 
@@ -36,6 +38,31 @@ impl fmt::Display for Entrance {
     }
 }
 
+/// A task that a service has now.
+#[derive(Debug)]
+pub struct PresentTask<'a> {
+    /// The specification that it runs.
+    pub spec: &'a ServiceSpec,
+    /// The record of its replica's files. Only that knows the unnamed volumes which netd keeps for it.
+    pub files: &'a [RecordedFiles],
+}
+
+impl PresentTask<'_> {
+    /// Returns a volume or directory to which the task writes, and which `next` lacks.
+    fn find_source_given_up(&self, next: &ServiceSpec) -> Option<String> {
+        let has_named_mount = |spec: &ServiceSpec, target: &str| {
+            mount_at(&spec.run().mounts, target).is_some_and(|mount| !mount.source.is_empty())
+        };
+        let kept = self.files.iter().filter(|files| files.kept_for.is_some());
+        let covered =
+            kept.filter(|kept| !has_named_mount(self.spec, &kept.target) && has_named_mount(next, &kept.target));
+
+        let mut sources = written_directories(self.spec);
+        sources.extend(covered.map(|kept| kept.source.clone()));
+        sources.into_iter().find(|source| !is_still_mounted(next, source))
+    }
+}
+
 /// A new entrance that would lead to a task on files which the service gives up.
 #[derive(Debug)]
 pub struct EarlyEntrance {
@@ -45,19 +72,18 @@ pub struct EarlyEntrance {
 }
 
 impl EarlyEntrance {
-    /// Checks the change of a service from `current` to `next`. `tasks` are the specifications that its tasks run.
+    /// Checks the change of a service from `current` to `next`.
     pub fn find<'a>(
         current: &ServiceSpec,
         next: &ServiceSpec,
-        tasks: impl IntoIterator<Item = &'a ServiceSpec>,
+        tasks: impl IntoIterator<Item = PresentTask<'a>>,
     ) -> Option<Self> {
         if next.mode != Mode::Global && next.replicas == 0 {
             return None;
         }
 
         let entrance = find_new_entrance(current, next)?;
-        let mut sources = tasks.into_iter().flat_map(written_directories);
-        let source = sources.find(|source| !is_still_mounted(next, source))?;
+        let source = tasks.into_iter().find_map(|task| task.find_source_given_up(next))?;
         Some(EarlyEntrance { entrance, source })
     }
 
@@ -112,9 +138,9 @@ fn find_new_route(current: &ServiceSpec, next: &ServiceSpec) -> Option<RouteKey>
     })
 }
 
-/// An alias on a network that the service is only now joining leads to none of its present tasks.
+/// A network that the service is only now joining counts too, since a task joins it even if a rule holds its update.
 fn find_new_alias(current: &ServiceSpec, next: &ServiceSpec) -> Option<String> {
-    current.networks.iter().find_map(|network| {
+    next.networks.iter().find_map(|network| {
         let mut aliases = aliases_on(next, network);
         aliases.find(|alias| !has_alias(current, network, alias)).cloned()
     })

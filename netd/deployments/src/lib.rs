@@ -23,7 +23,7 @@ mod step;
 #[cfg(test)]
 mod tests;
 
-pub use entrances::EarlyEntrance;
+pub use entrances::{EarlyEntrance, PresentTask};
 pub use files::has_same_files;
 pub use plan::{RollbackPlan, plan_rollback};
 pub use restore::{differs, restored_spec};

@@ -48,6 +48,9 @@ pub(super) fn swap_with_new_port(stack: &mut Stack<'_>) -> Result<()> {
     let with_port = json!({"STORE": spare, "z-STORE": store_with(json!({"ports": [NEW_PORT]}))});
     stack.expect_refusal(&with_port, REMEDY)?;
 
+    let routed = store_with(json!({"ports": [], "deploy": {"labels": {"netd.https": "STORE.test=PORT"}}}));
+    stack.expect_refusal(&json!({"STORE": spare, "z-STORE": routed}), "get the route")?;
+
     // Without its runner, the node keeps the old tasks although the log has the new mounts.
     let home = stack.cluster.lab.host(HOME)?;
     home.kill_runner()?;

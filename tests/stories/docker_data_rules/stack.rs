@@ -130,6 +130,10 @@ impl<'a> Stack<'a> {
     pub(super) fn expect_refusal(&self, services: &Value, remedy: &str) -> Result<()> {
         let output = self.run_deployment(services, "")?;
         ensure!(!output.success() && output.stderr.contains(remedy), "{output:?}");
+        ensure!(
+            self.tool != Tool::Netctl || !output.stdout.contains("is updated"),
+            "netctl has changed a service before the refusal: {output:?}"
+        );
         println!("    refused: {}", output.stderr.trim());
         Ok(())
     }

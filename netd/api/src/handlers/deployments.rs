@@ -109,16 +109,30 @@ pub(crate) async fn preflight_service(
     )?;
 
     stay_all::complete_policy(&mut spec, current);
-    if query.ends_tasks_before != Some(true) {
-        // Only a refusal matters here. The client gets any warning when it stores the service.
-        early_entrances::check_change(&member, &name, &spec)?;
-    }
     if let Some(stored) = stored {
+        if query.ends_tasks_before != Some(true) {
+            check_entrances(&member, &name, spec.clone(), &stored.spec)?;
+        }
         stay_all::check_service(&daemon, &name, stored, &spec).await?;
     }
     check_new_volumes(&daemon, &name, &spec, current).await?;
 
     Ok(Answer(spec))
+}
+
+/// Refuses an early entrance, also a route that `spec` has only as a label so far.
+///
+/// It drops a warning, since the client gets that when it stores the service.
+fn check_entrances(
+    member: &ClusterMember,
+    name: &Name,
+    mut spec: ServiceSpec,
+    stored: &ServiceSpec,
+) -> Result<(), ApiError> {
+    if !has_dormant_labels(&spec, stored) {
+        follow_labels(&mut spec, stored)?;
+    }
+    early_entrances::check_change(member, name, &spec).map(drop)
 }
 
 /// Runs the checks that need the stack's secrets or the hosts: the image, the binds, the hosts' ports and the routes' secrets.

@@ -1,7 +1,9 @@
 //! Changes that give a service other files and a new entrance.
 
+use model::{NodeId, replica_files::RecordedFiles};
+
 use super::parse_spec;
-use crate::EarlyEntrance;
+use crate::{EarlyEntrance, PresentTask};
 
 #[test]
 fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
@@ -52,6 +54,8 @@ fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
         ),
         ("bind=/srv/a", "bind=/srv/a", "read-only=/srv/a port=80:80", None),
         ("bind=/var/log/a", "bind=/var/log/a", "port=80:80", None),
+        ("volume=a", "volume=a", "volume=b front-alias=sql", Some("alias sql")),
+        ("bind=/srv/a", "bind=/srv/a", "bind=/srv/a/ port=80:80", None),
         // The mounts have changed in an earlier update, which has not replaced the task yet.
         ("volume=b", "volume=a", "volume=b port=80:80", Some("port 80/tcp")),
         ("volume=b", "volume=b", "volume=b port=80:80", None),
@@ -74,7 +78,7 @@ fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
         let found = EarlyEntrance::find(
             &parse_spec(current).unwrap(),
             &parse_spec(next).unwrap(),
-            &parse_spec(task),
+            parse_spec(task).iter().map(|spec| PresentTask { spec, files: &[] }),
         );
 
         let warning = found.map(|early| early.to_warning(&name));
@@ -83,5 +87,25 @@ fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
         if let Some((warning, entrance)) = warning.zip(expected) {
             assert!(warning.contains(entrance) && warning.ends_with('a'), "{context}");
         }
+    }
+}
+
+#[test]
+fn a_mount_that_covers_a_kept_volume_gives_it_up() {
+    let mut kept = RecordedFiles::new("/data".to_owned(), "kept".to_owned(), NodeId(1));
+    kept.kept_for = Some("postgres".to_owned());
+    let files = &[kept];
+
+    for (task, next, is_early) in [
+        ("", "volume=b port=80:80", true),
+        ("", "volume=kept port=80:80", false),
+        ("", "bind=/srv port=80:80", false),
+        ("", "port=80:80", false),
+        // The record still lists the volume that an earlier update has covered.
+        ("volume=b", "volume=b port=80:80", false),
+    ] {
+        let spec = &parse_spec(task).unwrap();
+        let found = EarlyEntrance::find(spec, &parse_spec(next).unwrap(), [PresentTask { spec, files }]);
+        assert_eq!(found.is_some(), is_early, "{task} to {next}");
     }
 }

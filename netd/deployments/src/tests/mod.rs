@@ -55,6 +55,10 @@ fn parse_spec(text: &str) -> Option<ServiceSpec> {
                 mounts.push(mount);
                 spec["run"]["mounts"] = mounts.into();
             }
+            ("front-alias", name) => {
+                spec["networks"] = json!(["default", "front"]);
+                spec["aliases"]["front"] = json!([name]);
+            }
             ("subpath", path) => spec["run"]["mounts"][0]["subpath"] = path.into(),
             ("label", key) => spec["labels"][key] = "1".into(),
             ("home", host) => {

@@ -1,6 +1,6 @@
 //! Keeps a new port, route or alias from leading to tasks that write to files which their service gives up.
 
-use cluster::replica_record::{former_template_of_slot, template_of_task};
+use cluster::replica_record::{find_record, former_template_of_slot, template_of_task};
 use model::{
     ApiError, EndpointId, Intent, Name, ServiceSpec,
     api::{NodeHealth, TaskState, TaskStatus},
@@ -9,7 +9,7 @@ use model::{
     reasons::TaskReason,
     spec::Condition,
 };
-use netd_deployments::EarlyEntrance;
+use netd_deployments::{EarlyEntrance, PresentTask};
 use netd_lifecycle::ClusterMember;
 
 /// Checks `next` as the new specification of the service `name`.
@@ -32,20 +32,25 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
     let tasks = slots.filter_map(|(node, slot)| {
         // A dead node's last report would hold the change until the node is back. A rollout passes its slots
         // meanwhile, so their templates hold the change only until then.
-        if facts.health.get(node) == Some(&NodeHealth::Down) {
-            return Some(service.template(slot).0);
-        }
-        let report = reports.get(node);
-        let status = report.and_then(|entry| entry.report.tasks.get(&EndpointId::task(name, slot)));
-        spec_of_task(&intent, name, service, slot, status)
+        let spec = if facts.health.get(node) == Some(&NodeHealth::Down) {
+            service.template(slot).0
+        } else {
+            let report = reports.get(node);
+            let status = report.and_then(|entry| entry.report.tasks.get(&EndpointId::task(name, slot)));
+            spec_of_task(&intent, name, service, slot, status)?
+        };
+        let files = find_record(&intent, name, slot).map_or(&[][..], |record| &record.files);
+        Some(PresentTask { spec, files })
     });
 
-    match EarlyEntrance::find(&service.spec, next, tasks) {
-        Some(early) if DataRules::of(&intent, &service.spec) == DataRules::Strict => {
-            Err(early.to_refusal(name, &service.spec))
-        }
-        early => Ok(early.map(|early| early.to_warning(name))),
+    let Some(early) = EarlyEntrance::find(&service.spec, next, tasks) else {
+        return Ok(None);
+    };
+    let rules = DataRules::of(&intent, &service.spec).max(DataRules::of(&intent, next));
+    if rules == DataRules::Strict {
+        return Err(early.to_refusal(name, &service.spec));
     }
+    Ok(Some(early.to_warning(name)))
 }
 
 /// Returns the specification that a slot's task runs.
