@@ -12,20 +12,20 @@ use model::{
     https::{RouteKey, routes_of},
     replica_files::RecordedFiles,
     spec::Mode,
-    task_data::mount_at,
+    task_data::{mount_at, normalize_target},
 };
 use netd_guards::ports::{Place, places_beyond};
 
 use crate::{
     aliases::{aliases_on, has_alias},
-    files::written_directories,
+    files::{written_directories, written_mounts},
 };
 
 #[derive(Debug)]
 enum Entrance {
     Port(Place),
     Route(RouteKey),
-    Alias(String),
+    Alias { alias: String, network: Name },
 }
 
 impl fmt::Display for Entrance {
@@ -33,7 +33,7 @@ impl fmt::Display for Entrance {
         match self {
             Entrance::Port(place) => write!(f, "port {place}"),
             Entrance::Route(key) => write!(f, "route {key}"),
-            Entrance::Alias(alias) => write!(f, "alias {alias}"),
+            Entrance::Alias { alias, network } => write!(f, "alias {alias} on the network {network}"),
         }
     }
 }
@@ -43,19 +43,18 @@ impl fmt::Display for Entrance {
 pub struct PresentTask<'a> {
     /// The specification that it runs.
     pub spec: &'a ServiceSpec,
-    /// The record of its replica's files. Only that knows the unnamed volumes which netd keeps for it.
+    /// The record of its replica's files. The unnamed volumes that netd keeps for the task are in no specification.
     pub files: &'a [RecordedFiles],
 }
 
 impl PresentTask<'_> {
     /// Returns a volume or directory to which the task writes, and which `next` lacks.
     fn find_source_given_up(&self, next: &ServiceSpec) -> Option<String> {
-        let has_named_mount = |spec: &ServiceSpec, target: &str| {
-            mount_at(&spec.run().mounts, target).is_some_and(|mount| !mount.source.is_empty())
-        };
         let kept = self.files.iter().filter(|files| files.kept_for.is_some());
-        let covered =
-            kept.filter(|kept| !has_named_mount(self.spec, &kept.target) && has_named_mount(next, &kept.target));
+        let covered = kept.filter(|kept| {
+            let is_in_use = mount_at(&self.spec.run().mounts, &kept.target).is_none_or(|mount| mount.source.is_empty());
+            is_in_use && written_mounts(next).any(|mount| normalize_target(&mount.target) == kept.target)
+        });
 
         let mut sources = written_directories(self.spec);
         sources.extend(covered.map(|kept| kept.source.clone()));
@@ -112,7 +111,11 @@ impl EarlyEntrance {
 
 /// Whether `next` still mounts `source`, if only to read it, or writes to a directory above it.
 fn is_still_mounted(next: &ServiceSpec, source: &str) -> bool {
-    let is_mounted = next.run().mounts.iter().any(|mount| source_of(mount) == source);
+    let is_mounted = next
+        .run()
+        .mounts
+        .iter()
+        .any(|mount| Path::new(&source_of(mount)) == Path::new(source));
     let parents = written_directories(next);
     is_mounted || parents.iter().any(|parent| Path::new(source).starts_with(parent))
 }
@@ -120,7 +123,7 @@ fn is_still_mounted(next: &ServiceSpec, source: &str) -> bool {
 fn find_new_entrance(current: &ServiceSpec, next: &ServiceSpec) -> Option<Entrance> {
     let port = places_beyond(next, current).into_iter().next().map(Entrance::Port);
     port.or_else(|| find_new_route(current, next).map(Entrance::Route))
-        .or_else(|| find_new_alias(current, next).map(Entrance::Alias))
+        .or_else(|| find_new_alias(current, next))
 }
 
 /// A route below one that the service has already brings it no new clients.
@@ -139,9 +142,12 @@ fn find_new_route(current: &ServiceSpec, next: &ServiceSpec) -> Option<RouteKey>
 }
 
 /// A network that the service is only now joining counts too, since a task joins it even if a rule holds its update.
-fn find_new_alias(current: &ServiceSpec, next: &ServiceSpec) -> Option<String> {
+fn find_new_alias(current: &ServiceSpec, next: &ServiceSpec) -> Option<Entrance> {
     next.networks.iter().find_map(|network| {
-        let mut aliases = aliases_on(next, network);
-        aliases.find(|alias| !has_alias(current, network, alias)).cloned()
+        let alias = aliases_on(next, network).find(|alias| !has_alias(current, network, alias))?;
+        Some(Entrance::Alias {
+            alias: alias.clone(),
+            network: network.clone(),
+        })
     })
 }

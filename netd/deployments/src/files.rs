@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use model::{ServiceSpec, data_sharing, spec::Mount, task_data::is_system_path};
 
-fn written_mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+pub(crate) fn written_mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
     data_sharing::written_mounts(spec.run()).filter(|mount| !is_system_path(&mount.source))
 }
 
-/// The volumes and binds to which a service writes. Subpaths do not count, since another service may mount the whole.
+/// The volumes and binds to which a service writes, without their subpaths: another service may mount the whole.
 pub(crate) fn written_sources(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     written_mounts(spec).map(|mount| mount.source.as_str())
 }

@@ -48,6 +48,10 @@ pub(super) fn swap_with_new_port(stack: &mut Stack<'_>) -> Result<()> {
     let with_port = json!({"STORE": spare, "z-STORE": store_with(json!({"ports": [NEW_PORT]}))});
     stack.expect_refusal(&with_port, REMEDY)?;
 
+    // A route needs these settings. It is refused, so nothing calls that address.
+    stack
+        .cluster
+        .netctl("cluster update acme-email=admin@shop.test acme-directory=https://127.0.0.1:14000/dir")?;
     let routed = store_with(json!({"ports": [], "deploy": {"labels": {"netd.https": "STORE.test=PORT"}}}));
     stack.expect_refusal(&json!({"STORE": spare, "z-STORE": routed}), "get the route")?;
 

@@ -30,8 +30,8 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
         .chain(leaving)
         .flat_map(|(node, slots)| slots.iter().map(move |slot| (node, slot)));
     let tasks = slots.filter_map(|(node, slot)| {
-        // A dead node's last report would hold the change until the node is back. A rollout passes its slots
-        // meanwhile, so their templates hold the change only until then.
+        // A dead node's last report would block the change until the node returns. Use the slot's template instead,
+        // which a rollout updates without that node.
         let spec = if facts.health.get(node) == Some(&NodeHealth::Down) {
             service.template(slot).0
         } else {
@@ -68,7 +68,12 @@ fn spec_of_task<'a>(
         return former_template_of_slot(intent, name, slot).or(Some(service.template(slot).0));
     };
     let awaits_files = status.state < TaskState::Starting && status.has_reason(TaskReason::AwaitsData);
-    let may_restart = !status.exhausted && service.spec.restart.condition != Condition::None;
+    let may_restart = match service.spec.restart.condition {
+        _ if status.exhausted => false,
+        Condition::None => false,
+        Condition::OnFailure => status.state != TaskState::Complete,
+        Condition::Any => true,
+    };
     let has_ended = status.state == TaskState::Shutdown || (status.state.is_end() && !may_restart);
     if awaits_files || has_ended {
         return None;

@@ -43,7 +43,7 @@ pub(super) async fn preflight_services(cx: &Context, plan: &Plan<'_>) -> Result<
         let (name, mut spec) = service::dry_run(&cx.client, planned.body).await?;
         replace_in_routes(&mut spec, &plan.secret_versions);
 
-        // Other mounts need new tasks, and so make a `pre_start` due, which stops the present ones.
+        // A change of the mounts makes a `pre_start` due, and netctl stops the present tasks before it runs that.
         let changes_files = planned
             .stored
             .is_some_and(|info| !has_same_files(&info.service.spec, &spec));
