@@ -72,17 +72,22 @@ pub struct EarlyEntrance {
 
 impl EarlyEntrance {
     /// Checks the change of a service from `current` to `next`.
+    ///
+    /// `absent_sources` are the volumes and directories to which a task on an unreachable node may still write.
     pub fn find<'a>(
         current: &ServiceSpec,
         next: &ServiceSpec,
         tasks: impl IntoIterator<Item = PresentTask<'a>>,
+        absent_sources: &[String],
     ) -> Option<Self> {
         if next.mode != Mode::Global && next.replicas == 0 {
             return None;
         }
 
         let entrance = find_new_entrance(current, next)?;
-        let source = tasks.into_iter().find_map(|task| task.find_source_given_up(next))?;
+        let of_task = tasks.into_iter().find_map(|task| task.find_source_given_up(next));
+        let of_absent_task = absent_sources.iter().find(|source| !is_still_mounted(next, source));
+        let source = of_task.or(of_absent_task.cloned())?;
         Some(EarlyEntrance { entrance, source })
     }
 

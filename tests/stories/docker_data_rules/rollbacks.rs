@@ -138,6 +138,9 @@ pub(super) fn repeated_with_absent_node(stack: &mut Stack<'_>) -> Result<()> {
     // By now, the rollout has ended without the dead node's tasks.
     expect_closed_ports(stack, &roll_back(stack, "--timeout 3s")?)?;
 
+    // The node may only be cut off, so the former file must not open the port either.
+    stack.expect_refusal(&json!({"STORE": store_with(json!({}))}), "change the mounts first")?;
+
     stack.cluster.boot(home)?;
     roll_back(stack, "")?.ok()?;
     stack.check_rows()

@@ -79,6 +79,7 @@ fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
             &parse_spec(current).unwrap(),
             &parse_spec(next).unwrap(),
             parse_spec(task).iter().map(|spec| PresentTask { spec, files: &[] }),
+            &[],
         );
 
         let warning = found.map(|early| early.to_warning(&name));
@@ -105,7 +106,7 @@ fn a_mount_that_covers_a_kept_volume_gives_it_up() {
         ("volume=b", "volume=b port=80:80", false),
     ] {
         let spec = &parse_spec(task).unwrap();
-        let found = EarlyEntrance::find(spec, &parse_spec(next).unwrap(), [PresentTask { spec, files }]);
+        let found = EarlyEntrance::find(spec, &parse_spec(next).unwrap(), [PresentTask { spec, files }], &[]);
         assert_eq!(found.is_some(), is_early, "{task} to {next}");
     }
 }

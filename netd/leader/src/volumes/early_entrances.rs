@@ -1,13 +1,16 @@
 //! Keeps a new port, route or alias from leading to tasks that write to files which their service gives up.
 
-use cluster::replica_record::{find_record, former_template_of_slot, template_of_task};
+use cluster::{
+    replica_record::{find_record, former_template_of_slot, template_of_task},
+    volumes::files_given_up_by,
+};
 use model::{
-    ApiError, EndpointId, Intent, Name, ServiceSpec,
+    ApiError, EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{NodeHealth, TaskState, TaskStatus},
     data_rules::DataRules,
     intent::Service,
     reasons::TaskReason,
-    spec::Condition,
+    spec::{Condition, Mode},
 };
 use netd_deployments::{EarlyEntrance, PresentTask};
 use netd_lifecycle::ClusterMember;
@@ -26,13 +29,29 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
     let reports = manager.dispatcher.snapshot();
     let placed = intent.placements.get(name).into_iter().flatten();
     let leaving = intent.leaving.get(name).into_iter().flatten();
-    let slots = placed
+    let slots: Vec<_> = placed
         .chain(leaving)
-        .flat_map(|(node, slots)| slots.iter().map(move |slot| (node, slot)));
-    let tasks = slots.filter_map(|(node, slot)| {
-        // A dead node's last report would block the change until the node returns. Use the slot's template instead,
-        // which a rollout updates without that node.
-        let spec = if facts.health.get(node) == Some(&NodeHealth::Down) {
+        .flat_map(|(node, slots)| slots.iter().map(move |slot| (node, slot)))
+        .collect();
+
+    let is_dead = |node: &NodeId| facts.health.get(node) == Some(&NodeHealth::Down);
+
+    // A node that seems dead may only be cut off, and still run its task, although that is no longer placed. It holds
+    // the change only if the service has no task elsewhere, so that a dead node blocks only what needs it.
+    let wants_tasks = service.spec.mode == Mode::Global || service.spec.replicas > 0;
+    let mut absent_sources = Vec::new();
+    if wants_tasks && slots.iter().all(|(node, _)| is_dead(node)) {
+        let given_up = files_given_up_by(&intent, name, next).into_iter();
+        absent_sources.extend(
+            given_up
+                .filter(|files| is_dead(&files.node))
+                .map(|files| files.source.clone()),
+        );
+    }
+
+    let tasks = slots.into_iter().filter_map(|(node, slot)| {
+        // A dead node's last report is outdated once a rollout has passed its slots.
+        let spec = if is_dead(node) {
             service.template(slot).0
         } else {
             let report = reports.get(node);
@@ -43,7 +62,7 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
         Some(PresentTask { spec, files })
     });
 
-    let Some(early) = EarlyEntrance::find(&service.spec, next, tasks) else {
+    let Some(early) = EarlyEntrance::find(&service.spec, next, tasks, &absent_sources) else {
         return Ok(None);
     };
     let rules = DataRules::of(&intent, &service.spec).max(DataRules::of(&intent, next));

@@ -304,6 +304,16 @@ pub(crate) fn service_entries<'a>(intent: &'a Intent, stack: &str, service: &Nam
     entries_with_prefix(intent, stack, &format!("{stack}/{service}/"))
 }
 
+/// Returns the files on which the service's replicas have last run, but which `next` would not give them.
+pub fn files_given_up_by<'a>(intent: &'a Intent, name: &Name, next: &ServiceSpec) -> Vec<&'a RecordedFiles> {
+    let entries = service_entries(intent, stack_of(next), name).into_iter();
+    let given_up = entries.filter(|Entry { replica, files }| {
+        let mounts = mounts_by_spec(intent, name, next, replica.slot, files.node);
+        files.state == FilesState::Current && !mounts.iter().any(|mount| mount.leads_to(files))
+    });
+    given_up.map(|entry| entry.files).collect()
+}
+
 /// Returns the entries of a stack. A `service` without a stack has only its own.
 pub(crate) fn stack_entries<'a>(intent: &'a Intent, stack: &str, service: &Name) -> Vec<Entry<'a>> {
     if stack.is_empty() {
