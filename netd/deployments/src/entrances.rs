@@ -68,37 +68,51 @@ pub struct EarlyEntrance {
     entrance: Entrance,
     /// The volume or directory to which that task writes.
     source: String,
+    /// The host name of the task's node, if that is unreachable.
+    dead_node: Option<String>,
 }
 
 impl EarlyEntrance {
     /// Checks the change of a service from `current` to `next`.
     ///
-    /// `absent_sources` are the volumes and directories to which a task on an unreachable node may still write.
+    /// `on_dead_node` are files that `next` replaces, and to which a task on an unreachable node may still write.
     pub fn find<'a>(
         current: &ServiceSpec,
         next: &ServiceSpec,
         tasks: impl IntoIterator<Item = PresentTask<'a>>,
-        absent_sources: &[String],
+        on_dead_node: Option<&RecordedFiles>,
     ) -> Option<Self> {
         if next.mode != Mode::Global && next.replicas == 0 {
             return None;
         }
 
         let entrance = find_new_entrance(current, next)?;
-        let of_task = tasks.into_iter().find_map(|task| task.find_source_given_up(next));
-        let of_absent_task = absent_sources.iter().find(|source| !is_still_mounted(next, source));
-        let source = of_task.or(of_absent_task.cloned())?;
-        Some(EarlyEntrance { entrance, source })
+        let (source, dead_node) = match on_dead_node {
+            Some(files) => (files.source.clone(), Some(files.hostname.clone())),
+            None => (
+                tasks.into_iter().find_map(|task| task.find_source_given_up(next))?,
+                None,
+            ),
+        };
+        Some(EarlyEntrance {
+            entrance,
+            source,
+            dead_node,
+        })
     }
 
     pub fn to_refusal(&self, service: &Name, current: &ServiceSpec) -> ApiError {
-        let EarlyEntrance { entrance, source } = self;
+        let entrance = &self.entrance;
         let message = format!(
-            "{service} cannot get the {entrance} yet: it would lead to tasks that still write to {source}, which the \
-             service gives up"
+            "{service} cannot get the {entrance} yet: it would lead to {}",
+            self.describe_tasks()
         );
+
         let mut hint = format!("change the mounts first, and add the {entrance} once the tasks are replaced");
-        if current.mode != Mode::Global {
+        if let Some(node) = &self.dead_node {
+            // Scaling would stop no task on that node.
+            hint = format!("bring {node} back, then {hint}");
+        } else if current.mode != Mode::Global {
             hint.push_str(&format!(
                 "\nor stop the tasks first, with `netctl service scale {service}=0`"
             ));
@@ -109,8 +123,22 @@ impl EarlyEntrance {
     }
 
     pub fn to_warning(&self, service: &Name) -> String {
-        let EarlyEntrance { entrance, source } = self;
-        format!("until the tasks of {service} are replaced, writes through its new {entrance} still go to {source}")
+        format!(
+            "until the tasks of {service} are replaced, its new {} leads to {}",
+            self.entrance,
+            self.describe_tasks()
+        )
+    }
+
+    fn describe_tasks(&self) -> String {
+        let tasks = match &self.dead_node {
+            Some(node) => format!("a task on the unreachable node {node}"),
+            None => "tasks".to_owned(),
+        };
+        format!(
+            "{tasks} that may still write to {}, which the service gives up",
+            self.source
+        )
     }
 }
 

@@ -139,7 +139,7 @@ pub(super) fn repeated_with_absent_node(stack: &mut Stack<'_>) -> Result<()> {
     expect_closed_ports(stack, &roll_back(stack, "--timeout 3s")?)?;
 
     // The node may only be cut off, so the former file must not open the port either.
-    stack.expect_refusal(&json!({"STORE": store_with(json!({}))}), "change the mounts first")?;
+    stack.expect_refusal(&json!({"STORE": store_with(json!({}))}), &format!("bring {HOME} back"))?;
 
     stack.cluster.boot(home)?;
     roll_back(stack, "")?.ok()?;

@@ -37,7 +37,7 @@ pub use notices::{
 };
 pub use replica_files::{
     FileFinding, FileOutcome, FileQuestion, FilesToLeave, FilesToRelease, before_mount_change, expected_files,
-    file_questions, files_given_up_by, note_waiting_successors, refuse_gone_files, refuse_held_update,
+    file_questions, files_replaced_by, note_waiting_successors, refuse_gone_files, refuse_held_update,
 };
 pub(crate) use scope::templates;
 pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};

@@ -79,14 +79,14 @@ fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
             &parse_spec(current).unwrap(),
             &parse_spec(next).unwrap(),
             parse_spec(task).iter().map(|spec| PresentTask { spec, files: &[] }),
-            &[],
+            None,
         );
 
         let warning = found.map(|early| early.to_warning(&name));
         let context = format!("{current} to {next}, with a task of {task}: {warning:?}");
         assert_eq!(warning.is_some(), expected.is_some(), "{context}");
         if let Some((warning, entrance)) = warning.zip(expected) {
-            assert!(warning.contains(entrance) && warning.ends_with('a'), "{context}");
+            assert!(warning.contains(entrance) && warning.contains("a, which"), "{context}");
         }
     }
 }
@@ -106,7 +106,23 @@ fn a_mount_that_covers_a_kept_volume_gives_it_up() {
         ("volume=b", "volume=b port=80:80", false),
     ] {
         let spec = &parse_spec(task).unwrap();
-        let found = EarlyEntrance::find(spec, &parse_spec(next).unwrap(), [PresentTask { spec, files }], &[]);
+        let found = EarlyEntrance::find(spec, &parse_spec(next).unwrap(), [PresentTask { spec, files }], None);
         assert_eq!(found.is_some(), is_early, "{task} to {next}");
     }
+}
+
+#[test]
+fn the_refusal_for_a_dead_node_names_it_and_offers_no_scaling() {
+    let mut files = RecordedFiles::new("/data".to_owned(), "a".to_owned(), NodeId(2));
+    files.hostname = "n2".to_owned();
+    let current = parse_spec("volume=b").unwrap();
+    let next = parse_spec("volume=b port=80:80").unwrap();
+
+    let early = EarlyEntrance::find(&current, &next, [], Some(&files)).unwrap();
+    let refusal = early.to_refusal(&"db".parse().unwrap(), &current);
+    assert!(refusal.message.contains("unreachable node n2"), "{refusal}");
+    assert!(
+        refusal.hint.starts_with("bring n2 back") && !refusal.hint.contains("scale"),
+        "{refusal}"
+    );
 }

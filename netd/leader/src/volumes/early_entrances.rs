@@ -2,7 +2,7 @@
 
 use cluster::{
     replica_record::{find_record, former_template_of_slot, template_of_task},
-    volumes::files_given_up_by,
+    volumes::files_replaced_by,
 };
 use model::{
     ApiError, EndpointId, Intent, Name, NodeId, ServiceSpec,
@@ -36,21 +36,18 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
 
     let is_dead = |node: &NodeId| facts.health.get(node) == Some(&NodeHealth::Down);
 
-    // A node that seems dead may only be cut off, and still run its task, although that is no longer placed. It holds
-    // the change only if the service has no task elsewhere, so that a dead node blocks only what needs it.
+    // A node that seems dead may only be cut off, and still run a task whose slot is no longer placed. Such a task
+    // counts only if no slot is on a living node, so that a dead node blocks only what needs it.
     let wants_tasks = service.spec.mode == Mode::Global || service.spec.replicas > 0;
-    let mut absent_sources = Vec::new();
+    let mut on_dead_node = None;
     if wants_tasks && slots.iter().all(|(node, _)| is_dead(node)) {
-        let given_up = files_given_up_by(&intent, name, next).into_iter();
-        absent_sources.extend(
-            given_up
-                .filter(|files| is_dead(&files.node))
-                .map(|files| files.source.clone()),
-        );
+        let replaced = files_replaced_by(&intent, name, next);
+        on_dead_node = replaced.into_iter().find(|files| is_dead(&files.node));
     }
 
     let tasks = slots.into_iter().filter_map(|(node, slot)| {
-        // A dead node's last report is outdated once a rollout has passed its slots.
+        // A dead node's last report would block the change until the node returns. Use the slot's template instead,
+        // which a rollout updates without that node.
         let spec = if is_dead(node) {
             service.template(slot).0
         } else {
@@ -62,7 +59,7 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
         Some(PresentTask { spec, files })
     });
 
-    let Some(early) = EarlyEntrance::find(&service.spec, next, tasks, &absent_sources) else {
+    let Some(early) = EarlyEntrance::find(&service.spec, next, tasks, on_dead_node) else {
         return Ok(None);
     };
     let rules = DataRules::of(&intent, &service.spec).max(DataRules::of(&intent, next));
@@ -87,7 +84,7 @@ fn spec_of_task<'a>(
         return former_template_of_slot(intent, name, slot).or(Some(service.template(slot).0));
     };
     let awaits_files = status.state < TaskState::Starting && status.has_reason(TaskReason::AwaitsData);
-    let may_restart = match service.spec.restart.condition {
+    let may_restart = match cluster::job::restart_policy(&service.spec).condition {
         _ if status.exhausted => false,
         Condition::None => false,
         Condition::OnFailure => status.state != TaskState::Complete,

@@ -304,14 +304,24 @@ pub(crate) fn service_entries<'a>(intent: &'a Intent, stack: &str, service: &Nam
     entries_with_prefix(intent, stack, &format!("{stack}/{service}/"))
 }
 
-/// Returns the files on which the service's replicas have last run, but which `next` would not give them.
-pub fn files_given_up_by<'a>(intent: &'a Intent, name: &Name, next: &ServiceSpec) -> Vec<&'a RecordedFiles> {
-    let entries = service_entries(intent, stack_of(next), name).into_iter();
-    let given_up = entries.filter(|Entry { replica, files }| {
+/// Returns the files on which the service's replicas have last run, and for which `next` has another volume or bind at
+/// the same path. Files that `next` mounts elsewhere do not count.
+pub fn files_replaced_by<'a>(intent: &'a Intent, name: &Name, next: &ServiceSpec) -> Vec<&'a RecordedFiles> {
+    let mut replaced = Vec::new();
+    for Entry { replica, files } in service_entries(intent, stack_of(next), name) {
+        let is_wanted = next.mode == Mode::Global || replica.slot <= next.replicas;
+        if files.state != FilesState::Current || !is_wanted {
+            continue;
+        }
+
         let mounts = mounts_by_spec(intent, name, next, replica.slot, files.node);
-        files.state == FilesState::Current && !mounts.iter().any(|mount| mount.leads_to(files))
-    });
-    given_up.map(|entry| entry.files).collect()
+        let is_kept = mounts.iter().any(|mount| mount.source == files.source);
+        let writes_at_path = |mount: &TaskMount| mount.writes && !mount.is_unnamed && mount.target == files.target;
+        if !is_kept && mounts.iter().any(writes_at_path) {
+            replaced.push(files);
+        }
+    }
+    replaced
 }
 
 /// Returns the entries of a stack. A `service` without a stack has only its own.
