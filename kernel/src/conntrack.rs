@@ -12,6 +12,7 @@ use mesh::{
     ipvs::rules::Transport,
     stale::{Ends, FlowAddresses, StaleReason, TrackedFlow},
 };
+use model::problem::Explain;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
@@ -58,13 +59,19 @@ const IPS_SEEN_REPLY: u32 = 1 << 1;
 /// The table of connections could not be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConntrackError {
-    #[error("{}", model::hint::inline(
-        "this kernel has no netlink interface to conntrack",
-        &crate::modules::advice("nf_conntrack_netlink", "CONFIG_NF_CT_NETLINK"),
-    ))]
+    #[error("this kernel has no netlink interface to conntrack")]
     Missing,
     #[error("cannot read or delete entries of conntrack")]
     Netlink(#[from] NetlinkError),
+}
+
+impl Explain for ConntrackError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Missing => Some(crate::modules::advice("nf_conntrack_netlink", "CONFIG_NF_CT_NETLINK")),
+            Self::Netlink(e) => e.remedy(),
+        }
+    }
 }
 
 /// Deletes the flows of TCP, UDP and SCTP that `judge` finds stale, in the calling thread's namespace. Returns their

@@ -20,6 +20,7 @@ pub mod bpf;
 pub mod cgroup;
 pub mod conntrack;
 pub mod datagrams;
+mod erased_errors;
 pub mod fabric;
 pub mod features;
 pub mod firewall;
@@ -48,3 +49,5 @@ pub mod xfrm;
 
 #[cfg(test)]
 mod testing;
+
+pub use erased_errors::explain;

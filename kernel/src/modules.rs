@@ -3,7 +3,9 @@
 //! `modprobe` helps only if the module is installed. Otherwise the advice is to install a package, to
 //! reboot, or to use another kernel.
 
-use std::{fmt, fs, path::Path};
+use std::{fs, path::Path};
+
+use model::problem::Problem;
 
 /// A feature that the kernel lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,14 +26,9 @@ impl MissingFeature {
     pub fn advice(&self) -> String {
         advice(self.module, self.option)
     }
-}
 
-impl fmt::Display for MissingFeature {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&model::hint::inline(
-            &format!("this kernel lacks {}", self.what),
-            &self.advice(),
-        ))
+    pub fn to_problem(&self) -> Problem {
+        Problem::new(format!("this kernel lacks {}", self.what), self.advice())
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::{fs, io, os::unix::fs::MetadataExt, path::Path};
 
+use model::problem::Explain;
 use nix::{
     errno::Errno,
     sched::{CloneFlags, unshare},
@@ -16,18 +17,26 @@ const INITIAL_USER_NAMESPACE: u64 = 0xefff_fffd;
 /// Why the kernel refuses netd. Each variant names the refused action.
 #[derive(Debug, thiserror::Error)]
 pub enum Denial {
-    #[error(
-        "this host is an unprivileged {kind}, whose root may not {action}; hint: run netd in a virtual machine, or on the container's host"
-    )]
+    #[error("this host is an unprivileged {kind}, whose root may not {action}")]
     UserNamespace { kind: String, action: &'static str },
-    #[error(
-        "netd runs in a restricted {kind}, where it may not {action}; hint: run netd in a virtual machine, or on the container's host"
-    )]
+    #[error("netd runs in a restricted {kind}, where it may not {action}")]
     Container { kind: String, action: &'static str },
-    #[error(
-        "netd may not {0}; hint: give it the capabilities and system calls of the packaged netd.service, and look for denials of SELinux or AppArmor"
-    )]
+    #[error("netd may not {0}")]
     Restricted(&'static str),
+}
+
+impl Explain for Denial {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::UserNamespace { .. } => Some("run netd in a virtual machine, or on the container's host".to_owned()),
+            Self::Container { .. } => Some("run netd in a virtual machine, or on the container's host".to_owned()),
+            Self::Restricted(_) => Some(
+                "give it the capabilities and system calls of the packaged netd.service, and look for denials of \
+                 SELinux or AppArmor"
+                    .to_owned(),
+            ),
+        }
+    }
 }
 
 /// Tries to load a BPF program and to create a namespace, and explains a refusal. Leaves nothing behind.

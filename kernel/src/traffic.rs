@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use model::api::FlowCounts;
+use model::{api::FlowCounts, problem::Explain};
 
 use crate::{
     bpf::{BpfError, FlowCounters},
@@ -49,6 +49,18 @@ pub enum TrafficError {
     Rtnl(#[from] RtnlError),
     #[error("cannot read the statistics in /proc/thread-self/net")]
     Proc(#[from] io::Error),
+}
+
+impl Explain for TrafficError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Bpf(e) => e.remedy(),
+            Self::Ipvs(e) => e.remedy(),
+            Self::Netns(e) => e.remedy(),
+            Self::Rtnl(e) => e.remedy(),
+            Self::Proc(_) => None,
+        }
+    }
 }
 
 /// Milliseconds since boot. Like the counters, it goes on while netd restarts.

@@ -9,6 +9,7 @@ mod kept_ports;
 mod nat64;
 mod proxy;
 
+use crate::{MeshProblem, distances::Distances, family::Family};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -21,7 +22,6 @@ pub use self::{
     nat64::Nat64,
     proxy::{ProxyAccess, ProxyPortState},
 };
-use crate::{distances::Distances, family::Family};
 
 /// All services that one node should balance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -260,50 +260,4 @@ pub enum BackendState {
     Active,
     /// Takes no new flows; established ones continue.
     Draining,
-}
-
-/// Something that a plan had to leave out. The rest stays valid; the daemon reports the problem and plans again.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum MeshProblem {
-    /// A backend cannot get traffic, for the given reason.
-    #[error("backend {0} is left out: {1}; try: netctl endpoint inspect {ep}", ep = .0.endpoint)]
-    Unreachable(BackendId, &'static str),
-    /// Two backends bear one MAC on one network.
-    #[error("backend {0} is left out: {1} has the same MAC {2} on network {3}; hint: attach it again after: netctl endpoint rm {ep}", ep = .0.endpoint)]
-    DuplicateMac(BackendId, BackendId, Mac, Vni),
-    /// Two services claim one address and port.
-    #[error("service #{0} does not get {1}: service #{2} has it; try: netctl service unpublish NAME PORT")]
-    Taken(u32, String, u32),
-    /// The packet filter cannot match SCTP ports.
-    #[error(
-        "port {1}/sctp of service #{0} does not answer on this node: its packet filter, iptables, has no match for sctp; hint: it is CONFIG_NETFILTER_XT_MATCH_SCTP, and nf_tables needs none: modprobe xt_sctp"
-    )]
-    NoSctpMatch(u32, u16),
-    /// A port or VIP cannot be marked.
-    #[error(
-        "{1} of service #{0} is left out: {2} is not a valid mark index; hint: publish it again after: netctl service unpublish NAME PORT"
-    )]
-    NoMark(u32, String, u32),
-    /// A map is full.
-    #[error(
-        "{what} is left out: map `{map}` is full ({size} entries); hint: give this node more memory, or use fewer services, published ports or tasks in this cluster"
-    )]
-    Full {
-        map: &'static str,
-        /// Its capacity in entries.
-        size: u32,
-        /// The entry that did not fit.
-        what: String,
-    },
-    /// A Maglev row is shorter than its number of backends requires.
-    #[error(
-        "service #{service} is balanced less evenly: its row has {got} cells of {wanted}, map `lut` is nearly full; hint: raise datapath.lookup_cells in netd's configuration, or use --lb rr, which needs one cell for each task"
-    )]
-    ShortRow {
-        service: u32,
-        /// Cells it should have.
-        wanted: u32,
-        /// Cells it has.
-        got: u32,
-    },
 }

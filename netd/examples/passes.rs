@@ -139,11 +139,8 @@ impl Load {
                 None => kernel.pass(&inputs, &intent, facts, &Default::default(), &|_| {}),
             };
             let took = begun.elapsed();
-            ensure!(
-                outcome.problems.is_empty(),
-                "{:?}",
-                outcome.problems.iter().take(3).collect::<Vec<_>>()
-            );
+            let problems = Vec::from_iter(outcome.problems.iter().chain(&outcome.object_problems).take(3));
+            ensure!(problems.is_empty(), "{problems:?}");
             Ok((outcome, took))
         };
         let (outcome, took) = pass(&facts, true)?;

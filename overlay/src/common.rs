@@ -11,7 +11,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use model::{EndpointId, Mac, Vni};
+use model::{EndpointId, Mac, Vni, problem::Problem};
 
 use crate::{
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
@@ -53,11 +53,8 @@ pub(crate) fn add_endpoints(
     for (id, endpoint) in &desired.endpoints {
         match claimed.claim(id, endpoint, desired) {
             Ok(_) if objects.sandboxes.contains_key(&endpoint.netns) => {
-                let reason = format!(
-                    "{} is a network's namespace; hint: another one",
-                    endpoint.netns.display()
-                );
-                objects.refused.insert(id.clone(), reason);
+                let message = format!("{} is a network's namespace", endpoint.netns.display());
+                objects.refused.insert(id.clone(), Problem::new(message, "another one"));
             }
             Ok(network) => by_task
                 .entry(&endpoint.netns)
@@ -347,37 +344,41 @@ struct ClaimedResources {
 }
 
 impl ClaimedResources {
-    /// Claims an endpoint's names and addresses. Returns its network, or a message that says why it is refused.
+    /// Claims an endpoint's names and addresses. Returns its network, or why it is refused.
     fn claim<'a>(
         &mut self,
         id: &EndpointId,
         endpoint: &OverlayEndpoint,
         desired: &'a DesiredOverlay,
-    ) -> Result<&'a OverlayNetwork, String> {
+    ) -> Result<&'a OverlayNetwork, Problem> {
         let network = desired
             .networks
             .get(&endpoint.vni)
             .ok_or_else(|| format!("network {} is not known on this node (yet)", endpoint.vni))?;
         if !is_valid_interface_name(&endpoint.interface) {
-            return Err(format!(
-                "{:?} cannot be the name of an interface; hint: use 1-15 letters or digits, such as eth0",
-                endpoint.interface
+            return Err(Problem::new(
+                format!("{:?} cannot be the name of an interface", endpoint.interface),
+                "use 1-15 letters or digits, such as eth0",
             ));
         }
 
         let name = names::veth(id);
         if self.names.contains(&name) {
-            return Err(format!(
-                "another endpoint's device is already called {name}; hint: another endpoint id"
+            return Err(Problem::new(
+                format!("another endpoint's device is already called {name}"),
+                "another endpoint id",
             ));
         }
 
         let interface = (endpoint.netns.clone(), endpoint.interface.clone());
         if self.interfaces.contains(&interface) {
-            return Err(format!(
-                "another endpoint has {} in {}; hint: another interface",
-                endpoint.interface,
-                endpoint.netns.display()
+            return Err(Problem::new(
+                format!(
+                    "another endpoint has {} in {}",
+                    endpoint.interface,
+                    endpoint.netns.display()
+                ),
+                "another interface",
             ));
         }
 
@@ -387,12 +388,13 @@ impl ClaimedResources {
                 "{} is attached to network {} already",
                 endpoint.netns.display(),
                 endpoint.vni
-            ));
+            )
+            .into());
         }
 
         let addresses: Vec<IpAddr> = endpoint.all_addresses().collect();
         if let Some(address) = addresses.iter().find(|address| self.addresses.contains(address)) {
-            return Err(format!("another endpoint of this node has the address {address}"));
+            return Err(format!("another endpoint of this node has the address {address}").into());
         }
 
         self.names.insert(name);

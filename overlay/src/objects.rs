@@ -13,7 +13,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use model::{EndpointId, Mac, Vni};
+use model::{EndpointId, Mac, Vni, problem::Problem};
 
 use crate::{
     handover::Handover,
@@ -342,7 +342,7 @@ pub struct WantedObjects {
     /// `table inet netd` belongs to another plan: it is neither read nor changed.
     pub filter_elsewhere: bool,
     /// Refused endpoints with the reason, such as a name collision.
-    pub refused: BTreeMap<EndpointId, String>,
+    pub refused: BTreeMap<EndpointId, Problem>,
 }
 
 /// A network's namespace as it should be.

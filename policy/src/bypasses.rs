@@ -1,11 +1,13 @@
 //! Finds the published ports by which tasks get past policy, unless the cluster has `protection=strict`.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use model::{Intent, Name, ServiceSpec, intent::PublishedPort, spec::PolicyMode};
+use model::{
+    Intent, Name, ServiceSpec,
+    intent::PublishedPort,
+    problem::{Cause, Problem, Subject},
+    spec::PolicyMode,
+};
 
 use crate::{
     calls::{Publication, guarded_publications, sides_of},
@@ -30,8 +32,8 @@ pub struct Bypass {
     pub clients: Vec<Name>,
 }
 
-impl fmt::Display for Bypass {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Bypass {
+    fn to_problem(&self) -> Problem {
         let Bypass { server, port, clients } = self;
         let clients = match clients.as_slice() {
             [] => "its neighbours".to_owned(),
@@ -39,11 +41,11 @@ impl fmt::Display for Bypass {
             [first, second] => format!("{first} and {second}"),
             [first, others @ ..] => format!("{first} and {} other services", others.len()),
         };
-        write!(
-            f,
+        let message = format!(
             "the published port {port} of {server} is a way past its policy: {clients} can call it at another node \
-             without a rule; try: {STRICT_COMMAND}"
-        )
+             without a rule"
+        );
+        Problem::new(message, STRICT_COMMAND).about_service(server)
     }
 }
 
@@ -136,12 +138,12 @@ impl RuleSet<'_> {
 }
 
 /// Warns of the first few services that have a [`Bypass`].
-pub fn all_bypass_warnings(intent: &Intent) -> Vec<String> {
+pub fn all_bypass_warnings(intent: &Intent) -> Vec<Problem> {
     describe_bypasses(intent, |_, _| true)
 }
 
 /// The warnings in which the service `name` is the client or the server, once `spec` is stored.
-pub fn bypass_warnings(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Vec<String> {
+pub fn bypass_warnings(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Vec<Problem> {
     let mut service = intent.services.get(name).cloned().unwrap_or_default();
     service.spec = spec.clone();
     if service.spec.networks.is_empty() {
@@ -166,7 +168,7 @@ pub fn bypass_warnings(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Vec<
     describe_bypasses(&next, |client, server| client == name || server == name)
 }
 
-fn describe_bypasses(intent: &Intent, is_wanted: impl Fn(&Name, &Name) -> bool) -> Vec<String> {
+fn describe_bypasses(intent: &Intent, is_wanted: impl Fn(&Name, &Name) -> bool) -> Vec<Problem> {
     if intent.fields.cluster.strict_protection || !modes::are_used(intent) {
         return Vec::new();
     }
@@ -174,10 +176,18 @@ fn describe_bypasses(intent: &Intent, is_wanted: impl Fn(&Name, &Name) -> bool) 
     let mut bypasses = RuleSet::new(intent).find_bypasses(is_wanted, MAX_WARNINGS + 1);
     bypasses.dedup_by(|next, first| next.server == first.server);
 
-    let mut warnings = Vec::from_iter(bypasses.iter().take(MAX_WARNINGS).map(Bypass::to_string));
+    let mut warnings = Vec::from_iter(bypasses.iter().take(MAX_WARNINGS).map(Bypass::to_problem));
     if bypasses.len() > MAX_WARNINGS {
-        warnings
-            .push("the published ports of further services are ways past policy too; try: netctl doctor".to_owned());
+        warnings.push(
+            Problem::new(
+                "the published ports of further services are ways past policy too",
+                "netctl doctor",
+            )
+            .about(Subject::Cluster),
+        );
     }
     warnings
+        .into_iter()
+        .map(|warning| warning.caused_by(Cause::Policy).into_warning())
+        .collect()
 }

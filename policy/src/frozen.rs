@@ -6,7 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use model::{EndpointRow, Intent, Name, NodeId, Outage, Vni, hint, spec::PolicyMode};
+use model::{
+    EndpointRow, Intent, Name, NodeId, Outage, Vni,
+    problem::{Cause, Problem, Subject},
+    spec::PolicyMode,
+};
 
 use crate::{modes, party::Party, rule::End, rule_set::RuleSet};
 
@@ -96,9 +100,11 @@ impl FrozenGuard {
         )
     }
 
-    /// [`Self::describe`] with a hint, as a line of `netctl status`.
-    pub fn problem(&self) -> String {
-        hint::inline(&self.describe(), self.outage.remedy())
+    /// [`Self::describe`], as a consequence of the node's outage.
+    pub fn problem(&self) -> Problem {
+        Problem::new(self.describe(), self.outage.remedy())
+            .about(Subject::Cluster)
+            .caused_by(Cause::NodeUnavailable { node: self.node })
     }
 
     /// Whether the guard is one of `party`'s.

@@ -294,7 +294,7 @@ pub(crate) fn convergence() -> Convergence {
         datapath: String::new(),
         still_serves: false,
         missing_guards: Vec::new(),
-        disk_warning: None,
+        problem_details: Vec::new(),
     };
     Convergence {
         revision: 42,
@@ -325,6 +325,7 @@ pub(crate) fn status() -> Status {
         },
         names: None,
         encryption: None,
+        problem_details: Vec::new(),
         counters: BTreeMap::from([
             ("drop_not_a_member".into(), 3),
             ("drop_spoofed_source".into(), 12),

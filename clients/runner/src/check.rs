@@ -5,9 +5,10 @@
 
 use std::path::Path;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use model::{
     api::{CheckAnswer, CheckVerdict, TaskCheck},
+    problem::Problem,
     spec::{MountKind, RunSpec},
 };
 use tokio::sync::Semaphore;
@@ -73,8 +74,12 @@ fn check_host(processes: &Processes, task: &TaskCheck) -> anyhow::Result<()> {
     let binds = task.run.mounts.iter().filter(|mount| mount.kind == MountKind::Bind);
     // A template has its value only after placement.
     for source in binds.map(|mount| &mount.source).filter(|source| !source.contains("{{")) {
-        std::fs::metadata(source)
-            .with_context(|| format!("cannot mount {source}; hint: create it on the node, or use type=volume"))?;
+        std::fs::metadata(source).map_err(|e| {
+            Problem::new(
+                format!("cannot mount {source}: {e}"),
+                "create it on the node, or use type=volume",
+            )
+        })?;
     }
 
     if task.run.image.is_some() {

@@ -49,6 +49,7 @@ use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context as _;
 use clap::Parser;
+use model::problem::Problem;
 use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -141,7 +142,7 @@ pub fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .context("cannot start the runtime; try: ulimit -n");
+        .map_err(|e| anyhow::Error::new(Problem::new(format!("cannot start the runtime: {e}"), "ulimit -n")));
     match runtime.and_then(|runtime| runtime.block_on(run(cli))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {

@@ -4,17 +4,23 @@
 //! before its task starts, so that no task is ever started twice.
 
 use std::{
-    collections::BTreeMap,
+    collections::BTreeSet,
     fs, io,
     net::IpAddr,
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
-use model::{EndpointId, api::TaskStatus, reasons::TaskReason};
+use model::{
+    EndpointId,
+    api::TaskStatus,
+    problem::{Cause, Problem},
+    reasons::TaskReason,
+};
+use netd_problems::Reporter;
 use netd_util::IgnorePoison;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
@@ -78,16 +84,9 @@ pub(crate) struct TaskRecord {
     pub(crate) done_reason: Option<TaskReason>,
 }
 
-/// How long the node's problems name a record that was unreadable. Its task is replaced within seconds.
-const UNREADABLE_REPORT_PERIOD: Duration = Duration::from_secs(300);
-
-/// The failures of a [`RecordStore`], as lines for `netctl status`.
-#[derive(Debug, Default)]
-struct Problems {
-    /// The tasks whose newest record or note could not be written.
-    unwritten: BTreeMap<EndpointId, String>,
-    /// The tasks whose record could not be read, with the time of the first failure.
-    unreadable: BTreeMap<EndpointId, (Instant, String)>,
+/// The key under which a failed write of a task's files is reported.
+fn write_key(id: &EndpointId) -> String {
+    format!("write {id}")
 }
 
 /// The state folder.
@@ -96,7 +95,10 @@ pub(crate) struct RecordStore {
     folder: PathBuf,
     // Held for as long as we live: two netd-run on one folder would start every task twice.
     _lock: Arc<Flock<fs::File>>,
-    problems: Arc<Mutex<Problems>>,
+    /// Reports the files that could not be written or read.
+    reporter: Arc<Reporter>,
+    /// The tasks whose record could not be read.
+    unreadable: Arc<Mutex<BTreeSet<EndpointId>>>,
 }
 
 impl RecordStore {
@@ -107,10 +109,10 @@ impl RecordStore {
             .recursive(true)
             .mode(0o700)
             .create(folder)
-            .with_context(|| {
-                format!(
-                    "cannot make the state folder {}; hint: use another --state-dir",
-                    folder.display()
+            .map_err(|e| {
+                Problem::new(
+                    format!("cannot make the state folder {}: {e}", folder.display()),
+                    "use another --state-dir",
                 )
             })?;
 
@@ -121,11 +123,16 @@ impl RecordStore {
             .truncate(false)
             .mode(0o600)
             .open(&path)
-            .with_context(|| format!("cannot open {}; hint: use another --state-dir", path.display()))?;
-        let lock = lock(file).with_context(|| {
-            format!(
-                "another netd-run is using {}; hint: use --state-dir with another folder",
-                folder.display()
+            .map_err(|e| {
+                Problem::new(
+                    format!("cannot open {}: {e}", path.display()),
+                    "use another --state-dir",
+                )
+            })?;
+        let lock = lock(file).map_err(|e| {
+            Problem::new(
+                format!("another netd-run is using {}: {e}", folder.display()),
+                "use --state-dir with another folder",
             )
         })?;
 
@@ -133,7 +140,8 @@ impl RecordStore {
             // Docker mounts only absolute paths.
             folder: std::path::absolute(folder)?,
             _lock: Arc::new(lock),
-            problems: Arc::default(),
+            reporter: Arc::new(Reporter::new(Cause::Disk)),
+            unreadable: Arc::default(),
         })
     }
 
@@ -141,39 +149,15 @@ impl RecordStore {
         &self.folder
     }
 
-    fn lock_problems(&self) -> MutexGuard<'_, Problems> {
-        self.problems.lock().ignore_poison()
-    }
-
-    /// The files that could not be written or read, for the node's problems.
-    pub(crate) fn problems(&self) -> Vec<String> {
-        let problems = self.lock_problems();
-        let recent = problems
-            .unreadable
-            .values()
-            .filter(|(at, _)| at.elapsed() < UNREADABLE_REPORT_PERIOD);
-        problems
-            .unwritten
-            .values()
-            .chain(recent.map(|(_, text)| text))
-            .cloned()
-            .collect()
-    }
-
     /// The tasks whose records [`RecordStore::load`] has skipped.
     pub(crate) fn unreadable_records(&self) -> Vec<EndpointId> {
-        self.lock_problems().unreadable.keys().cloned().collect()
+        self.unreadable.lock().ignore_poison().iter().cloned().collect()
     }
 
     fn note_write(&self, id: &EndpointId, path: &Path, result: &io::Result<()>) {
-        let unwritten = &mut self.lock_problems().unwritten;
-        match result {
-            Ok(()) => unwritten.remove(id),
-            Err(e) => {
-                let text = format!("netd-run cannot write {}: {e}; try: df -h", path.display());
-                unwritten.insert(id.clone(), text)
-            }
-        };
+        let failure = result.as_ref().err();
+        let problem = failure.map(|e| Problem::new(format!("netd-run cannot write {}: {e}", path.display()), "df -h"));
+        self.reporter.set_for(&write_key(id), problem);
     }
 
     fn note_unreadable(&self, path: &Path, error: &io::Error) {
@@ -185,14 +169,16 @@ impl RecordStore {
         else {
             return;
         };
-        let text = format!(
-            "netd-run could not read {}, and therefore kills and replaces {id}: {error}; try: journalctl -u netd-run",
+        let message = format!(
+            "netd-run could not read {}, and therefore kills and replaces {id}: {error}",
             path.display()
         );
-        self.lock_problems()
-            .unreadable
-            .entry(id)
-            .or_insert((Instant::now(), text));
+        let key = format!("read {id}");
+        // The task is replaced within seconds, so only the first failure is news.
+        if self.unreadable.lock().ignore_poison().insert(id) {
+            self.reporter
+                .set_expiring(&key, Some(Problem::new(message, "journalctl -u netd-run")));
+        }
     }
 
     fn path(&self, id: &EndpointId) -> PathBuf {
@@ -302,7 +288,7 @@ impl RecordStore {
 
     /// Deletes a task's record and files.
     pub(crate) fn forget(&self, id: &EndpointId) {
-        self.lock_problems().unwritten.remove(id);
+        self.reporter.set_for(&write_key(id), None);
 
         let files = self.files(id);
         let all = [

@@ -3,16 +3,16 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use model::{
     EndpointId, ServiceSpec,
     api::{RunnerStatus, TaskStatus},
+    problem::error_lines,
     reasons::TaskReason,
 };
 use netd_client::Client;
-use netd_sync::watch;
 use netd_util::IgnorePoison;
 use tokio::sync::Notify;
 
@@ -24,6 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Interval at which problems are repeated, since a restarted netd has forgotten them.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the register of problems is read.
+const PROBLEM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Queues = BTreeMap<EndpointId, VecDeque<TaskStatus>>;
 
@@ -122,20 +124,22 @@ fn with_reason(netd: &Client, reason: Option<TaskReason>) -> Client {
 }
 
 /// Keeps netd's copy of this runner's problems current.
-pub(crate) async fn report_problems(netd: Client, mut problems: watch::Receiver<Vec<String>>) {
+pub(crate) async fn report_problems(netd: Client) {
     let path = format!("/v1/runners/{}/status", ServiceSpec::DEFAULT_RUNNER);
-    let mut repeat = false;
+    let mut sent = Vec::new();
+    let mut repeat_at = None;
     loop {
-        tokio::select! {
-            Ok(()) = problems.changed() => {}
-            () = tokio::time::sleep(REPEAT_INTERVAL), if repeat => {}
-            else => return,
+        tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
+        let problems = error_lines(&netd_problems::current());
+        if problems == sent && repeat_at.is_none_or(|at| Instant::now() < at) {
+            continue;
         }
 
-        let status = RunnerStatus {
-            problems: problems.borrow_and_update().clone(),
-        };
+        let status = RunnerStatus { problems };
         let answer = netd.put::<serde_json::Value>(&path, &status).await;
-        repeat = !status.problems.is_empty() || answer.is_err_and(|e| e.retryable);
+        // netd forgets the problems when it restarts.
+        let must_repeat = !status.problems.is_empty() || answer.is_err_and(|e| e.retryable);
+        repeat_at = must_repeat.then(|| Instant::now() + REPEAT_INTERVAL);
+        sent = status.problems;
     }
 }

@@ -5,20 +5,18 @@ import { byteRate, bytes, counted, drops, sentence, short } from "./format.js";
 import { dot } from "./marks.js";
 import { severity } from "./services.js";
 
-/** Further notes fold away, so that an outage does not push the services off the screen. */
-const MAX_NOTES = 3;
-/** Chips of ordinary nodes beyond these fold away too. */
+/** Chips of ordinary nodes beyond these fold away. */
 const maxChips = () => (innerWidth < 700 ? 8 : 60);
 
 const SILENT = {
-  down: { word: "down", tone: "bad", note: "the host is silent, so its backends get no new connections" },
-  daemon_down: { word: "netd down", tone: "warn", note: "netd is silent, but the host still forwards" },
-  unknown: { word: "not seen", tone: "warn", note: "it has not been seen yet" },
+  down: { word: "down", tone: "bad" },
+  daemon_down: { word: "netd down", tone: "warn" },
+  unknown: { word: "not seen", tone: "warn" },
 };
 
-const trouble = (node) => SILENT[node.health] ?? (node.problems.length ? { word: "problem", tone: "warn" } : null);
+const trouble = (node) => SILENT[node.health] ?? (node.has_problem ? { word: "problem", tone: "warn" } : null);
 
-export function verdict({ nodes, addresses, services, https = [], agreeing }) {
+export function verdict({ nodes, addresses, services, https = [], problems, agreeing }) {
   if (agreeing === null) return { tone: "bad", text: "No leader answers" };
   const vacant = addresses.find(({ holder }) => !holder);
   if (vacant) return { tone: "bad", text: `No node holds ${vacant.address}` };
@@ -27,6 +25,7 @@ export function verdict({ nodes, addresses, services, https = [], agreeing }) {
     service: services.filter(severity).length,
     // A route that answers only 502 counts as a problem of its service.
     route: https.filter(({ problem, failing }) => problem && !failing).length,
+    "cluster problem": problems.filter(({ is_error, is_of_cluster }) => is_error && is_of_cluster).length,
   };
   const parts = Object.entries(counts).flatMap(([noun, n]) => (n ? counted(n, noun) : []));
   if (!parts.length) return { tone: "good", text: "All nodes and services are ready" };
@@ -131,13 +130,7 @@ function facts({ role, address, datapath, version, encryption, behind }) {
   return [...all, encryption, behind && "lacks the newest change"].filter(Boolean).join(" · ");
 }
 
-function notes({ nodes, gaps }) {
-  const ofNode = (node) => {
-    const texts = node.health in SILENT ? [SILENT[node.health].note] : node.problems;
-    return texts.map((text) => h("li", { class: trouble(node).tone }, h("b", {}, node.name), `: ${text}`));
-  };
-  const all = [...nodes.flatMap(ofNode), ...gaps.map((gap) => h("li", { class: "muted" }, sentence(gap)))];
-  const folded = all.splice(MAX_NOTES);
-  const rest = h("details", {}, h("summary", {}, `${folded.length} more`), h("ul", {}, folded));
-  return all.length > 0 && h("div", { class: "notes" }, h("ul", {}, all), folded.length > 0 && rest);
+function notes({ gaps }) {
+  const lines = gaps.map((gap) => h("li", {}, sentence(gap)));
+  return lines.length > 0 && h("ul", { class: "notes muted" }, lines);
 }

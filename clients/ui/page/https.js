@@ -2,6 +2,7 @@
 
 import { h, spoken } from "./dom.js";
 import { filterWords, latency, sentence, short } from "./format.js";
+import { remedyText } from "./problems.js";
 
 /** Further routes fold away, unless they have a problem or a warning. */
 const MAX_ROWS = 12;
@@ -100,10 +101,8 @@ function rows(route, columns) {
   );
 }
 
-/** Sets the command of a hint apart, so that it can be copied. */
-function problemText(problem) {
-  const [why, ...command] = problem.split("; try: ");
-  return [sentence(why), command.length > 0 && [" Try: ", h("code", {}, command.join("; try: "))]];
+function problemText({ message, remedies }) {
+  return [sentence(message), remedies.map((remedy) => [" ", remedyText(remedy)])];
 }
 
 function routeCell({ name, has_password, served, problem }) {

@@ -6,6 +6,7 @@ import { readings, signIn } from "./feed.js";
 import { age, sentence } from "./format.js";
 import { httpsSection } from "./https.js";
 import { policySection } from "./policy.js";
+import { problemSection } from "./problems.js";
 import { handleKey } from "./keyboard.js";
 import { networkSection } from "./networks.js";
 import { footnotes, matching, serviceTable } from "./services.js";
@@ -52,6 +53,7 @@ function render() {
   if (!view.nodes.has(view.node)) view.node = null;
   const services = matching(view);
   const of = services.length < overview.services.length ? ` of ${overview.services.length}` : "";
+  patch(byId("problems"), problemSection(overview));
   patch(byId("nodes"), nodeSection(view));
   patch(byId("matches"), `${services.length}${of}`, view.node !== null && ` on ${view.nodeName(view.node)}`);
   patch(byId("services"), serviceTable(services, view));

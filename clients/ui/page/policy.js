@@ -35,17 +35,20 @@ function drawing(edges) {
     const [start, end] = [clients.indexOf(from), servers.indexOf(to)].map((row) => row + OFFSETS[state]);
     return h("path", { class: state, d: `M0 ${start}C.5 ${start} .5 ${end} 1 ${end}` });
   };
-  const box = (name) => h("div", { key: name, title: name }, name);
-  const viewBox = `0 0 1 ${Math.max(clients.length, servers.length)}`;
+  const rows = Math.max(clients.length, servers.length);
+  // Both columns get all rows, so that a long name, which wraps, keeps the boxes level with the wires.
+  const boxes = (names) =>
+    Array.from({ length: rows }, (_, row) => (names[row] ? h("div", { key: names[row] }, names[row]) : h("span", {})));
+  const viewBox = `0 0 1 ${rows}`;
   const sample = ([state, text]) =>
     h("span", {}, h("svg", { viewBox: "0 0 28 8" }, h("path", { class: state, d: "M0 4H28" })), text);
   return h(
     "div",
     { class: "talk", "aria-hidden": true },
     ["Clients", "", "Servers"].map((title) => h("small", {}, title)),
-    h("div", { class: "talk-ends" }, clients.map(box)),
+    h("div", { class: "talk-ends" }, boxes(clients)),
     h("div", { class: "talk-wires" }, h("svg", { viewBox, preserveAspectRatio: "none" }, edges.map(wire).reverse())),
-    h("div", { class: "talk-ends" }, servers.map(box)),
+    h("div", { class: "talk-ends" }, boxes(servers)),
     h("small", { class: "talk-key" }, Object.entries(STATES).map(sample)),
   );
 }

@@ -2,7 +2,7 @@
 
 import { h, spoken } from "./dom.js";
 import { isCutOff, waysOut } from "./egress.js";
-import { byteRate, bytes, dropReasons, drops, filterWords, short } from "./format.js";
+import { byteRate, bytes, counted, dropReasons, drops, filterWords, short } from "./format.js";
 import { routeLink } from "./https.js";
 import { dot, notable, sparkline } from "./marks.js";
 import { path } from "./path.js";
@@ -57,10 +57,10 @@ export function matching({ overview, filter, node, order }) {
     .sort((a, b) => weight(b) - weight(a));
 }
 
-function searchable({ name, routes, ports, vips, backends, ways_out }) {
+function searchable({ name, stack, image, routes, ports, vips, backends, ways_out }) {
   const urls = routes.map((route) => `https://${route}/`);
   const parts = [name, urls, ports, vips.map((vip) => [vip.v4, vip.v6]), backends.map((b) => [b.name, b.addresses])];
-  parts.push(ways_out.map((way) => [way.address, way.gateway]));
+  parts.push(stack, image, ways_out.map((way) => [way.address, way.gateway]));
   return parts.flat(Infinity).join(" ").toLowerCase();
 }
 
@@ -71,8 +71,30 @@ export function serviceTable(services, view) {
   }
   const columns = COLUMNS.filter(({ from = 0 }) => innerWidth >= from);
   const headings = columns.map((column) => heading(column, view));
-  const bodies = services.map((service) => rows(service, columns, view));
+  const hasStacks = view.overview.services.some((service) => service.stack !== null);
+  // The stacks follow the order of their first services, so that the chosen order still leads.
+  const bodies = [...groupByStack(services)].map(([stack, members]) => [
+    hasStacks && stackHeading(stack, members, columns),
+    members.map((service) => rows(service, columns, view)),
+  ]);
   return h("table", { "aria-label": "Services" }, h("thead", {}, h("tr", {}, headings)), bodies);
+}
+
+function groupByStack(services) {
+  const stacks = new Map();
+  for (const service of services) {
+    if (!stacks.has(service.stack)) stacks.set(service.stack, []);
+    stacks.get(service.stack).push(service);
+  }
+  return stacks;
+}
+
+function stackHeading(stack, members, columns) {
+  const title = stack === null ? "Without a stack" : `Stack ${stack}`;
+  const count = h("small", { class: "muted" }, counted(members.length, "service"));
+  const cell = h("th", { colspan: columns.length, scope: "colgroup" }, h("b", {}, title), count);
+  // No service has a space in its name, so the key is free.
+  return h("tbody", { key: title, class: "stack" }, h("tr", {}, cell));
 }
 
 function heading({ id, title, weight }, view) {
@@ -95,7 +117,7 @@ function rows(service, columns, view) {
     "tbody",
     { key: service.name, "data-severity": severity(service), class: open ? "open" : null },
     h("tr", { class: "service", onclick }, cells),
-    service.routes.length > 0 && across("names", routeLinks(service.routes, open, view)),
+    (service.image || service.routes.length > 0) && across("names", imageAndRoutes(service, open, view)),
     service.ways_out.length > 0 && across("ways-out", waysOut(service, view)),
     service.problem && across("problem", h("p", { class: severity(service) }, service.problem)),
     open && across("details", path(service, view)),
@@ -103,11 +125,12 @@ function rows(service, columns, view) {
 }
 
 /** A closed row shows a few routes, and first those that the filter has found. */
-function routeLinks(routes, open, { filter }) {
+function imageAndRoutes({ image, routes }, open, { filter }) {
   const words = filterWords(filter);
   const isFound = (route) => words.some((word) => `https://${route}/`.includes(word));
   const shown = open ? routes : routes.toSorted((a, b) => isFound(b) - isFound(a)).slice(0, MAX_ROUTES);
-  return h("p", {}, shown.map(routeLink), more(routes.length - shown.length));
+  const imageName = image && h("code", { class: "muted" }, spoken("image "), image);
+  return h("p", {}, imageName, shown.map(routeLink), more(routes.length - shown.length));
 }
 
 function opener({ name, activity }, view) {

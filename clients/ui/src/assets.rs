@@ -22,6 +22,7 @@ pub(crate) const ASSETS: &[(&str, &str, &str)] = &[
     ("/https.css", CSS, include_str!("../page/https.css")),
     ("/policy.css", CSS, include_str!("../page/policy.css")),
     ("/policy.js", JS, include_str!("../page/policy.js")),
+    ("/problems.js", JS, include_str!("../page/problems.js")),
     ("/keyboard.js", JS, include_str!("../page/keyboard.js")),
     ("/marks.js", JS, include_str!("../page/marks.js")),
     ("/networks.js", JS, include_str!("../page/networks.js")),

@@ -17,7 +17,7 @@ use std::{
 use model::{
     NodeId,
     api::{ImageCopies, NodeImages},
-    hint,
+    problem::Problem,
     pushed_image::short_name,
     spec::image::runs_on,
 };
@@ -81,29 +81,29 @@ pub enum LaterUse {
 
 impl LaterUse {
     /// Tells the user that `image` is gone, and what to do.
-    fn describe_loss(&self, image: &str) -> String {
+    fn describe_loss(&self, image: &str) -> Problem {
         let image = short_name(image);
         match self {
             LaterUse::IdleService(service) => describe_lost_image(service, image),
-            LaterUse::Rollback(service) => hint::inline(
-                &format!("{service} cannot roll back: no living node lists its previous image {image}"),
-                &format!("push it again with netctl image push, or give it up with netctl service restart {service}"),
+            LaterUse::Rollback(service) => Problem::new(
+                format!("{service} cannot roll back: no living node lists its previous image {image}"),
+                format!("push it again with netctl image push, or give it up with netctl service restart {service}"),
             ),
-            LaterUse::StackRollback(service) => hint::inline(
-                &format!("the stack of {service} cannot roll back: no living node lists its previous image {image}"),
+            LaterUse::StackRollback(service) => Problem::new(
+                format!("the stack of {service} cannot roll back: no living node lists its previous image {image}"),
                 "push it again with netctl image push, or give it up by deploying a change of the stack",
             ),
-            LaterUse::Proxy => hint::inline(
-                &format!("no living node lists the image {image} of the setting https-image"),
+            LaterUse::Proxy => Problem::new(
+                format!("no living node lists the image {image} of the setting https-image"),
                 "push it again with netctl image push",
             ),
         }
     }
 }
 
-fn describe_lost_image(service: &str, short_name: &str) -> String {
-    hint::inline(
-        &format!("{service}: no living node lists its image {short_name}"),
+fn describe_lost_image(service: &str, short_name: &str) -> Problem {
+    Problem::new(
+        format!("{service}: no living node lists its image {short_name}"),
         "push it again with netctl image push, or deploy with --build",
     )
 }
@@ -479,7 +479,7 @@ impl Copies {
 
     /// Describes each lost image that is still needed, and each running one that cannot be copied to a node that
     /// should have it.
-    pub fn problems(&self) -> Vec<String> {
+    pub fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (image, (demand, _)) in &self.demands {
             let Some(service) = &demand.service else {
@@ -499,7 +499,7 @@ impl Copies {
             problems.extend(
                 answering
                     .find_map(|node| self.describe_failed_copy(image, node))
-                    .map(|why| format!("{service}: {why}")),
+                    .map(|why| format!("{service}: {why}").into()),
             );
         }
         problems

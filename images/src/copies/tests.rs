@@ -107,7 +107,7 @@ fn a_prune_is_undone_and_the_loss_of_all_copies_is_told() {
     assert_eq!(world.holders, [1, 2].into());
     world.holders.clear();
     world.run(40);
-    assert!(world.copies.problems()[0].contains("push it again"));
+    assert!(world.copies.problems()[0].to_string().contains("push it again"));
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn a_broken_node_is_named_retried_slowly_and_blocks_no_other() {
     world.run(600);
     assert_eq!(world.holders, [1, 2, 4].into());
     assert_eq!(
-        world.copies.problems(),
+        model::problem::error_lines(&world.copies.problems()),
         ["web: cannot copy the image shop to n3: disk full"]
     );
     assert!(world.transfers <= 12, "{}", world.transfers);

@@ -2,12 +2,13 @@
 
 use std::{io, path::PathBuf};
 
-/// A failure to load, pin, attach or access a BPF object. Where an operator can help, the message has a
-/// hint.
+use model::problem::Explain;
+
+/// A failure to load, pin, attach or access a BPF object.
 #[derive(Debug, thiserror::Error)]
 pub enum BpfError {
     /// The kernel lacks a feature that the data path needs.
-    #[error("the kernel has no {feature} ({source}); hint: use a kernel with {config}")]
+    #[error("the kernel has no {feature} ({source})")]
     Missing {
         /// Human-readable name.
         feature: &'static str,
@@ -16,7 +17,7 @@ pub enum BpfError {
         source: io::Error,
     },
     /// Not privileged.
-    #[error("not allowed to {what} ({source}); hint: run netd as root (CAP_BPF, CAP_NET_ADMIN and CAP_SYS_ADMIN)")]
+    #[error("not allowed to {what} ({source})")]
     Denied { what: &'static str, source: io::Error },
     /// A file operation in the bpffs failed.
     #[error("cannot {what} {path}: {source}", path = path.display())]
@@ -27,9 +28,8 @@ pub enum BpfError {
     },
     /// A pinned map has another type or other keys, so its entries cannot be copied.
     #[error(
-        "the pinned map {path} has {found}, this netd needs {wanted}: it was left by another version; hint: use that \
-         version, or remove the folder {folder}, which interrupts this node's connections",
-        path = path.display(), folder = path.parent().unwrap_or(path).display()
+        "the pinned map {path} has {found}, this netd needs {wanted}: it was left by another version",
+        path = path.display()
     )]
     Shape {
         path: PathBuf,
@@ -37,24 +37,20 @@ pub enum BpfError {
         wanted: String,
     },
     /// The pinned maps have another ABI version.
-    #[error(
-        "the maps below {path} have layout {found}, but this netd needs {wanted}; hint: use the version of netd that made \
-         them, or reboot the host",
-        path = path.display()
-    )]
+    #[error("the maps below {path} have layout {found}, but this netd needs {wanted}", path = path.display())]
     Abi { path: PathBuf, found: u32, wanted: u32 },
     /// The embedded object cannot be read or created in the kernel.
     #[error("loading the eBPF object failed: {0}")]
     Object(String),
     /// The verifier refused a program.
-    #[error("the kernel refused the program {program}: {reason}; hint: report this with `uname -r`")]
+    #[error("the kernel refused the program {program}: {reason}")]
     Program {
         program: &'static str,
         /// The end of the verifier's log.
         reason: String,
     },
     /// An operation on a map failed.
-    #[error("cannot {what} in map {map}: {source}{hint}", hint = map_hint(source))]
+    #[error("cannot {what} in map {map}: {source}{meaning}", meaning = describe_map_errno(source))]
     Map {
         map: &'static str,
         what: &'static str,
@@ -80,18 +76,39 @@ pub enum BpfError {
     },
 }
 
+impl Explain for BpfError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Missing { config, .. } => Some(format!("use a kernel with {config}")),
+            Self::Denied { .. } => Some("run netd as root (CAP_BPF, CAP_NET_ADMIN and CAP_SYS_ADMIN)".to_owned()),
+            Self::Shape { path, .. } => Some(format!(
+                "use that version, or remove the folder {}, which interrupts this node's connections",
+                path.parent().unwrap_or(path).display()
+            )),
+            Self::Abi { .. } => Some("use the version of netd that made them, or reboot the host".to_owned()),
+            Self::Program { .. } => Some("report this with `uname -r`".to_owned()),
+            Self::Map { source, .. } => {
+                is_map_full(source).then(|| "use fewer services, networks or endpoints on this node".to_owned())
+            }
+            Self::Path { .. } | Self::Object(_) | Self::Attach { .. } | Self::Row { .. } => None,
+        }
+    }
+}
+
 /// Returns a function for `map_err` that names the map and the operation that failed, such as "read".
 pub(super) fn map_error(map: &'static str, what: &'static str) -> impl Fn(io::Error) -> BpfError {
     move |source| BpfError::Map { map, what, source }
 }
 
 /// Explains the errnos whose standard text is misleading for a map.
-fn map_hint(e: &io::Error) -> &'static str {
+fn describe_map_errno(e: &io::Error) -> &'static str {
     match e.raw_os_error() {
-        Some(libc::E2BIG | libc::ENOSPC) => {
-            " (the map is full); hint: use fewer services, networks or endpoints on this node"
-        }
+        _ if is_map_full(e) => " (the map is full)",
         Some(libc::ENOMEM) => " (out of memory)",
         _ => "",
     }
+}
+
+fn is_map_full(e: &io::Error) -> bool {
+    matches!(e.raw_os_error(), Some(libc::E2BIG | libc::ENOSPC))
 }

@@ -29,6 +29,7 @@ use std::{
     sync::OnceLock,
 };
 
+use model::problem::Explain;
 use overlay::{Abilities, DesiredOverlay, ObservedObjects, OverlayPlan, OverlayStep, WantedObjects};
 
 pub use self::{
@@ -59,12 +60,24 @@ pub enum ObserveError {
     #[error("cannot open the host's network namespace")]
     Netns(#[from] NetnsError),
     /// The sandbox directory could not be read.
-    #[error("cannot list {path}; hint: run as root")]
+    #[error("cannot list {path}")]
     Folder {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
+}
+
+impl Explain for ObserveError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Rtnl(e) => e.remedy(),
+            Self::Sysctl(e) => e.remedy(),
+            Self::Filter(e) => e.remedy(),
+            Self::Netns(e) => e.remedy(),
+            Self::Folder { .. } => Some("run as root".to_owned()),
+        }
+    }
 }
 
 /// Why a step failed.
@@ -87,11 +100,24 @@ pub enum StepError {
     #[error("cannot open the flow program")]
     Program(#[source] io::Error),
     /// The step's device does not exist.
-    #[error("there is no device {0}; hint: netd recreates it in the next pass if it is needed")]
+    #[error("there is no device {0}")]
     NoLink(String),
     /// A prerequisite step failed; it is listed earlier among the failures.
     #[error("skipped because {0} could not be created")]
     Skipped(String),
+}
+
+impl Explain for StepError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Rtnl(e) => e.remedy(),
+            Self::Netns(e) => e.remedy(),
+            Self::Sysctl(e) => e.remedy(),
+            Self::Filter(e) => e.remedy(),
+            Self::NoLink(_) => Some("the next pass recreates it if it is needed".to_owned()),
+            Self::Refused(_) | Self::Cookie(_) | Self::Program(_) | Self::Skipped(_) => None,
+        }
+    }
 }
 
 impl From<NetlinkError> for StepError {

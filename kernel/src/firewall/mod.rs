@@ -34,6 +34,7 @@ use mesh::lower::ipvs::rules::{
     Rules,
     nft::{Change, build_table, change},
 };
+use model::problem::Problem;
 
 pub use self::{
     detour_table::DetourTable,
@@ -132,7 +133,7 @@ impl Firewall {
     }
 
     /// Describes the optional rules that the last write left out because the kernel lacks their module.
-    pub fn omissions(&self) -> Vec<String> {
+    pub fn omissions(&self) -> Vec<Problem> {
         match &self.backend {
             FirewallBackend::Nft(..) => Vec::new(),
             FirewallBackend::Iptables(iptables) => iptables.omissions.clone(),

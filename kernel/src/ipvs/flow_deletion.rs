@@ -15,7 +15,7 @@ use mesh::ipvs::{
     Dest, DestKey, Family, Forward, IpvsService, IpvsTable, MARK_BASE, Mark, SchedFlags, Scheduler, ServiceKey,
     VIP_MARKS, plan,
 };
-use model::Proto;
+use model::{Proto, problem::Explain};
 use nix::errno::Errno;
 
 use super::{
@@ -59,6 +59,16 @@ pub enum DeletionError {
     Ipvs(#[from] IpvsError),
     #[error(transparent)]
     Step(#[from] StepError),
+}
+
+impl Explain for DeletionError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Ipvs(e) => e.remedy(),
+            Self::Step(e) => e.remedy(),
+            Self::Read(_) | Self::Send(_) => None,
+        }
+    }
 }
 
 /// Deletes UDP flows of the calling thread's namespace, which needs the sysctl `expire_nodest_conn`.

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 
 pub use mesh::ipvs::is_refusing_address;
 use mesh::ipvs::{Dest, DestKey, IpvsStep, IpvsTable, Scheduler, ServiceKey};
+use model::problem::Explain;
 use nix::errno::Errno;
 
 pub use self::{
@@ -38,13 +39,10 @@ const BATCH_SIZE: usize = 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum IpvsError {
     /// The kernel does not have it.
-    #[error(
-        "{}", model::hint::inline("this kernel has no IPVS", &crate::modules::advice("ip_vs", "CONFIG_IP_VS")))]
+    #[error("this kernel has no IPVS")]
     Missing(#[source] NetlinkError),
     /// Permission denied.
-    #[error(
-        "IPVS may not be used by this process; hint: run as root, with CAP_NET_ADMIN in the namespace's user namespace"
-    )]
+    #[error("IPVS may not be used by this process")]
     Denied(#[source] NetlinkError),
     /// The exchange failed.
     #[error("cannot {doing} of IPVS")]
@@ -59,35 +57,36 @@ pub enum IpvsError {
     Scratch(#[from] NetnsError),
 }
 
+impl Explain for IpvsError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Missing(_) => Some(crate::modules::advice("ip_vs", "CONFIG_IP_VS")),
+            Self::Denied(_) => Some("run as root, with CAP_NET_ADMIN in the namespace's user namespace".to_owned()),
+            Self::Netlink { source, .. } => source.remedy(),
+            Self::Scratch(e) => e.remedy(),
+        }
+    }
+}
+
 /// Why a step failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StepError {
     /// The kernel lacks this scheduler; the caller must choose another.
-    #[error(
-        "IPVS here has no scheduler {0}; hint: it is CONFIG_IP_VS_{name}; use another --lb, or try: modprobe ip_vs_{0}", name = .0.name().to_uppercase()
-    )]
+    #[error("IPVS here has no scheduler {0}")]
     NoScheduler(Scheduler),
     /// No IPv6.
-    #[error(
-        "IPVS here does not balance IPv6; hint: a kernel with CONFIG_IP_VS_IPV6 that was not booted with ipv6.disable=1"
-    )]
+    #[error("IPVS here does not balance IPv6")]
     NoIpv6,
     /// The service is not there: a step before could not make it, or somebody removed it.
-    #[error(
-        "there is no IPVS service of {0}; hint: netd recreates it at the next resync; if this repeats, check whether another program runs ipvsadm"
-    )]
+    #[error("there is no IPVS service of {0}")]
     NoService(ServiceKey),
     /// The backend is not there: somebody removed it.
-    #[error(
-        "IPVS service of {0} has no backend {1}; hint: netd recreates it at the next resync; if this repeats, check whether another program runs ipvsadm"
-    )]
+    #[error("IPVS service of {0} has no backend {1}")]
     NoDest(ServiceKey, DestKey),
     /// The address is not valid for a backend.
-    #[error(
-        "{0} cannot be a backend: the kernel accepts only unicast addresses that are not link-local; try: netctl endpoint ls"
-    )]
+    #[error("{0} cannot be a backend: the kernel accepts only unicast addresses that are not link-local")]
     BadAddress(DestKey),
-    #[error("IPVS refused: {0}; hint: the kernel log has details: dmesg")]
+    #[error("IPVS refused: {0}")]
     Refused(Refusal),
     /// No readable reply: the step may or may not have been applied.
     #[error("no reply from IPVS: the change may or may not have been applied")]
@@ -95,6 +94,25 @@ pub enum StepError {
     /// Not sent, because an earlier step got no reply.
     #[error("skipped because IPVS did not reply to the previous step")]
     Skipped,
+}
+
+impl Explain for StepError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::NoScheduler(scheduler) => Some(format!("{}, or choose another --lb", scheduler_advice(*scheduler))),
+            Self::NoIpv6 => Some("a kernel with CONFIG_IP_VS_IPV6 that was not booted with ipv6.disable=1".to_owned()),
+            Self::NoService(_) => Some(
+                "the next resync recreates it; if this repeats, check whether another program runs ipvsadm".to_owned(),
+            ),
+            Self::NoDest(..) => Some(
+                "the next resync recreates it; if this repeats, check whether another program runs ipvsadm".to_owned(),
+            ),
+            Self::BadAddress(_) => Some("netctl endpoint ls".to_owned()),
+            Self::Refused(_) => Some("the kernel log has details: dmesg".to_owned()),
+            Self::Unknown(e) => e.remedy(),
+            Self::Skipped => None,
+        }
+    }
 }
 
 /// Counters since the services were created.

@@ -2,6 +2,7 @@
 
 use std::{fmt, io};
 
+use model::problem::Explain;
 use netlink_packet_core::{NLM_F_ACK_TLVS, NLM_F_CAPPED};
 use nix::errno::Errno;
 
@@ -43,7 +44,7 @@ impl std::error::Error for Refusal {}
 /// A failed exchange with the kernel.
 #[derive(Debug, thiserror::Error)]
 pub enum NetlinkError {
-    #[error("cannot open a netlink socket of family {family}; hint: run as root, on a kernel with that family")]
+    #[error("cannot open a netlink socket of family {family}")]
     Open {
         /// `NETLINK_*` of linux/netlink.h.
         family: isize,
@@ -57,21 +58,32 @@ pub enum NetlinkError {
     #[error("cannot read the kernel's netlink answer")]
     Receive(#[source] io::Error),
     /// Answers were lost because the receive buffer was full: what is in the kernel must be read anew.
-    #[error(
-        "the kernel's netlink answers overflowed the receive buffer; hint: raise net.core.rmem_max if it comes back"
-    )]
+    #[error("the kernel's netlink answers overflowed the receive buffer")]
     Overrun,
     /// No answer within ten seconds.
-    #[error("the kernel gave no netlink answer within 10 s; hint: a task of the kernel may hang: dmesg")]
+    #[error("the kernel gave no netlink answer within 10 s")]
     Silent,
     /// A dump was interrupted by changes each time.
-    #[error("the kernel's tables changed during each attempt to list them; hint: it works when fewer changes are made")]
+    #[error("the kernel's tables changed during each attempt to list them")]
     Unstable,
     /// A message that is shorter than its own header says.
-    #[error("malformed netlink message; hint: report it with the kernel's version")]
+    #[error("malformed netlink message")]
     Short,
     #[error("the kernel refused")]
     Refused(#[source] Refusal),
+}
+
+impl Explain for NetlinkError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Open { .. } => Some("run as root, on a kernel with that family".to_owned()),
+            Self::Overrun => Some("raise net.core.rmem_max if it comes back".to_owned()),
+            Self::Silent => Some("a task of the kernel may hang: dmesg".to_owned()),
+            Self::Unstable => Some("it works when fewer changes are made".to_owned()),
+            Self::Short => Some("report it with the kernel's version".to_owned()),
+            Self::Send(_) | Self::Receive(_) | Self::Refused(_) => None,
+        }
+    }
 }
 
 impl NetlinkError {

@@ -13,6 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use model::problem::Explain;
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sched::{CloneFlags, setns, unshare},
@@ -33,17 +34,15 @@ const NSFS_MAGIC: i64 = 0x6e73_6673;
 #[derive(Debug, thiserror::Error)]
 pub enum NetnsError {
     /// Nothing at that path.
-    #[error("there is no network namespace at {path}; try: lsns -t net")]
+    #[error("there is no network namespace at {path}")]
     Absent { path: PathBuf },
     /// The path is not a network namespace.
-    #[error(
-        "{path} is not a network namespace (an ordinary file is left where a namespace was unmounted); try: lsns -t net"
-    )]
+    #[error("{path} is not a network namespace (an ordinary file is left where a namespace was unmounted)")]
     Other { path: PathBuf },
-    #[error("{path} exists already; hint: another name, or remove it")]
+    #[error("{path} exists already")]
     Exists { path: PathBuf },
     /// A system call failed.
-    #[error("cannot {doing} {path}; hint: run as root with CAP_SYS_ADMIN, on a kernel with CONFIG_NET_NS")]
+    #[error("cannot {doing} {path}")]
     System {
         doing: &'static str,
         path: PathBuf,
@@ -51,13 +50,27 @@ pub enum NetnsError {
         source: io::Error,
     },
     /// A thread could not enter.
-    #[error("cannot enter a network namespace; hint: run as root with CAP_SYS_ADMIN")]
+    #[error("cannot enter a network namespace")]
     Enter(#[source] io::Error),
     /// The loopback could not be brought up.
     #[error("cannot bring the loopback of a new namespace up")]
     Loopback(#[source] RtnlError),
     #[error(transparent)]
     Rtnl(RtnlError),
+}
+
+impl Explain for NetnsError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Absent { .. } => Some("lsns -t net".to_owned()),
+            Self::Other { .. } => Some("lsns -t net".to_owned()),
+            Self::Exists { .. } => Some("another name, or remove it".to_owned()),
+            Self::System { .. } => Some("run as root with CAP_SYS_ADMIN, on a kernel with CONFIG_NET_NS".to_owned()),
+            Self::Enter(_) => Some("run as root with CAP_SYS_ADMIN".to_owned()),
+            Self::Loopback(e) => e.remedy(),
+            Self::Rtnl(e) => e.remedy(),
+        }
+    }
 }
 
 impl NetnsError {

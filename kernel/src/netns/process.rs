@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use model::problem::Explain;
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sched::{CloneFlags, setns},
@@ -34,14 +35,14 @@ use crate::isolation::{Isolation, Mount, MountSource};
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
     /// Its output could not be opened.
-    #[error("cannot open {path} for the output of a command; hint: check the folder and its rights")]
+    #[error("cannot open {path} for the output of a command")]
     Output {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     /// The source or the mount point of a bind-mounted file is missing.
-    #[error("cannot mount {path} over {over}; try: touch {over}")]
+    #[error("cannot mount {path} over {over}")]
     Cover {
         path: PathBuf,
         /// The mount point.
@@ -49,13 +50,13 @@ pub enum ProcessError {
         #[source]
         source: io::Error,
     },
-    #[error("cannot start {program}; hint: check that it exists on this node and may be executed")]
+    #[error("cannot start {program}")]
     Start {
         program: String,
         #[source]
         source: io::Error,
     },
-    #[error("cannot start {program}; hint: check that this node allows its ulimits, user and capabilities")]
+    #[error("cannot start {program}")]
     Privileges {
         program: String,
         #[source]
@@ -64,7 +65,7 @@ pub enum ProcessError {
     /// A mount, a sysctl or a cgroup failed.
     #[error(transparent)]
     Isolate(io::Error),
-    #[error("cannot watch process {pid}; hint: a kernel with pidfd_open (Linux 5.3 and newer)")]
+    #[error("cannot watch process {pid}")]
     Watch {
         pid: u32,
         #[source]
@@ -81,6 +82,22 @@ pub enum ProcessError {
     /// Its namespace is not there.
     #[error("the command has no namespace to run in")]
     Netns(#[from] NetnsError),
+}
+
+impl Explain for ProcessError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Output { .. } => Some("check the folder and its rights".to_owned()),
+            Self::Cover { over, .. } => Some(format!("touch {over}")),
+            Self::Start { .. } => Some("check that it exists on this node and may be executed".to_owned()),
+            Self::Privileges { .. } => {
+                Some("check that this node allows its ulimits, user and capabilities".to_owned())
+            }
+            Self::Watch { .. } => Some("a kernel with pidfd_open (Linux 5.3 and newer)".to_owned()),
+            Self::Netns(e) => e.remedy(),
+            Self::Isolate(_) | Self::Signal { .. } => None,
+        }
+    }
 }
 
 /// Limits of open files that this program was started with.

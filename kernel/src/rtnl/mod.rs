@@ -14,6 +14,7 @@ mod types;
 
 use std::net::IpAddr;
 
+use model::problem::Explain;
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage as Message,
     address::AddressMessage,
@@ -48,15 +49,26 @@ pub enum RtnlError {
     #[error("rtnetlink failed")]
     Socket(#[from] NetlinkError),
     /// A device that should be there is not.
-    #[error("there is no device {0:?}; try: ip -br link")]
+    #[error("there is no device {0:?}")]
     NoLink(String),
     /// The kernel has no route.
-    #[error("no route to {to}; try: ip route get {to}")]
+    #[error("no route to {to}")]
     NoRoute {
         to: IpAddr,
         #[source]
         source: NetlinkError,
     },
+}
+
+impl Explain for RtnlError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::List { source, .. } => source.remedy(),
+            Self::Socket(e) => e.remedy(),
+            Self::NoLink(_) => Some("ip -br link".to_owned()),
+            Self::NoRoute { to, .. } => Some(format!("ip route get {to}")),
+        }
+    }
 }
 
 /// An rtnetlink socket, bound to the namespace where it was opened.

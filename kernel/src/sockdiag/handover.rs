@@ -6,7 +6,7 @@
 
 use std::net::SocketAddr;
 
-use model::Proto;
+use model::{Proto, problem::Explain};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use nix::errno::Errno;
 
@@ -27,10 +27,20 @@ const REMOTE_PORTS_TO_TRY: u16 = 64;
 pub enum HandoverError {
     #[error("cannot list or close sockets")]
     Netlink(#[from] NetlinkError),
-    #[error("the kernel cannot close sockets; hint: use one with CONFIG_INET_DIAG_DESTROY")]
+    #[error("the kernel cannot close sockets")]
     Unsupported,
     #[error("the kernel does not close the socket on {at}: {}", refusal.errno)]
     Refused { at: SocketAddr, refusal: Refusal },
+}
+
+impl Explain for HandoverError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Netlink(e) => e.remedy(),
+            Self::Unsupported => Some("use one with CONFIG_INET_DIAG_DESTROY".to_owned()),
+            Self::Refused { .. } => None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

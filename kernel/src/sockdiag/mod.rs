@@ -16,7 +16,7 @@ use std::{
     sync::atomic::{AtomicBool, Ordering},
 };
 
-use model::Proto;
+use model::{Proto, problem::Explain};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use nix::errno::Errno;
 
@@ -59,11 +59,20 @@ const INODE_OFFSET: usize = 68;
 #[derive(Debug, thiserror::Error)]
 pub enum SockDiagError {
     /// The kernel lacks sock_diag for a protocol, and its table in /proc cannot be read.
-    #[error("cannot list sockets in /proc/net; hint: mount /proc")]
+    #[error("cannot list sockets in /proc/net")]
     Proc(#[from] std::io::Error),
     /// The exchange failed.
     #[error("cannot list sockets")]
     Netlink(#[from] NetlinkError),
+}
+
+impl Explain for SockDiagError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Proc(_) => Some("mount /proc".to_owned()),
+            Self::Netlink(e) => e.remedy(),
+        }
+    }
 }
 
 /// The local end of a socket.

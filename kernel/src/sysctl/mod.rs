@@ -8,6 +8,7 @@ use std::{
     path::Path,
 };
 
+use model::problem::Explain;
 use nix::{
     fcntl::{OFlag, openat},
     sys::stat::Mode,
@@ -17,19 +18,29 @@ use nix::{
 #[derive(Debug, thiserror::Error)]
 pub enum SysctlError {
     /// The key would leave `/proc/sys`.
-    #[error("{0:?} is no sysctl key; hint: write it as net/ipv4/conf/lo/forwarding")]
+    #[error("{0:?} is no sysctl key")]
     Key(String),
     /// The kernel does not have it.
-    #[error("the kernel has no setting {key}; hint: check that the device exists, and CONFIG_SYSCTL and CONFIG_IPV6")]
+    #[error("the kernel has no setting {key}")]
     Absent { key: String },
     /// Reading or writing failed.
-    #[error("cannot {doing} {key}; hint: run as root, with /proc/sys writable")]
+    #[error("cannot {doing} {key}")]
     Io {
         doing: &'static str,
         key: String,
         #[source]
         source: io::Error,
     },
+}
+
+impl Explain for SysctlError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Key(_) => Some("write it as net/ipv4/conf/lo/forwarding".to_owned()),
+            Self::Absent { .. } => Some("check that the device exists, and CONFIG_SYSCTL and CONFIG_IPV6".to_owned()),
+            Self::Io { .. } => Some("run as root, with /proc/sys writable".to_owned()),
+        }
+    }
 }
 
 /// Rejects a key that could leave `/proc/sys`. Keys are written with slashes, because device names may hold

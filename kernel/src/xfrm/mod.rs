@@ -5,6 +5,7 @@
 #[cfg(test)]
 mod tests;
 
+use model::problem::Explain;
 use netlink_sys::protocols::NETLINK_XFRM;
 use nix::{errno::Errno, sys::socket::MsgFlags};
 
@@ -19,6 +20,12 @@ const XFRMNLGRP_POLICY: u32 = 4;
 #[derive(Debug, thiserror::Error)]
 #[error("cannot list the host's IPsec policies")]
 pub struct XfrmError(#[from] NetlinkError);
+
+impl Explain for XfrmError {
+    fn remedy(&self) -> Option<String> {
+        self.0.remedy()
+    }
+}
 
 /// Opens a socket. Returns `None` if the kernel has no XFRM.
 fn open() -> Result<Option<Socket>, NetlinkError> {

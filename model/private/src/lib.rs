@@ -3,8 +3,9 @@
 //! It re-exports `netd-model`, whose released types are frozen. An item that is declared here hides the released one of
 //! its name, and may change in any release. So copy a frozen type here when it must change, and no sooner.
 //!
-//! [`api`] has the requests and responses of the sockets, [`row`] the records of gossip, and [`reasons`] the typed
-//! causes of failures. The other modules hold rules on which several programs must agree.
+//! [`api`] has the requests and responses of the sockets, [`row`] the records of gossip, [`problem`] what is wrong as
+//! a value, and [`reasons`] the typed causes of failures. The other modules hold rules on which several programs must
+//! agree.
 
 pub mod address_set;
 pub mod api;
@@ -19,6 +20,7 @@ pub mod https;
 pub mod kept_ports;
 pub mod link_local;
 pub mod port_hosts;
+pub mod problem;
 pub mod proxy_reach;
 pub mod pushed_image;
 pub mod reasons;

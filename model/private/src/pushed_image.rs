@@ -51,6 +51,16 @@ pub fn short_name(image: &str) -> &str {
     })
 }
 
+/// Returns any image's name as tables show it: without `@DIGEST`, and abbreviated if its tag is a whole digest, as with
+/// a pushed image or an image's id.
+pub fn name_for_table(image: &str) -> &str {
+    let name = released_model::spec::image::without_digest(image);
+    match name.rsplit_once(':') {
+        Some((_, tag)) if is_digest(tag) => &name[..name.len() - DIGEST_DIGITS + SHORT_DIGEST_DIGITS],
+        _ => name,
+    }
+}
+
 /// Returns the specification's image if it is a pushed one.
 pub fn of_spec(spec: &ServiceSpec) -> Option<&str> {
     spec.run().image.as_deref().filter(|image| digest(image).is_some())
@@ -85,6 +95,19 @@ mod tests {
             format!("{PREFIX}shop:0a0a"),
         ] {
             assert_eq!(digest(&other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn tables_shorten_digests_and_keep_tags() {
+        let digest = "0a".repeat(32);
+        for (image, shown) in [
+            ("example.org:5000/shop".to_owned(), "example.org:5000/shop"),
+            (format!("postgres:16@sha256:{digest}"), "postgres:16"),
+            (format!("{PREFIX}shop:{digest}"), "netd.invalid/shop:0a0a0a0a0a0a"),
+            (format!("sha256:{digest}"), "sha256:0a0a0a0a0a0a"),
+        ] {
+            assert_eq!(name_for_table(&image), shown);
         }
     }
 }

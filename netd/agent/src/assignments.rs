@@ -12,7 +12,8 @@ use std::{
     sync::Mutex,
 };
 
-use model::Intent;
+use model::{Intent, problem::Cause};
+use netd_problems::record_result;
 use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +51,7 @@ impl AssignmentWatch {
         let file = run_dir.join(FILE);
         let newest = read_latest(&file);
         let hint = "netd replaces the file; check that this node's tasks run, with netctl task ls";
-        netd_config::failures::record_result(&format!("read {}", file.display()), hint, &newest);
+        record_result(Cause::Disk, &format!("read {}", file.display()), hint, &newest);
         AssignmentWatch {
             file,
             newest: Mutex::new(newest.unwrap_or_default()),
@@ -77,7 +78,12 @@ impl AssignmentWatch {
         let written = serde_json::to_vec(&sent)
             .map_err(std::io::Error::other)
             .and_then(|bytes| netd_config::write_atomic(&self.file, &bytes, 0o600));
-        netd_config::failures::record_result(&format!("write {}", self.file.display()), "df -h", &written);
+        record_result(
+            Cause::Disk,
+            &format!("write {}", self.file.display()),
+            "df -h",
+            &written,
+        );
         *newest = sent;
     }
 }

@@ -7,7 +7,7 @@ use cluster::rows::names::NameCheck;
 use model::{
     ApiError, EndpointRow, EndpointState, Intent, Mac, Name, NodeId,
     api::worker_access::confined,
-    hint,
+    problem::{Cause, Explain, Problem},
     row::{Aliases, EndpointExtras},
 };
 
@@ -61,7 +61,7 @@ pub(crate) fn check_aliases(
 
 impl Agent {
     /// Lists the host name, backends and aliases that this node announces, and that its peers ignore.
-    pub fn confinement_problems(&self) -> Vec<String> {
+    pub(crate) fn confinement_problems(&self) -> Vec<Problem> {
         let intent = self.intent();
         if !intent.is_confined(self.me) {
             return Vec::new();
@@ -73,7 +73,7 @@ impl Agent {
         let mut problems = Vec::new();
         if node.hostname != self.hostname {
             let refusal = refusal(&intent, self.me, &format!("change its name to {}", self.hostname));
-            problems.push(hint::inline(&refusal.message, &refusal.hint));
+            problems.push(refusal.explain().caused_by(Cause::Membership));
         }
 
         let names = NameCheck::default();
@@ -87,10 +87,7 @@ impl Agent {
                 _ => check_aliases(&intent, &names, self.me, endpoint, &endpoint.extras.aliases),
             };
             if let Err(refusal) = checked {
-                problems.push(hint::inline(
-                    &format!("endpoint {id}: {}", refusal.message),
-                    &refusal.hint,
-                ));
+                problems.push(refusal.explain().of_endpoint(id).caused_by(Cause::Membership));
             }
         }
         problems

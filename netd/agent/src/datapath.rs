@@ -15,6 +15,7 @@ use cluster::{encryption::EncryptionReport, rows::Facts};
 use model::{
     ApiError, EndpointId, Intent, Map, NodeId, Shared, Vni,
     api::{DatapathLocation, KernelWrites},
+    problem::{Cause, Problem},
     row::Datapath,
 };
 use netd_config::Config;
@@ -60,15 +61,13 @@ pub struct Reconciled {
     /// For each node with a draining endpoint, the newest version of its gossip that the kernel reflects.
     pub held: BTreeMap<NodeId, u64>,
     pub writes: KernelWrites,
-    pub problems: Vec<String>,
-    /// The subset of `problems` that other programs' firewall chains cause.
-    pub obstacles: Vec<String>,
+    pub problems: Vec<Problem>,
     /// The rules of the host that published ports bypass.
     pub bypassed: Vec<model::api::PortGuard>,
     /// The outside machines in the networks' subnets.
     pub peers: cluster::outside_peers::PeerReport,
     /// Problems by endpoint.
-    pub endpoints: BTreeMap<EndpointId, String>,
+    pub endpoints: BTreeMap<EndpointId, Problem>,
     /// The endpoints that changes in their own namespaces keep from answering. That is no problem of the node.
     pub impaired: BTreeMap<EndpointId, overlay::Impairment>,
     /// Host-side interface index of each fully attached endpoint.
@@ -78,7 +77,7 @@ pub struct Reconciled {
     /// The DNS servers of each endpoint whose queries must take its way out. Without one, it resolves no outside name.
     pub egress_resolvers: BTreeMap<EndpointId, Vec<IpAddr>>,
     /// The first problem that keeps this node from enforcing policy.
-    pub policy_failure: Option<String>,
+    pub policy_failure: Option<Problem>,
     /// The endpoints that stay unattached because their policy cannot be enforced.
     pub unguarded: BTreeSet<EndpointId>,
     /// Overlay MTU, in bytes.
@@ -101,8 +100,11 @@ impl Reconciled {
     }
 
     /// Returns the node's problems, followed by those of its endpoints.
-    pub fn all_problems(&self) -> Vec<String> {
-        let of_endpoints = self.endpoints.iter().map(|(id, why)| format!("endpoint {id}: {why}"));
+    pub fn all_problems(&self) -> Vec<Problem> {
+        let of_endpoints = self
+            .endpoints
+            .iter()
+            .map(|(id, why)| why.clone().of_endpoint(id).or_caused_by(Cause::Kernel));
         self.problems.iter().cloned().chain(of_endpoints).collect()
     }
 }
@@ -119,10 +121,6 @@ pub struct EncryptionStatus {
     pub silent: BTreeSet<NodeId>,
     /// The last handshake with each peer, in seconds since 1970.
     pub handshakes: BTreeMap<NodeId, u64>,
-    /// Those of the pass's problems that concern WireGuard.
-    pub problems: Vec<String>,
-    /// The problems about peers that are behind another NAT.
-    pub apart: Vec<String>,
 }
 
 /// Where in the kernel the data path keeps its rules.

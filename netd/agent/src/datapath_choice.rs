@@ -9,7 +9,10 @@ use kernel::{
     fabric,
     ipvs::{self, Abilities},
 };
-use model::{error::chain, row::Datapath};
+use model::{
+    problem::{Explain, Problem},
+    row::Datapath,
+};
 use netd_config::Mode;
 
 use crate::datapath::ChosenDatapath;
@@ -34,15 +37,15 @@ pub struct DatapathLeftovers {
 impl ChosenDatapath {
     /// Chooses from the settings and the kernel's capabilities. If IPVS is required but unsupported, the error names
     /// what the kernel lacks.
-    pub fn new(mode: Mode, leftovers: DatapathLeftovers) -> Result<(ChosenDatapath, DatapathSupport), String> {
+    pub fn new(mode: Mode, leftovers: DatapathLeftovers) -> Result<(ChosenDatapath, DatapathSupport), Problem> {
         Self::choose(mode, leftovers, probe_ipvs)
     }
 
     fn choose(
         mode: Mode,
         leftovers: DatapathLeftovers,
-        probe: impl Fn() -> Result<Abilities, String>,
-    ) -> Result<(ChosenDatapath, DatapathSupport), String> {
+        probe: impl Fn() -> Result<Abilities, Problem>,
+    ) -> Result<(ChosenDatapath, DatapathSupport), Problem> {
         let (chosen, support) = Self::for_mode(mode, leftovers, &probe)?;
         if !leftovers.only_add || chosen.datapath == leftovers.last {
             return Ok((chosen, support));
@@ -66,8 +69,8 @@ impl ChosenDatapath {
     fn for_mode(
         mode: Mode,
         leftovers: DatapathLeftovers,
-        probe: impl Fn() -> Result<Abilities, String>,
-    ) -> Result<(ChosenDatapath, DatapathSupport), String> {
+        probe: impl Fn() -> Result<Abilities, Problem>,
+    ) -> Result<(ChosenDatapath, DatapathSupport), Problem> {
         let explain =
             |mode: &str, abilities: &Abilities| format!("datapath.mode is {mode}, and the kernel has {abilities}");
         match mode {
@@ -97,7 +100,7 @@ impl ChosenDatapath {
 }
 
 /// Checks early, without writing, that the kernel supports the configured mode. The error names what it lacks.
-pub fn check_mode(mode: Mode) -> Result<(), String> {
+pub fn check_mode(mode: Mode) -> Result<(), Problem> {
     match mode {
         Mode::Ipvs => probe_ipvs().map(drop),
         Mode::Auto | Mode::Ebpf => Ok(()),
@@ -175,22 +178,29 @@ fn parse_name(text: &str) -> Option<Datapath> {
 }
 
 /// Probes the kernel's IPVS capabilities. The error says why this data path is unavailable.
-fn probe_ipvs() -> Result<Abilities, String> {
-    kernel::rights::check().map_err(|denial| denial.to_string())?;
+fn probe_ipvs() -> Result<Abilities, Problem> {
+    kernel::rights::check().map_err(|denial| denial.explain())?;
     let support = ipvs::probe().map_err(|e| match e {
-        ipvs::IpvsError::Missing(_) => e.to_string(),
-        _ => chain(&e),
+        // The refusal of netlink would add nothing.
+        ipvs::IpvsError::Missing(_) => Problem::new(e.to_string(), e.remedy().unwrap_or_default()),
+        _ => e.explain(),
     })?;
-    let lacks = fabric::missing_for_routed_overlay().map_err(|e| chain(&e))?;
+    let lacks = fabric::missing_for_routed_overlay().map_err(|e| e.explain())?;
     match lacks.first() {
         None => Ok(support),
-        Some(lack) => Err(lack.to_string()),
+        Some(lack) => Err(lack.to_problem()),
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{path} cannot be written; try: df -h", path = .0.display())]
+#[error("{path} cannot be written", path = .0.display())]
 pub struct LastDatapathError(PathBuf, #[source] std::io::Error);
+
+impl Explain for LastDatapathError {
+    fn remedy(&self) -> Option<String> {
+        Some("df -h".to_owned())
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -213,8 +223,8 @@ mod tests {
         }
     }
 
-    fn none() -> Result<Abilities, String> {
-        Err("this kernel has no IPVS; try: modprobe ip_vs".to_owned())
+    fn none() -> Result<Abilities, Problem> {
+        Err(Problem::new("this kernel has no IPVS", "modprobe ip_vs"))
     }
 
     #[test]
@@ -228,7 +238,7 @@ mod tests {
             let said = chosen.why.contains(&format!("mode is {word}")) && chosen.why.contains("mh");
             assert!(said, "{}", chosen.why);
         }
-        assert!(ChosenDatapath::choose(Mode::Ipvs, fresh, none).is_err_and(|e| e.contains("modprobe")));
+        assert!(ChosenDatapath::choose(Mode::Ipvs, fresh, none).is_err_and(|e| e.to_string().contains("modprobe")));
         let (chosen, _) = ChosenDatapath::choose(Mode::Auto, fresh, none).unwrap();
         assert_eq!(chosen.datapath, Datapath::Ebpf);
         assert!(chosen.why.contains("this kernel has no IPVS"), "{}", chosen.why);

@@ -8,6 +8,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use model::{
     ApiError, Code, Name,
     api::{EncryptedPeer, EncryptionProgress, EncryptionView},
+    problem::{Cause, Explain, Problem},
+    reasons::v0_5,
 };
 use netd_util::clock::unix_secs;
 
@@ -24,13 +26,9 @@ pub async fn check_host(hostname: &str) -> Result<(), ApiError> {
     checked
         .map_err(|e| ApiError::internal("looking for WireGuard", e))?
         .map_err(|e| {
-            let text = model::error::chain(&e);
-            let (why, hint) = model::hint::split(&text);
-            ApiError::new(
-                Code::Unsupported,
-                format!("{hostname} cannot be in an encrypted cluster: {why}"),
-                hint,
-            )
+            e.explain()
+                .context(format_args!("{hostname} cannot be in an encrypted cluster"))
+                .into_error(Code::Unsupported)
         })
 }
 
@@ -124,10 +122,14 @@ impl Agent {
     }
 
     /// Returns why a switch is waiting for a node, or `None` if none is.
-    pub fn encryption_switch_problem(&self) -> Option<String> {
+    pub fn encryption_switch_problem(&self) -> Option<Problem> {
         self.intent().fields.next_encryption_phase()?;
         let reason = self.tasks.encryption_wait.borrow().clone()?;
-        Some(format!("the switch of encryption waits: {reason}"))
+        Some(
+            v0_5::decode_line(&reason)
+                .context("the switch of encryption waits")
+                .caused_by(Cause::Encryption),
+        )
     }
 
     /// Waits until `network` has the encryption that it requires. Fails after [`ATTACH_TIMEOUT`].
@@ -138,8 +140,7 @@ impl Agent {
             return Ok(());
         }
 
-        let text = self.tasks.encryption_message();
-        let message = format!("network {network} {}", model::hint::split(&text).0);
+        let message = format!("network {network} {}", self.tasks.describe_encryption_wait().message);
         Err(ApiError::new(Code::Conflict, message, "netctl status")
             .because("wrong_state")
             .about("network", network))

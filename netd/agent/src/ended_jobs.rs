@@ -21,6 +21,7 @@ use model::{
     EndpointId, Intent, NodeId,
     api::{TaskState, TaskStatus},
     intent::{JobProgress, Service},
+    problem::{Cause, Problem},
     reasons::TaskReason,
 };
 use netd_util::IgnorePoison;
@@ -145,13 +146,16 @@ impl EndedJobs {
     }
 
     /// Describes the unreadable file for the node's status. `None` if it could be read.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<Problem> {
         let why = &self.damage.as_ref()?.why;
         let file = self.file.display();
-        Some(format!(
-            "{file} cannot be read: {why}; tasks that may have ended here are not started; \
-             hint: restore the file, or delete it to let them run, then restart netd"
-        ))
+        Some(
+            Problem::new(
+                format!("{file} cannot be read: {why}; tasks that may have ended here are not started"),
+                "restore the file, or delete it to let them run, then restart netd",
+            )
+            .caused_by(Cause::Disk),
+        )
     }
 
     /// Stores a report if it ends a slot, or begins one that may run only once.

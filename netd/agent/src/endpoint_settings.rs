@@ -9,6 +9,7 @@ use cluster::rows::names::NameCheck;
 use model::{
     ApiError, Code, EndpointId,
     api::EndpointView,
+    problem::Problem,
     row::{Aliases, EndpointExtras, Weight},
 };
 
@@ -52,10 +53,10 @@ impl Agent {
             resolv_conf: self.names.resolv_conf(),
             problem: endpoint
                 .address_problem(&intent, self.me)
-                .map(|problem| problem.to_string())
                 .or_else(|| endpoint.problem.clone())
                 .or_else(|| endpoint.impairment.fault.map(describe_fault))
-                .or_else(|| self.names.namespace_problem(&endpoint.netns)),
+                .or_else(|| self.names.namespace_problem(&endpoint.netns))
+                .map(|problem| problem.to_string()),
             extras: EndpointExtras {
                 healthy: endpoint.health(),
                 ..endpoint.extras.clone()
@@ -145,9 +146,9 @@ impl Agent {
     }
 }
 
-fn describe_fault(fault: overlay::NamespaceFault) -> String {
-    model::hint::inline(
-        &fault.to_string(),
+fn describe_fault(fault: overlay::NamespaceFault) -> Problem {
+    Problem::new(
+        fault.to_string(),
         "undo that change in the namespace, or attach it anew",
     )
 }

@@ -16,7 +16,8 @@ use std::{
 };
 
 use cluster::fences;
-use model::{EndpointId, Intent, api::Leases};
+use model::{EndpointId, Intent, api::Leases, problem::Cause};
+use netd_problems::record_result;
 use tokio::time::{sleep, timeout};
 
 use crate::Agent;
@@ -94,7 +95,7 @@ pub(crate) async fn renew_leases(agent: Arc<Agent>) {
         if leases != written {
             let result = write_leases(&path, &leases);
             let work = format!("write {}, so tasks with --stop-when-cut-off stop", path.display());
-            netd_config::failures::record_result(&work, "df -h", &result);
+            record_result(Cause::Disk, &work, "df -h", &result);
             if result.is_ok() {
                 written = leases;
             }

@@ -57,6 +57,7 @@ pub mod node_file;
 mod node_report;
 pub mod older_sharers;
 mod port_register;
+mod problems;
 mod process_watch;
 mod row_publisher;
 pub mod runner_presence;
@@ -86,7 +87,7 @@ use endpoints::{Endpoints, LocalEndpoints, release_unused_blocks, return_address
 use floating::FloatingAddresses;
 use gossip::{Gossip, GossipConfig};
 use local_view::LocalView;
-use model::{ApiError, Code, EndpointId, Intent, NodeId, api::TaskStatus};
+use model::{ApiError, Code, EndpointId, Intent, NodeId, api::TaskStatus, problem::Explain};
 use name_service::NameService;
 use netd_config::Config;
 use netd_identity::{Credentials, NodeKey, Tls, Vault};
@@ -141,16 +142,10 @@ pub struct Agent {
     pub gossip: Gossip,
     datapath: DatapathHandle,
     pub to_manager: DispatcherClient,
-    /// Why the last intent is not on disk.
-    pub save_problem: watch::Sender<Option<String>>,
-    /// Set while the disk of the state directory or of the log is low on space.
-    pub disk_warning: watch::Sender<Option<String>>,
     /// The newest revision that this node may acknowledge: a restart would undo no narrowing of access up to it.
     pub durable_revision: watch::Sender<u64>,
     /// While this node leads: the nodes without a stream to it.
     pub streamless: watch::Sender<BTreeSet<NodeId>>,
-    /// [`Agent::observed_problems`], as of the last second.
-    reported_problems: watch::Sender<Vec<String>>,
 
     view: LocalView,
     endpoints: Arc<LocalEndpoints>,
@@ -273,11 +268,8 @@ impl Agent {
             gossip,
             datapath,
             to_manager,
-            save_problem: watch::Sender::new(None),
-            disk_warning: watch::Sender::new(None),
             durable_revision: watch::Sender::new(0),
             streamless: watch::Sender::default(),
-            reported_problems: watch::Sender::default(),
             floating: FloatingAddresses::new(view.clone()),
             view,
             endpoints,
@@ -304,7 +296,7 @@ impl Agent {
         self.spawn_with(encryption::follow_probes);
         self.spawn_with(|agent| async move { agent.datapath.wake_on_changes(&agent.view, &agent.endpoints).await });
         self.spawn_with(|agent| async move { node_report::send_reports(&agent).await });
-        self.spawn_with(|agent| async move { node_report::watch_disk_space(&agent).await });
+        self.spawn_with(|agent| async move { problems::watch_disk_space(&agent).await });
         self.spawn_with(|agent| async move {
             agent
                 .names
@@ -457,14 +449,6 @@ impl Agent {
         self.datapath.status_changes()
     }
 
-    /// The verdicts against this node and its tunnels, and the failures of its background work.
-    pub fn observed_problems(&self) -> Vec<String> {
-        let mut problems = cluster::verdict::own_problems(&self.intent(), &self.facts(), self.me);
-        problems.extend(netd_config::failures::current());
-        problems.extend(self.floating.failure());
-        problems
-    }
-
     /// Publishes this node's row.
     pub fn publish_node(&self) {
         self.rows().publish_node();
@@ -499,7 +483,7 @@ impl Agent {
     /// Removes all of netd's objects from the kernel.
     pub async fn unload(&self) -> Result<(), String> {
         netd_witness::pulse::end::<netd_witness::pulse::DaemonPulse>(&self.config.socket().with_file_name(""));
-        netd_config::failures::clear();
+        netd_problems::forget_failures();
         let names_unloaded = self.names.server().unload().await;
 
         let owned_namespaces: BTreeSet<_> = self
@@ -514,7 +498,7 @@ impl Agent {
             let unloaded = reconciler.unload();
             for path in owned_namespaces {
                 if let Err(e) = kernel::netns::remove(&path) {
-                    tracing::warn!("{e}");
+                    tracing::warn!("{}", e.explain());
                 }
             }
             unloaded

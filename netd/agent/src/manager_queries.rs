@@ -10,7 +10,7 @@ use std::{
 };
 
 use cluster::outside_peers::SubnetPools;
-use model::{EndpointId, reasons::v0_4::NO_LOG_FILE};
+use model::{EndpointId, problem::Explain, reasons::v0_4::NO_LOG_FILE};
 use netd_config::Config;
 use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
@@ -165,7 +165,9 @@ fn routes_answer(pools: &SubnetPools, resolv_conf: &Path) -> NodeAnswer {
             subnets: routes.into_iter().collect(),
             with_peers: pools.subnets_with(host_peers::recent_peers(resolv_conf)),
         },
-        Err(e) => NodeAnswer::Failed { why: e.to_string() },
+        Err(e) => NodeAnswer::Failed {
+            why: e.explain().to_string(),
+        },
     }
 }
 

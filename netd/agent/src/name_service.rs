@@ -3,13 +3,9 @@
 //! The table follows the *intent* (the cluster state from the managers) and the *facts* (what nodes gossip about
 //! their endpoints). The sockets follow this node's endpoints: the server listens in each of their namespaces.
 
-use std::{
-    net::Ipv4Addr,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::Ipv4Addr, path::Path, sync::Arc, time::Duration};
 
+use model::problem::{Cause, Problem};
 use netd_config::Config;
 use netd_sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -91,21 +87,19 @@ impl NameService {
     }
 
     /// Lists the namespaces without DNS service, and the DNS problems of the whole node.
-    pub fn problems(&self) -> Vec<String> {
-        let problems = self.server.problems();
-        let describe = |(path, why): (&PathBuf, &String)| format!("{} has no DNS: {why}", path.display());
-        problems
-            .borrow()
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let by_namespace = self.server.problems().borrow();
+        let of_namespaces = by_namespace
             .iter()
-            .map(describe)
-            .chain(self.server.node_problems())
-            .collect()
+            .map(|(path, why)| why.clone().context(format_args!("{} has no DNS", path.display())));
+        let all = of_namespaces.chain(self.server.node_problems());
+        all.map(|problem| problem.caused_by(Cause::Dns)).collect()
     }
 
-    pub(crate) fn namespace_problem(&self, netns: &Path) -> Option<String> {
+    pub(crate) fn namespace_problem(&self, netns: &Path) -> Option<Problem> {
         let problems = self.server.problems();
         let why = problems.borrow().get(netns).cloned();
-        why.map(|why| format!("DNS is unavailable: {why}"))
+        why.map(|why| why.context("DNS is unavailable"))
     }
 
     /// The text of a task's resolv.conf(5).

@@ -4,8 +4,12 @@
 
 use std::sync::Arc;
 
-use model::intent::Role;
+use model::{
+    intent::Role,
+    problem::{Cause, Problem},
+};
 use netd_identity::{Credentials, Holding, Issued, NodeKey, Tls, Vault};
+use netd_problems::Reporter;
 use netd_rpc::LocalManager;
 use netd_sync::watch;
 
@@ -21,7 +25,7 @@ pub struct NodeCredentials {
     key: Arc<NodeKey>,
     holding: watch::Sender<Holding>,
     certified_role: watch::Sender<Role>,
-    renewal_problem: watch::Sender<Option<String>>,
+    renewal_failure: Arc<Reporter>,
     /// A certificate obtained with a token, waiting to be installed.
     token_certificate: watch::Sender<Option<Issued>>,
     vault: Arc<Vault>,
@@ -32,7 +36,7 @@ impl NodeCredentials {
         NodeCredentials {
             holding: watch::Sender::new(cert_renewal::holding(credentials, &tls)),
             certified_role: watch::Sender::new(credentials.role),
-            renewal_problem: watch::Sender::new(None),
+            renewal_failure: Arc::new(Reporter::new(Cause::Certificate)),
             token_certificate: watch::Sender::new(None),
             tls,
             key,
@@ -64,8 +68,8 @@ impl NodeCredentials {
     }
 
     /// Why certificate renewal is failing, if it is.
-    pub fn renewal_problem(&self) -> Option<String> {
-        self.renewal_problem.borrow().clone()
+    pub fn renewal_problem(&self) -> Option<Problem> {
+        self.renewal_failure.get()
     }
 
     /// Queues a certificate that was obtained with a token. [`Self::holding_changes`] shows when it is in use.
@@ -92,7 +96,7 @@ impl NodeCredentials {
             local_manager,
             holding: self.holding.clone(),
             certified_role: self.certified_role.clone(),
-            problem: self.renewal_problem.clone(),
+            failure: self.renewal_failure.clone(),
             token_certificate: self.token_certificate.subscribe(),
         }
     }

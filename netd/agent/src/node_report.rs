@@ -9,7 +9,7 @@ use std::{
 };
 
 use cluster::outside_peers::PeerReport;
-use model::Intent;
+use model::problem::{Problem, error_lines};
 use netd_rpc::{message::NodeReport, task_reports::TaskReasons};
 
 use crate::{Agent, datapath::Reconciled, hardware, task_tracker::TaskReport};
@@ -21,21 +21,8 @@ const REPORT_DELAY: Duration = Duration::from_millis(5);
 const PAUSE_PER_TASK: Duration = Duration::from_micros(500);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-const DISK_SPACE_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Keeps [`Agent::disk_warning`] current. A quiet node writes nothing, so no failed write would reveal a full disk.
-pub(crate) async fn watch_disk_space(agent: &Agent) {
-    loop {
-        let dirs = [agent.config.node.state_dir.clone(), agent.config.log_dir()];
-        let measured = netd_sync::spawn_blocking(move || netd_config::disk_space::find_warning(&dirs)).await;
-        if let Ok(warning) = measured
-            && warning != *agent.disk_warning.borrow()
-        {
-            agent.disk_warning.send_replace(warning);
-        }
-        tokio::time::sleep(DISK_SPACE_INTERVAL).await;
-    }
-}
+/// How often the problems that change without a notice are compared with the reported ones.
+const PROBLEM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends a report whenever one of its inputs changes. Every part of the agent contributes to it.
 pub(crate) async fn send_reports(agent: &Agent) {
@@ -46,11 +33,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
     let mut addresses = agent.address_changes();
     let mut dns_problems = agent.names.server().problems();
     let mut encryption_wait = agent.tasks.encryption_wait.subscribe();
-    let mut sweep_problem = agent.endpoints.sweep_problem.subscribe();
-    let mut save_problem = agent.save_problem.subscribe();
-    let mut disk_warning = agent.disk_warning.subscribe();
     let mut durable = agent.durable_revision.subscribe();
-    let mut observed = agent.reported_problems.subscribe();
     let runners = agent.tasks.runners();
     let mut runner_changes = runners.changes();
     let mut report = TaskReport::default();
@@ -72,16 +55,15 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let next_report_at = now + MAX_PAUSE.min(PAUSE_PER_TASK * report.current.len() as u32);
 
         // Marked before the problems are read, so that a change in between causes another report.
-        sweep_problem.mark_unchanged();
-        save_problem.mark_unchanged();
-        observed.mark_unchanged();
         dns_problems.mark_unchanged();
-        let problems = collect_problems(agent, &intent, &pass, &report);
+        let unannounced = agent.unannounced_problems();
+        let mut problems = agent.problems_of_state(&pass, report.unsettled.iter().cloned());
+        problems.extend_from_slice(&unannounced);
 
         agent.to_manager.report(NodeReport {
             applied,
-            problems,
-            disk_warning: disk_warning.borrow_and_update().clone(),
+            problems: error_lines(&problems),
+            problem_details: problems,
             reasons: TaskReasons::default(),
             tasks: report.current.clone(),
             past: report.past.clone(),
@@ -105,14 +87,11 @@ pub(crate) async fn send_reports(agent: &Agent) {
         let runner_goes_missing = tokio::time::sleep_until(runner_deadline.unwrap_or(now).into());
         let changed = tokio::select! {
             () = runner_goes_missing, if runner_deadline.is_some() => Ok(()),
+            () = wait_for_other_problems(agent, &unannounced) => Ok(()),
             changed = runner_changes.changed() => changed,
             changed = holding.changed() => changed,
             changed = encryption_wait.changed() => changed,
             changed = dns_problems.changed() => changed,
-            changed = sweep_problem.changed() => changed,
-            changed = save_problem.changed() => changed,
-            changed = disk_warning.changed() => changed,
-            changed = observed.changed() => changed,
             changed = addresses.changed() => changed,
             changed = reconciled.changed() => changed,
             changed = durable.changed(), if applied < pass.applied => changed,
@@ -143,17 +122,12 @@ fn revision_in_dns(pass: &Reconciled, synced: &Reconciled) -> u64 {
     }
 }
 
-fn collect_problems(agent: &Agent, intent: &Intent, pass: &Reconciled, tasks: &TaskReport) -> Vec<String> {
-    let mut problems = pass.all_problems();
-    problems.extend(agent.tasks.missing_runners(intent, tasks.unsettled.iter().cloned()));
-    problems.extend(agent.tasks.runners().problems());
-    problems.extend(agent.addresses.borrow().problem.clone());
-    problems.extend(agent.tasks.disk_problem());
-    problems.extend(agent.endpoints().address_problems(intent, agent.me));
-    problems.extend(agent.sweep_problem());
-    problems.extend(agent.save_problem.borrow().clone());
-    problems.extend(agent.reported_problems.borrow().clone());
-    problems.extend(agent.confinement_problems());
-    problems.extend(agent.names.problems());
-    problems
+/// Returns once the problems that change without a notice differ from the `reported` ones.
+async fn wait_for_other_problems(agent: &Agent, reported: &[Problem]) {
+    loop {
+        tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
+        if agent.unannounced_problems() != reported {
+            return;
+        }
+    }
 }

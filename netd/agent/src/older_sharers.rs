@@ -11,8 +11,11 @@ use std::{
     sync::Mutex,
 };
 
-use model::{Intent, Name, Release, data_sharing, format};
-use netd_config::failures;
+use model::{
+    Intent, Name, Release, data_sharing, format,
+    problem::{Cause, Problem},
+};
+use netd_problems::record_result;
 use netd_util::IgnorePoison;
 
 /// The file's name in the state directory.
@@ -65,7 +68,12 @@ impl OlderSharers {
 
         if let List::Unsaved(services) = &*list {
             let written = write_list(&self.file, services);
-            failures::record_result(&format!("write {}", self.file.display()), "df -h", &written);
+            record_result(
+                Cause::Disk,
+                &format!("write {}", self.file.display()),
+                "df -h",
+                &written,
+            );
             if written.is_ok() {
                 *list = List::Saved(services.clone());
             }
@@ -77,17 +85,17 @@ impl OlderSharers {
         }
     }
 
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<Problem> {
         let list = self.list.lock().ignore_poison();
         let List::Unreadable(error) = &*list else {
             return None;
         };
 
-        Some(format!(
-            "cannot read {}, so services that shared their files under release 0.4 may wait for each other: {error}; \
-             hint: remove the file and restart netd",
+        let message = format!(
+            "cannot read {}, so services that shared their files under release 0.4 may wait for each other: {error}",
             self.file.display()
-        ))
+        );
+        Some(Problem::new(message, "remove the file and restart netd").caused_by(Cause::Disk))
     }
 }
 
@@ -148,7 +156,7 @@ mod tests {
         fs::write(folder.join(FILE), "{").unwrap();
         let damaged = OlderSharers::open(&folder, &later);
         assert!(damaged.services(&later).is_empty());
-        assert!(damaged.problem().unwrap().contains(FILE));
+        assert!(damaged.problem().unwrap().message.contains(FILE));
         fs::remove_dir_all(&folder).unwrap();
     }
 }

@@ -9,7 +9,8 @@ use std::{
     time::Duration,
 };
 
-use model::{ApiError, EndpointId};
+use model::{ApiError, EndpointId, problem::Cause};
+use netd_problems::record_result;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::{
@@ -60,7 +61,12 @@ fn endpoint_processes(endpoints: &LocalEndpoints) -> BTreeSet<Watched> {
 async fn watch_process(agent: Arc<Agent>, (id, process): Watched) {
     loop {
         let ended = process.wait().await;
-        netd_config::failures::record_result(&format!("watch the process of the endpoint {id}"), "", &ended);
+        record_result(
+            Cause::Kernel,
+            &format!("watch the process of the endpoint {id}"),
+            "",
+            &ended,
+        );
         if ended.is_ok() {
             break;
         }
@@ -73,7 +79,12 @@ async fn watch_process(agent: Arc<Agent>, (id, process): Watched) {
     agent.clone().spawn(async move {
         loop {
             let removed = remove_ephemeral(&agent, &id).await.map_err(|e| e.message);
-            netd_config::failures::record_result(&format!("remove the ended endpoint {id}"), "df -h", &removed);
+            record_result(
+                Cause::Disk,
+                &format!("remove the ended endpoint {id}"),
+                "df -h",
+                &removed,
+            );
             if removed.is_ok() {
                 break;
             }

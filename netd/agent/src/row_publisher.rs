@@ -7,8 +7,12 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use cluster::{rows::Rows, task_changes::changed_services, view::egress::leads_to_gateway};
-use model::{EndpointId, EndpointRow, Intent, Map, NodeRow, RowBody, RowKey, row::EndpointExtras, spec::PolicyMode};
+use model::{
+    EndpointId, EndpointRow, Intent, Map, NodeRow, RowBody, RowKey, problem::Cause, row::EndpointExtras,
+    spec::PolicyMode,
+};
 use netd_identity::NodeKey;
+use netd_problems::record_result;
 use netd_rpc::NodeAddresses;
 use netd_sync::watch;
 use overlay::NamespaceFault;
@@ -54,7 +58,7 @@ impl RowPublisher<'_> {
             other_addresses: self.other_addresses(&addresses),
         };
         let published = self.gossip.put(RowKey::Node, RowBody::Node(row));
-        netd_config::failures::record_result("publish this node's row", "", &published);
+        record_result(Cause::Membership, "publish this node's row", "", &published);
     }
 
     /// The host's addresses besides the announced ones. Each change costs all nodes a pass.
@@ -122,7 +126,7 @@ impl RowPublisher<'_> {
             return 0;
         };
         let version = self.gossip.put(RowKey::Endpoint(id.clone()), RowBody::Endpoint(row));
-        netd_config::failures::record_result(&format!("publish the endpoint {id}"), "", &version);
+        record_result(Cause::Membership, &format!("publish the endpoint {id}"), "", &version);
         version.unwrap_or(0)
     }
 

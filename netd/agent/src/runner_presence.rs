@@ -9,7 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use model::{Name, ServiceSpec, api::EngineDescription};
+use model::{
+    Name, ServiceSpec,
+    api::EngineDescription,
+    problem::{Cause, Problem},
+    reasons::v0_5,
+};
 use netd_sync::watch;
 
 /// A runner counts as missing after this long, which exceeds a restart.
@@ -30,11 +35,11 @@ pub(crate) fn runner_label(runner: &RunnerName) -> String {
     )
 }
 
-/// The end of a message about a missing runner.
+/// The remedy for a missing runner.
 pub(crate) fn missing_runner_hint(runner: &RunnerName) -> &'static str {
     match runner {
-        None => "try: systemctl start netd-run",
-        Some(_) => "hint: start it, or keep its services off this node with --constraint",
+        None => "systemctl start netd-run",
+        Some(_) => "start it, or keep its services off this node with --constraint",
     }
 }
 
@@ -49,9 +54,9 @@ pub struct Runners {
 
 #[derive(Debug, Clone)]
 pub(crate) struct RunnerState {
-    problems: Vec<String>,
+    problems: Vec<Problem>,
     /// Why netd keeps some tasks from this runner.
-    withholding: Option<String>,
+    withholding: Option<Problem>,
     connections: usize,
     /// When the runner starts to count as missing, if it has no connection.
     deadline: Instant,
@@ -101,10 +106,10 @@ impl Runners {
     }
 
     /// Replaces a runner's own problems. Does nothing unless the runner is connected.
-    pub fn set_problems(&self, runner: &RunnerName, problems: &[String]) {
-        let truncated = problems.iter().take(MAX_PROBLEMS);
-        let truncated: Vec<String> = truncated
-            .map(|problem| problem.chars().take(MAX_PROBLEM_LENGTH).collect())
+    pub fn set_problems(&self, runner: &RunnerName, lines: &[String]) {
+        let truncated = lines.iter().take(MAX_PROBLEMS);
+        let truncated: Vec<Problem> = truncated
+            .map(|line| v0_5::decode_line(&format!("{line:.MAX_PROBLEM_LENGTH$}")))
             .collect();
         self.states.send_if_modified(|states| match states.get_mut(runner) {
             Some(state) if state.connections > 0 && state.problems != truncated => {
@@ -131,12 +136,12 @@ impl Runners {
         self.states.borrow().values().any(|state| state.connections > 0)
     }
 
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub(crate) fn problems(&self) -> Vec<Problem> {
         let states = self.states.borrow();
         let all = states
             .values()
             .flat_map(|state| state.problems.iter().chain(&state.withholding));
-        all.cloned().collect()
+        all.map(|problem| problem.clone().caused_by(Cause::Runner)).collect()
     }
 
     /// Notifies when a runner connects, disconnects, has other problems or describes another engine.
@@ -178,7 +183,7 @@ impl Runners {
 impl RunnerGuard {
     /// Sets the reason why netd keeps tasks from this runner. It shows among the node's problems until the next
     /// call, or until the runner disconnects.
-    pub fn set_withholding(&self, why: Option<String>) {
+    pub fn set_withholding(&self, why: Option<Problem>) {
         self.runners
             .states
             .send_if_modified(|states| match states.get_mut(&self.name) {
@@ -212,9 +217,9 @@ mod tests {
     fn withheld_tasks_are_a_problem_until_their_runner_goes() {
         let runners = Runners::default();
         let old_runner = runners.register(None);
-        old_runner.set_withholding(Some("too old".into()));
+        old_runner.set_withholding(Some(Problem::new("too old", "")));
         runners.set_problems(&None, &["its own".into()]);
-        assert_eq!(runners.problems(), ["its own", "too old"]);
+        assert_eq!(model::problem::error_lines(&runners.problems()), ["its own", "too old"]);
 
         drop(old_runner);
         assert!(runners.problems().is_empty());

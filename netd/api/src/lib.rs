@@ -27,6 +27,7 @@ mod http;
 mod https_traffic;
 mod metrics;
 mod pipeline;
+mod problems;
 mod routes;
 mod server;
 

@@ -10,6 +10,7 @@ use model::{
     encryption::EncryptionPhase,
     fields::{Fields, NodeFields, ObjectPatch, Patch},
     intent::Role,
+    problem::{Cause, Problem},
 };
 
 /// Whether either node is behind NAT, so that their gossip and their streams must run inside the tunnel.
@@ -118,11 +119,13 @@ pub(crate) fn check_fields(intent: &Intent, fields: &Fields) -> Result<(), ApiEr
     Ok(())
 }
 
-/// The message for two nodes behind NAT whose probes are lost.
-pub fn describe_unreachable_pair(from: &str, to: &str) -> String {
-    format!(
-        "{from} does not reach {to}, and uses none of its tasks: both are behind NAT; hint: run the tasks that both need on a node with open ports"
+/// The problem of two nodes behind NAT whose probes are lost.
+pub fn describe_unreachable_pair(from: &str, to: &str) -> Problem {
+    Problem::new(
+        format!("{from} does not reach {to}, and uses none of its tasks: both are behind NAT"),
+        "run the tasks that both need on a node with open ports",
     )
+    .caused_by(Cause::Nat)
 }
 
 #[cfg(test)]

@@ -4,7 +4,12 @@
 //!
 //! Such a node keeps its tasks and their traffic. `node_monitor::OutageTimers` decides when it gets no new ones.
 
-use model::{EndpointRow, Intent, NodeId, Outage, ServiceSpec, api::NodeHealth, hint, verdict::Condition};
+use model::{
+    EndpointRow, Intent, NodeId, Outage, ServiceSpec,
+    api::NodeHealth,
+    problem::{Cause, Problem},
+    verdict::Condition,
+};
 
 use crate::{rows::Facts, view::endpoints_of};
 
@@ -40,19 +45,29 @@ pub fn frozen_endpoints(facts: &Facts) -> impl Iterator<Item = (NodeId, Outage, 
     frozen.flat_map(|(node, outage)| endpoints_of(facts, node).map(move |endpoint| (node, outage, endpoint.row)))
 }
 
-/// The problem of a node whose netd is stopped or locked, for `netctl status`. Such a node cannot report it itself.
-pub fn problem(intent: &Intent, facts: &Facts, node: NodeId) -> Option<String> {
+/// The problem of a node whose netd is stopped or locked. Such a node cannot report it itself.
+pub fn problem(intent: &Intent, facts: &Facts, node: NodeId) -> Option<Problem> {
     let outage = observed(facts, node).filter(|outage| *outage != Outage::NoRunner)?;
-    let message = format!(
-        "{} on {}, so the node gets no new tasks, and loses the connections that it sends to tasks which have ended since",
-        outage.cause(),
-        intent.nodes.get(&node)?.hostname
-    );
-    Some(hint::inline(&message, outage.remedy()))
+    Some(describe(&intent.nodes.get(&node)?.hostname, outage))
 }
 
-/// Says what a task or an update waits for, such as "waits for n3, where netd is locked", with a hint.
-pub fn describe_wait(intent: &Intent, node: NodeId, outage: Outage) -> String {
+/// Says what an outage means for the node with this host name.
+pub fn describe(hostname: &str, outage: Outage) -> Problem {
+    let message = if outage == Outage::NoRunner {
+        format!("netd-run on {hostname} does not answer")
+    } else {
+        format!(
+            "{} on {hostname}, so the node gets no new tasks, and loses the connections that it sends to tasks \
+             which have ended since",
+            outage.cause()
+        )
+    };
+    Problem::new(message, outage.remedy())
+}
+
+/// Says what a task or an update waits for, such as "waits for n3, where netd is locked".
+pub fn describe_wait(intent: &Intent, node: NodeId, outage: Outage) -> Problem {
     let host = intent.nodes.get(&node).map_or("its node", |node| &node.hostname);
-    hint::inline(&format!("waits for {host}, where {}", outage.cause()), outage.remedy())
+    Problem::new(format!("waits for {host}, where {}", outage.cause()), outage.remedy())
+        .caused_by(Cause::NodeUnavailable { node })
 }

@@ -14,6 +14,7 @@ use model::{
     fields::{ClusterFields, ObjectPatch, Patch},
     format,
     intent::{Network, ObjectKey},
+    problem::{Cause, Problem},
 };
 use netd_util::text::list_at_most;
 use serde::{Deserialize, Serialize};
@@ -113,7 +114,7 @@ impl PeerReport {
     }
 
     /// Describes the machines that are cut off. These make the node's status fail.
-    pub fn problems(&self, intent: &Intent) -> Vec<String> {
+    pub fn problems(&self, intent: &Intent) -> Vec<Problem> {
         describe_collisions(
             intent,
             bounded(&self.senders).filter(|sender| self.is_cut_off(intent, *sender)),
@@ -121,7 +122,7 @@ impl PeerReport {
     }
 
     /// Describes the other senders.
-    pub fn warnings(&self, intent: &Intent) -> Vec<String> {
+    pub fn warnings(&self, intent: &Intent) -> Vec<Problem> {
         describe_collisions(
             intent,
             bounded(&self.senders).filter(|sender| !self.is_cut_off(intent, *sender)),
@@ -258,7 +259,7 @@ pub fn collision_remedy(network: &Name) -> String {
 
 /// Returns warnings about the `sources` of outside packets: for each subnet, one about the addresses that are given
 /// out, and one about the others.
-fn describe_collisions(intent: &Intent, sources: impl Iterator<Item = IpAddr>) -> Vec<String> {
+fn describe_collisions(intent: &Intent, sources: impl Iterator<Item = IpAddr>) -> Vec<Problem> {
     let mut groups: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
     for source in sources {
         if let Some((name, subnet)) = overlay_containing(intent, source) {
@@ -280,7 +281,7 @@ fn describe_collisions(intent: &Intent, sources: impl Iterator<Item = IpAddr>) -
         };
         let sources = list_at_most(sources, MAX_NAMED);
         let message = format!("outside packets from {sources} collide with the network {name} ({subnet}): {effect}");
-        warnings.push(model::hint::inline(&message, &collision_remedy(name)));
+        warnings.push(Problem::new(message, collision_remedy(name)).caused_by(Cause::Collision));
     }
     warnings
 }

@@ -6,6 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use model::problem::Problem;
 use nix::sys::statvfs::statvfs;
 
 /// The log grows by whole segments and needs room for a snapshot, so a disk is full before it reaches zero.
@@ -30,7 +31,7 @@ pub fn free_mib(dir: &Path) -> nix::Result<u64> {
 /// Describes the fullest disk of `dirs`, if it is low on space. It blocks while a disk stalls.
 ///
 /// The text has no exact figure, because a node sends a report whenever the text changes.
-pub fn find_warning(dirs: &[PathBuf]) -> Option<String> {
+pub fn find_warning(dirs: &[PathBuf]) -> Option<Problem> {
     let disks = one_per_file_system(dirs).into_iter();
     let (free, dir) = disks.filter_map(|dir| Some((free_mib(dir).ok()?, dir))).min()?;
     let state = match free {
@@ -40,8 +41,11 @@ pub fn find_warning(dirs: &[PathBuf]) -> Option<String> {
     };
 
     let dir = dir.display();
-    Some(model::hint::inline(
-        &format!("the disk of {dir} {state}"),
-        &format!("free some space there: df -h {dir}"),
-    ))
+    Some(
+        Problem::new(
+            format!("the disk of {dir} {state}"),
+            format!("free some space there: df -h {dir}"),
+        )
+        .into_warning(),
+    )
 }

@@ -2,15 +2,15 @@
 //! Unknown keys are errors.
 //!
 //! [`Config::load`] is the entry point, and [`registry_url`] parses the URLs by which a node finds its managers.
-//! The package also has two helpers for all parts of the daemon: [`write_atomic`] and [`failures`].
+//! The package also has two helpers for all parts of the daemon: [`write_atomic`] and [`disk_writes`].
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod access;
 mod address_name;
 mod atomic_file;
 pub mod disk_space;
+pub mod disk_writes;
 mod dns;
-pub mod failures;
 mod help;
 mod metrics;
 mod pasted;

@@ -27,5 +27,5 @@ pub use entrances::{EarlyEntrance, PresentTask};
 pub use files::has_same_files;
 pub use plan::{RollbackPlan, plan_rollback};
 pub use restore::{differs, restored_spec};
-pub use stages::{ANNOTATION as FIRST_STAGE_ANNOTATION, end_first_stage, second_stage};
+pub use stages::{ANNOTATION as FIRST_STAGE_ANNOTATION, end_first_stage, second_stage, warn_of_unfinished_rollback};
 pub use step::{Action, Step};

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use model::{
     ServiceSpec,
     https::{self, routes_of},
+    problem::Problem,
     spec::{FailureAction, Mode, PortList},
 };
 use netd_guards::{
@@ -173,4 +174,18 @@ fn copy_labels_of_entrances(from: &BTreeMap<String, String>, to: &mut BTreeMap<S
 
     to.retain(|key, _| !describes_entrance(key));
     to.extend(from.clone().into_iter().filter(|(key, _)| describes_entrance(key)));
+}
+
+/// Returns a warning if a rollback has stored only the first stage of this service.
+pub fn warn_of_unfinished_rollback(spec: &ServiceSpec) -> Option<Problem> {
+    let stack = spec.labels.get(model::STACK_LABEL)?;
+    spec.annotations.contains_key(ANNOTATION).then(|| {
+        Problem::new(
+            "its former ports, routes and aliases are closed until its rollback ends",
+            "",
+        )
+        .and_remedy(format!("if that was interrupted, run `netctl stack rollback {stack}`"))
+        .and_remedy("if you have deployed other services since, deploy the whole file instead")
+        .into_warning()
+    })
 }

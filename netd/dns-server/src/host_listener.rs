@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddrV4, sync::Arc, time::Duration};
 
+use model::problem::Problem;
 use netd_sync::watch;
 
 use super::{
@@ -14,7 +15,7 @@ use super::{
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The address in use, or why it cannot be bound. `None` if no listener has been started.
-pub(super) type HostListener = Option<Result<SocketAddrV4, String>>;
+pub(super) type HostListener = Option<Result<SocketAddrV4, Problem>>;
 
 /// Listens on `address` until the future is dropped, and publishes the outcome of each attempt in `state`.
 pub(super) async fn run(context: Arc<Context>, address: SocketAddrV4, state: watch::Sender<HostListener>) {
@@ -37,7 +38,7 @@ pub(super) async fn run(context: Arc<Context>, address: SocketAddrV4, state: wat
                     "choose another address, or find its holder: ss -lnp 'sport = {}'",
                     address.port()
                 );
-                let problem = format!("cannot listen on dns.host_listen = {address}: {e}; hint: {hint}");
+                let problem = Problem::new(format!("cannot listen on dns.host_listen = {address}: {e}"), hint);
                 state.send_replace(Some(Err(problem)));
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }

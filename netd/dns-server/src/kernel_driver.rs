@@ -10,7 +10,7 @@ use std::{
 };
 
 use dns::NameTable;
-use model::Vni;
+use model::{Vni, problem::Problem};
 use netd_config::Config;
 use netd_sync::watch;
 use netd_util::IgnorePoison;
@@ -30,7 +30,7 @@ pub(super) struct KernelReport {
     pub(super) answers: u64,
     /// The last reading of the kernel's counter. `None` until the first namespaces were served.
     counter: Option<u64>,
-    pub(super) problem: Option<String>,
+    pub(super) problem: Option<Problem>,
 }
 
 #[derive(Clone)]

@@ -26,7 +26,7 @@ use kernel::{
 use model::{
     Shared, Vni,
     api::{NAMES_REFRESHED_FILE, NamesStatus},
-    error::chain,
+    problem::{Explain, Problem},
 };
 use netd_config::Config;
 use netd_sync::watch;
@@ -99,9 +99,9 @@ enum State {
     Unloaded,
     Loaded(Box<Loaded>),
     /// The kernel holds nothing, for this reason.
-    Unavailable(String),
+    Unavailable(Problem),
     /// Like `Unavailable`, but reported as a problem: a write failed, or the verifier refused the program.
-    Failed(String),
+    Failed(Problem),
 }
 
 pub(super) struct KernelNames {
@@ -180,7 +180,7 @@ impl KernelNames {
 
     /// Removes everything from the kernel, for good.
     pub(super) fn unload(&mut self) -> Result<(), BpfError> {
-        self.state = State::Unavailable("this node has left its cluster".into());
+        self.state = State::Unavailable("this node has left its cluster".to_owned().into());
         self.retry_at = None;
         self.record_refresh();
         names::remove(&self.pins)
@@ -190,7 +190,7 @@ impl KernelNames {
         let mut status = NamesStatus::default();
         match &self.state {
             State::Unloaded => {}
-            State::Unavailable(reason) | State::Failed(reason) => status.reason = Some(reason.clone()),
+            State::Unavailable(reason) | State::Failed(reason) => status.reason = Some(reason.to_string()),
             State::Loaded(loaded) => {
                 status.kernel_namespaces = self.attached_count() as u64;
                 status.kernel_names = loaded.program.name_count() as u64;
@@ -206,13 +206,15 @@ impl KernelNames {
         status
     }
 
-    pub(super) fn problem(&self) -> Option<String> {
-        let State::Failed(reason) = &self.state else {
+    pub(super) fn problem(&self) -> Option<Problem> {
+        let State::Failed(failure) = &self.state else {
             return None;
         };
-        Some(format!(
-            "the kernel answers no names, so they pause while netd is down: {reason}"
-        ))
+        Some(
+            failure
+                .clone()
+                .context("the kernel answers no names, so they pause while netd is down"),
+        )
     }
 
     /// The networks of the namespaces without the program.
@@ -241,7 +243,7 @@ impl KernelNames {
     /// Loads or adopts the program, writes the whole table, and attaches the program to all namespaces.
     fn load(&mut self) {
         if let Some(reason) = self.disabled.clone() {
-            return self.withdraw(State::Unavailable(reason));
+            return self.withdraw(State::Unavailable(reason.into()));
         }
         if self.namespaces.is_empty() && !self.pins.exists() {
             self.state = State::Unloaded;
@@ -285,7 +287,7 @@ impl KernelNames {
                 detach([(inode, namespace)]);
                 loaded
                     .refused
-                    .insert(*inode, format!("{}: {}", namespace.path.display(), chain(&e)));
+                    .insert(*inode, format!("{}: {}", namespace.path.display(), e.explain()));
                 self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
             }
         }
@@ -299,13 +301,13 @@ impl KernelNames {
         }
         let state = match error {
             BpfError::Program { .. } => {
-                let reason = "its verifier refused netd's program; hint: report that with netd's log, and set dns.kernel = \"off\"";
-                State::Failed(reason.to_owned())
+                let remedy = "report that with netd's log, and set dns.kernel = \"off\"";
+                State::Failed(Problem::new("its verifier refused netd's program", remedy))
             }
-            BpfError::Missing { .. } => State::Unavailable(error.to_string()),
+            BpfError::Missing { .. } => State::Unavailable(error.explain()),
             _ => {
                 self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
-                State::Unavailable(error.to_string())
+                State::Unavailable(error.explain())
             }
         };
         self.withdraw(state);
@@ -315,14 +317,14 @@ impl KernelNames {
     fn fail(&mut self, error: &BpfError) {
         tracing::warn!("netd answers all names itself: {error}");
         self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
-        self.withdraw(State::Failed(error.to_string()));
+        self.withdraw(State::Failed(error.explain()));
     }
 
     /// Removes the program from the kernel and from all namespaces, and enters `state`.
     fn withdraw(&mut self, state: State) {
         self.state = state;
         if let Err(e) = names::remove(&self.pins) {
-            self.state = State::Failed(e.to_string());
+            self.state = State::Failed(e.explain());
             self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
         }
         detach(&self.namespaces);
@@ -346,7 +348,7 @@ fn is_crowded(table: &KernelTable) -> bool {
 fn detach<'a>(namespaces: impl IntoIterator<Item = (&'a u64, &'a Shared<Namespace>)>) {
     for (_, namespace) in namespaces {
         if let Err(e) = names::detach(&namespace.netns) {
-            tracing::debug!(netns = %namespace.path.display(), "cannot detach the DNS program: {}", chain(&e));
+            tracing::debug!(netns = %namespace.path.display(), "cannot detach the DNS program: {}", e.explain());
         }
     }
 }
@@ -364,6 +366,6 @@ mod tests {
             program: "names",
             reason: "invalid access".into(),
         });
-        assert!(names.problem().unwrap().contains("verifier refused"));
+        assert!(names.problem().unwrap().message.contains("verifier refused"));
     }
 }

@@ -55,7 +55,11 @@ use kernel::{
 };
 use kernel_driver::KernelNamesDriver;
 use kernel_names::{KernelNames, Namespace, Namespaces, networks_of};
-use model::{Shared, api::NamesStatus};
+use model::{
+    Shared,
+    api::NamesStatus,
+    problem::{Explain, Problem},
+};
 use netd_config::Config;
 use netd_sync::watch;
 use own_servers::{OwnServers, ServerSettings};
@@ -168,9 +172,7 @@ pub enum DnsProblem {
     /// The namespace is missing or cannot be entered.
     #[error(transparent)]
     Namespace(#[from] NetnsError),
-    #[error(
-        "cannot listen on {address}:53 in the namespace {path}: {why}; hint: look who holds the port inside it: nsenter --net={path} ss -lnp 'sport = 53'"
-    )]
+    #[error("cannot listen on {address}:53 in the namespace {path}: {why}")]
     Listen {
         address: Ipv4Addr,
         path: PathBuf,
@@ -181,6 +183,20 @@ pub enum DnsProblem {
     /// The work was cut short, because netd is stopping.
     #[error("netd is stopping")]
     Stopping,
+}
+
+impl Explain for DnsProblem {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Namespace(e) => e.remedy(),
+            Self::Listen { path, .. } => Some(format!(
+                "look who holds the port inside it: nsenter --net={} ss -lnp 'sport = 53'",
+                path.display()
+            )),
+            Self::Bypass(e) => e.remedy(),
+            Self::Stopping => None,
+        }
+    }
 }
 
 /// A namespace, and the address on which netd listens in it.
@@ -200,7 +216,7 @@ pub struct DnsServer {
     host_listener: watch::Sender<HostListener>,
     tasks: Mutex<JoinSet<()>>,
     /// Namespaces that cannot be served, with the reason.
-    problems: watch::Sender<BTreeMap<PathBuf, String>>,
+    problems: watch::Sender<BTreeMap<PathBuf, Problem>>,
 }
 
 impl DnsServer {
@@ -407,14 +423,14 @@ impl DnsServer {
     }
 
     /// Failures of the kernel's table and of the host's listener.
-    pub fn node_problems(&self) -> Vec<String> {
+    pub fn node_problems(&self) -> Vec<Problem> {
         let kernel = self.kernel.as_ref().and_then(|kernel| kernel.report().problem);
         let host = self.host_listener.borrow().clone().and_then(Result::err);
         kernel.into_iter().chain(host).collect()
     }
 
-    /// A message for each limit on forwarded queries that was reached within the last minute.
-    pub fn overload_problems(&self) -> Vec<String> {
+    /// A problem for each limit on forwarded queries that was reached within the last minute.
+    pub fn overload_problems(&self) -> Vec<Problem> {
         self.context.node_quota.problems(std::time::Instant::now())
     }
 
@@ -432,7 +448,7 @@ impl DnsServer {
         });
         let mut current = self.problems.borrow().clone();
         current.retain(|path, _| !scope.contains(path));
-        current.extend(reported.map(|(path, e)| (path.clone(), e.to_string())));
+        current.extend(reported.map(|(path, e)| (path.clone(), e.explain())));
 
         self.problems.send_if_modified(|old| {
             for (path, why) in current.iter().filter(|(path, why)| old.get(*path) != Some(*why)) {
@@ -445,7 +461,7 @@ impl DnsServer {
     }
 
     /// The failures of the last [`DnsServer::sync`].
-    pub fn problems(&self) -> watch::Receiver<BTreeMap<PathBuf, String>> {
+    pub fn problems(&self) -> watch::Receiver<BTreeMap<PathBuf, Problem>> {
         self.problems.subscribe()
     }
 

@@ -17,7 +17,8 @@ use kernel::{
     firewall::dns_port::{self, Changes},
     netns::{Netns, run_in},
 };
-use model::error::chain;
+use model::problem::{Cause, Explain};
+use netd_problems::record_result;
 
 /// Least time between two checks of a namespace's rules. Each new endpoint syncs all namespaces.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
@@ -46,7 +47,7 @@ impl Diversion {
     pub(super) fn install(netns: &Arc<Netns>, address: Ipv4Addr) -> io::Result<Option<Diversion>> {
         let changes = dns_port::watch();
         if let Err(e) = dns_port::divert(address) {
-            let why = format!("tasks cannot bind 0.0.0.0:53 on this node: {}", chain(&e));
+            let why = format!("tasks cannot bind 0.0.0.0:53 on this node: {}", e.explain());
             if REFUSAL.set(why.clone()).is_ok() {
                 tracing::warn!("{why}");
             }
@@ -85,7 +86,12 @@ impl Diversion {
             Ok(Err(e)) => Err(io::Error::other(e)),
             Err(e) => Err(io::Error::other(e)),
         };
-        netd_config::failures::record_result("remove the DNS rules from a detached namespace", "", &removed);
+        record_result(
+            Cause::Kernel,
+            "remove the DNS rules from a detached namespace",
+            "",
+            &removed,
+        );
     }
 
     /// Writes the rules again if the task has removed them, as `nft flush ruleset` does.
@@ -93,7 +99,7 @@ impl Diversion {
         let restored = run_in(&self.netns, || dns_port::divert(self.address));
         self.failed.store(!matches!(restored, Ok(Ok(()))), Ordering::Relaxed);
         if let Ok(Err(e)) = restored {
-            tracing::warn!("cannot restore the DNS rules of a task: {}", chain(&e));
+            tracing::warn!("cannot restore the DNS rules of a task: {}", e.explain());
         }
     }
 }

@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use model::problem::{Cause, Problem};
 use netd_util::IgnorePoison;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -76,8 +77,8 @@ impl NodeQuota {
         }
     }
 
-    /// Returns a message for each limit that a query has exceeded within [`REPORT_TIME`] before `now`.
-    pub(super) fn problems(&self, now: Instant) -> Vec<String> {
+    /// Returns a problem for each limit that a query has exceeded within [`REPORT_TIME`] before `now`.
+    pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
         let overloads = self.overloads.lock().ignore_poison();
         let recent = overloads.iter().filter(|(_, overload)| overload.is_recent(now));
         recent.map(|(limit, overload)| describe(*limit, overload)).collect()
@@ -100,7 +101,7 @@ impl NodeQuota {
     }
 }
 
-fn describe(limit: Limit, overload: &Overload) -> String {
+fn describe(limit: Limit, overload: &Overload) -> Problem {
     let message = format!(
         "DNS has reached its limit of {} {}, and has turned away {}, the last from {}",
         limit.size(),
@@ -108,7 +109,7 @@ fn describe(limit: Limit, overload: &Overload) -> String {
         overload.count,
         overload.last_client,
     );
-    model::hint::inline(&message, "look for a slow or dead resolver with netctl doctor")
+    Problem::new(message, "look for a slow or dead resolver with netctl doctor").caused_by(Cause::Dns)
 }
 
 /// The limits of one namespace. A query counts for as long as it holds its permit.
@@ -164,7 +165,7 @@ mod tests {
             assert_eq!(other.acquire(limit).is_none(), limit == Limit::Node, "{limit:?}");
 
             assert!(busy.acquire(limit).is_none(), "{limit:?}");
-            let problem = node.problems(Instant::now()).concat();
+            let problem = node.problems(Instant::now())[0].to_string();
             assert!(problem.contains(&format!("limit of {}", limit.size())), "{problem}");
             assert!(problem.contains("the last from busy"), "{problem}");
             assert!(node.problems(Instant::now() + REPORT_TIME).is_empty(), "{limit:?}");

@@ -6,6 +6,7 @@
 use model::{
     NodeId,
     api::{DoctorReport, DoctorVerdict, Finding},
+    problem::{Problem, Severity},
 };
 
 /// The name of a check. docs/reference/doctor.md lists them all.
@@ -89,25 +90,28 @@ impl Check {
         self.finding(DoctorVerdict::Failed, reason, fix)
     }
 
-    /// A failure from a message with an inline hint, as `netctl status` shows them.
-    pub fn problem(self, text: &str) -> Finding {
-        let (reason, fix) = model::hint::split(text);
-        self.failed(reason, fix)
-    }
-
-    /// Returns a failure for each problem, or only `otherwise` if there is none.
-    pub fn problems(self, problems: &[String], otherwise: Finding) -> Vec<Finding> {
-        match problems {
-            [] => vec![otherwise],
-            _ => problems.iter().map(|text| self.problem(text)).collect(),
+    /// Reports a problem as a failure or a warning, by its severity.
+    pub fn problem(self, problem: &Problem) -> Finding {
+        let fix = problem.remedies.join(", ");
+        match problem.severity {
+            Severity::Error => self.failed(&problem.message, fix),
+            Severity::Warning => self.warning(&problem.message, fix),
         }
     }
 
-    /// Reports the check as skipped, because `error` prevented it from reading the host's state.
-    pub fn unobserved(self, error: &dyn std::error::Error) -> Finding {
+    /// Returns a finding for each problem, or only `otherwise` if there is none.
+    pub fn problems(self, problems: &[Problem], otherwise: Finding) -> Vec<Finding> {
+        match problems {
+            [] => vec![otherwise],
+            _ => problems.iter().map(|problem| self.problem(problem)).collect(),
+        }
+    }
+
+    /// Reports the check as skipped, because `failure` prevented it from reading the host's state.
+    pub fn unobserved(self, failure: Problem) -> Finding {
         Finding {
             verdict: DoctorVerdict::Skipped,
-            ..self.problem(&model::error::chain(error))
+            ..self.problem(&failure)
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! That is rarely meant: `docker stack deploy` drops the address from `127.0.0.1:5432:5432` before netd sees it.
 
-use model::{Name, PortSpec, Proto, PublishAddress, hint, intent::Service, spec::PortList};
+use model::{Name, PortSpec, Proto, PublishAddress, intent::Service, problem::Problem, spec::PortList};
 
 /// Default TCP ports. Those that other programs often use too, such as 9000, are left out.
 const DATABASES: &[(u16, &str)] = &[
@@ -28,7 +28,7 @@ const MAX_RANGE_PORTS: usize = 16;
 /// Returns a warning with a hint for each such port of a service.
 ///
 /// A bound address or any allow list ends the warning, even a list that admits everybody.
-pub fn open_port_warnings(name: &Name, service: &Service) -> Vec<String> {
+pub fn open_port_warnings(name: &Name, service: &Service) -> Vec<Problem> {
     if !service.spec.traffic.allow_from.is_empty() {
         return Vec::new();
     }
@@ -41,7 +41,7 @@ pub fn open_port_warnings(name: &Name, service: &Service) -> Vec<String> {
         .collect()
 }
 
-fn describe_if_open(name: &Name, port: PortSpec) -> Option<String> {
+fn describe_if_open(name: &Name, port: PortSpec) -> Option<Problem> {
     if port.proto != Proto::Tcp || port.on != PublishAddress::All {
         return None;
     }
@@ -56,7 +56,7 @@ fn describe_if_open(name: &Name, port: PortSpec) -> Option<String> {
     let advice = format!(
         "add {entry} to its label netd.publish.address, or name its clients in netd.allow-from; 0.0.0.0/0,::/0 there keeps it open"
     );
-    Some(hint::inline(&message, &advice))
+    Some(Problem::new(message, advice).about_service(name).into_warning())
 }
 
 #[cfg(test)]
@@ -84,7 +84,7 @@ mod tests {
             let warnings = open_port_warnings(&"db".parse().unwrap(), &service);
             assert_eq!(warnings.len(), usize::from(entry.is_some()), "{ports}: {warnings:?}");
             if let Some(entry) = entry {
-                assert!(warnings[0].contains(entry), "{warnings:?}");
+                assert!(warnings[0].to_string().contains(entry), "{warnings:?}");
                 entry.parse::<PortList>().unwrap();
             }
         }

@@ -9,7 +9,7 @@ use std::{
 use model::{
     ApiError, Code, NodeId, NodeRow,
     api::{Finding, NodeHealth},
-    reasons::{ErrorReason, is_manager_unreachable},
+    reasons::{ErrorReason, is_manager_unreachable, v0_5},
 };
 use serde::{Deserialize, Serialize};
 
@@ -79,7 +79,8 @@ impl Member {
     /// Finds the likeliest cause of `error`, with which the request to this node has failed.
     fn diagnose_silence(&self, error: &ApiError, contested: bool) -> Finding {
         let name = &self.name;
-        let why = model::hint::split(&error.message).0;
+        // The message may quote another node's error, with a hint that is meant for that host.
+        let why = &v0_5::decode_line(&error.message).message;
         if contested {
             return Check::NETD.skipped(format!("another node has the address of {name}: {why}"), "");
         }

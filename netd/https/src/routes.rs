@@ -6,7 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use model::{ApiError, Code, Intent, Name, hint, https::RouteKey, spec::HttpsRouteSpec};
+use model::{
+    ApiError, Code, Intent, Name,
+    https::RouteKey,
+    problem::{Explain, Problem},
+    spec::HttpsRouteSpec,
+};
 
 use crate::{
     Authority, Secrets, Site,
@@ -30,7 +35,7 @@ pub struct Route {
     pub(crate) users: Vec<User>,
     /// Why the proxy answers 503 in place of serving the route. [`crate::check`] refuses such a route, but the
     /// removal of a secret can race with it.
-    pub(crate) fault: Option<String>,
+    pub(crate) fault: Option<Problem>,
     /// Another service that has the same route. That is so while the route moves.
     pub(crate) rival: Option<Name>,
     /// Whether the service's allow list keeps some clients out.
@@ -46,7 +51,7 @@ impl Route {
             Some(secret) => password::read_users(secrets, secret),
             None => Ok(Vec::new()),
         });
-        let fault = users.as_ref().err().map(|e| hint::inline(&e.message, &e.hint));
+        let fault = users.as_ref().err().map(Explain::explain);
 
         Route {
             service: service.clone(),

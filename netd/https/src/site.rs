@@ -5,6 +5,7 @@
 
 use model::{
     ApiError, Code, Intent, hint,
+    problem::Problem,
     spec::{AcmeChallenge, HttpsRouteSpec},
 };
 
@@ -23,7 +24,7 @@ pub struct Site {
     pub(crate) ordered: Option<Certificate>,
     pub record: OrderRecord,
     /// Why `secret` is unusable. [`crate::check`] refuses such a secret, but its removal can race with that.
-    pub(crate) secret_error: Option<String>,
+    pub(crate) secret_error: Option<Problem>,
 }
 
 /// Reads the certificate for the host `name` that the user has supplied in `secret`.
@@ -95,7 +96,7 @@ impl Site {
         let secret = own.as_ref().map(|(secret, _)| (*secret).clone());
         let (certificate, secret_error) = match own {
             Some((_, Ok(own))) => (Some(own), None),
-            Some((_, Err(why))) => (None, Some(hint::inline(&why, "netctl secret ls"))),
+            Some((_, Err(why))) => (None, Some(Problem::new(why, "netctl secret ls"))),
             None => {
                 // The wildcard's record outlives its route, which bridges the time until this name has its own order.
                 let shared =

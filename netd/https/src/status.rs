@@ -1,6 +1,6 @@
 //! Describes each route to users: whether it is served, and what is wrong with it or with its certificate.
 
-use model::{Name, api::HttpsView, hint, https::RouteKey};
+use model::{Name, api::HttpsView, https::RouteKey, problem::Explain, problem::Problem, reasons::v0_5};
 
 use crate::{Route, Routes, Site, lego, redirects, site::format_time};
 
@@ -37,14 +37,14 @@ impl Routes {
     }
 
     /// Describes what is wrong with a route, apart from its certificate.
-    fn route_problem(&self, key: &RouteKey, route: &Route) -> Option<String> {
+    fn route_problem(&self, key: &RouteKey, route: &Route) -> Option<Problem> {
         if route.fault.is_some() {
             return route.fault.clone();
         }
         if let Some(rival) = &route.rival {
-            return Some(hint::inline(
-                &format!("{rival} has this route too, and {} serves it", route.service),
-                &format!("repeat the deployment or the move, or take https://{key} from one of them"),
+            return Some(Problem::new(
+                format!("{rival} has this route too, and {} serves it", route.service),
+                format!("repeat the deployment or the move, or take https://{key} from one of them"),
             ));
         }
 
@@ -52,7 +52,7 @@ impl Routes {
         let all_routes = self.by_key.iter().map(|(key, route)| (key, &route.spec));
         let is_endless = route.spec.redirect.is_some() && redirects::is_endless(&all_routes, key);
         is_endless.then(|| {
-            hint::inline(
+            Problem::new(
                 "it redirects in a circle",
                 "give the redirect's target a route to a service",
             )
@@ -60,45 +60,51 @@ impl Routes {
     }
 
     /// Describes what the certificate of a route of `service` needs: a near expiry, then its cause or remedy.
-    fn certificate_problem(&self, key: &RouteKey, service: &Name, now: u64) -> Option<String> {
+    fn certificate_problem(&self, key: &RouteKey, service: &Name, now: u64) -> Option<Problem> {
         let site = self.by_name.get(&key.name)?;
-        let expiry = expiry_warning(site, now);
-        let cause = if site.secret_error.is_some() {
-            site.secret_error.clone()
-        } else if site.secret.is_none() {
-            self.order_problem(&key.name, now)
-        } else if expiry.is_some() {
-            Some(format!(
-                "try: netctl service publish {service} {} --certificate SECRET",
-                key.shell_word()
-            ))
-        } else {
-            None
+        let cause = match &site.secret {
+            Some(_) => site.secret_error.clone(),
+            None => self.order_problem(&key.name, now),
+        };
+        let Some(expiry) = expiry_warning(site, now) else {
+            return cause;
         };
 
-        match (expiry, cause) {
-            (Some(expiry), Some(cause)) => Some(format!("{expiry}; {cause}")),
-            (expiry, cause) => expiry.or(cause),
-        }
+        Some(match cause {
+            Some(cause) => Problem {
+                message: format!("{expiry}; {}", cause.message),
+                ..cause
+            },
+            None if site.secret.is_some() => {
+                let url = key.shell_word();
+                Problem::new(
+                    expiry,
+                    format!("netctl service publish {service} {url} --certificate SECRET"),
+                )
+            }
+            None => expiry.into(),
+        })
     }
 
     /// Describes why netd cannot get a certificate for a name that needs one from the CA.
-    fn order_problem(&self, name: &str, now: u64) -> Option<String> {
+    fn order_problem(&self, name: &str, now: u64) -> Option<Problem> {
         if self.authority.is_none() {
             let message = "netd orders and renews nothing without acme-email";
-            return Some(hint::inline(message, "netctl cluster update acme-email=ADDRESS"));
+            return Some(Problem::new(message, "netctl cluster update acme-email=ADDRESS"));
         }
         let Some(due_at) = self.due_at(name) else {
             let error = lego::missing_provider(name);
-            return Some(hint::inline(&error.message, &error.hint));
+            return Some(error.explain());
         };
 
-        let (why, advice) = hint::split(self.order_failure(name, now)?);
+        // The order's record stores the failure as a line.
+        let failure = v0_5::decode_line(self.order_failure(name, now)?);
         let message = format!(
-            "the order failed: {why}; the next attempt is at {}",
+            "the order failed: {}; the next attempt is at {}",
+            failure.message,
             format_time(due_at)
         );
-        Some(hint::inline(&message, advice))
+        Some(Problem { message, ..failure })
     }
 }
 

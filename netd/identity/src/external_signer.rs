@@ -12,7 +12,7 @@ use hyper::{
     body::Bytes,
     header::{CONTENT_TYPE, HOST},
 };
-use model::{reasons::Problem, settings::ExternalCa};
+use model::{problem::Problem, settings::ExternalCa};
 use rustls::pki_types::{CertificateDer, ServerName, pem::PemObject};
 use serde::{Deserialize, Serialize};
 use tokio::{net::TcpStream, time::timeout};
@@ -168,11 +168,7 @@ async fn request_certificate(
         Some((issuer, root)) => format!(
             "its certificate was issued by {issuer:?}, not by the cluster's root {root:?}: name the issuing CA itself, netctl cluster ca rotate --ca-cert ISSUING.pem"
         ).into(),
-        None => {
-            let Problem { message, hint } = error.describe();
-            let message = format!("the signed certificate is not what was asked for: {message}");
-            Problem { message, hint }
-        }
+        None => error.describe().context("the signed certificate is not what was asked for"),
     })
 }
 

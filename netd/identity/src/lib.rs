@@ -24,8 +24,9 @@ mod wireguard_keys;
 
 use model::{
     ids::NodeId,
+    problem::Problem,
     reasons::{
-        ErrorReason, Problem,
+        ErrorReason,
         v0_4::{THE_TOKEN, WRONG_CLOCK},
     },
 };
@@ -148,10 +149,10 @@ impl IdentityError {
             ),
             Self::ExternalSigner { url, why } => {
                 let general_hint = "the signer's log may tell more: netctl cluster inspect";
-                let hint = if why.hint.is_empty() {
+                let hint = if why.remedies.is_empty() {
                     general_hint.to_owned()
                 } else {
-                    model::hint::inline(&why.hint, general_hint)
+                    model::hint::inline(&why.hint(), general_hint)
                 };
                 Problem::new(format!("the external signer {url} did not sign: {}", why.message), hint)
             }

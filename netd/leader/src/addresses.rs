@@ -19,9 +19,10 @@ use cluster::{
     state::{Command, State},
 };
 use futures_util::future::join_all;
-use model::{ApiError, Code, Intent, NodeId, floating::MoveProgress, intent::ObjectKey};
+use model::{ApiError, Code, Intent, NodeId, floating::MoveProgress, intent::ObjectKey, problem::Cause};
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_manager::Manager;
+use netd_problems::record_result;
 use tokio::{sync::Mutex, time::sleep};
 
 use crate::{job, leading::while_leading};
@@ -53,14 +54,24 @@ async fn lead(member: Arc<ClusterMember>, manager: Arc<Manager>) {
         if revision != Some(intent.revision) {
             follow_intent(&mut addresses, &intent);
             let result = leader.remove_abandoned_runs(&intent).await;
-            netd_config::failures::record_result("remove the job of a removed address", "netctl service ls", &result);
+            record_result(
+                Cause::FloatingAddress,
+                "remove the job of a removed address",
+                "netctl service ls",
+                &result,
+            );
             revision = result.is_ok().then_some(intent.revision);
         }
 
         let steps = addresses.iter_mut();
         let results = join_all(steps.map(|(address, state)| leader.advance(&intent, *address, state))).await;
         let result = results.into_iter().collect::<Result<(), _>>();
-        netd_config::failures::record_result("move an address", "netctl cluster members", &result);
+        record_result(
+            Cause::FloatingAddress,
+            "move an address",
+            "netctl cluster members",
+            &result,
+        );
 
         sleep(TICK).await;
         if addresses.is_empty() && revision.is_some() {

@@ -11,8 +11,9 @@ use std::{
 };
 
 use cluster::{rows::Facts, state::Command};
-use model::{ApiError, Intent, NodeId, api::NodeHealth, intent::Role};
+use model::{ApiError, Intent, NodeId, api::NodeHealth, intent::Role, problem::Cause};
 use netd_agent::address::NodeAddress;
+use netd_problems::record_result;
 use netd_rpc::NodeAddresses;
 use netd_util::IgnorePoison;
 
@@ -129,7 +130,7 @@ impl ClusterMember {
         }
         addressing.record(&new);
         let saved = addressing.save(&self.config).map_err(|e| e.message);
-        netd_config::failures::record_result("save this node's new address", "df -h", &saved);
+        record_result(Cause::Disk, "save this node's new address", "df -h", &saved);
         *self.addressing() = addressing;
         self.publish_addresses(new);
     }

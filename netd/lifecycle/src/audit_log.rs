@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use model::problem::{Cause, Problem};
 use netd_config::Config;
 use netd_util::IgnorePoison;
 use serde::Serialize;
@@ -112,14 +113,20 @@ impl AuditLog {
         written
     }
 
-    /// Returns a message for the node's status while a file is losing entries.
-    pub(crate) fn problem(&self) -> Option<String> {
+    /// Returns a problem while a file is losing entries.
+    pub(crate) fn problem(&self) -> Option<Problem> {
         let losses = self.losses.lock();
         let (file, Loss { count, latest_cause }) = losses.first_key_value()?;
-        Some(format!(
-            "the audit log {} lacks its last entries ({count}): {latest_cause}; hint: check audit.dir and its disk: df -h",
-            self.dir.join(file.name()).display()
-        ))
+        Some(
+            Problem::new(
+                format!(
+                    "the audit log {} lacks its last entries ({count}): {latest_cause}",
+                    self.dir.join(file.name()).display()
+                ),
+                "check audit.dir and its disk: df -h",
+            )
+            .caused_by(Cause::Disk),
+        )
     }
 }
 

@@ -5,7 +5,12 @@ use std::{
     time::Duration,
 };
 
-use model::{ApiError, Code, api::ClusterJoin, intent::Availability};
+use model::{
+    ApiError, Code,
+    api::ClusterJoin,
+    intent::Availability,
+    problem::{Cause, Problem},
+};
 use netd_identity::{Credentials, JoinToken, read_token};
 use netd_util::Backoff;
 
@@ -25,27 +30,30 @@ pub(crate) async fn run(weak_daemon: Weak<Daemon>) {
         if let Some(member) = daemon.cluster_now() {
             let mut problem = None;
             if token_is_for_another_cluster(&daemon) {
-                problem = Some(format!(
-                    "this node is in cluster {}, and [cluster] join names another one; hint: take cluster.join out of the configuration, or restart netd after: netctl cluster leave",
-                    member.intent().cluster
+                problem = Some(Problem::new(
+                    format!(
+                        "this node is in cluster {}, and [cluster] join names another one",
+                        member.intent().cluster
+                    ),
+                    "take cluster.join out of the configuration, or restart netd after: netctl cluster leave",
                 ));
             }
-            daemon.set_problem(PROBLEM_KEY, problem);
+            daemon.reporter.set_for(PROBLEM_KEY, problem);
             return;
         }
 
         match try_each_address(&daemon).await {
             Ok(()) => {
-                daemon.set_problem(PROBLEM_KEY, None);
+                daemon.reporter.set_for(PROBLEM_KEY, None);
                 return;
             }
             // An init or a join by hand came first. The next round checks the token against that cluster.
             Err(_) if daemon.cluster_now().is_some() => continue,
             Err(e) => {
-                let text = model::hint::inline(&e.message.replace('\n', "; "), &e.hint);
-                let text = format!("not joined yet: {text}");
-                tracing::warn!("{text}");
-                daemon.set_problem(PROBLEM_KEY, Some(text));
+                let problem = Problem::new(e.message.replace('\n', "; "), &e.hint).context("not joined yet");
+                daemon
+                    .reporter
+                    .set_for(PROBLEM_KEY, Some(problem.caused_by(Cause::Membership)));
             }
         }
 

@@ -5,7 +5,11 @@
 
 use std::sync::Arc;
 
-use model::{ApiError, hint};
+use model::{
+    ApiError,
+    problem::{Cause, Problem},
+};
+use netd_problems::record_result;
 
 use crate::{Daemon, member::ClusterMember};
 
@@ -39,14 +43,18 @@ impl Daemon {
         };
 
         let advice = "if this host is the original, stop the other one, and restart netd here\nif this host is the copy: netctl cluster leave";
-        self.set_problem(PROBLEM_KEY, Some(hint::inline(&refusal.message, advice)));
+        self.reporter.set_for(
+            PROBLEM_KEY,
+            Some(Problem::new(&refusal.message, advice).caused_by(Cause::Membership)),
+        );
         self.duplicate.send_replace(Some(ApiError {
             hint: advice.to_owned(),
             ..refusal
         }));
 
         self.cluster.send_replace(None);
-        netd_config::failures::record_result(
+        record_result(
+            Cause::Kernel,
             "remove this copy's objects from the kernel",
             "",
             &member.stop_and_unload().await,
@@ -58,7 +66,7 @@ impl Daemon {
     pub(crate) fn reset_copy(&self) -> Result<(), ApiError> {
         self.wipe_state()?;
         self.duplicate.send_replace(None);
-        self.set_problem(PROBLEM_KEY, None);
+        self.reporter.set_for(PROBLEM_KEY, None);
         Ok(())
     }
 }

@@ -84,7 +84,7 @@ impl IntentFile {
         let path = self.state_dir.join(CHANGES);
         let mut file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
         file.write_all(line)?;
-        netd_config::failures::watch_write(|| file.sync_data())?;
+        netd_config::disk_writes::watch_write(|| file.sync_data())?;
         self.changes_bytes += line.len();
         Ok(())
     }

@@ -10,8 +10,14 @@ use std::{
     time::Duration,
 };
 
-use model::{Intent, data_rules::DataRules, intent::Service};
+use model::{
+    Intent,
+    data_rules::DataRules,
+    intent::Service,
+    problem::{Cause, Problem},
+};
 use netd_manager::Manager;
+use netd_problems::Reporter;
 use netd_sync::watch;
 use netd_util::IgnorePoison;
 
@@ -35,7 +41,6 @@ pub(crate) async fn keep_intent_saved(
     state_dir: PathBuf,
     intent: watch::Receiver<Arc<Intent>>,
     manager: watch::Receiver<Option<Arc<Manager>>>,
-    problem: watch::Sender<Option<String>>,
     durable: watch::Sender<u64>,
 ) {
     let on_disk = intent_file::read(&state_dir).unwrap_or_default();
@@ -43,7 +48,8 @@ pub(crate) async fn keep_intent_saved(
         saved_revision: watch::Sender::new(on_disk.revision),
         urgent_revision: watch::Sender::new(0),
         examined: watch::Sender::new(on_disk),
-        problem,
+        is_failing: watch::Sender::new(false),
+        reporter: Reporter::new(Cause::Disk),
     };
 
     tokio::select! {
@@ -59,7 +65,9 @@ struct Saver {
     /// The newest revision whose acknowledgement waits for its write.
     urgent_revision: watch::Sender<u64>,
     saved_revision: watch::Sender<u64>,
-    problem: watch::Sender<Option<String>>,
+    /// Whether `reporter` has a problem.
+    is_failing: watch::Sender<bool>,
+    reporter: Reporter,
 }
 
 impl Saver {
@@ -83,16 +91,27 @@ impl Saver {
     /// so one full disk would otherwise fail every later command in the cluster.
     async fn wait_until_saved(&self, revision: u64) {
         let mut saved = self.saved_revision.subscribe();
-        let mut problem = self.problem.subscribe();
+        let mut is_failing = self.is_failing.subscribe();
         tokio::select! {
             biased;
             _ = saved.wait_for(|saved| *saved == revision) => {}
-            _ = problem.wait_for(Option::is_some) => {}
+            _ = is_failing.wait_for(|is_failing| *is_failing) => {}
             () = tokio::time::sleep(SLOW_WRITE) => {
                 let seconds = SLOW_WRITE.as_secs();
-                self.problem.send_replace(Some(format!("the disk has not saved the cluster's changes within {seconds} s, so a restart without managers could miss them; hint: see /proc/pressure/io")));
+                let message = format!(
+                    "the disk has not saved the cluster's changes within {seconds} s, so a restart without managers \
+                     could miss them"
+                );
+                self.report(Some(Problem::new(message, "see /proc/pressure/io")));
             }
         }
+    }
+
+    fn report(&self, problem: Option<Problem>) {
+        let is_failing = problem.is_some();
+        // The report that acknowledges the revision must already have the problem.
+        self.reporter.set(problem);
+        self.is_failing.send_replace(is_failing);
     }
 
     async fn write_changes(&self, state_dir: PathBuf, manager: watch::Receiver<Option<Arc<Manager>>>) {
@@ -117,12 +136,14 @@ impl Saver {
             // After a panic, the next write is a full one.
             let done = netd_sync::spawn_blocking(move || disk.lock().ignore_poison().write(&current));
             if let Ok(Err(e)) = done.await {
-                tracing::warn!("cannot save the last view: {e}");
-                self.problem.send_replace(Some(format!("cannot save the cluster's changes, so a restart without managers would miss them: {e}; try: df -h {folder}")));
+                self.report(Some(Problem::new(
+                    format!("cannot save the cluster's changes, so a restart without managers would miss them: {e}"),
+                    format!("df -h {folder}"),
+                )));
                 tokio::time::sleep(RETRY_AFTER).await;
                 continue;
             }
-            self.problem.send_if_modified(|problem| problem.take().is_some());
+            self.report(None);
             self.saved_revision.send_replace(revision);
 
             tokio::select! {
@@ -239,7 +260,6 @@ mod tests {
             directory.clone(),
             intent.subscribe(),
             watch::Sender::new(None).subscribe(),
-            watch::Sender::new(None),
             durable.clone(),
         ));
 

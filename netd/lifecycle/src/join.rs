@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use model::{
     ApiError, Code, Intent,
     api::{ClusterJoin, ClusterJoinAnswer, ClusterJoined},
+    problem::Problem,
 };
 use netd_agent::{
     address::AddressFlags,
@@ -56,7 +57,7 @@ pub(crate) fn ensure_outside_networks(intent: &Intent, addresses: &NodeAddresses
 /// Refuses a join that would cut this host off from a machine on which it relies, such as its administrator's.
 ///
 /// Returns a warning if such a machine lies in a network, at an address that is not given out yet.
-async fn check_peers(intent: &Intent, resolv_conf: PathBuf) -> Result<Option<String>, ApiError> {
+async fn check_peers(intent: &Intent, resolv_conf: PathBuf) -> Result<Option<Problem>, ApiError> {
     let peers = netd_sync::spawn_blocking(move || netd_agent::host_peers::current_peers(&resolv_conf))
         .await
         .map_err(|e| ApiError::internal("peers of this host", e))?;
@@ -89,7 +90,7 @@ async fn check_peers(intent: &Intent, resolv_conf: PathBuf) -> Result<Option<Str
             "if a user asks for that address, or no other one is free"
         };
         let message = format!("this host talks to {peers}, and will lose it {when}");
-        model::hint::inline(&message, &remedy)
+        Problem::new(message, remedy)
     }))
 }
 

@@ -38,20 +38,21 @@ mod survivors;
 mod unlock;
 mod wipe;
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+use std::sync::{
+    Arc, Mutex,
+    atomic::{AtomicBool, Ordering},
 };
 
 use locked::LockedManager;
 use member::MemberStart;
-use model::{ApiError, Code};
+use model::{
+    ApiError, Code,
+    problem::{Cause, Problem},
+};
 use netd_agent::{assignments::AssignmentWatch, datapath::OpenDatapath, runner_presence::Runners};
 use netd_config::{Config, ConfigError};
 use netd_identity::{Credentials, IdentityError, TokenLimiter, Vault};
+use netd_problems::Reporter;
 use netd_sync::watch;
 use nix::fcntl::{Flock, FlockArg};
 use tokio::sync::mpsc;
@@ -98,7 +99,8 @@ pub struct Daemon {
     unlock_limiter: Mutex<TokenLimiter>,
     /// Serialises init, join and leave.
     membership_lock: tokio::sync::Mutex<()>,
-    problems: Mutex<BTreeMap<&'static str, String>>,
+    /// Reports what is wrong with the settings, and why this node stays outside a cluster.
+    reporter: Reporter,
     fatal: mpsc::Sender<String>,
     /// Keeps a second daemon from using the same state directory.
     _lock: Flock<std::fs::File>,
@@ -156,14 +158,14 @@ impl Daemon {
             duplicate: watch::Sender::new(None),
             unlock_limiter: Mutex::default(),
             membership_lock: tokio::sync::Mutex::new(()),
-            problems: Mutex::default(),
+            reporter: Reporter::new(Cause::Configuration),
             fatal,
             _lock: lock,
         });
 
         for fault in daemon.config.faults() {
             if let ConfigError::Value { key, .. } = &fault {
-                daemon.set_problem(key, Some(fault.to_string()));
+                daemon.reporter.set_for(key, Some(fault.to_string().into()));
             }
         }
 
@@ -253,29 +255,17 @@ impl Daemon {
         }
     }
 
-    /// Problems other than the reconciler's.
-    pub fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
-        if let Ok(recorded) = self.problems.lock() {
-            problems.extend(recorded.values().cloned());
-        }
-        if let Some(member) = self.cluster_now() {
-            problems.extend(member.announce_problem());
-            problems.extend(member.manager_now().and_then(|manager| manager.store.repaired_damage()));
-            problems.extend(member.tasks().runner_problems());
-        }
+    /// Returns this node's problems and warnings, whether or not it is in a cluster.
+    pub fn problems(&self) -> Vec<Problem> {
+        let mut problems = match self.cluster_now() {
+            Some(member) => {
+                let of_manager = member.manager_now().map(|manager| manager.startup_problems());
+                [member.problems(), of_manager.unwrap_or_default()].concat()
+            }
+            None => netd_problems::current(),
+        };
         problems.extend(self.audit.problem());
         problems
-    }
-
-    /// Sets or clears a line of [`Daemon::problems`].
-    pub fn set_problem(&self, key: &'static str, problem: Option<String>) {
-        if let Ok(mut problems) = self.problems.lock() {
-            match problem {
-                Some(problem) => problems.insert(key, problem),
-                None => problems.remove(key),
-            };
-        }
     }
 
     /// The folder with the journals of the API's watches.

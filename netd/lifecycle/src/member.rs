@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use model::{ApiError, Intent};
+use model::{ApiError, Intent, problem::Cause};
 use netd_agent::{
     Agent, AgentParts,
     address::{NodeAddress, bind_rpc, bind_rpc_with_freebind, rpc_listen, startup_addresses},
@@ -19,6 +19,7 @@ use netd_agent::{
 use netd_config::Config;
 use netd_identity::{Credentials, NodeKey, Tls, Vault};
 use netd_manager::{FirstCommand, Manager, OwnNode, QueryHandler};
+use netd_problems::Reporter;
 use netd_rpc::IntentWatch;
 use netd_sync::watch;
 use tokio::{net::TcpListener, sync::mpsc};
@@ -58,8 +59,8 @@ pub struct ClusterMember {
     /// This node, as its own manager part sees it.
     pub(crate) node: Arc<OwnNode>,
     pub(crate) manager: watch::Sender<Option<Arc<Manager>>>,
-    /// Why this node cannot assume its role.
-    pub(crate) role_problem: watch::Sender<Option<String>>,
+    /// Reports why this node cannot assume its role.
+    pub(crate) role_failure: Reporter,
     pub(crate) fatal: mpsc::Sender<String>,
     pub(crate) addressing: Mutex<NodeAddress>,
     /// The intent, with manager addresses updated from gossip.
@@ -176,7 +177,7 @@ impl ClusterMember {
         let member = Arc::new(ClusterMember {
             node,
             manager: watch::Sender::new(None),
-            role_problem: watch::Sender::new(None),
+            role_failure: Reporter::new(Cause::Membership),
             fatal: inputs.fatal,
             addressing: Mutex::new(addressing),
             reachable_intent: watch::Sender::new(agent.intent()),
@@ -199,7 +200,6 @@ impl ClusterMember {
             config.node.state_dir.clone(),
             member.intent_source().watch(),
             member.manager.subscribe(),
-            member.save_problem.clone(),
             member.durable_revision.clone(),
         ));
         Ok(member)
@@ -217,11 +217,6 @@ impl ClusterMember {
     /// The socket's API.
     pub fn router(&self) -> axum::Router {
         self.node.router.clone()
-    }
-
-    /// Why announcing this manager in the registry is failing.
-    pub fn announce_problem(&self) -> Option<String> {
-        self.announcer.lock().ok()?.as_ref()?.problem()
     }
 
     /// Updates the announcement whenever this node becomes a manager or stops being one.

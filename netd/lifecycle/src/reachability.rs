@@ -7,7 +7,7 @@ use std::{
 };
 
 use cluster::rows::Facts;
-use model::{ApiError, Code, api::NodeHealth};
+use model::{ApiError, Code, api::NodeHealth, problem::Problem};
 use netd_agent::{Agent, host::local_addresses};
 use tokio::time::{sleep, timeout};
 
@@ -38,19 +38,23 @@ pub(crate) async fn wait_for_tunnel(agent: &Agent, manager: IpAddr) -> Result<()
         .encryption
         .as_ref()
         .and_then(|status| status.report.device_problem.clone());
-    let problem = device_problem.or_else(|| agent.gossip.tunnel_problem()).unwrap_or_else(|| {
-        format!("{manager} does not answer through WireGuard on {port}/udp; hint: open {port}/udp on every node that is not behind NAT")
-    });
-    let (why, hint) = model::hint::split(&problem);
-    let message = format!("{} cannot join from behind NAT: {why}", agent.hostname);
-    Err(ApiError::new(Code::Unavailable, message, hint))
+    let problem = device_problem
+        .or_else(|| agent.gossip.tunnel_problem())
+        .unwrap_or_else(|| {
+            Problem::new(
+                format!("{manager} does not answer through WireGuard on {port}/udp"),
+                format!("open {port}/udp on every node that is not behind NAT"),
+            )
+        });
+    let context = format!("{} cannot join from behind NAT", agent.hostname);
+    Err(problem.context(context).into_error(Code::Unavailable))
 }
 
 /// Returns a warning if this node seems to be behind NAT, although it has not joined with `--behind-nat`.
 ///
 /// `observed` is the address that the manager saw the join come from. A proxy could make it differ from this host's
 /// too, so the warning also requires that no gossip datagram arrives.
-pub(crate) async fn undeclared_nat_warning(agent: &Agent, observed: IpAddr) -> Option<String> {
+pub(crate) async fn undeclared_nat_warning(agent: &Agent, observed: IpAddr) -> Option<Problem> {
     let advertised = agent.addresses().advertise;
     let local = netd_sync::spawn_blocking(local_addresses).await.ok()?.ok()?;
     if observed.is_loopback() || local.iter().any(|own| own.address == observed) {
@@ -70,7 +74,10 @@ pub(crate) async fn undeclared_nat_warning(agent: &Agent, observed: IpAddr) -> O
     } else {
         format!("or, if the ports of {observed} lead to this host: netctl cluster advertise {observed}")
     };
-    Some(format!(
-        "this node seems to be behind NAT: the manager sees it as {observed}, and no gossip arrives at {advertised}; hint: leave, and join with --behind-nat; {alternative}"
+    Some(Problem::new(
+        format!(
+            "this node seems to be behind NAT: the manager sees it as {observed}, and no gossip arrives at {advertised}"
+        ),
+        format!("leave, and join with --behind-nat; {alternative}"),
     ))
 }

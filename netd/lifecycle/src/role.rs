@@ -5,7 +5,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use model::{ApiError, Code, NodeId, intent::Role};
+use model::{ApiError, Code, NodeId, intent::Role, problem::Problem};
 use netd_agent::{
     address::{self, bind_rpc},
     dispatcher_client::DispatcherClient,
@@ -43,7 +43,7 @@ impl ClusterMember {
                 })
                 .collect();
             let message = match self.role_problem() {
-                Some(why) => format!("this node's promotion to manager is not complete: {why}"),
+                Some(problem) => format!("this node's promotion to manager is not complete: {}", problem.message),
                 None => "this node is a worker: changes are made on a manager".to_owned(),
             };
             ApiError::new(
@@ -72,8 +72,8 @@ impl ClusterMember {
     }
 
     /// Why this node cannot assume its role.
-    pub fn role_problem(&self) -> Option<String> {
-        self.role_problem.borrow().clone()
+    pub fn role_problem(&self) -> Option<Problem> {
+        self.role_failure.get()
     }
 
     /// The current leader, as far as this node knows.
@@ -174,15 +174,9 @@ impl ClusterMember {
         loop {
             intent.mark_unchanged();
             let result = self.apply_role().await;
-            let problem = result.as_ref().err().map(|e| e.message.clone());
-            self.role_problem.send_if_modified(|old| {
-                let changed = *old != problem;
-                if changed && let Some(why) = &problem {
-                    tracing::warn!("this node's role is not applied yet: {why}");
-                }
-                *old = problem;
-                changed
-            });
+            let failure = result.as_ref().err();
+            self.role_failure
+                .set(failure.map(|e| format!("this node's role is not applied yet: {}", e.message).into()));
 
             if result.is_err() {
                 tokio::time::sleep(RETRY_INTERVAL).await;

@@ -14,9 +14,11 @@ use cluster::{rows::Facts, view};
 use model::{
     Intent, NodeId,
     api::{Convergence, MissingGuard, NodeHealth},
+    problem::{Cause, Problem},
     verdict::Fault,
 };
 use netd_guards::absent_nodes::{AbsentNodes, DETECTION_TIME, Presence, Workload};
+use netd_problems::Reporter;
 use netd_util::IgnorePoison;
 use tokio::time::sleep;
 
@@ -33,7 +35,6 @@ type GuardsByNode = BTreeMap<NodeId, Vec<MissingGuard>>;
 pub(crate) struct GuardTracker {
     started: Instant,
     absent: Mutex<AbsentNodes>,
-    file_problem: Mutex<Option<String>>,
 }
 
 impl GuardTracker {
@@ -42,17 +43,11 @@ impl GuardTracker {
             started: Instant::now(),
             // `run` reports a file that cannot be read.
             absent: Mutex::new(AbsentNodes::restore(read_file(state_dir).unwrap_or_default())),
-            file_problem: Mutex::default(),
         }
     }
 
     fn absent(&self) -> MutexGuard<'_, AbsentNodes> {
         self.absent.lock().ignore_poison()
-    }
-
-    /// Why [`FILE`] could not be read or written.
-    pub(crate) fn problem(&self) -> Option<String> {
-        self.file_problem.lock().ignore_poison().clone()
     }
 }
 
@@ -142,9 +137,13 @@ pub(crate) async fn run(weak: Weak<Manager>) {
     let mut intents = manager.known.watch();
     let mut facts = manager.node.facts.clone();
     let state_dir = manager.node.state_dir.clone();
+    let reporter = Reporter::new(Cause::Disk);
     let contents = read_file(&state_dir);
     let mut read_problem = contents.as_ref().err().map(|e| {
-        format!("cannot read {FILE}, so a node whose netd is stopped may lack guards that are not named: {e}; try: netctl node ls")
+        Problem::new(
+            format!("cannot read {FILE}, so a node whose netd is stopped may lack guards that are not named: {e}"),
+            "netctl node ls",
+        )
     });
     let mut saved = contents.ok();
     drop(manager);
@@ -162,15 +161,17 @@ pub(crate) async fn run(weak: Weak<Manager>) {
             match write_file(&state_dir, &missing).await {
                 Ok(()) => saved = Some(missing),
                 Err(e) => {
-                    problem = Some(format!(
-                        "cannot write {FILE}, so a restart would forget the guards that stopped nodes lack: {e}; try: df {}",
-                        state_dir.display()
+                    problem = Some(Problem::new(
+                        format!(
+                            "cannot write {FILE}, so a restart would forget the guards that stopped nodes lack: {e}"
+                        ),
+                        format!("df {}", state_dir.display()),
                     ));
                 }
             }
         }
         let needs_timer = problem.is_some() || manager.guard_tracker.absent().awaits_timeout();
-        *manager.guard_tracker.file_problem.lock().ignore_poison() = problem;
+        reporter.set(problem);
         drop(manager);
 
         sleep(MIN_ROUND_INTERVAL).await;

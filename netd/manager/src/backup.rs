@@ -9,7 +9,7 @@
 
 use std::{num::NonZeroU32, ops::Range};
 
-use model::{ApiError, Code, reasons::Problem};
+use model::{ApiError, Code, problem::Problem};
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey},
     digest::{SHA256, digest},

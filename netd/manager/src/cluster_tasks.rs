@@ -361,7 +361,7 @@ impl ClusterTasks {
             && let Some(service) = intent.services.get(name)
             && let Some(outage) = cluster::outage::affecting(facts, node, &service.spec)
         {
-            status.message = cluster::outage::describe_wait(intent, node, outage);
+            status.message = cluster::outage::describe_wait(intent, node, outage).to_string();
         }
         if !desired && !status.state.is_end() && status.message.is_empty() {
             status.message = "keeps running until it is ready elsewhere".to_owned();

@@ -12,6 +12,7 @@ use model::{
     api::{EncryptionProgress, EncryptionWait},
     encryption::EncryptionPhase,
     intent::ObjectKey,
+    reasons::v0_5,
 };
 
 use crate::Manager;
@@ -56,7 +57,8 @@ impl Manager {
     pub fn encryption_progress(&self) -> EncryptionProgress {
         let intent = self.store.with(State::intent);
         let mut progress = encryption::progress(&intent, &self.encryption_reports());
-        if let Some(reason) = self.failed_steps.problems().get(STEP).cloned() {
+        if let Some(failure) = self.failed_steps.get_for(STEP) {
+            let reason = failure.to_string();
             let node = self.node.me;
             progress.waits_for.insert(0, EncryptionWait { node, reason });
         }
@@ -77,7 +79,7 @@ impl Manager {
 
         let mut message = format!("network {name} waits for encryption between nodes");
         if let Some(wait) = self.encryption_progress().waits_for.first() {
-            message += &format!(": {}", model::hint::split(&wait.reason).0);
+            message += &format!(": {}", v0_5::decode_line(&wait.reason).message);
         }
         Err(ApiError::new(Code::Conflict, message, "netctl status")
             .because("wrong_state")

@@ -9,7 +9,11 @@ use std::{
     time::Duration,
 };
 
-use model::Intent;
+use model::{
+    Intent,
+    problem::{Cause, Problem},
+};
+use netd_problems::Reporter;
 use netd_sync::watch;
 
 use crate::dispatcher::{Dispatcher, HeldSlots};
@@ -27,20 +31,20 @@ pub(crate) fn load(state_dir: &Path) -> HeldSlots {
 }
 
 /// Rewrites the file whenever the slots change, as long as the cluster has a confined worker. Retries a failed write,
-/// and publishes its cause in `problem` meanwhile.
+/// and reports it meanwhile.
 pub(crate) async fn save_on_change(
     state_dir: PathBuf,
     dispatcher: Dispatcher,
     mut intents: watch::Receiver<Arc<Intent>>,
-    problem: watch::Sender<Option<String>>,
 ) {
+    let reporter = Reporter::new(Cause::Disk);
     let mut saved = HeldSlots::default();
     while intents.changed().await.is_ok() {
         tokio::time::sleep(SAVE_DELAY).await;
         let intent = intents.borrow().clone();
         let slots = dispatcher.held_slots();
         if slots == saved || !intent.nodes.keys().any(|node| intent.is_confined(*node)) {
-            problem.send_replace(None);
+            reporter.clear();
             continue;
         }
 
@@ -49,16 +53,14 @@ pub(crate) async fn save_on_change(
         match netd_sync::spawn_blocking(write).await {
             Ok(Ok(slots)) => {
                 saved = slots;
-                problem.send_replace(None);
+                reporter.clear();
             }
             Ok(Err(e)) => {
-                let message = format!(
-                    "cannot write {FILE}, so a restart would lose the history of moved tasks: {e}; try: df {}",
-                    state_dir.display()
+                let problem = Problem::new(
+                    format!("cannot write {FILE}, so a restart would lose the history of moved tasks: {e}"),
+                    format!("df {}", state_dir.display()),
                 );
-                if problem.send_replace(Some(message.clone())).is_none() {
-                    tracing::warn!("{message}");
-                }
+                reporter.set(Some(problem));
                 // Retry without waiting for the next change.
                 intents.mark_changed();
             }

@@ -6,7 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::rollout::SlotNode;
-use model::{Intent, Name, NodeId, api::TaskState, intent::Service, pushed_image};
+use model::{
+    Intent, Name, NodeId,
+    api::TaskState,
+    intent::Service,
+    problem::{Cause, Problem},
+    pushed_image,
+};
 
 /// An entry for each service that is being updated to a pushed image.
 pub type ImageGates = BTreeMap<Name, ImageGate>;
@@ -39,7 +45,7 @@ pub(crate) fn obstacle(
     intent: &Intent,
     service: &Service,
     slots: &[SlotNode],
-) -> Option<String> {
+) -> Option<Problem> {
     if !service.rollout.as_ref()?.is_moving() {
         return None;
     }
@@ -60,5 +66,5 @@ pub(crate) fn obstacle(
     for line in gate.iter().flat_map(|gate| &gate.progress) {
         text += &format!("; {line}");
     }
-    Some(text)
+    Some(Problem::from(text).caused_by(Cause::Image))
 }

@@ -28,7 +28,6 @@ mod dispatcher;
 mod dispatcher_backend;
 mod encryption;
 mod engines;
-mod failed_steps;
 pub mod guarded_rollback;
 pub mod held_slots_file;
 mod image_gate;
@@ -81,8 +80,11 @@ use leader_client::LeaderClient;
 use model::{
     ApiError, Code, Intent, Name, NodeId,
     api::{Convergence, MAX_TASKS, NodeHealth, NodeProgress, TaskView},
+    problem::{Cause, error_lines},
+    reasons::v0_5,
 };
 use netd_identity::Tls;
+use netd_problems::Reporter;
 use netd_raft::membership::Members;
 use netd_rpc::{
     IntentWatch, NodeAddresses,
@@ -138,9 +140,9 @@ pub struct Manager {
     /// The leader's in-memory list of the cluster's current and past tasks.
     board: Mutex<ClusterTasks>,
     stuck: rollouts::StuckServices,
-    failed_steps: failed_steps::FailedSteps,
+    /// Reports the steps of the node monitor that have failed on their last attempt.
+    failed_steps: Reporter,
     guard_tracker: absent_nodes::GuardTracker,
-    held_slots_problem: watch::Sender<Option<String>>,
     addresses: watch::Receiver<NodeAddresses>,
     leader: watch::Sender<Leader>,
     secrets: SecretsCache,
@@ -214,9 +216,8 @@ impl Manager {
             image_gates: watch::Sender::default(),
             wall_clock: Mutex::default(),
             stuck: rollouts::StuckServices::default(),
-            failed_steps: failed_steps::FailedSteps::default(),
+            failed_steps: Reporter::new(Cause::Managers),
             guard_tracker: absent_nodes::GuardTracker::load(&node.state_dir),
-            held_slots_problem: watch::Sender::new(None),
             addresses,
             leader: watch::Sender::new(Leader::Nobody),
             secrets: SecretsCache::default(),
@@ -249,7 +250,6 @@ impl Manager {
             self.node.state_dir.clone(),
             dispatcher.clone(),
             known.watch(),
-            self.held_slots_problem.clone(),
         )));
         running.spawn(netd_sync::boxed(absent_nodes::run(weak.clone())));
 
@@ -295,11 +295,6 @@ impl Manager {
         self.peers.stop();
         self.store.shutdown().await;
         self.leader.send_replace(Leader::Nobody);
-    }
-
-    /// Why the last write of [`held_slots_file::FILE`] has failed.
-    pub fn held_slots_problem(&self) -> Option<String> {
-        self.held_slots_problem.borrow().clone()
     }
 
     /// Id in Raft.
@@ -416,8 +411,9 @@ impl Manager {
             .map(|(id, node)| {
                 let report = reports.get(id);
 
-                let mut problems = report
-                    .map(|received| received.report.problems.clone())
+                let reported = report.map(|received| &received.report);
+                let mut problems = reported
+                    .map(|report| v0_5::details_or_lines(&report.problem_details, &report.problems))
                     .unwrap_or_default();
                 let mut seen_by_leader = Vec::from_iter(copies.remove(id));
                 let seen_as = report
@@ -434,10 +430,10 @@ impl Manager {
                     living,
                     still_serves: false,
                     missing_guards: Vec::new(),
-                    disk_warning: report.and_then(|received| received.report.disk_warning.clone()),
                     applied: report.map_or(0, |received| received.report.applied),
-                    problems,
-                    seen_by_leader,
+                    problems: error_lines(&problems),
+                    problem_details: problems,
+                    seen_by_leader: error_lines(&seen_by_leader),
                     datapath: report
                         .map(|received| received.report.datapath.clone())
                         .unwrap_or_default(),

@@ -19,7 +19,10 @@ use cluster::{
     state::{Applied, Command, NewNode},
     view,
 };
-use model::{ApiError, Code, Intent, NodeId};
+use model::{
+    ApiError, Code, Intent, NodeId,
+    problem::{Explain, Problem},
+};
 use netd_sync::watch;
 use netd_util::IgnorePoison;
 
@@ -62,7 +65,7 @@ pub(crate) async fn run(manager: Weak<Manager>) {
         if *leader.borrow_and_update() != Leader::Me {
             // The next leader starts afresh from the nodes' reports.
             state = MonitorState::new(manager.node.intent());
-            manager.failed_steps.problems().clear();
+            manager.failed_steps.clear();
             manager.with_board(|board| *board = ClusterTasks::default());
             continue;
         }
@@ -127,7 +130,6 @@ impl MonitorState {
         }
 
         let elapsed = now - started;
-        let failed = &manager.failed_steps;
         // This comes first, or the completed slots of a dead node would be placed again.
         self.record_task_ends(manager, intent).await;
 
@@ -140,7 +142,7 @@ impl MonitorState {
         // and only after the state of the nodes' streams above.
         let newest = log_intent.borrow().clone();
         let changes = self.outages.handle_round(elapsed, &newest, daemons);
-        failed.note("record that a node lacks a daemon", manager.propose_some(changes).await);
+        manager.record_step("record that a node lacks a daemon", manager.propose_some(changes).await);
 
         let view = HealthView {
             leader: manager.node.me,
@@ -150,7 +152,7 @@ impl MonitorState {
             idle: &idle,
         };
         let actions = self.monitor.handle_health(elapsed, intent, view);
-        failed.note(
+        manager.record_step(
             "mark a node as up or down",
             mark_nodes(manager, intent, &self.outages, actions).await,
         );
@@ -162,18 +164,18 @@ impl MonitorState {
             .into_iter()
             .map(Command::LiftFence)
             .collect();
-        failed.note(
+        manager.record_step(
             "let the successor of a cut-off task start",
             manager.propose_some(expired).await,
         );
 
         let paused = manager.follow_pauses(&mut self.returned_at).await;
-        failed.note("withhold the addresses that a stopped node trusts", paused);
+        manager.record_step("withhold the addresses that a stopped node trusts", paused);
 
         run_housekeeping(manager, intent, &facts, elapsed).await;
 
         let moved = move_unrunnable_slots(manager, intent, &facts, &mut self.monitor, &self.outages, elapsed).await;
-        failed.note("move tasks that cannot run on their node", moved);
+        manager.record_step("move tasks that cannot run on their node", moved);
 
         placement_log::explain(&self.placements_logged, intent);
         self.placements_logged = intent.clone();
@@ -187,7 +189,7 @@ impl MonitorState {
         }
         if self.any_can_end {
             let result = jobs::record_ends(manager, intent).await;
-            manager.failed_steps.note("record the end of tasks", result);
+            manager.record_step("record the end of tasks", result);
         }
     }
 }
@@ -231,28 +233,27 @@ fn update_task_board(manager: &Manager, idle: &BTreeSet<NodeId>, now: Instant) {
 
 /// Runs the steps that keep no state between rounds.
 async fn run_housekeeping(manager: &Manager, intent: &Intent, facts: &Facts, now: Duration) {
-    let failed = &manager.failed_steps;
-    failed.note(
+    manager.record_step(
         "end the wait after a restore",
         survivors::end_wait(manager, intent, now).await,
     );
-    failed.note(
+    manager.record_step(
         "record a node's machine details",
         record_machines(manager, intent).await,
     );
-    failed.note(
+    manager.record_step(
         "record a node's Docker engine",
         crate::engines::record(manager, intent).await,
     );
-    failed.note(
+    manager.record_step(
         "record a node's new hostname",
         record_hostnames(manager, intent, facts).await,
     );
-    failed.note(
+    manager.record_step(
         "delete a removed network",
         removed_networks::delete_unused(manager, intent, facts).await,
     );
-    failed.note(
+    manager.record_step(
         crate::encryption::STEP,
         crate::encryption::advance(manager, intent).await,
     );
@@ -318,15 +319,19 @@ async fn move_unrunnable_slots(
 }
 
 impl Manager {
-    /// The failures of the monitor's last round, and that of Raft's transport thread.
-    pub fn problems(&self) -> Vec<String> {
-        self.failed_steps
-            .problems()
-            .values()
-            .cloned()
-            .chain(raft_transport::thread::problem())
-            .chain(self.guard_tracker.problem())
-            .collect()
+    /// Records the result of a step of the monitor. `step`, such as "advance encryption", completes the words "the
+    /// leader cannot ...".
+    fn record_step(&self, step: &str, result: Result<(), ApiError>) {
+        let problem = result
+            .err()
+            .map(|e| e.explain().context(format_args!("the leader cannot {step}")));
+        self.failed_steps.set_for(step, problem);
+    }
+
+    /// Returns the faults that this manager has met at its start.
+    pub fn startup_problems(&self) -> Vec<Problem> {
+        let problems = [self.store.repaired_damage(), raft_transport::thread::problem()];
+        problems.into_iter().flatten().collect()
     }
 
     pub(crate) fn with_board<T>(&self, f: impl FnOnce(&mut ClusterTasks) -> T) -> T {

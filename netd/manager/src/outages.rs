@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use cluster::{outage, rollout::SlotNode, rows::Facts, view};
 use model::{
-    Intent, Name, NodeId, Outage, hint,
+    Intent, Name, NodeId, Outage,
     intent::{Availability, Service},
+    problem::{Cause, Problem},
 };
 use policy::{RuleSet, frozen};
 
@@ -37,7 +38,7 @@ impl Manager {
 /// a node cannot learn their addresses.
 ///
 /// A rollback does not wait, because the tasks that it replaces are failing already.
-pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, service: &Service) -> Option<String> {
+pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, service: &Service) -> Option<Problem> {
     let rollout = service.rollout.as_ref()?;
     if !rollout.is_moving() || rollout.is_rollback() || rollout.has_reached_all() {
         return None;
@@ -68,11 +69,11 @@ pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, servi
         guard.outage.remedy(),
         guard.host
     );
-    Some(hint::inline(&message, &advice))
+    Some(Problem::new(message, advice).caused_by(Cause::NodeUnavailable { node: guard.node }))
 }
 
 /// Says why an update keeps its serving tasks for `node`. Returns `None` until the node's outage has been observed.
-pub(crate) fn describe_kept_tasks(intent: &Intent, facts: &Facts, node: NodeId) -> Option<String> {
+pub(crate) fn describe_kept_tasks(intent: &Intent, facts: &Facts, node: NodeId) -> Option<Problem> {
     let outage = outage::observed(facts, node)?;
     let host = &intent.nodes.get(&node)?.hostname;
     let message = format!(
@@ -83,11 +84,11 @@ pub(crate) fn describe_kept_tasks(intent: &Intent, facts: &Facts, node: NodeId) 
         "{}; or, once no client uses {host}: netctl node drain {host}",
         outage.remedy()
     );
-    Some(hint::inline(&message, &advice))
+    Some(Problem::new(message, advice).caused_by(Cause::NodeUnavailable { node }))
 }
 
-/// Returns a message that names a node whose outage keeps the service's update from ending, if there is one.
-pub(crate) fn awaited_node(intent: &Intent, facts: &Facts, service: &Service, slots: &[SlotNode]) -> Option<String> {
+/// Names a node whose outage keeps the service's update from ending, if there is one.
+pub(crate) fn awaited_node(intent: &Intent, facts: &Facts, service: &Service, slots: &[SlotNode]) -> Option<Problem> {
     if !service.rollout.as_ref()?.is_moving() {
         return None;
     }
@@ -97,9 +98,10 @@ pub(crate) fn awaited_node(intent: &Intent, facts: &Facts, service: &Service, sl
         .filter(|slot| !slot.leaving && !slot.is_restored_without_node(service))
         .find_map(|slot| {
             let outage = outage::affecting(facts, slot.node, &service.spec)?;
-            Some(format!(
-                "the update {}",
-                outage::describe_wait(intent, slot.node, outage)
-            ))
+            let wait = outage::describe_wait(intent, slot.node, outage);
+            Some(Problem {
+                message: format!("the update {}", wait.message),
+                ..wait
+            })
         })
 }

@@ -20,6 +20,7 @@ use model::{
     ApiError, EndpointId, Intent, Name, NodeId, Outage, RowBody,
     api::{NodeHealth, TaskStatus},
     intent::{PortKey, Service},
+    problem::{Explain, Problem},
     reasons::TaskReason,
     spec::Condition,
 };
@@ -225,10 +226,10 @@ impl OpenRollouts {
 
 /// Services whose next step must wait, or could not be committed, with the reason.
 #[derive(Default)]
-pub(crate) struct StuckServices(Mutex<BTreeMap<Name, String>>);
+pub(crate) struct StuckServices(Mutex<BTreeMap<Name, Problem>>);
 
 impl StuckServices {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, String>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, Problem>> {
         self.0.lock().ignore_poison()
     }
 
@@ -245,7 +246,7 @@ impl StuckServices {
             Some(true) => "the rollback",
             None => "a move of its tasks",
         };
-        let why = format!("{what} is held up: {}", model::hint::inline(&e.message, &e.hint));
+        let why = e.explain().context(format_args!("{what} is held up"));
         tracing::warn!(service = %name, "{why}");
         self.lock().insert(name.clone(), why);
     }
@@ -253,8 +254,14 @@ impl StuckServices {
 
 impl Manager {
     /// Services whose rollout or move is stalled, with the reason.
-    pub fn stuck(&self) -> BTreeMap<Name, String> {
+    pub fn stuck(&self) -> BTreeMap<Name, Problem> {
         self.stuck.lock().clone()
+    }
+
+    /// The same for `ServiceView::stuck`.
+    pub fn stuck_lines(&self) -> BTreeMap<Name, String> {
+        let stuck = self.stuck().into_iter();
+        stuck.map(|(name, why)| (name, why.to_string())).collect()
     }
 }
 

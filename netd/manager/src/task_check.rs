@@ -10,8 +10,8 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     api::{CallerRole, CheckAnswer, CheckVerdict, TaskCheck},
-    hint,
     intent::{Availability, Node, Role},
+    reasons::v0_5,
     spec::MountKind,
 };
 use netd_rpc::message::{NodeAnswer, NodeQuery};
@@ -179,8 +179,8 @@ fn conclude(trusted: Outcome, others: Outcome, managers: Outcome) -> Result<Reso
     if let (Outcome::Refused(first), Outcome::Refused(second)) = (trusted, others)
         && let Some(NodeRefusal { hostname, why }) = first.or(second)
     {
-        let (why, hint) = hint::split(&why);
-        return Err(refusal(&format!("on {hostname}, {why}"), hint));
+        let problem = v0_5::decode_line(&why);
+        return Err(refusal(&format!("on {hostname}, {}", problem.message), &problem.hint()));
     }
     match managers {
         Outcome::Fits(image) => Ok(image),

@@ -10,7 +10,7 @@ use ebpf_abi::client_checks::CheckKey;
 use ipnet::IpNet;
 use kernel::bpf::{BpfError, MirroredMap};
 use mesh::client_checks::{DesiredChecks, interim_rows};
-use model::{Intent, PublishAddress, Release, api::NodeHealth, error::chain, intent::Service};
+use model::{Intent, PublishAddress, Release, api::NodeHealth, intent::Service, problem::Explain};
 
 use crate::{outcome::PassOutcome, pass_inputs::PassInputs};
 
@@ -24,7 +24,7 @@ pub(crate) fn apply(trie: &mut MirroredMap<CheckKey, u32>, pass: &PassInputs<'_>
     }
     match write_checks(trie, pass) {
         Ok(writes) => outcome.writes += writes,
-        Err(error) => outcome.problems.push(chain(&error)),
+        Err(error) => outcome.problems.push(error.explain()),
     }
 }
 

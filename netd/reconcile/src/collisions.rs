@@ -14,7 +14,11 @@ use cluster::{
     view,
 };
 use kernel::firewall::{FirewallKind, SeenSources};
-use model::{Intent, Name, Shared, error::chain, intent::Network};
+use model::{
+    Intent, Name, Shared,
+    intent::Network,
+    problem::{Cause, Explain, Problem},
+};
 use netd_agent::host_peers;
 use overlay::names::HOST_PREFIX;
 
@@ -33,12 +37,12 @@ pub(crate) struct Collisions {
     /// Those of the `sources` that may be tasks of release 0.4. They stay excused beyond the end of the upgrade.
     excused: BTreeSet<IpAddr>,
     /// Why the last read failed.
-    failure: Option<String>,
+    failure: Option<Problem>,
     /// The peers of [`PeerReport::confirmed`], each with the time at which the host last relied on it.
     confirmed: BTreeMap<IpAddr, Instant>,
     /// The results of the last [`Self::refresh`].
     pub(crate) report: PeerReport,
-    pub(crate) problems: Vec<String>,
+    pub(crate) problems: Vec<Problem>,
 }
 
 impl Collisions {
@@ -60,7 +64,10 @@ impl Collisions {
             self.failure = None;
             match self.reader.read(firewall) {
                 Ok(sources) => self.sources = sources,
-                Err(e) => self.failure = Some(format!("cannot look for colliding addresses: {}", chain(&e))),
+                Err(e) => {
+                    let problem = e.explain().context("cannot look for colliding addresses");
+                    self.failure = Some(problem.caused_by(Cause::Kernel));
+                }
             }
 
             // A connection that is younger than its network appears in `sources`, so most hosts list no sockets here.
@@ -107,13 +114,13 @@ impl Collisions {
 }
 
 /// Warns of the host's own `devices` that the rules of the IPVS data path take for veths into networks.
-pub(crate) fn reserved_device_names(devices: &BTreeSet<String>) -> impl Iterator<Item = String> {
+pub(crate) fn reserved_device_names(devices: &BTreeSet<String>) -> impl Iterator<Item = Problem> {
     devices.iter().filter(|name| name.starts_with(HOST_PREFIX)).map(|name| {
         let message =
             format!("netd's rules take this host's device {name} for one of netd's, and drop what is forwarded to it");
-        model::hint::inline(
-            &message,
-            &format!("give it a name that does not begin with {HOST_PREFIX}"),
+        Problem::new(
+            message,
+            format!("give it a name that does not begin with {HOST_PREFIX}"),
         )
     })
 }

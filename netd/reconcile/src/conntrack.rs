@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use kernel::sysctl::{self, SysctlError};
+use model::problem::Problem;
 
 /// Entries of this namespace, and how many each namespace may have (Documentation/networking/nf_conntrack-sysctl.rst).
 const COUNT: &str = "net/netfilter/nf_conntrack_count";
@@ -28,7 +29,7 @@ struct TableUsage {
 
 impl Conntrack {
     /// Returns a warning if the table is nearly full. Refreshes an old reading from the calling thread's namespace.
-    pub(crate) fn warning(&mut self) -> Result<Option<String>, SysctlError> {
+    pub(crate) fn warning(&mut self) -> Result<Option<Problem>, SysctlError> {
         if self.read_at.is_none_or(|at| at.elapsed() >= READ_INTERVAL) {
             self.read_at = Some(Instant::now());
             self.usage = read_usage()?;
@@ -47,7 +48,7 @@ fn read_usage() -> Result<Option<TableUsage>, SysctlError> {
 }
 
 impl TableUsage {
-    fn warning(self) -> Option<String> {
+    fn warning(self) -> Option<Problem> {
         let TableUsage { count, max } = self;
         // 0: no limit.
         if max == 0 || count.saturating_mul(100) < max.saturating_mul(WARN_PERCENT) {
@@ -59,8 +60,9 @@ impl TableUsage {
             "is nearly full: new connections will be dropped by the kernel"
         };
         let doubled = max.saturating_mul(2);
-        Some(format!(
-            "the kernel's table of connections {state} ({count} of {max}); try: sysctl -w net.netfilter.nf_conntrack_max={doubled}"
+        Some(Problem::new(
+            format!("the kernel's table of connections {state} ({count} of {max})"),
+            format!("sysctl -w net.netfilter.nf_conntrack_max={doubled}"),
         ))
     }
 }
@@ -71,7 +73,7 @@ mod tests {
 
     #[test]
     fn it_is_told_before_it_is_full_and_when_it_is() {
-        let warning = |count, max| TableUsage { count, max }.warning();
+        let warning = |count, max| TableUsage { count, max }.warning().map(|problem| problem.to_string());
         assert_eq!(warning(0, 0), None, "no limit");
         assert_eq!(warning(94, 100), None);
         assert!(warning(95, 100).is_some_and(|t| t.contains("nearly full") && t.contains("95 of 100")));

@@ -20,7 +20,10 @@ use mesh::{
     ipvs::rules::{Device, EgressRules, Rules},
     stale::EgressSources,
 };
-use model::{EndpointId, Intent, Map, Name, hint};
+use model::{
+    EndpointId, Intent, Map, Name,
+    problem::{Cause, Problem},
+};
 use netd_agent::{endpoints::Endpoint, host_peers};
 use netd_config::Config;
 use overlay::{EgressPlan, GatewayRows, names};
@@ -131,10 +134,14 @@ impl EgressState {
             .filter(|(_, servers)| servers.is_empty());
         let services: BTreeSet<&Name> = without.filter_map(|(id, _)| own.get(id)?.service.as_ref()).collect();
         for name in services.into_iter().filter(|name| self.users.contains(*name)) {
-            outcome.warnings.push(hint::inline(
-                &format!("{name} resolves no outside name, because its gateway cannot reach this host's resolvers"),
-                &format!("name the resolver of your VPN, as in: netctl service update {name} --dns-add 10.8.0.1"),
-            ));
+            outcome.lasting_problems.push(
+                Problem::new(
+                    format!("{name} resolves no outside name, because its gateway cannot reach this host's resolvers"),
+                    format!("name the resolver of your VPN, as in: netctl service update {name} --dns-add 10.8.0.1"),
+                )
+                .about_service(name)
+                .caused_by(Cause::Egress),
+            );
         }
     }
 }

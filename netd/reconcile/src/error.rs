@@ -4,7 +4,10 @@ use kernel::{
     bpf::BpfError, fabric::ObserveError, firewall::FirewallError, ipvs::IpvsError, netns::NetnsError, rtnl::RtnlError,
     sysctl::SysctlError, wireguard::WireguardError,
 };
-use model::{ApiError, Code, error::chain};
+use model::{
+    ApiError, Code,
+    problem::{Explain, Problem},
+};
 use netd_agent::datapath_choice::LastDatapathError;
 
 /// An error that affects the whole data path.
@@ -12,7 +15,7 @@ use netd_agent::datapath_choice::LastDatapathError;
 pub enum KernelError {
     #[error(transparent)]
     FlowDeletion(#[from] kernel::ipvs::DeletionError),
-    #[error("cannot watch the namespaces of tasks; hint: mount /proc")]
+    #[error("cannot watch the namespaces of tasks")]
     TaskWatch(#[source] std::io::Error),
     #[error(transparent)]
     Bpf(#[from] BpfError),
@@ -37,19 +40,37 @@ pub enum KernelError {
     #[error(transparent)]
     Wireguard(#[from] WireguardError),
     /// IPVS is required but unavailable.
-    #[error("datapath.mode is ipvs, and {0}, or datapath.mode = \"auto\"")]
-    NoIpvs(String),
+    #[error("datapath.mode is ipvs, and {}", .0.message)]
+    NoIpvs(Problem),
     /// The data path in use could not be recorded on disk.
     #[error(transparent)]
     LastDatapath(#[from] LastDatapathError),
 }
 
+impl Explain for KernelError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::FlowDeletion(e) => e.remedy(),
+            Self::TaskWatch(_) => Some("mount /proc".to_owned()),
+            Self::Bpf(e) => e.remedy(),
+            Self::Observe(e) => e.remedy(),
+            Self::Rtnl(e) => e.remedy(),
+            Self::Sysctl(e) => e.remedy(),
+            Self::Ipvs(e) => e.remedy(),
+            Self::Firewall(e) => e.remedy(),
+            Self::StaleEgress(e) => e.remedy(),
+            Self::Netns(e) => e.remedy(),
+            Self::Wireguard(e) => e.remedy(),
+            Self::NoIpvs(problem) => Some(problem.clone().and_remedy("or set datapath.mode = \"auto\"").hint()),
+            Self::LastDatapath(e) => e.remedy(),
+        }
+    }
+}
+
 impl From<KernelError> for ApiError {
     fn from(e: KernelError) -> ApiError {
-        ApiError::new(
-            Code::Unsupported,
-            chain(&e),
-            "run it as root on Linux 5.15 or newer; the message names what is missing",
-        )
+        e.explain()
+            .or_remedy("run it as root on Linux 5.15 or newer; the message names what is missing")
+            .into_error(Code::Unsupported)
     }
 }

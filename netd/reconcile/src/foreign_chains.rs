@@ -15,11 +15,11 @@ use std::{
 
 use kernel::firewall::{
     FirewallError,
-    foreign_chains::{self, RequiredTraffic},
+    foreign_chains::{self, Obstacle, RequiredTraffic},
 };
 
 use mesh::filtered_ports::ConcernedPorts;
-use model::api::PortGuard;
+use model::{api::PortGuard, problem::Problem};
 
 /// Resync interval, for changes that raise no event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -35,7 +35,7 @@ pub(crate) struct ForeignChains {
     last_sync: Option<(RequiredTraffic, Instant)>,
     legacy_in_use: bool,
     /// Chains that still block our traffic.
-    obstacles: Vec<String>,
+    obstacles: Vec<Problem>,
     /// The devices on which published ports bypass the chains.
     bypassing: BTreeSet<String>,
     bypassed: Vec<PortGuard>,
@@ -111,7 +111,7 @@ impl ForeignChains {
             }
         }
         let (writes, obstacles) = foreign_chains::ensure_accept_rules(&required)?;
-        self.obstacles = obstacles.iter().map(ToString::to_string).collect();
+        self.obstacles = obstacles.iter().map(Obstacle::to_problem).collect();
         self.legacy_in_use = foreign_chains::is_legacy_used();
         self.last_sync = Some((required, Instant::now()));
         Ok(writes)
@@ -133,7 +133,7 @@ impl ForeignChains {
     }
 
     /// Chains that still block our traffic, for the status.
-    pub(crate) fn obstacles(&self) -> &[String] {
+    pub(crate) fn obstacles(&self) -> &[Problem] {
         &self.obstacles
     }
 

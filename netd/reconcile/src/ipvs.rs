@@ -31,7 +31,10 @@ use mesh::{
     ipvs::{IpvsTable, Lowered, Scheduler, rules},
     stale::ForwardedPorts,
 };
-use model::{Vni, error::chain};
+use model::{
+    Vni,
+    problem::{Explain, Problem},
+};
 use netd_agent::datapath::RuleLocations;
 use overlay::{DesiredOverlay, names};
 
@@ -131,7 +134,7 @@ impl Ipvs {
     }
 
     /// Removes this data path's leftovers from the kernel. Returns the failures.
-    pub(crate) fn remove_leftovers(netns_dir: &Path, pin_dir: &Path) -> Result<Vec<String>, KernelError> {
+    pub(crate) fn remove_leftovers(netns_dir: &Path, pin_dir: &Path) -> Result<Vec<Problem>, KernelError> {
         // Clean either kind of filter, since the kernel may have changed.
         let mut host = Firewall::open(&Netns::current()?)?;
         host.remove()?;
@@ -200,7 +203,7 @@ impl Ipvs {
             }
 
             if let Some((step, e)) = network.ipvs.apply(&steps).failed.first() {
-                tracing::warn!("network {vni}, {step:?}: {}", chain(e));
+                tracing::warn!("network {vni}, {step:?}: {}", e.explain());
                 network.table = None;
                 needs_pass = true;
                 continue;
@@ -320,7 +323,7 @@ impl Ipvs {
         if self.flows.is_none() && (self.pin_dir.exists() || pass.intent.services.values().any(has_published_port)) {
             match FlowProgram::open(&self.pin_dir) {
                 Ok(flows) => self.flows = Some(flows),
-                Err(e) => outcome.problems.push(chain(&e)),
+                Err(e) => outcome.problems.push(e.explain()),
             }
             last = None;
         }
@@ -370,15 +373,15 @@ impl Ipvs {
                 sandboxes_present,
             });
         }
-        outcome.warnings.extend(self.conntrack.warning()?);
-        outcome.warnings.extend(
+        outcome.lasting_problems.extend(self.conntrack.warning()?);
+        outcome.lasting_problems.extend(
             self.networks
                 .values()
                 .find_map(|network| network.single_flows.warning()),
         );
-        outcome.warnings.extend(self.host.firewall.omissions());
+        outcome.lasting_problems.extend(self.host.firewall.omissions());
         outcome
-            .warnings
+            .lasting_problems
             .extend(collisions::reserved_device_names(&pass.host.ingress_devices));
         Ok(())
     }

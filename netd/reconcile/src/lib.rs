@@ -26,6 +26,7 @@ mod foreign_chains;
 mod guards;
 mod handles;
 mod held_overlay;
+mod index_owners;
 mod ipvs;
 mod kernel_events;
 mod map_growth;
@@ -36,7 +37,6 @@ mod outcome;
 mod pass_inputs;
 mod pass_loop;
 mod port_table_growth;
-mod problem_names;
 mod released_addresses;
 mod reserved_ports;
 mod rule_locations;
@@ -61,7 +61,10 @@ use std::{
 
 use error::KernelError;
 use kernel_events::{watch_ipsec_policies, watch_nftables, watch_rtnetlink};
-use model::ApiError;
+use model::{
+    ApiError,
+    problem::{Explain, Problem},
+};
 use netd_agent::{
     datapath::{ChosenDatapath, DatapathInputs, Reconcile, Reconciled, StartDatapath},
     datapath_choice,
@@ -209,6 +212,6 @@ pub fn open(config: &Config, only_add: bool) -> Result<StartDatapath, ApiError> 
 }
 
 /// Fails if this host cannot run the configured mode.
-pub fn check_mode(mode: Mode) -> Result<(), KernelError> {
-    datapath_choice::check_mode(mode).map_err(KernelError::NoIpvs)
+pub fn check_mode(mode: Mode) -> Result<(), Problem> {
+    datapath_choice::check_mode(mode).map_err(|lack| KernelError::NoIpvs(lack).explain())
 }

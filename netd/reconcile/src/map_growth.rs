@@ -4,7 +4,6 @@
 //! routes grow within the pass that needs the room. The maps of flows grow in the background, once there is traffic.
 
 use std::{
-    error::Error,
     path::Path,
     thread::{Builder, JoinHandle},
 };
@@ -15,7 +14,7 @@ use mesh::{
     DesiredMesh, MeshProblem,
     ebpf::{Sizes, Sizing},
 };
-use model::error::chain;
+use model::problem::{Explain, Problem};
 use netd_config::Config;
 
 use crate::outcome::PassOutcome;
@@ -26,7 +25,7 @@ pub(crate) struct MapGrowth {
     /// not delay the removal of a dead backend.
     preparing: Option<JoinHandle<Result<Installation, BpfError>>>,
     /// Why the maps of flows did not grow. It holds back further attempts.
-    failure: Option<String>,
+    failure: Option<Problem>,
 }
 
 impl MapGrowth {
@@ -100,7 +99,7 @@ impl MapGrowth {
                 what: "a block of addresses".into(),
             }];
             if !self.grow_for_services(datapath, &full, outcome) {
-                outcome.problems.extend(full.map(|problem| problem.to_string()));
+                outcome.record_mesh(&full);
                 return;
             }
         }
@@ -122,10 +121,10 @@ impl MapGrowth {
                 .spawn(datapath.prepare_resize(sizes))
             {
                 Ok(thread) => self.preparing = Some(thread),
-                Err(e) => self.failure = Some(failure_message("flows", &e)),
+                Err(e) => self.failure = Some(describe_failure("flows", &e)),
             }
         }
-        outcome.warnings.extend(self.failure.clone());
+        outcome.lasting_problems.extend(self.failure.clone());
     }
 
     /// Waits for the growth that is being prepared, and completes it.
@@ -134,7 +133,7 @@ impl MapGrowth {
         let prepared = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         match prepared.and_then(|prepared| datapath.finish_resize(prepared)) {
             Ok(()) => record_growth(datapath, outcome),
-            Err(e) => self.failure = Some(failure_message("flows", &e)),
+            Err(e) => self.failure = Some(describe_failure("flows", &e)),
         }
     }
 
@@ -156,7 +155,7 @@ impl MapGrowth {
         let resized = datapath.resize(Sizes { flows, ..sizes });
         match &resized {
             Ok(()) => record_growth(datapath, outcome),
-            Err(e) => outcome.problems.push(failure_message("services", e)),
+            Err(e) => outcome.problems.push(describe_failure("services", e)),
         }
         // `grow_for_mesh` and `grow_for_services` may fail with the same message in one pass.
         outcome.problems.dedup();
@@ -187,9 +186,9 @@ fn record_growth(datapath: &DataPath, outcome: &mut PassOutcome) {
     outcome.writes += 1;
 }
 
-fn failure_message(maps: &str, e: &(dyn Error + 'static)) -> String {
-    format!(
-        "the eBPF maps of {maps} cannot grow: {}; hint: check this host's memory: free -m",
-        chain(e)
-    )
+fn describe_failure(maps: &str, error: &impl Explain) -> Problem {
+    error
+        .explain()
+        .context(format_args!("the eBPF maps of {maps} cannot grow"))
+        .and_remedy("check this host's memory: free -m")
 }

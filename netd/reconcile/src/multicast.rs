@@ -8,7 +8,10 @@ use kernel::{
     bpf::{BpfError, multicast::GroupMaps},
     fabric,
 };
-use model::{EndpointId, Intent, Map, Vni, error::chain};
+use model::{
+    EndpointId, Intent, Map, Vni,
+    problem::{Explain, Problem},
+};
 use netd_agent::endpoints::node_mac;
 use overlay::multicast::{Segment, completed_rows, replace_endpoints, wanted_rows};
 
@@ -98,7 +101,7 @@ impl Multicast {
         };
         match result {
             Ok(writes) => outcome.writes += writes,
-            Err(e) => outcome.problems.push(chain(&e)),
+            Err(e) => outcome.problems.push(e.explain()),
         }
 
         // A large cluster that uses no multicast has nothing to be warned of.
@@ -108,8 +111,13 @@ impl Multicast {
                 .iter()
                 .filter_map(|vni| pass.intent.network_by_vni(*vni))
             {
-                outcome.warnings.push(format!(
-                    "multicast and broadcast in the network {name} reach only {MAX_COPIES} of its nodes and local endpoints; hint: put the services that need them on a smaller network"
+                let message = format!(
+                    "multicast and broadcast in the network {name} reach only {MAX_COPIES} of its nodes and local \
+                     endpoints"
+                );
+                outcome.lasting_problems.push(Problem::new(
+                    message,
+                    "put the services that need them on a smaller network",
                 ));
             }
         }

@@ -11,7 +11,7 @@ use kernel::{
     rtnl::Rtnl,
 };
 use mesh::{DesiredMesh, ebpf::TranslatedPorts, ipvs::rules::Rules, stale::ForwardedPorts};
-use model::{error::chain, hint};
+use model::problem::{Explain, Problem};
 
 use crate::{
     desired::{ViewInputs, nat64::ebpf_rules},
@@ -45,7 +45,9 @@ impl Nat64Program {
             self.unload().map_err(Into::into)
         };
         self.applied = result.is_ok().then_some(is_wanted);
-        outcome.warnings.extend(result.err().map(|e| describe_failure(&e)));
+        outcome
+            .lasting_problems
+            .extend(result.err().map(|e| describe_failure(&e)));
     }
 
     pub(crate) fn unload(&mut self) -> Result<(), BpfError> {
@@ -122,7 +124,7 @@ impl Nat64Rules {
                 if self.table.as_mut().is_some_and(|table| table.exists().unwrap_or(true)) {
                     outcome.problems.push(describe_failure(&e));
                 } else {
-                    outcome.warnings.push(describe_failure(&e));
+                    outcome.lasting_problems.push(describe_failure(&e));
                 }
             }
         }
@@ -187,16 +189,9 @@ impl Nat64Rules {
     }
 }
 
-fn describe_failure(error: &dyn std::error::Error) -> String {
-    let cause = chain(error);
-    let (cause, advice) = hint::split(&cause);
-    let advice = if advice.is_empty() {
-        "netctl cluster update nat64=off"
-    } else {
-        advice
-    };
-    hint::inline(
-        &format!("this node cannot translate IPv6 clients to IPv4: {cause}"),
-        advice,
-    )
+fn describe_failure(error: &impl Explain) -> Problem {
+    error
+        .explain()
+        .context("this node cannot translate IPv6 clients to IPv4")
+        .or_remedy("netctl cluster update nat64=off")
 }

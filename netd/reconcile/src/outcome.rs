@@ -1,7 +1,7 @@
 //! Collects what a pass of the reconciler has done and what has failed. It becomes the node's status.
 //!
 //! A problem causes a retry. If it concerns the whole node, it also holds back the revision of the intent that the
-//! node reports as applied. A warning does neither.
+//! node reports as applied. A lasting problem, which no retry would mend, does neither.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,33 +12,22 @@ use std::{
 
 use kernel::fabric::Round;
 use mesh::MeshProblem;
-use model::{EndpointId, Map, error::chain};
+use model::{
+    EndpointId, Map,
+    problem::{Cause, Explain, Problem},
+};
 use netd_agent::{
     datapath::{EncryptionStatus, RuleLocations},
     endpoints::Endpoint,
 };
 use overlay::Ns;
 
+use crate::index_owners::IndexOwners;
+
 /// Describes the failed steps.
-pub(crate) fn failed_steps(round: &Round) -> Vec<String> {
+pub(crate) fn failed_steps(round: &Round) -> Vec<Problem> {
     let failed = round.report.failed.iter();
-    failed.map(|(step, e)| format!("{step}: {}", chain(e))).collect()
-}
-
-/// What a problem affects.
-enum ProblemScope {
-    Node,
-    /// One service or endpoint.
-    Object,
-}
-
-impl ProblemScope {
-    fn of_namespace(namespace: &Ns) -> Self {
-        match namespace {
-            Ns::Task(_) => Self::Object,
-            _ => Self::Node,
-        }
-    }
+    failed.map(|(step, e)| e.explain().context(step)).collect()
 }
 
 /// The results of one pass, which each stage adds to.
@@ -46,18 +35,18 @@ impl ProblemScope {
 pub struct PassOutcome {
     /// Writes into the kernel.
     pub writes: u64,
-    pub problems: Vec<String>,
-    /// The positions of those problems that concern one service or endpoint. They are retried, and hold back no
-    /// revision.
-    pub of_objects: BTreeSet<usize>,
-    /// Warnings for the operator. They are shown with the problems, but cause no retry.
-    pub warnings: Vec<String>,
-    /// The warnings about other programs' firewall chains that block netd's traffic.
-    pub obstacles: Vec<String>,
+    /// The problems of the whole node.
+    pub problems: Vec<Problem>,
+    /// The problems of single services and endpoints. They are retried, but hold back no revision.
+    pub object_problems: Vec<Problem>,
+    /// The problems that cause no retry, such as a missing module or a table that is nearly full.
+    pub lasting_problems: Vec<Problem>,
+    /// Gives the problems of the load balancer the names of their services.
+    pub index_owners: IndexOwners,
     /// The rules of the host that published ports bypass.
     pub bypassed: Vec<model::api::PortGuard>,
     /// Problems by endpoint.
-    pub endpoints: BTreeMap<EndpointId, String>,
+    pub endpoints: BTreeMap<EndpointId, Problem>,
     /// Those of them whose namespace is gone.
     pub gone: BTreeSet<EndpointId>,
     /// The endpoints that changes in their own namespaces keep from answering. That is no problem of the node.
@@ -69,7 +58,7 @@ pub struct PassOutcome {
     /// The DNS servers of each endpoint whose queries must take its way out. Without one, it resolves no outside name.
     pub egress_resolvers: BTreeMap<EndpointId, Vec<IpAddr>>,
     /// The first problem that keeps this node from enforcing policy.
-    pub policy_failure: Option<String>,
+    pub policy_failure: Option<Problem>,
     /// The endpoints that stay unattached because their policy cannot be enforced.
     pub unguarded: BTreeSet<EndpointId>,
     /// Overlay MTU, in bytes.
@@ -86,56 +75,64 @@ pub struct PassOutcome {
 }
 
 impl PassOutcome {
-    /// The first problem that concerns the whole node.
-    pub(crate) fn node_problem(&self) -> Option<&String> {
-        let mut problems = self.problems.iter().enumerate();
-        problems
-            .find(|(position, _)| !self.of_objects.contains(position))
-            .map(|(_, problem)| problem)
+    /// Counts the problems that cause a retry.
+    pub(crate) fn count_problems(&self) -> usize {
+        self.problems.len() + self.object_problems.len()
+    }
+
+    /// Returns the problems of all kinds, apart from those in `endpoints`.
+    pub(crate) fn all_problems(&self) -> Vec<Problem> {
+        let all = self
+            .problems
+            .iter()
+            .chain(&self.object_problems)
+            .chain(&self.lasting_problems);
+        all.map(|problem| problem.clone().or_caused_by(Cause::Kernel)).collect()
     }
 
     /// Whether the next pass may build on this one. An endpoint without a namespace leaves nothing to retry.
     pub(crate) fn is_clean(&self) -> bool {
-        self.problems.is_empty() && self.endpoints.keys().all(|id| self.gone.contains(id))
+        self.count_problems() == 0 && self.endpoints.keys().all(|id| self.gone.contains(id))
     }
 
     /// Records that an endpoint's network namespace no longer exists.
     pub(crate) fn record_gone(&mut self, id: &EndpointId, netns: &Path) {
-        let why = format!(
-            "its namespace {} is gone; try: netctl endpoint rm {id}",
-            netns.display()
+        let why = Problem::new(
+            format!("its namespace {} is gone", netns.display()),
+            format!("netctl endpoint rm {id}"),
         );
         self.endpoints.insert(id.clone(), why);
         self.gone.insert(id.clone());
     }
 
-    fn add_problem(&mut self, problem: String, scope: ProblemScope) {
-        if matches!(scope, ProblemScope::Object) {
-            self.of_objects.insert(self.problems.len());
-        }
-        self.problems.push(problem);
-    }
-
-    /// Records a problem of one service or endpoint, so that the pass is logged and repeated.
-    pub(crate) fn add_object_problem(&mut self, problem: String) {
-        self.add_problem(problem, ProblemScope::Object);
-    }
-
     /// Records a failure to enforce policy. It holds back no revision.
-    pub(crate) fn add_policy_failure(&mut self, problem: String) {
+    pub(crate) fn add_policy_failure(&mut self, problem: Problem) {
         self.policy_failure.get_or_insert_with(|| problem.clone());
-        self.add_problem(problem, ProblemScope::Object);
+        self.object_problems.push(problem);
+    }
+
+    /// Words a problem of the load balancer's plan, with the names of its services.
+    pub(crate) fn describe_mesh_problem(&self, problem: &MeshProblem) -> Problem {
+        problem.to_problem(|index| self.index_owners.find(index))
     }
 
     /// Records what the load balancer's plan has left out.
     pub(crate) fn record_mesh<'a>(&mut self, problems: impl IntoIterator<Item = &'a MeshProblem>) {
         for problem in problems {
-            let scope = match problem {
+            let described = self.describe_mesh_problem(problem);
+            match problem {
                 // A full map can affect any service.
-                MeshProblem::Full { .. } => ProblemScope::Node,
-                _ => ProblemScope::Object,
-            };
-            self.add_problem(problem.to_string(), scope);
+                MeshProblem::Full { .. } => self.problems.push(described),
+                _ => self.object_problems.push(described),
+            }
+        }
+    }
+
+    /// Returns the list for a failure in this namespace.
+    fn problems_of(&mut self, namespace: &Ns) -> &mut Vec<Problem> {
+        match namespace {
+            Ns::Task(_) => &mut self.object_problems,
+            _ => &mut self.problems,
         }
     }
 
@@ -147,18 +144,18 @@ impl PassOutcome {
         }
 
         for conflict in &round.plan.conflicts {
-            self.add_problem(conflict.to_string(), ProblemScope::of_namespace(&conflict.ns));
+            self.problems_of(&conflict.ns).push(conflict.to_problem());
         }
-        for (problem, (step, _)) in failed_steps(round).into_iter().zip(&round.report.failed) {
-            self.add_problem(problem, ProblemScope::of_namespace(step.ns()));
+        for (step, error) in &round.report.failed {
+            self.problems_of(step.ns()).push(error.explain().context(step));
         }
         for (path, error) in &round.survey.unreadable {
-            let scope = if endpoints.values().any(|endpoint| endpoint.netns == *path) {
-                ProblemScope::Object
+            let problem = error.explain().context(path.display());
+            if endpoints.values().any(|endpoint| endpoint.netns == *path) {
+                self.object_problems.push(problem);
             } else {
-                ProblemScope::Node
-            };
-            self.add_problem(format!("{}: {}", path.display(), chain(error)), scope);
+                self.problems.push(problem);
+            }
         }
 
         self.endpoints.extend(round.wanted.refused.clone());

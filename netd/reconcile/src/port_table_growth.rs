@@ -4,7 +4,6 @@
 
 use std::{
     collections::BTreeMap,
-    error::Error,
     path::PathBuf,
     thread::{Builder, JoinHandle},
 };
@@ -15,7 +14,7 @@ use kernel::bpf::{
     port_tables::{PortTables, TableUsage},
 };
 use mesh::ebpf::Sizing;
-use model::error::chain;
+use model::problem::{Explain, Problem};
 use netd_config::Config;
 
 use crate::map_growth;
@@ -26,7 +25,7 @@ pub(crate) struct PortTableGrowth {
     /// The thread that enlarges tables. That may take seconds, which must not delay a pass.
     growing: Option<JoinHandle<Result<(), BpfError>>>,
     /// Why a table did not grow. It holds back further attempts.
-    failure: Option<String>,
+    failure: Option<Problem>,
     /// The sizes of the tables that are nearly full, and at their limit.
     crowded: BTreeMap<PortTable, u32>,
 }
@@ -48,25 +47,25 @@ impl PortTableGrowth {
         if let Some(thread) = self.growing.take_if(|thread| thread.is_finished())
             && let Err(e) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         {
-            self.record_failure(&e);
+            self.note_failure(&e);
         }
 
         if self.growing.is_none()
             && self.failure.is_none()
             && let Err(e) = self.start_due_growth()
         {
-            self.record_failure(&e);
+            self.note_failure(&e);
         }
         self.warning() != before
     }
 
-    pub(crate) fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<Problem> {
         self.failure.clone().or_else(|| {
             // A flow takes two entries, so this setting doubles the table.
             let flows = self.crowded.values().max()?;
-            Some(format!(
-                "this node can hardly remember more flows, so two from one source port to one task may collide; \
-                 hint: set datapath.flows = {flows} in this node's configuration file, and restart netd"
+            Some(Problem::new(
+                "this node can hardly remember more flows, so two from one source port to one task may collide",
+                format!("set datapath.flows = {flows} in this node's configuration file, and restart netd"),
             ))
         })
     }
@@ -97,17 +96,15 @@ impl PortTableGrowth {
             let builder = Builder::new().name("map-growth".into());
             match builder.spawn(move || grow_tables(&tables, &due)) {
                 Ok(thread) => self.growing = Some(thread),
-                Err(e) => self.record_failure(&e),
+                Err(e) => self.note_failure(&e),
             }
         }
         Ok(())
     }
 
-    fn record_failure(&mut self, e: &(dyn Error + 'static)) {
-        self.failure = Some(format!(
-            "the tables of client ports cannot grow: {}; hint: check this host's memory: free -m",
-            chain(e)
-        ));
+    fn note_failure(&mut self, error: &impl Explain) {
+        let problem = error.explain().context("the tables of client ports cannot grow");
+        self.failure = Some(problem.and_remedy("check this host's memory: free -m"));
     }
 }
 

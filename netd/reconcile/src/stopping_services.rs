@@ -15,9 +15,14 @@ use std::{
 };
 
 use cluster::{rows::Facts, view};
-use model::{EndpointId, Intent, Map, Name, intent::Service};
+use model::{
+    EndpointId, Intent, Map, Name,
+    intent::Service,
+    problem::{Cause, Problem},
+};
 use netd_agent::endpoints::Endpoint;
-use netd_config::{Config, failures};
+use netd_config::Config;
+use netd_problems::record_result;
 
 pub(crate) struct StoppingServices {
     /// In the run directory, so that it lasts as long as the policy program in the kernel: until a reboot.
@@ -43,7 +48,7 @@ impl StoppingServices {
         let file = config.node.run_dir.join("stopping-services.json");
         let saved = read_services(&file);
         let hint = "netd replaces the file once no task of a removed service runs on this node";
-        failures::record_result(&format!("read {}", file.display()), hint, &saved);
+        record_result(Cause::Disk, &format!("read {}", file.display()), hint, &saved);
 
         let (services, read_error) = match saved {
             Ok(services) => (services, None),
@@ -180,21 +185,27 @@ impl StoppingServices {
         intent
     }
 
-    /// Writes the file if the list has changed. The error is a warning for the operator, and the next call tries again.
-    pub(crate) fn save(&mut self) -> Result<(), String> {
+    /// Writes the file if the list has changed. After a failure, the next call tries again.
+    pub(crate) fn save(&mut self) -> Result<(), Problem> {
         // The unreadable file stays, so that another restart of netd keeps the guards too.
         if let Some(e) = &self.read_error {
-            return Err(format!(
+            let message = format!(
                 "the stopping tasks of removed services keep their modes of policy, but have lost their rules, \
-                 because {} cannot be read: {e}; hint: this ends when those tasks have stopped",
+                 because {} cannot be read: {e}",
                 self.file.display()
-            ));
+            );
+            return Err(Problem::new(message, "this ends when those tasks have stopped").caused_by(Cause::Disk));
         }
 
         if !self.is_saved {
             let write = || netd_config::write_atomic(&self.file, &serde_json::to_vec(&self.services)?, 0o600);
             write().map_err(|e| {
-                format!("cannot write {}, so a restart of netd would lift policy from the tasks of removed services: {e}; try: df -h", self.file.display())
+                let message = format!(
+                    "cannot write {}, so a restart of netd would lift policy from the tasks of removed services: \
+                     {e}",
+                    self.file.display()
+                );
+                Problem::new(message, "df -h").caused_by(Cause::Disk)
             })?;
             self.is_saved = true;
         }

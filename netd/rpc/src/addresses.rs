@@ -3,6 +3,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use model::problem::Problem;
+
 /// This node's current addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAddresses {
@@ -21,7 +23,7 @@ pub struct NodeAddresses {
     /// The device of `data_path`, and how it was chosen.
     pub named_device: Option<NamedDevice>,
     /// A message for the user if the host has lost a configured address.
-    pub problem: Option<String>,
+    pub problem: Option<Problem>,
 }
 
 /// The name of the interface that carries VXLAN, by how it was chosen.

@@ -21,6 +21,7 @@ use model::{
     error::ApiError,
     ids::{EndpointId, NodeId, Vni},
     intent::{Availability, IntentDelta, Machine},
+    problem::Problem,
     spec::PortSpec,
 };
 use netd_identity::{Credentials, Holding, Issued};
@@ -113,7 +114,11 @@ pub struct ReportChanges {
 pub struct NodeReport {
     /// The revision of the intent that the node has applied to its kernel.
     pub applied: u64,
+    /// The errors among `problem_details`, for a leader of release 0.5.
     pub problems: Vec<String>,
+    /// The node's problems and warnings. Release 0.5 neither sends nor reads them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub problem_details: Vec<Problem>,
     /// All tasks placed on the node.
     pub tasks: Map<EndpointId, TaskStatus>,
     /// Tasks that have ended.
@@ -139,9 +144,6 @@ pub struct NodeReport {
     /// netd-run has not been connected for longer than a restart takes. Release 0.4 does not report this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_netd_run: bool,
-    /// Set while a disk with netd's files is low on space. Release 0.5 does not report this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disk_warning: Option<String>,
     /// Its Docker engine, once netd-run has described it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine: Option<Box<EngineDescription>>,

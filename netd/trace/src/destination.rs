@@ -101,8 +101,9 @@ impl<N: Nodes> Lookup<'_, N> {
         let node = self.view.hostname(self.view.me);
         let Some(holder) = view.holder else {
             found.address = None;
-            let (message, hint) = model::hint::split(view.problem.as_deref().unwrap_or_default());
-            return Some(failed(HopKind::Name, &node, "no_holder", message.to_owned(), hint));
+            let problem = view.problem.unwrap_or_else(|| String::new().into());
+            let hint = problem.hint();
+            return Some(failed(HopKind::Name, &node, "no_holder", problem.message, hint));
         };
 
         found.node = Some(holder.id);

@@ -11,7 +11,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use netd_config::failures;
+use model::problem::Cause;
+use netd_config::disk_writes;
+use netd_problems::record_result;
 use tokio::{
     runtime::{Builder, Handle, RuntimeMetrics},
     signal::unix::{Signal, SignalKind, signal},
@@ -238,7 +240,7 @@ impl RuntimeCounters {
 }
 
 fn process_state() -> ProcessState {
-    if failures::is_writing() {
+    if disk_writes::is_writing() {
         ProcessState::Writing
     } else if threads::is_any_other_busy() {
         ProcessState::Busy
@@ -250,7 +252,7 @@ fn process_state() -> ProcessState {
 /// Shows the cause of a stall in the log and in `netctl status`, or clears it.
 fn report_stall(result: Result<(), String>) {
     spawn_reporter(move || {
-        failures::record_result("serve as a manager", "journalctl -u netd", &result);
+        record_result(Cause::Managers, "serve as a manager", "journalctl -u netd", &result);
         if result.is_ok() {
             tracing::info!("this manager makes progress again, and may lead");
         }

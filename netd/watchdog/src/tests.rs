@@ -157,7 +157,7 @@ fn begin_fault(case: Case, runtime: &Runtime) {
         }
         Case::SlowDisk => {
             runtime.spawn(watch_task("a handler", async {
-                netd_config::failures::watch_write(|| thread::sleep(FAULT_LASTS));
+                netd_config::disk_writes::watch_write(|| thread::sleep(FAULT_LASTS));
             }));
         }
     }

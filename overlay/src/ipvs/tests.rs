@@ -232,7 +232,7 @@ fn an_endpoint_in_a_sandbox_of_ours_is_refused_and_a_small_mtu_keeps_the_gateway
     d.node.as_mut().unwrap().mtu = 1000;
     d.endpoints.insert(id("y"), endpoint(4097, 6, "/t", "eth0"));
     let w = wanted_objects(&d, &setting());
-    assert!(w.refused[&id("x")].contains("namespace"), "{:?}", w.refused);
+    assert!(w.refused[&id("x")].to_string().contains("namespace"), "{:?}", w.refused);
     assert_eq!(w.tasks.keys().collect::<Vec<_>>(), [&PathBuf::from("/t")]);
     let space = &w.sandboxes[&PathBuf::from("/n/net-4097")].space;
     assert_eq!(space.links["nx4097"].mtu, 1280, "a gateway is an IPv6 address");
@@ -253,7 +253,11 @@ fn somebody_elses_namespace_or_device_is_named_and_left() {
     k.link(&Ns::Host, "nvh4097", None);
     let p = planned(&d, &mut k);
     k.run(&p).unwrap();
-    let told: Vec<String> = p.conflicts.iter().map(ToString::to_string).collect();
+    let told: Vec<String> = p
+        .conflicts
+        .iter()
+        .map(|conflict| conflict.to_problem().to_string())
+        .collect();
     assert_eq!(told.len(), 3, "{told:#?}");
     assert!(
         told.iter()

@@ -12,9 +12,10 @@ mod namespace;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     path::PathBuf,
 };
+
+use model::problem::Problem;
 
 use crate::{
     handover::Handover,
@@ -38,18 +39,18 @@ pub struct Conflict {
     pub wanted_as: String,
 }
 
-impl fmt::Display for Conflict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Conflict {
+    pub fn to_problem(&self) -> Problem {
         let Conflict { ns, link, wanted_as } = self;
         if link.is_empty() {
-            return write!(
-                f,
-                "[{ns}] a namespace exists there that is not netd's (its lo has no alias {wanted_as}); hint: give it another name, or remove it with `umount {ns} && rm {ns}`"
+            return Problem::new(
+                format!("[{ns}] a namespace exists there that is not netd's (its lo has no alias {wanted_as})"),
+                format!("give it another name, or remove it with `umount {ns} && rm {ns}`"),
             );
         }
-        write!(
-            f,
-            "[{ns}] a device {link} exists that is not netd's (no alias {wanted_as}); hint: rename it, or remove it with `ip link del {link}`"
+        Problem::new(
+            format!("[{ns}] a device {link} exists that is not netd's (no alias {wanted_as})"),
+            format!("rename it, or remove it with `ip link del {link}`"),
         )
     }
 }

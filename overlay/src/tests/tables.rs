@@ -198,7 +198,11 @@ fn a_foreign_device_is_named_and_left() {
     k.link(&Ns::Host, "nx0", None);
     k.link(&Ns::Task("/t".into()), "eth0", None);
     let p = plan(&wanted_objects(&d, FULL), &k.seen);
-    let text: Vec<String> = p.conflicts.iter().map(ToString::to_string).collect();
+    let text: Vec<String> = p
+        .conflicts
+        .iter()
+        .map(|conflict| conflict.to_problem().to_string())
+        .collect();
     assert_eq!(text.len(), 2);
     assert!(
         text[0].contains("nx0") && text[1].contains("/t") && text.iter().all(|t| t.contains("hint:")),

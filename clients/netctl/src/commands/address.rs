@@ -301,9 +301,9 @@ pub(super) async fn wait_for_handover(cx: &Context, nodes: &[String], args: &Wai
 /// Builds the timeout error for an address that has found no holder, or has not left its old one.
 fn not_settled_error(view: &AddressView) -> ApiError {
     let address = view.address;
-    let (problem, hint) = model::hint::split(view.problem.as_deref().unwrap_or_default());
+    let problem = view.problem.clone().unwrap_or_else(|| String::new().into());
     if has_failing_job(view) {
-        return ApiError::new(Code::NotConverged, problem, hint);
+        return problem.into_error(Code::NotConverged);
     }
 
     let message = match (&view.holder, view.moving_to()) {
@@ -313,7 +313,7 @@ fn not_settled_error(view: &AddressView) -> ApiError {
             holder.hostname,
             holder.why.as_deref().unwrap_or("it waits for a successor")
         ),
-        (None, _) => problem.to_owned(),
+        (None, _) => problem.message,
     };
     ApiError::new(Code::NotConverged, message, format!("netctl address inspect {address}"))
 }

@@ -389,9 +389,8 @@ async fn join_cluster(cx: &Context, body: &ClusterJoin, behind_nat: bool, timeou
     let joined: ClusterJoined = post_with_progress(cx, timeout, &status, path, body).await?;
 
     datapath::print_choice(cx).await;
-    for text in joined.warning.iter().chain(&joined.peer_warning) {
-        let (warning, hint) = model::hint::split(text);
-        crate::output::stderr(&format!("warning: {warning}\nhint: {hint}\n"));
+    for warning in joined.warning.iter().chain(&joined.peer_warning) {
+        crate::output::stderr(&format!("warning: {}\nhint: {}\n", warning.message, warning.hint()));
     }
 
     let member = &joined.member;

@@ -11,6 +11,7 @@ use model::{
     api::{BypassedRules, DatapathChoice, ServiceView},
     bypass::Bypass,
     hint,
+    reasons::v0_5,
     row::Datapath,
 };
 
@@ -31,7 +32,7 @@ pub(super) async fn print_choice(cx: &Context) {
     stderr(&format!(
         "note: the data path is {}: {}\n",
         datapath.title(),
-        hint::split(&why).0
+        v0_5::decode_line(&why).message
     ));
     if datapath == Datapath::Ebpf {
         stderr(

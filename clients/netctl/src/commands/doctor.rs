@@ -134,7 +134,7 @@ fn examine_locally(connection_error: &ApiError, args: &DoctorArgs) -> Vec<Findin
         .clone()
         .or_else(|| Some(PathBuf::from(DEFAULT_CONFIG_PATH)).filter(|file| file.exists()));
     let config = Config::load(file.as_deref(), std::env::vars()).unwrap_or_else(|e| {
-        findings.push(Check::NETD.problem(&model::error::chain(&e)));
+        findings.push(Check::NETD.failed(model::error::chain(&e), ""));
         Config::default()
     });
 

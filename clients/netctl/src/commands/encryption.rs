@@ -7,6 +7,7 @@ use clap::Args;
 use model::{
     api::{ChangeAnswer, Done, EncryptionProgress, EncryptionView, NetworkView, NodeView},
     encryption::EncryptionPhase,
+    reasons::v0_5,
 };
 use serde::Serialize;
 
@@ -66,10 +67,11 @@ pub(crate) async fn wait_until_settled(cx: &Context, args: &WaitArgs, revision: 
             Err(e) => return Err(e),
         };
 
-        let (state, hint) = model::hint::split(&state);
+        let problem = v0_5::decode_line(&state).or_remedy("netctl status");
+        let state = &problem.message;
         progress.set_status(state);
         if !poller.wait().await {
-            let hint = if hint.is_empty() { "netctl status" } else { hint };
+            let hint = problem.hint();
             let way_back = if is_preparing {
                 "\nto give up: netctl cluster update encryption=off"
             } else {

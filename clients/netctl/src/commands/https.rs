@@ -10,7 +10,6 @@ use clap::Subcommand;
 use model::{
     ApiError, Code, ServiceSpec,
     api::{ChangeAnswer, Done, HttpsView, RouteTraffic, ServiceView},
-    hint,
     https::{PROXY, RouteKey},
     reasons::FailingReason,
     spec::AcmeChallenge,
@@ -69,7 +68,7 @@ async fn list(cx: &Context, args: &ListArgs) -> CommandResult {
         ));
     }
     for view in &views {
-        for remark in view.problem.iter().chain(&view.warning) {
+        for remark in view.problem.iter().map(ToString::to_string).chain(view.warning.clone()) {
             stderr(&format!("warning: https://{}: {remark}\n", view.key()));
         }
         if let Some(warning) = &view.open_path_warning {
@@ -264,7 +263,7 @@ pub(super) async fn wait_until_served(
             }
             Ok(Some(view)) if is_served_after_retry(&view, retry_at) => {
                 let new_warning = view.warning.as_ref().filter(|_| view.warning != last_warning);
-                for remark in view.problem.iter().chain(new_warning) {
+                for remark in view.problem.iter().map(ToString::to_string).chain(new_warning.cloned()) {
                     progress.note(&format!("warning: https://{name}: {remark}"));
                 }
                 return Ok(view);
@@ -276,10 +275,9 @@ pub(super) async fn wait_until_served(
                 expires_at,
                 ..
             })) if order_failed || expires_at.is_none_or(|at| at > unix_secs()) => {
-                let (why, advice) = hint::split(&problem);
                 return Err(not_converged(
-                    format!("https://{name} is stored, but not served: {why}"),
-                    advice,
+                    format!("https://{name} is stored, but not served: {}", problem.message),
+                    &problem.hint(),
                 ));
             }
             Ok(Some(view)) if uses_dns_challenge(&view) && is_order_due(&view) => {

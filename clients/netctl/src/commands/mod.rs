@@ -40,6 +40,7 @@ mod settings;
 mod setup;
 mod stack;
 mod status;
+mod status_problems;
 pub(crate) mod support_bundle;
 mod task;
 pub(crate) mod top;

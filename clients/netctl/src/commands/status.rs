@@ -12,13 +12,13 @@ use std::{
 use clap::Args;
 use model::{
     ApiError, Code,
-    api::{AddressView, BackendView, NodeHealth, NodeView, ServiceView, Status, StatusSummary},
+    api::{AddressView, BackendView, HttpsView, NodeHealth, NodeView, ServiceView, Status, StatusSummary},
 };
 use tokio::time::sleep;
 
 use crate::{
     CommandResult,
-    commands::{address, collisions, datapath, endpoint, names, network, node, service, upgrade},
+    commands::{address, collisions, datapath, endpoint, names, network, node, service, status_problems, upgrade},
     context::Context,
     output::{self, Cell, Column, Format, Output, Table, Tone, cell, column, paint},
     wait,
@@ -90,10 +90,8 @@ async fn watch_status(cx: &Context) -> CommandResult {
 #[derive(Default)]
 struct Extras {
     omitted_backends: u64,
-    policy_warnings: Vec<String>,
-    disk_warnings: Vec<String>,
     addresses: Vec<AddressView>,
-    https: Vec<model::api::HttpsView>,
+    https: Vec<HttpsView>,
     upgrade: Option<String>,
     outages: Vec<model::api::NodeOutage>,
     bypassed: Vec<model::api::BypassedRules>,
@@ -109,8 +107,6 @@ async fn fetch_summary(cx: &Context) -> Result<StatusSummary, ApiError> {
         Ok(StatusSummary {
             status: cx.client.get("/v1/status").await?,
             omitted_backends: 0,
-            policy_warnings: Vec::new(),
-            disk_warnings: Vec::new(),
         })
     };
     if matches!(cx.out.format, Format::Json) {
@@ -139,8 +135,6 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
     let StatusSummary {
         status,
         omitted_backends,
-        policy_warnings,
-        disk_warnings,
     } = summary.map_err(|e| names::with_table_age(e, cx.client.target()))?;
     let has_names = status
         .services
@@ -149,8 +143,6 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
 
     let extras = Extras {
         omitted_backends,
-        policy_warnings,
-        disk_warnings,
         addresses: address::fetch_addresses(cx).await?,
         https: match status.converged {
             Some(_) if has_names => cx.client.get("/v1/https").await.unwrap_or_default(),
@@ -175,7 +167,8 @@ fn is_degraded(status: &Status) -> bool {
         .nodes
         .iter()
         .any(|node| matches!(node.health, NodeHealth::Down | NodeHealth::DaemonDown));
-    has_dead_node || status.services.iter().any(lacks_backends) || !list_problems(status).is_empty()
+    let has_error = status.problem_groups().iter().any(|group| group.problem.is_error());
+    has_dead_node || has_error || status.services.iter().any(lacks_backends)
 }
 
 fn lacks_backends(view: &ServiceView) -> bool {
@@ -223,7 +216,12 @@ fn render_screen(status: &Status, extras: &Extras, out: Output) -> Result<String
         append_section(&mut text, "networks", &network::table(&status.networks), out)?;
     }
     if !status.services.is_empty() {
-        append_section(&mut text, "services", &services_table(&status.services), out)?;
+        append_section(
+            &mut text,
+            "services",
+            &services_table(&status.services, &extras.https),
+            out,
+        )?;
     }
     if extras.omitted_backends > 0 {
         text.push_str(&format!(
@@ -266,14 +264,13 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
     let open_databases = status
         .services
         .iter()
-        .flat_map(|view| netd_doctor::databases::open_port_warnings(&view.name, &view.service));
+        .flat_map(|view| netd_doctor::databases::open_port_warnings(&view.name, &view.service))
+        .map(|warning| warning.to_string());
     for warning in status
         .services
         .iter()
         .filter_map(|view| datapath::bypass_warning(view, &extras.bypassed))
         .chain(extras.collisions.iter().cloned())
-        .chain(extras.policy_warnings.iter().cloned())
-        .chain(extras.disk_warnings.iter().cloned())
         .chain(extras.addresses.iter().filter_map(address::provider_warning))
         .chain(open_paths)
         .chain(open_databases)
@@ -413,10 +410,6 @@ fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Out
             ));
         }
 
-        if let Some(warning) = super::stack::warn_of_unfinished_rollback(&view.service.spec) {
-            text.push_str(&format!("warning: service {}: {warning}\n", view.name));
-        }
-
         let networks = status
             .networks
             .iter()
@@ -426,13 +419,7 @@ fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Out
         }
     }
 
-    let all = list_problems(status);
-    if !all.is_empty() {
-        text.push_str("\nproblems\n");
-    }
-    for problem in all {
-        text.push_str(&format!("  {}\n", paint(&problem, Tone::Bad, out.color)));
-    }
+    text.push_str(&status_problems::render(status, out));
 
     for view in &status.networks {
         if let Some(warning) =
@@ -441,20 +428,6 @@ fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Out
             text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
         }
     }
-}
-
-/// One line for each problem.
-fn list_problems(status: &Status) -> Vec<String> {
-    let own = status.problems.iter().cloned();
-    let others = status.nodes.iter().filter(|node| !node.me);
-    let others = others.flat_map(|node| {
-        node.problems
-            .iter()
-            .map(|problem| format!("{}: {problem}", node_label(node)))
-    });
-    let services = status.services.iter();
-    let services = services.filter_map(|view| Some(format!("{}: {}", view.name, view.why()?)));
-    own.chain(others).chain(services).collect()
 }
 
 const SERVICE_COLUMNS: &[Column] = &[
@@ -467,7 +440,7 @@ const SERVICE_COLUMNS: &[Column] = &[
 ];
 
 /// One row for each service, followed by one for each backend.
-fn services_table(services: &[ServiceView]) -> Table {
+fn services_table(services: &[ServiceView], routes: &[HttpsView]) -> Table {
     let mut table = Table::new(SERVICE_COLUMNS);
     for view in services {
         let ports = view.service.published().texts();
@@ -481,7 +454,7 @@ fn services_table(services: &[ServiceView]) -> Table {
             cell(service::vips(&view.service).join(",")),
             cell(ports.join(",")),
             cell(""),
-            cell(""),
+            Cell::toned(describe_failing_routes(view, routes), Tone::Bad),
         ];
         table.row(&view.name, head, view);
         for backend in &view.backends {
@@ -489,6 +462,18 @@ fn services_table(services: &[ServiceView]) -> Table {
         }
     }
     table
+}
+
+/// Names the service's routes that fail many of their requests. Its backends may all be in use nevertheless.
+fn describe_failing_routes(view: &ServiceView, routes: &[HttpsView]) -> String {
+    let failing = routes
+        .iter()
+        .filter(|route| route.service == view.name)
+        .filter_map(|route| {
+            let percentage = route.traffic.as_ref()?.high_failure_percentage()?;
+            Some(format!("https://{} fails {percentage} %", route.key()))
+        });
+    Vec::from_iter(failing).join(", ")
 }
 
 fn backend_cells(backend: &BackendView) -> Vec<Cell> {

@@ -6,7 +6,10 @@
 use std::{convert::Infallible, fs, future::pending, os::unix::fs::MetadataExt, path::Path};
 
 use kernel::{isolation::rebind, netns::Process};
-use model::spec::{Mount, MountKind, RunSpec};
+use model::{
+    problem::Problem,
+    spec::{Mount, MountKind, RunSpec},
+};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::engine::{Engine, RETRY_DELAY};
@@ -80,9 +83,9 @@ impl Engine {
                     }
                     Err(e) => {
                         bound_inode = None;
-                        let problem = format!(
-                            "cannot mount {} in {name}: {e}; try: docker stop {name}",
-                            socket.display()
+                        let problem = Problem::new(
+                            format!("cannot mount {} in {name}: {e}", socket.display()),
+                            format!("docker stop {name}"),
                         );
                         self.set_problem(name, Some(problem));
                     }

@@ -16,8 +16,10 @@ use std::{
 use model::{
     Name,
     api::{ContainerHealth, container_health_folder},
+    problem::{Cause, Problem},
 };
 use netd_client::Client;
+use netd_problems::Reporter;
 use netd_sync::watch;
 use netd_util::IgnorePoison;
 use tokio::{
@@ -72,6 +74,10 @@ pub(super) struct Shared {
     /// Wakes the sweep when a container may have become removable.
     pub(super) released: Notify,
     state: Mutex<EngineState>,
+    /// Reports the problems of claimed containers, by their names.
+    container_failures: Reporter,
+    /// Reports why a pushed image is not protected from a prune.
+    pin_failure: Reporter,
 }
 
 #[derive(Debug, Default)]
@@ -83,7 +89,7 @@ pub(super) struct EngineState {
     /// When the current series of failed pings began.
     pub(super) unreachable_since: Option<Instant>,
     /// Names of the containers in use, each with its current problem.
-    pub(super) claimed: BTreeMap<String, Option<String>>,
+    pub(super) claimed: BTreeSet<String>,
     /// One lock for each image that is being pulled. It holds the start of the last pull, so that a waiting task can
     /// skip its own if one began after it asked. The reference is weak so that the lock goes with its last user.
     pub(super) pulls: BTreeMap<String, Weak<tokio::sync::Mutex<Option<Instant>>>>,
@@ -96,8 +102,6 @@ pub(super) struct EngineState {
     /// Caches the successful checks that an image contains a task's program and accounts, since each check has to
     /// create a container. An entry is the image's id followed by what was required of it.
     pub(super) passed_checks: BTreeSet<String>,
-    /// Why a pushed image is not protected from a prune.
-    pub(super) pin_problem: Option<String>,
 }
 
 /// Keeps a container. Once this is dropped, the sweep removes it unless it joins the history.
@@ -117,6 +121,7 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         self.engine.state().claimed.remove(&self.name);
+        self.engine.shared.container_failures.set_for(&self.name, None);
         self.engine.shared.released.notify_one();
     }
 }
@@ -140,6 +145,8 @@ impl Engine {
             start_permits: Semaphore::new(MAX_CONCURRENT_STARTS),
             released: Notify::new(),
             state: Mutex::default(),
+            container_failures: Reporter::new(Cause::Runner),
+            pin_failure: Reporter::new(Cause::Image),
         });
         Ok(Engine { docker, shared })
     }
@@ -149,21 +156,21 @@ impl Engine {
     }
 
     /// Sets or clears the node's problem that a pushed image is not protected from a prune.
-    pub(crate) fn set_pin_problem(&self, problem: Option<String>) {
-        self.state().pin_problem = problem;
+    pub(crate) fn set_pin_problem(&self, problem: Option<Problem>) {
+        self.shared.pin_failure.set(problem);
     }
 
     pub(crate) fn has_pin_problem(&self) -> bool {
-        self.state().pin_problem.is_some()
+        self.shared.pin_failure.get().is_some()
     }
 
     pub(crate) fn is_claimed(&self, name: &str) -> bool {
-        self.state().claimed.contains_key(name)
+        self.state().claimed.contains(name)
     }
 
     /// Protects the container `name` from the sweep. It need not exist yet.
     pub(crate) fn claim(&self, name: String) -> Claim {
-        self.state().claimed.insert(name.clone(), None);
+        self.state().claimed.insert(name.clone());
         let engine = self.clone();
         Claim { engine, name }
     }
@@ -175,9 +182,11 @@ impl Engine {
     }
 
     /// Sets or clears the problem that is reported to netd for a claimed container.
-    pub(super) fn set_problem(&self, name: &str, problem: Option<String>) {
-        if let Some(known) = self.state().claimed.get_mut(name) {
-            *known = problem;
+    pub(super) fn set_problem(&self, name: &str, problem: Option<Problem>) {
+        // The lock keeps the claim from ending meanwhile, after which nothing would clear the problem.
+        let state = self.state();
+        if state.claimed.contains(name) {
+            self.shared.container_failures.set_for(name, problem);
         }
     }
 

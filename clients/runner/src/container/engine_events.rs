@@ -50,7 +50,7 @@ impl Engine {
             if event["Action"] == "reload" {
                 self.state().info = None;
             } else if let Some(name) = event["Actor"]["Attributes"]["name"].as_str() {
-                let is_paused = event["Action"] == "pause" && self.state().claimed.contains_key(name);
+                let is_paused = event["Action"] == "pause" && self.state().claimed.contains(name);
                 self.shared.paused.send_modify(|names| {
                     names.retain(|other| other != name);
                     if is_paused {

@@ -25,7 +25,7 @@ impl Engine {
             && e.kind() != io::ErrorKind::NotFound
         {
             let problem = format!("cannot write the health of {name} to {}: {e}", folder.display());
-            self.set_problem(name, Some(problem));
+            self.set_problem(name, Some(problem.into()));
         }
     }
 }

@@ -107,7 +107,7 @@ impl Engine {
             if let Err(e) = self.copy_log(name, CopyUntil::ContainerExits).await
                 && !e.is::<DockerError>()
             {
-                self.set_problem(name, Some(format!("{e:#}")));
+                self.set_problem(name, Some(format!("{e:#}").into()));
             }
             sleep(RETRY_DELAY).await;
         }

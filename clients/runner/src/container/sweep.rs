@@ -10,7 +10,8 @@ use std::{
     time::Duration,
 };
 
-use netd_sync::watch;
+use model::problem::{Cause, Problem};
+use netd_problems::Reporter;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
@@ -67,15 +68,11 @@ impl ListedContainer {
 }
 
 impl Engine {
-    /// Pings Docker and sweeps, for ever. Publishes the current problems, together with `other_problems`.
-    /// Call it only once the adopted containers are claimed.
+    /// Pings Docker and sweeps, for ever. Call it only once the adopted containers are claimed.
     ///
     /// Without containers it leaves Docker alone after the first sweep.
-    pub(crate) async fn run_maintenance(
-        self,
-        problems: watch::Sender<Vec<String>>,
-        other_problems: impl Fn() -> Vec<String>,
-    ) {
+    pub(crate) async fn run_maintenance(self) {
+        let reporter = Reporter::new(Cause::Runner);
         let mut needs_sweep = true;
         let mut resweep_at = None;
         let mut orphans_checked_at = Instant::now();
@@ -87,29 +84,24 @@ impl Engine {
             needs_sweep |= resweep_at.take_if(|at| *at <= Instant::now()).is_some();
 
             let in_use = !self.state().claimed.is_empty();
-            let mut current_problems = Vec::new();
+            let mut problem = None;
             if needs_sweep || in_use {
                 match self.refresh_reachability().await {
                     Ok(()) if needs_sweep => match self.sweep().await {
                         Ok(()) => needs_sweep = false,
-                        Err(e) => current_problems.push(format!("cannot remove an old container: {e}")),
+                        Err(e) => problem = Some(Problem::from(format!("cannot remove an old container: {e}"))),
                     },
                     Err(e) if in_use && !self.is_absent() => {
-                        current_problems.push(format!("{e}, so no container starts; try: systemctl status docker"));
+                        problem = Some(Problem::new(
+                            format!("{e}, so no container starts"),
+                            "systemctl status docker",
+                        ));
                     }
                     // A silent engine is no problem if no task needs it, or the host has none. A due sweep stays due.
                     Ok(()) | Err(_) => {}
                 }
             }
-
-            // Of the containers' own problems, only the first is reported.
-            current_problems.extend(self.state().claimed.values().flatten().next().cloned());
-            current_problems.extend(self.state().pin_problem.clone());
-            current_problems.extend(other_problems());
-            if *problems.borrow() != current_problems {
-                current_problems.iter().for_each(|problem| tracing::warn!("{problem}"));
-                problems.send_replace(current_problems);
-            }
+            reporter.set(problem);
 
             if timeout(PING_INTERVAL, self.shared.released.notified()).await.is_ok() {
                 needs_sweep = true;
@@ -138,12 +130,12 @@ impl Engine {
     /// If Docker refuses a removal, the others are still tried, and the last refusal is returned.
     pub(crate) async fn sweep(&self) -> Result<(), DockerError> {
         // A container that ends during the listing may be listed as running. Its release starts another sweep.
-        let mut claimed: BTreeSet<String> = self.state().claimed.keys().cloned().collect();
+        let mut claimed: BTreeSet<String> = self.state().claimed.iter().cloned().collect();
         let listed = self.list_labelled_containers(&claimed).await?;
 
         let mut names = self.owned_names(&listed);
         // Tasks may have claimed further names during the calls above.
-        claimed.extend(self.state().claimed.keys().cloned());
+        claimed.extend(self.state().claimed.iter().cloned());
         names.retain(|name| !claimed.contains(name));
 
         let kept = self.retire_into_history(&listed, &claimed).await;

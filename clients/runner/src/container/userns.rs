@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::Context as _;
 use kernel::netns::{self, Netns, NetnsError};
-use model::EndpointId;
+use model::{EndpointId, problem::Explain};
 use nix::unistd::{Uid, User};
 use serde_json::Value;
 
@@ -146,7 +146,7 @@ impl Engine {
             if !is_known(&id)
                 && let Err(e) = self.remove_namespaces(&id)
             {
-                tracing::warn!("{id}: {e}");
+                tracing::warn!("{id}: {}", e.explain());
             }
         }
     }

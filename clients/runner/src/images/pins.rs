@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use model::{hint, pushed_image};
+use model::{problem::Problem, pushed_image};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
@@ -50,9 +50,9 @@ pub(super) async fn add(docker: &Docker, image: &str) -> Result<(), DockerError>
 }
 
 /// Words a failure of [`add`] for the node's problems.
-pub(super) fn describe_failure(image: &str, error: &DockerError) -> String {
-    hint::inline(
-        &format!(
+pub(super) fn describe_failure(image: &str, error: &DockerError) -> Problem {
+    Problem::new(
+        format!(
             "cannot protect the image {} from a prune: {error}",
             pushed_image::short_name(image)
         ),

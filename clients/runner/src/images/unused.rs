@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use model::{api::ServiceInfo, hint, pushed_image};
+use model::{api::ServiceInfo, problem::Problem, pushed_image};
 use netd_client::Client;
 use tokio::time::{Instant, sleep};
 
@@ -76,8 +76,8 @@ async fn update_pins(engine: &Engine, present: &[String], unused: &BTreeSet<Stri
     let problem = match add_and_remove_pins(engine.docker(), unused).await {
         Ok(problem) => problem,
         Err(e) => needs_pins.then(|| {
-            hint::inline(
-                &format!("cannot protect the pushed images from a prune: {e}"),
+            Problem::new(
+                format!("cannot protect the pushed images from a prune: {e}"),
                 "journalctl -u docker",
             )
         }),
@@ -90,7 +90,7 @@ async fn update_pins(engine: &Engine, present: &[String], unused: &BTreeSet<Stri
 }
 
 /// Describes the first image that could not be pinned. Fails if Docker does not list its images or containers.
-async fn add_and_remove_pins(docker: &Docker, unused: &BTreeSet<String>) -> Result<Option<String>, DockerError> {
+async fn add_and_remove_pins(docker: &Docker, unused: &BTreeSet<String>) -> Result<Option<Problem>, DockerError> {
     // In this order, the pin of an image that arrives in between is not taken for a leftover.
     let pinned = pins::list(docker).await?;
     let mut tags = list_pushed_tags(docker).await?;

@@ -16,8 +16,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use anyhow::Context as _;
-use model::{EndpointId, stamps};
+use model::{EndpointId, problem::Problem, stamps};
 use netd_util::IgnorePoison;
 
 /// The log folder.
@@ -36,10 +35,10 @@ type LogLengths = BTreeMap<EndpointId, u64>;
 impl Logs {
     /// Opens the folder, made when missing.
     pub(crate) fn open(folder: &Path) -> anyhow::Result<Self> {
-        fs::create_dir_all(folder.join(stamps::FOLDER)).with_context(|| {
-            format!(
-                "cannot make the log folder {}; hint: use another --log-dir",
-                folder.display()
+        fs::create_dir_all(folder.join(stamps::FOLDER)).map_err(|e| {
+            Problem::new(
+                format!("cannot make the log folder {}: {e}", folder.display()),
+                "use another --log-dir",
             )
         })?;
         let logs = Logs(Arc::new(Inner {

@@ -47,19 +47,9 @@ pub(crate) struct ProcessIdentity {
     pub(crate) boot: String,
 }
 
-/// Formats an error and its causes on one line, with the hint last.
-pub(crate) fn format_error(e: &dyn std::error::Error) -> String {
-    let mut messages = Vec::new();
-    let mut hints = String::new();
-    let mut next = Some(e);
-    while let Some(e) = next {
-        let text = e.to_string();
-        let (message, _) = model::hint::split(&text);
-        messages.push(message.to_owned());
-        hints.push_str(text.get(message.len()..).unwrap_or_default());
-        next = e.source();
-    }
-    messages.join(": ") + &hints
+/// Formats an error and its causes on one line, with the remedy last.
+pub(crate) fn format_error(error: &(dyn std::error::Error + 'static)) -> String {
+    kernel::explain(error).to_string()
 }
 
 /// Finds a process started by a previous netd-run. Uses `identity`, or else looks for the task's session leader in the

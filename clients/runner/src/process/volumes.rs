@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 use kernel::isolation::Credentials;
-use model::EndpointId;
+use model::{EndpointId, problem::Problem};
 use netd_util::clock::unix_nanos;
 
 /// The directory of the anonymous volumes. It cannot collide, since no volume's name starts with a dot.
@@ -57,7 +57,12 @@ impl Volumes {
         };
         // An empty volume counts as new, as with Docker. That also completes an interrupted creation.
         if !fs::read_dir(&folder).is_ok_and(|mut entries| entries.next().is_some()) {
-            create().with_context(|| format!("cannot create {}; hint: use another --volume-dir", folder.display()))?;
+            create().map_err(|e| {
+                Problem::new(
+                    format!("cannot create {}: {e}", folder.display()),
+                    "use another --volume-dir",
+                )
+            })?;
         }
         Ok(folder)
     }

@@ -141,10 +141,8 @@ impl Supervisor {
     pub(crate) async fn run(&mut self) {
         netd_sync::spawn(watch_assignments(self.client.clone(), self.sender.clone()));
         netd_sync::spawn(self.reports.clone().run(self.client.clone()));
-        let problems = netd_sync::watch::Sender::default();
-        netd_sync::spawn(report_problems(self.client.clone(), problems.subscribe()));
-        let store = self.store.clone();
-        netd_sync::spawn(self.engine.clone().run_maintenance(problems, move || store.problems()));
+        netd_sync::spawn(report_problems(self.client.clone()));
+        netd_sync::spawn(self.engine.clone().run_maintenance());
         netd_sync::spawn(self.engine.clone().report_description(self.client.clone()));
         netd_sync::spawn(self.engine.clone().follow_events());
 

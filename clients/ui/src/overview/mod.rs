@@ -8,6 +8,7 @@ mod backend;
 mod network;
 mod node;
 mod policy_graph;
+mod problem;
 mod route;
 mod service;
 mod traffic;
@@ -16,11 +17,12 @@ mod way_out;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Name,
     api::{HttpsView, NetworkView, NodeHealth, Status, TaskView},
+    problem::{Problem, ProblemGroup, Subject},
 };
 use serde::Serialize;
 
@@ -29,6 +31,8 @@ pub use backend::{Backend, BackendState};
 pub use network::Network;
 pub use node::Node;
 pub use policy_graph::PolicyGraph;
+pub use problem::{ProblemEntry, Remark, Remedy};
+use problem::{has_own_row, hostname};
 pub use route::Route;
 pub use service::{Ingress, Service, Vip};
 pub use traffic::Rates;
@@ -55,6 +59,8 @@ pub struct Overview {
     pub unattributed: Rates,
     /// Subnets by network.
     pub subnets: BTreeMap<Name, Vec<String>>,
+    /// Each cause once. Those of a single service or route are in its entry instead.
+    pub problems: Vec<ProblemEntry>,
     pub nodes: Vec<Node>,
     pub addresses: Vec<Address>,
     pub https: Vec<Route>,
@@ -62,6 +68,9 @@ pub struct Overview {
     pub policy: Option<PolicyGraph>,
     pub networks: Vec<Network>,
     pub services: Vec<Service>,
+    /// Host names of the unavailable nodes that a service or a route waits for.
+    #[serde(skip)]
+    awaited_nodes: BTreeMap<Subject, Vec<String>>,
 }
 
 impl Overview {
@@ -69,11 +78,17 @@ impl Overview {
     ///
     /// `tasks` need cover only the services that lack backends.
     pub(crate) fn new(status: &Status, tasks: &[TaskView], traffic: &Traffic) -> Overview {
-        let nodes: Vec<Node> = status.nodes.iter().map(|view| Node::new(view, status)).collect();
+        let groups = status.problem_groups();
+        let errors = groups.iter().filter(|group| group.problem.is_error());
+        let troubled: BTreeSet<_> = errors.flat_map(|group| &group.nodes).collect();
+        let nodes = status.nodes.iter();
+        let nodes: Vec<Node> = nodes
+            .map(|view| Node::new(view, status, troubled.contains(&view.id)))
+            .collect();
         let own_node = status.nodes.iter().find(|node| node.me);
         let agreeing = nodes.iter().filter(|node| is_in_sync(node)).count();
 
-        Overview {
+        let mut overview = Overview {
             cluster: status.cluster.clone(),
             seen_from: own_node.map(|node| node.hostname.clone()).unwrap_or_default(),
             agreeing: status.converged.is_some().then_some(agreeing),
@@ -87,6 +102,10 @@ impl Overview {
                 .iter()
                 .map(|view| (view.name.clone(), format_subnets(view)))
                 .collect(),
+            problems: groups
+                .iter()
+                .filter_map(|group| ProblemEntry::new(group, status))
+                .collect(),
             nodes,
             addresses: Vec::new(),
             https: Vec::new(),
@@ -97,26 +116,80 @@ impl Overview {
                 .iter()
                 .map(|view| Service::new(view, tasks, traffic))
                 .collect(),
+            awaited_nodes: list_awaited_nodes(&groups, status),
+        };
+        overview.refer_to_awaited_nodes(&groups);
+        overview
+    }
+
+    /// Lets a service that waits for an unavailable node only name that node, whose own entry tells the rest.
+    fn refer_to_awaited_nodes(&mut self, groups: &[ProblemGroup]) {
+        for service in &mut self.services {
+            let subject = Subject::Service {
+                name: service.name.clone(),
+            };
+            let Some(nodes) = self.awaited_nodes.get(&subject) else {
+                continue;
+            };
+
+            let own = groups.iter().map(|group| &group.problem);
+            let own = own.filter(|problem| problem.subject == subject && has_own_row(problem));
+            let mut texts = vec![describe_wait(nodes)];
+            texts.extend(own.map(ToString::to_string));
+            service.problem = Some(texts.join("; "));
         }
     }
 
-    /// Fills in `https`. A route that answers only 502 also becomes a problem of its service.
+    /// Fills in `https`. A route that answers only 502, or fails many requests, also becomes a problem of its service.
     pub(crate) fn set_routes(&mut self, views: &[HttpsView]) {
-        self.https = views.iter().map(Route::new).collect();
-        for route in self.https.iter().filter(|route| route.failing) {
-            let Some(service) = self.services.iter_mut().find(|service| service.name == route.service) else {
-                continue;
+        for view in views {
+            let mut route = Route::new(view);
+            let subject = Subject::Route {
+                service: route.service.clone(),
+                route: route.name.clone(),
             };
-            service.failing_route = true;
-            // A problem of the tasks is the likely cause, so it stays.
-            let problem = format!("{} answers only 502; try: netctl https ls", route.name);
-            service.problem.get_or_insert(problem);
+            if let Some(nodes) = self.awaited_nodes.get(&subject) {
+                route.problem = Some(Remark::new(&describe_wait(nodes).into()));
+            }
+
+            if let Some(service) = self.services.iter_mut().find(|service| service.name == route.service) {
+                service.failing_route |= route.failing;
+                // A problem of the tasks is the likely cause, so it stays.
+                service.problem = service.problem.take().or_else(|| describe_failures(view, &route));
+            }
+            self.https.push(route);
         }
     }
 }
 
+fn list_awaited_nodes(groups: &[ProblemGroup], status: &Status) -> BTreeMap<Subject, Vec<String>> {
+    let mut awaited = BTreeMap::<_, Vec<String>>::new();
+    for group in groups {
+        let subjects = BTreeSet::from_iter(group.consequences.iter().map(|consequence| &consequence.subject));
+        for subject in subjects {
+            let hostnames = group.nodes.iter().map(|node| hostname(status, *node));
+            awaited.entry(subject.clone()).or_default().extend(hostnames);
+        }
+    }
+    awaited
+}
+
+fn describe_wait(hostnames: &[String]) -> String {
+    format!("waits for {}", hostnames.join(", "))
+}
+
+/// Says at the route's service that the route fails.
+fn describe_failures(view: &HttpsView, route: &Route) -> Option<String> {
+    let problem = if route.failing {
+        Problem::new(format!("{} answers only 502", route.name), "netctl https ls")
+    } else {
+        view.warn_of_failed_requests()?.context(&route.name)
+    };
+    Some(problem.to_string())
+}
+
 fn is_in_sync(node: &Node) -> bool {
-    node.health == NodeHealth::Ready && !node.behind && node.problems.is_empty()
+    node.health == NodeHealth::Ready && !node.behind && !node.has_problem
 }
 
 fn format_subnets(view: &NetworkView) -> Vec<String> {

@@ -1,10 +1,9 @@
-//! The overview's entry for a node: its role, its health and its problems.
+//! The overview's entry for a node: its role and its health.
 
 use model::{
     NodeId,
     api::{NodeHealth, NodeView, Status},
     intent::{Availability, Role},
-    reasons::v0_4,
     row::Datapath,
 };
 use serde::Serialize;
@@ -24,12 +23,12 @@ pub struct Node {
     pub behind: bool,
     /// Describes the encrypted tunnel to it from the node that serves the page.
     pub encryption: Option<String>,
-    pub problems: Vec<String>,
+    /// Whether one of the overview's `problems` is an error of this node.
+    pub has_problem: bool,
 }
 
 impl Node {
-    pub(super) fn new(view: &NodeView, status: &Status) -> Node {
-        let problems = if view.me { &status.problems } else { &view.problems };
+    pub(super) fn new(view: &NodeView, status: &Status, has_problem: bool) -> Node {
         Node {
             id: view.id,
             name: view.hostname.clone(),
@@ -43,19 +42,9 @@ impl Node {
             version: view.version.clone(),
             behind: view.applied.is_some_and(|applied| applied < status.revision),
             encryption: encryption(view, status),
-            // Public names have a section of their own, and a closed way out shows at its service.
-            problems: problems
-                .iter()
-                .filter(|problem| !v0_4::is_about_public_name(problem) && !is_about_way_out(problem, status))
-                .cloned()
-                .collect(),
+            has_problem,
         }
     }
-}
-
-fn is_about_way_out(problem: &str, status: &Status) -> bool {
-    let mut users = status.services.iter().filter(|service| !service.ways_out.is_empty());
-    users.any(|service| problem.starts_with(&model::egress::closed_way_prefix(&service.name)))
 }
 
 fn encryption(node: &NodeView, status: &Status) -> Option<String> {

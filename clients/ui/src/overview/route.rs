@@ -3,8 +3,11 @@
 use model::{
     Name,
     api::{HttpsView, RouteTraffic},
+    reasons::v0_5,
 };
 use serde::Serialize;
+
+use super::problem::Remark;
 
 #[derive(Debug, Clone, Serialize)]
 pub struct Route {
@@ -21,13 +24,16 @@ pub struct Route {
     pub traffic: Option<RouteTraffic>,
     /// Whether it answers only 502.
     pub failing: bool,
-    pub problem: Option<String>,
+    pub problem: Option<Remark>,
     /// What may trouble some clients. It does not count as a problem.
-    pub warning: Option<String>,
+    pub warning: Option<Remark>,
 }
 
 impl Route {
     pub(super) fn new(view: &HttpsView) -> Route {
+        let warning = view
+            .warn_of_failed_requests()
+            .or_else(|| view.warning.as_deref().map(v0_5::decode_line));
         Route {
             name: view.key().to_string(),
             service: view.service.clone(),
@@ -38,8 +44,8 @@ impl Route {
             expires_at: view.expires_at,
             traffic: view.traffic.clone(),
             failing: view.traffic.as_ref().is_some_and(|traffic| traffic.failing),
-            problem: view.problem.clone(),
-            warning: view.warning.clone(),
+            problem: view.problem.as_ref().map(Remark::new),
+            warning: warning.as_ref().map(Remark::new),
         }
     }
 }

@@ -6,9 +6,10 @@ use std::{
 };
 
 use model::{
-    Name, NodeId,
+    Name, NodeId, STACK_LABEL,
     api::{ServiceView, TaskView},
     https::routes_of,
+    pushed_image::name_for_table,
     spec::Locality,
 };
 use netd_util::text::and_more_in_parens;
@@ -26,6 +27,9 @@ const MAX_INGRESS: usize = 6;
 #[derive(Debug, Clone, Serialize)]
 pub struct Service {
     pub name: Name,
+    pub stack: Option<String>,
+    /// `None` for a service of processes. A digest is shortened or left out.
+    pub image: Option<String>,
     pub networks: Vec<Name>,
     pub vips: Vec<Vip>,
     /// Published ports, as `--publish` takes them.
@@ -83,6 +87,13 @@ impl Service {
 
         Service {
             name: view.name.clone(),
+            stack: service.spec.labels.get(STACK_LABEL).cloned(),
+            image: service
+                .spec
+                .run()
+                .image
+                .as_deref()
+                .map(|image| name_for_table(image).to_owned()),
             networks: service.spec.networks.clone(),
             vips: vips.collect(),
             ports: service.published().texts(),

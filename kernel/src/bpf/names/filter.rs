@@ -9,6 +9,7 @@ use std::{
 };
 
 use ebpf_abi::names::MAX_NETWORKS;
+use model::problem::Explain;
 
 use super::pins::PROGRAM;
 use crate::{
@@ -41,6 +42,18 @@ pub enum AttachError {
     Sysctl(#[from] SysctlError),
     #[error(transparent)]
     Map(#[from] BpfError),
+}
+
+impl Explain for AttachError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Filter(e) => e.remedy(),
+            Self::Namespace(e) => e.remedy(),
+            Self::Sysctl(e) => e.remedy(),
+            Self::Map(e) => e.remedy(),
+            Self::Networks(_) | Self::IngressQdisc | Self::Program(_) => None,
+        }
+    }
 }
 
 /// Adds or replaces the filter, unless it is current. `class` is the id of the namespace's view.

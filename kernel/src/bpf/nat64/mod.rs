@@ -10,6 +10,7 @@ use std::{
     path::Path,
 };
 
+use model::problem::Explain;
 use overlay::names::NAT64_PEER;
 
 pub use super::pinned_program::remove;
@@ -40,6 +41,16 @@ pub enum Nat64Error {
     Id(#[from] std::io::Error),
     #[error(transparent)]
     Load(#[from] BpfError),
+}
+
+impl Explain for Nat64Error {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Filter(e) => e.remedy(),
+            Self::Load(e) => e.remedy(),
+            Self::Id(_) => None,
+        }
+    }
 }
 
 /// Runs the program that is pinned in `dir` on the translator's veth, and replaces an older one atomically. Returns

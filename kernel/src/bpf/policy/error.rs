@@ -1,5 +1,7 @@
 //! Errors of attaching the network policy program to an endpoint.
 
+use model::problem::Explain;
+
 use crate::{bpf::error::BpfError, netns::NetnsError, rtnl::RtnlError, sockdiag::SockDiagError};
 
 /// Why the policy program cannot guard an endpoint, that is, filter or audit its traffic.
@@ -11,7 +13,7 @@ pub enum GuardError {
     #[error("the device {0} has gone")]
     NoDevice(String),
     /// A foreign filter on the named device could accept packets before the program sees them.
-    #[error("another tc filter runs first at the ingress of {0}; hint: remove it, or give it a priority above 30000")]
+    #[error("another tc filter runs first at the ingress of {0}")]
     Behind(String),
     #[error("cannot attach the program")]
     Link(#[from] std::io::Error),
@@ -24,4 +26,17 @@ pub enum GuardError {
     Sockets(#[from] SockDiagError),
     #[error(transparent)]
     Map(#[from] BpfError),
+}
+
+impl Explain for GuardError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Filter(e) => e.remedy(),
+            Self::Behind(_) => Some("remove it, or give it a priority above 30000".to_owned()),
+            Self::Namespace(e) => e.remedy(),
+            Self::Sockets(e) => e.remedy(),
+            Self::Map(e) => e.remedy(),
+            Self::NoDevice(_) | Self::Link(_) | Self::Full => None,
+        }
+    }
 }

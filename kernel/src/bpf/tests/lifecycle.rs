@@ -208,7 +208,7 @@ fn other_versions_are_refused_before_anything_is_touched() {
         sys::pin(foreign.as_fd(), &object::map_pin(&dir, "pools")).unwrap();
         let error = DataPath::open(&dir).unwrap_err();
         assert!(matches!(error, BpfError::Shape { .. }), "{error}");
-        assert!(error.to_string().contains("hint:"));
+        assert!(model::problem::Explain::remedy(&error).is_some());
     });
 }
 

@@ -306,7 +306,12 @@ fn what_is_foreign_stays_and_is_named() {
     host.execute_all(&[create_bridge("nx4097")]).unwrap();
     let round = c.round(1, c.wanted(1, &d));
     assert!(round.report.failed.is_empty(), "{:?}", round.report.failed);
-    let told: Vec<String> = round.plan.conflicts.iter().map(ToString::to_string).collect();
+    let told: Vec<String> = round
+        .plan
+        .conflicts
+        .iter()
+        .map(|conflict| conflict.to_problem().to_string())
+        .collect();
     assert_eq!(told.len(), 2, "{told:#?}");
     assert!(told.iter().any(|t| t.contains("net-4096")) && told.iter().any(|t| t.contains("nx4097")));
     assert!(theirs.rtnl().unwrap().link("br0").unwrap().is_some());

@@ -18,10 +18,13 @@ mod firewalld;
 mod legacy;
 mod nft;
 
-use std::{collections::BTreeSet, error::Error, fmt};
+use std::{collections::BTreeSet, error::Error};
 
 use mesh::{filtered_ports::ConcernedPorts, lower::ipvs::Family};
-use model::api::PortGuard;
+use model::{
+    api::PortGuard,
+    problem::{Cause, Problem},
+};
 use nix::errno::Errno;
 
 use super::{FirewallError, nft::read::BaseChain};
@@ -239,8 +242,8 @@ impl Obstacle {
     }
 }
 
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Obstacle {
+    pub fn to_problem(&self) -> Problem {
         let Obstacle {
             chain, remedy, cause, ..
         } = self;
@@ -248,9 +251,9 @@ impl fmt::Display for Obstacle {
             INPUT => "packets of other nodes' tasks are lost",
             _ => "tasks do not reach the outside, nor published ports the tasks",
         };
-        write!(
-            f,
-            "{chain} refuses netd's traffic, so {consequence}, and netd cannot add an accepting rule there: {cause}; try: {remedy}"
-        )
+        let message = format!(
+            "{chain} refuses netd's traffic, so {consequence}, and netd cannot add an accepting rule there: {cause}"
+        );
+        Problem::new(message, remedy).caused_by(Cause::Firewall)
     }
 }

@@ -18,6 +18,7 @@ use mesh::lower::ipvs::{
         iptables::{self as planner, Chains, OccupiedChain, Saved},
     },
 };
+use model::problem::Problem;
 
 pub(super) use self::run::{LOCK_SECONDS, lock_path};
 use self::run::{Programs, supports_family};
@@ -38,7 +39,7 @@ pub(super) struct Iptables {
     /// The chains that the kernel had when `watch` began.
     applied: Option<Tables>,
     /// Warnings about the optional rules that the last write left out.
-    pub(super) omissions: Vec<String>,
+    pub(super) omissions: Vec<Problem>,
     /// Whether the last write left out the rules that exempt WireGuard's packets from conntrack.
     pub(super) has_omitted_wireguard_rules: bool,
 }

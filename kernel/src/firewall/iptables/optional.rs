@@ -8,6 +8,7 @@ use mesh::lower::ipvs::{
     Family,
     rules::{Action, Match, Rule, Rules},
 };
+use model::problem::Problem;
 
 use super::matches;
 
@@ -50,7 +51,7 @@ pub(super) fn exempts_wireguard(rule: &Rule) -> bool {
 }
 
 /// Returns the rules that this kernel supports, and a warning for each missing module that traffic needs.
-pub(super) fn keep_supported(rules: &Rules) -> io::Result<(Cow<'_, Rules>, Vec<String>)> {
+pub(super) fn keep_supported(rules: &Rules) -> io::Result<(Cow<'_, Rules>, Vec<Problem>)> {
     let mut rules = Cow::Borrowed(rules);
     let mut warnings = Vec::new();
     for module in MODULES {
@@ -64,9 +65,9 @@ pub(super) fn keep_supported(rules: &Rules) -> io::Result<(Cow<'_, Rules>, Vec<S
         }
         let Some(loss) = module.loss else { continue };
         let message = format!("this kernel lacks {}, so {loss}", module.name);
-        warnings.push(model::hint::inline(
-            &message,
-            &crate::modules::advice(module.name, module.option),
+        warnings.push(Problem::new(
+            message,
+            crate::modules::advice(module.name, module.option),
         ));
     }
     Ok((rules, warnings))

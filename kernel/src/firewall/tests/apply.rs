@@ -141,7 +141,7 @@ fn what_bears_our_name_and_is_not_ours_is_refused() {
         let (folder, ns) = world("fw-taken-nft");
         nft::foreign(&ns, "netd", Some("theirs"));
         let mut fw = firewall(&ns, FirewallKind::Nftables, &folder);
-        let said = fw.apply(&everything()).unwrap_err().to_string();
+        let said = crate::explain(&fw.apply(&everything()).unwrap_err()).to_string();
         assert!(said.contains("chain theirs") && said.contains("hint:"), "{said}");
         assert!(fw.remove().is_err(), "nor is it removed");
         assert!(nft::has_table(&ns, "netd"));
@@ -151,7 +151,7 @@ fn what_bears_our_name_and_is_not_ours_is_refused() {
     iptables(&ns, &folder, "ip6tables-legacy -t nat -N NETD-PORTS");
     iptables(&ns, &folder, "ip6tables-legacy -t nat -A NETD-PORTS -p tcp -j RETURN");
     let mut fw = firewall(&ns, FirewallKind::Iptables, &folder);
-    let said = fw.apply(&everything()).unwrap_err().to_string();
+    let said = crate::explain(&fw.apply(&everything()).unwrap_err()).to_string();
     for part in ["NETD-PORTS", "ip6tables-legacy -t nat", "-p tcp -j RETURN", "hint:"] {
         assert!(said.contains(part), "{said}");
     }
@@ -238,7 +238,7 @@ fn a_locked_iptables_is_told_with_its_holder_and_done_later() {
     let error = fw.apply(&everything()).unwrap_err();
     assert!(start.elapsed() < Duration::from_secs(10));
     assert!(matches!(error, FirewallError::Locked { .. }), "{error}");
-    let said = error.to_string();
+    let said = crate::explain(&error).to_string();
     let me = format!("(pid {})", std::process::id());
     assert!(said.contains(&me) && said.contains("hint:"), "{said}");
     assert!(held.as_fd().try_clone_to_owned().is_ok());

@@ -82,7 +82,7 @@ fn keep(w: &World, ways: &RequiredTraffic) -> u64 {
     let (writes, obstacles) = netns::run_in(&w.node, || foreign_chains::ensure_accept_rules(ways))
         .unwrap()
         .unwrap();
-    assert!(obstacles.is_empty(), "{}", obstacles[0]);
+    assert!(obstacles.is_empty(), "{}", obstacles[0].to_problem());
     writes
 }
 
@@ -411,7 +411,10 @@ fn a_firewalld_that_owns_its_table_is_no_obstacle_once_it_admits_the_traffic() {
         let (writes, obstacles) = netns::run_in(&w.node, || foreign_chains::ensure_accept_rules(&ways()))
             .unwrap()
             .unwrap();
-        let said: Vec<String> = obstacles.iter().map(ToString::to_string).collect();
+        let said: Vec<String> = obstacles
+            .iter()
+            .map(|obstacle| obstacle.to_problem().to_string())
+            .collect();
         assert_eq!((writes, said.len()), (0, advice.iter().len()), "{left_out}: {said:?}");
         assert!(advice.is_none_or(|advice| said[0].contains(advice)), "{said:?}");
         assert!(advice.is_some() || passes(&w));

@@ -97,7 +97,7 @@ fn a_chain_that_takes_no_rule_is_named_with_its_cure() {
     let owner = nft::owned(&ns);
     let (writes, obstacles) = keep();
     assert_eq!((writes, obstacles.len()), (0, 1));
-    let said = obstacles[0].to_string();
+    let said = obstacles[0].to_problem().to_string();
     assert!(
         said.starts_with("chain filter_FORWARD of nf_tables table inet firewalld refuses"),
         "{said}"

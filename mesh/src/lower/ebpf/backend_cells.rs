@@ -12,7 +12,7 @@ use super::{
     desired::DesiredMaps,
     maps::{ObservedMaps, PurgedBackend},
 };
-use crate::desired::MeshProblem;
+use crate::MeshProblem;
 
 /// The cells of wanted backends, and those to retire.
 #[derive(Debug, Default)]

@@ -17,7 +17,8 @@ use super::{
     sizes::Demand,
 };
 use crate::{
-    desired::{DesiredMesh, MeshProblem},
+    MeshProblem,
+    desired::DesiredMesh,
     maglev::{self, LENGTHS, Seed},
 };
 

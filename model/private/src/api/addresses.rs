@@ -9,6 +9,8 @@ use released_model::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::{problem::Problem, reasons::v0_5::optional_line};
+
 /// `PUT /v1/addresses/{address}`
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -33,7 +35,9 @@ pub struct AddressView {
     /// The other nodes on its link, or all others if a job moves it.
     pub others: Vec<AddressNode>,
     /// Why it has no holder, or how its job fails.
-    pub problem: Option<String>,
+    #[serde(default, with = "optional_line")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub problem: Option<Problem>,
     /// Present if a job moves the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_by: Option<AddressMoveView>,

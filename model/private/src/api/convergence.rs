@@ -6,7 +6,10 @@ use released_model::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::MissingGuard;
-use crate::reasons::v0_4;
+use crate::{
+    problem::Problem,
+    reasons::{v0_4, v0_5},
+};
 
 /// `GET /v1/convergence?revision=N`: whether all nodes have applied a revision.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -49,10 +52,10 @@ pub struct NodeProgress {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub missing_guards: Vec<MissingGuard>,
-    /// Set while a disk with netd's files is low on space.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// `problems` as values, and the node's warnings.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
-    pub disk_warning: Option<String>,
+    pub problem_details: Vec<Problem>,
 }
 
 impl NodeProgress {
@@ -69,10 +72,17 @@ impl NodeProgress {
         format!("on {}, start or unlock netd, or shut that host down", self.hostname)
     }
 
+    /// Returns its problems and warnings, whichever release the leader runs.
+    pub fn all_problems(&self) -> Vec<Problem> {
+        v0_5::details_or_lines(&self.problem_details, &self.problems)
+    }
+
     /// Returns the problems that the leader has found, whichever release the leader runs.
-    pub fn leader_findings(&self) -> impl Iterator<Item = &String> {
-        self.problems
-            .iter()
-            .filter(|problem| self.seen_by_leader.contains(problem) || v0_4::is_seen_by_leader(problem))
+    pub fn leader_findings(&self) -> Vec<Problem> {
+        let mut problems = self.all_problems();
+        problems.retain(|problem| {
+            self.seen_by_leader.contains(&problem.to_string()) || v0_4::is_seen_by_leader(&problem.message)
+        });
+        problems
     }
 }

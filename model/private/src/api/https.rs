@@ -6,7 +6,11 @@
 use released_model::{Name, spec::HttpsRouteSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::https::RouteKey;
+use crate::{
+    https::RouteKey,
+    problem::{Cause, Problem},
+    reasons::v0_5::optional_line,
+};
 
 /// A route. `GET /v1/https` returns a list of these. Times are in seconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +41,9 @@ pub struct HttpsView {
     /// Whether the last order has failed, and no other has begun.
     pub order_failed: bool,
     /// What is wrong, with a hint.
-    pub problem: Option<String>,
+    #[serde(default, with = "optional_line")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub problem: Option<Problem>,
     /// What may trouble some clients, with a hint. It does not fail `netctl status`.
     #[serde(default)]
     pub warning: Option<String>,
@@ -59,6 +65,19 @@ impl HttpsView {
             name: self.name.clone(),
             path: self.path.clone(),
         }
+    }
+
+    /// Returns a warning if the route fails many of its requests.
+    pub fn warn_of_failed_requests(&self) -> Option<Problem> {
+        let traffic = self.traffic.as_ref()?;
+        let message = format!(
+            "{} % of its {} requests in the last {} minutes have failed with a status of 5xx",
+            traffic.high_failure_percentage()?,
+            traffic.requests,
+            traffic.window_secs / 60
+        );
+        let problem = Problem::new(message, format!("netctl service logs {}", self.service));
+        Some(problem.caused_by(Cause::Tasks).into_warning())
     }
 }
 

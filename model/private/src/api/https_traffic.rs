@@ -91,3 +91,39 @@ pub struct AccessRecord {
     /// Why the proxy has answered with an error of its own; null: it has not.
     pub error: Option<String>,
 }
+
+impl RouteTraffic {
+    /// Returns the percentage of requests with a status of 5xx, if the route fails at least one request in ten.
+    pub fn high_failure_percentage(&self) -> Option<u64> {
+        /// Fewer failures may be a few clients that have met one restart.
+        const MIN_FAILURES: u64 = 10;
+        const MIN_PERCENTAGE: u64 = 10;
+
+        let failures = *self.statuses.get("5xx")?;
+        let percentage = failures.saturating_mul(100).checked_div(self.requests)?;
+        (failures >= MIN_FAILURES && percentage >= MIN_PERCENTAGE).then_some(percentage)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_route_fails_often_from_ten_requests_and_ten_percent() {
+        for (failures, requests, expected) in [
+            (0, 0, None),
+            (9, 9, None),
+            (10, 101, None),
+            (10, 100, Some(10)),
+            (400, 1000, Some(40)),
+        ] {
+            let traffic = RouteTraffic {
+                requests,
+                statuses: [("5xx".to_owned(), failures)].into(),
+                ..RouteTraffic::default()
+            };
+            assert_eq!(traffic.high_failure_percentage(), expected, "{failures} of {requests}");
+        }
+    }
+}

@@ -107,16 +107,13 @@ impl ServiceView {
 
     /// Describes all problems of the service and its tasks.
     pub fn why(&self) -> Option<String> {
-        join_problems(
-            [
-                self.trouble(),
-                self.failing.clone(),
-                self.describe_impairment(),
-                self.silence(),
-            ]
-            .into_iter()
-            .flatten(),
-        )
+        join_problems(self.trouble().into_iter().chain(self.task_trouble()))
+    }
+
+    /// Describes the problems of its tasks, without those of the service itself.
+    pub fn task_trouble(&self) -> Option<String> {
+        let problems = [self.failing.clone(), self.describe_impairment(), self.silence()];
+        join_problems(problems.into_iter().flatten())
     }
 
     /// Describes the first backend whose network namespace cannot answer.

@@ -9,6 +9,10 @@ use released_model::{
 use serde::{Deserialize, Serialize};
 
 use super::service_view::ServiceView;
+use crate::{
+    problem::{Problem, ProblemGroup, group_by_cause},
+    reasons::v0_5,
+};
 
 /// `GET /v1/status`: overview of the cluster and of this node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -47,6 +51,22 @@ pub struct Status {
     pub encryption: Option<EncryptionView>,
     /// Current problems on this node.
     pub problems: Vec<String>,
+    /// All problems and warnings that this node knows: its own, the cluster's, and those of other nodes and of
+    /// services.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
+    pub problem_details: Vec<Problem>,
+}
+
+impl Status {
+    /// Returns all problems by their causes, whichever release has answered.
+    pub fn problem_groups(&self) -> Vec<ProblemGroup> {
+        if self.problem_details.is_empty() {
+            group_by_cause(&v0_5::problems_of_status(self))
+        } else {
+            group_by_cause(&self.problem_details)
+        }
+    }
 }
 
 /// `GET /v1/status/summary`: the status at a size that a person reads.
@@ -57,12 +77,4 @@ pub struct StatusSummary {
     pub status: Status,
     /// The number of backends that are left out. `GET /v1/services` has them, in pages.
     pub omitted_backends: u64,
-    /// The published ports by which tasks get past network policy.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
-    pub policy_warnings: Vec<String>,
-    /// The nodes whose disks are low on space.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
-    pub disk_warnings: Vec<String>,
 }

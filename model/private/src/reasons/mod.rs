@@ -6,10 +6,9 @@
 #[cfg(test)]
 mod tests;
 pub mod v0_4;
+pub mod v0_5;
 
-use std::fmt;
-
-use released_model::{ApiError, Code, hint};
+use released_model::ApiError;
 use serde::{Deserialize, Serialize};
 
 /// Why a task is in its state. Later releases may add words.
@@ -164,40 +163,4 @@ pub enum AddressPenalty {
     MostTunnelsBroken,
     /// A penalty that this release does not know, in the peer's words.
     Other(String),
-}
-
-/// A message for the user, and the advice that goes with it. `Display` joins them on one line.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    /// What is wrong.
-    pub message: String,
-    /// A command or advice. May be empty.
-    pub hint: String,
-}
-
-impl Problem {
-    pub fn new(message: impl Into<String>, hint: impl Into<String>) -> Problem {
-        Problem {
-            message: message.into(),
-            hint: hint.into(),
-        }
-    }
-
-    /// Converts the problem into the answer to a failed request.
-    pub fn into_error(self, code: Code) -> ApiError {
-        ApiError::new(code, self.message, self.hint)
-    }
-}
-
-impl From<String> for Problem {
-    /// Creates a problem without a hint.
-    fn from(message: String) -> Problem {
-        Problem::new(message, "")
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hint::inline(&self.message, &self.hint))
-    }
 }

@@ -4,15 +4,18 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::{
-    NodeId,
+    Code, NodeId,
     api::{Logs, NodeProgress, PolicyView, TaskState, TaskStatus},
+    problem::{Problem, error_lines},
 };
 
 const REWORDED: &str = "some other words";
 
 #[test]
 fn the_problem_of_a_public_name_begins_with_its_url() {
-    let written = v0_4::describe_public_name_problem("shop.example", "x");
+    let written = Problem::new("x", "")
+        .context(v0_4::public_name_context("shop.example"))
+        .to_string();
     assert_eq!(written, "https://shop.example: x");
     assert!(v0_4::is_about_public_name("https://shop.example: x"));
     assert!(!v0_4::is_about_public_name("cannot reach https://ca.example"));
@@ -155,9 +158,9 @@ fn the_findings_of_the_leader_are_told_from_those_of_the_node() {
         seen_by_leader: vec![REWORDED.into()],
         still_serves: false,
         missing_guards: Vec::new(),
-        disk_warning: None,
+        problem_details: Vec::new(),
     };
-    assert_eq!(Vec::from_iter(node.leader_findings()), [old, REWORDED]);
+    assert_eq!(error_lines(&node.leader_findings()), [old, REWORDED]);
 }
 
 #[test]

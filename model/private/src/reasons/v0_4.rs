@@ -132,13 +132,13 @@ pub(crate) fn is_seen_by_leader(problem: &str) -> bool {
     problem.starts_with(SEEN_BY_LEADER)
 }
 
-/// Writes the entry of `Status::problems` that [`is_about_public_name`] recognises.
-pub fn describe_public_name_problem(name: &str, problem: &str) -> String {
-    format!("{PUBLIC_NAME_PREFIX}{name}: {problem}")
+/// Returns the start of a problem that [`is_about_public_name`] recognises.
+pub fn public_name_context(route: &str) -> String {
+    format!("{PUBLIC_NAME_PREFIX}{route}")
 }
 
 /// Whether one of `Status::problems` concerns a public name, and not the node. It then reads `https://NAME: PROBLEM`.
-pub fn is_about_public_name(problem: &str) -> bool {
+pub(super) fn is_about_public_name(problem: &str) -> bool {
     problem.starts_with(PUBLIC_NAME_PREFIX)
 }
 

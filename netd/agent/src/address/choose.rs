@@ -9,7 +9,10 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::IpNet;
-use model::{ApiError, Code};
+use model::{
+    ApiError, Code,
+    problem::{Cause, Problem},
+};
 use netd_config::{AddressName, Config};
 use netd_rpc::{NamedDevice, NodeAddresses};
 
@@ -260,7 +263,7 @@ fn describe_lost_address(
     advertise: IpAddr,
     data_path: IpAddr,
     source: IpAddr,
-) -> Option<String> {
+) -> Option<Problem> {
     let is_lost = |ip: IpAddr| settings.held.contains(&ip) && !ip.is_loopback() && !host_has(local, ip);
     let (lost, flags) = match (is_lost(advertise), is_lost(data_path)) {
         (false, false) => return None,
@@ -273,10 +276,7 @@ fn describe_lost_address(
         "this node advertises {lost}, which its host no longer has, so other nodes cannot reach it; the host has {}",
         format_addresses(local)
     );
-    Some(model::hint::inline(
-        &message,
-        &format!("netctl cluster advertise {flags}"),
-    ))
+    Some(Problem::new(message, format!("netctl cluster advertise {flags}")).caused_by(Cause::NodeAddress))
 }
 
 /// Replaces an address that the cluster's tunnels cannot use with one of the same device, if there is one.

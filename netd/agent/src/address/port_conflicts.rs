@@ -15,7 +15,7 @@ use kernel::{
     rtnl::{Link, Rtnl},
     sockdiag::{self, Holder},
 };
-use model::{ApiError, Code, PortRange, PortSpec, Proto, PublishAddress};
+use model::{ApiError, Code, PortRange, PortSpec, Proto, PublishAddress, problem::Explain};
 use netd_rpc::message::NodeAnswer;
 use overlay::names;
 
@@ -119,7 +119,7 @@ fn is_vxlan_on_port(link: &Link, port: u16) -> bool {
 fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError> {
     let links = Rtnl::open()
         .and_then(|mut rtnl| rtnl.links())
-        .map_err(|e| listing_failed(e.to_string()))?;
+        .map_err(|e| listing_failed(e.explain()))?;
     let mut tunnels = links.iter().filter(|link| is_vxlan_on_port(link, port));
     let host_has_own_tunnel = tunnels
         .clone()
@@ -131,7 +131,7 @@ fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError>
         return Ok(Some(format!("the VXLAN device {}", link.name)));
     }
 
-    let holders = sockdiag::listening(Proto::Udp, port).map_err(|e| listing_failed(e.to_string()))?;
+    let holders = sockdiag::listening(Proto::Udp, port).map_err(|e| listing_failed(e.explain()))?;
     Ok(holders.first().map(|holder| match holder.pid {
         Some(_) => holder.to_string(),
         None => "a VXLAN device in another namespace (dockerd in swarm mode makes such, flannel too)".to_owned(),
@@ -206,7 +206,9 @@ fn check_holders(
             },
             None => NodeAnswer::Free,
         },
-        Err(e) => NodeAnswer::Failed { why: e.to_string() },
+        Err(e) => NodeAnswer::Failed {
+            why: e.explain().to_string(),
+        },
     }
 }
 
@@ -246,13 +248,13 @@ fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, St
 /// A local route may cover a whole prefix, which is too large to list. Of such a prefix, only the address that
 /// `on` names is included.
 fn addresses_by_device(on: PublishAddress) -> Result<Vec<(String, IpAddr)>, String> {
-    let assigned = host::local_addresses().map_err(|e| e.to_string())?;
+    let assigned = host::local_addresses().map_err(|e| e.explain().to_string())?;
     let mut addresses: Vec<_> = assigned
         .into_iter()
         .map(|entry| (entry.interface, entry.address))
         .collect();
 
-    for (prefix, device) in host::local_routes().map_err(|e| e.to_string())? {
+    for (prefix, device) in host::local_routes().map_err(|e| e.explain().to_string())? {
         if let PublishAddress::Address(ip) = on {
             if prefix.contains(&ip) {
                 addresses.push((device, ip));
@@ -278,6 +280,8 @@ pub(crate) fn auto_ports_in_use(mapped: Vec<u16>) -> NodeAnswer {
                 ports: ports.into_iter().collect(),
             }
         }
-        Err(e) => NodeAnswer::Failed { why: e.to_string() },
+        Err(e) => NodeAnswer::Failed {
+            why: e.explain().to_string(),
+        },
     }
 }

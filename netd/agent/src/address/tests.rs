@@ -322,7 +322,7 @@ fn only_an_address_that_the_host_had_is_lost() {
             problem = now.problem;
         }
         assert_eq!(
-            problem.as_deref().map(|text| model::hint::split(text).1),
+            problem.as_ref().map(|problem| problem.remedies[0].as_str()),
             hint,
             "{asked}"
         );

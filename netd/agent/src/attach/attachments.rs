@@ -261,6 +261,6 @@ fn check_interface(view: &AttachmentView) -> Result<(), Box<dyn std::error::Erro
     Ok(())
 }
 
-fn namespace_error(why: impl std::fmt::Display) -> ApiError {
-    ApiError::internal("the namespace", why)
+fn namespace_error(error: impl std::error::Error + 'static) -> ApiError {
+    ApiError::internal("the namespace", kernel::explain(&error))
 }

@@ -30,6 +30,7 @@ use kernel::netns::{self, Netns};
 use model::{
     ApiError, Code, EndpointId, Name,
     api::{AttachmentCreate, EndpointCreate, EndpointView, Reservation},
+    problem::{Cause, Explain},
     reasons::ErrorReason,
     row::EndpointExtras,
 };
@@ -341,7 +342,7 @@ impl Agent {
         };
         let opened = opened.await.map_err(|e| ApiError::internal("the namespace", e))?;
 
-        let host = Netns::current().map_err(|e| ApiError::internal("the host's namespace", e))?;
+        let host = Netns::current().map_err(|e| ApiError::internal("the host's namespace", e.explain()))?;
         match opened {
             Ok(ns) if ns.id() == host.id() => Err(ApiError::new(
                 Code::Invalid,
@@ -350,8 +351,8 @@ impl Agent {
             )),
             Ok(ns) if req.ephemeral => Ok((self.task_namespace_path(&ns).unwrap_or(path), false)),
             Ok(_) => Ok((path, owns_netns)),
-            Err(e) if e.is_absent() => Err(ApiError::new(Code::NotFound, e.to_string(), "lsns -t net")),
-            Err(e) => Err(ApiError::internal("the namespace", e)),
+            Err(e) if e.is_absent() => Err(e.explain().into_error(Code::NotFound)),
+            Err(e) => Err(ApiError::internal("the namespace", e.explain())),
         }
     }
 
@@ -431,7 +432,7 @@ impl Agent {
                 if pass.unguarded.contains(id) {
                     reason = ErrorReason::CannotEnforce.as_str();
                 }
-                pass.endpoints.get(id).cloned()
+                pass.endpoints.get(id).map(ToString::to_string)
             }
             Ok(Err(_)) => Some("netd is stopping".to_owned()),
             Err(_) => Some(format!("it was not set up in the kernel within {} s", limit.as_secs())),
@@ -460,7 +461,10 @@ impl Agent {
 
         self.names.sync_namespaces(&self.endpoints, &self.datapath).await;
         if let Some(view) = first.as_mut().filter(|view| view.problem.is_none()) {
-            view.problem = self.names.namespace_problem(Path::new(&view.netns));
+            view.problem = self
+                .names
+                .namespace_problem(Path::new(&view.netns))
+                .map(|problem| problem.to_string());
         }
         first.ok_or_else(|| ApiError::internal("the endpoint", "no network was named"))
     }
@@ -537,7 +541,8 @@ impl Agent {
         self.names.sync_namespaces(&self.endpoints, &self.datapath).await;
         let done = netd_sync::spawn_blocking(move || netns::remove(&path)).await;
         if let Ok(removed) = done {
-            netd_config::failures::record_result("remove the namespace of an endpoint", "", &removed);
+            let failure = removed.err().map(|e| e.explain().caused_by(Cause::Kernel));
+            netd_problems::record_failure("remove the namespace of an endpoint", failure);
         }
     }
 }
@@ -551,7 +556,7 @@ async fn has_foreign_default_route(path: PathBuf) -> Result<bool, ApiError> {
     let routes = routes
         .await
         .map_err(|e| ApiError::internal("the namespace", e))?
-        .map_err(|e| ApiError::internal("the namespace's routes", e))?;
+        .map_err(|e| ApiError::internal("the namespace's routes", e.explain()))?;
     Ok(routes
         .iter()
         .any(|route| route.is_default() && route.protocol != kernel::rtnl::PROTOCOL))
@@ -559,8 +564,8 @@ async fn has_foreign_default_route(path: PathBuf) -> Result<bool, ApiError> {
 
 /// Lists the names of the interfaces in a namespace. Blocking.
 fn list_interfaces(path: &Path) -> Result<Vec<String>, String> {
-    let ns = Netns::open(path).map_err(|e| e.to_string())?;
-    let mut rtnl = ns.rtnl().map_err(|e| e.to_string())?;
-    let links = rtnl.links().map_err(|e| e.to_string())?;
+    let ns = Netns::open(path).map_err(|e| e.explain().to_string())?;
+    let mut rtnl = ns.rtnl().map_err(|e| e.explain().to_string())?;
+    let links = rtnl.links().map_err(|e| e.explain().to_string())?;
     Ok(links.into_iter().map(|link| link.name).collect())
 }

@@ -4,13 +4,16 @@
 //! programs redirect packets past those qdiscs, and the plug-in cannot detect that.
 
 use kernel::rtnl::{Rtnl, RtnlError};
-use model::{EndpointId, hint};
+use model::{
+    EndpointId,
+    problem::{Cause, Problem},
+};
 
 use crate::Agent;
 
 impl Agent {
-    /// Returns a message for each endpoint with such a limit. Blocking.
-    pub fn rate_limit_problems(&self) -> Vec<String> {
+    /// Returns a problem for each endpoint with such a limit. Blocking.
+    pub fn rate_limit_problems(&self) -> Vec<Problem> {
         if self
             .endpoints()
             .all()
@@ -22,17 +25,19 @@ impl Agent {
 
         match limited_endpoints() {
             Ok(ids) => ids.into_iter().map(describe_bypass).collect(),
-            Err(e) => vec![format!("cannot read the rate limits of containers: {e}")],
+            Err(e) => {
+                vec![Problem::from(format!("cannot read the rate limits of containers: {e}")).caused_by(Cause::Kernel)]
+            }
         }
     }
 }
 
-fn describe_bypass(id: EndpointId) -> String {
-    let message = format!("endpoint {id}: overlay and published traffic bypasses the rate limit on its veth");
-    hint::inline(
-        &message,
+fn describe_bypass(id: EndpointId) -> Problem {
+    let problem = Problem::new(
+        "overlay and published traffic bypasses the rate limit on its veth",
         "a qdisc inside the container, in place of the plug-in bandwidth",
-    )
+    );
+    problem.of_endpoint(&id).caused_by(Cause::Configuration)
 }
 
 fn limited_endpoints() -> Result<Vec<EndpointId>, RtnlError> {

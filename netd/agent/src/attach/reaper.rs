@@ -15,7 +15,9 @@ use kernel::netns::{Netns, boot_id};
 use model::{
     ApiError, EndpointId,
     api::{AttachmentCreate, DETACH_FOLDER},
+    problem::{Cause, Explain},
 };
+use netd_problems::Reporter;
 
 use crate::{
     Agent,
@@ -46,24 +48,17 @@ impl SweepScope<'_> {
 
 /// Sweeps at the start, and then as long as there are attachments or the sweep fails.
 pub(crate) async fn reap_attachments(agent: Arc<Agent>) {
+    let reporter = Reporter::new(Cause::Kernel);
     let mut changes = agent.endpoints.changes();
     loop {
         let attach_guard = agent.endpoints.lock_attach().await;
         let failure = agent.sweep(SweepScope::All).await.err();
         drop(attach_guard);
 
-        let problem = failure.map(|e| {
-            let message = format!("cannot remove the endpoints of ended containers: {}", e.message);
-            model::hint::inline(&message, &e.hint)
-        });
-        if problem != agent.sweep_problem() {
-            if let Some(problem) = &problem {
-                tracing::warn!("{problem}");
-            }
-            agent.endpoints.sweep_problem.send_replace(problem.clone());
-        }
+        let has_failed = failure.is_some();
+        reporter.set(failure.map(|e| e.explain().context("cannot remove the endpoints of ended containers")));
 
-        while problem.is_none() && !agent.has_attachments() {
+        while !has_failed && !agent.has_attachments() {
             if changes.changed().await.is_err() {
                 return;
             }
@@ -73,11 +68,6 @@ pub(crate) async fn reap_attachments(agent: Arc<Agent>) {
 }
 
 impl Agent {
-    /// Returns why the last sweep failed, or `None` if it succeeded.
-    pub fn sweep_problem(&self) -> Option<String> {
-        self.endpoints.sweep_problem.borrow().clone()
-    }
-
     fn has_attachments(&self) -> bool {
         self.endpoints()
             .all()

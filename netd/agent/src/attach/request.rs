@@ -285,10 +285,6 @@ pub(super) fn check_addresses_kept(
     else {
         return Ok(());
     };
-    let refusal = ApiError::new(
-        Code::Conflict,
-        format!("endpoint {id}: {}", problem.message),
-        problem.hint,
-    );
+    let refusal = problem.of_endpoint(id).into_error(Code::Conflict);
     Err(refusal.because("wrong_state").about("endpoint", id))
 }

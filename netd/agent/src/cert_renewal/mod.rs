@@ -21,6 +21,7 @@ use model::{
     intent::{Intent, Role},
 };
 use netd_identity::{Credentials, Csr, Holding, IdentityError, Issued, NodeKey, Tls, Vault, fingerprint};
+use netd_problems::Reporter;
 use netd_rpc::{LocalDispatcher, LocalManager};
 use netd_sync::watch;
 use netd_util::clock::since_epoch;
@@ -46,8 +47,8 @@ pub struct CredentialRenewer {
     pub holding: watch::Sender<Holding>,
     /// The role in the current certificate.
     pub certified_role: watch::Sender<Role>,
-    /// Why renewal is failing, for the status.
-    pub problem: watch::Sender<Option<String>>,
+    /// Reports why renewal is failing.
+    pub failure: Arc<Reporter>,
     /// A certificate obtained with a token.
     pub token_certificate: watch::Receiver<Option<Issued>>,
 }
@@ -170,9 +171,8 @@ impl CredentialRenewer {
         self.token_certificate.borrow_and_update().clone()
     }
 
-    fn report_problem(&self, problem: String) {
-        tracing::warn!("{problem}");
-        self.problem.send_replace(Some(problem));
+    fn report_problem(&self, message: String) {
+        self.failure.set(Some(message.into()));
     }
 
     /// Stores and uses new roots and gossip keys, which need no request.
@@ -219,7 +219,7 @@ impl CredentialRenewer {
         tracing::info!(role = ?new.role, "the certificate was renewed: {reason}");
         self.certified_role.send_replace(new.role);
         self.credentials = new;
-        self.problem.send_replace(None);
+        self.failure.clear();
         Ok(())
     }
 

@@ -94,7 +94,13 @@ fn an_unreadable_file_is_a_problem_until_somebody_deletes_it() {
         .record(&intent(5, true), ME, &id(), &complete)
         .unwrap();
     let ended = folder.open(true);
-    assert!(ended.problem().unwrap().contains("ended-jobs.json cannot be read"));
+    assert!(
+        ended
+            .problem()
+            .unwrap()
+            .to_string()
+            .contains("ended-jobs.json cannot be read")
+    );
     assert_eq!(
         [0, 1].map(|generation| ended.may_have_ended(&id(), generation)),
         [true, false]

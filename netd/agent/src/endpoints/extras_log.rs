@@ -86,7 +86,7 @@ impl ExtrasLog {
             None => self.open_for_writing()?,
         };
         file.write_all_at(text, self.end as u64)?;
-        netd_config::failures::watch_write(|| file.sync_data())?;
+        netd_config::disk_writes::watch_write(|| file.sync_data())?;
         self.end += text.len();
         self.file = Some(file);
         Ok(())

@@ -25,8 +25,6 @@ pub(crate) struct LocalEndpoints {
     /// Shared with the reconciler.
     table: Arc<Mutex<Endpoints>>,
     version: watch::Sender<u64>,
-    /// Why the last sweep of attachments has failed.
-    pub(crate) sweep_problem: watch::Sender<Option<String>>,
 }
 
 impl LocalEndpoints {
@@ -36,7 +34,6 @@ impl LocalEndpoints {
             request_locks: Mutex::default(),
             table,
             version: watch::Sender::new(0),
-            sweep_problem: watch::Sender::new(None),
         }
     }
 

@@ -38,6 +38,7 @@ use model::{
     EndpointId, EndpointState, Intent, Map, Name, NodeId, PortSpec, Proto, Row, RowBody, RowKey, Vni,
     api::{PortMapping, TaskState, TaskStatus},
     intent::{PublishedPort, Service},
+    problem::Problem,
     row::{Aliases, EndpointExtras},
 };
 use netd_util::clock::unix_secs;
@@ -158,7 +159,7 @@ pub struct Endpoint {
     pub impairment: overlay::Impairment,
     /// Why the reconciler could not set it up. Not persisted.
     #[serde(skip)]
-    pub problem: Option<String>,
+    pub problem: Option<Problem>,
 }
 
 /// The spec that a task was started with. The log does not show which slots a rollout has reached but not yet replaced.
@@ -268,7 +269,7 @@ pub struct Endpoints {
     extras_log: ExtrasLog,
     encoding: encoding::Encoding,
     /// Why the last return of single addresses has failed.
-    return_failure: Option<String>,
+    return_failure: Option<Problem>,
     /// The quarantines of addresses whose endpoint belonged to no service. Not persisted.
     left_by_containers: BTreeSet<AddressHold>,
 }

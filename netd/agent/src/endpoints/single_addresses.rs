@@ -8,7 +8,12 @@
 use std::time::Duration;
 
 use cluster::addresses::{self, AddressRequest, AddressSpace, InUse, SlotRule, Want};
-use model::{ApiError, EndpointId, Intent, NodeId, Vni, intent::BLOCK, ledger::Owner, reasons::Problem};
+use model::{
+    ApiError, EndpointId, Intent, NodeId, Vni,
+    intent::BLOCK,
+    ledger::Owner,
+    problem::{Cause, Explain, Problem},
+};
 use netd_util::clock::unix_secs;
 
 use super::{Endpoint, Endpoints, LocalEndpoints};
@@ -171,9 +176,11 @@ impl Endpoints {
 
     /// Keeps a failure for [`Self::address_problems`], and logs it unless it is a repetition.
     fn record_return_result(&mut self, result: Result<(), ApiError>) {
-        let failure = result
-            .err()
-            .map(|e| model::hint::inline(&format!("cannot return unused addresses: {}", e.message), &e.hint));
+        let failure = result.err().map(|e| {
+            e.explain()
+                .context("cannot return unused addresses")
+                .caused_by(Cause::Managers)
+        });
         if failure != self.return_failure
             && let Some(message) = &failure
         {
@@ -183,11 +190,11 @@ impl Endpoints {
     }
 
     /// A problem for each endpoint that has lost its address, and one for a failed return.
-    pub fn address_problems(&self, intent: &Intent, me: NodeId) -> Vec<String> {
+    pub fn address_problems(&self, intent: &Intent, me: NodeId) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (id, endpoint) in self.all() {
             if let Some(problem) = endpoint.address_problem(intent, me) {
-                problems.push(format!("endpoint {id}: {problem}"));
+                problems.push(problem.of_endpoint(id).caused_by(Cause::Collision));
             }
         }
         if !intent.fields.ledgers.is_empty() {

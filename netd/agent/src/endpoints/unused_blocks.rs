@@ -11,7 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use model::{Intent, NodeId, Vni, intent::BLOCK};
+use model::{Intent, NodeId, Vni, intent::BLOCK, problem::Cause};
+use netd_problems::record_result;
 use netd_util::clock::unix_secs;
 
 use super::{Endpoints, LocalEndpoints};
@@ -54,13 +55,14 @@ pub(crate) async fn release_unused_blocks(endpoints: &LocalEndpoints, view: &Loc
                 .table()
                 .release(&mut unused, &intent, view.me(), Instant::now())
         };
-        netd_config::failures::record_result("set unused address blocks aside", "df -h", &due);
+        record_result(Cause::Disk, "set unused address blocks aside", "df -h", &due);
 
         let mut returned = Ok(());
         for (vni, blocks) in due.unwrap_or_default() {
             returned = returned.and(to_manager.release_blocks(vni, blocks).await);
         }
-        netd_config::failures::record_result(
+        record_result(
+            Cause::Managers,
             "return unused address blocks",
             "netctl cluster members",
             &returned.map_err(|e| e.message),

@@ -16,7 +16,8 @@ use cluster::{
     rows::Facts,
     view,
 };
-use model::{ApiError, Intent, NodeId, Vni, api::NodeHealth, intent::BLOCK};
+use model::{ApiError, Intent, NodeId, Vni, api::NodeHealth, intent::BLOCK, problem::Cause};
+use netd_problems::record_result;
 use netd_util::clock::unix_secs;
 use policy::frozen::find_trusting_nodes;
 use serde::{Deserialize, Serialize};
@@ -72,7 +73,12 @@ pub(crate) async fn withhold_trusted_addresses(endpoints: &LocalEndpoints, view:
         let saved = endpoints
             .table()
             .follow_trusting_nodes(&mut rounds, trusting, &facts, Instant::now());
-        netd_config::failures::record_result("save the addresses that a stopped node trusts", "df -h", &saved);
+        record_result(
+            Cause::Disk,
+            "save the addresses that a stopped node trusts",
+            "df -h",
+            &saved,
+        );
     }
 }
 

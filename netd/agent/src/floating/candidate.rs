@@ -26,7 +26,7 @@ use kernel::{
     rtnl::{Rtnl, RtnlError},
     underlay::{NeighbourMessage, NeighbourPacket, NeighbourSocket},
 };
-use model::{Intent, NodeId, error::chain, floating::AddressRow};
+use model::{Intent, NodeId, floating::AddressRow, problem::Explain};
 
 use super::{
     links::{Attachment, HostLinks},
@@ -219,7 +219,7 @@ impl Candidate {
             }
             ElectionAction::Take => match rtnl.add_floating_address(self.device, address) {
                 Ok(()) => tracing::info!(%address, device = round.link.device.name, "took the cluster's address"),
-                Err(e) => self.refusal = Some((round.now, format!("it cannot add the address: {:.200}", chain(&e)))),
+                Err(e) => self.refusal = Some((round.now, format!("it cannot add the address: {:.200}", e.explain()))),
             },
             ElectionAction::Release { why } => {
                 rtnl.remove_floating_addresses(|entry| entry.net.addr() == address)?;

@@ -16,7 +16,7 @@ use cluster::{
     rows::Facts,
 };
 use kernel::rtnl::Rtnl;
-use model::{Intent, NodeId, error::chain, floating::AddressRow};
+use model::{Intent, NodeId, floating::AddressRow, problem::Explain};
 
 use super::{
     candidate::REFUSAL_PAUSE,
@@ -97,7 +97,7 @@ impl Follower {
                 self.has_taken = true;
                 tracing::info!(%address, "took the cluster's address, because the leader has chosen this node");
             }
-            Err(e) => self.refusal = Some((now, format!("it cannot add the address: {:.200}", chain(&e)))),
+            Err(e) => self.refusal = Some((now, format!("it cannot add the address: {:.200}", e.explain()))),
         }
     }
 

@@ -10,7 +10,7 @@ use kernel::{
     rtnl::{Address, Link, PROTOCOL, Route, RouteKind, Rtnl, RtnlError},
     underlay::other_holders,
 };
-use model::{Mac, error::chain, reasons::v0_4};
+use model::{Mac, problem::Explain, reasons::v0_4};
 use netd_rpc::message::NodeAnswer;
 
 /// `RT_TABLE_MAIN` in linux/rtnetlink.h.
@@ -149,7 +149,9 @@ pub(crate) fn check_uplink(address: IpAddr) -> NodeAnswer {
     match Rtnl::open().and_then(|mut rtnl| HostLinks::read(&mut rtnl)) {
         Ok(host) if host.uplink(address).is_some() => NodeAnswer::Free,
         Ok(_) => NodeAnswer::NotHere,
-        Err(e) => NodeAnswer::Failed { why: chain(&e) },
+        Err(e) => NodeAnswer::Failed {
+            why: e.explain().to_string(),
+        },
     }
 }
 
@@ -157,7 +159,11 @@ pub(crate) fn check_uplink(address: IpAddr) -> NodeAnswer {
 pub(crate) fn check_free(address: IpAddr) -> NodeAnswer {
     let host = match Rtnl::open().and_then(|mut rtnl| HostLinks::read(&mut rtnl)) {
         Ok(host) => host,
-        Err(e) => return NodeAnswer::Failed { why: chain(&e) },
+        Err(e) => {
+            return NodeAnswer::Failed {
+                why: e.explain().to_string(),
+            };
+        }
     };
 
     if let Some(device) = host.configured_on(address) {
@@ -189,6 +195,8 @@ pub(crate) fn check_free(address: IpAddr) -> NodeAnswer {
             by_neighbour: Some(true),
         },
         Ok(None) => NodeAnswer::Free,
-        Err(e) => NodeAnswer::Failed { why: chain(&e) },
+        Err(e) => NodeAnswer::Failed {
+            why: e.explain().to_string(),
+        },
     }
 }

@@ -10,7 +10,6 @@ use std::error::Error;
 
 use cluster::floating::TICK;
 use kernel::{rtnl::Rtnl, underlay::NeighbourSocket};
-use model::error::chain;
 use tokio::{task::block_in_place, time::sleep};
 
 use super::{RETRY_INTERVAL, links::HostLinks};
@@ -18,7 +17,7 @@ use super::{RETRY_INTERVAL, links::HostLinks};
 /// Releases each address that another machine announces. Returns once this host has none left.
 pub async fn yield_while_locked() {
     let mut has_warned = false;
-    while let Err(why) = release_announced_addresses().await.map_err(|e| chain(&*e)) {
+    while let Err(why) = release_announced_addresses().await.map_err(|e| kernel::explain(&*e)) {
         // A failure is tolerable: the successor keeps announcing the address, as it does if netd is stopped.
         if !has_warned {
             has_warned = true;

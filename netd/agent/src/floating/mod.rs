@@ -21,8 +21,9 @@ use cluster::floating::{self, TICK};
 use model::{
     NodeId,
     api::{AddressHandover, AddressView},
-    error::chain,
+    problem::Cause,
 };
+use netd_problems::Reporter;
 use netd_sync::watch;
 use tokio::{
     task::block_in_place,
@@ -43,7 +44,6 @@ pub struct FloatingAddresses {
     view: LocalView,
     /// Each running [`FloatingAddresses::hand_over`] holds a receiver, and each tick notifies it.
     handovers: watch::Sender<()>,
-    failure: watch::Sender<Option<String>>,
 }
 
 impl FloatingAddresses {
@@ -51,7 +51,6 @@ impl FloatingAddresses {
         FloatingAddresses {
             view,
             handovers: watch::Sender::new(()),
-            failure: watch::Sender::new(None),
         }
     }
 
@@ -63,19 +62,19 @@ impl FloatingAddresses {
             return;
         }
 
+        let reporter = Reporter::new(Cause::FloatingAddress);
         let mut intents = self.view.intent_changes();
         loop {
-            if let Err(why) = self.run_elections(gossip, datapath).await.map_err(|e| chain(&*e)) {
-                let message = format!("cannot manage the cluster's addresses on this node: {why}");
-                if self.failure.send_replace(Some(message.clone())).is_none() {
-                    tracing::warn!("{message}");
-                }
-            }
-
-            if self.failure().is_some() {
+            if let Err(why) = self
+                .run_elections(gossip, datapath, &reporter)
+                .await
+                .map_err(|e| kernel::explain(&*e))
+            {
+                reporter.set(Some(why.context("cannot manage the cluster's addresses on this node")));
                 sleep(RETRY_INTERVAL).await;
                 continue;
             }
+
             let has_addresses = intents.wait_for(|intent| !intent.fields.cluster.addresses.is_empty());
             if has_addresses.await.is_err() {
                 return;
@@ -84,7 +83,12 @@ impl FloatingAddresses {
     }
 
     /// Ticks the elections, and returns once neither the cluster nor this host has a floating address.
-    async fn run_elections(&self, gossip: &Gossip, datapath: &DatapathHandle) -> Result<(), Box<dyn Error>> {
+    async fn run_elections(
+        &self,
+        gossip: &Gossip,
+        datapath: &DatapathHandle,
+        reporter: &Reporter,
+    ) -> Result<(), Box<dyn Error>> {
         // Unlike `spawn_blocking`, `block_in_place` cannot outlive the abort of this task. So no address is
         // added after the node has left its cluster.
         let mut controller = block_in_place(|| Controller::open(gossip))?;
@@ -92,7 +96,7 @@ impl FloatingAddresses {
             let intent = self.view.intent();
             let hands_over = self.handovers.receiver_count() > 0;
             block_in_place(|| controller.tick(&intent, &self.view, gossip, &datapath.status(), hands_over))?;
-            self.failure.send_replace(None);
+            reporter.clear();
             self.handovers.send_replace(());
             if intent.fields.cluster.addresses.is_empty() {
                 return Ok(());
@@ -134,10 +138,5 @@ impl FloatingAddresses {
 
     fn holder(&self, address: IpAddr) -> Option<NodeId> {
         floating::holder(&self.view.intent(), &self.view.facts(), address)
-    }
-
-    /// Why this node takes no part in the elections.
-    pub fn failure(&self) -> Option<String> {
-        self.failure.borrow().clone()
     }
 }

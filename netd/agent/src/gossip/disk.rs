@@ -12,7 +12,9 @@ use std::{
 };
 
 use cluster::gossip::{Counters, Reservation, SavedView};
-use netd_config::{failures, write_atomic};
+use model::problem::Cause;
+use netd_config::{disk_writes, write_atomic};
+use netd_problems::record_result;
 use netd_sync::watch;
 use netd_util::{IgnorePoison, clock::unix_secs};
 
@@ -67,7 +69,7 @@ fn overwrite(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let file = fs::File::options().write(true).open(path)?;
     file.write_all_at(bytes, 0)?;
     file.set_len(bytes.len() as u64)?;
-    failures::watch_write(|| file.sync_all())
+    disk_writes::watch_write(|| file.sync_all())
 }
 
 fn decode_view(bytes: &[u8]) -> postcard::Result<SavedView> {
@@ -190,7 +192,7 @@ fn write_views(path: &Path, queue: &watch::Sender<ViewQueue>, is_deleted: &Mutex
             let written = encode_view(&view)
                 .map_err(std::io::Error::other)
                 .and_then(|bytes| write_atomic(path, &bytes, 0o600));
-            failures::record_result(&format!("write {}", path.display()), "df -h", &written);
+            record_result(Cause::Disk, &format!("write {}", path.display()), "df -h", &written);
             queue.send_modify(|queue| queue.failure = written.err().map(|e| e.kind()));
         }
     }

@@ -12,9 +12,9 @@ use cluster::{
     nat,
     seal::{MAX_PACKET, NONCE},
 };
-use model::ids::NodeId;
-use netd_config::failures;
+use model::{ids::NodeId, problem::Cause};
 use netd_identity::random;
+use netd_problems::record_result;
 use tokio::{
     net::UdpSocket,
     task::JoinSet,
@@ -168,7 +168,12 @@ impl GossipShared {
             match action {
                 GossipAction::SaveCounters(counters) => {
                     // After a failure, peers hold the higher versions and give them back after a restart.
-                    failures::record_result("save gossip's counters", "", &self.disk.save_counters(*counters));
+                    record_result(
+                        Cause::Disk,
+                        "save gossip's counters",
+                        "",
+                        &self.disk.save_counters(*counters),
+                    );
                 }
                 GossipAction::DeleteView => self.disk.delete_view(),
                 GossipAction::Publish(facts) => drop(self.facts.send_replace(facts.clone())),

@@ -50,9 +50,11 @@ use model::{
     api::NodeHealth,
     ids::NodeId,
     intent::Intent,
+    problem::{Cause, Problem},
     row::{RowBody, RowKey},
 };
 use netd_identity::{IdentityError, LockedNode, NodeKey, Tls, random};
+use netd_problems::Reporter;
 use netd_sync::watch;
 use netd_util::IgnorePoison;
 use tokio::{
@@ -117,7 +119,7 @@ struct GossipShared {
     /// The number of comparisons that hold `core` for a large batch of rows, or are about to.
     long_steps: AtomicUsize,
     tunnel: ArcSwapOption<tunnel::TunnelSockets>,
-    tunnel_problem: ArcSwapOption<String>,
+    tunnel_failure: Reporter,
     /// Empty after a stop, which frees the port.
     udp: ArcSwapOption<UdpSocket>,
     probes: probes::Probes,
@@ -245,7 +247,7 @@ impl Gossip {
             core: Mutex::new(core),
             long_steps: AtomicUsize::new(0),
             tunnel: ArcSwapOption::empty(),
-            tunnel_problem: ArcSwapOption::empty(),
+            tunnel_failure: Reporter::new(Cause::Kernel),
             udp: ArcSwapOption::new(Some(udp.clone())),
             probes: probes::Probes::new(&config.cluster, config.me, judge),
             disk,
@@ -356,8 +358,8 @@ impl Gossip {
         self.shared.wake.notify_one();
     }
 
-    pub fn tunnel_problem(&self) -> Option<String> {
-        self.shared.tunnel_problem.load().as_deref().cloned()
+    pub fn tunnel_problem(&self) -> Option<Problem> {
+        self.shared.tunnel_failure.get()
     }
 
     /// Changes this node's advertised address.
@@ -395,6 +397,7 @@ impl Gossip {
         }
         self.shared.with_pool(|pool, _| pool.clear());
         self.shared.tunnel.store(None);
+        self.shared.tunnel_failure.clear();
         self.shared.udp.store(None);
         self.flush().await
     }

@@ -13,7 +13,7 @@ use std::{
 
 use cluster::nat;
 use kernel::netns::{self, Netns};
-use model::{Intent, NodeId};
+use model::{Intent, NodeId, problem::Problem};
 use overlay::{inner_address, wireguard::GOSSIP_PORT};
 use tokio::{
     net::{TcpListener, TcpSocket, UdpSocket},
@@ -98,12 +98,15 @@ impl GossipShared {
     pub(super) fn open_tunnel(&self, path: &Path) {
         let opened = self.wanted_namespace(path).map(TunnelSockets::open).transpose();
         let problem = opened.as_ref().err().map(|e| {
-            format!(
-                "gossip across NAT cannot listen on port {GOSSIP_PORT} in {}: {e}; try: journalctl -u netd",
-                path.display()
+            Problem::new(
+                format!(
+                    "gossip across NAT cannot listen on port {GOSSIP_PORT} in {}: {e}",
+                    path.display()
+                ),
+                "journalctl -u netd",
             )
         });
-        self.tunnel_problem.store(problem.map(Arc::new));
+        self.tunnel_failure.set(problem);
         self.tunnel.store(opened.ok().flatten().map(Arc::new));
         self.wake.notify_one();
     }

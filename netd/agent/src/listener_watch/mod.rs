@@ -19,7 +19,7 @@ use kernel::{
     bpf::socket_events::{NetnsCookie, SocketEvents},
     sockdiag::ListeningPorts,
 };
-use model::{EndpointId, Intent, Map, Proto, error::chain};
+use model::{EndpointId, Intent, Map, Proto, problem::Explain};
 use schedule::{Findings, Schedule};
 use tokio::{
     io::{Interest, unix::AsyncFd},
@@ -279,7 +279,7 @@ fn open_events() -> Option<SocketEvents> {
             return Some(events);
         }
         Ok(None) => "netd is in no mounted cgroup of version 2".to_owned(),
-        Err(e) => chain(&e),
+        Err(e) => e.explain().to_string(),
     };
     tracing::info!("netd polls the listening ports of each task: {why}");
     None

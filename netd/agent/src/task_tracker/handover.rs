@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use model::{EndpointId, Intent};
+use model::{EndpointId, Intent, hint};
 
 use super::TaskTracker;
 use crate::runner_presence::{RunnerName, missing_runner_hint, runner_label};
@@ -82,9 +82,9 @@ impl TaskTracker {
         let is_missing = self.runners.is_missing(&acting, now);
         match (is_desired, is_missing) {
             (true, false) => None,
-            (true, true) => Some(format!(
-                "{name} does not run on this node; {}",
-                missing_runner_hint(&acting)
+            (true, true) => Some(hint::inline(
+                &format!("{name} does not run on this node"),
+                missing_runner_hint(&acting),
             )),
             (false, false) => Some(format!("waits for {name} to remove its endpoint and report its end")),
             (false, true) => Some(format!(

@@ -22,7 +22,9 @@ use model::{
     ApiError, Code, EndpointId, Intent,
     api::{TaskState, TaskStatus},
     intent::{Availability, Service, SlotSet},
+    problem::{Cause, Problem},
 };
+use netd_problems::record_result;
 use netd_rpc::task_reports::LogFrom;
 use netd_sync::watch;
 pub(crate) use report::TaskReport;
@@ -103,7 +105,12 @@ impl TaskTracker {
             if history != saved {
                 // With `spawn_blocking`, the write could happen after a leaving node has wiped its state.
                 let written = tokio::task::block_in_place(|| history.save(state_dir));
-                netd_config::failures::record_result(&format!("write {}", task_history_file::FILE), "df -h", &written);
+                record_result(
+                    Cause::Disk,
+                    &format!("write {}", task_history_file::FILE),
+                    "df -h",
+                    &written,
+                );
                 if written.is_ok() {
                     saved = history;
                 } else {
@@ -115,10 +122,6 @@ impl TaskTracker {
             let pause = (started.elapsed() * HISTORY_PAUSE_FACTOR).max(min_pause);
             tokio::time::sleep(pause.min(HISTORY_PAUSE_LIMIT)).await;
         }
-    }
-
-    pub(crate) fn disk_problem(&self) -> Option<String> {
-        self.ended_jobs.problem().or_else(|| self.older_sharers.problem())
     }
 
     /// The services that may have shared their files before this node ran release 0.5.
@@ -150,18 +153,17 @@ impl TaskTracker {
         }
     }
 
-    /// Lists the runners that are needed but missing, the problems that runners report, and unreadable files.
-    pub fn runner_problems(&self) -> Vec<String> {
-        let intent = self.view.intent();
-        let tasks = intent
-            .tasks_on(self.view.me())
-            .map(|(name, _, slot)| EndpointId::task(name, slot));
-        let disk = Vec::from_iter(self.disk_problem());
-        [self.missing_runners(&intent, tasks), self.runners.problems(), disk].concat()
+    /// Lists the runners that one of `tasks` needs in vain, the problems that runners report, and unreadable files.
+    pub(crate) fn problems(&self, intent: &Intent, tasks: impl Iterator<Item = EndpointId>) -> Vec<Problem> {
+        let mut problems = self.missing_runners(intent, tasks);
+        problems.extend(self.runners.problems());
+        problems.extend(self.ended_jobs.problem());
+        problems.extend(self.older_sharers.problem());
+        problems
     }
 
-    /// Returns a message for each runner that one of `tasks` needs, and that is not connected.
-    pub(crate) fn missing_runners(&self, intent: &Intent, tasks: impl Iterator<Item = EndpointId>) -> Vec<String> {
+    /// Returns a problem for each runner that one of `tasks` needs, and that is not connected.
+    fn missing_runners(&self, intent: &Intent, tasks: impl Iterator<Item = EndpointId>) -> Vec<Problem> {
         let me = self.view.me();
         let now = Instant::now();
         let Some(node) = intent
@@ -185,10 +187,15 @@ impl TaskTracker {
         let mut problems = Vec::new();
         for runner in needed.iter().filter(|runner| self.runners.is_missing(runner, now)) {
             let name = runner_label(runner);
-            let advice = missing_runner_hint(runner);
-            problems.push(format!(
-                "{name} does not run on {host}, so none of its tasks starts there; {advice}, or netctl node pause {me}"
-            ));
+            let problem = Problem::new(
+                format!("{name} does not run on {host}, so none of its tasks starts there"),
+                missing_runner_hint(runner),
+            );
+            problems.push(
+                problem
+                    .and_remedy(format!("or netctl node pause {me}"))
+                    .caused_by(Cause::Runner),
+            );
         }
         problems
     }

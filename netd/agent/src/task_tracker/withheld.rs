@@ -13,7 +13,8 @@ use model::{
     EndpointId, Intent,
     api::{TaskState, TaskStatus},
     intent::Service,
-    reasons::{TaskReason, v0_4::WAITS},
+    problem::Problem,
+    reasons::{TaskReason, v0_4::WAITS, v0_5},
     spec::Unplaced,
 };
 
@@ -168,10 +169,12 @@ impl TaskTracker {
         })
     }
 
-    pub(crate) fn encryption_message(&self) -> String {
+    /// Says what a task or a network waits for, without naming it.
+    pub(crate) fn describe_encryption_wait(&self) -> Problem {
+        const WAITS: &str = "waits for encryption between nodes";
         match &*self.encryption_wait.borrow() {
-            Some(reason) => format!("waits for encryption between nodes: {reason}"),
-            None => "waits for encryption between nodes".to_owned(),
+            Some(reason) => v0_5::decode_line(reason).context(WAITS),
+            None => Problem::new(WAITS, ""),
         }
     }
 
@@ -217,7 +220,7 @@ impl TaskTracker {
                 Some(volumes::Hold::Blocked(message)) => (status.state, message),
                 None => (status.state, String::new()),
             },
-            Some(Withheld::Unencrypted) => (TaskState::Accepted, self.encryption_message()),
+            Some(Withheld::Unencrypted) => (TaskState::Accepted, self.describe_encryption_wait().to_string()),
             Some(Withheld::Behind(Predecessor { slot, node })) => {
                 let hostname = intent.nodes.get(&node).map_or("", |node| &node.hostname);
                 (

@@ -15,8 +15,8 @@ use cluster::{
     verdict::{OwnState, Question, TICK},
     view::each_difference,
 };
-use model::NodeId;
-use netd_config::failures;
+use model::{NodeId, problem::Cause};
+use netd_problems::record_result;
 use netd_sync::watch;
 pub(crate) use own_host::daemon_pulse;
 use tokio::{
@@ -105,7 +105,8 @@ fn tunnel_end(agent: &Agent) -> Option<TunnelEnd> {
 /// Opens the socket that receives the peers' test datagrams. A failure shows in the node's status.
 fn open_arrivals(agent: &Agent, end: TunnelEnd) -> Option<Arc<Arrivals>> {
     let opened = Arrivals::open(end, agent.intent().settings.data_path_port);
-    failures::record_result(
+    record_result(
+        Cause::Kernel,
         "open a raw socket to probe the tunnel",
         "netd needs CAP_NET_RAW",
         &opened,

@@ -8,8 +8,9 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Instant};
 
 use cluster::{verdict::OwnState, view::endpoints_of};
 use kernel::netns::{self, Netns, Process};
-use model::{Intent, NodeId, verdict::Condition};
-use netd_config::{Config, failures};
+use model::{Intent, NodeId, problem::Cause, verdict::Condition};
+use netd_config::{Config, disk_writes};
+use netd_problems::record_result;
 use netd_sync::watch;
 use netd_witness::pulse::{self, DaemonPulse, PulseReader, RunnerPulse};
 use overlay::wireguard::GOSSIP_PORT;
@@ -99,14 +100,14 @@ pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
         let intent = agent.intent();
         let own_pulse = daemon_pulse(&agent.config, &intent, agent.me, agent.gossip.listen().port());
         let written = pulse::beat(&directory, count, &own_pulse);
-        failures::record_result("write netd's pulse for netd-run", "df -h", &written);
+        record_result(Cause::Disk, "write netd's pulse for netd-run", "df -h", &written);
 
         let runner = RunnerHealth::read(&mut runner_pulse);
         let mut conditions = runner.conditions(agent, &intent);
         if ended_tasks.poll(agent, !conditions.is_empty()) {
             conditions.insert(Condition::RunsNothing);
         }
-        if failures::has_stalled_write() {
+        if disk_writes::has_stalled_write() {
             conditions.insert(Condition::DiskStalled);
         }
 
@@ -122,10 +123,6 @@ pub(super) async fn watch(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
             },
         });
 
-        let problems = agent.observed_problems();
-        agent
-            .reported_problems
-            .send_if_modified(|known| std::mem::replace(known, problems.clone()) != problems);
         sleep(pulse::INTERVAL).await;
     }
 }

@@ -4,12 +4,16 @@
 //! block.
 
 use std::{
-    sync::{Arc, Weak},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use model::{ApiError, Code};
+use model::{
+    ApiError, Code,
+    problem::{Cause, Problem},
+};
 use netd_lifecycle::Daemon;
+use netd_problems::Reporter;
 use netd_sync::watch;
 
 use super::{
@@ -43,7 +47,8 @@ impl Baseline {
 }
 
 pub(super) struct Writer {
-    daemon: Weak<Daemon>,
+    /// Reports a failed write to the journal.
+    reporter: Reporter,
     resource: Resource,
     published: watch::Sender<Arc<ChangeLog>>,
     journal: Journal,
@@ -67,7 +72,7 @@ pub(super) fn behind_error(has: u64, needs: u64) -> ApiError {
 impl Writer {
     pub(super) fn new(daemon: &Arc<Daemon>, resource: Resource, published: watch::Sender<Arc<ChangeLog>>) -> Writer {
         Writer {
-            daemon: Arc::downgrade(daemon),
+            reporter: Reporter::new(Cause::Disk),
             resource,
             published,
             journal: Journal::new(daemon.watch_dir().join(resource.name())),
@@ -136,11 +141,12 @@ impl Writer {
 
         let problem = self.journal.write(log, batch).err().map(|e| {
             let path = self.journal.path.display();
-            format!("cannot write {path}: {e}; its watches cannot resume after a restart; try: df -h")
+            Problem::new(
+                format!("cannot write {path}: {e}; its watches cannot resume after a restart"),
+                "df -h",
+            )
         });
         self.failed_at = problem.as_ref().map(|_| Instant::now());
-        if let Some(daemon) = self.daemon.upgrade() {
-            daemon.set_problem(self.resource.name(), problem);
-        }
+        self.reporter.set(problem);
     }
 }

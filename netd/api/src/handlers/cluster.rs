@@ -13,6 +13,7 @@ use model::{
         UnlockKeyAnswer, Vote,
     },
     intent::Role,
+    problem::{Cause, Problem},
 };
 use netd_lifecycle::{ClusterMember, discover};
 use netd_manager::{Manager, raft_transport::PeerView};
@@ -191,7 +192,10 @@ pub(crate) fn member_views(member: &ClusterMember) -> Vec<MemberView> {
             applied: None,
             reachable: None,
             round_trip_us: None,
-            problem: if is_me { member.role_problem() } else { None },
+            problem: member
+                .role_problem()
+                .filter(|_| is_me)
+                .map(|problem| problem.to_string()),
         };
 
         if let (Some((status, peers)), Some(raft_id)) = (&raft, node.raft) {
@@ -223,7 +227,7 @@ fn add_own_raft_status(view: &mut MemberView, status: &Status) {
     view.term = Some(status.term);
     view.reachable = Some(true);
     if status.disk_full && view.problem.is_none() {
-        view.problem = Some(DISK_FULL.to_owned());
+        view.problem = Some(describe_full_disk().to_string());
     }
 }
 
@@ -240,8 +244,10 @@ fn add_peer_raft_status(view: &mut MemberView, peer: &PeerView) {
 }
 
 /// The message for a manager whose disk is full.
-pub(crate) const DISK_FULL: &str =
-    "the disk of the managers' log is full: nothing can be changed until space is freed; hint: free some: df -h";
+fn describe_full_disk() -> Problem {
+    let message = "the disk of the managers' log is full: nothing can be changed until space is freed";
+    Problem::new(message, "free some: df -h").caused_by(Cause::Disk)
+}
 
 pub(crate) async fn quorum(State(daemon): State<ApiState>) -> Result<Answer<QuorumView>, Fail> {
     let member = daemon.cluster()?;
@@ -250,6 +256,21 @@ pub(crate) async fn quorum(State(daemon): State<ApiState>) -> Result<Answer<Quor
 
 /// This manager's view of the quorum.
 pub(crate) fn quorum_of(member: &ClusterMember, manager: &Manager) -> QuorumView {
+    let (view, problem) = examine_quorum(member, manager);
+    QuorumView {
+        problem: problem.map(|problem| problem.to_string()),
+        ..view
+    }
+}
+
+/// Returns why the managers can change nothing, as this one sees it.
+pub(crate) fn find_quorum_problem(member: &ClusterMember, manager: &Manager) -> Option<Problem> {
+    let (_, problem) = examine_quorum(member, manager);
+    problem.map(|problem| problem.or_caused_by(Cause::Managers))
+}
+
+/// Returns the figures of the quorum, and beside them its problem.
+fn examine_quorum(member: &ClusterMember, manager: &Manager) -> (QuorumView, Option<Problem>) {
     let status = manager.store.status();
     let peers = manager.peers.views();
     let is_reachable = |id: &&u64| **id == status.id || peers.get(id).is_some_and(|peer| peer.reached);
@@ -259,19 +280,20 @@ pub(crate) fn quorum_of(member: &ClusterMember, manager: &Manager) -> QuorumView
     let leader = member.leader();
 
     let problem = if status.disk_full {
-        Some(DISK_FULL.to_owned())
+        Some(describe_full_disk())
     } else if reachable < quorum {
-        Some(format!(
-            "{reachable} of {voters} managers can be reached, {quorum} must agree: nothing can be changed"
-        ))
+        Some(
+            format!("{reachable} of {voters} managers can be reached, {quorum} must agree: nothing can be changed")
+                .into(),
+        )
     } else if leader.is_none() {
-        Some("the managers have no leader".to_owned())
+        Some(Problem::new("the managers have no leader", ""))
     } else {
         None
     };
 
     let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-    QuorumView {
+    let view = QuorumView {
         voters: to_u32(voters),
         learners: to_u32(status.conf.learners.len()),
         quorum: to_u32(quorum),
@@ -279,9 +301,10 @@ pub(crate) fn quorum_of(member: &ClusterMember, manager: &Manager) -> QuorumView
         tolerated: to_u32(reachable.saturating_sub(quorum)),
         leader,
         term: status.term,
-        problem,
+        problem: None,
         warning: even_voters_warning(voters),
-    }
+    };
+    (view, problem)
 }
 
 /// Hands the lead to the named manager, or to one that the leader chooses.

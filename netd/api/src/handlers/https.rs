@@ -10,6 +10,7 @@ use model::{
     ApiError, Code, Name, Release, ServiceSpec,
     api::{ChangeAnswer, HttpsView, ProxyView},
     https::{PROXY, follow_labels, has_dormant_labels, has_routes, parse_name, routes_of},
+    problem::{Cause, Problem, Subject},
     reasons::v0_4,
 };
 use netd_https::{
@@ -77,17 +78,25 @@ pub(crate) async fn rotate(State(daemon): State<ApiState>) -> Result<Answer<Chan
     }))
 }
 
-/// Lists the problems of the proxy and of each public name. Must run on the leader.
-pub(crate) fn problems(member: &ClusterMember, manager: &Manager) -> Vec<String> {
+/// Lists the problems of the proxy and of each route. Must run on the leader.
+pub(crate) fn problems(member: &ClusterMember, manager: &Manager) -> Vec<Problem> {
     let mut views = Stored::read(manager).routes().views(unix_secs(), |_| true);
     netd_leader::https::traffic::describe(member, &mut views);
-    let of_names = views.into_iter().filter_map(|view| {
-        Some(v0_4::describe_public_name_problem(
-            &view.key().to_string(),
-            &view.problem?,
-        ))
+
+    let of_routes = views.into_iter().filter_map(|view| {
+        let route = view.key().to_string();
+        let problem = view.problem.clone().or_else(|| view.warn_of_failed_requests())?;
+        Some(
+            problem
+                .context(v0_4::public_name_context(&route))
+                .about(Subject::Route {
+                    service: view.service,
+                    route,
+                }),
+        )
     });
-    controller::proxy_problem(member).into_iter().chain(of_names).collect()
+    let all = controller::proxy_problem(member).into_iter().chain(of_routes);
+    all.map(|problem| problem.or_caused_by(Cause::Https)).collect()
 }
 
 /// Turns the labels of `spec` into routes, and checks them.

@@ -39,7 +39,7 @@ pub(crate) async fn settled(State(daemon): State<ApiState>) -> Result<Answer<u64
 
 /// Returns, for each service whose rollout is stalled, the reason.
 pub(crate) async fn stuck(State(daemon): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
-    Ok(Answer(daemon.cluster()?.manager()?.stuck()))
+    Ok(Answer(daemon.cluster()?.manager()?.stuck_lines()))
 }
 
 /// Returns each service's failing and completed tasks, from the nodes' reports.

@@ -22,7 +22,6 @@ pub(crate) mod https;
 pub(crate) mod https_traffic;
 pub(crate) mod images;
 pub(crate) mod internal;
-pub(crate) mod leader_problems;
 mod named_orders;
 pub(crate) mod networks;
 pub(crate) mod node_access;

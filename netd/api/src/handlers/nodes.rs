@@ -10,13 +10,13 @@ use cluster::{
     placement::NodeLoad,
     rows::Facts,
     state::{Command, NodeUpdate, Note, etag},
-    verdict::problems_of,
     view::shown_health,
 };
 use model::{
     ApiError, Code, Intent, NodeId,
     api::{ChangeAnswer, Convergence, NodeChange, NodeHealth, NodeView, RoleAnswer, RoleChange},
     intent::{ObjectKey, Role},
+    problem::error_lines,
     row::RowBody,
     spec::Resources,
 };
@@ -42,6 +42,7 @@ use crate::{
         parameters::Query,
     },
     pipeline::condition::{IfMatch, Tagged},
+    problems,
 };
 
 /// Lists every node. Fills in manager-only fields if a manager answers.
@@ -77,8 +78,7 @@ fn views_of(
             let row = cluster::view::node_row(&facts, *id);
             let report = reported.get(id);
             let load = loads.get(id).copied().unwrap_or_default();
-            let mut problems = report.map(|report| report.problems.clone()).unwrap_or_default();
-            add_observed_problems(&intent, &facts, *id, &mut problems);
+            let problems = problems::nodes::of_node(&intent, &facts, *id, report.copied());
 
             NodeView {
                 meta: intent.meta(&ObjectKey::Node(*id)),
@@ -112,21 +112,10 @@ fn views_of(
                 machine: node.machine.clone(),
                 reserved: load.reserved,
                 free: free_resources(node.machine.capacity, load.reserved),
-                problems,
+                problems: error_lines(&problems),
             }
         })
         .collect()
-}
-
-/// Adds the problems that others observe of `node`. A node that hangs, or reaches no manager, cannot report that
-/// itself.
-fn add_observed_problems(intent: &Intent, facts: &Facts, node: NodeId, problems: &mut Vec<String>) {
-    let outage = cluster::outage::problem(intent, facts, node);
-    for problem in problems_of(intent, facts, node).into_iter().chain(outage) {
-        if !problems.contains(&problem) {
-            problems.push(problem);
-        }
-    }
 }
 
 /// Returns what tasks can still reserve, or `None` if the node has not reported its capacity.

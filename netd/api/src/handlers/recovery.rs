@@ -2,7 +2,10 @@
 
 use axum::extract::State;
 use cluster::recovery::EPOCH;
-use model::api::{BackupView, Convergence, RecoveryView, Restore};
+use model::{
+    api::{BackupView, Convergence, RecoveryView, Restore},
+    problem::{Cause, Problem},
+};
 
 use crate::{
     ApiState,
@@ -26,13 +29,11 @@ pub(crate) async fn show(State(daemon): State<ApiState>) -> Result<Answer<Recove
 /// would lose its encryption.
 ///
 /// A restore starts a new epoch of revisions, so such a node reports a revision of another epoch.
-pub(crate) fn diverged_nodes(progress: &Convergence) -> impl Iterator<Item = String> {
+pub(crate) fn diverged_nodes(progress: &Convergence) -> impl Iterator<Item = Problem> {
     let reporting = progress.nodes.iter().filter(|node| node.living && node.applied > 0);
     let diverged = reporting.filter(|node| node.applied / EPOCH != progress.revision / EPOCH);
     diverged.map(|node| {
-        format!(
-            "{} keeps its view from before the restore; if this lasts, it must leave and join again",
-            node.hostname
-        )
+        let message = format!("{} keeps its view from before the restore", node.hostname);
+        Problem::new(message, "if this lasts, it must leave and join again").caused_by(Cause::Membership)
     })
 }

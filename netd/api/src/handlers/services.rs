@@ -75,7 +75,7 @@ async fn fetch_stall_reasons<'n>(
     if !is_changing {
         return BTreeMap::new();
     }
-    query_leader(member, STUCK_PATH, |manager| manager.stuck())
+    query_leader(member, STUCK_PATH, |manager| manager.stuck_lines())
         .await
         .unwrap_or_default()
 }

@@ -5,14 +5,14 @@
 //! it.
 
 use axum::extract::State;
-use cluster::{floating, upgrade};
 use model::{
-    Code, Intent,
+    Code,
     api::{Convergence, Liveness, ServiceView, Status, StatusSummary},
+    problem::error_lines,
 };
-use netd_lifecycle::{ClusterMember, Daemon};
+use netd_lifecycle::Daemon;
 
-use super::{cluster::quorum_of, leader_problems, networks, nodes, recovery, services, volumes};
+use super::{networks, nodes, services};
 use crate::{
     ApiState,
     forward::stream_query::ConvergenceQuery,
@@ -20,12 +20,11 @@ use crate::{
         answer::{Answer, Fail},
         parameters::Query,
     },
+    problems,
 };
 
 /// A summary lists all backends up to this number.
 const MAX_LISTED_BACKENDS: usize = 1000;
-/// A summary describes so many full disks, and names as many further nodes.
-const MAX_LISTED_DISKS: usize = 5;
 
 pub(crate) async fn healthz() -> Answer<Liveness> {
     Answer(Liveness {
@@ -49,67 +48,42 @@ pub(crate) async fn readyz(State(daemon): State<ApiState>) -> Result<Answer<Live
 }
 
 pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Status>, Fail> {
-    let (status, _) = read_status(&daemon).await?;
-    Ok(Answer(status))
-}
-
-/// Returns the status, and the warnings about disks.
-async fn read_status(daemon: &ApiState) -> Result<(Status, Vec<String>), Fail> {
     let member = match daemon.cluster() {
         Ok(member) => member,
         Err(e) if e.code == Code::Locked => return Err(e.into()),
-        Err(_) => return Ok((standalone_status(daemon), Vec::new())),
+        Err(_) => return Ok(Answer(standalone_status(&daemon))),
     };
     let intent = member.intent();
     let reconciled = member.reconciled();
     let progress = nodes::fetch_progress(&member, intent.revision).await;
-    let converged = progress.as_ref().map(|progress| progress.converged);
     // This also refreshes the problems about colliding addresses.
     let counters = member.datapath().read_counters().await;
-    let mut problems = local_problems(daemon, &member);
-    problems.extend(cluster_problems(&member, &intent, progress.as_ref()).await);
-    let disk_warnings = list_disk_warnings(&member, progress.as_ref());
+    let services = services::views(&member).await;
+    let problems = problems::collect(&daemon, &member, progress.as_ref(), &services).await;
 
-    let status = Status {
+    Ok(Answer(Status {
         me: Some(member.me),
         cluster: intent.cluster.clone(),
         revision: intent.revision,
         applied: reconciled.applied,
         leader: member.leader(),
-        converged,
+        converged: progress.as_ref().map(|progress| progress.converged),
         nodes: nodes::views_with(&member, progress),
         networks: networks::views(&member),
-        services: services::views(&member).await,
+        services,
         taken: member.to_manager.intent_transfers(),
         writes: reconciled.writes,
         counters,
         names: Some(member.names().server().status().await),
         encryption: member.encryption(),
-        problems,
-    };
-    Ok((status, disk_warnings))
-}
-
-/// Lists the living nodes that are low on space. Without a leader, this node knows only its own disk.
-fn list_disk_warnings(member: &ClusterMember, progress: Option<&Convergence>) -> Vec<String> {
-    let Some(progress) = progress else {
-        return Vec::from_iter(member.disk_warning.borrow().clone());
-    };
-
-    let living = progress.nodes.iter().filter(|node| node.living);
-    let mut low = living.filter_map(|node| Some((&node.hostname, node.disk_warning.as_ref()?)));
-    let described = low.by_ref().take(MAX_LISTED_DISKS);
-    let mut warnings = Vec::from_iter(described.map(|(hostname, warning)| format!("{hostname}: {warning}")));
-
-    let others = netd_util::text::list_at_most(low.map(|(hostname, _)| hostname), MAX_LISTED_DISKS);
-    if !others.is_empty() {
-        warnings.push(format!("space is also low on {others}"));
-    }
-    warnings
+        problems: problems.lines,
+        problem_details: problems.details,
+    }))
 }
 
 /// Returns the status of a node that is in no cluster.
 fn standalone_status(daemon: &Daemon) -> Status {
+    let problems = daemon.problems();
     Status {
         me: None,
         cluster: String::new(),
@@ -125,79 +99,18 @@ fn standalone_status(daemon: &Daemon) -> Status {
         counters: Default::default(),
         names: None,
         encryption: None,
-        problems: daemon.problems(),
+        problems: error_lines(&problems),
+        problem_details: problems,
     }
-}
-
-/// Lists the problems that involve other nodes. `progress` is `None` if the leader did not answer.
-async fn cluster_problems(member: &ClusterMember, intent: &Intent, progress: Option<&Convergence>) -> Vec<String> {
-    let mut problems = Vec::new();
-    if let Some(progress) = progress {
-        // Only the leader can see that this node is behind NAT, or that a copy of it runs.
-        let own_reports = progress.nodes.iter().filter(|node| node.id == member.me);
-        problems.extend(own_reports.flat_map(|node| node.leader_findings()).cloned());
-        problems.extend(recovery::diverged_nodes(progress));
-        for node in &progress.nodes {
-            let missing = node.missing_guards.iter().map(|guard| node.describe_missing(guard));
-            problems.extend(missing.map(|message| model::hint::inline(&message, &node.remedy())));
-        }
-    }
-
-    for address in floating::views(intent, &member.facts()) {
-        problems.extend(address.problem);
-    }
-    problems.extend(
-        cluster::view::egress::problems(intent, &member.facts())
-            .iter()
-            .map(ToString::to_string),
-    );
-    for refusal in upgrade::refused_nodes(intent, &member.facts()) {
-        problems.push(model::hint::inline(&refusal.message, &refusal.hint).to_string());
-    }
-    problems.extend(volumes::moves::failures(intent));
-    problems.extend(frozen_policy(intent, &member.facts()));
-
-    if progress.is_some()
-        && let Ok(of_leader) = leader_problems::read(member).await
-    {
-        problems.extend(of_leader.https);
-        problems.extend(of_leader.images);
-        problems.extend(of_leader.moves);
-    }
-    if let Some(leader) = member.leading()
-        && let Ok(custody) = leader.key_status()
-    {
-        problems.extend(overdue_ca_rotation(&custody));
-    }
-
-    if let Some(manager) = member.manager_now() {
-        problems.extend(quorum_of(member, &manager).problem);
-        problems.extend(manager.problems());
-    } else if progress.is_none() {
-        problems.push("no manager is reached: the status shown is this node's last view".to_owned());
-    }
-    problems
-}
-
-/// One problem for each service whose policy the kernel of a node without netd enforces.
-fn frozen_policy(intent: &model::Intent, facts: &cluster::rows::Facts) -> Vec<String> {
-    let mut guards = policy::frozen::find_guards(intent, cluster::outage::frozen_endpoints(facts));
-    guards.dedup_by_key(|guard| (guard.node, guard.party.end()));
-    guards.iter().map(|guard| guard.problem()).collect()
 }
 
 /// Returns the status. In a large cluster, it omits the backends of healthy services.
 pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {
-    let intent = daemon.cluster().ok().map(|member| member.intent());
-    let (mut status, disk_warnings) = read_status(&daemon).await?;
+    let Answer(mut status) = status(daemon).await?;
     let omitted_backends = omit_backends(&mut status.services);
     Ok(Answer(StatusSummary {
         status,
         omitted_backends,
-        disk_warnings,
-        policy_warnings: intent
-            .map(|intent| policy::all_bypass_warnings(&intent))
-            .unwrap_or_default(),
     }))
 }
 
@@ -223,31 +136,6 @@ fn is_healthy(view: &ServiceView) -> bool {
             .all(|backend| backend.in_use && backend.silent.is_empty())
 }
 
-/// The problems that concern this node alone.
-pub(crate) fn local_problems(daemon: &Daemon, member: &ClusterMember) -> Vec<String> {
-    let mut problems = member.reconciled().all_problems();
-    problems.extend(member.addresses().problem);
-    problems.extend(member.observed_problems());
-    problems.extend(member.encryption_switch_problem());
-    problems.extend(member.gossip.tunnel_problem());
-    problems.extend(daemon.problems());
-    problems.extend(member.credentials().renewal_problem());
-    problems.extend(member.names().problems());
-    problems.extend(member.names().server().overload_problems());
-    problems.extend(member.confinement_problems());
-    problems.extend(member.sweep_problem());
-    problems.extend(member.rate_limit_problems());
-    problems.extend(member.save_problem.borrow().clone());
-    problems.extend(member.manager_now().and_then(|manager| manager.held_slots_problem()));
-    problems.extend(member.endpoints().address_problems(&member.intent(), member.me));
-    problems.extend(
-        member
-            .role_problem()
-            .map(|why| format!("this node's role is not applied yet: {why}")),
-    );
-    problems
-}
-
 pub(crate) async fn convergence(
     State(daemon): State<ApiState>,
     Query(query): Query<ConvergenceQuery>,
@@ -259,20 +147,6 @@ pub(crate) async fn convergence(
         &member.facts(),
         member.me,
     )))
-}
-
-/// A warning if a CA rotation is overdue.
-fn overdue_ca_rotation(custody: &model::api::CustodyView) -> Option<String> {
-    /// A change is usually over in seconds.
-    const OVERDUE_SECS: u64 = 20;
-
-    let phase = custody.ca.phase.as_ref()?;
-    let since = custody.ca.since_s.filter(|seconds| *seconds >= OVERDUE_SECS)?;
-    let nodes: Vec<String> = custody.ca.waits_for.iter().map(ToString::to_string).collect();
-    Some(format!(
-        "the change of the CA has waited for {} for {since} s ({phase}): netctl cluster ca show",
-        nodes.join(", ")
-    ))
 }
 
 #[cfg(test)]

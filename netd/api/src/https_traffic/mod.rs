@@ -17,13 +17,13 @@ use std::{
     time::Duration,
 };
 
-use model::{EndpointId, Intent, https::PROXY};
-use netd_config::failures::record_result;
+use model::{EndpointId, Intent, https::PROXY, problem::Cause};
 use netd_https::{
     proxy,
     traffic::{LoggedRequest, NodeTraffic, targets_of},
 };
 use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
+use netd_problems::record_result;
 use netd_util::{IgnorePoison, clock::unix_ms};
 use tokio::{task::block_in_place, time::sleep};
 
@@ -86,7 +86,7 @@ async fn erase_log_when_off(member: &ClusterMember, traffic: &LocalTraffic) {
     let mut intents = member.intent_changes();
     while intents.wait_for(|intent| is_log_off(intent)).await.is_ok() {
         let erased = block_in_place(|| traffic.log.erase());
-        record_result("delete the access log of HTTPS", "netctl doctor", &erased);
+        record_result(Cause::Https, "delete the access log of HTTPS", "netctl doctor", &erased);
 
         if erased.is_err() {
             sleep(ERASE_RETRY_DELAY).await;
@@ -190,7 +190,7 @@ impl Collector<'_> {
         }
 
         let work = format!("read the access log of {PROXY}");
-        record_result(&work, &format!("netctl service ps {PROXY}"), &outcome);
+        record_result(Cause::Https, &work, &format!("netctl service ps {PROXY}"), &outcome);
         has_more
     }
 
@@ -214,7 +214,7 @@ impl Collector<'_> {
             let parsed = LoggedRequest::parse(line);
             let Ok(mut request) = parsed else {
                 let hint = "check that the cluster's setting https-image names Caddy 2.11";
-                record_result(&format!("parse the access log of {PROXY}"), hint, &parsed);
+                record_result(Cause::Https, &format!("parse the access log of {PROXY}"), hint, &parsed);
                 continue;
             };
             if skip_until_ms.is_some_and(|until| request.record.at_ms <= until) {
@@ -235,6 +235,6 @@ impl Collector<'_> {
         let is_log_on = !is_log_off(&self.member.intent());
         requests.retain(|request| is_log_on && !request.is_anonymous());
         let written = self.traffic.log.append(requests.iter().map(|request| &request.record));
-        record_result("write the access log of HTTPS", "df -h", &written);
+        record_result(Cause::Https, "write the access log of HTTPS", "df -h", &written);
     }
 }

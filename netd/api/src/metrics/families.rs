@@ -14,7 +14,10 @@ use netd_lifecycle::{ClusterMember, Daemon};
 use netd_util::clock::since_epoch;
 
 use super::exposition::Exposition;
-use crate::handlers::{cluster::quorum_of, services, status};
+use crate::{
+    handlers::{cluster::quorum_of, services},
+    problems,
+};
 
 /// Writes the metrics that exist even outside a cluster.
 pub(super) fn write_daemon(out: &mut Exposition, daemon: &Daemon) {
@@ -25,9 +28,9 @@ pub(super) fn write_daemon(out: &mut Exposition, daemon: &Daemon) {
     out.gauge("netd_cluster_joined", "Whether this node is in a cluster and unlocked.")
         .flag(member.is_some());
 
-    let problems = member.map_or_else(|| daemon.problems(), |member| status::local_problems(daemon, &member));
+    let problems = member.map_or_else(|| daemon.problems(), |member| problems::of_this_node(daemon, &member));
     out.gauge("netd_problems", "Problems of this node that `netctl status` lists.")
-        .value(problems.len());
+        .value(problems.iter().filter(|problem| problem.is_error()).count());
 }
 
 /// Writes the metrics of a node that is in a cluster.

@@ -18,10 +18,16 @@ use axum::{
     routing::get,
 };
 use kernel::netns::{self, Netns, NetnsId};
-use model::{EndpointId, api::CallerRole, error::chain};
+use model::{
+    EndpointId,
+    api::CallerRole,
+    error::chain,
+    problem::{Cause, Problem},
+};
 use netd_agent::dns_server;
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeCall};
+use netd_problems::Reporter;
 use serde_json::{Value, json};
 use tokio::{
     net::TcpListener,
@@ -35,8 +41,6 @@ use crate::{
     http::{answer::Fail, node_ref},
 };
 
-/// The key of this module's problem in `netctl status`.
-pub(super) const PROBLEM: &str = "metrics in tasks";
 /// The listener's address in each task. netd does not count a listener on this IP as one of the task's own.
 const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(dns_server::ADDRESS), 9377);
 /// Shortest time between two passes, and the wait after a failure.
@@ -55,10 +59,11 @@ pub(super) async fn serve(daemon: &ApiState, member: &ClusterMember) {
     // Each change of an endpoint or a service ends in a pass of the reconciler.
     let mut passes = member.reconcile_changes();
     let mut listeners = Listeners::new();
+    let reporter = Reporter::new(Cause::Configuration);
     loop {
         passes.mark_unchanged();
         let problem = update_listeners(member, &router, &mut listeners).await;
-        daemon.set_problem(PROBLEM, problem.clone());
+        reporter.set(problem.clone());
 
         sleep(PASS_INTERVAL).await;
         if problem.is_none() && passes.changed().await.is_err() {
@@ -68,7 +73,7 @@ pub(super) async fn serve(daemon: &ApiState, member: &ClusterMember) {
 }
 
 /// Opens the missing listeners, and closes those that are no longer needed. Returns the last failure, if any.
-async fn update_listeners(member: &ClusterMember, router: &Router, listeners: &mut Listeners) -> Option<String> {
+async fn update_listeners(member: &ClusterMember, router: &Router, listeners: &mut Listeners) -> Option<Problem> {
     let mut previous = std::mem::take(listeners);
     let mut problem = None;
     for (id, netns) in open_namespaces(member).await {
@@ -84,9 +89,9 @@ async fn update_listeners(member: &ClusterMember, router: &Router, listeners: &m
                 listeners.insert(key, listener);
             }
             Err(e) => {
-                problem = Some(format!(
-                    "cannot serve metrics on {ADDRESS} in {id}: {}; hint: give the task's own listener another port",
-                    chain(&e)
+                problem = Some(Problem::new(
+                    format!("cannot serve metrics on {ADDRESS} in {id}: {}", chain(&e)),
+                    "give the task's own listener another port",
                 ));
             }
         }

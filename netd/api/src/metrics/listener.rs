@@ -7,6 +7,8 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use axum::Router;
 use hyper::server::conn::http1;
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
+use model::problem::{Cause, Problem};
+use netd_problems::Reporter;
 use tokio::{
     net::TcpListener,
     sync::Semaphore,
@@ -26,7 +28,7 @@ pub(super) async fn serve(daemon: &ApiState, router: Router) {
     let Some(address) = daemon.config.metrics.listen else {
         return;
     };
-    accept(bind(daemon, address).await, address, router).await;
+    accept(bind(address).await, address, router).await;
 }
 
 /// Accepts connections for ever, and serves one request on each.
@@ -55,15 +57,17 @@ pub(super) async fn accept(listener: TcpListener, address: SocketAddr, router: R
 
 /// Binds `address`, and retries until that works. A taken port shows in the node's status, but must not stop
 /// the node.
-async fn bind(daemon: &ApiState, address: SocketAddr) -> TcpListener {
+async fn bind(address: SocketAddr) -> TcpListener {
+    let reporter = Reporter::new(Cause::Configuration);
     loop {
         let bound = TcpListener::bind(address).await;
         let problem = bound.as_ref().err().map(|e| {
-            format!(
-                "cannot serve metrics on {address}: {e}; hint: set another metrics.listen, or free the port: ss -ltnp"
+            Problem::new(
+                format!("cannot serve metrics on {address}: {e}"),
+                "set another metrics.listen, or free the port: ss -ltnp",
             )
         });
-        daemon.set_problem("metrics", problem);
+        reporter.set(problem);
 
         match bound {
             Ok(listener) => return listener,

@@ -14,8 +14,6 @@ mod in_tasks;
 mod listener;
 mod traffic;
 
-use std::future::pending;
-
 use axum::{Router, extract::State, routing::get};
 
 use self::{convergence::ConvergenceTimes, exposition::Exposition, traffic::TrafficTotals};
@@ -43,27 +41,13 @@ pub async fn run_metrics(daemon: ApiState) {
 }
 
 /// Runs the background work of the metrics for each cluster that this node enters.
-///
-/// Unlike `Daemon::while_member`, this loop also acts when the node leaves: it clears the problem of
-/// `in_tasks`.
 async fn follow_membership(daemon: &ApiState) {
-    let mut membership = daemon.cluster_changes();
-    loop {
-        let member = membership.borrow_and_update().clone();
-        daemon.set_problem(in_tasks::PROBLEM, None);
-
-        let follow = async {
-            if let Some(member) = member {
-                // Take the baseline from which traffic is counted.
-                TrafficTotals::of(&member).update(&member).await;
-                let times = ConvergenceTimes::of(&member);
-                tokio::join!(times.follow(&member), in_tasks::serve(daemon, &member));
-            }
-            pending::<()>().await;
-        };
-        tokio::select! {
-            () = follow => {}
-            Ok(()) = membership.changed() => {}
-        }
-    }
+    daemon
+        .while_member(|member| async move {
+            // Take the baseline from which traffic is counted.
+            TrafficTotals::of(&member).update(&member).await;
+            let times = ConvergenceTimes::of(&member);
+            tokio::join!(times.follow(&member), in_tasks::serve(daemon, &member));
+        })
+        .await;
 }

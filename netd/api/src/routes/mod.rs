@@ -36,9 +36,8 @@ use crate::{
         addresses, assignments, attachments, cluster, cluster_upgrade, datapath, deployments, diagnosis, doctor,
         encryption, endpoints, exec,
         files::{self, Configs, Secrets},
-        flows, https, https_traffic, images, internal, leader_problems, networks, node_access, nodes, placement,
-        policy, ports, recovery, service_update, services, settings, status, streams, subnets, task_files, task_ports,
-        tasks, trace,
+        flows, https, https_traffic, images, internal, networks, node_access, nodes, placement, policy, ports,
+        recovery, service_update, services, settings, status, streams, subnets, task_files, task_ports, tasks, trace,
         volumes::{copies, drain, moves, release, search},
         watch,
     },
@@ -52,6 +51,7 @@ use crate::{
         steps::{self, Steps},
         version,
     },
+    problems,
 };
 
 /// What `/v1/version` announces. docs/reference/api.md lists each. Never remove one.
@@ -311,7 +311,12 @@ fn internal_routes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> 
             Here,
             get(https_traffic::local_report),
         ),
-        (leader_problems::PATH, Reports, get(leader_problems::get)),
+        (problems::leader::PATH, Reports, get(problems::leader::get)),
+        (
+            problems::services::WAITS_PATH,
+            Reports,
+            get(problems::services::get_waits),
+        ),
         (diagnosis::OUTAGES_PATH, Reports, get(diagnosis::outages_of_leader)),
         (STUCK_PATH, Reports, get(internal::stuck)),
         (TASK_TROUBLE_PATH, Reports, get(internal::task_trouble)),
@@ -422,6 +427,7 @@ mod tests {
                 worker_access::PATH,
                 feed::TASK_CHANGES,
                 "/internal/problems",
+                "/internal/waits",
                 diagnosis::OUTAGES_PATH,
                 STUCK_PATH,
                 TASK_TROUBLE_PATH

@@ -14,6 +14,8 @@ use model::{
     api::{EncryptionProgress, EncryptionWait},
     encryption::{EncryptionPhase, Registration},
     fields::{ObjectPatch, Patch},
+    problem::{Cause, Problem},
+    reasons::v0_5,
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,9 +33,11 @@ pub struct EncryptionReport {
     /// Its public key and MTU.
     pub registration: Option<Registration>,
     /// Why its WireGuard device does not work.
-    pub device_problem: Option<String>,
+    #[serde(with = "v0_5::optional_line")]
+    pub device_problem: Option<Problem>,
     /// The first other failure of that pass.
-    pub pass_problem: Option<String>,
+    #[serde(with = "v0_5::optional_line")]
+    pub pass_problem: Option<Problem>,
     /// A peer that has not answered its probes.
     pub unreached: Option<NodeId>,
 }
@@ -93,7 +97,7 @@ fn reason_to_wait(
         return Some(format!("{name} has not reached the phase {phase}"));
     }
 
-    let describe_problem = |problem: &String| format!("{name}: {problem:.MAX_PROBLEM_CHARS$}");
+    let describe_problem = |problem: &Problem| format!("{name}: {problem:.MAX_PROBLEM_CHARS$}");
     if !wants_encryption {
         // The next phase sends through the plain devices. A node without WireGuard has nothing to lose by it.
         if phase == EncryptionPhase::Send && report.device_problem.is_none() {
@@ -121,7 +125,7 @@ fn reason_to_wait(
     }
 
     let peer = intent.nodes.get(&report.unreached?)?;
-    Some(describe_unreached(name, &peer.hostname, port))
+    Some(describe_unreached(name, &peer.hostname, port).to_string())
 }
 
 /// Whether a change of encryption need not wait for the dead node `id`, which will return in its last phase.
@@ -139,9 +143,13 @@ fn can_skip_dead_node(intent: &Intent, wants_encryption: bool, id: NodeId) -> bo
     intent.fields.cluster.encryption_phase == EncryptionPhase::On && has_current_key
 }
 
-/// The message for a pair whose probes are lost.
-pub fn describe_unreached(from: &str, to: &str, port: u16) -> String {
-    format!("{from} gets no answer from {to} through WireGuard on {port}/udp; try: netctl doctor")
+/// The problem of a pair whose probes are lost.
+pub fn describe_unreached(from: &str, to: &str, port: u16) -> Problem {
+    Problem::new(
+        format!("{from} gets no answer from {to} through WireGuard on {port}/udp"),
+        "netctl doctor",
+    )
+    .caused_by(Cause::Encryption)
 }
 
 /// Whether another node has the offered key. WireGuard identifies peers by their keys, so a second holder would

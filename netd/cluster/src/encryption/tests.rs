@@ -41,8 +41,8 @@ fn a_node_s_report_decides_each_step() {
     let sound: Fault = |_| {};
     let late: Fault = |r| r.phase = Off;
     let old_port: Fault = |r| r.port = 1;
-    let no_device: Fault = |r| r.device_problem = Some("no WireGuard".into());
-    let failed: Fault = |r| r.pass_problem = Some("no VXLAN".into());
+    let no_device: Fault = |r| r.device_problem = Some("no WireGuard".to_owned().into());
+    let failed: Fault = |r| r.pass_problem = Some("no VXLAN".to_owned().into());
     let closed: Fault = |r| r.unreached = Some(NodeId(1));
     for (phase, fault, forwards, backwards) in [
         (Off, sound, Some(Prepare), None),

@@ -5,8 +5,10 @@
 
 use std::sync::Arc;
 
+use std::collections::BTreeMap;
+
 use model::{
-    Intent, Name, ServiceSpec,
+    Intent, Name, NodeId, ServiceSpec,
     api::AwaitedNodes,
     intent::{Placed, SlotSet},
 };
@@ -121,17 +123,9 @@ impl State {
         let before = self.copy_placement(name);
 
         let index = self.applied + 1;
-        let intent = self.intent_mut(index);
-        let down = intent.nodes.iter().filter(|(_, node)| node.down);
+        let down = self.intent.nodes.iter().filter(|(_, node)| node.down);
         let mut down = Vec::from_iter(down.map(|(id, node)| (*id, node.hostname.clone())));
-        for (id, _) in &down {
-            if let Some(node) = intent.nodes.get_mut(id) {
-                node.down = false;
-            }
-            if let Some(fields) = intent.fields.nodes.get_mut(id) {
-                fields.outage = None;
-            }
-        }
+        self.bring_back(index, down.iter().map(|(id, _)| *id));
 
         self.place(index, name);
         let follows_others = self.intent.services.get(name).is_some_and(|service| {
@@ -155,6 +149,50 @@ impl State {
         }
         let hostnames = down.into_iter().map(|(_, hostname)| hostname).collect();
         AwaitedNodes { tasks, hostnames }
+    }
+
+    /// Finds the services that lack nodes only because nodes are down or have an outage, each with the nodes that it
+    /// waits for. Like [`State::awaited_nodes`], this previews the nodes' return, so call it on a copy.
+    pub fn nodes_awaited_by_services(mut self) -> BTreeMap<Name, Vec<NodeId>> {
+        let intent = self.intent();
+        let is_away = |id: &NodeId| intent.nodes[id].down || intent.fields.node(*id).outage.is_some();
+        let away = Vec::from_iter(intent.nodes.keys().copied().filter(is_away));
+        let lacking = Vec::from_iter(intent.services.keys().filter(|name| self.lacks_nodes(name)));
+        if away.is_empty() || lacking.is_empty() {
+            return BTreeMap::new();
+        }
+
+        let index = self.applied + 1;
+        self.bring_back(index, away.iter().copied());
+        for name in &lacking {
+            self.place(index, name);
+        }
+        self.place_missing(index);
+
+        let mut awaited = BTreeMap::new();
+        for name in lacking.into_iter().filter(|name| !self.lacks_nodes(name)) {
+            let placed = self.copy_placement(name);
+            let mut nodes = away.clone();
+            // A service that only comes after a waiting one may get no slot on these nodes itself.
+            if nodes.iter().any(|id| placed.contains_key(id)) {
+                nodes.retain(|id| placed.contains_key(id));
+            }
+            awaited.insert(name.clone(), nodes);
+        }
+        awaited
+    }
+
+    /// Lets the nodes take tasks again, as if they had returned.
+    fn bring_back(&mut self, index: u64, nodes: impl Iterator<Item = NodeId>) {
+        let intent = self.intent_mut(index);
+        for id in nodes {
+            if let Some(node) = intent.nodes.get_mut(&id) {
+                node.down = false;
+            }
+            if let Some(fields) = intent.fields.nodes.get_mut(&id) {
+                fields.outage = None;
+            }
+        }
     }
 
     fn lacks_nodes(&self, name: &Name) -> bool {

@@ -1,22 +1,22 @@
-//! Words the faults that probes have found in nodes, their *verdicts*, as problem lines of `netctl status`.
-//!
-//! Each line ends with a hint that tells the operator what to try next.
+//! Words the faults that probes have found in nodes, their *verdicts*, as problems.
 
 use std::net::IpAddr;
 
 use model::{
-    Intent, NodeId, hint,
+    Intent, NodeId, Outage,
+    problem::{Cause, Problem},
     reasons::v0_4::SEEN_BY_LEADER,
     verdict::{Condition, Fault},
 };
 use netd_util::text::list_at_most;
 
 use crate::{
+    outage,
     rows::Facts,
     view::{is_reached, node_row},
 };
 
-/// Maximum peers or endpoints that one line names.
+/// Maximum peers or endpoints that one problem names.
 const MAX_NAMED: usize = 5;
 
 fn hostname(intent: &Intent, node: NodeId) -> &str {
@@ -28,7 +28,7 @@ fn list_names(names: &[&str]) -> String {
 }
 
 /// Describes the problems of one node, except those of its tunnel to a particular peer.
-pub fn problems_of(intent: &Intent, facts: &Facts, node: NodeId) -> Vec<String> {
+pub fn problems_of(intent: &Intent, facts: &Facts, node: NodeId) -> Vec<Problem> {
     let Some(verdict) = facts.verdicts.get(&node) else {
         return Vec::new();
     };
@@ -51,7 +51,8 @@ pub fn problems_of(intent: &Intent, facts: &Facts, node: NodeId) -> Vec<String> 
         }
     };
 
-    let task_problem = task_problem.map(|message| hint::inline(&message, &format!("netctl node inspect {name}")));
+    let task_problem = task_problem
+        .map(|message| Problem::new(message, format!("netctl node inspect {name}")).caused_by(Cause::Probes));
     task_problem
         .into_iter()
         .chain(
@@ -63,12 +64,9 @@ pub fn problems_of(intent: &Intent, facts: &Facts, node: NodeId) -> Vec<String> 
         .collect()
 }
 
-fn describe_condition(condition: Condition, name: &str) -> String {
+fn describe_condition(condition: Condition, name: &str) -> Problem {
     let (message, advice) = match condition {
-        Condition::RunnerSilent => (
-            format!("netd-run on {name} does not answer"),
-            "on that node: systemctl restart netd-run",
-        ),
+        Condition::RunnerSilent => return outage::describe(name, Outage::NoRunner).caused_by(Cause::Runner),
         Condition::EngineSilent => (
             format!("Docker on {name} does not answer"),
             "on that node: systemctl status docker",
@@ -87,12 +85,12 @@ fn describe_condition(condition: Condition, name: &str) -> String {
             "netctl doctor",
         ),
     };
-    hint::inline(&message, advice)
+    Problem::new(message, advice).caused_by(Cause::Probes)
 }
 
 /// Describes the problems that `me` has found in itself and in its tunnels.
-pub fn own_problems(intent: &Intent, facts: &Facts, me: NodeId) -> Vec<String> {
-    let mut lines = problems_of(intent, facts, me);
+pub fn own_problems(intent: &Intent, facts: &Facts, me: NodeId) -> Vec<Problem> {
+    let mut problems = problems_of(intent, facts, me);
     let name = hostname(intent, me);
     let port = intent.settings.data_path_port;
 
@@ -110,15 +108,15 @@ pub fn own_problems(intent: &Intent, facts: &Facts, me: NodeId) -> Vec<String> {
             let message = format!(
                 "the tunnel ({port}/udp) between {name} and {peers} loses {lost}, so {name} avoids the tasks there"
             );
-            lines.push(hint::inline(&message, "netctl doctor"));
+            problems.push(Problem::new(message, "netctl doctor").caused_by(Cause::Probes));
         }
     }
-    lines
+    problems
 }
 
 /// Warns that `node` seems to be behind NAT without having said so: the leader cannot reach it, and its connection
 /// comes from an address, `seen_as`, that it does not advertise.
-pub fn undeclared_nat(intent: &Intent, facts: &Facts, node: NodeId, seen_as: IpAddr) -> Option<String> {
+pub fn undeclared_nat(intent: &Intent, facts: &Facts, node: NodeId, seen_as: IpAddr) -> Option<Problem> {
     if is_reached(facts, node) || intent.fields.is_behind_nat(node) {
         return None;
     }
@@ -134,8 +132,5 @@ pub fn undeclared_nat(intent: &Intent, facts: &Facts, node: NodeId, seen_as: IpA
     let message = format!(
         "{SEEN_BY_LEADER} {name} as {seen_as}, and does not reach it at {advertised}: it seems to be behind NAT"
     );
-    Some(hint::inline(
-        &message,
-        "let it leave, and join with netctl and --behind-nat",
-    ))
+    Some(Problem::new(message, "let it leave, and join with netctl and --behind-nat").caused_by(Cause::NodeAddress))
 }

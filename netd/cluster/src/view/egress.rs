@@ -2,7 +2,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use model::{Intent, Name, NodeId, Release, Vni, format, intent::Service, reasons::Problem, spec::Egress};
+use model::{
+    Intent, Name, NodeId, Release, Vni, format,
+    intent::Service,
+    problem::{Cause, Problem},
+    spec::Egress,
+};
 
 use super::{
     EndpointFact, changed_endpoints, changed_nodes, endpoints,
@@ -147,7 +152,7 @@ pub fn problems(intent: &Intent, facts: &Facts) -> Vec<Problem> {
         };
         problems.extend(obstacles.into_iter().map(|(why, hint)| {
             let message = model::egress::closed_way_prefix(name) + &why;
-            Problem::new(message, hint)
+            Problem::new(message, hint).about_service(name).caused_by(Cause::Egress)
         }));
     }
     problems

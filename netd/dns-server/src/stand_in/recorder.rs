@@ -12,7 +12,9 @@ use std::{
 };
 
 use dns::{NameTable, outline::Outline};
-use netd_config::{Config, failures};
+use model::problem::Cause;
+use netd_config::Config;
+use netd_problems::record_result;
 use netd_sync::watch;
 use netd_util::IgnorePoison;
 use tokio::time::sleep;
@@ -162,7 +164,12 @@ impl Recorder {
 
     fn report<T>(&self, result: &io::Result<T>) {
         let hint = format!("df -h {}", self.run_dir.display());
-        failures::record_result("prepare netd-run to resolve names while netd is down", &hint, result);
+        record_result(
+            Cause::Dns,
+            "prepare netd-run to resolve names while netd is down",
+            &hint,
+            result,
+        );
     }
 
     /// Makes netd-run start the stand-in, and waits until that listens. Returns at once if none will come.

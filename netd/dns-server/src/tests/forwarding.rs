@@ -239,7 +239,7 @@ fn only_distinct_queries_in_flight_count_towards_a_tasks_limit() {
         assert_eq!(udp(&task, "new.example.com.").await, "ServFail");
         assert_eq!(udp(&task, "known.example.com.").await, "192.0.2.1");
         assert_eq!(udp(&other, "new.example.com.").await, "192.0.2.1");
-        let problem = server.overload_problems().concat();
+        let problem = model::problem::error_lines(&server.overload_problems()).concat();
         assert!(problem.contains(task.to_str().unwrap()), "{problem}");
     });
 }

@@ -116,9 +116,12 @@ fn exactly_the_wanted_namespaces_are_served() {
             matches!(problems.as_slice(), [(_, DnsProblem::Listen { .. })]),
             "{problems:?}"
         );
-        assert!(!model::hint::split(&problems[0].1.to_string()).1.is_empty());
+        assert!(model::problem::Explain::remedy(&problems[0].1).is_some());
         let told = server.problems().borrow().clone();
-        assert!(told.keys().eq([&two]) && told[&two].contains("in use"), "{told:?}");
+        assert!(
+            told.keys().eq([&two]) && told[&two].to_string().contains("in use"),
+            "{told:?}"
+        );
         // With only its own port taken, netd listens on 53.
         let [usual, _own] = taken;
         drop(usual);

@@ -15,7 +15,7 @@ pub fn examine(address: IpAddr) -> Finding {
             format!("the machine with the MAC {mac} also answers for {address}"),
             "give one of the two another address",
         ),
-        Err(e) => Check::ADDRESS.unobserved(&*e),
+        Err(e) => Check::ADDRESS.unobserved(kernel::explain(&*e)),
     }
 }
 

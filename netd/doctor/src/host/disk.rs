@@ -72,7 +72,7 @@ fn measure(dirs: &[PathBuf]) -> Vec<Finding> {
     let dirs = disk_space::one_per_file_system(dirs);
     let findings = dirs.into_iter().map(|dir| match disk_space::free_mib(dir) {
         Ok(free_mib) => judge(dir, free_mib, median_sync_time(dir)),
-        Err(e) => Check::DISK.unobserved(&e),
+        Err(e) => Check::DISK.unobserved(e.to_string().into()),
     });
     findings.collect()
 }

@@ -8,6 +8,7 @@ use model::{
     Intent,
     api::{BypassedRules, Finding, PortGuard},
     bypass::Bypass,
+    problem::{Explain, Problem},
 };
 use netd_config::Config;
 
@@ -17,10 +18,10 @@ use crate::check::Check;
 ///
 /// `obstacles` describes the chains to which netd could not add its accept rules. It is `None` unless netd runs
 /// in a cluster. No probes test the ports then, so a dropping input chain earns a warning.
-pub fn examine(config: &Config, obstacles: Option<&[String]>) -> Vec<Finding> {
+pub fn examine(config: &Config, obstacles: Option<&[Problem]>) -> Vec<Finding> {
     let default_policies = match refusing_chains() {
         Ok(chains) => judge(config, &chains, obstacles.is_some()),
-        Err(e) => Check::FIREWALL.unobserved(&e),
+        Err(e) => Check::FIREWALL.unobserved(e.explain()),
     };
     Check::FIREWALL.problems(obstacles.unwrap_or_default(), default_policies)
 }

@@ -6,6 +6,7 @@ use kernel::{features, ipvs, modules::MissingFeature, rights, sysctl};
 use model::{
     ApiError, Code,
     api::{DoctorVerdict, Finding},
+    problem::Explain,
     row::Datapath,
 };
 use netd_config::Mode;
@@ -15,7 +16,7 @@ use crate::check::Check;
 /// Checks the data path `in_use`, or else the one that `mode` would choose.
 pub(super) fn examine(mode: Mode, in_use: Option<Datapath>) -> Vec<Finding> {
     if let Err(denial) = rights::check() {
-        return vec![Check::KERNEL.problem(&denial.to_string())];
+        return vec![Check::KERNEL.problem(&denial.explain())];
     }
     let datapath = in_use.unwrap_or_else(|| expected_datapath(mode));
     [check_required_features(datapath), check_optional_features(datapath)].concat()
@@ -25,7 +26,7 @@ pub(super) fn examine(mode: Mode, in_use: Option<Datapath>) -> Vec<Finding> {
 pub fn ensure_usable(mode: Mode) -> Result<(), ApiError> {
     let findings = match rights::check() {
         Ok(()) => check_required_features(expected_datapath(mode)),
-        Err(denial) => vec![Check::KERNEL.problem(&denial.to_string())],
+        Err(denial) => vec![Check::KERNEL.problem(&denial.explain())],
     };
     match findings
         .into_iter()
@@ -76,7 +77,7 @@ fn check_required_features(datapath: Datapath) -> Vec<Finding> {
             .iter()
             .map(|feature| missing_feature(&linux, datapath, feature))
             .collect(),
-        Err(e) => vec![Check::KERNEL.unobserved(&e)],
+        Err(e) => vec![Check::KERNEL.unobserved(e.explain())],
     }
 }
 

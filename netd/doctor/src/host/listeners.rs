@@ -1,7 +1,7 @@
 //! The check `listeners`: finds other programs that listen on the ports that netd needs.
 
 use kernel::sockdiag;
-use model::{Proto, api::Finding};
+use model::{Proto, api::Finding, problem::Explain};
 use netd_config::Config;
 
 use crate::check::Check;
@@ -34,7 +34,7 @@ pub fn no_conflict() -> Finding {
 pub fn find_conflict(proto: Proto, port: u16, setting: &str) -> Option<Finding> {
     let holders = match sockdiag::listening(proto, port) {
         Ok(holders) => holders,
-        Err(e) => return Some(Check::LISTENERS.unobserved(&e)),
+        Err(e) => return Some(Check::LISTENERS.unobserved(e.explain())),
     };
 
     let holder = holders

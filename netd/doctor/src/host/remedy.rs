@@ -34,7 +34,7 @@ impl Remedy {
             Ok(()) => (DoctorVerdict::Fixed, finding.reason),
             Err(e) => (
                 DoctorVerdict::Skipped,
-                format!("the fix failed: {}", model::error::chain(&*e)),
+                format!("the fix failed: {}", kernel::explain(&*e)),
             ),
         };
         Some(Finding {

@@ -7,7 +7,7 @@ use kernel::{
     rtnl::{NeighbourTable, Rtnl},
     sysctl,
 };
-use model::api::Finding;
+use model::{api::Finding, problem::Explain};
 
 use super::remedy::Remedy;
 use crate::check::Check;
@@ -22,7 +22,7 @@ const FAIL_PERCENT: u64 = 95;
 pub(super) fn check_neighbours(nodes: usize) -> Vec<(Finding, Option<Remedy>)> {
     let (tables, entries) = match Rtnl::open().and_then(|mut rtnl| Ok((rtnl.neighbour_tables()?, rtnl.neighbours()?))) {
         Ok(read) => read,
-        Err(e) => return vec![(Check::NEIGHBOURS.unobserved(&e), None)],
+        Err(e) => return vec![(Check::NEIGHBOURS.unobserved(e.explain()), None)],
     };
 
     let judged = tables.into_iter().map(|table| {

@@ -141,6 +141,7 @@ fn a_stored_name_with_wrong_punycode_stays_out_of_the_configuration() {
             .problem
             .as_ref()
             .unwrap()
+            .to_string()
             .contains("Punycode")
     );
 }
@@ -154,7 +155,10 @@ fn a_circle_that_a_removal_has_closed_is_a_problem_of_its_route() {
     ] {
         let routes = Routes::read(&cluster_with(routes), &BTreeMap::<&str, String>::new());
         let problem = routes.views(0, |_| true).remove(0).problem;
-        assert_eq!(problem.is_some_and(|text| text.contains("circle")), is_endless);
+        assert_eq!(
+            problem.is_some_and(|text| text.to_string().contains("circle")),
+            is_endless
+        );
     }
 }
 

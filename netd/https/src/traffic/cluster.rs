@@ -3,8 +3,8 @@
 use model::{
     Name, ServiceSpec,
     api::{HttpsView, RouteTraffic},
-    hint,
     https::{LABEL, RouteKey, routes_from_labels},
+    problem::{Cause, Problem},
     spec::UpstreamProtocol,
 };
 
@@ -85,7 +85,7 @@ fn newest_failure<'a>(reports: &[&'a RouteReport], target: &Target) -> Option<&'
     best.map(|(_, report)| report)
 }
 
-fn describe_failure(key: &RouteKey, spec: &ServiceSpec, report: &RouteReport) -> String {
+fn describe_failure(key: &RouteKey, spec: &ServiceSpec, report: &RouteReport) -> Problem {
     let Target { service, protocol, .. } = &report.target;
     let port = report.target.port.unwrap_or_default();
     let service_logs = format!("netctl service logs {service}");
@@ -113,7 +113,7 @@ fn describe_failure(key: &RouteKey, spec: &ServiceSpec, report: &RouteReport) ->
             ),
         ),
     };
-    hint::inline(&format!("it answers only 502, because {cause}"), &advice)
+    Problem::new(format!("it answers only 502, because {cause}"), advice).caused_by(Cause::Tasks)
 }
 
 /// Says how to set the route's protocol to `value`.

@@ -183,7 +183,7 @@ fn the_problem_says_what_the_probe_has_found() {
         let mut node = node_after(&[502; 3]);
         record_finding(&mut node, finding);
         let problem = view_of(&[node], Http, 10).problem.unwrap();
-        assert!(problem.ends_with(&ending), "{problem}");
+        assert!(problem.to_string().ends_with(&ending), "{problem}");
     }
 }
 
@@ -197,7 +197,7 @@ fn the_hint_for_a_route_from_a_label_is_a_label() {
     };
     let problem = view_with_spec(&[node], Http, 10, &spec).problem.unwrap();
     let hint = "hint: give api the label netd.https.upstream.shop.test/api=h2c";
-    assert!(problem.ends_with(hint), "{problem}");
+    assert!(problem.to_string().ends_with(hint), "{problem}");
 }
 
 #[test]

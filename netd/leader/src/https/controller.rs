@@ -10,6 +10,7 @@ use model::{
     api::{HttpsView, NodeHealth},
     hint,
     https::PROXY,
+    problem::{Explain, Problem},
 };
 use netd_https::{Bundle, Routes, has_routes, proxy};
 use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
@@ -108,7 +109,7 @@ pub fn loaded_revision(member: &ClusterMember, manager: &Manager) -> u64 {
 }
 
 /// Describes what is wrong with the proxy as a whole, if anything. Call it on the leader.
-pub fn proxy_problem(member: &ClusterMember) -> Option<String> {
+pub fn proxy_problem(member: &ClusterMember) -> Option<Problem> {
     STATE.get(member).lock().problem(&member.intent())
 }
 
@@ -129,7 +130,7 @@ async fn maintain_service(member: &ClusterMember, manager: &Manager) {
             }
             Err(error) => {
                 let message = format!("the leader cannot set up {PROXY}: {}", error.message);
-                state.lock().failure = Some(hint::inline(&message, &error.hint));
+                state.lock().failure = Some(Problem::new(message, &error.hint));
 
                 // Only a change that concerns the proxy ends the pause early.
                 let failed_inputs = service_inputs(&intent);
@@ -232,7 +233,7 @@ impl BundleController {
                     self.loads
                         .spawn(load_and_record(member.clone(), task.clone(), bundle, load.failures));
                 }
-                Err(error) => state.failure = Some(error.message),
+                Err(error) => state.failure = Some(error.explain()),
             }
         }
     }
@@ -255,7 +256,7 @@ async fn load_and_record(member: Arc<ClusterMember>, task: ProxyTask, bundle: Ar
     };
 
     let message = format!("{PROXY} on {} cannot load its routes: {}", task.hostname, error.message);
-    let failure = hint::inline(&message, &error.hint);
+    let failure = Problem::new(message, &error.hint);
     tracing::warn!("{failure}");
     if let Some(load) = state.lock().tasks.get_mut(&task) {
         load.failures = earlier_failures + 1;

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use model::{
     Intent,
     https::{PROXY, RouteKey},
+    problem::Problem,
 };
 use netd_https::{Bundle, Routes, proxy};
 
@@ -22,7 +23,7 @@ pub(super) struct LoadState {
     pub(super) is_loading: bool,
     /// The number of failed loads since the last success.
     pub(super) failures: u32,
-    pub(super) last_failure: Option<String>,
+    pub(super) last_failure: Option<Problem>,
 }
 
 impl LoadState {
@@ -55,7 +56,7 @@ impl LoadState {
 #[derive(Default)]
 pub(super) struct ProxyState {
     /// Why the service could not be set up, or a bundle could not be built.
-    pub(super) failure: Option<String>,
+    pub(super) failure: Option<Problem>,
     pub(super) tasks: BTreeMap<ProxyTask, LoadState>,
 }
 
@@ -90,14 +91,14 @@ impl ProxyState {
     }
 
     /// Describes the most basic problem of the proxy: one of its setup, else of its service, else of a task.
-    pub(super) fn problem(&self, intent: &Intent) -> Option<String> {
+    pub(super) fn problem(&self, intent: &Intent) -> Option<Problem> {
         self.failure
             .clone()
             .or_else(|| service_problem(intent))
             .or_else(|| self.load_problem())
     }
 
-    fn load_problem(&self) -> Option<String> {
+    fn load_problem(&self) -> Option<Problem> {
         // A single failure is normal for a task that was just stopping.
         self.tasks
             .values()
@@ -111,12 +112,13 @@ impl ProxyState {
 }
 
 /// Reports a proxy that has no node to run on, or whose update is paused.
-fn service_problem(intent: &Intent) -> Option<String> {
+fn service_problem(intent: &Intent) -> Option<Problem> {
     let service = proxy::find(intent)?;
     let placement = intent.placements.get(&proxy::name());
     if placement.is_none_or(|nodes| nodes.is_empty()) {
-        return Some(format!(
-            "no active node may run {PROXY}; try: netctl cluster update https-constraints=EXPR"
+        return Some(Problem::new(
+            format!("no active node may run {PROXY}"),
+            "netctl cluster update https-constraints=EXPR",
         ));
     }
 
@@ -129,9 +131,12 @@ fn service_problem(intent: &Intent) -> Option<String> {
         .rollout
         .as_ref()
         .filter(|rollout| rollout.is_open() && !rollout.is_moving())?;
-    Some(format!(
-        "the update of {PROXY} is paused: {}; hint: read the logs of {PROXY} and mend the cause, or change https-constraints; then run netctl service restart {PROXY}",
-        paused.message
+    Some(Problem::new(
+        format!("the update of {PROXY} is paused: {}", paused.message),
+        format!(
+            "read the logs of {PROXY} and mend the cause, or change https-constraints; then run netctl service \
+             restart {PROXY}"
+        ),
     ))
 }
 
@@ -175,7 +180,7 @@ mod tests {
             bundle: files.map(bundle),
             is_loading: false,
             failures,
-            last_failure: (failures > 0).then(|| "load failed".to_owned()),
+            last_failure: (failures > 0).then(|| Problem::new("load failed", "")),
         }
     }
 
@@ -255,9 +260,9 @@ mod tests {
             (&unplaced, Some("port taken"), 2, Some("port taken")),
         ] {
             let mut state = proxy_with(vec![load(None, load_failures)]);
-            state.failure = setup_failure.map(str::to_owned);
+            state.failure = setup_failure.map(|message| Problem::new(message, ""));
             let problem = state.problem(intent);
-            let first_clause = problem.as_deref().and_then(|text| text.split([':', ';']).next());
+            let first_clause = problem.as_ref().and_then(|problem| problem.message.split(':').next());
             assert_eq!(first_clause, expected);
         }
     }

@@ -13,12 +13,13 @@ use cluster::state::Command;
 use model::{
     ApiError, Intent, Map, Name,
     fields::{ObjectPatch, Patch},
+    problem::Cause,
     proxy_port::ProxyPort,
     proxy_reach,
 };
-use netd_config::failures;
 use netd_https::{has_routes, proxy};
 use netd_manager::{Condition, Manager};
+use netd_problems::record_result;
 use tokio::time::{sleep, timeout};
 
 /// How long a former port stays open after all proxy tasks have loaded the change. A request that began before may
@@ -52,7 +53,12 @@ pub(super) async fn maintain(manager: &Manager, loaded_revision: impl Fn() -> u6
 
         let record = former_ports.plan_record(&intent, loaded, Instant::now());
         let written = write_record(manager, &intent, record).await;
-        failures::record_result("record the ports of the HTTPS proxy", "netctl status", &written);
+        record_result(
+            Cause::Https,
+            "record the ports of the HTTPS proxy",
+            "netctl status",
+            &written,
+        );
 
         sleep(MIN_ROUND_INTERVAL).await;
         let changed = if written.is_err() || !former_ports.is_empty() {

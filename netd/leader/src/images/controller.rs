@@ -14,6 +14,7 @@ use model::{
     ApiError, Code, Intent, NodeId,
     api::{ImageCopies, NodeHealth, RunnerRequest, TaskState},
     intent::Role,
+    problem::{Cause, Problem},
     pushed_image,
     reasons::TaskReason,
 };
@@ -115,9 +116,10 @@ pub fn list_images_call(daemon: &Arc<Daemon>, caller: &Caller) -> NodeCall {
 }
 
 /// Describes failed copies, lost images and mixed tags. Call it on the leader.
-pub fn problems(member: &ClusterMember) -> Vec<String> {
+pub fn problems(member: &ClusterMember) -> Vec<Problem> {
     let copy_problems = STATE.get(member).lock().copies.problems();
-    [copy_problems, mixed_tags::problems(member)].concat()
+    let problems = copy_problems.into_iter().chain(mixed_tags::problems(member));
+    problems.map(|problem| problem.caused_by(Cause::Image)).collect()
 }
 
 /// Asks for copies of `image` although no service uses it yet, and returns their progress.

@@ -11,8 +11,8 @@ use std::{
 use model::{
     EndpointId, Intent, Name, NodeId,
     api::{NodeImages, TaskState},
-    hint,
     intent::Service,
+    problem::Problem,
     pushed_image,
 };
 use netd_lifecycle::{ClusterMember, MemberLocal};
@@ -73,7 +73,7 @@ pub(super) async fn track_images(member: &ClusterMember, manager: &Manager, list
 }
 
 /// Describes each service that runs several images under its tag. Returns nothing unless this node leads.
-pub(super) fn problems(member: &ClusterMember) -> Vec<String> {
+pub(super) fn problems(member: &ClusterMember) -> Vec<Problem> {
     let intent = member.intent();
     let running = member
         .leading()
@@ -122,7 +122,7 @@ fn find_mixed_images<'a>(
     by_architecture.into_values().find(|images| images.len() > 1)
 }
 
-fn describe_problem(service: &Name, tag: &str, images: &HostsByImage) -> String {
+fn describe_problem(service: &Name, tag: &str, images: &HostsByImage) -> Problem {
     let places = images
         .values()
         .take(MAX_NAMED)
@@ -132,7 +132,7 @@ fn describe_problem(service: &Name, tag: &str, images: &HostsByImage) -> String 
         images.len(),
         Vec::from_iter(places).join(", one on ")
     );
-    hint::inline(&message, &format!("netctl service update {service} --push"))
+    Problem::new(message, format!("netctl service update {service} --push")).about_service(service)
 }
 
 /// Returns each node's running tasks of the [`services_to_compare`].
@@ -281,7 +281,7 @@ mod tests {
             ("d", ["h7"].into()),
         ]);
         assert_eq!(
-            describe_problem(&web(), "web:1", &images),
+            describe_problem(&web(), "web:1", &images).to_string(),
             "web: its tasks run 4 different images named web:1: one on h1 and h2 and h3, one on h5, one on h6; \
              try: netctl service update web --push"
         );

@@ -211,13 +211,19 @@ mod tests {
         let mut intent = updating(RolloutState::Completed, 7);
         let problems = copies_after(&intent, Some("new")).problems();
         assert_eq!(problems.len(), 1, "{problems:?}");
-        assert!(problems[0].starts_with("web cannot roll back"), "{problems:?}");
+        assert!(
+            problems[0].to_string().starts_with("web cannot roll back"),
+            "{problems:?}"
+        );
 
         // The service is scaled to 0.
         intent.placements = Default::default();
         let problems = copies_after(&intent, Some("old")).problems();
         assert_eq!(problems.len(), 1, "{problems:?}");
-        assert!(problems[0].starts_with("web: no living node lists"), "{problems:?}");
+        assert!(
+            problems[0].to_string().starts_with("web: no living node lists"),
+            "{problems:?}"
+        );
 
         let of_silent_node = copies_after(&intent, None).problems();
         assert!(of_silent_node.is_empty(), "{of_silent_node:?}");

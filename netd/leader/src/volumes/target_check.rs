@@ -10,7 +10,8 @@ use futures_util::future::BoxFuture;
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     api::{CheckAnswer, CheckVerdict, DeclaredVolumes, ImageQuestion, RunnerRequest, TaskCheck},
-    hint, pushed_image,
+    pushed_image,
+    reasons::v0_5,
 };
 use netd_manager::without_binds;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -168,8 +169,7 @@ async fn run_check(leader: &Leader, check: TaskCheck, node: NodeId) -> Result<()
     let CheckVerdict::Refused { why } = answer.verdict else {
         return Ok(());
     };
-    let (why, hint) = hint::split(&why);
-    Err(ApiError::new(Code::Conflict, why, hint))
+    Err(v0_5::decode_line(&why).into_error(Code::Conflict))
 }
 
 /// Returns once `node` has the image.

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use model::problem::Cause;
 use netd_config::registry_url::Url;
+use netd_problems::Reporter;
 use netd_sync::watch;
 use netd_util::Backoff;
 use tokio::{task::JoinHandle, time::timeout};
@@ -18,7 +20,6 @@ const MAX_RENEW_INTERVAL: Duration = Duration::from_secs(60);
 /// TTL, or in ZooKeeper at once with its session.
 pub(crate) struct Announcer {
     addr: watch::Sender<Option<String>>,
-    pub(super) problem: watch::Receiver<Option<String>>,
     task: JoinHandle<()>,
 }
 
@@ -28,14 +29,8 @@ impl Announcer {
         let ttl = url.parse::<Url>()?.ttl;
         let registry = open(url, context)?;
         let addr = watch::Sender::new(None);
-        let problem = watch::Sender::new(None);
-        let problem_receiver = problem.subscribe();
-        let task = netd_sync::spawn(keep_announced(registry, ttl, addr.subscribe(), problem));
-        Ok(Announcer {
-            addr,
-            problem: problem_receiver,
-            task,
-        })
+        let task = netd_sync::spawn(keep_announced(registry, ttl, addr.subscribe()));
+        Ok(Announcer { addr, task })
     }
 
     /// Sets the address to announce; `None` withdraws it, e.g. on a worker.
@@ -45,11 +40,6 @@ impl Announcer {
             *old = addr;
             changed
         });
-    }
-
-    /// Why the announcement is failing.
-    pub(crate) fn problem(&self) -> Option<String> {
-        self.problem.borrow().clone()
     }
 
     /// Withdraws the announcement and stops.
@@ -67,8 +57,8 @@ pub(super) async fn keep_announced(
     mut registry: Box<dyn Registry>,
     ttl: Duration,
     mut addr: watch::Receiver<Option<String>>,
-    problem: watch::Sender<Option<String>>,
 ) {
+    let reporter = Reporter::new(Cause::Membership);
     let mut backoff = RETRY_BACKOFF;
     // Whether the registry may hold an entry. A failed request may have created one too.
     let mut announced = false;
@@ -86,19 +76,16 @@ pub(super) async fn keep_announced(
                 backoff.reset();
                 (*granted / 3).min(MAX_RENEW_INTERVAL)
             }
-            Err(why) => {
+            Err(_) => {
                 announced |= wanted.is_some();
-                if problem.borrow().as_ref() != Some(why) {
-                    tracing::warn!("this manager cannot be announced: {why}");
-                }
                 backoff.next_delay().min(ttl / 3)
             }
         };
         let succeeded = result.is_ok();
-        problem.send_replace(
+        reporter.set(
             result
                 .err()
-                .map(|why| format!("this manager cannot be announced: {why}")),
+                .map(|why| format!("this manager cannot be announced: {why}").into()),
         );
 
         // `Announcer::stop` clears the address and closes the channel.

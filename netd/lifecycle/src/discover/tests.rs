@@ -409,7 +409,6 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
     // A lost entry is restored within a third of its TTL.
     end_session(&mut mock.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
     wait_until_listed(true).await;
-    assert_eq!(a.problem(), None);
     a.set_address(None);
     wait_until_listed(false).await;
     a.set_address(Some("198.51.100.1:2377".into()));
@@ -419,13 +418,16 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
     // An unreachable registry is reported as a problem.
     let a = Announcer::start("zk://127.0.0.1:1", &context()).unwrap();
     a.set_address(Some("198.51.100.1:2377".into()));
-    let mut problem = a.problem.clone();
-    let problem = problem.wait_for(Option::is_some).await.unwrap().clone();
-    assert!(
-        problem.unwrap().contains("zk://127.0.0.1:1 cannot be asked"),
-        "{:?}",
-        a.problem()
-    );
+    let is_reported = || {
+        let mut problems = netd_problems::current().into_iter();
+        problems.any(|problem| problem.message.contains("zk://127.0.0.1:1 cannot be asked"))
+    };
+    let reported = tokio::time::timeout(Duration::from_secs(30), async {
+        while !is_reported() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    });
+    reported.await.expect("the failure is in the register");
     assert!(Announcer::start("nonsense://", &context()).is_err());
 }
 
@@ -489,14 +491,8 @@ async fn what_a_registry_loses_is_announced_again_at_once() {
         cut: cut.clone(),
     };
     let addr = netd_sync::watch::Sender::new(Some("a:1".to_owned()));
-    let problem = netd_sync::watch::Sender::new(None);
     let day = Duration::from_secs(86_400);
-    tokio::spawn(announce::keep_announced(
-        Box::new(registry),
-        day,
-        addr.subscribe(),
-        problem,
-    ));
+    tokio::spawn(announce::keep_announced(Box::new(registry), day, addr.subscribe()));
     for _ in 0..3 {
         let again = tokio::time::timeout(Duration::from_secs(5), seen.recv()).await;
         assert_eq!(again.expect("within moments").as_deref(), Some("a:1"));
@@ -512,9 +508,8 @@ async fn a_dropped_announcer_stops_announcing() {
         cut: Arc::default(),
     });
     let addr = netd_sync::watch::Sender::new(Some("a:1".to_owned()));
-    let problem = netd_sync::watch::Sender::new(None);
     let day = Duration::from_secs(86_400);
-    tokio::spawn(announce::keep_announced(registry, day, addr.subscribe(), problem));
+    tokio::spawn(announce::keep_announced(registry, day, addr.subscribe()));
     assert_eq!(announcements.recv().await.as_deref(), Some("a:1"));
 
     drop(addr);

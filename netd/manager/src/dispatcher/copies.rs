@@ -9,7 +9,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use model::{ApiError, Code, NodeId, hint, reasons::v0_4::SEEN_BY_LEADER};
+use model::{
+    ApiError, Code, NodeId,
+    problem::{Cause, Problem},
+    reasons::v0_4::SEEN_BY_LEADER,
+};
 use netd_rpc::message::{DUPLICATE, NodeQuery};
 
 use super::Dispatcher;
@@ -24,7 +28,7 @@ pub(super) struct Copies {
     /// The run of netd that has last opened each node's stream.
     instances: BTreeMap<NodeId, u64>,
     /// When a copy of each node was last refused, and the message for the user.
-    refused: BTreeMap<NodeId, (Instant, String)>,
+    refused: BTreeMap<NodeId, (Instant, Problem)>,
 }
 
 impl Dispatcher {
@@ -57,10 +61,13 @@ impl Dispatcher {
         );
         let advice = format!("on {second}, reset the copy: netctl cluster leave");
         tracing::warn!("{message}");
-        state
-            .copies
-            .refused
-            .insert(node, (Instant::now(), hint::inline(&message, &advice)));
+        state.copies.refused.insert(
+            node,
+            (
+                Instant::now(),
+                Problem::new(&message, &advice).caused_by(Cause::Membership),
+            ),
+        );
         Err(ApiError::new(Code::Conflict, message, advice)
             .because(DUPLICATE)
             .about("node", node))
@@ -77,8 +84,8 @@ impl Dispatcher {
         }
     }
 
-    /// Returns a problem message for each node of which a copy was refused recently.
-    pub(crate) fn recent_copies(&self) -> BTreeMap<NodeId, String> {
+    /// Returns a problem for each node of which a copy was refused recently.
+    pub(crate) fn recent_copies(&self) -> BTreeMap<NodeId, Problem> {
         let refused = &mut self.lock().copies.refused;
         refused.retain(|_, (at, _)| at.elapsed() < PROBLEM_LIFETIME);
         refused

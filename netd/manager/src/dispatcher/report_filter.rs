@@ -13,6 +13,7 @@ use model::{
     EndpointId, Intent, Map, Name, NodeId,
     api::TaskStatus,
     intent::{Placed, SlotSet},
+    problem::Subject,
 };
 use netd_rpc::message::NodeReport;
 use netd_util::escape;
@@ -184,6 +185,13 @@ pub(super) fn escape_messages(report: &mut NodeReport, stored: &NodeReport) {
         statuses_mut(report, &id).for_each(|status| escape_in_place(&mut status.message));
     }
     report.problems.iter_mut().for_each(escape_in_place);
+    for problem in &mut report.problem_details {
+        escape_in_place(&mut problem.message);
+        problem.remedies.iter_mut().for_each(escape_in_place);
+        if let Subject::Route { route, .. } = &mut problem.subject {
+            escape_in_place(route);
+        }
+    }
 }
 
 fn escape_in_place(message: &mut String) {

@@ -5,6 +5,7 @@
 
 use std::{io, os::fd::AsFd, sync::LazyLock};
 
+use model::problem::{Cause, Problem};
 use tokio::{
     net::TcpStream,
     runtime::{Builder, Handle, Runtime},
@@ -18,12 +19,16 @@ static RUNTIME: LazyLock<io::Result<Runtime>> = LazyLock::new(|| {
         .build()
 });
 
-/// Returns a message for `netctl status` if the thread could not be started.
-pub(crate) fn problem() -> Option<String> {
+/// Returns a problem if the thread could not be started.
+pub(crate) fn problem() -> Option<Problem> {
     let e = RUNTIME.as_ref().err()?;
-    Some(format!(
-        "cannot start a thread for Raft's messages, so load may cause elections: {e}; try: systemctl restart netd"
-    ))
+    Some(
+        Problem::new(
+            format!("cannot start a thread for Raft's messages, so load may cause elections: {e}"),
+            "systemctl restart netd",
+        )
+        .caused_by(Cause::Managers),
+    )
 }
 
 /// Returns the runtime on which the transport spawns its tasks.

@@ -11,7 +11,10 @@ use std::{
 };
 
 use cluster::state::{Command, ConfChange, FOUNDER, RequestOutcome, State};
-use model::Intent;
+use model::{
+    Intent,
+    problem::{Cause, Problem},
+};
 use netd_raft::{
     log::Disk,
     node::{Input, Limits, MemberStatus, Options, Output, RaftNode, RaftNodeError, RequestError, Status},
@@ -65,7 +68,7 @@ pub(super) struct StoreShared {
     /// Bytes of messages queued for the thread.
     pub(super) inbound: AtomicUsize,
     /// Describes the damage that was repaired when the log was opened.
-    pub(super) repaired_damage: OnceLock<String>,
+    pub(super) repaired_damage: OnceLock<Problem>,
 }
 
 /// The state that the Raft thread owns: the node, and the callers that wait for its answers.
@@ -116,10 +119,15 @@ impl<D: Disk> StoreThread<D> {
         let driver = StoreThread::start(found.manager, transport)?;
         if let Some(name) = found.damaged_snapshot {
             let notice = driver.shared.repaired_damage.get_or_init(|| {
-                model::hint::inline(
-                    &format!("this manager's snapshot {name} was damaged, so netd has rebuilt the state from older files, without loss"),
+                let message = format!(
+                    "this manager's snapshot {name} was damaged, so netd has rebuilt the state from older files, \
+                     without loss"
+                );
+                Problem::new(
+                    message,
                     "check the disk (dmesg) and make a backup; a restart of netd ends this notice",
                 )
+                .caused_by(Cause::Disk)
             });
             tracing::error!("{notice}");
         }

@@ -25,7 +25,7 @@ use std::{
 use cluster::state::{Applied, CodecError, Command, CommandRefusal, ConfChange, InitCluster, RequestOutcome, State};
 use driver::{StoreRequest, StoreShared, StoreThread};
 use files::LogFiles;
-use model::{Code, Intent};
+use model::{Code, Intent, problem::Problem};
 use netd_raft::{
     log::Disk,
     node::{Input, RaftNodeError, Status},
@@ -319,7 +319,7 @@ impl Store {
     }
 
     /// Describes the damage that was repaired when the log was opened, for `netctl status`.
-    pub fn repaired_damage(&self) -> Option<String> {
+    pub fn repaired_damage(&self) -> Option<Problem> {
         self.shared.repaired_damage.get().cloned()
     }
 

@@ -391,7 +391,7 @@ async fn a_damaged_snapshot_costs_no_change_and_is_reported() {
 
     let store = Store::open(&dir.raft(), KEY, discarding_sender()).unwrap().unwrap();
     store.propose(scale("web", 2)).await.unwrap();
-    assert!(store.repaired_damage().unwrap().contains(&snapshot));
+    assert!(store.repaired_damage().unwrap().to_string().contains(&snapshot));
 }
 
 #[tokio::test]

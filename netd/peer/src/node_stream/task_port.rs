@@ -16,7 +16,7 @@ use kernel::{
     netns::{self, Netns, NetnsError},
     sockdiag::{SockDiagError, local_server},
 };
-use model::{ApiError, Code, api::ExecFrame, row::EndpointState};
+use model::{ApiError, Code, api::ExecFrame, problem::Explain, row::EndpointState};
 use netd_agent::{Agent, dns_server};
 use netd_lifecycle::ClusterMember;
 use netd_rpc::node_stream::TaskPort;
@@ -54,6 +54,16 @@ enum ConnectError {
     Listing(#[from] SockDiagError),
     #[error(transparent)]
     Socket(#[from] io::Error),
+}
+
+impl Explain for ConnectError {
+    fn remedy(&self) -> Option<String> {
+        match self {
+            Self::Namespace(e) => e.remedy(),
+            Self::Listing(e) => e.remedy(),
+            Self::NoListener | Self::Diverted | Self::Socket(_) => None,
+        }
+    }
 }
 
 /// Connects to the task, and returns the stream of frames that carries the connection.
@@ -218,10 +228,11 @@ fn describe_failure(
         ConnectError::Namespace(error) if error.is_absent() => {
             ApiError::new(Code::Conflict, format!("{place} is not running"), show_tasks).because("not_running")
         }
-        _ => {
-            let message = format!("cannot connect to its port {port} on {}: {error}", member.hostname);
-            ApiError::new(Code::Unavailable, message, show_tasks)
-        }
+        _ => error
+            .explain()
+            .context(format_args!("cannot connect to its port {port} on {}", member.hostname))
+            .or_remedy(show_tasks)
+            .into_error(Code::Unavailable),
     }
 }
 

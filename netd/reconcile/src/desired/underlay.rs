@@ -7,7 +7,10 @@ use std::{
 };
 
 use cluster::{nat, rows::Facts, view::node_row};
-use model::{Intent, NodeId, NodeRow};
+use model::{
+    Intent, NodeId, NodeRow,
+    problem::{Cause, Problem},
+};
 
 use super::HostFacts;
 
@@ -51,31 +54,26 @@ pub(crate) fn ambiguous_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<Ip
         .collect()
 }
 
-/// Problem reports for members that this node cannot tunnel to. Their blocks are unreachable here, and their endpoints
-/// are not used as backends.
-pub(crate) fn unreachable_nodes(intent: &Intent, facts: &Facts, host: &HostFacts) -> Vec<String> {
+/// Describes the members that this node cannot tunnel to. Their blocks are unreachable here, and their endpoints are
+/// not used as backends.
+pub(crate) fn unreachable_nodes(intent: &Intent, facts: &Facts, host: &HostFacts) -> Vec<Problem> {
     let others = intent.nodes.iter().filter(|(id, _)| **id != host.me);
-    let mut problems: Vec<(String, &'static str)> = others
+    let mut problems: Vec<Problem> = others
         .filter_map(|(id, node)| {
             let (why, hint) = tunnel_destination(intent, host, *id, node_row(facts, *id)?).err()?;
-            Some((
-                format!("node {} ({id}) is not reached through networks: {why}", node.hostname),
-                hint,
-            ))
+            let message = format!("node {} ({id}) is not reached through networks: {why}", node.hostname);
+            Some(Problem::new(message, hint).caused_by(Cause::NodeAddress))
         })
         .collect();
 
     let more = problems.len().saturating_sub(MAX_LISTED);
     problems.truncate(MAX_LISTED);
     if more > 0
-        && let Some((last, _)) = problems.last_mut()
+        && let Some(last) = problems.last_mut()
     {
-        last.push_str(&format!(" (and {more} more nodes)"));
+        last.message.push_str(&format!(" (and {more} more nodes)"));
     }
     problems
-        .into_iter()
-        .map(|(what, hint)| model::hint::inline(&what, hint))
-        .collect()
 }
 
 /// The addresses that this host may send from, with the tunnel source first.
@@ -149,14 +147,18 @@ mod tests {
         assert_eq!(remotes(&six), [(2, "fd18::2".to_owned())]);
         let warnings = unreachable_nodes(&intent, &facts, &six);
         assert_eq!(
-            warnings,
+            model::problem::error_lines(&warnings),
             [
                 "node h3 (@3) is not reached through networks: its data-path address is 198.18.0.3, and this node's fd18::1; hint: use a datapath.address of one family on all nodes"
             ]
         );
         let four = host_facts("198.18.0.1", Datapath::Ipvs, &["198.18.0.1"]);
         assert_eq!(remotes(&four), [(3, "198.18.0.3".to_owned())]);
-        assert!(unreachable_nodes(&intent, &facts, &four)[0].starts_with("node h2 (@2)"));
+        assert!(
+            unreachable_nodes(&intent, &facts, &four)[0]
+                .message
+                .starts_with("node h2 (@2)")
+        );
         let programs = host_facts("fd18::1", Datapath::Ebpf, &["fd18::1"]);
         assert_eq!(remotes(&programs), remotes(&six));
         assert_eq!(unreachable_nodes(&intent, &facts, &programs), warnings);
@@ -186,7 +188,7 @@ mod tests {
         let warnings = unreachable_nodes(&intent, &facts, &host_facts("fd18::1", Datapath::Ipvs, &[]));
         assert_eq!(warnings.len(), MAX_LISTED);
         assert!(
-            warnings[2].contains("h4") && warnings[2].contains("2 more"),
+            warnings[2].message.contains("h4") && warnings[2].message.contains("2 more"),
             "{warnings:?}"
         );
     }

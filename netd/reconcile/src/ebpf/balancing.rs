@@ -11,6 +11,7 @@ use std::{
 use ebpf_abi::{Backend, SvcKey, SvcVal};
 use kernel::bpf::{BpfError, DataPath};
 use mesh::ebpf::{AppliedMaps, MapStep, ObservedMaps, PurgeQueue};
+use model::problem::Problem;
 
 use super::filtered_ports::FilteredPorts;
 use crate::{
@@ -53,7 +54,7 @@ impl BalancingMaps {
         only_add: bool,
         outcome: &mut PassOutcome,
     ) -> Result<Option<BalancingMaps>, KernelError> {
-        let earlier_problems = outcome.problems.len();
+        let earlier_problems = outcome.count_problems();
         let mesh = MeshFollower::new(view);
         let wanted = mesh.whole();
         rules.nat64.set_services(&wanted);
@@ -65,7 +66,7 @@ impl BalancingMaps {
         }
         rules.filtered.remove_old_ports(datapath, outcome)?;
 
-        let is_complete = outcome.problems.len() == earlier_problems;
+        let is_complete = outcome.count_problems() == earlier_problems;
         let applied = is_complete.then(|| AppliedMaps::new(&wanted, observed));
         sweep.note_change(None, wanted);
         Ok(applied.map(|applied| BalancingMaps {
@@ -151,10 +152,14 @@ impl BalancingMaps {
     }
 
     /// Returns a warning if lookup rows had to be shortened for lack of memory.
-    pub(super) fn warning(&self) -> Option<String> {
+    pub(super) fn warning(&self) -> Option<Problem> {
         let cells = self.applied.observed().longest_row?;
-        Some(format!(
-            "large services are balanced less evenly, and not as on other nodes: map `lut` has room for only {cells} cells each; hint: raise datapath.lookup_cells in netd's configuration, or use --lb rr, which needs one cell for each task"
+        Some(Problem::new(
+            format!(
+                "large services are balanced less evenly, and not as on other nodes: map `lut` has room for only \
+                 {cells} cells each"
+            ),
+            "raise datapath.lookup_cells in netd's configuration, or use --lb rr, which needs one cell for each task",
         ))
     }
 }

@@ -9,7 +9,7 @@ use kernel::{
     firewall::{DetourTable, FirewallError},
 };
 use mesh::lower::ipvs::Family;
-use model::error::chain;
+use model::problem::{Explain, Problem};
 use netd_agent::host;
 
 use crate::outcome::PassOutcome;
@@ -23,7 +23,7 @@ pub(super) struct DetourRules {
     /// Whether the rules also serve filtered ports.
     filters_ports: bool,
     /// Why that attempt failed.
-    warning: Option<String>,
+    warning: Option<Problem>,
 }
 
 impl DetourRules {
@@ -57,7 +57,7 @@ impl DetourRules {
             self.warning = result.err().map(|error| describe_failure(&error));
         }
 
-        outcome.warnings.extend(self.warning.clone());
+        outcome.lasting_problems.extend(self.warning.clone());
         outcome.writes += set_ready(datapath, is_wanted && self.warning.is_none())?;
         Ok(())
     }
@@ -82,9 +82,9 @@ fn set_ready(datapath: &mut DataPath, is_ready: bool) -> Result<u64, BpfError> {
     Ok(datapath.detour_ready.sync(&cells)?.writes())
 }
 
-fn describe_failure(error: &FirewallError) -> String {
-    format!(
-        "this node loses fragments that arrive out of order, and the replies of flows that it masquerades as a published port: {}",
-        chain(error)
+fn describe_failure(error: &FirewallError) -> Problem {
+    error.explain().context(
+        "this node loses fragments that arrive out of order, and the replies of flows that it masquerades as a \
+         published port",
     )
 }

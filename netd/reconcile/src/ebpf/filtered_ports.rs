@@ -14,7 +14,7 @@ use mesh::{
     filtered_ports::{ConcernedPorts, FilteredPort, encode_bitmap},
     stale::ForwardedPorts,
 };
-use model::{error::chain, hint};
+use model::problem::{Explain, Problem};
 
 use crate::{outcome::PassOutcome, stale::ConntrackSweep};
 
@@ -175,17 +175,12 @@ impl FilteredPorts {
     }
 }
 
-fn describe_failure(error: &FirewallError) -> String {
-    let cause = chain(error);
-    let (cause, advice) = hint::split(&cause);
-    hint::inline(
-        &format!(
-            "this node cannot lead clients through the host's firewall, so the ports that its rules concern may be closed: {cause}"
-        ),
-        if advice.is_empty() {
-            "netctl cluster update protection=standard"
-        } else {
-            advice
-        },
-    )
+fn describe_failure(error: &FirewallError) -> Problem {
+    error
+        .explain()
+        .context(
+            "this node cannot lead clients through the host's firewall, so the ports that its rules concern may be \
+             closed",
+        )
+        .or_remedy("netctl cluster update protection=standard")
 }

@@ -25,7 +25,7 @@ use kernel::{
     fabric,
 };
 use mesh::filtered_ports::ConcernedPorts;
-use model::{Intent, api::DatapathLocation};
+use model::{Intent, api::DatapathLocation, problem::Problem};
 use netd_agent::datapath::RuleLocations;
 use objects::{OverlayMaps, apply_objects, follow_objects};
 
@@ -74,7 +74,7 @@ struct CleanPass {
     view: ViewInputs,
     overlay: HeldOverlay,
     /// Warnings about the objects.
-    warnings: Vec<String>,
+    warnings: Vec<Problem>,
 }
 
 impl Ebpf {
@@ -206,7 +206,7 @@ impl Ebpf {
     }
 
     /// Removes this data path's leftovers from the kernel. Returns the failures.
-    pub(crate) fn remove_leftovers(bpffs: &Path) -> Result<Vec<String>, KernelError> {
+    pub(crate) fn remove_leftovers(bpffs: &Path) -> Result<Vec<Problem>, KernelError> {
         // Remove programs first, while their targets still exist.
         bpf::remove(bpffs)?;
         Nat64Rules::default().remove()?;
@@ -297,7 +297,7 @@ impl Ebpf {
             self.detour.pass(datapath, has_networks, outcome)?;
         }
         outcome.mtu = overlay.desired.node.as_ref().map_or(0, |node| node.mtu);
-        outcome.warnings.extend_from_slice(&warnings);
+        outcome.lasting_problems.extend_from_slice(&warnings);
         pass.host.ifindex.clone_from(&outcome.attached);
 
         client_checks::apply(&mut datapath.client_checks, pass, outcome);
@@ -319,9 +319,9 @@ impl Ebpf {
             )?;
         }
         outcome
-            .warnings
+            .lasting_problems
             .extend(self.balancing.as_ref().and_then(BalancingMaps::warning));
-        outcome.warnings.extend(self.stale_flows.warning());
+        outcome.lasting_problems.extend(self.stale_flows.warning());
         self.port_rules.nat64.apply(&now, only_add, outcome);
         if services_removed {
             // Counters and turns are keyed by a service's index, which a new service may reuse.

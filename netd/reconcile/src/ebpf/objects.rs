@@ -15,7 +15,10 @@ use kernel::{
     bpf::{self, Attached, BpfError, DataPath, Hook},
     fabric::OverlayKind,
 };
-use model::{Intent, Vni, error::chain};
+use model::{
+    Intent, Vni,
+    problem::{Explain, Problem},
+};
 use netd_agent::host::{self, Host};
 use netd_util::text::and_more;
 
@@ -62,13 +65,13 @@ pub(super) fn apply_objects(
     pass: &mut PassInputs<'_>,
     only_add: bool,
     outcome: &mut PassOutcome,
-) -> Result<(HeldOverlay, Vec<String>), KernelError> {
+) -> Result<(HeldOverlay, Vec<Problem>), KernelError> {
     outcome.attached.clear();
     let mut warnings = Vec::new();
 
     // If in doubt, send every packet through the host's stack, so that IPsec policies apply.
     let has_ipsec = kernel::xfrm::has_policies().unwrap_or_else(|e| {
-        outcome.problems.push(chain(&e));
+        outcome.problems.push(e.explain());
         true
     });
     pass.host.direct_tunnel = !has_ipsec;
@@ -94,9 +97,16 @@ pub(super) fn apply_objects(
         )?;
         warnings.extend(datapath.behind().iter().map(|index| {
             let mut links = observed.host.links.iter();
-            let name = links.find(|(_, link)| link.index == *index).map_or("?", |(name, _)| name);
-            format!(
-                "the first tc filter of device {name} is another program's, and what it accepts does not reach netd: published ports may be dead there; hint: give that filter a priority above 1: tc filter show dev {name} ingress"
+            let name = links
+                .find(|(_, link)| link.index == *index)
+                .map_or("?", |(name, _)| name);
+            let message = format!(
+                "the first tc filter of device {name} is another program's, and what it accepts does not reach \
+                 netd: published ports may be dead there"
+            );
+            Problem::new(
+                message,
+                format!("give that filter a priority above 1: tc filter show dev {name} ingress"),
             )
         }));
     }
@@ -127,7 +137,7 @@ pub(super) fn follow_objects(
     last: CleanPass,
     pass: &mut PassInputs<'_>,
     outcome: &mut PassOutcome,
-) -> Option<(HeldOverlay, Vec<String>)> {
+) -> Option<(HeldOverlay, Vec<Problem>)> {
     let CleanPass {
         view: last,
         mut overlay,
@@ -346,12 +356,13 @@ fn moved_vteps(before: &BTreeMap<u32, MemberVal>, now: &BTreeMap<u32, MemberVal>
 
 /// A warning if networks need IPv6 and the kernel lacks it. It does not block convergence, since only a reboot can fix
 /// it.
-fn missing_ipv6_warning(intent: &Intent) -> Option<String> {
+fn missing_ipv6_warning(intent: &Intent) -> Option<Problem> {
     let with_ipv6 = intent.networks.iter().filter(|(_, n)| n.subnet6.is_some());
     let names: Vec<&str> = with_ipv6.map(|(name, _)| name.as_str()).collect();
     let all = and_more(names.first()?, names.len() - 1);
-    Some(format!(
-        "this host's kernel runs without IPv6, so its tasks have IPv4 alone on the network {all}; hint: take ipv6.disable=1 off the kernel's command line (cat /proc/cmdline), and restart the host"
+    Some(Problem::new(
+        format!("this host's kernel runs without IPv6, so its tasks have IPv4 alone on the network {all}"),
+        "take ipv6.disable=1 off the kernel's command line (cat /proc/cmdline), and restart the host",
     ))
 }
 
@@ -364,7 +375,7 @@ fn attach_programs(
     observed_host: &Host,
     observed: &overlay::ObservedObjects,
     only_add: bool,
-    problems: &mut Vec<String>,
+    problems: &mut Vec<Problem>,
 ) -> Result<u64, BpfError> {
     let mut writes = datapath.sweep()?.len() as u64;
     let mut wanted: Vec<(Hook, u32)> = rows.ep_config.keys().map(|index| (Hook::Endpoint, *index)).collect();
@@ -392,7 +403,7 @@ fn attach_programs(
         match datapath.attach(hook, index) {
             Ok(Attached::Kept) => {}
             Ok(_) => writes += 1,
-            Err(e) => problems.push(chain(&e)),
+            Err(e) => problems.push(e.explain()),
         }
     }
     Ok(writes)

@@ -13,7 +13,12 @@ use kernel::{
     netns::NetnsId,
     wireguard::{EchoSocket, TunnelNamespace, WireguardError},
 };
-use model::{NodeId, encryption::Registration, error::chain, fields::NodeFields};
+use model::{
+    NodeId,
+    encryption::Registration,
+    fields::NodeFields,
+    problem::{Cause, Explain, Problem},
+};
 use netd_identity::WireguardKeys;
 use overlay::{
     inner_address,
@@ -71,7 +76,7 @@ pub(super) struct Device {
     pub registration: Option<Registration>,
     /// The time of the last handshake with each peer that has had one.
     pub handshakes: BTreeMap<NodeId, u64>,
-    pub problem: Option<String>,
+    pub problem: Option<Problem>,
 }
 
 impl Device {
@@ -125,7 +130,10 @@ impl Device {
         }
 
         let mut writes = 0;
-        self.problem = self.try_sync(&desired, &mut writes).err();
+        self.problem = self
+            .try_sync(&desired, &mut writes)
+            .err()
+            .map(|problem| problem.caused_by(Cause::Encryption));
         self.resync_at = self.problem.as_ref().map(|_| Instant::now() + RETRY_DELAY);
 
         self.update_probed_peers(&desired);
@@ -158,27 +166,27 @@ impl Device {
     }
 
     /// Loads or rotates the keys, and configures the device. Sets `writes` even if configuring fails midway.
-    fn try_sync(&mut self, desired: &DesiredDevice, writes: &mut u64) -> Result<(), String> {
-        let mut namespace = TunnelNamespace::open(&desired.namespace).map_err(|e| chain(&e))?;
+    fn try_sync(&mut self, desired: &DesiredDevice, writes: &mut u64) -> Result<(), Problem> {
+        let mut namespace = TunnelNamespace::open(&desired.namespace).map_err(|e| e.explain())?;
         // If the namespace was replaced, close the old socket. It would keep the old namespace alive, whose device
         // holds WireGuard's port.
         self.echo.take_if(|(id, _)| *id != namespace.id());
         // The device of an earlier run still forwards if a later step fails, so it must be probed.
         if self.echo.is_none() {
-            self.echo = Some((namespace.id(), namespace.echo_socket().map_err(|e| chain(&e))?));
+            self.echo = Some((namespace.id(), namespace.echo_socket().map_err(|e| e.explain())?));
         }
 
         let keys = WireguardKeys::load_and_rotate(&desired.state_dir, &desired.own).map_err(|e| {
-            format!(
-                "cannot keep WireGuard's key in {}: {e}; try: df -h",
-                desired.state_dir.display()
+            Problem::new(
+                format!("cannot keep WireGuard's key in {}: {e}", desired.state_dir.display()),
+                "df -h",
             )
         })?;
         self.registration = Some(keys.registration(desired.underlay_mtu));
 
         let result = self.configure(&mut namespace, desired, &keys);
         *writes = namespace.writes;
-        result.map_err(|e| chain(&e))
+        result.map_err(|e| e.explain())
     }
 
     fn configure(

@@ -20,7 +20,7 @@ use cluster::{
 };
 use device::{DesiredDevice, Device};
 use kernel::wireguard::{self, WireguardError};
-use model::{Intent, NodeId, encryption::EncryptionPhase};
+use model::{Intent, NodeId, encryption::EncryptionPhase, problem::Problem};
 use netd_agent::datapath::{DatapathInputs, EncryptionStatus};
 use netd_config::Config;
 use overlay::{Protection, UntrackedWireguard};
@@ -130,12 +130,12 @@ impl Encryption {
         });
 
         let Findings { problems, apart } = describe_problems(device, intent, facts, me);
-        outcome.warnings.extend_from_slice(&apart);
+        outcome.lasting_problems.extend(apart);
         // While tasks use the plain tunnel, a node without WireGuard still applies every other change.
         if device.problem.is_some() && phase.sends_encrypted() {
-            outcome.problems.extend_from_slice(&problems);
+            outcome.problems.extend(problems);
         } else {
-            outcome.warnings.extend_from_slice(&problems);
+            outcome.lasting_problems.extend(problems);
         }
 
         let reached = device.probes.reached();
@@ -158,8 +158,6 @@ impl Encryption {
             reached,
             silent: device.probes.silent(),
             handshakes: device.handshakes.clone(),
-            problems,
-            apart,
         });
 
         // A peer behind NAT gossips through the tunnel, so the exemption itself may be why it seems dead.
@@ -197,12 +195,12 @@ fn find_unreached(intent: &Intent, me: NodeId, phase: EncryptionPhase, reached: 
     None
 }
 
-/// Messages for the node's status.
+/// Problems for the node's status.
 struct Findings {
     /// The device's failure, and the living peers that do not answer.
-    problems: Vec<String>,
+    problems: Vec<Problem>,
     /// The peers whose silence is expected, because both nodes are behind NAT.
-    apart: Vec<String>,
+    apart: Vec<Problem>,
 }
 
 fn describe_problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId) -> Findings {

@@ -5,7 +5,11 @@
 
 use std::path::{Path, PathBuf};
 
-use model::{Intent, encryption::EncryptionPhase};
+use model::{
+    Intent,
+    encryption::EncryptionPhase,
+    problem::{Cause, Problem},
+};
 use netd_agent::node_file::{self, EncryptionRecord};
 
 /// The phase of encryption that is recorded in the state directory.
@@ -30,8 +34,8 @@ impl SavedPhase {
     }
 
     /// Records the phase of `intent` if it sends encrypted, and otherwise deletes the record. An outdated intent is
-    /// ignored. The error is a message for the operator.
-    pub(super) fn save(&mut self, intent: &Intent) -> Result<(), String> {
+    /// ignored.
+    pub(super) fn save(&mut self, intent: &Intent) -> Result<(), Problem> {
         let phase = intent.fields.cluster.encryption_phase;
         let needs_record = phase.sends_encrypted();
         let is_saved = match &self.record {
@@ -48,10 +52,14 @@ impl SavedPhase {
             phase,
         });
         node_file::save_encryption(&self.state_dir, record.clone()).map_err(|e| {
-            format!(
-                "cannot save the phase of encryption in {}: {e}; try: df -h",
-                self.state_dir.display()
+            Problem::new(
+                format!(
+                    "cannot save the phase of encryption in {}: {e}",
+                    self.state_dir.display()
+                ),
+                "df -h",
             )
+            .caused_by(Cause::Disk)
         })?;
         self.record = record;
         Ok(())

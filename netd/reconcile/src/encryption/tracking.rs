@@ -7,7 +7,9 @@
 
 use std::{fs, io, path::PathBuf};
 
-use netd_config::{Config, failures};
+use model::problem::Cause;
+use netd_config::Config;
+use netd_problems::record_result;
 use overlay::UntrackedWireguard;
 
 /// The length of a trial probe's IP packet inside the tunnel.
@@ -105,7 +107,7 @@ impl Tracking {
             }
         };
         let hint = "traffic is not affected, but a restarted netd may rewrite two packet rules";
-        failures::record_result(&format!("write {}", self.file.display()), hint, &saved);
+        record_result(Cause::Disk, &format!("write {}", self.file.display()), hint, &saved);
     }
 }
 

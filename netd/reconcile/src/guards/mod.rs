@@ -32,9 +32,9 @@ use kernel::bpf::{
 };
 use model::{
     EndpointId, EndpointRow, Intent, Map, Name,
-    error::chain,
     kept_ports::KeptPorts,
     port_hosts::PortHosts,
+    problem::{Cause, Explain, Problem, Subject},
     reasons::v0_4::CANNOT_ENFORCE,
     row::{Datapath, ProbeKey},
 };
@@ -67,7 +67,7 @@ pub(crate) struct Guards {
     program: Option<PolicyProgram>,
     opened_at: Instant,
     /// Why the kernel refused to load the program. Each try is costly, so the next waits for [`RESYNC_INTERVAL`].
-    verifier_error: Option<String>,
+    verifier_error: Option<Problem>,
     /// When the program began to count connections, as of the last pass.
     counting_since: Option<u64>,
     /// The result of [`policy::modes::watched`] in the last pass. Counting starts over when the set gains an entry.
@@ -172,23 +172,23 @@ impl Guards {
         }
     }
 
-    /// Calls [`Self::apply`], or repeats a recent error of the verifier. The error is a message for the operator.
-    fn apply_unless_refused(&mut self, endpoints: &Endpoints<'_>, outcome: &mut PassOutcome) -> Result<(), String> {
-        if let Some(message) = &self.verifier_error
+    /// Calls [`Self::apply`], or repeats a recent error of the verifier.
+    fn apply_unless_refused(&mut self, endpoints: &Endpoints<'_>, outcome: &mut PassOutcome) -> Result<(), Problem> {
+        if let Some(problem) = &self.verifier_error
             && self.opened_at.elapsed() < RESYNC_INTERVAL
         {
-            return Err(message.clone());
+            return Err(problem.clone());
         }
 
         self.verifier_error = None;
         let Err(error) = self.apply(endpoints, outcome) else {
             return Ok(());
         };
-        let message = format!("{CANNOT_ENFORCE}: {}", chain(&error));
+        let problem = error.explain().context(CANNOT_ENFORCE).caused_by(Cause::Policy);
         if matches!(error, GuardError::Map(BpfError::Program { .. })) {
-            self.verifier_error = Some(message.clone());
+            self.verifier_error = Some(problem.clone());
         }
-        Err(message)
+        Err(problem)
     }
 
     /// Stores the inputs, and recomputes the tables if the guarded endpoints or the rules have changed.
@@ -254,11 +254,11 @@ impl Guards {
     }
 
     /// Reports a new endpoint as unattached if it must enforce policy. A task that runs already keeps its traffic.
-    fn refuse_endpoint(&self, number: u64, endpoints: &Endpoints<'_>, why: &str, outcome: &mut PassOutcome) {
+    fn refuse_endpoint(&self, number: u64, endpoints: &Endpoints<'_>, why: &Problem, outcome: &mut PassOutcome) {
         if let Some(id) = self.id_if_awaiting_guard(number, endpoints) {
             outcome.attached.remove(id);
             outcome.unguarded.insert(id.clone());
-            outcome.endpoints.insert(id.clone(), why.to_owned());
+            outcome.endpoints.insert(id.clone(), why.clone());
         }
     }
 
@@ -408,14 +408,20 @@ impl Guards {
                 // node. For any other task, the next arm reports a missing veth that way.
                 Err(e @ GuardError::NoDevice(_)) if let Some(id) = self.id_if_awaiting_guard(number, endpoints) => {
                     outcome.attached.remove(id);
-                    outcome.endpoints.insert(id.clone(), e.to_string());
-                    outcome.add_object_problem(format!("cannot attach {id}: {e}"));
+                    outcome.endpoints.insert(id.clone(), e.explain());
+                    let problem = e.explain().context(format_args!("cannot attach {id}"));
+                    outcome
+                        .object_problems
+                        .push(problem.about(Subject::Endpoint { id: id.clone() }));
                 }
                 Err(e) => {
                     let id = endpoints
                         .get(&number)
                         .map_or("a removed endpoint", |(id, _)| id.as_str());
-                    let why = format!("{CANNOT_ENFORCE} for {id}: {}", chain(&e));
+                    let why = e
+                        .explain()
+                        .context(format_args!("{CANNOT_ENFORCE} for {id}"))
+                        .caused_by(Cause::Policy);
                     self.refuse_endpoint(number, endpoints, &why, outcome);
                     outcome.add_policy_failure(why);
                 }
@@ -444,16 +450,42 @@ impl Guards {
 
     fn warn_of_full_maps(&self, program: &PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
         if self.tables.is_cut {
-            outcome.warnings.push(format!("the rules for this node's tasks need more than {ROOM_FOR_RULES} entries, so some allow no new connection, and a removed one cuts none; hint: replace rules between large groups by network:NAME"));
+            let message = format!(
+                "the rules for this node's tasks need more than {ROOM_FOR_RULES} entries, so some allow no new \
+                 connection, and a removed one cuts none"
+            );
+            outcome.lasting_problems.push(
+                Problem::new(message, "replace rules between large groups by network:NAME").caused_by(Cause::Policy),
+            );
         }
         if !self.tables.hosts.is_empty() && self.tables.rules.len() >= MAX_RULE_ENTRIES {
-            outcome.warnings.push("policy has no room to judge all calls of published ports on this node, so some pass; hint: spread the services over more nodes or networks".to_owned());
+            outcome.lasting_problems.push(
+                Problem::new(
+                    "policy has no room to judge all calls of published ports on this node, so some pass",
+                    "spread the services over more nodes or networks",
+                )
+                .caused_by(Cause::Policy),
+            );
         }
         if program.has_full_streams()? {
-            outcome.warnings.push(format!("policy tracks {MAX_STREAMS} TCP connections on this node, and has no room for new ones; hint: spread the tasks over more nodes"));
+            outcome.lasting_problems.push(
+                Problem::new(
+                    format!("policy tracks {MAX_STREAMS} TCP connections on this node, and has no room for new ones"),
+                    "spread the tasks over more nodes",
+                )
+                .caused_by(Cause::Policy),
+            );
         }
         if program.has_lost_misses()? {
-            outcome.warnings.push(format!("policy has counted {MAX_EDGES} kinds of connections without a rule, and counts no further ones; try: netctl policy reset"));
+            outcome.lasting_problems.push(
+                Problem::new(
+                    format!(
+                        "policy has counted {MAX_EDGES} kinds of connections without a rule, and counts no further ones"
+                    ),
+                    "netctl policy reset",
+                )
+                .caused_by(Cause::Policy),
+            );
         }
         Ok(())
     }

@@ -14,7 +14,7 @@ use std::{
 
 use cluster::port_set::PortSet;
 use kernel::{fabric::NamespaceCache, firewall::FirewallKind, rtnl::Rtnl};
-use model::{Intent, Map};
+use model::{Intent, Map, problem::Problem};
 use netd_agent::{
     datapath::ChosenDatapath,
     datapath_choice::{self, DatapathLeftovers, DatapathSupport, LastDatapath},
@@ -311,7 +311,7 @@ impl KernelHandles {
         config: &Config,
         intent: &Intent,
         max_age: Duration,
-        problems: &mut Vec<String>,
+        problems: &mut Vec<Problem>,
     ) {
         let firewall = match &self.datapath {
             DatapathHandles::Ipvs(ipvs) if ipvs.uses_shared_chains() => FirewallKind::Iptables,

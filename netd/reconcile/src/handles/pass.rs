@@ -13,7 +13,12 @@ use std::{
 use cluster::{port_set::PortSet, rows::Facts, view};
 use kernel::firewall::foreign_chains::RequiredTraffic;
 use mesh::ipvs::Family;
-use model::{EndpointId, Intent, Map, encryption::EncryptionPhase, error::chain, row::Datapath};
+use model::{
+    EndpointId, Intent, Map,
+    encryption::EncryptionPhase,
+    problem::{Cause, Explain, Problem},
+    row::Datapath,
+};
 use netd_agent::{datapath::DatapathInputs, datapath_choice, endpoints::Endpoint, host};
 use overlay::{Protection, TunnelKind};
 
@@ -24,6 +29,7 @@ use crate::{
     ebpf::Ebpf,
     egress::EgressState,
     error::KernelError,
+    index_owners::IndexOwners,
     ipvs::Ipvs,
     outcome::PassOutcome,
     pass_inputs::PassInputs,
@@ -63,19 +69,30 @@ impl KernelHandles {
         endpoints: &Map<EndpointId, Endpoint>,
         publish_addresses: &dyn Fn(&BTreeSet<IpAddr>),
     ) -> PassOutcome {
-        let mut outcome = PassOutcome::default();
+        let mut outcome = PassOutcome {
+            index_owners: IndexOwners {
+                intent: intent.clone(),
+                endpoints: endpoints.clone(),
+            },
+            ..PassOutcome::default()
+        };
         if let Err(e) = self.try_pass(inputs, intent, facts, endpoints, publish_addresses, &mut outcome) {
-            outcome.problems.push(chain(&e));
+            outcome.problems.push(e.explain());
         }
 
         self.task_namespaces.report_impairments(intent, endpoints, &mut outcome);
         if outcome.postponed_for.is_none() {
-            self.report_collisions(&inputs.config, intent, collisions::READ_INTERVAL, &mut outcome.warnings);
+            self.report_collisions(
+                &inputs.config,
+                intent,
+                collisions::READ_INTERVAL,
+                &mut outcome.lasting_problems,
+            );
         }
 
         outcome.bypassed = self.foreign_chains.bypassed().to_vec();
         let mut tunnel = TunnelKind::Plain;
-        let node_problem = outcome.node_problem().cloned();
+        let node_problem = outcome.problems.first().cloned();
         if let Some(status) = &mut outcome.encryption {
             status.report.pass_problem = node_problem;
             tunnel = TunnelKind::sending_in(status.report.phase);
@@ -119,7 +136,7 @@ impl KernelHandles {
         warn_of_addresses(intent, facts, &host, outcome);
 
         self.stopping.update(intent, facts, endpoints, self.guards.is_in_use());
-        outcome.warnings.extend(self.stopping.save().err());
+        outcome.lasting_problems.extend(self.stopping.save().err());
         host.egress = self.egress.plan(intent, facts, &host, endpoints, &self.stopping);
         self.egress
             .report_resolvers(&inputs.config, endpoints, &host.egress, outcome);
@@ -138,7 +155,7 @@ impl KernelHandles {
             .prepare_for_gateways(intent, facts, endpoints, &self.stopping, &host)
         {
             Ok(writes) => outcome.writes += writes,
-            Err(e) => outcome.problems.push(chain(&e)),
+            Err(e) => outcome.problems.push(e.explain()),
         }
 
         let devices = veth_prefixes(self.chosen.datapath, &observed_host.ingress_devices);
@@ -162,7 +179,7 @@ impl KernelHandles {
             DatapathHandles::Ebpf(ebpf) => ebpf.pass(&mut pass, outcome),
             DatapathHandles::Ipvs(ipvs) => ipvs.pass(&mut pass, outcome),
         };
-        if result.is_ok() && !inputs.only_add && outcome.node_problem().is_none() {
+        if result.is_ok() && !inputs.only_add && outcome.problems.is_empty() {
             let written = match &self.datapath {
                 DatapathHandles::Ipvs(ipvs) if ipvs.has_omitted_wireguard_rules() => None,
                 _ => pass.host.protection.untracked,
@@ -175,11 +192,11 @@ impl KernelHandles {
             self.conntrack.note_view(&pass.view());
             match open_exits(&mut self.datapath, &mut self.egress, &pass) {
                 Ok(writes) => outcome.writes += writes,
-                Err(e) => outcome.problems.push(chain(&e)),
+                Err(e) => outcome.problems.push(e.explain()),
             }
         }
-        outcome.warnings.extend(self.conntrack.warning());
-        outcome.warnings.extend(self.port_tables.warning());
+        outcome.lasting_problems.extend(self.conntrack.warning());
+        outcome.lasting_problems.extend(self.port_tables.warning());
 
         self.nat64
             .pass(&mut self.rtnl, desired::nat64::is_active(intent, &pass.host), outcome);
@@ -197,8 +214,9 @@ impl KernelHandles {
         if !has_synced_chains {
             outcome.writes += self.foreign_chains.sync(required)?;
         }
-        outcome.obstacles = self.foreign_chains.obstacles().to_vec();
-        outcome.warnings.extend_from_slice(&outcome.obstacles);
+        outcome
+            .lasting_problems
+            .extend_from_slice(self.foreign_chains.obstacles());
 
         // WireGuard goes last, after the data path has been moved to the plain tunnel.
         if phase == EncryptionPhase::Off && !inputs.only_add {
@@ -224,7 +242,7 @@ impl KernelHandles {
         if must_read {
             match self.foreign_chains.sync(required.clone()) {
                 Ok(writes) => outcome.writes += writes,
-                Err(e) => outcome.problems.push(chain(&e)),
+                Err(e) => outcome.problems.push(e.explain()),
             }
         }
 
@@ -232,9 +250,10 @@ impl KernelHandles {
         match &mut self.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.set_concerned_ports(&concerned),
             DatapathHandles::Ipvs(_) if concerned.is_empty() => {}
-            DatapathHandles::Ipvs(_) => outcome.warnings.push(
-                "the rules in DOCKER-USER guard no published port on this node, because IPVS needs nf_tables for that; try: netctl service update NAME --allow-from SUBNET".to_owned(),
-            ),
+            DatapathHandles::Ipvs(_) => outcome.lasting_problems.push(Problem::new(
+                "the rules in DOCKER-USER guard no published port on this node, because IPVS needs nf_tables for that",
+                "netctl service update NAME --allow-from SUBNET",
+            )),
         }
         must_read
     }
@@ -279,9 +298,13 @@ impl KernelHandles {
             && let Some(device) = protection.stamping_device()
             && self.rtnl.has_foreign_ingress(device)?
         {
-            outcome.warnings.push(format!(
-                "another program filters the ingress of {device}, so only the firewall keeps tunnel packets from other devices out; try: tc filter show dev {device} ingress"
-            ));
+            let message = format!(
+                "another program filters the ingress of {device}, so only the firewall keeps tunnel packets from \
+                 other devices out"
+            );
+            outcome
+                .lasting_problems
+                .push(Problem::new(message, format!("tc filter show dev {device} ingress")));
             protection.vpn_has_foreign_filters = true;
         }
 
@@ -304,9 +327,13 @@ impl KernelHandles {
         let underlay_mtu = match &observed_host.underlay {
             Some((_, mtu)) => *mtu,
             None => {
-                outcome.problems.push(format!(
-                    "no device of this host holds the data-path address {vtep}; hint: restore it, or name one of this host's: netctl cluster advertise ADDR"
-                ));
+                outcome.problems.push(
+                    Problem::new(
+                        format!("no device of this host holds the data-path address {vtep}"),
+                        "restore it, or name one of this host's: netctl cluster advertise ADDR",
+                    )
+                    .caused_by(Cause::NodeAddress),
+                );
                 FALLBACK_MTU
             }
         };
@@ -378,7 +405,7 @@ impl KernelHandles {
         self.reserved_for = reserved.is_ok().then(|| published.clone());
         match reserved {
             Ok(writes) => outcome.writes += writes,
-            Err(e) => outcome.problems.push(chain(&e)),
+            Err(e) => outcome.problems.push(e.explain()),
         }
         published
     }
@@ -399,11 +426,10 @@ impl KernelHandles {
         }
 
         let old = datapath_choice::config_name(old);
-        outcome.problems.extend(
-            failures
-                .iter()
-                .map(|e| format!("cannot remove the remains of data path {old}: {e}")),
-        );
+        for failure in failures {
+            let problem = failure.context(format_args!("cannot remove the remains of data path {old}"));
+            outcome.problems.push(problem);
+        }
         Ok(())
     }
 
@@ -467,12 +493,22 @@ fn open_exits(
 
 /// Warns if this host's tunnel address keeps it from reaching other nodes, or them from reaching it.
 fn warn_of_addresses(intent: &Intent, facts: &Facts, host: &HostFacts, outcome: &mut PassOutcome) {
-    outcome.warnings.extend(desired::unreachable_nodes(intent, facts, host));
+    outcome
+        .lasting_problems
+        .extend(desired::unreachable_nodes(intent, facts, host));
 
     let vtep = host.vtep;
     if let Some((name, subnet)) = view::overlay_containing(intent, vtep) {
-        outcome.warnings.push(format!(
-            "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are reserved for tasks: members may not reach this host; hint: give this host another address, or move the services of {name} to a new network"
-        ));
+        let message = format!(
+            "this host's address {vtep} lies inside the network {name} ({subnet}), whose addresses are reserved for \
+             tasks: members may not reach this host"
+        );
+        outcome.lasting_problems.push(
+            Problem::new(
+                message,
+                format!("give this host another address, or move the services of {name} to a new network"),
+            )
+            .caused_by(Cause::NodeAddress),
+        );
     }
 }

@@ -12,7 +12,10 @@ use kernel::{
     netns::{self, Netns},
 };
 use mesh::ipvs::{Destinations, Family, IpvsTable, Lowered, Sandbox, Scheduler, lower, rules};
-use model::{Vni, error::chain};
+use model::{
+    Vni,
+    problem::{Explain, Problem},
+};
 use overlay::{DesiredOverlay, names};
 
 use super::{Ipvs, SandboxHandles, firewall::NamespaceFirewall, port_moves::PortDestinations};
@@ -39,9 +42,10 @@ impl Ipvs {
         if wanted.has_sctp() && !self.host.firewall.matches_sctp()? {
             self.omitted_sctp_ports = wanted.remove_sctp_ports();
         }
-        outcome
-            .warnings
-            .extend(self.omitted_sctp_ports.iter().map(|problem| problem.to_string()));
+        for omitted in &self.omitted_sctp_ports {
+            let problem = outcome.describe_mesh_problem(omitted);
+            outcome.lasting_problems.push(problem);
+        }
 
         self.reply_networks.note_all(&wanted.services);
         let mut lowered = lower(&wanted);
@@ -99,7 +103,9 @@ impl Ipvs {
             if let Err(e) = self.apply_sandbox(vni, sandbox, rules, extent, outcome) {
                 // The next pass reopens the sandbox, and reads it afresh.
                 self.networks.remove(&vni);
-                outcome.problems.push(format!("network {vni}: {}", chain(&e)));
+                outcome
+                    .problems
+                    .push(e.explain().context(format_args!("network {vni}")));
             }
         }
     }
@@ -120,7 +126,7 @@ impl Ipvs {
         });
         match written {
             Ok(writes) => outcome.writes += writes,
-            Err(e) => outcome.problems.push(chain(&e)),
+            Err(e) => outcome.problems.push(e.explain()),
         }
     }
 
@@ -140,7 +146,7 @@ impl Ipvs {
             for result in written {
                 match result {
                     Ok(writes) => outcome.writes += writes as u64,
-                    Err(e) => outcome.problems.push(chain(&e)),
+                    Err(e) => outcome.problems.push(e.explain()),
                 }
             }
         }
@@ -157,7 +163,7 @@ impl Ipvs {
                 "this kernel's IPVS has no scheduler {scheduler}: {servers} virtual servers take their tasks in turn instead"
             );
             let hint = format!("{}, or choose another --lb", ipvs::scheduler_advice(*scheduler));
-            outcome.warnings.push(model::hint::inline(&message, &hint));
+            outcome.lasting_problems.push(Problem::new(message, hint));
         }
     }
 
@@ -241,7 +247,7 @@ impl SandboxHandles {
         let failed = report.failed.iter();
         outcome
             .problems
-            .extend(failed.map(|(step, e)| format!("network {vni}, {step:?}: {}", chain(e))));
+            .extend(failed.map(|(step, e)| e.explain().context(format_args!("network {vni}, {step:?}"))));
         report.failed.is_empty() && extent == Extent::All
     }
 }

@@ -14,7 +14,7 @@ use std::{
 
 use kernel::{fabric::Extent, firewall::Firewall, netns::Netns};
 use mesh::ipvs::rules::{Action, Device, Hook, HostRules, Match, Rule, Rules, SandboxRules, TableName};
-use model::{Intent, Vni, error::chain};
+use model::{Intent, Vni, problem::Explain};
 use overlay::names;
 
 use super::Ipvs;
@@ -85,7 +85,7 @@ impl Ipvs {
             .apply(&with_barred_networks(host_rules.rules(), barred))
         {
             Ok(wrote) => outcome.writes += u64::from(wrote),
-            Err(e) => outcome.problems.push(chain(&e)),
+            Err(e) => outcome.problems.push(e.explain()),
         }
     }
 
@@ -114,7 +114,9 @@ impl Ipvs {
                 Err(e) => {
                     // The next pass reopens the sandbox, and reads it afresh.
                     self.networks.remove(&vni);
-                    outcome.problems.push(format!("network {vni}: {}", chain(&e)));
+                    outcome
+                        .problems
+                        .push(e.explain().context(format_args!("network {vni}")));
                 }
             }
         }

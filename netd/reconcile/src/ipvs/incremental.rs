@@ -144,7 +144,7 @@ impl Ipvs {
         let desired = last.overlay.desired.clone();
         let now = services.mesh.view().with(intent, facts);
         let updated = self.follow_services(services, &now, &desired, &desired, outcome);
-        if outcome.problems.is_empty() {
+        if outcome.count_problems() == 0 {
             self.services = updated;
         }
         self.services.is_some()

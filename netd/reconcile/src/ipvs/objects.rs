@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kernel::{bpf::ipvs_flows::FlowProgram, fabric::Extent, netns::Netns};
 use mesh::stale::EgressSources;
-use model::{Vni, error::chain};
+use model::{Vni, problem::Explain};
 use overlay::{DesiredOverlay, ObservedSandbox, names};
 
 use super::{Ipvs, SandboxHandles};
@@ -41,7 +41,7 @@ impl Ipvs {
             };
             match written {
                 Ok(writes) => outcome.writes += writes as u64,
-                Err(e) => outcome.problems.push(chain(&e)),
+                Err(e) => outcome.problems.push(e.explain()),
             }
         }
 

@@ -21,7 +21,7 @@ use std::{
 };
 
 use cluster::{rows::Facts, task_changes, view};
-use model::{EndpointId, Intent, Map, api::KernelWrites};
+use model::{EndpointId, Intent, Map, api::KernelWrites, problem::Explain};
 use netd_agent::{
     datapath::{DatapathInputs, Reconciled, check_interval},
     endpoints::Endpoint,
@@ -35,7 +35,6 @@ use self::{
 };
 use crate::{
     handles::KernelHandles,
-    problem_names,
     wake::{RESYNC_INTERVAL, Wake},
 };
 
@@ -277,7 +276,7 @@ impl PassLoop {
                 WakeEffect::Wait
             }
             Wake::Unload(reply) => {
-                let _ = reply.send(self.kernel.unload().map_err(|e| e.to_string()));
+                let _ = reply.send(self.kernel.unload().map_err(|e| e.explain().to_string()));
                 WakeEffect::Stop
             }
             Wake::Stop => WakeEffect::Stop,
@@ -425,13 +424,9 @@ impl PassLoop {
         }
 
         let publish_addresses = |addresses: &BTreeSet<IpAddr>| publish_host_addresses(&self.status, addresses);
-        let mut outcome = self
+        let outcome = self
             .kernel
             .pass(&self.inputs, &intent, &facts, &endpoints, &publish_addresses);
-        for text in outcome.problems.iter_mut().chain(&mut outcome.warnings) {
-            problem_names::name_services(&intent, text);
-            problem_names::name_endpoints(&endpoints, text);
-        }
         if let Some(left) = outcome.postponed_for {
             // The previous status still holds.
             return PassEnd::Postponed(left);
@@ -439,7 +434,7 @@ impl PassLoop {
 
         self.total_writes += outcome.writes;
         self.runs += 1;
-        let end = if outcome.problems.is_empty() {
+        let end = if outcome.count_problems() == 0 {
             PassEnd::Clean
         } else {
             PassEnd::Failed

@@ -8,15 +8,16 @@ use std::{
 };
 
 use cluster::{rows::Facts, view};
-use model::{Intent, Shared, api::KernelWrites};
+use model::{
+    Intent, Shared,
+    api::KernelWrites,
+    problem::{Cause, Explain, Problem},
+};
 use netd_agent::datapath::Reconciled;
 use netd_sync::watch;
 
 use super::PassLoop;
 use crate::outcome::PassOutcome;
-
-/// Reported while this node has neither a saved view nor a manager.
-const NO_INTENT: &str = "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged; hint: start a manager: netctl cluster members";
 
 impl PassLoop {
     /// Lets `netctl status` name a colliding address without waiting for the next pass.
@@ -45,7 +46,7 @@ impl PassLoop {
                     *counters = now;
                 }
             }
-            Err(e) => tracing::warn!("counters of the data path: {e}"),
+            Err(e) => tracing::warn!("counters of the data path: {}", e.explain()),
         }
     }
 
@@ -89,7 +90,11 @@ impl PassLoop {
     pub(super) fn publish_missing_intent(&self, before: &Reconciled) {
         let mut status = before.clone();
         status.writes.runs = self.runs;
-        status.problems = vec![NO_INTENT.to_owned()];
+        let problem = Problem::new(
+            "this node knows no intent from its disk or from a manager, so it leaves the kernel unchanged",
+            "start a manager: netctl cluster members",
+        );
+        status.problems = vec![problem.caused_by(Cause::Managers)];
         self.status.send_replace(Arc::new(status));
     }
 
@@ -102,11 +107,9 @@ impl PassLoop {
         intent: &Intent,
         facts: Arc<Facts>,
     ) {
-        // Decided before the warnings join the problems, since they hold back no revision.
-        let is_applied = outcome.node_problem().is_none();
-        outcome.problems.append(&mut outcome.warnings);
+        let is_applied = outcome.problems.is_empty();
         for id in &self.ended {
-            let why = format!("its process has ended; try: netctl endpoint rm {id}");
+            let why = Problem::new("its process has ended", format!("netctl endpoint rm {id}"));
             outcome.endpoints.insert(id.clone(), why);
             outcome.unguarded.remove(id);
         }
@@ -125,8 +128,7 @@ impl PassLoop {
                 total: self.total_writes,
                 runs: self.runs,
             },
-            problems: outcome.problems,
-            obstacles: outcome.obstacles,
+            problems: outcome.all_problems(),
             bypassed: outcome.bypassed,
             peers: self.kernel.collisions.report.clone(),
             endpoints: outcome.endpoints,
@@ -157,22 +159,25 @@ pub(super) fn publish_host_addresses(status: &watch::Sender<Arc<Reconciled>>, ad
     });
 }
 
-/// Logs the warnings and problems that are new since the status `before`, and a summary if the pass has written
-/// anything or its problems differ.
+/// Logs the problems that are new since the status `before`, and a summary if the pass has written anything or its
+/// problems differ.
 pub(super) fn log_outcome(outcome: &PassOutcome, before: &Reconciled, revision: u64, began: Instant) {
-    for warning in outcome.warnings.iter().filter(|text| !before.problems.contains(text)) {
-        tracing::warn!("{warning}");
-    }
-    if outcome.writes > 0 || outcome.problems != before.problems {
+    let problems = outcome.all_problems();
+    if outcome.writes > 0 || problems != before.problems {
         tracing::info!(
             revision,
             writes = outcome.writes,
-            problems = outcome.problems.len(),
+            problems = outcome.count_problems(),
             us = began.elapsed().as_micros() as u64,
             "reconciled"
         );
     }
-    for problem in outcome.problems.iter().filter(|text| !before.problems.contains(text)) {
+
+    let (retried, lasting) = problems.split_at(outcome.count_problems());
+    for problem in retried.iter().filter(|problem| !before.problems.contains(problem)) {
         tracing::warn!("not applied: {problem}");
+    }
+    for problem in lasting.iter().filter(|problem| !before.problems.contains(problem)) {
+        tracing::warn!("{problem}");
     }
 }

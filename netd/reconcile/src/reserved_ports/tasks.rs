@@ -13,7 +13,10 @@ use kernel::{
     netns::{self, Netns},
     sysctl::{self, SysctlError},
 };
-use model::{EndpointId, Map, error::chain};
+use model::{
+    EndpointId, Map,
+    problem::{Explain, Problem},
+};
 use netd_agent::endpoints::{Endpoint, EndpointSnapshot, Scope};
 
 use super::{RESERVED_PORTS, ephemeral_range, format_ports, merge, parse_ports, reservable};
@@ -77,7 +80,7 @@ impl TaskReservedPorts {
         published: &PortSet,
         endpoints: &Map<EndpointId, Endpoint>,
         attached: &Map<EndpointId, u32>,
-        problems: &mut Vec<String>,
+        problems: &mut Vec<Problem>,
     ) -> u64 {
         let now = EndpointSnapshot {
             endpoints: endpoints.clone(),
@@ -113,7 +116,7 @@ impl TaskReservedPorts {
         published: &PortSet,
         scope: &Scope,
         tasks: &BTreeMap<&Path, BTreeSet<u32>>,
-        problems: &mut Vec<String>,
+        problems: &mut Vec<Problem>,
     ) -> u64 {
         let before = self.ours.clone();
         let stays = |path: &Path| !scope.contains(path) || tasks.contains_key(path);
@@ -126,7 +129,7 @@ impl TaskReservedPorts {
             match self.plan_update(path, devices, published) {
                 Ok(Some(update)) => updates.push((*path, update)),
                 Ok(None) => {}
-                Err(e) => problems.push(format!("{}: {}", path.display(), chain(&e))),
+                Err(e) => problems.push(e.explain().context(path.display())),
             }
         }
 
@@ -145,7 +148,7 @@ impl TaskReservedPorts {
                     writes += u64::from(wrote == Some(true));
                     self.synced.insert(path.to_owned(), synced);
                 }
-                Err(e) => problems.push(format!("{}: {}", path.display(), chain(&e))),
+                Err(e) => problems.push(e.explain().context(path.display())),
             }
         }
         writes
@@ -194,7 +197,7 @@ impl TaskReservedPorts {
     }
 
     /// Removes our entries from detached namespaces that still exist.
-    fn release_detached(&mut self, stays: impl Fn(&Path) -> bool, problems: &mut Vec<String>) -> u64 {
+    fn release_detached(&mut self, stays: impl Fn(&Path) -> bool, problems: &mut Vec<Problem>) -> u64 {
         let mut writes = 0;
         self.ours.retain(|path, ours| {
             if stays(path) {
@@ -207,7 +210,7 @@ impl TaskReservedPorts {
             });
             match &released {
                 Ok(wrote) => writes += u64::from(*wrote == Some(true)),
-                Err(e) => problems.push(format!("{}: {}", path.display(), chain(e))),
+                Err(e) => problems.push(e.explain().context(path.display())),
             }
             // Keep the record after a failure, so that the next call tries again.
             released.is_err()
@@ -265,7 +268,7 @@ mod tests {
                 &tasks,
                 &mut problems,
             );
-            assert_eq!(problems, Vec::<String>::new());
+            assert_eq!(problems, []);
             (writes, list(&path))
         };
         let mut reserve = TaskReservedPorts::open(&dir);

@@ -7,7 +7,7 @@ use mesh::{
     BackendId, DesiredMesh, MeshService,
     stale::{UdpServices, changed_udp_backends, may_strand_udp_flows},
 };
-use model::error::chain;
+use model::problem::{Explain, Problem};
 
 use super::REPLY_GRACE;
 
@@ -16,7 +16,7 @@ use super::REPLY_GRACE;
 pub(crate) struct AffinitySweep {
     /// By their indices.
     pending: BTreeMap<u32, PendingService>,
-    warning: Option<String>,
+    warning: Option<Problem>,
 }
 
 struct PendingService {
@@ -85,7 +85,7 @@ impl AffinitySweep {
     }
 
     /// Why the last sweep failed.
-    pub(crate) fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<Problem> {
         self.warning.clone()
     }
 
@@ -105,7 +105,7 @@ impl AffinitySweep {
                 tracing::debug!(deleted, "checked the backends of UDP flows");
                 self.pending.retain(|_, pending| pending.reschedule(now));
             }
-            Err(e) => self.warning = Some(format!("UDP clients may stay with former tasks: {}", chain(&e))),
+            Err(e) => self.warning = Some(e.explain().context("UDP clients may stay with former tasks")),
         }
         self.warning != former_warning
     }

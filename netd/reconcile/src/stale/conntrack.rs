@@ -16,7 +16,12 @@ use mesh::{
     ipvs::rules::Transport,
     stale::{AddressHolder, Ends, ForwardedPorts, HostTranslations, StaleReason},
 };
-use model::{EndpointState, Intent, Proto, PublishMode, error::chain, intent::Service, row::Datapath};
+use model::{
+    EndpointState, Intent, Proto, PublishMode,
+    intent::Service,
+    problem::{Explain, Problem},
+    row::Datapath,
+};
 use netd_agent::endpoints::Endpoint;
 
 use crate::desired::{ViewInputs, publishes_udp};
@@ -47,7 +52,7 @@ pub(crate) struct ConntrackSweep {
     follow_ups: &'static [u64],
     due_at: Option<Instant>,
     paused_until: Option<Instant>,
-    warning: Option<String>,
+    warning: Option<Problem>,
 }
 
 impl ConntrackSweep {
@@ -124,7 +129,7 @@ impl ConntrackSweep {
     }
 
     /// Why the last sweep failed.
-    pub(crate) fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<Problem> {
         self.warning.clone()
     }
 
@@ -185,7 +190,7 @@ impl ConntrackSweep {
                     self.released.clear();
                 }
                 self.due_at = Some(Instant::now() + RETRY_INTERVAL);
-                self.warning = Some(format!("UDP clients may stay with former tasks: {}", chain(&e)));
+                self.warning = Some(e.explain().context("UDP clients may stay with former tasks"));
             }
         }
     }

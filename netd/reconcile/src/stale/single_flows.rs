@@ -27,7 +27,10 @@ use mesh::ipvs::{
     BY_ADDRESS, DestKey, Family, IpvsTable, Mark, Sandbox, ServiceKey, Target, is_refusing_address,
     rules::{Destination, NodeRange, SandboxRules, Transport},
 };
-use model::{Proto, error::chain};
+use model::{
+    Proto,
+    problem::{Explain, Problem},
+};
 
 use super::REPLY_GRACE;
 use crate::error::KernelError;
@@ -52,7 +55,7 @@ pub(crate) struct SingleFlowSweep {
     sweeps_left: u32,
     /// The result of the thread that is reading the table.
     listing: Option<Receiver<FlowListing>>,
-    warning: Option<String>,
+    warning: Option<Problem>,
 }
 
 /// A local backend of a range in host mode. It keeps its flows even if the range leads to another one.
@@ -155,7 +158,7 @@ impl SingleFlowSweep {
     }
 
     /// Why the last sweep failed.
-    pub(crate) fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<Problem> {
         self.warning.clone()
     }
 
@@ -200,7 +203,7 @@ impl SingleFlowSweep {
             Err(e) => {
                 self.sweeps_left = 0;
                 self.due_at.insert(now + RETRY_INTERVAL);
-                self.warning = Some(format!("UDP clients may stay with former tasks: {}", chain(&e)));
+                self.warning = Some(e.explain().context("UDP clients may stay with former tasks"));
             }
         }
         self.warning != former_warning

@@ -19,9 +19,10 @@ use kernel::{
     fabric::{self, Report, Round, TaskWatch},
     netns::Netns,
 };
-use model::{EndpointId, Intent, Map};
+use model::{EndpointId, Intent, Map, problem::Cause};
 use netd_agent::endpoints::Endpoint;
-use netd_config::{Config, failures::record_result};
+use netd_config::Config;
+use netd_problems::record_result;
 use overlay::{Impairment, NamespaceFault, Ns, OverlayPlan, Rule, WantedNamespace, WantedObjects, names};
 use ownership::Ownership;
 use store::HandoverStore;
@@ -114,7 +115,12 @@ impl TaskNamespaces {
         if let Some(ServedNamespace { netns, rules }) = self.served.remove(path) {
             self.watch.forget(path, &netns);
             let removed = fabric::remove_rules(&netns, &rules);
-            record_result("remove netd's rules from a detached namespace", "", &removed);
+            record_result(
+                Cause::Kernel,
+                "remove netd's rules from a detached namespace",
+                "",
+                &removed,
+            );
         }
     }
 
@@ -174,6 +180,7 @@ impl TaskNamespaces {
 
     fn save(&mut self) {
         record_result(
+            Cause::Disk,
             "save what netd has written to the tasks' namespaces",
             "",
             &self.handovers.save(),

@@ -15,7 +15,7 @@ use kernel::{
     rtnl::Rtnl,
     tap::{Match, Tap},
 };
-use model::{ApiError, Code, EndpointId, row::Datapath};
+use model::{ApiError, Code, EndpointId, problem::error_lines, row::Datapath};
 use netd_agent::Agent;
 use netd_util::IgnorePoison;
 use tokio::{
@@ -166,7 +166,7 @@ impl Session {
     fn new(agent: &Agent, watch: Watch, permit: SemaphorePermit<'static>) -> Result<Session, ApiError> {
         let filter = watch.filter.lower(watch.vxlan_port);
         let mut taps = vec![PlacedTap::open(agent, Place::Host, &filter)?];
-        let mut problems = agent.reconciled().problems.clone();
+        let mut problems = error_lines(&agent.reconciled().problems);
         for place in places_to_tap(agent, &watch) {
             match PlacedTap::open(agent, place, &filter) {
                 Ok(tap) => taps.push(tap),

@@ -29,7 +29,13 @@ pub(super) fn open(bytes: &[u8]) {
         missing_nodes: Vec::new(),
     };
     traffic.describe(&mut view, &ServiceSpec::default());
-    assert!(!view.problem.unwrap_or_default().contains(char::is_control));
+    assert!(
+        !view
+            .problem
+            .map(|problem| problem.to_string())
+            .unwrap_or_default()
+            .contains(char::is_control)
+    );
 
     probe::identify(UpstreamProtocol::Http, |_| Ok(bytes.to_vec()));
 }

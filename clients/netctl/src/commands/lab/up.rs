@@ -89,7 +89,7 @@ async fn start_lab(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Command
     let mut init_pipes = Vec::new();
     for host in &hosts {
         let started = write_files(host, &hosts, args).and_then(|()| start_host(host, &lab.host(0)));
-        init_pipes.push(started.map_err(|e| start_error(host, &model::error::chain(&*e)))?);
+        init_pipes.push(started.map_err(|e| start_error(host, &kernel::explain(&*e).to_string()))?);
     }
 
     form_cluster(lab, args, progress).await?;

@@ -34,7 +34,7 @@ use model::{
     Name,
     api::{ChangeAnswer, Preview, Scale, ServiceInfo, ServiceView, TaskState, TaskView},
     intent::{RolloutState, Service},
-    spec::image::without_digest,
+    pushed_image::name_for_table,
 };
 
 use crate::{
@@ -372,7 +372,7 @@ pub(super) fn table(services: &[ServiceView]) -> Table {
             cell(vips(&view.service).join(",")),
             cell(ports.join(",")),
             cell(networks.join(",")),
-            optional_cell(view.service.spec.run().image.as_deref().map(without_digest)),
+            optional_cell(view.service.spec.run().image.as_deref().map(name_for_table)),
             rollout_cell(&view.service),
             Cell::toned(problems.join("; "), Tone::Bad),
             cell(view.service.spec.command.join(" ")),
@@ -407,7 +407,7 @@ pub(crate) fn tasks_table(tasks: &[TaskView]) -> Table {
             state_cell(task.state),
             cell(format_age(task.since_s)),
             cell(task.addresses.join(",")),
-            optional_cell(task.image.as_deref().map(without_digest)),
+            optional_cell(task.image.as_deref().map(name_for_table)),
             cell(&task.message),
             cell(task.restarts),
             cell(task.generation),

@@ -38,8 +38,6 @@ mod selection;
 mod siblings;
 mod ways_out;
 
-pub(crate) use rollback::warn_of_unfinished_rollback;
-
 use clap::Subcommand;
 
 use crate::{

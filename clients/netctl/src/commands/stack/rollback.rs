@@ -6,12 +6,12 @@ mod steps;
 
 use clap::Args;
 use model::{
-    ApiError, Code, Name, ServiceSpec,
+    ApiError, Code, Name,
     api::{DeploymentRecord, GuardOwner, ServiceInfo},
     format,
     https::{RouteKey, routes_of},
 };
-use netd_deployments::{Action, FIRST_STAGE_ANNOTATION, RollbackPlan, Step};
+use netd_deployments::{Action, RollbackPlan, Step};
 use serde_json::json;
 
 use super::{
@@ -125,18 +125,6 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
             wanted + others_wanted
         ),
     )
-}
-
-/// Returns a warning if a rollback has stored only the first stage of this service.
-pub(crate) fn warn_of_unfinished_rollback(spec: &ServiceSpec) -> Option<String> {
-    let stack = stack_of(&spec.labels)?;
-    spec.annotations.contains_key(FIRST_STAGE_ANNOTATION).then(|| {
-        format!(
-            "its former ports, routes and aliases are closed until its rollback ends; \
-             hint: if that was interrupted, run `netctl stack rollback {stack}`; \
-             if you have deployed other services since, deploy the whole file instead"
-        )
-    })
 }
 
 fn services_of<'a>(cluster: &'a Inventory, stack: &'a str) -> impl Iterator<Item = &'a ServiceInfo> {

@@ -219,7 +219,7 @@ fn a_stale_generation_is_refused_and_what_is_missing_has_a_name() {
         });
         assert_eq!((wrote.unwrap(), attempts), (false, 2));
         assert!(holds(&filter(&["10.0.0.0/8"], &[])));
-        let text = testing::unknown_expression("guard", "CONFIG_NFT_MASQ").to_string();
+        let text = crate::explain(&testing::unknown_expression("guard", "CONFIG_NFT_MASQ")).to_string();
         assert!(text.contains("CONFIG_NFT_MASQ") && text.contains("hint:"), "{text}");
         assert!(!set(&filter(&["10.0.0.0/8"], &[])).unwrap(), "nothing half-made");
     })

@@ -3,7 +3,7 @@
 use ebpf_abi::{SvcVal, options::SVC_ALLOW};
 
 use super::*;
-use crate::desired::MeshProblem;
+use crate::MeshProblem;
 
 #[test]
 fn what_cannot_be_used_is_named() {
@@ -46,7 +46,7 @@ fn what_cannot_be_used_is_named() {
     assert!(
         p.problems
             .iter()
-            .all(|p| !model::hint::split(&p.to_string()).1.is_empty())
+            .all(|p| !p.to_problem(|_| model::problem::Subject::Other).remedies.is_empty())
     );
 }
 

@@ -14,7 +14,10 @@ use super::{
     service::build_service,
     vip_mark,
 };
-use crate::desired::{DesiredMesh, MeshProblem, MeshRange, MeshService};
+use crate::{
+    MeshProblem,
+    desired::{DesiredMesh, MeshRange, MeshService},
+};
 
 impl Lowering {
     /// Marks the packets to each range at the node's addresses, in the sandboxes of the service's networks.

@@ -146,7 +146,7 @@ fn show(l: &Lowered) -> String {
         writeln!(out, "published {}/{}{on} ->{to}", key.port, key.proto).unwrap();
     }
     for p in &l.problems {
-        writeln!(out, "problem {p}").unwrap();
+        writeln!(out, "problem {}", p.to_problem(|_| model::problem::Subject::Other)).unwrap();
     }
     out
 }
@@ -447,7 +447,7 @@ fn what_is_left_out_is_said() {
     assert!(
         l.problems
             .iter()
-            .all(|p| !model::hint::split(&p.to_string()).1.is_empty())
+            .all(|p| !p.to_problem(|_| model::problem::Subject::Other).remedies.is_empty())
     );
     let marks: Vec<Mark> = l.networks[&vni(APP)].table.services.keys().map(|k| k.mark).collect();
     assert!(marks.iter().all(|m| (MARK_BASE..MARK_BASE + (1 << 24)).contains(m)));
@@ -463,7 +463,7 @@ fn without_a_match_for_sctp_all_else_is_as_it_was() {
     assert!(
         left_out
             .iter()
-            .all(|p| !model::hint::split(&p.to_string()).1.is_empty())
+            .all(|p| !p.to_problem(|_| model::problem::Subject::Other).remedies.is_empty())
     );
     assert_eq!(lower(&w), lower(&with(&[("80", 1), ("53/udp", 4)])));
     assert_eq!(w.remove_sctp_ports(), []);

@@ -8,6 +8,7 @@ use cluster::{moves::Moves, rows::Facts};
 use model::{
     EndpointId, Intent, Name, NodeId, Release, ServiceSpec,
     api::{AssignmentChanges, Assignments, CallerRole},
+    problem::Problem,
     spec::Limits,
 };
 use netd_agent::{
@@ -224,10 +225,11 @@ impl RunnerWatch {
 
         if let Some(presence) = &self.presence {
             let withheld = too_new.map(|task| {
-                format!(
-                    "netd-run is older than 0.5, and would lose the unnamed volumes of {task}, so it gets no such task; \
-                     hint: upgrade netd-run, and restart it"
-                )
+                let message = format!(
+                    "netd-run is older than 0.5, and would lose the unnamed volumes of {task}, so it gets no such \
+                     task"
+                );
+                Problem::new(message, "upgrade netd-run, and restart it")
             });
             presence.set_withholding(withheld.or_else(|| self.describe_unchecked_files()));
         }
@@ -235,15 +237,18 @@ impl RunnerWatch {
     }
 
     /// Names a task whose files the runner is too old to check. Withholding that task would stop a running database.
-    fn describe_unchecked_files(&self) -> Option<String> {
+    fn describe_unchecked_files(&self) -> Option<Problem> {
         if !self.is_before_0_6 {
             return None;
         }
 
         let task = self.list.tasks().find(|task| !task.details.expected_files.is_empty())?;
-        Some(format!(
-            "netd-run is older than 0.6, and would start {} without its files; hint: upgrade netd-run, and restart it",
-            task.id
+        Some(Problem::new(
+            format!(
+                "netd-run is older than 0.6, and would start {} without its files",
+                task.id
+            ),
+            "upgrade netd-run, and restart it",
         ))
     }
 }

@@ -9,12 +9,7 @@ use netd_lifecycle::ClusterMember;
 /// Reports on this node's part in each floating address.
 pub(super) fn examine(member: &ClusterMember) -> Vec<Finding> {
     let views = floating::views(&member.intent(), &member.facts());
-    let failure = member.floating().failure().map(|text| Check::ADDRESS.problem(&text));
-    views
-        .iter()
-        .filter_map(|view| examine_address(member, view))
-        .chain(failure)
-        .collect()
+    views.iter().filter_map(|view| examine_address(member, view)).collect()
 }
 
 /// Checks one address. Returns `None` if it has no problem, and this node neither holds it nor is unable to.

@@ -11,6 +11,8 @@ use model::{
     ApiError, Code, Proto, PublishMode,
     api::{CheckVerdict, Finding, RunnerRequest, TaskCheck},
     intent::Availability,
+    problem::{Cause, Explain, Problem},
+    reasons::v0_5,
     row::Datapath,
 };
 use netd_agent::{
@@ -27,7 +29,7 @@ use netd_lifecycle::{ClusterMember, Daemon};
 use netd_rpc::message::NodeAnswer;
 
 use super::{blocking, floating, nat64, safety};
-use crate::{ApiState, handlers::cluster::quorum_of};
+use crate::{ApiState, handlers::cluster::find_quorum_problem};
 
 /// Addresses that a node in no cluster tests, since it has chosen none yet.
 const MAX_ADDRESSES: usize = 4;
@@ -115,23 +117,29 @@ fn examine_member(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
     ));
     findings.extend(check_published_ports(member));
     findings.extend(nat64::examine(member));
-    findings.extend(member.names().problems().iter().map(|text| Check::NAMES.problem(text)));
 
-    // The check `status` gets the problems that no more specific check reports.
-    let reconciled = member.reconciled();
-    let mut problems = [reconciled.problems.clone(), daemon.problems(), control_problems(member)].concat();
-    let runner_problems = member.tasks().runner_problems();
-    problems.retain(|text| !reconciled.obstacles.contains(text) && !runner_problems.contains(text));
-    if let Some((status, view)) = reconciled.encryption.as_ref().zip(member.encryption()) {
-        problems.retain(|text| !status.problems.contains(text) && !status.apart.contains(text));
-        // `apart` is about peers behind another NAT, which get only a warning.
-        let apart = status.apart.iter().map(|text| model::hint::split(text));
-        findings.extend(apart.map(|(reason, fix)| Check::ENCRYPTION.warning(reason, fix)));
-        findings.extend(Check::ENCRYPTION.problems(&status.problems, Check::ENCRYPTION.ok(view.summary())));
+    // Each specific check takes the problems of its cause, and the check `status` gets the rest.
+    let mut problems = daemon.problems();
+    problems.extend(find_manager_problem(member));
+    let mut take = |cause: Cause| Vec::from_iter(problems.extract_if(.., |problem| problem.cause == cause));
+    let obstacles = take(Cause::Firewall);
+    let runner_problems = take(Cause::Runner);
+    findings.extend(
+        take(Cause::FloatingAddress)
+            .iter()
+            .map(|problem| Check::ADDRESS.problem(problem)),
+    );
+    findings.extend(take(Cause::Dns).iter().map(|problem| Check::NAMES.problem(problem)));
+    if let Some(view) = member.encryption() {
+        // Peers behind another NAT are expected to be silent.
+        let apart = take(Cause::Nat).into_iter().map(Problem::into_warning);
+        findings.extend(apart.map(|warning| Check::ENCRYPTION.problem(&warning)));
+        findings.extend(Check::ENCRYPTION.problems(&take(Cause::Encryption), Check::ENCRYPTION.ok(view.summary())));
     }
+    problems.retain(|problem| !has_own_check(member, problem));
     findings.extend(status_findings(&problems));
 
-    findings.extend(firewall::examine(&member.config, Some(&reconciled.obstacles)));
+    findings.extend(firewall::examine(&member.config, Some(&obstacles)));
     if member.datapath().chosen().datapath == Datapath::Ebpf {
         findings.extend(check_ebpf_limits(daemon, member));
     }
@@ -174,27 +182,24 @@ fn check_ebpf_limits(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
     bypassed.into_iter().chain(wrong_source).collect()
 }
 
-fn status_findings(problems: &[String]) -> Vec<Finding> {
+fn status_findings(problems: &[Problem]) -> Vec<Finding> {
     Check::STATUS.problems(problems, Check::STATUS.ok("netd reports no other problem"))
 }
 
-/// Lists the problems of the control plane: quorum, the connection to the managers, the certificate and the
-/// role.
-fn control_problems(member: &ClusterMember) -> Vec<String> {
-    let managers = match member.manager_now() {
-        Some(manager) => quorum_of(member, &manager).problem,
+/// Returns why this node cannot get changes from the managers.
+fn find_manager_problem(member: &ClusterMember) -> Option<Problem> {
+    match member.manager_now() {
+        Some(manager) => find_quorum_problem(member, &manager),
         None if *member.to_manager.connected().borrow() => None,
-        None => Some("this worker reaches no manager; try: netctl node ls".to_owned()),
-    };
-    [
-        managers,
-        member.credentials().renewal_problem(),
-        member.role_problem(),
-        member.gossip.tunnel_problem(),
-    ]
-    .into_iter()
-    .flatten()
-    .collect()
+        None => Some(Problem::new("this worker reaches no manager", "netctl node ls").caused_by(Cause::Managers)),
+    }
+}
+
+/// Whether another check examines the matter by itself, and so explains it better.
+fn has_own_check(member: &ClusterMember, problem: &Problem) -> bool {
+    let is_low_disk = problem.cause == Cause::Disk && !problem.is_error();
+    let is_lost_address = member.addresses().problem.as_ref() == Some(problem);
+    is_low_disk || is_lost_address || problem.cause == Cause::Probes
 }
 
 fn check_runner(daemon: &Daemon) -> Finding {
@@ -219,8 +224,7 @@ async fn check_container_runtime(daemon: &Daemon) -> Option<Finding> {
     let Ok(CheckVerdict::Refused { why }) = verdict else {
         return None;
     };
-    let (reason, fix) = model::hint::split(&why);
-    Some(Check::RUNNER.warning(reason, fix))
+    Some(Check::RUNNER.problem(&v0_5::decode_line(&why).into_warning()))
 }
 
 /// Finds programs that began to listen on a port after it was published.
@@ -230,7 +234,7 @@ fn check_published_ports(member: &ClusterMember) -> Vec<Finding> {
             .iter()
             .map(|listener| (listener.proto, listener.at.port()))
             .collect(),
-        Err(e) => return vec![Check::LISTENERS.unobserved(&e)],
+        Err(e) => return vec![Check::LISTENERS.unobserved(e.explain())],
     };
 
     let intent = member.intent();

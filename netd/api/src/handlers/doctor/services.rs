@@ -1,34 +1,41 @@
 //! The doctor's checks `https` and `images`, which show the problems that the leader has with certificates and
 //! with pushed images, and its warnings about open databases and about workers' unconfirmed addresses.
 
-use model::api::Finding;
+use model::{
+    api::Finding,
+    problem::{Cause, Explain},
+};
 use netd_doctor::{Check, assign_to_node, databases};
 use netd_lifecycle::ClusterMember;
 
-use crate::handlers::leader_problems;
+use crate::problems::leader;
 
 /// Asks the leader for its problems. The check `https` appears only if a service uses HTTPS.
 pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
-    let problems = leader_problems::read(member).await;
+    let problems = leader::read(member).await;
     let mut findings = Vec::new();
 
     if netd_https::has_routes(&member.intent()) {
         match &problems {
             Ok(problems) => {
                 let if_none = Check::HTTPS.ok("no order has failed, and no certificate is near its end");
-                findings.extend(Check::HTTPS.problems(&problems.https, if_none));
+                // The failed requests of a route have their cause in its tasks.
+                let of_https = problems
+                    .iter()
+                    .filter(|problem| matches!(problem.cause, Cause::Https | Cause::Tasks));
+                findings.extend(Check::HTTPS.problems(&Vec::from_iter(of_https.cloned()), if_none));
             }
-            Err(e) => findings.push(Check::HTTPS.unobserved(e)),
+            Err(e) => findings.push(Check::HTTPS.unobserved(e.explain())),
         }
     }
     if let Ok(problems) = &problems {
-        findings.extend(problems.images.iter().map(|text| Check::IMAGES.problem(text)));
+        let of_images = problems.iter().filter(|problem| problem.cause == Cause::Image);
+        findings.extend(of_images.map(|problem| Check::IMAGES.problem(problem)));
     }
 
     for (name, service) in &member.intent().services {
         for warning in databases::open_port_warnings(name, service) {
-            let (reason, fix) = model::hint::split(&warning);
-            findings.push(Check::DATABASES.warning(reason, fix));
+            findings.push(Check::DATABASES.problem(&warning));
         }
     }
     for reason in cluster::address_claims::describe_unconfirmed(&member.intent()) {

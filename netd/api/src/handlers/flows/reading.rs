@@ -10,7 +10,7 @@ use kernel::{
 use model::{
     ApiError, Code,
     api::{FlowCounts, FlowKey, FlowRow, NodeFlows},
-    error::chain,
+    problem::Explain,
     row::Datapath,
 };
 use netd_lifecycle::ClusterMember;
@@ -32,7 +32,7 @@ pub(crate) async fn read(member: Arc<ClusterMember>) -> Result<NodeFlows, ApiErr
         // The thread holds the lock, since it outlives a cancelled request.
         let _guard = guard;
         read_kernel(&member).map_err(|e| {
-            let message = format!("{} cannot read its traffic counters: {}", member.hostname, chain(&e));
+            let message = format!("{} cannot read its traffic counters: {}", member.hostname, e.explain());
             ApiError::new(Code::Unavailable, message, "netctl status")
         })
     });

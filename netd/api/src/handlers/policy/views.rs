@@ -11,6 +11,7 @@ use kernel::bpf::policy::Counters;
 use model::{
     ApiError, Intent,
     api::{CallerRole, Done, NodePolicy, PolicyAnswer, PolicyModes, PolicyQuestion, PolicyRule, PolicyView},
+    problem::Explain,
 };
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeCall};
@@ -45,7 +46,7 @@ pub(crate) async fn read(member: &ClusterMember) -> Result<NodePolicy, ApiError>
     let intent = member.intent();
     let facts = member.facts();
     let pin_dir = member.config.policy_pin_dir();
-    let cannot_enforce = member.reconciled().policy_failure.clone();
+    let cannot_enforce = member.reconciled().policy_failure.as_ref().map(ToString::to_string);
     let mut node = NodePolicy {
         gaps: Vec::from_iter(cannot_enforce.clone()),
         cannot_enforce,
@@ -53,7 +54,8 @@ pub(crate) async fn read(member: &ClusterMember) -> Result<NodePolicy, ApiError>
     };
 
     run_blocking(move || {
-        let Some(counters) = Counters::read(&pin_dir).map_err(|e| ApiError::internal("the counters of policy", e))?
+        let Some(counters) =
+            Counters::read(&pin_dir).map_err(|e| ApiError::internal("the counters of policy", e.explain()))?
         else {
             return Ok(node);
         };
@@ -185,7 +187,8 @@ pub(crate) async fn check(
         let mut hosts = view::port_hosts::find_port_hosts(&intent, &facts);
         // Only a task's own node judges its calls at the addresses that the node has by a route.
         if intent.fields.cluster.strict_protection && client.nodes.contains(&me) {
-            let routes = netd_agent::host::local_routes().map_err(|e| ApiError::internal("the host's routes", e))?;
+            let routes =
+                netd_agent::host::local_routes().map_err(|e| ApiError::internal("the host's routes", e.explain()))?;
             hosts.add(me, routes.into_keys());
         }
 
@@ -204,7 +207,7 @@ pub(crate) async fn reset_here(State(daemon): State<ApiState>) -> Result<Answer<
     let pin_dir = member.config.policy_pin_dir();
     run_blocking(move || Counters::reset(&pin_dir))
         .await?
-        .map_err(|e| ApiError::internal("the counters of policy", e))?;
+        .map_err(|e| ApiError::internal("the counters of policy", e.explain()))?;
     member.datapath().resync();
     Ok(Answer(Done {}))
 }

@@ -10,6 +10,7 @@ use cluster::volumes::{self, Group, VolumeChange};
 use model::{
     ApiError, Code, EndpointId, Intent, NodeId,
     api::{ChangeAnswer, MoveView, MoveVolume, NodeData, check_volume_name},
+    problem::{Cause, Problem},
     register::{
         CopyState::{Current, Outdated},
         Users, VolumeMove,
@@ -255,17 +256,17 @@ pub(crate) async fn cancel(
 }
 
 /// The moves in the log that have failed, as problems of the cluster.
-pub(crate) fn failures(intent: &Intent) -> impl Iterator<Item = String> {
+pub(crate) fn failures(intent: &Intent) -> impl Iterator<Item = Problem> {
     let moves = intent.register().moves.iter();
     moves.filter_map(|(name, volume_move)| describe_failure(intent, name, volume_move))
 }
 
 /// Returns `None` unless the move has failed.
-pub(crate) fn describe_failure(intent: &Intent, name: &str, volume_move: &VolumeMove) -> Option<String> {
+pub(crate) fn describe_failure(intent: &Intent, name: &str, volume_move: &VolumeMove) -> Option<Problem> {
     let why = volume_move.failure.as_ref()?;
     let to = intent.nodes.get(&volume_move.to).map_or("NODE", |node| &node.hostname);
-    Some(format!(
-        "the volume {name} has not moved ({why}); to repeat: netctl volume move {name} {to}; \
-         to leave it: netctl volume move {name} --cancel"
-    ))
+    let problem = Problem::from(format!("the volume {name} has not moved ({why})"))
+        .and_remedy(format!("to repeat: netctl volume move {name} {to}"))
+        .and_remedy(format!("to leave it: netctl volume move {name} --cancel"));
+    Some(problem.caused_by(Cause::Volume))
 }

@@ -10,7 +10,7 @@ use model::{
     Intent,
     api::{AddressNode, AddressState, AddressView, NodeHealth},
     floating::AddressRow,
-    reasons::Problem,
+    problem::{Cause, Problem, Subject},
 };
 
 use super::{eligibility::Eligibility, moved::Rivals};
@@ -72,9 +72,7 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
     let mut view = AddressView {
         address,
         constraints: spec.constraints.clone(),
-        problem: holders
-            .is_empty()
-            .then(|| describe_vacancy(address, &others).to_string()),
+        problem: holders.is_empty().then(|| describe_vacancy(address, &others)),
         holder: holders.pop(),
         others,
         moved_by: None,
@@ -82,6 +80,11 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
     if let Some(mover) = mover {
         moved::complete_view(intent, facts, mover, &mut view);
     }
+    view.problem = view.problem.map(|problem| {
+        problem
+            .about(Subject::Address { address })
+            .caused_by(Cause::FloatingAddress)
+    });
     Some(view)
 }
 

@@ -6,7 +6,8 @@ use model::{
     Intent,
     api::{AddressMoveView, AddressView},
     floating::{AddressMover, MoveProgress},
-    reasons::Problem,
+    problem::Problem,
+    reasons::v0_5,
 };
 
 use super::describe_vacancy;
@@ -57,7 +58,7 @@ fn warn_of_shared_node(intent: &Intent, address: IpAddr) -> Option<String> {
     ))
 }
 
-fn find_problem(intent: &Intent, view: &AddressView, mover: &AddressMover, progress: &MoveProgress) -> Option<String> {
+fn find_problem(intent: &Intent, view: &AddressView, mover: &AddressMover, progress: &MoveProgress) -> Option<Problem> {
     let address = view.address;
     let job = &mover.job;
     let rivals = Rivals::of(&intent.fields.cluster, address);
@@ -68,7 +69,7 @@ fn find_problem(intent: &Intent, view: &AddressView, mover: &AddressMover, progr
             format!("the address {address} shares its node with {rival}, which protection=strict forbids"),
             "add a node that may hold one of them, or widen their constraints",
         );
-        return Some(problem.to_string());
+        return Some(problem);
     }
     if let Some(target) = view.moving_to()
         && let Some(failure) = &progress.failure
@@ -82,7 +83,9 @@ fn find_problem(intent: &Intent, view: &AddressView, mover: &AddressMover, progr
         if !users.is_empty() {
             problem += &format!(" (the connections of {users} to the outside may fail until then)");
         }
-        return Some(format!("{problem}: attempt {attempt} {failure}"));
+        // The log stores the failure as a line.
+        let failure = v0_5::decode_line(&format!("attempt {attempt} {failure}"));
+        return Some(failure.context(problem));
     }
     if view.holder.is_some() {
         return None;
@@ -102,5 +105,5 @@ fn find_problem(intent: &Intent, view: &AddressView, mover: &AddressMover, progr
         ),
         None => describe_vacancy(address, &view.others),
     };
-    Some(problem.to_string())
+    Some(problem)
 }

@@ -274,7 +274,7 @@ impl<'a> Seeder<'a> {
         };
         // The node is not lost, so even a slot that may move does not start without its data.
         if let Filter::Outage(outage) = filter {
-            return Err(crate::outage::describe_wait(self.intent, location.node, outage));
+            return Err(crate::outage::describe_wait(self.intent, location.node, outage).to_string());
         }
 
         // A move leaves an unfinished or outdated copy on another node, where ordinary placement might put the slot.

@@ -136,7 +136,9 @@ impl Seeder<'_> {
     pub(super) fn explain_recorded_wait(&self, entry: &Entry<'_>, filter: Filter) -> String {
         let host = entry.hostname(self.intent);
         let obstacle = match filter {
-            Filter::Outage(outage) => return crate::outage::describe_wait(self.intent, entry.files.node, outage),
+            Filter::Outage(outage) => {
+                return crate::outage::describe_wait(self.intent, entry.files.node, outage).to_string();
+            }
             Filter::Health => format!("is down; {AWAIT_NODE}"),
             Filter::Availability => format!("is not active; to run it there: netctl node activate {host}; "),
             _ => format!("is excluded by {}; let it run there; or, ", self.check.describe(filter)),

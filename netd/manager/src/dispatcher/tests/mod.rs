@@ -364,7 +364,7 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         datapath: "because".into(),
         idle: false,
         lacks_netd_run: true,
-        disk_warning: Some("full".into()),
+        problem_details: vec![model::problem::Problem::new("full", "").into_warning()],
     };
     w.to_manager.report(report.clone());
     dispatcher_has(&m, |s| s.get(&w.id).is_some_and(|n| n.report == report)).await;

@@ -11,7 +11,7 @@ struct Node {
     to_manager: DispatcherClient,
     vault: Arc<Vault>,
     holding: watch::Receiver<Holding>,
-    trouble: watch::Receiver<Option<String>>,
+    failure: Arc<netd_problems::Reporter>,
     tls: Arc<Tls>,
     task: tokio::task::JoinHandle<()>,
     _proved: watch::Sender<Option<Issued>>,
@@ -44,7 +44,8 @@ async fn keeper(m: &TestManager, name: &str) -> Node {
         local: watch::channel(None).1,
         intent: sink,
     });
-    let (holding, trouble) = (watch::Sender::default(), watch::Sender::new(None));
+    let holding = watch::Sender::default();
+    let failure = Arc::new(netd_problems::Reporter::new(model::problem::Cause::Certificate));
     let proved = watch::Sender::new(None);
     let custody = CredentialRenewer {
         me: joined.credentials.node,
@@ -57,14 +58,14 @@ async fn keeper(m: &TestManager, name: &str) -> Node {
         local_manager: watch::channel(None).1,
         certified_role: watch::Sender::new(Role::Worker),
         holding: holding.clone(),
-        problem: trouble.clone(),
+        failure: failure.clone(),
         token_certificate: proved.subscribe(),
     };
     Node {
         to_manager,
         vault,
         holding: holding.subscribe(),
-        trouble: trouble.subscribe(),
+        failure,
         tls,
         task: tokio::spawn(keep_credentials(custody, |_| Ok(()))),
         _proved: proved,
@@ -140,7 +141,7 @@ async fn a_change_of_the_ca_is_followed_at_once() {
 #[tokio::test]
 async fn a_change_of_the_role_is_followed_at_once() {
     let m = manager().await;
-    let mut n = keeper(&m, "role").await;
+    let n = keeper(&m, "role").await;
     let mut connected = n.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
     let id = Credentials::load(&n.vault).unwrap().unwrap().node;
@@ -157,41 +158,48 @@ async fn a_change_of_the_role_is_followed_at_once() {
     }
     // The stream of a worker went on.
     soon(connected.wait_for(|c| *c)).await.unwrap();
-    soon(n.trouble.wait_for(|t| t.is_none())).await.unwrap();
+    soon(poll(|| n.failure.get().is_none().then_some(()))).await;
     assert_eq!(n.to_manager.query("/v1/x").await.unwrap().0, 200);
 }
 
 #[tokio::test]
 async fn a_removed_node_says_so() {
     let m = manager().await;
-    let mut n = keeper(&m, "removed").await;
+    let n = keeper(&m, "removed").await;
     let mut connected = n.to_manager.connected();
     soon(connected.wait_for(|c| *c)).await.unwrap();
     let id = Credentials::load(&n.vault).unwrap().unwrap().node;
     m.port.change(|i| {
         i.nodes.remove(&id);
     });
-    let told = soon(n.trouble.wait_for(|t| t.is_some()))
-        .await
-        .unwrap()
-        .clone()
-        .unwrap();
+    let told = soon(poll(|| n.failure.get())).await.message;
     assert!(told.contains("is not in the cluster"), "{told}");
 }
 
 #[tokio::test]
 async fn a_certificate_that_cannot_be_stored_is_requested_again_with_pauses() {
     let m = manager().await;
-    let mut n = keeper(&m, "unwritable").await;
+    let n = keeper(&m, "unwritable").await;
     let id = Credentials::load(&n.vault).unwrap().unwrap().node;
     // A folder in the way of the temporary file fails each write.
     std::fs::create_dir(n.dir.join("identity/credentials.json.new")).unwrap();
     let start = std::time::Instant::now();
     m.port.change(|i| i.nodes.get_mut(&id).unwrap().role = Role::Manager);
     for _ in 0..4 {
-        soon(n.trouble.changed()).await.unwrap();
-        let problem = n.trouble.borrow_and_update().clone().unwrap();
+        let problem = soon(poll(|| n.failure.get())).await.message;
+        // The next failure then shows that another attempt was made.
+        n.failure.clear();
         assert!(problem.contains("credentials.json"), "{problem}");
     }
     assert!(start.elapsed() >= Duration::from_millis(250 + 500 + 1000));
+}
+
+/// Waits until `read` finds something. A reporter announces no changes.
+async fn poll<T>(read: impl Fn() -> Option<T>) -> T {
+    loop {
+        if let Some(found) = read() {
+            return found;
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
 }

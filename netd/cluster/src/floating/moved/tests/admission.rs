@@ -230,7 +230,10 @@ fn the_holder_is_the_living_node_for_which_the_job_has_succeeded() {
     facts.health.insert(NodeId(1), NodeHealth::Down);
     assert_eq!(holder(&intent, &facts, ADDRESS), None);
     let problem = view(&intent, &facts, ADDRESS).unwrap().problem.unwrap();
-    assert!(problem.contains("the job mover is moving it to h2"), "{problem}");
+    assert!(
+        problem.to_string().contains("the job mover is moving it to h2"),
+        "{problem}"
+    );
 }
 
 #[test]

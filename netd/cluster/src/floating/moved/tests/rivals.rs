@@ -100,7 +100,7 @@ impl Cloud {
     fn problems(&self) -> String {
         views(&self.intent, &self.facts)
             .into_iter()
-            .filter_map(|view| view.problem)
+            .filter_map(|view| Some(view.problem?.to_string()))
             .collect()
     }
 }

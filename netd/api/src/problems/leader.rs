@@ -1,0 +1,88 @@
+//! Fetches the problems of HTTPS, pushed images and pending moves, for `netctl status` and `netctl doctor`.
+//!
+//! Only the leader runs these controllers, so other nodes ask it at the internal route [`PATH`].
+
+use axum::extract::State;
+use model::{
+    ApiError,
+    problem::{Cause, Problem, error_lines},
+    reasons::v0_5,
+};
+use netd_leader::{images, volumes::pending_moves};
+use netd_lifecycle::ClusterMember;
+use netd_manager::Manager;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    ApiState,
+    forward::stream_query::query_leader,
+    handlers::{https, volumes::moves::describe_failure},
+    http::answer::{Answer, Fail},
+};
+
+pub(crate) const PATH: &str = "/internal/problems";
+
+/// The answer at [`PATH`]. Release 0.5 sends and reads only the lines, by controller.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct LeaderProblems {
+    details: Vec<Problem>,
+    https: Vec<String>,
+    images: Vec<String>,
+    moves: Vec<String>,
+}
+
+impl LeaderProblems {
+    fn collect(member: &ClusterMember, manager: &Manager) -> LeaderProblems {
+        let https = https::problems(member, manager);
+        let images = images::problems(member);
+        let moves = Vec::from_iter(
+            pending_moves::list(member)
+                .iter()
+                .filter_map(|(name, pending)| describe_failure(&member.intent(), name, pending)),
+        );
+        LeaderProblems {
+            https: error_lines(&https),
+            images: error_lines(&images),
+            moves: error_lines(&moves),
+            details: [https, images, moves].concat(),
+        }
+    }
+
+    fn into_problems(self) -> Vec<Problem> {
+        if !self.details.is_empty() {
+            return self.details;
+        }
+
+        let mut problems = Vec::new();
+        for (lines, cause) in [
+            (self.https, Cause::Https),
+            (self.images, Cause::Image),
+            (self.moves, Cause::Volume),
+        ] {
+            problems.extend(lines.iter().map(|line| v0_5::decode_line(line).caused_by(cause)));
+        }
+        problems
+    }
+}
+
+/// Handles [`PATH`] on the leader.
+pub(crate) async fn get(State(daemon): State<ApiState>) -> Result<Answer<LeaderProblems>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(LeaderProblems::collect(&member, &*member.manager()?)))
+}
+
+/// Returns the leader's problems on any node. Does not ask if the cluster uses neither HTTPS nor images.
+pub(crate) async fn read(member: &ClusterMember) -> Result<Vec<Problem>, ApiError> {
+    let intent = member.intent();
+    let uses_images = intent
+        .services
+        .values()
+        .any(|service| service.spec.run().image.is_some());
+    if !uses_images && !netd_https::has_routes(&intent) {
+        return Ok(Vec::new());
+    }
+
+    let answer = query_leader(member, PATH, |manager| LeaderProblems::collect(member, manager)).await?;
+    Ok(answer.into_problems())
+}

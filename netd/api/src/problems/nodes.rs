@@ -1,0 +1,159 @@
+//! Finds the problems of other nodes, and the nodes that are unavailable.
+
+use std::collections::BTreeMap;
+
+use cluster::{outage, rows::Facts, verdict, view::shown_health};
+use model::{
+    Intent, NodeId, Outage,
+    api::{Convergence, NodeHealth, NodeProgress},
+    intent::Role,
+    problem::{Cause, Problem},
+};
+
+/// The nodes that are down, or that lack netd or netd-run.
+#[derive(Default)]
+pub(super) struct UnavailableNodes(BTreeMap<NodeId, UnavailableNode>);
+
+struct UnavailableNode {
+    /// `None` if the whole host is down.
+    outage: Option<Outage>,
+    problem: Problem,
+}
+
+impl UnavailableNodes {
+    /// Finds them by the probes of the node `me`, so that no leader is needed.
+    pub(super) fn find(intent: &Intent, facts: &Facts, me: NodeId) -> UnavailableNodes {
+        let mut unavailable = BTreeMap::new();
+        for (&id, node) in &intent.nodes {
+            let (outage, problem) = if shown_health(facts, me, id) == NodeHealth::Down {
+                (None, describe_dead_node(&node.hostname, node.role))
+            } else if let Some(outage) = outage::observed(facts, id) {
+                (Some(outage), outage::describe(&node.hostname, outage))
+            } else {
+                continue;
+            };
+
+            let problem = problem.caused_by(Cause::NodeUnavailable { node: id }).on_node(id);
+            unavailable.insert(id, UnavailableNode { outage, problem });
+        }
+        UnavailableNodes(unavailable)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn contains(&self, node: NodeId) -> bool {
+        self.0.contains_key(&node)
+    }
+
+    /// Whether the node's whole host is down, and its tasks with it.
+    pub(super) fn is_dead(&self, node: NodeId) -> bool {
+        self.0.get(&node).is_some_and(|node| node.outage.is_none())
+    }
+
+    /// Returns one problem for each of them.
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        self.0.values().map(|node| node.problem.clone()).collect()
+    }
+
+    /// Marks a problem as one of `node`, and as a consequence if that node's unavailability explains it.
+    pub(super) fn attribute(&self, node: NodeId, problem: Problem) -> Problem {
+        let is_consequence = match self.0.get(&node).map(|node| node.outage) {
+            None => false,
+            // Its netd still reports, so most of its problems are current, and have causes of their own.
+            Some(Some(Outage::NoRunner)) => problem.cause == Cause::Runner,
+            // Whatever its netd has reported last is out of date.
+            Some(_) => true,
+        };
+
+        let cause = match problem.cause {
+            _ if is_consequence => Cause::NodeUnavailable { node },
+            // A worker may send anything, and must not speak for another node.
+            Cause::NodeUnavailable { .. } => Cause::Other,
+            cause => cause,
+        };
+        problem.caused_by(cause).on_node(node)
+    }
+}
+
+fn describe_dead_node(hostname: &str, role: Role) -> Problem {
+    let problem = Problem::new(
+        format!("{hostname} is down"),
+        format!("start {hostname}, or restore its network"),
+    );
+    match role {
+        Role::Worker => problem.and_remedy(format!("if it is lost for good: netctl node rm {hostname}")),
+        // The removal of a manager takes more steps, which depend on whether the others have a majority.
+        Role::Manager => problem,
+    }
+}
+
+/// Returns what `node` has reported, and what others observe of it. A node that hangs, or reaches no manager, cannot
+/// report that itself.
+pub(crate) fn of_node(intent: &Intent, facts: &Facts, node: NodeId, report: Option<&NodeProgress>) -> Vec<Problem> {
+    let mut problems = report.map(NodeProgress::all_problems).unwrap_or_default();
+    let observed = verdict::problems_of(intent, facts, node);
+    for problem in observed.into_iter().chain(outage::problem(intent, facts, node)) {
+        if !problems.iter().any(|known| known.message == problem.message) {
+            problems.push(problem);
+        }
+    }
+    problems
+}
+
+/// Lists the problems of all nodes but `me`.
+pub(super) fn list_others(
+    intent: &Intent,
+    facts: &Facts,
+    me: NodeId,
+    progress: Option<&Convergence>,
+    unavailable: &UnavailableNodes,
+) -> Vec<Problem> {
+    let reports = progress.iter().flat_map(|progress| &progress.nodes);
+    let reports = BTreeMap::from_iter(reports.map(|report| (report.id, report)));
+
+    let mut problems = Vec::new();
+    for &node in intent.nodes.keys().filter(|node| **node != me) {
+        let report = reports.get(&node).copied();
+        // A warning of a node that no longer reports is not worth a look.
+        let is_living = report.is_some_and(|report| report.living);
+        let shown = of_node(intent, facts, node, report).into_iter();
+        let shown = shown.filter(|problem| is_living || problem.is_error());
+        problems.extend(shown.map(|problem| unavailable.attribute(node, problem)));
+    }
+    problems
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// Node 1 is down, node 2 lacks netd, and node 3 lacks netd-run.
+    pub(in crate::problems) fn three_unavailable() -> UnavailableNodes {
+        let outages = [None, Some(Outage::NetdStopped), Some(Outage::NoRunner)];
+        let nodes = (1..).zip(outages).map(|(id, outage)| {
+            let problem = Problem::new("it is away", "");
+            (NodeId(id), UnavailableNode { outage, problem })
+        });
+        UnavailableNodes(nodes.collect())
+    }
+
+    #[test]
+    fn only_what_the_absence_explains_is_its_consequence() {
+        let away = |id| Cause::NodeUnavailable { node: NodeId(id) };
+        for (node, reported, expected) in [
+            (1, Cause::Disk, away(1)),
+            (2, Cause::Disk, away(2)),
+            (3, Cause::Disk, Cause::Disk),
+            (3, Cause::Runner, away(3)),
+            (4, Cause::Runner, Cause::Runner),
+            (4, away(1), Cause::Other),
+        ] {
+            // The reporter's claim to be another node does not count either.
+            let problem = Problem::new("x", "").caused_by(reported).on_node(NodeId(9));
+            let attributed = three_unavailable().attribute(NodeId(node), problem);
+            assert_eq!((attributed.cause, attributed.node), (expected, Some(NodeId(node))));
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! Finds the problems of services, and which of them only wait for an unavailable node.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+use axum::extract::State;
+use model::{
+    Intent, Name, NodeId,
+    api::ServiceView,
+    problem::{Cause, Problem, Subject},
+    reasons::v0_5,
+};
+use netd_lifecycle::{ClusterMember, MemberLocal};
+use netd_manager::Manager;
+use netd_util::IgnorePoison;
+use serde::{Deserialize, Serialize};
+
+use super::nodes::UnavailableNodes;
+use crate::{
+    ApiState,
+    forward::stream_query::query_leader,
+    http::answer::{Answer, Fail},
+};
+
+/// The internal route at which the leader answers with [`Waits`].
+pub(crate) const WAITS_PATH: &str = "/internal/waits";
+
+/// The unavailable nodes whose return would give all slots of a service a node.
+type AwaitedByService = BTreeMap<Name, Vec<NodeId>>;
+
+/// The last preview, with the revision that it was made for. The page asks for the status every few seconds.
+static LAST_PREVIEW: MemberLocal<Mutex<(u64, AwaitedByService)>> = MemberLocal::new();
+
+/// What services wait for.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Waits {
+    unplaced: AwaitedByService,
+    /// Why an update or a move makes no progress.
+    stuck: BTreeMap<Name, Problem>,
+}
+
+/// Handles [`WAITS_PATH`] on the leader.
+pub(crate) async fn get_waits(State(daemon): State<ApiState>) -> Result<Answer<Waits>, Fail> {
+    let member = daemon.cluster()?;
+    Ok(Answer(find_waits(&member, &member.manager()?).await))
+}
+
+async fn find_waits(member: &ClusterMember, manager: &Arc<Manager>) -> Waits {
+    let store = manager.store.clone();
+    let last_preview = LAST_PREVIEW.get(member);
+    // Placing up to a million tasks must not block an async thread.
+    let unplaced = netd_sync::spawn_blocking(move || {
+        let mut last_preview = last_preview.lock().ignore_poison();
+        let state = store.with(cluster::state::State::clone);
+        let revision = state.intent().revision;
+        if last_preview.0 != revision {
+            *last_preview = (revision, state.nodes_awaited_by_services());
+        }
+        last_preview.1.clone()
+    });
+    Waits {
+        unplaced: unplaced.await.unwrap_or_default(),
+        stuck: manager.stuck(),
+    }
+}
+
+/// Asks the leader. Without its answer, as from release 0.5, a manager still knows the unplaced slots from its own log.
+async fn fetch_waits(member: &ClusterMember) -> Waits {
+    if member.leading().is_none()
+        && let Ok(waits) = query_leader(member, WAITS_PATH, |_| Waits::default()).await
+    {
+        return waits;
+    }
+    match member.manager_now() {
+        Some(manager) => find_waits(member, &manager).await,
+        None => Waits::default(),
+    }
+}
+
+/// Lists the problems of these services.
+pub(super) async fn list(
+    member: &ClusterMember,
+    views: &[ServiceView],
+    unavailable: &UnavailableNodes,
+) -> Vec<Problem> {
+    let may_wait = !unavailable.is_empty() && views.iter().any(|view| view.trouble().is_some());
+    let waits = if may_wait {
+        fetch_waits(member).await
+    } else {
+        Waits::default()
+    };
+
+    let intent = member.intent();
+    let mut problems = Vec::new();
+    for view in views {
+        problems.extend(describe_lost_tasks(&intent, view, unavailable));
+        problems.extend(describe_unplaced(view, &waits, unavailable));
+        problems.extend(describe_stuck(&intent, view, &waits));
+        problems.extend(view.task_trouble().map(|line| v0_5::decode_service_line(view, &line)));
+
+        let closed = netd_deployments::warn_of_unfinished_rollback(&view.service.spec);
+        problems.extend(closed.map(|warning| of_service(view, warning)));
+    }
+    problems
+}
+
+/// Names the service in the message, and makes it the subject.
+fn of_service(view: &ServiceView, problem: Problem) -> Problem {
+    problem
+        .context(&view.name)
+        .about_service(&view.name)
+        .or_caused_by(Cause::Tasks)
+}
+
+/// Describes the missing tasks that are still placed on a dead node. They stay there for some seconds, and for as long
+/// as the managers have no leader.
+fn describe_lost_tasks(intent: &Intent, view: &ServiceView, unavailable: &UnavailableNodes) -> Vec<Problem> {
+    if unavailable.is_empty() || view.ready + view.complete + view.failed >= view.wanted {
+        return Vec::new();
+    }
+
+    let placed = intent
+        .placements
+        .get(&view.name)
+        .into_iter()
+        .flat_map(|nodes| nodes.iter());
+    let on_dead_nodes = placed.filter(|(node, _)| unavailable.is_dead(**node));
+    on_dead_nodes
+        .map(|(&node, slots)| {
+            let message = format!("{} of {} tasks ran there", slots.len(), view.wanted);
+            of_service(view, Problem::from(message).caused_by(Cause::NodeUnavailable { node }))
+        })
+        .collect()
+}
+
+/// Describes the slots without a node: once for each node that they wait for, or else as a problem of their own.
+fn describe_unplaced(view: &ServiceView, waits: &Waits, unavailable: &UnavailableNodes) -> Vec<Problem> {
+    let Some(line) = &view.service.problem else {
+        return Vec::new();
+    };
+
+    // The log may still count a node as down that has just returned.
+    let awaited = waits.unplaced.get(&view.name).into_iter().flatten().copied();
+    let awaited = Vec::from_iter(awaited.filter(|node| unavailable.contains(*node)));
+    if awaited.is_empty() {
+        return vec![v0_5::decode_service_line(view, line)];
+    }
+
+    let wait = of_service(view, v0_5::decode_wait(line));
+    let for_node = |node| wait.clone().caused_by(Cause::NodeUnavailable { node });
+    awaited.into_iter().map(for_node).collect()
+}
+
+/// Describes why an update or a move makes no progress, and the volumes that tasks have left behind.
+fn describe_stuck(intent: &Intent, view: &ServiceView, waits: &Waits) -> Vec<Problem> {
+    let Some(stuck) = waits.stuck.get(&view.name) else {
+        // The released field has both in one line.
+        return Vec::from_iter(view.stuck.as_ref().map(|line| v0_5::decode_service_line(view, line)));
+    };
+
+    let left_behind = cluster::volumes::left_behind(intent, &view.name, &view.service);
+    let mut problems = vec![of_service(view, stuck.clone())];
+    problems.extend(left_behind.into_iter().map(|line| of_service(view, line.into())));
+    problems
+}
+
+/// Makes the failing route of a service that has no task left a consequence of the node that the service waits for.
+pub(super) fn attribute_routes(problems: &mut [Problem], views: &[ServiceView], of_services: &[Problem]) {
+    for problem in problems {
+        let Subject::Route { service, .. } = &problem.subject else {
+            continue;
+        };
+        let Some(view) = views.iter().find(|view| view.name == *service) else {
+            continue;
+        };
+        // The proxy's own errors and those of certificates have other causes.
+        if problem.cause != Cause::Tasks || view.ready > 0 {
+            continue;
+        }
+
+        let subject = Subject::Service { name: service.clone() };
+        let wait = of_services
+            .iter()
+            .find(|wait| wait.subject == subject && matches!(wait.cause, Cause::NodeUnavailable { .. }));
+        if let Some(wait) = wait {
+            problem.cause = wait.cause;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::intent::SlotSet;
+    use serde_json::json;
+
+    use super::*;
+    use crate::problems::nodes::tests::three_unavailable;
+
+    const WAITS_FOR_N1: &str = "db.1 waits for n1, which has its volume data and is down; \
+        it starts when that node is back; if the node is lost for good, to start without it: netctl volume rm data";
+
+    fn database(ready: u32, problem: Option<&str>) -> ServiceView {
+        let view = json!({
+            "name": "db", "index": 1, "spec": {}, "vips": {}, "ports": {}, "generation": 1,
+            "wanted": 2, "ready": ready, "backends": [], "problem": problem,
+        });
+        serde_json::from_value(view).unwrap()
+    }
+
+    fn waiting_for(nodes: &[u64]) -> Waits {
+        Waits {
+            unplaced: [("db".parse().unwrap(), nodes.iter().copied().map(NodeId).collect())].into(),
+            ..Waits::default()
+        }
+    }
+
+    fn away(node: u64) -> Cause {
+        Cause::NodeUnavailable { node: NodeId(node) }
+    }
+
+    #[test]
+    fn a_slot_that_waits_for_a_dead_node_has_no_command_in_its_message() {
+        let view = database(0, Some(WAITS_FOR_N1));
+        let [wait] = &describe_unplaced(&view, &waiting_for(&[1]), &three_unavailable())[..] else {
+            panic!("one problem for one node");
+        };
+        assert_eq!(wait.cause, away(1));
+        assert_eq!(
+            wait.message,
+            "db: db.1 waits for n1, which has its volume data and is down"
+        );
+        assert!(wait.hint().starts_with("it starts when that node is back"), "{wait}");
+    }
+
+    #[test]
+    fn unplaced_slots_are_a_problem_of_their_own_unless_an_unavailable_node_would_help() {
+        let view = database(
+            0,
+            Some("2 of 2 tasks have no node: memory excluded 3; try: netctl node ls"),
+        );
+        for (awaited, expected) in [
+            (&[][..], &[Cause::Tasks][..]),
+            (&[4], &[Cause::Tasks]),
+            (&[1, 2, 4], &[away(1), away(2)]),
+        ] {
+            let problems = describe_unplaced(&view, &waiting_for(awaited), &three_unavailable());
+            assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.cause)), expected);
+        }
+    }
+
+    #[test]
+    fn only_the_tasks_of_a_dead_host_are_lost_with_it() {
+        let mut intent = Intent::default();
+        let placed = BTreeMap::from_iter([1, 2].map(|slot| (NodeId(slot.into()), SlotSet::from_iter([slot]))));
+        intent.placements.insert("db".parse().unwrap(), placed.into());
+
+        let lost = describe_lost_tasks(&intent, &database(1, None), &three_unavailable());
+        let lost = Vec::from_iter(lost.iter().map(|problem| (problem.cause, problem.message.as_str())));
+        assert_eq!(lost, [(away(1), "db: 1 of 2 tasks ran there")]);
+        assert_eq!(
+            describe_lost_tasks(&intent, &database(2, None), &three_unavailable()),
+            []
+        );
+    }
+
+    #[test]
+    fn a_route_follows_from_a_dead_node_only_if_it_fails_for_lack_of_tasks() {
+        for (cause, ready, expected) in [
+            (Cause::Tasks, 0, away(1)),
+            (Cause::Tasks, 1, Cause::Tasks),
+            (Cause::Https, 0, Cause::Https),
+        ] {
+            let view = database(ready, Some(WAITS_FOR_N1));
+            let waits = describe_unplaced(&view, &waiting_for(&[1]), &three_unavailable());
+            let mut routes = [Problem::new("it fails", "").caused_by(cause).about(Subject::Route {
+                service: view.name.clone(),
+                route: "db.example".to_owned(),
+            })];
+
+            attribute_routes(&mut routes, &[view], &waits);
+            assert_eq!(routes[0].cause, expected);
+        }
+    }
+}
