@@ -9,13 +9,14 @@ mod kept_ports;
 mod nat64;
 mod proxy;
 
-use crate::{MeshProblem, distances::Distances, family::Family};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 use model::{EndpointId, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
+
+use crate::{MeshProblem, distances::Distances, family::Family};
 
 pub(crate) use self::changes::ChangedBackends;
 pub use self::{

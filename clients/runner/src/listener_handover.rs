@@ -29,7 +29,10 @@ pub(crate) async fn serve(mut stream: BufReader<UnixStream>, store: &RecordStore
     let (namespace, old) = match prepare(store, task) {
         Ok(prepared) => prepared,
         Err(why) => {
-            let message = format!("cannot watch the sockets of {task}: {why:#}");
+            let message = format!(
+                "cannot watch the sockets of {task}: {}",
+                crate::process::format_error(why.as_ref())
+            );
             let error = ApiError::new(Code::Unavailable, message, format!("netctl task inspect {task}"));
             return reply::<Done>(&mut stream, Err(error)).await;
         }
@@ -37,7 +40,10 @@ pub(crate) async fn serve(mut stream: BufReader<UnixStream>, store: &RecordStore
     reply(&mut stream, Ok(Done {})).await?;
 
     if let Err(why) = close_when_succeeded(&mut stream, &namespace, &old).await {
-        tracing::warn!("{task} may lose connections in its reload: {why:#}");
+        tracing::warn!(
+            "{task} may lose connections in its reload: {}",
+            crate::process::format_error(why.as_ref())
+        );
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Sends the tasks' reports and the runner's own problems to netd, retrying until they arrive.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -9,7 +9,7 @@ use std::{
 use model::{
     EndpointId, ServiceSpec,
     api::{RunnerStatus, TaskStatus},
-    problem::error_lines,
+    problem::{Problem, error_lines},
     reasons::TaskReason,
 };
 use netd_client::Client;
@@ -123,6 +123,14 @@ fn with_reason(netd: &Client, reason: Option<TaskReason>) -> Client {
     }
 }
 
+/// Keeps one problem of each cause. A full disk fails a write for every task, and netd takes only a few lines, so those
+/// would crowd out that Docker does not answer.
+fn first_of_each_cause(mut problems: Vec<Problem>) -> Vec<Problem> {
+    let mut causes = BTreeSet::new();
+    problems.retain(|problem| causes.insert(problem.cause));
+    problems
+}
+
 /// Keeps netd's copy of this runner's problems current.
 pub(crate) async fn report_problems(netd: Client) {
     let path = format!("/v1/runners/{}/status", ServiceSpec::DEFAULT_RUNNER);
@@ -130,7 +138,7 @@ pub(crate) async fn report_problems(netd: Client) {
     let mut repeat_at = None;
     loop {
         tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
-        let problems = error_lines(&netd_problems::current());
+        let problems = error_lines(&first_of_each_cause(netd_problems::current()));
         if problems == sent && repeat_at.is_none_or(|at| Instant::now() < at) {
             continue;
         }

@@ -95,7 +95,8 @@ impl Explain for ProcessError {
             }
             Self::Watch { .. } => Some("a kernel with pidfd_open (Linux 5.3 and newer)".to_owned()),
             Self::Netns(e) => e.remedy(),
-            Self::Isolate(_) | Self::Signal { .. } => None,
+            Self::Isolate(e) => crate::erased_errors::find_remedy(e),
+            Self::Signal { .. } => None,
         }
     }
 }

@@ -72,6 +72,11 @@ impl NodeCredentials {
         self.renewal_failure.get()
     }
 
+    /// Withdraws that problem, once renewal has stopped.
+    pub fn forget_renewal_problem(&self) {
+        self.renewal_failure.clear();
+    }
+
     /// Queues a certificate that was obtained with a token. [`Self::holding_changes`] shows when it is in use.
     pub fn install(&self, issued: Issued) {
         self.token_certificate.send_replace(Some(issued));

@@ -315,7 +315,7 @@ impl KernelNames {
 
     /// Withdraws the program after a failed write, because an incomplete table might answer from the wrong network.
     fn fail(&mut self, error: &BpfError) {
-        tracing::warn!("netd answers all names itself: {error}");
+        tracing::warn!("netd answers all names itself: {}", error.explain());
         self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
         self.withdraw(State::Failed(error.explain()));
     }

@@ -405,7 +405,7 @@ impl DnsServer {
             recorder.remove_all();
         }
         let removed = self.with_kernel(KernelNames::unload).await;
-        removed.unwrap_or(Ok(())).map_err(|e| e.to_string())
+        removed.unwrap_or(Ok(())).map_err(|e| kernel::explain(&e).to_string())
     }
 
     /// Reports how much the kernel and the daemon each answer.

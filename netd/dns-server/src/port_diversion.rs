@@ -18,7 +18,7 @@ use kernel::{
     netns::{Netns, run_in},
 };
 use model::problem::{Cause, Explain};
-use netd_problems::record_result;
+use netd_problems::record_failure;
 
 /// Least time between two checks of a namespace's rules. Each new endpoint syncs all namespaces.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
@@ -86,12 +86,8 @@ impl Diversion {
             Ok(Err(e)) => Err(io::Error::other(e)),
             Err(e) => Err(io::Error::other(e)),
         };
-        record_result(
-            Cause::Kernel,
-            "remove the DNS rules from a detached namespace",
-            "",
-            &removed,
-        );
+        let failure = removed.err().map(|e| kernel::explain(&e).caused_by(Cause::Dns));
+        record_failure("remove the DNS rules from a detached namespace", failure);
     }
 
     /// Writes the rules again if the task has removed them, as `nft flush ruleset` does.

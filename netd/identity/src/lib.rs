@@ -147,15 +147,10 @@ impl IdentityError {
                 "the CA is being changed already, or the new CA equals the current one",
                 "netctl cluster ca show",
             ),
-            Self::ExternalSigner { url, why } => {
-                let general_hint = "the signer's log may tell more: netctl cluster inspect";
-                let hint = if why.remedies.is_empty() {
-                    general_hint.to_owned()
-                } else {
-                    model::hint::inline(&why.hint(), general_hint)
-                };
-                Problem::new(format!("the external signer {url} did not sign: {}", why.message), hint)
-            }
+            Self::ExternalSigner { url, why } => why
+                .clone()
+                .context(format_args!("the external signer {url} did not sign"))
+                .and_remedy("the signer's log may tell more: netctl cluster inspect"),
             Self::TooOld(days) => Problem::new(
                 format!("its certificate expired {days} days ago"),
                 "on that node: netctl cluster renew TOKEN ADDR",

@@ -65,6 +65,7 @@ impl Daemon {
     /// Forgets the identity without telling the managers, who would remove the original.
     pub(crate) fn reset_copy(&self) -> Result<(), ApiError> {
         self.wipe_state()?;
+        netd_problems::forget_failures();
         self.duplicate.send_replace(None);
         self.reporter.set_for(PROBLEM_KEY, None);
         Ok(())

@@ -267,6 +267,10 @@ impl ClusterMember {
 
     async fn stop_subsystems(&self) {
         self.abort_background_tasks().await;
+        // Other tasks may hold this `ClusterMember`, and with it its reporters, for longer.
+        self.role_failure.clear();
+        self.credentials().forget_renewal_problem();
+
         if let Some(manager) = self.manager.send_replace(None) {
             self.local_manager().send_replace(None);
             manager.stop().await;

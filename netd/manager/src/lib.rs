@@ -292,6 +292,8 @@ impl Manager {
     pub async fn stop(&self) {
         let mut running = std::mem::take(&mut *self.running());
         running.shutdown().await;
+        // An open request may hold this manager for longer.
+        self.failed_steps.clear();
         self.peers.stop();
         self.store.shutdown().await;
         self.leader.send_replace(Leader::Nobody);

@@ -101,7 +101,9 @@ impl<N: Nodes> Lookup<'_, N> {
         let node = self.view.hostname(self.view.me);
         let Some(holder) = view.holder else {
             found.address = None;
-            let problem = view.problem.unwrap_or_else(|| String::new().into());
+            let problem = view
+                .problem
+                .unwrap_or_else(|| format!("no node holds the address {}", view.address).into());
             let hint = problem.hint();
             return Some(failed(HopKind::Name, &node, "no_holder", problem.message, hint));
         };

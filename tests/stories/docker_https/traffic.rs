@@ -401,6 +401,7 @@ pub(crate) fn thirty_routes(lab: &Lab) -> Result<()> {
         "{example.com,www.example.com,docs.example.com,blog.example.com,shop.example.com/cart}/[1-40]",
         "api.example.com/v[1-2]/{sleep/30,sleep/120,status/404,status/200}/[1-5]",
         "shop.example.com/api/{status/500,sleep/8,sleep/15}/[1-4]",
+        // Fewer than ten failures, so that no warning outlasts the route's repair.
         "orders.example.com/[1-9]",
     ] {
         curl(lab, n1, &format!("'https://{urls}'"))?;

@@ -38,6 +38,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
         "waits for n2, which has its volume stays and is down",
     )?;
     says(n1, "volume ls", "unreachable")?;
+    dead_node_is_one_problem(n1)?;
     hint_admits_a_new_volume(n1)?;
     n2.power_on()?;
     runs_on(n1, "stays", "n2")?;
@@ -70,6 +71,19 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     n1.netctl("status")?.ok()?;
 
     super::rules::steps(lab)
+}
+
+/// The waiting service stands beneath n2, and the command that gives its data up takes `-o wide`.
+fn dead_node_is_one_problem(n1: &Host) -> Result<()> {
+    says(n1, "status", "problems n2 is down hint: start n2")?;
+    says(
+        n1,
+        "status",
+        "- stays: stays.1 waits for n2, which has its volume stays and is down",
+    )?;
+    let screen = n1.netctl("status")?;
+    ensure!(screen.code == 5 && !screen.stdout.contains("--forget"), "{screen:?}");
+    says(n1, "status -o wide", "netctl volume rm stays --node n2 --forget")
 }
 
 /// Follows the hint of the refusal while n2 is dead. The caller then sees that n2 still gets its replica back.

@@ -301,8 +301,7 @@ pub(super) async fn wait_for_handover(cx: &Context, nodes: &[String], args: &Wai
 /// Builds the timeout error for an address that has found no holder, or has not left its old one.
 fn not_settled_error(view: &AddressView) -> ApiError {
     let address = view.address;
-    let problem = view.problem.clone().unwrap_or_else(|| String::new().into());
-    if has_failing_job(view) {
+    if let Some(problem) = view.problem.clone().filter(|_| has_failing_job(view)) {
         return problem.into_error(Code::NotConverged);
     }
 
@@ -313,7 +312,10 @@ fn not_settled_error(view: &AddressView) -> ApiError {
             holder.hostname,
             holder.why.as_deref().unwrap_or("it waits for a successor")
         ),
-        (None, _) => problem.message,
+        (None, _) => match &view.problem {
+            Some(problem) => problem.message.clone(),
+            None => format!("no node holds the address {address}"),
+        },
     };
     ApiError::new(Code::NotConverged, message, format!("netctl address inspect {address}"))
 }

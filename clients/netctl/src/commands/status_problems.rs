@@ -12,6 +12,8 @@ use crate::output::{Format, Output, Tone, paint};
 
 /// The most nodes that are named before a problem which they share.
 const MAX_NAMED_NODES: usize = 5;
+/// The most unavailable nodes that are listed without `-o wide`.
+const MAX_UNAVAILABLE_NODES: usize = 20;
 /// The most consequences of one cause that are listed without `-o wide`.
 const MAX_CONSEQUENCES: usize = 20;
 /// The most warnings that are listed without `-o wide`. In a large cluster, each node may have one of its own.
@@ -38,13 +40,21 @@ pub(super) fn render(status: &Status, out: Output) -> String {
     if !errors.is_empty() {
         text.push_str("\nproblems\n");
     }
-    for group in &errors {
-        if group.is_unavailable_node() {
-            text.push_str(&render_unavailable_node(group, out));
-        } else {
-            let line = describe_on_one_line(status, group);
-            text.push_str(&format!("  {}\n", paint(&line, Tone::Bad, out.color)));
-        }
+    let (nodes, others): (Vec<_>, Vec<_>) = errors.into_iter().partition(ProblemGroup::is_unavailable_node);
+    let shown = limit_unless_wide(nodes.len(), MAX_UNAVAILABLE_NODES, out);
+    for group in &nodes[..shown] {
+        text.push_str(&render_unavailable_node(group, out));
+    }
+    if shown < nodes.len() {
+        let more = nodes.len() - shown;
+        text.push_str(&format!(
+            "  {more} more nodes are unavailable; try: netctl status -o wide\n"
+        ));
+    }
+
+    for group in &others {
+        let line = describe_on_one_line(status, group);
+        text.push_str(&format!("  {}\n", paint(&line, Tone::Bad, out.color)));
     }
     text
 }
@@ -64,13 +74,15 @@ fn describe_on_one_line(status: &Status, group: &ProblemGroup) -> String {
         return problem.to_string();
     }
 
-    let labels = group.nodes.iter().map(|node| label_node(status, *node));
+    let labels = group.nodes.iter().map(|node| label_node(status, *node, problem));
     format!("{}: {problem}", list_at_most(labels, MAX_NAMED_NODES))
 }
 
-fn label_node(status: &Status, node: NodeId) -> String {
+/// Names a node as the other lines of its kind do: an error with its id, and a warning without.
+fn label_node(status: &Status, node: NodeId, problem: &Problem) -> String {
     match status.nodes.iter().find(|view| view.id == node) {
-        Some(view) => format!("{node} ({})", view.hostname),
+        Some(view) if problem.is_error() => format!("{node} ({})", view.hostname),
+        Some(view) => view.hostname.clone(),
         None => node.to_string(),
     }
 }
@@ -182,7 +194,7 @@ problems
             Problem::new("the disk is full", "").into_warning().on_node(NodeId(1)),
         ];
         let expected = "
-warning: @1 (alpha): the disk is full
+warning: alpha: the disk is full
 
 problems
   no DNS

@@ -74,6 +74,8 @@ pub(super) struct Shared {
     /// Wakes the sweep when a container may have become removable.
     pub(super) released: Notify,
     state: Mutex<EngineState>,
+    /// Reports that Docker does not answer, or refuses the sweep.
+    pub(super) maintenance_failure: Reporter,
     /// Reports the problems of claimed containers, by their names.
     container_failures: Reporter,
     /// Reports why a pushed image is not protected from a prune.
@@ -88,7 +90,7 @@ pub(super) struct EngineState {
     pub(super) has_answered: bool,
     /// When the current series of failed pings began.
     pub(super) unreachable_since: Option<Instant>,
-    /// Names of the containers in use, each with its current problem.
+    /// Names of the containers in use.
     pub(super) claimed: BTreeSet<String>,
     /// One lock for each image that is being pulled. It holds the start of the last pull, so that a waiting task can
     /// skip its own if one began after it asked. The reference is weak so that the lock goes with its last user.
@@ -145,7 +147,8 @@ impl Engine {
             start_permits: Semaphore::new(MAX_CONCURRENT_STARTS),
             released: Notify::new(),
             state: Mutex::default(),
-            container_failures: Reporter::new(Cause::Runner),
+            maintenance_failure: Reporter::new(Cause::Runner),
+            container_failures: Reporter::new(Cause::Tasks),
             pin_failure: Reporter::new(Cause::Image),
         });
         Ok(Engine { docker, shared })

@@ -10,8 +10,7 @@ use std::{
     time::Duration,
 };
 
-use model::problem::{Cause, Problem};
-use netd_problems::Reporter;
+use model::problem::Problem;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
@@ -72,7 +71,6 @@ impl Engine {
     ///
     /// Without containers it leaves Docker alone after the first sweep.
     pub(crate) async fn run_maintenance(self) {
-        let reporter = Reporter::new(Cause::Runner);
         let mut needs_sweep = true;
         let mut resweep_at = None;
         let mut orphans_checked_at = Instant::now();
@@ -101,7 +99,7 @@ impl Engine {
                     Ok(()) | Err(_) => {}
                 }
             }
-            reporter.set(problem);
+            self.shared.maintenance_failure.set(problem);
 
             if timeout(PING_INTERVAL, self.shared.released.notified()).await.is_ok() {
                 needs_sweep = true;

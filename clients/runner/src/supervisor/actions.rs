@@ -98,7 +98,7 @@ impl Supervisor {
         let awaits_container = container_spec.is_some() && slot.container.is_none();
         netd_sync::spawn(async move {
             if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, endpoint_lock.clone(), &id).await {
-                let failure = AttachFailure::local(format!("{e:#}"));
+                let failure = AttachFailure::local(crate::process::format_error(e.as_ref()));
                 return send(&sender, SupervisorMessage::Attached(id, Err(failure))).await;
             }
 

@@ -1,7 +1,7 @@
 //! The data that the page and `netctl top` show.
 //!
 //! An [`Overview`] is all that a browser can learn. Its fields are copied one by one from netd's responses, so that no
-//! environment variable, label or annotation leaks into it.
+//! environment variable or annotation leaks into it, and no label but the stack's name.
 
 mod address;
 mod backend;
@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Name,
-    api::{HttpsView, NetworkView, NodeHealth, Status, TaskView},
+    api::{HttpsView, NetworkView, NodeHealth, ServiceView, Status, TaskView},
     problem::{Problem, ProblemGroup, Subject},
 };
 use serde::Serialize;
@@ -118,13 +118,13 @@ impl Overview {
                 .collect(),
             awaited_nodes: list_awaited_nodes(&groups, status),
         };
-        overview.refer_to_awaited_nodes(&groups);
+        overview.refer_to_awaited_nodes(&groups, &status.services);
         overview
     }
 
     /// Lets a service that waits for an unavailable node only name that node, whose own entry tells the rest.
-    fn refer_to_awaited_nodes(&mut self, groups: &[ProblemGroup]) {
-        for service in &mut self.services {
+    fn refer_to_awaited_nodes(&mut self, groups: &[ProblemGroup], views: &[ServiceView]) {
+        for (service, view) in self.services.iter_mut().zip(views) {
             let subject = Subject::Service {
                 name: service.name.clone(),
             };
@@ -135,6 +135,7 @@ impl Overview {
             let own = groups.iter().map(|group| &group.problem);
             let own = own.filter(|problem| problem.subject == subject && has_own_row(problem));
             let mut texts = vec![describe_wait(nodes)];
+            texts.extend(service::pause_reason(view));
             texts.extend(own.map(ToString::to_string));
             service.problem = Some(texts.join("; "));
         }
@@ -165,7 +166,9 @@ impl Overview {
 fn list_awaited_nodes(groups: &[ProblemGroup], status: &Status) -> BTreeMap<Subject, Vec<String>> {
     let mut awaited = BTreeMap::<_, Vec<String>>::new();
     for group in groups {
-        let subjects = BTreeSet::from_iter(group.consequences.iter().map(|consequence| &consequence.subject));
+        // What the node has reported itself says nothing about who waits for it.
+        let waits = group.consequences.iter().filter(|wait| wait.node.is_none());
+        let subjects = BTreeSet::from_iter(waits.map(|wait| &wait.subject));
         for subject in subjects {
             let hostnames = group.nodes.iter().map(|node| hostname(status, *node));
             awaited.entry(subject.clone()).or_default().extend(hostnames);

@@ -31,9 +31,9 @@ pub struct Route {
 
 impl Route {
     pub(super) fn new(view: &HttpsView) -> Route {
-        let warning = view
-            .warn_of_failed_requests()
-            .or_else(|| view.warning.as_deref().map(v0_5::decode_line));
+        // Its failed requests show at its service too, so the other warning goes first here.
+        let warning = view.warning.as_deref().map(v0_5::decode_line);
+        let warning = warning.or_else(|| view.warn_of_failed_requests());
         Route {
             name: view.key().to_string(),
             service: view.service.clone(),

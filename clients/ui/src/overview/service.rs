@@ -150,7 +150,7 @@ fn describe_problem(view: &ServiceView, backends: &[Backend]) -> Option<String> 
     lacks_tasks.then(|| format!("tasks are missing; try: netctl service ps {}", view.name))
 }
 
-fn pause_reason(view: &ServiceView) -> Option<String> {
+pub(super) fn pause_reason(view: &ServiceView) -> Option<String> {
     let rollout = view.service.rollout.as_ref()?;
     let is_paused = rollout.is_open() && !rollout.is_moving();
     if !is_paused || rollout.message.is_empty() {

@@ -240,9 +240,7 @@ impl Obstacle {
             cause: Box::new(cause),
         }
     }
-}
 
-impl Obstacle {
     pub fn to_problem(&self) -> Problem {
         let Obstacle {
             chain, remedy, cause, ..

@@ -107,13 +107,13 @@ impl ServiceView {
 
     /// Describes all problems of the service and its tasks.
     pub fn why(&self) -> Option<String> {
-        join_problems(self.trouble().into_iter().chain(self.task_trouble()))
+        join_problems(self.trouble().into_iter().chain(self.task_problems()))
     }
 
-    /// Describes the problems of its tasks, without those of the service itself.
-    pub fn task_trouble(&self) -> Option<String> {
+    /// Describes each kind of problem of its tasks, without those of the service itself.
+    pub fn task_problems(&self) -> impl Iterator<Item = String> {
         let problems = [self.failing.clone(), self.describe_impairment(), self.silence()];
-        join_problems(problems.into_iter().flatten())
+        problems.into_iter().flatten()
     }
 
     /// Describes the first backend whose network namespace cannot answer.

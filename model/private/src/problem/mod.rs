@@ -110,6 +110,8 @@ pub enum Cause {
     Dns,
     /// Network policy cannot be enforced, or can be bypassed.
     Policy,
+    /// A node that applies no changes may still serve without a password, an allow list or another guard.
+    Guard,
     /// A service's way out of the cluster is closed.
     Egress,
     /// A runner is missing, or reports a fault of its own.

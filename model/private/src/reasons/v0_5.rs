@@ -3,11 +3,12 @@
 //! Besides older peers, the fields that are frozen have that form, such as a runner's report and `Service::problem`
 //! in the replicated state. No other module takes such a line apart.
 
-use released_model::hint;
+use released_model::{Name, ServiceSpec, api::NodeHealth, hint};
 
 use super::v0_4;
 use crate::{
     api::{ServiceView, Status},
+    https::routes_of,
     problem::{Cause, Problem, Subject},
 };
 
@@ -43,19 +44,34 @@ pub fn decode_service_line(view: &ServiceView, line: &str) -> Problem {
         .caused_by(Cause::Tasks)
 }
 
+/// Reads a line about the HTTPS proxy or one of the routes of these services.
+pub fn decode_https_line<'a>(line: &str, services: impl Iterator<Item = (&'a Name, &'a ServiceSpec)>) -> Problem {
+    let problem = decode_line(line).caused_by(Cause::Https);
+    for (service, spec) in services {
+        let mut routes = routes_of(spec).into_keys().map(|key| key.to_string());
+        if let Some(route) = routes.find(|route| line.starts_with(&format!("{}: ", v0_4::public_name_context(route)))) {
+            let service = service.clone();
+            return problem.about(Subject::Route { service, route });
+        }
+    }
+    problem.about(Subject::Cluster)
+}
+
 /// Collects the problems from a status without `problem_details`.
 pub(crate) fn problems_of_status(status: &Status) -> Vec<Problem> {
-    let mut problems = Vec::new();
-    for line in &status.problems {
-        let problem = decode_line(line);
-        problems.push(match status.me {
-            Some(me) if !is_about_cluster(line, status) => problem.on_node(me),
-            _ => problem.about(Subject::Cluster),
-        });
-    }
-
-    for node in status.nodes.iter().filter(|node| !node.me) {
-        problems.extend(node.problems.iter().map(|line| decode_line(line).on_node(node.id)));
+    let mut problems = Vec::from_iter(status.problems.iter().map(|line| decode_status_line(line, status)));
+    for node in &status.nodes {
+        if node.health == NodeHealth::Down {
+            let name = &node.hostname;
+            let down = Problem::new(format!("{name} is down"), format!("netctl node inspect {name}"));
+            problems.push(
+                down.caused_by(Cause::NodeUnavailable { node: node.id })
+                    .on_node(node.id),
+            );
+        }
+        if !node.me {
+            problems.extend(node.problems.iter().map(|line| decode_line(line).on_node(node.id)));
+        }
     }
     for view in &status.services {
         problems.extend(view.why().map(|line| decode_service_line(view, &line)));
@@ -63,11 +79,23 @@ pub(crate) fn problems_of_status(status: &Status) -> Vec<Problem> {
     problems
 }
 
-/// Whether one of `Status::problems` concerns a public name or a way out, and not the node that has answered.
-fn is_about_cluster(line: &str, status: &Status) -> bool {
-    let mut users = status.services.iter().filter(|service| !service.ways_out.is_empty());
-    v0_4::is_about_public_name(line)
-        || users.any(|service| line.starts_with(&crate::egress::closed_way_prefix(&service.name)))
+/// Reads one of `Status::problems`. Unless it concerns a route or a way out, it is of the node that has answered.
+fn decode_status_line(line: &str, status: &Status) -> Problem {
+    if v0_4::is_about_public_name(line) {
+        return decode_https_line(
+            line,
+            status.services.iter().map(|view| (&view.name, &view.service.spec)),
+        );
+    }
+
+    let mut users = status.services.iter().filter(|view| !view.ways_out.is_empty());
+    match users.find(|view| line.starts_with(&crate::egress::closed_way_prefix(&view.name))) {
+        Some(view) => decode_line(line).about_service(&view.name).caused_by(Cause::Egress),
+        None => Problem {
+            node: status.me,
+            ..decode_line(line)
+        },
+    }
 }
 
 /// Lets a released field of the type `Option<String>` hold an `Option<Problem>`: `#[serde(with = "optional_line")]`.

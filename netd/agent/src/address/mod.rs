@@ -336,5 +336,5 @@ async fn local_addresses() -> Result<Vec<LocalAddress>, ApiError> {
     netd_sync::spawn_blocking(host::local_addresses)
         .await
         .map_err(|e| ApiError::internal("addresses of this host", e))?
-        .map_err(|e| ApiError::internal("addresses of this host", e))
+        .map_err(|e| ApiError::internal("addresses of this host", kernel::explain(&e)))
 }

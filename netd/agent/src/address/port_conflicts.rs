@@ -104,7 +104,7 @@ fn listing_failed(error: impl std::fmt::Display) -> ApiError {
 
 /// Finds a socket that would keep netd from binding `address`.
 fn find_listener(proto: Proto, address: SocketAddr) -> Result<Option<Holder>, ApiError> {
-    let holders = sockdiag::listening(proto, address.port()).map_err(listing_failed)?;
+    let holders = sockdiag::listening(proto, address.port()).map_err(|e| listing_failed(e.explain()))?;
     Ok(holders.into_iter().find(|holder| {
         let bound = holder.at.ip().to_canonical();
         address.ip().is_unspecified() || bound.is_unspecified() || address.ip() == bound

@@ -120,7 +120,7 @@ impl Agent {
             if view.endpoint.problem.is_none()
                 && let Err(error) = check_interface(&view)
             {
-                view.endpoint.problem = Some(error.to_string());
+                view.endpoint.problem = Some(kernel::explain(&*error).to_string());
             }
             view
         });

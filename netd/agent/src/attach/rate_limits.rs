@@ -6,7 +6,7 @@
 use kernel::rtnl::{Rtnl, RtnlError};
 use model::{
     EndpointId,
-    problem::{Cause, Problem},
+    problem::{Cause, Explain, Problem},
 };
 
 use crate::Agent;
@@ -26,7 +26,11 @@ impl Agent {
         match limited_endpoints() {
             Ok(ids) => ids.into_iter().map(describe_bypass).collect(),
             Err(e) => {
-                vec![Problem::from(format!("cannot read the rate limits of containers: {e}")).caused_by(Cause::Kernel)]
+                vec![
+                    e.explain()
+                        .context("cannot read the rate limits of containers")
+                        .caused_by(Cause::Kernel),
+                ]
             }
         }
     }

@@ -177,7 +177,8 @@ pub(super) fn identify_process(req: &EndpointCreate) -> Result<Option<EndpointPr
             "--pid PID",
         ));
     };
-    let found = EndpointProcess::identify(pid).map_err(|e| ApiError::internal("the endpoint's process", e))?;
+    let found = EndpointProcess::identify(pid)
+        .map_err(|e| ApiError::internal("the endpoint's process", kernel::explain(&e)))?;
     found
         .map(Some)
         .ok_or_else(|| ApiError::new(Code::NotFound, format!("no process {pid} runs"), "lsns -t net"))

@@ -268,8 +268,6 @@ pub struct Endpoints {
     stored: EndpointsFile,
     extras_log: ExtrasLog,
     encoding: encoding::Encoding,
-    /// Why the last return of single addresses has failed.
-    return_failure: Option<Problem>,
     /// The quarantines of addresses whose endpoint belonged to no service. Not persisted.
     left_by_containers: BTreeSet<AddressHold>,
 }
@@ -313,7 +311,6 @@ impl Endpoints {
             stored,
             extras_log,
             encoding: Default::default(),
-            return_failure: None,
             left_by_containers: BTreeSet::new(),
         })
     }

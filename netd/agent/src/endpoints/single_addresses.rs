@@ -14,6 +14,7 @@ use model::{
     ledger::Owner,
     problem::{Cause, Explain, Problem},
 };
+use netd_problems::Reporter;
 use netd_util::clock::unix_secs;
 
 use super::{Endpoint, Endpoints, LocalEndpoints};
@@ -28,6 +29,7 @@ const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Splits recalled blocks and returns unused addresses. Runs until it is dropped.
 pub(crate) async fn return_addresses(endpoints: &LocalEndpoints, view: &LocalView, to_manager: &DispatcherClient) {
+    let reporter = Reporter::new(Cause::Managers);
     let mut intents = view.intent_changes();
     let mut changes = endpoints.changes();
     while intents
@@ -39,7 +41,11 @@ pub(crate) async fn return_addresses(endpoints: &LocalEndpoints, view: &LocalVie
         let connected = *to_manager.connected().borrow();
         if connected {
             let result = return_due_addresses(endpoints, view, to_manager).await;
-            endpoints.table().record_return_result(result);
+            reporter.set(
+                result
+                    .err()
+                    .map(|e| e.explain().context("cannot return unused addresses")),
+            );
         }
 
         tokio::time::sleep(MIN_ROUND_INTERVAL).await;
@@ -47,6 +53,10 @@ pub(crate) async fn return_addresses(endpoints: &LocalEndpoints, view: &LocalVie
             _ = intents.changed() => {}
             _ = changes.changed() => {}
             () = tokio::time::sleep(RECHECK_INTERVAL) => {}
+        }
+        // Without a ledger, no further attempt would clear the failure.
+        if view.intent().fields.ledgers.is_empty() {
+            reporter.clear();
         }
     }
 }
@@ -174,31 +184,13 @@ impl Endpoints {
         }
     }
 
-    /// Keeps a failure for [`Self::address_problems`], and logs it unless it is a repetition.
-    fn record_return_result(&mut self, result: Result<(), ApiError>) {
-        let failure = result.err().map(|e| {
-            e.explain()
-                .context("cannot return unused addresses")
-                .caused_by(Cause::Managers)
-        });
-        if failure != self.return_failure
-            && let Some(message) = &failure
-        {
-            tracing::warn!("{message}");
-        }
-        self.return_failure = failure;
-    }
-
-    /// A problem for each endpoint that has lost its address, and one for a failed return.
+    /// A problem for each endpoint that has lost its address.
     pub fn address_problems(&self, intent: &Intent, me: NodeId) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (id, endpoint) in self.all() {
             if let Some(problem) = endpoint.address_problem(intent, me) {
                 problems.push(problem.of_endpoint(id).caused_by(Cause::Collision));
             }
-        }
-        if !intent.fields.ledgers.is_empty() {
-            problems.extend(self.return_failure.clone());
         }
         problems
     }

@@ -13,7 +13,7 @@ use std::{
 
 use cluster::nat;
 use kernel::netns::{self, Netns};
-use model::{Intent, NodeId, problem::Problem};
+use model::{Intent, NodeId};
 use overlay::{inner_address, wireguard::GOSSIP_PORT};
 use tokio::{
     net::{TcpListener, TcpSocket, UdpSocket},
@@ -98,13 +98,11 @@ impl GossipShared {
     pub(super) fn open_tunnel(&self, path: &Path) {
         let opened = self.wanted_namespace(path).map(TunnelSockets::open).transpose();
         let problem = opened.as_ref().err().map(|e| {
-            Problem::new(
-                format!(
-                    "gossip across NAT cannot listen on port {GOSSIP_PORT} in {}: {e}",
-                    path.display()
-                ),
-                "journalctl -u netd",
-            )
+            let context = format!(
+                "gossip across NAT cannot listen on port {GOSSIP_PORT} in {}",
+                path.display()
+            );
+            kernel::explain(e).context(context).or_remedy("journalctl -u netd")
         });
         self.tunnel_failure.set(problem);
         self.tunnel.store(opened.ok().flatten().map(Arc::new));

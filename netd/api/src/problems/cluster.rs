@@ -56,12 +56,12 @@ pub(super) async fn list(member: &ClusterMember, progress: Option<&Convergence>)
 }
 
 /// One problem for each guard that a node has missed while its netd applies no changes.
+///
+/// Unlike a wait, this exposes a service for as long as it lasts. So it is not listed beneath that node's outage.
 fn missing_guards(progress: &Convergence) -> impl Iterator<Item = Problem> {
     progress.nodes.iter().flat_map(|node| {
-        node.missing_guards.iter().map(|guard| {
-            Problem::new(node.describe_missing(guard), node.remedy())
-                .caused_by(Cause::NodeUnavailable { node: node.id })
-        })
+        let missing = node.missing_guards.iter();
+        missing.map(|guard| Problem::new(node.describe_missing(guard), node.remedy()).caused_by(Cause::Guard))
     })
 }
 

@@ -15,9 +15,18 @@ use model::{
 pub(super) struct UnavailableNodes(BTreeMap<NodeId, UnavailableNode>);
 
 struct UnavailableNode {
-    /// `None` if the whole host is down.
-    outage: Option<Outage>,
+    absence: Absence,
     problem: Problem,
+}
+
+/// What a node lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Absence {
+    /// Its host is silent or hangs, and its tasks with it.
+    Dead,
+    /// Its netd runs, but its tasks cannot serve, for example because its tunnel reaches no other node.
+    Unfit,
+    Outage(Outage),
 }
 
 impl UnavailableNodes {
@@ -25,16 +34,21 @@ impl UnavailableNodes {
     pub(super) fn find(intent: &Intent, facts: &Facts, me: NodeId) -> UnavailableNodes {
         let mut unavailable = BTreeMap::new();
         for (&id, node) in &intent.nodes {
-            let (outage, problem) = if shown_health(facts, me, id) == NodeHealth::Down {
-                (None, describe_dead_node(&node.hostname, node.role))
+            let finding = verdict::reason_not_to_serve(intent, facts, id);
+            let (absence, problem) = if id != me && facts.health.get(&id) == Some(&NodeHealth::Down) {
+                // The probes may know more than that the host is silent.
+                let problem = finding.unwrap_or_else(|| describe_dead_node(&node.hostname, node.role));
+                (Absence::Dead, problem)
+            } else if let Some(problem) = finding.filter(|_| shown_health(facts, me, id) == NodeHealth::Down) {
+                (Absence::Unfit, problem)
             } else if let Some(outage) = outage::observed(facts, id) {
-                (Some(outage), outage::describe(&node.hostname, outage))
+                (Absence::Outage(outage), outage::describe(&node.hostname, outage))
             } else {
                 continue;
             };
 
             let problem = problem.caused_by(Cause::NodeUnavailable { node: id }).on_node(id);
-            unavailable.insert(id, UnavailableNode { outage, problem });
+            unavailable.insert(id, UnavailableNode { absence, problem });
         }
         UnavailableNodes(unavailable)
     }
@@ -47,9 +61,10 @@ impl UnavailableNodes {
         self.0.contains_key(&node)
     }
 
-    /// Whether the node's whole host is down, and its tasks with it.
-    pub(super) fn is_dead(&self, node: NodeId) -> bool {
-        self.0.get(&node).is_some_and(|node| node.outage.is_none())
+    /// Whether the tasks that are placed on the node do not serve. Those of a node that only lacks a daemon do.
+    pub(super) fn has_lost_tasks(&self, node: NodeId) -> bool {
+        let absence = self.0.get(&node).map(|node| node.absence);
+        matches!(absence, Some(Absence::Dead | Absence::Unfit))
     }
 
     /// Returns one problem for each of them.
@@ -59,13 +74,13 @@ impl UnavailableNodes {
 
     /// Marks a problem as one of `node`, and as a consequence if that node's unavailability explains it.
     pub(super) fn attribute(&self, node: NodeId, problem: Problem) -> Problem {
-        let is_consequence = match self.0.get(&node).map(|node| node.outage) {
-            None => false,
-            // Its netd still reports, so most of its problems are current, and have causes of their own.
-            Some(Some(Outage::NoRunner)) => problem.cause == Cause::Runner,
+        let is_consequence = self.0.get(&node).is_some_and(|unavailable| match unavailable.absence {
+            // Its netd still reports, so its other problems are current, and may be the reason why it is unfit.
+            Absence::Unfit => problem.message == unavailable.problem.message,
+            Absence::Outage(Outage::NoRunner) => problem.cause == Cause::Runner,
             // Whatever its netd has reported last is out of date.
-            Some(_) => true,
-        };
+            Absence::Dead | Absence::Outage(_) => true,
+        });
 
         let cause = match problem.cause {
             _ if is_consequence => Cause::NodeUnavailable { node },
@@ -127,16 +142,51 @@ pub(super) fn list_others(
 
 #[cfg(test)]
 pub(super) mod tests {
+    use model::verdict::{Condition, Verdict};
+
     use super::*;
 
-    /// Node 1 is down, node 2 lacks netd, and node 3 lacks netd-run.
-    pub(in crate::problems) fn three_unavailable() -> UnavailableNodes {
-        let outages = [None, Some(Outage::NetdStopped), Some(Outage::NoRunner)];
-        let nodes = (1..).zip(outages).map(|(id, outage)| {
+    /// Node 1 is down, node 2 lacks netd, node 3 lacks netd-run, and node 5 is unfit.
+    pub(in crate::problems) fn some_unavailable() -> UnavailableNodes {
+        let absences = [
+            (1, Absence::Dead),
+            (2, Absence::Outage(Outage::NetdStopped)),
+            (3, Absence::Outage(Outage::NoRunner)),
+            (5, Absence::Unfit),
+        ];
+        let nodes = absences.map(|(id, absence)| {
             let problem = Problem::new("it is away", "");
-            (NodeId(id), UnavailableNode { outage, problem })
+            (NodeId(id), UnavailableNode { absence, problem })
         });
-        UnavailableNodes(nodes.collect())
+        UnavailableNodes(nodes.into())
+    }
+
+    #[test]
+    fn a_node_that_answers_is_never_called_down() {
+        let mut intent = Intent::default();
+        let mut facts = Facts::default();
+        for (id, hostname) in [(1, "me"), (2, "isolated"), (3, "silent")] {
+            let node = serde_json::json!({"hostname": hostname, "role": "worker", "availability": "active"});
+            intent.nodes.insert(NodeId(id), serde_json::from_value(node).unwrap());
+        }
+        let isolated = Verdict {
+            conditions: [Condition::Isolated].into(),
+            ..Verdict::default()
+        };
+        facts.verdicts.insert(NodeId(1), isolated.clone());
+        facts.verdicts.insert(NodeId(2), isolated);
+        facts.health.insert(NodeId(2), NodeHealth::Ready);
+        facts.health.insert(NodeId(3), NodeHealth::Down);
+
+        let problems = UnavailableNodes::find(&intent, &facts, NodeId(1)).problems();
+        assert_eq!(
+            Vec::from_iter(problems.iter().map(|problem| &problem.message)),
+            [
+                "the tunnel of me reaches no other node",
+                "the tunnel of isolated reaches no other node",
+                "silent is down"
+            ]
+        );
     }
 
     #[test]
@@ -147,12 +197,13 @@ pub(super) mod tests {
             (2, Cause::Disk, away(2)),
             (3, Cause::Disk, Cause::Disk),
             (3, Cause::Runner, away(3)),
+            (5, Cause::Firewall, Cause::Firewall),
             (4, Cause::Runner, Cause::Runner),
             (4, away(1), Cause::Other),
         ] {
             // The reporter's claim to be another node does not count either.
             let problem = Problem::new("x", "").caused_by(reported).on_node(NodeId(9));
-            let attributed = three_unavailable().attribute(NodeId(node), problem);
+            let attributed = some_unavailable().attribute(NodeId(node), problem);
             assert_eq!((attributed.cause, attributed.node), (expected, Some(NodeId(node))));
         }
     }

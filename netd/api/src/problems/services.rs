@@ -27,6 +27,9 @@ use crate::{
 /// The internal route at which the leader answers with [`Waits`].
 pub(crate) const WAITS_PATH: &str = "/internal/waits";
 
+/// The most nodes beneath which one service is listed as waiting. In a large outage, any of a thousand might take it.
+const MAX_AWAITED_NODES: usize = 8;
+
 /// The unavailable nodes whose return would give all slots of a service a node.
 type AwaitedByService = BTreeMap<Name, Vec<NodeId>>;
 
@@ -86,7 +89,9 @@ pub(super) async fn list(
     views: &[ServiceView],
     unavailable: &UnavailableNodes,
 ) -> Vec<Problem> {
-    let may_wait = !unavailable.is_empty() && views.iter().any(|view| view.trouble().is_some());
+    let may_wait = views
+        .iter()
+        .any(|view| view.stuck.is_some() || (view.service.problem.is_some() && !unavailable.is_empty()));
     let waits = if may_wait {
         fetch_waits(member).await
     } else {
@@ -99,7 +104,7 @@ pub(super) async fn list(
         problems.extend(describe_lost_tasks(&intent, view, unavailable));
         problems.extend(describe_unplaced(view, &waits, unavailable));
         problems.extend(describe_stuck(&intent, view, &waits));
-        problems.extend(view.task_trouble().map(|line| v0_5::decode_service_line(view, &line)));
+        problems.extend(view.task_problems().map(|line| v0_5::decode_service_line(view, &line)));
 
         let closed = netd_deployments::warn_of_unfinished_rollback(&view.service.spec);
         problems.extend(closed.map(|warning| of_service(view, warning)));
@@ -127,7 +132,7 @@ fn describe_lost_tasks(intent: &Intent, view: &ServiceView, unavailable: &Unavai
         .get(&view.name)
         .into_iter()
         .flat_map(|nodes| nodes.iter());
-    let on_dead_nodes = placed.filter(|(node, _)| unavailable.is_dead(**node));
+    let on_dead_nodes = placed.filter(|(node, _)| unavailable.has_lost_tasks(**node));
     on_dead_nodes
         .map(|(&node, slots)| {
             let message = format!("{} of {} tasks ran there", slots.len(), view.wanted);
@@ -151,7 +156,7 @@ fn describe_unplaced(view: &ServiceView, waits: &Waits, unavailable: &Unavailabl
 
     let wait = of_service(view, v0_5::decode_wait(line));
     let for_node = |node| wait.clone().caused_by(Cause::NodeUnavailable { node });
-    awaited.into_iter().map(for_node).collect()
+    awaited.into_iter().take(MAX_AWAITED_NODES).map(for_node).collect()
 }
 
 /// Describes why an update or a move makes no progress, and the volumes that tasks have left behind.
@@ -197,7 +202,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::problems::nodes::tests::three_unavailable;
+    use crate::problems::nodes::tests::some_unavailable;
 
     const WAITS_FOR_N1: &str = "db.1 waits for n1, which has its volume data and is down; \
         it starts when that node is back; if the node is lost for good, to start without it: netctl volume rm data";
@@ -224,7 +229,7 @@ mod tests {
     #[test]
     fn a_slot_that_waits_for_a_dead_node_has_no_command_in_its_message() {
         let view = database(0, Some(WAITS_FOR_N1));
-        let [wait] = &describe_unplaced(&view, &waiting_for(&[1]), &three_unavailable())[..] else {
+        let [wait] = &describe_unplaced(&view, &waiting_for(&[1]), &some_unavailable())[..] else {
             panic!("one problem for one node");
         };
         assert_eq!(wait.cause, away(1));
@@ -246,7 +251,7 @@ mod tests {
             (&[4], &[Cause::Tasks]),
             (&[1, 2, 4], &[away(1), away(2)]),
         ] {
-            let problems = describe_unplaced(&view, &waiting_for(awaited), &three_unavailable());
+            let problems = describe_unplaced(&view, &waiting_for(awaited), &some_unavailable());
             assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.cause)), expected);
         }
     }
@@ -257,11 +262,11 @@ mod tests {
         let placed = BTreeMap::from_iter([1, 2].map(|slot| (NodeId(slot.into()), SlotSet::from_iter([slot]))));
         intent.placements.insert("db".parse().unwrap(), placed.into());
 
-        let lost = describe_lost_tasks(&intent, &database(1, None), &three_unavailable());
+        let lost = describe_lost_tasks(&intent, &database(1, None), &some_unavailable());
         let lost = Vec::from_iter(lost.iter().map(|problem| (problem.cause, problem.message.as_str())));
         assert_eq!(lost, [(away(1), "db: 1 of 2 tasks ran there")]);
         assert_eq!(
-            describe_lost_tasks(&intent, &database(2, None), &three_unavailable()),
+            describe_lost_tasks(&intent, &database(2, None), &some_unavailable()),
             []
         );
     }
@@ -274,7 +279,7 @@ mod tests {
             (Cause::Https, 0, Cause::Https),
         ] {
             let view = database(ready, Some(WAITS_FOR_N1));
-            let waits = describe_unplaced(&view, &waiting_for(&[1]), &three_unavailable());
+            let waits = describe_unplaced(&view, &waiting_for(&[1]), &some_unavailable());
             let mut routes = [Problem::new("it fails", "").caused_by(cause).about(Subject::Route {
                 service: view.name.clone(),
                 route: "db.example".to_owned(),

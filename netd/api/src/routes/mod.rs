@@ -74,7 +74,7 @@ const FEATURES: &[&str] = &[
     "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy", "status-summary",
     "stay-all", "gateway", "https-routes", "https-traffic", "site-update-order",
     "egress", "moved-addresses", "forward",
-    "guards", "volume-release", "awaited-nodes",
+    "guards", "volume-release", "awaited-nodes", "problem-details",
 ];
 
 /// Lists the public routes. The columns are: request, answering node, required role, handler and summary.

@@ -24,5 +24,5 @@ mod tests;
 pub use evidence::{KnockResult, KnockTarget, ProbeOutcome, RunnerReport, TunnelDelivery, Vitals};
 pub(crate) use inquiry::MYSQL_PORT;
 pub use judge::{Judge, Observed, OwnState, Question, TICK};
-pub use problems::{own_problems, problems_of, undeclared_nat};
+pub use problems::{own_problems, problems_of, reason_not_to_serve, undeclared_nat};
 pub(crate) use sparing::spare_last_backends;

@@ -34,34 +34,43 @@ pub fn problems_of(intent: &Intent, facts: &Facts, node: NodeId) -> Vec<Problem>
     };
 
     let name = hostname(intent, node);
-    let task_problem = match verdict.fault {
-        Some(Fault::Hung) => Some(format!(
-            "{name} hangs: its kernel accepts connections, and no program answers"
-        )),
-        Some(Fault::Silent) => Some(format!(
-            "the host {name} is up, but neither netd, netd-run nor a task answers"
-        )),
-        Some(Fault::TasksGone) => Some(format!(
-            "the host {name} is up, but its tasks are gone, and its netd is stopped or locked"
-        )),
-        _ if verdict.ended.is_empty() => None,
-        _ => {
-            let ended = list_names(&Vec::from_iter(verdict.ended.iter().map(|id| id.as_str())));
-            Some(format!("{ended} ended on {name} while its netd is down"))
-        }
-    };
+    let ended = list_names(&Vec::from_iter(verdict.ended.iter().map(|id| id.as_str())));
+    let of_tasks = describe_fault(verdict.fault, name).or_else(|| {
+        let message = format!("{ended} ended on {name} while its netd is down");
+        (!verdict.ended.is_empty()).then(|| with_inspection(message, name))
+    });
 
-    let task_problem = task_problem
-        .map(|message| Problem::new(message, format!("netctl node inspect {name}")).caused_by(Cause::Probes));
-    task_problem
-        .into_iter()
-        .chain(
-            verdict
-                .conditions
-                .iter()
-                .map(|condition| describe_condition(*condition, name)),
-        )
-        .collect()
+    let of_conditions = verdict.conditions.iter();
+    let of_conditions = of_conditions.map(|condition| describe_condition(*condition, name));
+    of_tasks.into_iter().chain(of_conditions).collect()
+}
+
+/// Returns the one of [`problems_of`] that keeps all tasks of the node from serving, if there is one.
+pub fn reason_not_to_serve(intent: &Intent, facts: &Facts, node: NodeId) -> Option<Problem> {
+    let verdict = facts.verdicts.get(&node)?;
+    let name = hostname(intent, node);
+    let mut unfit = [Condition::Isolated, Condition::RunsNothing].into_iter();
+    describe_fault(verdict.fault, name).or_else(|| {
+        Some(describe_condition(
+            unfit.find(|condition| verdict.has(*condition))?,
+            name,
+        ))
+    })
+}
+
+/// Describes a fault of the whole host. Returns `None` for one of a tunnel.
+fn describe_fault(fault: Option<Fault>, name: &str) -> Option<Problem> {
+    let message = match fault? {
+        Fault::Hung => format!("{name} hangs: its kernel accepts connections, and no program answers"),
+        Fault::Silent => format!("the host {name} is up, but neither netd, netd-run nor a task answers"),
+        Fault::TasksGone => format!("the host {name} is up, but its tasks are gone, and its netd is stopped or locked"),
+        _ => return None,
+    };
+    Some(with_inspection(message, name))
+}
+
+fn with_inspection(message: String, name: &str) -> Problem {
+    Problem::new(message, format!("netctl node inspect {name}")).caused_by(Cause::Probes)
 }
 
 fn describe_condition(condition: Condition, name: &str) -> Problem {

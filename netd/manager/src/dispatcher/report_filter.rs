@@ -184,12 +184,31 @@ pub(super) fn escape_messages(report: &mut NodeReport, stored: &NodeReport) {
     for id in BTreeSet::from_iter(unescaped.map(|(id, _)| id.clone())) {
         statuses_mut(report, &id).for_each(|status| escape_in_place(&mut status.message));
     }
-    report.problems.iter_mut().for_each(escape_in_place);
+    limit_and_escape_problems(report);
+}
+
+/// Bounds the problems of a report. They are part of every answer about the cluster's convergence.
+fn limit_and_escape_problems(report: &mut NodeReport) {
+    const MAX_PROBLEMS: usize = 128;
+    const MAX_REMEDIES: usize = 4;
+    const MAX_CHARS: usize = 2000;
+
+    fn limit_and_escape(text: &mut String) {
+        *text = format!("{text:.MAX_CHARS$}");
+        escape_in_place(text);
+    }
+
+    report.problems.truncate(MAX_PROBLEMS);
+    report.problems.iter_mut().for_each(limit_and_escape);
+
+    report.problem_details.truncate(MAX_PROBLEMS);
     for problem in &mut report.problem_details {
-        escape_in_place(&mut problem.message);
-        problem.remedies.iter_mut().for_each(escape_in_place);
-        if let Subject::Route { route, .. } = &mut problem.subject {
-            escape_in_place(route);
+        limit_and_escape(&mut problem.message);
+        problem.remedies.truncate(MAX_REMEDIES);
+        problem.remedies.iter_mut().for_each(limit_and_escape);
+        // Only the leader speaks of routes.
+        if matches!(problem.subject, Subject::Route { .. }) {
+            problem.subject = Subject::Node;
         }
     }
 }

@@ -74,7 +74,7 @@ struct CleanPass {
     view: ViewInputs,
     overlay: HeldOverlay,
     /// Warnings about the objects.
-    warnings: Vec<Problem>,
+    lasting_problems: Vec<Problem>,
 }
 
 impl Ebpf {
@@ -283,7 +283,7 @@ impl Ebpf {
             Some(last) if !only_add && !resync => follow_objects(&mut maps, &self.netns_dir, last, pass, outcome),
             _ => None,
         };
-        let (overlay, warnings) = match followed {
+        let (overlay, lasting_problems) = match followed {
             Some(followed) => followed,
             None => apply_objects(&mut maps, &self.netns_dir, pass, only_add, outcome)?,
         };
@@ -297,7 +297,7 @@ impl Ebpf {
             self.detour.pass(datapath, has_networks, outcome)?;
         }
         outcome.mtu = overlay.desired.node.as_ref().map_or(0, |node| node.mtu);
-        outcome.lasting_problems.extend_from_slice(&warnings);
+        outcome.lasting_problems.extend_from_slice(&lasting_problems);
         pass.host.ifindex.clone_from(&outcome.attached);
 
         client_checks::apply(&mut datapath.client_checks, pass, outcome);
@@ -334,7 +334,7 @@ impl Ebpf {
             self.last_clean = Some(CleanPass {
                 view: now,
                 overlay,
-                warnings,
+                lasting_problems,
             });
         }
         Ok(())

@@ -58,7 +58,7 @@ impl OverlayMaps<'_> {
     }
 }
 
-/// Applies network objects, local endpoints and remote routes. Also returns warnings for the operator.
+/// Applies network objects, local endpoints and remote routes. Also returns the problems that no retry would mend.
 pub(super) fn apply_objects(
     maps: &mut OverlayMaps<'_>,
     netns_dir: &Path,
@@ -67,7 +67,7 @@ pub(super) fn apply_objects(
     outcome: &mut PassOutcome,
 ) -> Result<(HeldOverlay, Vec<Problem>), KernelError> {
     outcome.attached.clear();
-    let mut warnings = Vec::new();
+    let mut lasting_problems = Vec::new();
 
     // If in doubt, send every packet through the host's stack, so that IPsec policies apply.
     let has_ipsec = kernel::xfrm::has_policies().unwrap_or_else(|e| {
@@ -78,7 +78,7 @@ pub(super) fn apply_objects(
     let desired = desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints);
     outcome.mtu = desired.node.as_ref().map_or(0, |node| node.mtu);
     if !host::has_ipv6() {
-        warnings.extend(missing_ipv6_warning(pass.intent));
+        lasting_problems.extend(missing_ipv6_warning(pass.intent));
     }
 
     let kind = OverlayKind::Programs { folder: netns_dir };
@@ -95,7 +95,7 @@ pub(super) fn apply_objects(
             only_add,
             &mut outcome.problems,
         )?;
-        warnings.extend(datapath.behind().iter().map(|index| {
+        lasting_problems.extend(datapath.behind().iter().map(|index| {
             let mut links = observed.host.links.iter();
             let name = links
                 .find(|(_, link)| link.index == *index)
@@ -123,7 +123,7 @@ pub(super) fn apply_objects(
     }
     Ok((
         HeldOverlay::new(desired, round.survey.observed, outcome.gone.clone()),
-        warnings,
+        lasting_problems,
     ))
 }
 
@@ -141,7 +141,7 @@ pub(super) fn follow_objects(
     let CleanPass {
         view: last,
         mut overlay,
-        warnings,
+        lasting_problems,
     } = last;
     pass.host.direct_tunnel = last.host.direct_tunnel;
     let now = pass.view();
@@ -203,7 +203,7 @@ pub(super) fn follow_objects(
     for index in after.ep_config.keys() {
         outcome.writes += u64::from(datapath.attach(Hook::Endpoint, *index).ok()? != Attached::Kept);
     }
-    Some((overlay, warnings))
+    Some((overlay, lasting_problems))
 }
 
 /// Writes the packet filter, which lists the VIPs and blocks. Returns the number of writes, or `None` if the filter

@@ -162,8 +162,7 @@ pub(super) fn publish_host_addresses(status: &watch::Sender<Arc<Reconciled>>, ad
 /// Logs the problems that are new since the status `before`, and a summary if the pass has written anything or its
 /// problems differ.
 pub(super) fn log_outcome(outcome: &PassOutcome, before: &Reconciled, revision: u64, began: Instant) {
-    let problems = outcome.all_problems();
-    if outcome.writes > 0 || problems != before.problems {
+    if outcome.writes > 0 || outcome.all_problems() != before.problems {
         tracing::info!(
             revision,
             writes = outcome.writes,
@@ -173,11 +172,11 @@ pub(super) fn log_outcome(outcome: &PassOutcome, before: &Reconciled, revision: 
         );
     }
 
-    let (retried, lasting) = problems.split_at(outcome.count_problems());
-    for problem in retried.iter().filter(|problem| !before.problems.contains(problem)) {
+    let is_new = |problem: &&Problem| !before.problems.iter().any(|known| known.message == problem.message);
+    for problem in outcome.problems.iter().chain(&outcome.object_problems).filter(is_new) {
         tracing::warn!("not applied: {problem}");
     }
-    for problem in lasting.iter().filter(|problem| !before.problems.contains(problem)) {
+    for problem in outcome.lasting_problems.iter().filter(is_new) {
         tracing::warn!("{problem}");
     }
 }

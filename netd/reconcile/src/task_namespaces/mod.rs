@@ -19,10 +19,13 @@ use kernel::{
     fabric::{self, Report, Round, TaskWatch},
     netns::Netns,
 };
-use model::{EndpointId, Intent, Map, problem::Cause};
+use model::{
+    EndpointId, Intent, Map,
+    problem::{Cause, Explain},
+};
 use netd_agent::endpoints::Endpoint;
 use netd_config::Config;
-use netd_problems::record_result;
+use netd_problems::{record_failure, record_result};
 use overlay::{Impairment, NamespaceFault, Ns, OverlayPlan, Rule, WantedNamespace, WantedObjects, names};
 use ownership::Ownership;
 use store::HandoverStore;
@@ -115,12 +118,8 @@ impl TaskNamespaces {
         if let Some(ServedNamespace { netns, rules }) = self.served.remove(path) {
             self.watch.forget(path, &netns);
             let removed = fabric::remove_rules(&netns, &rules);
-            record_result(
-                Cause::Kernel,
-                "remove netd's rules from a detached namespace",
-                "",
-                &removed,
-            );
+            let failure = removed.err().map(|e| e.explain().caused_by(Cause::Kernel));
+            record_failure("remove netd's rules from a detached namespace", failure);
         }
     }
 

@@ -29,8 +29,10 @@ pub async fn perform(agent: Arc<Agent>, step: Step) -> Result<Value, ApiError> {
     Ok(match step {
         Step::Addresses {} => json!(blocking(move || list_addresses(&agent)).await?),
         Step::HasLocalRoute { to } => {
-            let routes =
-                blocking(|| host::local_routes().map_err(|e| ApiError::internal("the host's routes", e))).await?;
+            let routes = blocking(|| {
+                host::local_routes().map_err(|e| ApiError::internal("the host's routes", kernel::explain(&e)))
+            })
+            .await?;
             json!(routes.keys().any(|prefix| prefix.contains(&to)))
         }
         Step::Resolve { task: None, name, ipv6 } => json!(resolve::on_host(&name, ipv6).await),
@@ -117,7 +119,8 @@ fn list_interfaces(agent: &Agent, endpoints: &[(NodeId, EndpointId)]) -> BTreeMa
 
 /// Lists the host's addresses, those on the device of the advertised address first.
 fn list_addresses(agent: &Agent) -> Result<Vec<IpAddr>, ApiError> {
-    let mut addresses = host::local_addresses().map_err(|e| ApiError::internal("the host's addresses", e))?;
+    let mut addresses =
+        host::local_addresses().map_err(|e| ApiError::internal("the host's addresses", kernel::explain(&e)))?;
     let advertised = agent.addresses().gossip.ip();
     let device = addresses
         .iter()

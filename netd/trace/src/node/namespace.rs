@@ -51,7 +51,7 @@ impl Namespace {
 }
 
 fn socket_error(error: io::Error) -> ApiError {
-    ApiError::internal("the probe's socket", error)
+    ApiError::internal("the probe's socket", kernel::explain(&error))
 }
 
 /// Runs `f` on tokio's blocking pool. A panic becomes an internal error.

@@ -151,7 +151,11 @@ impl PlacedTap {
             })
         });
         opened.map_err(|e| {
-            let message = format!("{} cannot open a packet socket: {e}", agent.hostname);
+            let message = format!(
+                "{} cannot open a packet socket: {}",
+                agent.hostname,
+                kernel::explain(&e)
+            );
             ApiError::new(
                 Code::Unsupported,
                 message,

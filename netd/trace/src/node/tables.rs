@@ -62,7 +62,7 @@ pub(super) fn read(agent: &Agent, session: &Session, probe: &Probe, is_balancer:
         report.tables_unread = true;
         report
             .problems
-            .insert(0, format!("cannot read the kernel's tables: {e}"));
+            .insert(0, format!("cannot read the kernel's tables: {}", kernel::explain(&e)));
     }
 
     for (name, now) in agent.datapath().counters() {

@@ -55,7 +55,7 @@ function showsRates(locator, wanted) {
   });
 }
 
-/** Checks the present view with all of axe-core's default rules, and for content beyond the window's edge. */
+/** Checks the present view with all of axe-core's default rules, and for content that is cut off. */
 async function audit(page, name) {
   if (process.env.PAGE_SCREENSHOTS) await page.screenshot({ path: `${process.env.PAGE_SCREENSHOTS}/${name}.png` });
   if (!(await page.evaluate(() => "axe" in window))) await page.evaluate(axe.source);
@@ -69,6 +69,11 @@ async function audit(page, name) {
     (all) => all.find((e) => e.getBoundingClientRect().right > innerWidth)?.outerHTML,
   );
   assert.equal(outside, undefined);
+  const cutOff = await page.$$eval(
+    "body :not(.spoken, input)",
+    (all) => all.find((e) => getComputedStyle(e).overflowX !== "visible" && e.scrollWidth > e.clientWidth)?.outerHTML,
+  );
+  assert.equal(cutOff, undefined);
 }
 
 async function look(page, size, colorScheme) {

@@ -154,11 +154,20 @@ story({
   },
 
   async "a dead node, no leader, no server"(page) {
+    const inShop = "--label com.docker.stack.namespace=shop --constraint node.hostname==n3";
+    for (const name of ["shop_db", "shop_queue"]) netctl(`service create ${name} ${inShop} -- sleep 900`);
+    await shows(page.locator("#services"), /Stack shop\s*2 services\s+shop_db.*shop_queue/s);
+
     lab("cut n3");
     await shows(stage(page, "web", "Backends"), /Out · node n3 is down/);
     await shows(page.locator("#nodes"), /n3\s+down.*enters at n3 is not counted/s);
     await shows(page.locator("#summary"), /agree on 2\/3 nodes/);
+    await shows(page.locator(".cause"), /^n3 is down\s+Hint: start n3.*shop_db: 1 of 1 tasks have no node.*shop_queue/s);
+    await shows(service(page, "shop_db").locator(".problem"), /^\s*waits for n3\s*$/);
     await audit(page, "dead-node");
+    await look(page, PHONE, "light");
+    await audit(page, "dead-node-phone");
+    await look(page, DESKTOP, "light");
     lab("kill-netd n1");
     await shows(page.locator("#alert"), /May be out of date. n2 reaches no leader/);
     await audit(page, "no-leader");

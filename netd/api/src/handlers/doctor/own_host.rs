@@ -195,7 +195,8 @@ fn find_manager_problem(member: &ClusterMember) -> Option<Problem> {
     }
 }
 
-/// Whether another check examines the matter by itself, and so explains it better.
+/// Whether another check examines the matter by itself, and so explains it better. What the probes have found, the
+/// checks of the links, the disk and the runner test directly.
 fn has_own_check(member: &ClusterMember, problem: &Problem) -> bool {
     let is_low_disk = problem.cause == Cause::Disk && !problem.is_error();
     let is_lost_address = member.addresses().problem.as_ref() == Some(problem);

@@ -108,7 +108,7 @@ pub(crate) async fn perform(State(daemon): State<ApiState>, body: Bytes) -> Resu
 
 fn listen(member: &ClusterMember, run: u64) -> Result<Listening, ApiError> {
     let host = Rtnl::open().and_then(|mut rtnl| netd_agent::host::read_host(&mut rtnl, member.addresses().source));
-    let host = host.map_err(|e| ApiError::internal("cannot read the host's devices", e))?;
+    let host = host.map_err(|e| ApiError::internal("cannot read the host's devices", kernel::explain(&e)))?;
     let (device, device_mtu) = host.underlay.unwrap_or_default();
 
     receiver::start(run)?;
