@@ -325,7 +325,7 @@ pub(crate) fn status() -> Status {
         },
         names: None,
         encryption: None,
-        problem_details: Vec::new(),
+        problem_details: None,
         counters: BTreeMap::from([
             ("drop_not_a_member".into(), 3),
             ("drop_spoofed_source".into(), 12),

@@ -99,7 +99,10 @@ pub enum StepError {
 impl Explain for StepError {
     fn remedy(&self) -> Option<String> {
         match self {
-            Self::NoScheduler(scheduler) => Some(format!("{}, or choose another --lb", scheduler_advice(*scheduler))),
+            Self::NoScheduler(scheduler) => Some(format!(
+                "it is CONFIG_IP_VS_{}; use another --lb, or try: modprobe ip_vs_{scheduler}",
+                scheduler.name().to_uppercase()
+            )),
             Self::NoIpv6 => Some("a kernel with CONFIG_IP_VS_IPV6 that was not booted with ipv6.disable=1".to_owned()),
             Self::NoService(_) => Some(
                 "the next resync recreates it; if this repeats, check whether another program runs ipvsadm".to_owned(),

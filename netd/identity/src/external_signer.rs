@@ -288,11 +288,11 @@ mod tests {
         const GENERAL: &str = "the signer's log may tell more: netctl cluster inspect";
         for (nested, expected) in [
             ("", GENERAL.to_owned()),
-            ("netctl status", format!("netctl status; hint: {GENERAL}")),
-            ("join again", format!("join again; hint: {GENERAL}")),
+            ("netctl status", format!("netctl status\n{GENERAL}")),
+            ("join again", format!("join again\n{GENERAL}")),
         ] {
             let why = Problem::new("x", nested);
-            let logged = format!("the external signer u did not sign: {why}; hint: {GENERAL}");
+            let logged = model::hint::inline("the external signer u did not sign: x", &expected);
             let error = IdentityError::ExternalSigner { url: "u".into(), why };
             assert_eq!(error.to_string(), logged);
 

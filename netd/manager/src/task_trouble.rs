@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use model::{
-    EndpointId, Intent, Name,
+    EndpointId, Intent, Name, NodeId,
     api::{TaskState, TaskStatus},
     reasons::{FailingReason, TaskReason},
 };
@@ -24,6 +24,9 @@ pub struct TaskTrouble {
     pub failing_reason: Option<FailingReason>,
     /// The number of further failing tasks.
     pub more: u32,
+    /// The node of the failing tasks, if they are all on one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_node: Option<NodeId>,
     /// Whether a task, or its update, waits for files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_data: bool,
@@ -92,9 +95,11 @@ pub(crate) fn task_trouble(intent: &Intent, reported: &ReportedTasks) -> BTreeMa
                 summary.complete += 1;
             } else if summary.failing.is_some() {
                 summary.more += 1;
+                summary.only_node.take_if(|first| *first != *node);
             } else {
                 summary.failing = Some(describe_failure(&id, hostname, status));
                 summary.failing_reason = Some(failing_reason(status));
+                summary.only_node = Some(*node);
             }
         }
     }
@@ -103,10 +108,7 @@ pub(crate) fn task_trouble(intent: &Intent, reported: &ReportedTasks) -> BTreeMa
 
 #[cfg(test)]
 mod tests {
-    use model::{
-        NodeId,
-        intent::{Service, SlotSet},
-    };
+    use model::intent::{Service, SlotSet};
 
     use super::*;
 

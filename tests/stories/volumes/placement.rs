@@ -79,7 +79,7 @@ fn dead_node_is_one_problem(n1: &Host) -> Result<()> {
     says(
         n1,
         "status",
-        "- stays: stays.1 waits for n2, which has its volume stays and is down",
+        "- stays.1 waits for n2, which has its volume stays and is down",
     )?;
     let screen = n1.netctl("status")?;
     ensure!(screen.code == 5 && !screen.stdout.contains("--forget"), "{screen:?}");

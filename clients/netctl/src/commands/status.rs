@@ -515,6 +515,7 @@ mod tests {
     fn in_no_cluster() {
         let mut s = fixture::status();
         s.me = None;
+        s.nodes.clear();
         s.problems = vec!["no BTF: CONFIG_DEBUG_INFO_BTF is not set".into()];
         insta::assert_snapshot!(render_screen(&s, &Extras::default(), PLAIN).unwrap());
     }

@@ -1,6 +1,7 @@
 //! Tests the messages against the real kernel, each in its own namespace.
 
 use mesh::ipvs::{IpvsStep, MARK_BASE, Settings, plan};
+use model::problem::Explain;
 use nix::errno::Errno;
 
 use super::{
@@ -288,11 +289,11 @@ fn a_refusal_is_that_of_its_step_alone_and_says_what_to_do() {
             "{failed:?}"
         );
         let says_what_to_do = |e: &StepError| {
-            let text = e.to_string();
+            let text = e.explain().to_string();
             text.contains("; try: ") || text.contains("; hint: ")
         };
         assert!(failed.iter().all(says_what_to_do), "{failed:?}");
-        let said = failed[0].to_string();
+        let said = failed[0].explain().to_string();
         assert!(
             said.contains("CONFIG_IP_VS_OTHER") && said.ends_with("modprobe ip_vs_other"),
             "{said}"

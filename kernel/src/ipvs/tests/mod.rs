@@ -13,6 +13,7 @@ use std::{
 use mesh::ipvs::{
     Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, SchedFlags, Scheduler, ServiceKey, mark_of,
 };
+use model::problem::Explain;
 
 use super::{IpvsError, probe};
 
@@ -64,7 +65,7 @@ fn the_probe_tells_what_is_there_or_what_is_missing() {
         }
         Err(e @ IpvsError::Missing(_)) => {
             assert_ne!(std::env::var("NETD_LANE").as_deref(), Ok("ipvs"), "{e}");
-            let text = e.to_string();
+            let text = e.explain().to_string();
             for word in ["no ipvs", "ip_vs"] {
                 assert!(text.to_lowercase().contains(word), "{text}");
             }

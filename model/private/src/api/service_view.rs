@@ -107,13 +107,17 @@ impl ServiceView {
 
     /// Describes all problems of the service and its tasks.
     pub fn why(&self) -> Option<String> {
-        join_problems(self.trouble().into_iter().chain(self.task_problems()))
+        join_problems(
+            self.trouble()
+                .into_iter()
+                .chain(self.failing.clone())
+                .chain(self.unanswering_tasks()),
+        )
     }
 
-    /// Describes each kind of problem of its tasks, without those of the service itself.
-    pub fn task_problems(&self) -> impl Iterator<Item = String> {
-        let problems = [self.failing.clone(), self.describe_impairment(), self.silence()];
-        problems.into_iter().flatten()
+    /// Describes the tasks that run, but whose namespace is impaired, or in which nothing listens on a published port.
+    pub fn unanswering_tasks(&self) -> impl Iterator<Item = String> {
+        self.describe_impairment().into_iter().chain(self.silence())
     }
 
     /// Describes the first backend whose network namespace cannot answer.

@@ -3,11 +3,10 @@
 //! Besides older peers, the fields that are frozen have that form, such as a runner's report and `Service::problem`
 //! in the replicated state. No other module takes such a line apart.
 
-use released_model::{Name, ServiceSpec, api::NodeHealth, hint};
+use released_model::{Name, NodeId, ServiceSpec, hint};
 
 use super::v0_4;
 use crate::{
-    api::{ServiceView, Status},
     https::routes_of,
     problem::{Cause, Problem, Subject},
 };
@@ -27,20 +26,32 @@ pub fn details_or_lines(details: &[Problem], lines: &[String]) -> Vec<Problem> {
     }
 }
 
-/// Reads a line about a slot or an update that waits, whose first clause is the cause. All further clauses are
-/// remedies, whether or not they are marked as hints.
-pub fn decode_wait(line: &str) -> Problem {
+/// Reads a line about slots of `service` that wait, whose first clause is the cause. All further clauses are remedies,
+/// whether or not they are marked as hints.
+pub fn decode_wait(service: &Name, line: &str) -> Problem {
     let message = v0_4::first_clause(line);
     let rest = line[message.len()..].trim_start_matches([';', ' ']);
     let remedy = rest.trim_start_matches("try: ").trim_start_matches("hint: ");
-    Problem::new(message, remedy)
+
+    let problem = Problem::new(message, remedy).about_service(service);
+    // A wait for data begins with the id of the task, which names the service already.
+    if message.starts_with(&format!("{service}.")) {
+        problem
+    } else {
+        problem.context(service)
+    }
+}
+
+/// Whether the first clause of a line about slots says that they wait for the node with this host name.
+pub fn is_wait_for(line: &str, hostname: &str) -> bool {
+    v0_4::first_clause(line).contains(&format!(" {} for {hostname}, ", v0_4::WAITS))
 }
 
 /// Reads a line about a service, and names the service in the message.
-pub fn decode_service_line(view: &ServiceView, line: &str) -> Problem {
+pub fn decode_service_line(service: &Name, line: &str) -> Problem {
     decode_line(line)
-        .context(&view.name)
-        .about_service(&view.name)
+        .context(service)
+        .about_service(service)
         .caused_by(Cause::Tasks)
 }
 
@@ -57,42 +68,21 @@ pub fn decode_https_line<'a>(line: &str, services: impl Iterator<Item = (&'a Nam
     problem.about(Subject::Cluster)
 }
 
-/// Collects the problems from a status without `problem_details`.
-pub(crate) fn problems_of_status(status: &Status) -> Vec<Problem> {
-    let mut problems = Vec::from_iter(status.problems.iter().map(|line| decode_status_line(line, status)));
-    for node in &status.nodes {
-        if node.health == NodeHealth::Down {
-            let name = &node.hostname;
-            let down = Problem::new(format!("{name} is down"), format!("netctl node inspect {name}"));
-            problems.push(
-                down.caused_by(Cause::NodeUnavailable { node: node.id })
-                    .on_node(node.id),
-            );
-        }
-        if !node.me {
-            problems.extend(node.problems.iter().map(|line| decode_line(line).on_node(node.id)));
-        }
-    }
-    for view in &status.services {
-        problems.extend(view.why().map(|line| decode_service_line(view, &line)));
-    }
-    problems
-}
-
-/// Reads one of `Status::problems`. Unless it concerns a route or a way out, it is of the node that has answered.
-fn decode_status_line(line: &str, status: &Status) -> Problem {
+/// Reads one of `Status::problems`. Unless it concerns a route or a way out of one of the `services`, it is a problem
+/// of the node that has answered.
+pub(crate) fn decode_status_line<'a>(
+    line: &str,
+    answering_node: Option<NodeId>,
+    mut services: impl Iterator<Item = (&'a Name, &'a ServiceSpec)>,
+) -> Problem {
     if v0_4::is_about_public_name(line) {
-        return decode_https_line(
-            line,
-            status.services.iter().map(|view| (&view.name, &view.service.spec)),
-        );
+        return decode_https_line(line, services);
     }
 
-    let mut users = status.services.iter().filter(|view| !view.ways_out.is_empty());
-    match users.find(|view| line.starts_with(&crate::egress::closed_way_prefix(&view.name))) {
-        Some(view) => decode_line(line).about_service(&view.name).caused_by(Cause::Egress),
+    match services.find(|(name, _)| line.starts_with(&crate::egress::closed_way_prefix(name))) {
+        Some((name, _)) => decode_line(line).about_service(name).caused_by(Cause::Egress),
         None => Problem {
-            node: status.me,
+            node: answering_node,
             ..decode_line(line)
         },
     }

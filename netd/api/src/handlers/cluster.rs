@@ -282,10 +282,12 @@ fn examine_quorum(member: &ClusterMember, manager: &Manager) -> (QuorumView, Opt
     let problem = if status.disk_full {
         Some(describe_full_disk())
     } else if reachable < quorum {
-        Some(
-            format!("{reachable} of {voters} managers can be reached, {quorum} must agree: nothing can be changed")
-                .into(),
-        )
+        let message =
+            format!("{reachable} of {voters} managers can be reached, {quorum} must agree: nothing can be changed");
+        Some(Problem::new(
+            message,
+            "start the other managers, or restore their network",
+        ))
     } else if leader.is_none() {
         Some(Problem::new("the managers have no leader", ""))
     } else {

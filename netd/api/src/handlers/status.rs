@@ -77,7 +77,7 @@ pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Stat
         names: Some(member.names().server().status().await),
         encryption: member.encryption(),
         problems: problems.lines,
-        problem_details: problems.details,
+        problem_details: Some(problems.details),
     }))
 }
 
@@ -100,7 +100,7 @@ fn standalone_status(daemon: &Daemon) -> Status {
         names: None,
         encryption: None,
         problems: error_lines(&problems),
-        problem_details: problems,
+        problem_details: Some(problems),
     }
 }
 

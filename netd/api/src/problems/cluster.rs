@@ -45,7 +45,9 @@ pub(super) async fn list(member: &ClusterMember, progress: Option<&Convergence>)
         problems.extend(find_quorum_problem(member, &manager));
     } else if progress.is_none() {
         let message = "no manager is reached: the status shown is this node's last view";
-        problems.push(Problem::new(message, "").caused_by(Cause::Managers));
+        problems.push(
+            Problem::new(message, "start the managers, or restore the network to them").caused_by(Cause::Managers),
+        );
     }
 
     // A problem is about its node by default, but these have none.

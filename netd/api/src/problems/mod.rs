@@ -47,12 +47,13 @@ pub(crate) async fn collect(
     let of_services = services::list(member, services, &unavailable).await;
     services::attribute_routes(&mut of_cluster, services, &of_services);
 
+    let own = own.into_iter().map(|problem| unavailable.attribute(member.me, problem));
+    let of_others = nodes::list_others(&intent, &facts, member.me, progress, &unavailable);
+    let further = own.chain(of_cluster).chain(of_others).chain(of_services);
+
     // The problems that head the groups of unavailable nodes must precede all others of these nodes.
     let mut details = unavailable.problems();
-    details.extend(own.into_iter().map(|problem| unavailable.attribute(member.me, problem)));
-    details.extend(of_cluster);
-    details.extend(nodes::list_others(&intent, &facts, member.me, progress, &unavailable));
-    details.extend(of_services);
+    details.extend(further.filter(|problem| !unavailable.has_problem(problem)));
     StatusProblems { lines, details }
 }
 

@@ -6,7 +6,7 @@ use cluster::{outage, rows::Facts, verdict, view::shown_health};
 use model::{
     Intent, NodeId, Outage,
     api::{Convergence, NodeHealth, NodeProgress},
-    intent::Role,
+    intent::{Node, Role},
     problem::{Cause, Problem},
 };
 
@@ -37,7 +37,7 @@ impl UnavailableNodes {
             let finding = verdict::reason_not_to_serve(intent, facts, id);
             let (absence, problem) = if id != me && facts.health.get(&id) == Some(&NodeHealth::Down) {
                 // The probes may know more than that the host is silent.
-                let problem = finding.unwrap_or_else(|| describe_dead_node(&node.hostname, node.role));
+                let problem = finding.unwrap_or_else(|| describe_dead_node(intent, id, node));
                 (Absence::Dead, problem)
             } else if let Some(problem) = finding.filter(|_| shown_health(facts, me, id) == NodeHealth::Down) {
                 (Absence::Unfit, problem)
@@ -61,6 +61,16 @@ impl UnavailableNodes {
         self.0.contains_key(&node)
     }
 
+    pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
+        self.0.keys().copied()
+    }
+
+    /// Whether this is one of [`Self::problems`].
+    pub(super) fn has_problem(&self, problem: &Problem) -> bool {
+        let unavailable = problem.node.and_then(|node| self.0.get(&node));
+        unavailable.is_some_and(|unavailable| unavailable.problem == *problem)
+    }
+
     /// Whether the tasks that are placed on the node do not serve. Those of a node that only lacks a daemon do.
     pub(super) fn has_lost_tasks(&self, node: NodeId) -> bool {
         let absence = self.0.get(&node).map(|node| node.absence);
@@ -76,7 +86,7 @@ impl UnavailableNodes {
     pub(super) fn attribute(&self, node: NodeId, problem: Problem) -> Problem {
         let is_consequence = self.0.get(&node).is_some_and(|unavailable| match unavailable.absence {
             // Its netd still reports, so its other problems are current, and may be the reason why it is unfit.
-            Absence::Unfit => problem.message == unavailable.problem.message,
+            Absence::Unfit => matches!(problem.cause, Cause::Runner | Cause::Probes),
             Absence::Outage(Outage::NoRunner) => problem.cause == Cause::Runner,
             // Whatever its netd has reported last is out of date.
             Absence::Dead | Absence::Outage(_) => true,
@@ -92,16 +102,19 @@ impl UnavailableNodes {
     }
 }
 
-fn describe_dead_node(hostname: &str, role: Role) -> Problem {
+fn describe_dead_node(intent: &Intent, id: NodeId, node: &Node) -> Problem {
+    let hostname = &node.hostname;
     let problem = Problem::new(
         format!("{hostname} is down"),
         format!("start {hostname}, or restore its network"),
     );
-    match role {
-        Role::Worker => problem.and_remedy(format!("if it is lost for good: netctl node rm {hostname}")),
-        // The removal of a manager takes more steps, which depend on whether the others have a majority.
-        Role::Manager => problem,
+
+    // The removal of a manager, or of a node with data, takes more thought than a hint has room for.
+    let mut volumes = intent.register().volumes.values();
+    if node.role == Role::Manager || volumes.any(|volume| volume.copies.contains_key(&id)) {
+        return problem;
     }
+    problem.and_remedy(format!("if it is lost for good: netctl node rm {hostname}"))
 }
 
 /// Returns what `node` has reported, and what others observe of it. A node that hangs, or reaches no manager, cannot
@@ -146,6 +159,13 @@ pub(super) mod tests {
 
     use super::*;
 
+    pub(in crate::problems) fn worker(hostname: &str) -> Node {
+        let node = serde_json::json!({
+            "hostname": hostname, "role": "worker", "availability": "active", "key": [], "down": false,
+        });
+        serde_json::from_value(node).unwrap()
+    }
+
     /// Node 1 is down, node 2 lacks netd, node 3 lacks netd-run, and node 5 is unfit.
     pub(in crate::problems) fn some_unavailable() -> UnavailableNodes {
         let absences = [
@@ -166,8 +186,7 @@ pub(super) mod tests {
         let mut intent = Intent::default();
         let mut facts = Facts::default();
         for (id, hostname) in [(1, "me"), (2, "isolated"), (3, "silent")] {
-            let node = serde_json::json!({"hostname": hostname, "role": "worker", "availability": "active"});
-            intent.nodes.insert(NodeId(id), serde_json::from_value(node).unwrap());
+            intent.nodes.insert(NodeId(id), worker(hostname));
         }
         let isolated = Verdict {
             conditions: [Condition::Isolated].into(),

@@ -43,6 +43,8 @@ pub(crate) struct Waits {
     unplaced: AwaitedByService,
     /// Why an update or a move makes no progress.
     stuck: BTreeMap<Name, Problem>,
+    /// The node of a service's failing tasks, if they are all on one.
+    failing_on: BTreeMap<Name, NodeId>,
 }
 
 /// Handles [`WAITS_PATH`] on the leader.
@@ -64,7 +66,11 @@ async fn find_waits(member: &ClusterMember, manager: &Arc<Manager>) -> Waits {
         }
         last_preview.1.clone()
     });
+    let trouble = manager.task_trouble(&member.intent()).into_iter();
     Waits {
+        failing_on: trouble
+            .filter_map(|(name, trouble)| Some((name, trouble.only_node?)))
+            .collect(),
         unplaced: unplaced.await.unwrap_or_default(),
         stuck: manager.stuck(),
     }
@@ -89,9 +95,10 @@ pub(super) async fn list(
     views: &[ServiceView],
     unavailable: &UnavailableNodes,
 ) -> Vec<Problem> {
+    let lacks_tasks = |view: &ServiceView| view.service.problem.is_some() || view.failing.is_some();
     let may_wait = views
         .iter()
-        .any(|view| view.stuck.is_some() || (view.service.problem.is_some() && !unavailable.is_empty()));
+        .any(|view| view.stuck.is_some() || (lacks_tasks(view) && !unavailable.is_empty()));
     let waits = if may_wait {
         fetch_waits(member).await
     } else {
@@ -102,9 +109,9 @@ pub(super) async fn list(
     let mut problems = Vec::new();
     for view in views {
         problems.extend(describe_lost_tasks(&intent, view, unavailable));
-        problems.extend(describe_unplaced(view, &waits, unavailable));
+        problems.extend(describe_unplaced(&intent, view, &waits, unavailable));
         problems.extend(describe_stuck(&intent, view, &waits));
-        problems.extend(view.task_problems().map(|line| v0_5::decode_service_line(view, &line)));
+        problems.extend(describe_tasks(view, &waits, unavailable));
 
         let closed = netd_deployments::warn_of_unfinished_rollback(&view.service.spec);
         problems.extend(closed.map(|warning| of_service(view, warning)));
@@ -142,28 +149,65 @@ fn describe_lost_tasks(intent: &Intent, view: &ServiceView, unavailable: &Unavai
 }
 
 /// Describes the slots without a node: once for each node that they wait for, or else as a problem of their own.
-fn describe_unplaced(view: &ServiceView, waits: &Waits, unavailable: &UnavailableNodes) -> Vec<Problem> {
+fn describe_unplaced(
+    intent: &Intent,
+    view: &ServiceView,
+    waits: &Waits,
+    unavailable: &UnavailableNodes,
+) -> Vec<Problem> {
     let Some(line) = &view.service.problem else {
         return Vec::new();
     };
 
     // The log may still count a node as down that has just returned.
-    let awaited = waits.unplaced.get(&view.name).into_iter().flatten().copied();
-    let awaited = Vec::from_iter(awaited.filter(|node| unavailable.contains(*node)));
+    let previewed = waits.unplaced.get(&view.name).into_iter().flatten().copied();
+    let mut awaited = Vec::from_iter(previewed.filter(|node| unavailable.contains(*node)));
+    // A worker without a leader has no preview. But a wait for data names its node, and that is the wait whose last
+    // remedy must not stand in the open.
     if awaited.is_empty() {
-        return vec![v0_5::decode_service_line(view, line)];
+        let is_named = |id: &NodeId| {
+            intent
+                .nodes
+                .get(id)
+                .is_some_and(|node| v0_5::is_wait_for(line, &node.hostname))
+        };
+        awaited.extend(unavailable.ids().find(is_named));
+    }
+    if awaited.is_empty() {
+        return vec![v0_5::decode_service_line(&view.name, line)];
     }
 
-    let wait = of_service(view, v0_5::decode_wait(line));
+    let wait = v0_5::decode_wait(&view.name, line);
     let for_node = |node| wait.clone().caused_by(Cause::NodeUnavailable { node });
     awaited.into_iter().take(MAX_AWAITED_NODES).map(for_node).collect()
+}
+
+/// Describes the tasks that fail, and those that run but cannot answer.
+fn describe_tasks(view: &ServiceView, waits: &Waits, unavailable: &UnavailableNodes) -> Vec<Problem> {
+    let name = &view.name;
+    let failing = view.failing.as_ref().map(|line| {
+        let problem = v0_5::decode_service_line(name, line);
+        match waits.failing_on.get(name) {
+            Some(&node) if unavailable.contains(node) => problem.caused_by(Cause::NodeUnavailable { node }),
+            _ => problem.or_remedy(format!("netctl service ps {name}")),
+        }
+    });
+
+    let unanswering = view
+        .unanswering_tasks()
+        .map(|line| v0_5::decode_service_line(name, &line));
+    failing.into_iter().chain(unanswering).collect()
 }
 
 /// Describes why an update or a move makes no progress, and the volumes that tasks have left behind.
 fn describe_stuck(intent: &Intent, view: &ServiceView, waits: &Waits) -> Vec<Problem> {
     let Some(stuck) = waits.stuck.get(&view.name) else {
         // The released field has both in one line.
-        return Vec::from_iter(view.stuck.as_ref().map(|line| v0_5::decode_service_line(view, line)));
+        return Vec::from_iter(
+            view.stuck
+                .as_ref()
+                .map(|line| v0_5::decode_service_line(&view.name, line)),
+        );
     };
 
     let left_behind = cluster::volumes::left_behind(intent, &view.name, &view.service);
@@ -202,7 +246,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::problems::nodes::tests::some_unavailable;
+    use crate::problems::nodes::tests::{some_unavailable, worker};
 
     const WAITS_FOR_N1: &str = "db.1 waits for n1, which has its volume data and is down; \
         it starts when that node is back; if the node is lost for good, to start without it: netctl volume rm data";
@@ -229,15 +273,36 @@ mod tests {
     #[test]
     fn a_slot_that_waits_for_a_dead_node_has_no_command_in_its_message() {
         let view = database(0, Some(WAITS_FOR_N1));
-        let [wait] = &describe_unplaced(&view, &waiting_for(&[1]), &some_unavailable())[..] else {
+        let [wait] = &describe_unplaced(&Intent::default(), &view, &waiting_for(&[1]), &some_unavailable())[..] else {
             panic!("one problem for one node");
         };
         assert_eq!(wait.cause, away(1));
-        assert_eq!(
-            wait.message,
-            "db: db.1 waits for n1, which has its volume data and is down"
-        );
+        assert_eq!(wait.message, "db.1 waits for n1, which has its volume data and is down");
         assert!(wait.hint().starts_with("it starts when that node is back"), "{wait}");
+    }
+
+    #[test]
+    fn a_wait_for_data_finds_its_node_without_a_preview() {
+        let view = database(0, Some(WAITS_FOR_N1));
+        for (hostname, expected) in [("n1", away(1)), ("n", Cause::Tasks), ("n10", Cause::Tasks)] {
+            let mut intent = Intent::default();
+            intent.nodes.insert(NodeId(1), worker(hostname));
+            let problems = describe_unplaced(&intent, &view, &Waits::default(), &some_unavailable());
+            assert_eq!(problems[0].cause, expected, "{hostname}");
+        }
+    }
+
+    #[test]
+    fn failing_tasks_follow_from_a_node_only_if_that_is_unavailable() {
+        let mut view = database(1, None);
+        view.failing = Some("db.2 on n3: it fails".to_owned());
+        for (node, expected) in [(3, away(3)), (4, Cause::Tasks)] {
+            let waits = Waits {
+                failing_on: [(view.name.clone(), NodeId(node))].into(),
+                ..Waits::default()
+            };
+            assert_eq!(describe_tasks(&view, &waits, &some_unavailable())[0].cause, expected);
+        }
     }
 
     #[test]
@@ -251,7 +316,7 @@ mod tests {
             (&[4], &[Cause::Tasks]),
             (&[1, 2, 4], &[away(1), away(2)]),
         ] {
-            let problems = describe_unplaced(&view, &waiting_for(awaited), &some_unavailable());
+            let problems = describe_unplaced(&Intent::default(), &view, &waiting_for(awaited), &some_unavailable());
             assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.cause)), expected);
         }
     }
@@ -279,7 +344,7 @@ mod tests {
             (Cause::Https, 0, Cause::Https),
         ] {
             let view = database(ready, Some(WAITS_FOR_N1));
-            let waits = describe_unplaced(&view, &waiting_for(&[1]), &some_unavailable());
+            let waits = describe_unplaced(&Intent::default(), &view, &waiting_for(&[1]), &some_unavailable());
             let mut routes = [Problem::new("it fails", "").caused_by(cause).about(Subject::Route {
                 service: view.name.clone(),
                 route: "db.example".to_owned(),

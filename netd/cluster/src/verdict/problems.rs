@@ -6,7 +6,7 @@ use model::{
     Intent, NodeId, Outage,
     problem::{Cause, Problem},
     reasons::v0_4::SEEN_BY_LEADER,
-    verdict::{Condition, Fault},
+    verdict::{Condition, Fault, Verdict},
 };
 use netd_util::text::list_at_most;
 
@@ -35,7 +35,7 @@ pub fn problems_of(intent: &Intent, facts: &Facts, node: NodeId) -> Vec<Problem>
 
     let name = hostname(intent, node);
     let ended = list_names(&Vec::from_iter(verdict.ended.iter().map(|id| id.as_str())));
-    let of_tasks = describe_fault(verdict.fault, name).or_else(|| {
+    let of_tasks = describe_fault(verdict, name).or_else(|| {
         let message = format!("{ended} ended on {name} while its netd is down");
         (!verdict.ended.is_empty()).then(|| with_inspection(message, name))
     });
@@ -47,23 +47,36 @@ pub fn problems_of(intent: &Intent, facts: &Facts, node: NodeId) -> Vec<Problem>
 
 /// Returns the one of [`problems_of`] that keeps all tasks of the node from serving, if there is one.
 pub fn reason_not_to_serve(intent: &Intent, facts: &Facts, node: NodeId) -> Option<Problem> {
+    /// Nothing runs because netd-run or Docker is silent, so their remedies are the ones that help.
+    const DEEPEST_FIRST: [Condition; 4] = [
+        Condition::Isolated,
+        Condition::RunnerSilent,
+        Condition::EngineSilent,
+        Condition::RunsNothing,
+    ];
+
     let verdict = facts.verdicts.get(&node)?;
     let name = hostname(intent, node);
-    let mut unfit = [Condition::Isolated, Condition::RunsNothing].into_iter();
-    describe_fault(verdict.fault, name).or_else(|| {
-        Some(describe_condition(
-            unfit.find(|condition| verdict.has(*condition))?,
-            name,
-        ))
+    describe_fault(verdict, name).or_else(|| {
+        let condition = DEEPEST_FIRST.into_iter().find(|condition| verdict.has(*condition))?;
+        verdict.is_unfit().then(|| describe_condition(condition, name))
     })
 }
 
 /// Describes a fault of the whole host. Returns `None` for one of a tunnel.
-fn describe_fault(fault: Option<Fault>, name: &str) -> Option<Problem> {
-    let message = match fault? {
+fn describe_fault(verdict: &Verdict, name: &str) -> Option<Problem> {
+    let message = match verdict.fault? {
         Fault::Hung => format!("{name} hangs: its kernel accepts connections, and no program answers"),
         Fault::Silent => format!("the host {name} is up, but neither netd, netd-run nor a task answers"),
-        Fault::TasksGone => format!("the host {name} is up, but its tasks are gone, and its netd is stopped or locked"),
+        Fault::TasksGone => {
+            let outage = if verdict.is_locked {
+                Outage::NetdLocked
+            } else {
+                Outage::NetdStopped
+            };
+            let message = format!("the host {name} is up, but its tasks are gone, and its netd is stopped or locked");
+            return Some(Problem::new(message, outage.remedy()).caused_by(Cause::Probes));
+        }
         _ => return None,
     };
     Some(with_inspection(message, name))

@@ -183,7 +183,7 @@ fn check_ebpf_limits(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
 }
 
 fn status_findings(problems: &[Problem]) -> Vec<Finding> {
-    Check::STATUS.problems(problems, Check::STATUS.ok("netd reports no other problem"))
+    Check::STATUS.problems(problems, Check::STATUS.ok("netd reports no other problem of this node"))
 }
 
 /// Returns why this node cannot get changes from the managers.
