@@ -1,7 +1,7 @@
 //! Sends the tasks' reports and the runner's own problems to netd, retrying until they arrive.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex},
     time::{Duration, Instant},
 };
@@ -123,11 +123,17 @@ fn with_reason(netd: &Client, reason: Option<TaskReason>) -> Client {
     }
 }
 
-/// Keeps one problem of each cause. A full disk fails a write for every task, and netd takes only a few lines, so those
-/// would crowd out that Docker does not answer.
-fn first_of_each_cause(mut problems: Vec<Problem>) -> Vec<Problem> {
-    let mut causes = BTreeSet::new();
-    problems.retain(|problem| causes.insert(problem.cause));
+/// Keeps a few problems of each cause. A full disk fails a write for every task, and netd takes only eight lines, so
+/// those would crowd out that Docker does not answer.
+fn limit_each_cause(mut problems: Vec<Problem>) -> Vec<Problem> {
+    const MAX_PER_CAUSE: usize = 2;
+
+    let mut counts = BTreeMap::<_, usize>::new();
+    problems.retain(|problem| {
+        let count = counts.entry(problem.cause).or_default();
+        *count += 1;
+        *count <= MAX_PER_CAUSE
+    });
     problems
 }
 
@@ -138,7 +144,7 @@ pub(crate) async fn report_problems(netd: Client) {
     let mut repeat_at = None;
     loop {
         tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
-        let problems = error_lines(&first_of_each_cause(netd_problems::current()));
+        let problems = error_lines(&limit_each_cause(netd_problems::current()));
         if problems == sent && repeat_at.is_none_or(|at| Instant::now() < at) {
             continue;
         }

@@ -9,12 +9,13 @@ const MAX_CONSEQUENCES = 8;
 
 export function problemSection({ problems }) {
   if (problems.length === 0) return null;
-  const errorsFirst = problems.toSorted((a, b) => b.is_error - a.is_error);
-  return h("div", { class: "problems" }, folded(errorsFirst.map(entry), MAX_PROBLEMS));
+  const weight = ({ is_error, consequences }) => is_error + (consequences.length > 0);
+  const worstFirst = problems.toSorted((a, b) => weight(b) - weight(a));
+  return h("div", { class: "problems" }, folded(worstFirst.map(entry), MAX_PROBLEMS));
 }
 
 function entry({ message, remedies, is_error, nodes, consequences }) {
-  const where = nodes.length > 0 && `${nodes.join(", ")}: `;
+  const where = nodes && `${nodes}: `;
   const waiting = consequences.map((text) => h("li", {}, text));
   return h(
     "li",

@@ -57,8 +57,9 @@ pub(crate) async fn send_reports(agent: &Agent) {
         // Marked before the problems are read, so that a change in between causes another report.
         dns_problems.mark_unchanged();
         let unannounced = agent.unannounced_problems();
-        let mut problems = agent.problems_of_state(&pass, report.unsettled.iter().cloned());
-        problems.extend_from_slice(&unannounced);
+        // The leader keeps only the first problems, and a pass can have one for each endpoint.
+        let mut problems = unannounced.clone();
+        problems.extend(agent.problems_of_state(&pass, report.unsettled.iter().cloned()));
 
         agent.to_manager.report(NodeReport {
             applied,

@@ -43,7 +43,7 @@ impl ClusterMember {
                 })
                 .collect();
             let message = match self.role_problem() {
-                Some(problem) => format!("this node is no manager yet, because {}", problem.message),
+                Some(problem) => problem.message,
                 None => "this node is a worker: changes are made on a manager".to_owned(),
             };
             ApiError::new(

@@ -40,7 +40,9 @@ pub(super) fn render(status: &Status, out: Output) -> String {
     if !errors.is_empty() {
         text.push_str("\nproblems\n");
     }
-    let (nodes, others): (Vec<_>, Vec<_>) = errors.into_iter().partition(ProblemGroup::is_unavailable_node);
+    let (mut nodes, others): (Vec<_>, Vec<_>) = errors.into_iter().partition(ProblemGroup::is_unavailable_node);
+    // Idle nodes must not crowd out the one that a database waits for.
+    nodes.sort_by_key(|group| group.consequences.is_empty());
     let shown = limit_unless_wide(nodes.len(), MAX_UNAVAILABLE_NODES, out);
     for group in &nodes[..shown] {
         text.push_str(&render_unavailable_node(group, out));

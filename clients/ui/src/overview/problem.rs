@@ -6,7 +6,10 @@ use model::{
     hint,
     problem::{Cause, Problem, ProblemGroup, Subject},
 };
+use netd_util::text::and_more_in_parens;
 use serde::Serialize;
+
+const MAX_NAMED_NODES: usize = 5;
 
 /// A cause, as the top of the page tells it.
 #[derive(Debug, Clone, Serialize)]
@@ -14,8 +17,8 @@ pub struct ProblemEntry {
     #[serde(flatten)]
     pub remark: Remark,
     pub is_error: bool,
-    /// Host names of the nodes that have it. Empty if it has none, or if its message names the node.
-    pub nodes: Vec<String>,
+    /// Host names of the first nodes that have it. Empty if it has none, or if its message names the node.
+    pub nodes: String,
     /// Whether it belongs to the cluster, and is counted at no node or service.
     pub is_of_cluster: bool,
     /// What waits for an unavailable node. Their remedies are left out, since those may give data up.
@@ -58,11 +61,20 @@ impl ProblemEntry {
             return None;
         }
 
-        let named_nodes = group.nodes.iter().filter(|_| !group.is_unavailable_node());
+        let named = if group.is_unavailable_node() {
+            &[][..]
+        } else {
+            &group.nodes
+        };
+        let first = named.iter().take(MAX_NAMED_NODES).map(|node| hostname(status, *node));
+        let nodes = and_more_in_parens(
+            Vec::from_iter(first).join(", "),
+            named.len().saturating_sub(MAX_NAMED_NODES),
+        );
         Some(ProblemEntry {
             remark: Remark::new(problem),
             is_error: problem.is_error(),
-            nodes: named_nodes.map(|node| hostname(status, *node)).collect(),
+            nodes,
             is_of_cluster: group.nodes.is_empty(),
             consequences: group.consequences.iter().map(|wait| wait.message.clone()).collect(),
         })

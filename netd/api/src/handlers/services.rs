@@ -165,7 +165,7 @@ pub(crate) fn service_view(
     let wanted = count_wanted_tasks(intent, name, &service, complete + failed);
     let ready = count_ready_tasks(name, &backends);
 
-    let left_behind = cluster::volumes::left_behind(intent, name, &service);
+    let left_behind = cluster::volumes::left_behind(intent, name, &service).map(|notice| notice.to_string());
     let stuck = stuck
         .get(name)
         .cloned()

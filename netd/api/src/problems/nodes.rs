@@ -6,7 +6,6 @@ use cluster::{outage, rows::Facts, verdict, view::shown_health};
 use model::{
     Intent, NodeId, Outage,
     api::{Convergence, NodeHealth, NodeProgress},
-    intent::{Node, Role},
     problem::{Cause, Problem},
 };
 
@@ -37,7 +36,7 @@ impl UnavailableNodes {
             let finding = verdict::reason_not_to_serve(intent, facts, id);
             let (absence, problem) = if id != me && facts.health.get(&id) == Some(&NodeHealth::Down) {
                 // The probes may know more than that the host is silent.
-                let problem = finding.unwrap_or_else(|| describe_dead_node(intent, id, node));
+                let problem = finding.unwrap_or_else(|| describe_dead_node(&node.hostname));
                 (Absence::Dead, problem)
             } else if let Some(problem) = finding.filter(|_| shown_health(facts, me, id) == NodeHealth::Down) {
                 (Absence::Unfit, problem)
@@ -59,10 +58,6 @@ impl UnavailableNodes {
 
     pub(super) fn contains(&self, node: NodeId) -> bool {
         self.0.contains_key(&node)
-    }
-
-    pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
-        self.0.keys().copied()
     }
 
     /// Whether this is one of [`Self::problems`].
@@ -102,19 +97,12 @@ impl UnavailableNodes {
     }
 }
 
-fn describe_dead_node(intent: &Intent, id: NodeId, node: &Node) -> Problem {
-    let hostname = &node.hostname;
-    let problem = Problem::new(
+/// Does not suggest `node rm`, which takes more thought than a hint has room for if the node has data or a vote.
+fn describe_dead_node(hostname: &str) -> Problem {
+    Problem::new(
         format!("{hostname} is down"),
         format!("start {hostname}, or restore its network"),
-    );
-
-    // The removal of a manager, or of a node with data, takes more thought than a hint has room for.
-    let mut volumes = intent.register().volumes.values();
-    if node.role == Role::Manager || volumes.any(|volume| volume.copies.contains_key(&id)) {
-        return problem;
-    }
-    problem.and_remedy(format!("if it is lost for good: netctl node rm {hostname}"))
+    )
 }
 
 /// Returns what `node` has reported, and what others observe of it. A node that hangs, or reaches no manager, cannot
@@ -155,7 +143,10 @@ pub(super) fn list_others(
 
 #[cfg(test)]
 pub(super) mod tests {
-    use model::verdict::{Condition, Verdict};
+    use model::{
+        intent::Node,
+        verdict::{Condition, Verdict},
+    };
 
     use super::*;
 

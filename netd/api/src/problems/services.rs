@@ -1,11 +1,12 @@
 //! Finds the problems of services, and which of them only wait for an unavailable node.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
 };
 
 use axum::extract::State;
+use cluster::volumes::LeftDataNotice;
 use model::{
     Intent, Name, NodeId,
     api::ServiceView,
@@ -40,7 +41,8 @@ static LAST_PREVIEW: MemberLocal<Mutex<(u64, AwaitedByService)>> = MemberLocal::
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Waits {
-    unplaced: AwaitedByService,
+    /// `None` if no manager has made a preview.
+    unplaced: Option<AwaitedByService>,
     /// Why an update or a move makes no progress.
     stuck: BTreeMap<Name, Problem>,
     /// The node of a service's failing tasks, if they are all on one.
@@ -62,7 +64,9 @@ async fn find_waits(member: &ClusterMember, manager: &Arc<Manager>) -> Waits {
         let state = store.with(cluster::state::State::clone);
         let revision = state.intent().revision;
         if last_preview.0 != revision {
-            *last_preview = (revision, state.nodes_awaited_by_services());
+            let mut awaited = state.nodes_awaited_by_services();
+            awaited.values_mut().for_each(|nodes| nodes.truncate(MAX_AWAITED_NODES));
+            *last_preview = (revision, awaited);
         }
         last_preview.1.clone()
     });
@@ -71,7 +75,7 @@ async fn find_waits(member: &ClusterMember, manager: &Arc<Manager>) -> Waits {
         failing_on: trouble
             .filter_map(|(name, trouble)| Some((name, trouble.only_node?)))
             .collect(),
-        unplaced: unplaced.await.unwrap_or_default(),
+        unplaced: unplaced.await.ok(),
         stuck: manager.stuck(),
     }
 }
@@ -141,6 +145,7 @@ fn describe_lost_tasks(intent: &Intent, view: &ServiceView, unavailable: &Unavai
         .flat_map(|nodes| nodes.iter());
     let on_dead_nodes = placed.filter(|(node, _)| unavailable.has_lost_tasks(**node));
     on_dead_nodes
+        .take(MAX_AWAITED_NODES)
         .map(|(&node, slots)| {
             let message = format!("{} of {} tasks ran there", slots.len(), view.wanted);
             of_service(view, Problem::from(message).caused_by(Cause::NodeUnavailable { node }))
@@ -158,28 +163,49 @@ fn describe_unplaced(
     let Some(line) = &view.service.problem else {
         return Vec::new();
     };
+    let name = &view.name;
 
-    // The log may still count a node as down that has just returned.
-    let previewed = waits.unplaced.get(&view.name).into_iter().flatten().copied();
-    let mut awaited = Vec::from_iter(previewed.filter(|node| unavailable.contains(*node)));
-    // A worker without a leader has no preview. But a wait for data names its node, and that is the wait whose last
-    // remedy must not stand in the open.
+    // A wait for data names its node, and ends with a remedy that gives the data up.
+    let mut away = intent
+        .nodes
+        .iter()
+        .filter(|(id, node)| node.down || unavailable.contains(**id));
+    let with_data = away
+        .find(|(_, node)| v0_5::is_wait_for(line, &node.hostname))
+        .map(|(id, _)| *id);
+    let wait = v0_5::decode_wait(name, line);
+    let see_tasks = format!("netctl service ps {name}");
+
+    let previewed = waits.unplaced.as_ref().map(|unplaced| unplaced.get(name));
+    let awaited = previewed.flatten().into_iter().flatten().copied().chain(with_data);
+    let awaited = BTreeSet::from_iter(awaited.filter(|node| unavailable.contains(*node)));
     if awaited.is_empty() {
-        let is_named = |id: &NodeId| {
-            intent
-                .nodes
-                .get(id)
-                .is_some_and(|node| v0_5::is_wait_for(line, &node.hostname))
+        return match with_data {
+            // The log counts the node as down, but it has just returned, or only the leader has lost it.
+            Some(_) => vec![
+                Problem::new(wait.message, see_tasks)
+                    .about_service(name)
+                    .caused_by(Cause::Tasks),
+            ],
+            None => vec![v0_5::decode_service_line(name, line)],
         };
-        awaited.extend(unavailable.ids().find(is_named));
-    }
-    if awaited.is_empty() {
-        return vec![v0_5::decode_service_line(&view.name, line)];
     }
 
-    let wait = v0_5::decode_wait(&view.name, line);
-    let for_node = |node| wait.clone().caused_by(Cause::NodeUnavailable { node });
-    awaited.into_iter().take(MAX_AWAITED_NODES).map(for_node).collect()
+    let mut problems = Vec::new();
+    for node in awaited {
+        // The line speaks only of the first slot that waits.
+        let problem = if with_data.is_none_or(|named| named == node) {
+            wait.clone()
+        } else {
+            of_service(view, Problem::new("further tasks wait for this node", ""))
+        };
+        problems.push(problem.caused_by(Cause::NodeUnavailable { node }));
+    }
+    if previewed == Some(None) {
+        let message = "some tasks would lack a node even if all nodes were back";
+        problems.push(of_service(view, Problem::new(message, see_tasks)));
+    }
+    problems
 }
 
 /// Describes the tasks that fail, and those that run but cannot answer.
@@ -201,19 +227,20 @@ fn describe_tasks(view: &ServiceView, waits: &Waits, unavailable: &UnavailableNo
 
 /// Describes why an update or a move makes no progress, and the volumes that tasks have left behind.
 fn describe_stuck(intent: &Intent, view: &ServiceView, waits: &Waits) -> Vec<Problem> {
-    let Some(stuck) = waits.stuck.get(&view.name) else {
-        // The released field has both in one line.
-        return Vec::from_iter(
-            view.stuck
-                .as_ref()
-                .map(|line| v0_5::decode_service_line(&view.name, line)),
-        );
+    let Some(line) = &view.stuck else {
+        return Vec::new();
     };
-
+    let stuck = waits.stuck.get(&view.name).cloned();
     let left_behind = cluster::volumes::left_behind(intent, &view.name, &view.service);
-    let mut problems = vec![of_service(view, stuck.clone())];
-    problems.extend(left_behind.into_iter().map(|line| of_service(view, line.into())));
-    problems
+
+    // The line has both. A leader of release 0.5 gives its part in no other form.
+    let is_only_left_behind = left_behind.as_ref().is_some_and(|notice| notice.to_string() == *line);
+    if stuck.is_none() && !is_only_left_behind {
+        return vec![v0_5::decode_service_line(&view.name, line)];
+    }
+
+    let problems = stuck.into_iter().chain(left_behind.map(LeftDataNotice::into_problem));
+    problems.map(|problem| of_service(view, problem)).collect()
 }
 
 /// Makes the failing route of a service that has no task left a consequence of the node that the service waits for.
@@ -261,7 +288,7 @@ mod tests {
 
     fn waiting_for(nodes: &[u64]) -> Waits {
         Waits {
-            unplaced: [("db".parse().unwrap(), nodes.iter().copied().map(NodeId).collect())].into(),
+            unplaced: Some([("db".parse().unwrap(), nodes.iter().copied().map(NodeId).collect())].into()),
             ..Waits::default()
         }
     }
@@ -289,6 +316,32 @@ mod tests {
             intent.nodes.insert(NodeId(1), worker(hostname));
             let problems = describe_unplaced(&intent, &view, &Waits::default(), &some_unavailable());
             assert_eq!(problems[0].cause, expected, "{hostname}");
+        }
+    }
+
+    #[test]
+    fn a_wait_for_data_hides_no_other_fault_and_shows_no_command_that_gives_it_up() {
+        let view = database(0, Some(WAITS_FOR_N1));
+        let would_still_lack_nodes = Waits {
+            unplaced: Some(BTreeMap::new()),
+            ..Waits::default()
+        };
+        for (node, waits, expected) in [
+            (1, would_still_lack_nodes, &[away(1), Cause::Tasks][..]),
+            (1, waiting_for(&[1, 2]), &[away(1), away(2)]),
+            // Only the log counts this node as down.
+            (4, Waits::default(), &[Cause::Tasks]),
+        ] {
+            let mut intent = Intent::default();
+            let mut n1 = worker("n1");
+            n1.down = true;
+            intent.nodes.insert(NodeId(node), n1);
+
+            let problems = describe_unplaced(&intent, &view, &waits, &some_unavailable());
+            assert_eq!(Vec::from_iter(problems.iter().map(|problem| problem.cause)), expected);
+            for problem in problems.iter().filter(|problem| problem.cause != away(1)) {
+                assert!(!problem.to_string().contains("volume rm"), "{problem}");
+            }
         }
     }
 

@@ -3,9 +3,7 @@
 //! The change runs through the real state machine on a copy of the state, which is then dropped. So a preview has
 //! no rules of its own that could differ from those of the change.
 
-use std::sync::Arc;
-
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,

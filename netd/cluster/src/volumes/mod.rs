@@ -33,7 +33,8 @@ pub use group::Group;
 pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses, writers_to_record};
 pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, needs_source, slot_mounts};
 pub use notices::{
-    Hold, all_left_behind, describe_chosen_copy, hold_reason, left_behind, recorded_binds, recorded_copies,
+    Hold, LeftDataNotice, all_left_behind, describe_chosen_copy, hold_reason, left_behind, recorded_binds,
+    recorded_copies,
 };
 pub use replica_files::{
     FileFinding, FileOutcome, FileQuestion, FilesToLeave, FilesToRelease, before_mount_change, expected_files,

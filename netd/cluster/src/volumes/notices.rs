@@ -3,12 +3,13 @@
 //! The source is the *register* in the Raft log, which lists each node's *copy* of a volume with the slots (replicas)
 //! that use it or have left it. Messages name the commands that resolve the situation.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
 use model::{
     Intent, Name, NodeId,
     api::{LeftBehind, RecordedCopy},
     intent::Service,
+    problem::Problem,
     reasons::v0_4::WAITS,
     register::{CopyState, Users},
     spec::VolumePolicy,
@@ -142,8 +143,34 @@ struct Abandoned<'a> {
     hosts: Vec<&'a str>,
 }
 
+/// Says that a task goes on without its data. `Display` writes all parts on one line.
+pub struct LeftDataNotice {
+    message: String,
+    way_back: String,
+    /// The command that deletes or forgets the data.
+    give_up: Option<String>,
+    /// Whether a node with the data is down, and may just not be back yet.
+    is_on_dead_node: bool,
+}
+
+impl LeftDataNotice {
+    /// Returns the notice for a status. That does not suggest giving up the data of a node that may return.
+    pub fn into_problem(self) -> Problem {
+        let mut problem = Problem::new(self.message, self.way_back);
+        problem.remedies.extend(self.give_up.filter(|_| !self.is_on_dead_node));
+        problem
+    }
+}
+
+impl fmt::Display for LeftDataNotice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.message, self.way_back)?;
+        self.give_up.iter().try_for_each(|give_up| write!(f, "; {give_up}"))
+    }
+}
+
 /// Names the data that the service's tasks go on without, unless the service has asked for that.
-pub fn left_behind(intent: &Intent, name: &Name, service: &Service) -> Option<String> {
+pub fn left_behind(intent: &Intent, name: &Name, service: &Service) -> Option<LeftDataNotice> {
     if accepts_loss(service) {
         return None;
     }
@@ -167,7 +194,7 @@ pub fn all_left_behind(intent: &Intent) -> Vec<LeftBehind> {
                 service: name.clone(),
                 slot: first.slot,
                 node: first.node,
-                message: describe_abandoned(intent, name, first, of_slot.len() - 1),
+                message: describe_abandoned(intent, name, first, of_slot.len() - 1).to_string(),
                 accepted: accepts_loss(service),
             });
         }
@@ -228,7 +255,7 @@ fn find_abandoned<'a>(intent: &'a Intent, name: &Name, service: &Service) -> Vec
 }
 
 /// Describes an abandoned volume. `others` is the number of further ones that the sentence stands for.
-fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, others: usize) -> String {
+fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, others: usize) -> LeftDataNotice {
     let Abandoned {
         slot,
         node,
@@ -239,30 +266,42 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
     // The host has joined again under a new id. Advising `volume rm` would aim at the copy in use.
     let present_host = intent.nodes.get(node).map(|node| node.hostname.as_str());
     if let Some(host) = present_host.filter(|host| hosts[..] == [*host]) {
-        return format!(
-            "{host} has become a new node, and netd cannot tell whether {name}.{slot} has found its former data in {volume}; if it has: netctl volume use {volume} {host}"
-        );
+        return LeftDataNotice {
+            message: format!(
+                "{host} has become a new node, and netd cannot tell whether {name}.{slot} has found its former data in {volume}"
+            ),
+            way_back: format!("if it has: netctl volume use {volume} {host}"),
+            give_up: None,
+            is_on_dead_node: false,
+        };
     }
 
     if let [host] = hosts[..]
         && !copies(intent, volume)
             .any(|(id, copy)| intent.nodes.contains_key(&id) && hostname(intent, id, copy) == host)
     {
-        return format!(
-            "{name}.{slot} has left its volume {volume} behind on {}, which has left the cluster; \
-             once that host has joined again with its files: netctl volume use {volume} {host}; \
-             to give it up: netctl volume rm {volume} --node {host} --forget",
-            and_more_in_parens(host.to_owned(), others)
-        );
+        return LeftDataNotice {
+            message: format!(
+                "{name}.{slot} has left its volume {volume} behind on {}, which has left the cluster",
+                and_more_in_parens(host.to_owned(), others)
+            ),
+            way_back: format!("once that host has joined again with its files: netctl volume use {volume} {host}"),
+            give_up: Some(format!(
+                "to give it up: netctl volume rm {volume} --node {host} --forget"
+            )),
+            is_on_dead_node: false,
+        };
     }
 
     // Only the operator knows which of several copies counts.
     let host = if let [only] = hosts[..] { only } else { "NODE" };
     let hosts = and_more_in_parens(hosts.join(" and "), others);
-    format!(
-        "{name}.{slot} has left its volume {volume} behind on {hosts}; to return to it: netctl volume use {volume} {host}; \
-         to give it up: netctl volume rm {volume} --node {host}"
-    )
+    LeftDataNotice {
+        message: format!("{name}.{slot} has left its volume {volume} behind on {hosts}"),
+        way_back: format!("to return to it: netctl volume use {volume} {host}"),
+        give_up: Some(format!("to give it up: netctl volume rm {volume} --node {host}")),
+        is_on_dead_node: copies(intent, volume).any(|(id, _)| intent.nodes.get(&id).is_some_and(|node| node.down)),
+    }
 }
 
 /// The register's volumes, with those of their users that still mount them.
