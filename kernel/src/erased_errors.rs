@@ -27,7 +27,7 @@ pub fn explain(error: &(dyn Error + 'static)) -> Problem {
     Problem::new(chain(error), remedy.unwrap_or_default())
 }
 
-pub(crate) fn find_remedy(error: &(dyn Error + 'static)) -> Option<String> {
+fn find_remedy(error: &(dyn Error + 'static)) -> Option<String> {
     fn remedy_as<E: Explain + 'static>(error: &(dyn Error + 'static)) -> Option<String> {
         error.downcast_ref::<E>()?.remedy()
     }

@@ -7,6 +7,7 @@
 mod changes;
 mod kept_ports;
 mod nat64;
+mod problem;
 mod proxy;
 
 use std::{
@@ -16,7 +17,8 @@ use std::{
 
 use model::{EndpointId, Mac, NodeId, Proto, Vni, intent::Vip, row::Datapath, spec::Traffic};
 
-use crate::{MeshProblem, distances::Distances, family::Family};
+pub use self::problem::MeshProblem;
+use crate::{distances::Distances, family::Family};
 
 pub(crate) use self::changes::ChangedBackends;
 pub use self::{

@@ -19,13 +19,11 @@ mod family;
 pub mod filtered_ports;
 pub mod lower;
 pub mod maglev;
-mod problem;
 pub mod stale;
 
 pub use desired::{
-    Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshRange, MeshService, Nat64,
-    ProxyAccess, ProxyPortState,
+    Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshNode, MeshPort, MeshProblem, MeshRange,
+    MeshService, Nat64, ProxyAccess, ProxyPortState,
 };
 pub use distances::Distances;
 pub use lower::{ebpf, ipvs};
-pub use problem::MeshProblem;

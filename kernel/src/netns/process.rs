@@ -95,7 +95,7 @@ impl Explain for ProcessError {
             }
             Self::Watch { .. } => Some("a kernel with pidfd_open (Linux 5.3 and newer)".to_owned()),
             Self::Netns(e) => e.remedy(),
-            Self::Isolate(e) => crate::erased_errors::find_remedy(e),
+            Self::Isolate(e) => e.get_ref()?.downcast_ref::<crate::sysctl::SysctlError>()?.remedy(),
             Self::Signal { .. } => None,
         }
     }

@@ -27,7 +27,6 @@ mod http;
 mod https_traffic;
 mod metrics;
 mod pipeline;
-mod problems;
 mod routes;
 mod server;
 

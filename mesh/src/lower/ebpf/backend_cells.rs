@@ -12,7 +12,7 @@ use super::{
     desired::DesiredMaps,
     maps::{ObservedMaps, PurgedBackend},
 };
-use crate::MeshProblem;
+use crate::desired::MeshProblem;
 
 /// The cells of wanted backends, and those to retire.
 #[derive(Debug, Default)]

@@ -30,9 +30,9 @@ use super::{
     scheduler,
 };
 use crate::{
-    MeshProblem,
     desired::{
-        Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshRange, MeshService, vip_addresses,
+        Backend, BackendId, BackendLocation, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshRange, MeshService,
+        vip_addresses,
     },
     family::Family,
     maglev::Seed,

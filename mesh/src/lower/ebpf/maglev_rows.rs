@@ -17,8 +17,7 @@ use super::{
     sizes::Demand,
 };
 use crate::{
-    MeshProblem,
-    desired::DesiredMesh,
+    desired::{DesiredMesh, MeshProblem},
     maglev::{self, LENGTHS, Seed},
 };
 

@@ -20,7 +20,7 @@ use super::{
     published_keys::ANY_NETWORK,
     purge_queue::purge_steps,
 };
-use crate::{MeshProblem, desired::DesiredMesh};
+use crate::desired::{DesiredMesh, MeshProblem};
 
 /// The writes that make the maps match a desired mesh.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

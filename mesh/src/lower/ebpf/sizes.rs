@@ -5,7 +5,7 @@
 
 use ebpf_abi::size;
 
-use crate::MeshProblem;
+use crate::desired::MeshProblem;
 
 /// Entries that the programs may make before the maps of flows get their full size.
 const BUSY_FLOW_ENTRIES: u64 = 2048;

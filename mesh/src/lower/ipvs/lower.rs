@@ -39,10 +39,7 @@ use super::{
     rules::{Allow, PublishedRange},
     table::{self, DestKey, Family, IpvsService, IpvsTable, Mark, ServiceKey, Target, TargetRange, mark_of},
 };
-use crate::{
-    MeshProblem,
-    desired::{Backend, BackendLocation, DesiredMesh, MeshPort, MeshService, vip_addresses},
-};
+use crate::desired::{Backend, BackendLocation, DesiredMesh, MeshPort, MeshProblem, MeshService, vip_addresses};
 
 /// The first mark index for the unpublished ports of VIPs. Published ports have the indices below it.
 pub const VIP_MARKS: u32 = 1 << 23;

@@ -29,6 +29,7 @@ pub(crate) mod nodes;
 pub(crate) mod placement;
 pub(crate) mod policy;
 pub(crate) mod ports;
+pub(crate) mod problems;
 pub(crate) mod recovery;
 mod released_guards;
 pub(crate) mod service_update;

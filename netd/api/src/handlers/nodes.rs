@@ -24,6 +24,7 @@ use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use serde::Deserialize;
 
+use super::problems;
 use crate::{
     ApiState,
     feed::{self, Resource, Sources},
@@ -42,7 +43,6 @@ use crate::{
         parameters::Query,
     },
     pipeline::condition::{IfMatch, Tagged},
-    problems,
 };
 
 /// Lists every node. Fills in manager-only fields if a manager answers.

@@ -12,7 +12,7 @@ use model::{
 };
 use netd_lifecycle::Daemon;
 
-use super::{networks, nodes, services};
+use super::{networks, nodes, problems, services};
 use crate::{
     ApiState,
     forward::stream_query::ConvergenceQuery,
@@ -20,7 +20,6 @@ use crate::{
         answer::{Answer, Fail},
         parameters::Query,
     },
-    problems,
 };
 
 /// A summary lists all backends up to this number.

@@ -14,10 +14,7 @@ use netd_lifecycle::{ClusterMember, Daemon};
 use netd_util::clock::since_epoch;
 
 use super::exposition::Exposition;
-use crate::{
-    handlers::{cluster::quorum_of, services},
-    problems,
-};
+use crate::handlers::{cluster::quorum_of, problems, services};
 
 /// Writes the metrics that exist even outside a cluster.
 pub(super) fn write_daemon(out: &mut Exposition, daemon: &Daemon) {

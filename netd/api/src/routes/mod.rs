@@ -37,7 +37,8 @@ use crate::{
         encryption, endpoints, exec,
         files::{self, Configs, Secrets},
         flows, https, https_traffic, images, internal, networks, node_access, nodes, placement, policy, ports,
-        recovery, service_update, services, settings, status, streams, subnets, task_files, task_ports, tasks, trace,
+        problems, recovery, service_update, services, settings, status, streams, subnets, task_files, task_ports,
+        tasks, trace,
         volumes::{copies, drain, moves, release, search},
         watch,
     },
@@ -51,7 +52,6 @@ use crate::{
         steps::{self, Steps},
         version,
     },
-    problems,
 };
 
 /// What `/v1/version` announces. docs/reference/api.md lists each. Never remove one.

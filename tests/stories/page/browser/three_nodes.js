@@ -164,6 +164,7 @@ story({
     await shows(page.locator("#summary"), /agree on 2\/3 nodes/);
     await shows(page.locator(".cause"), /^n3 is down\s+Hint: start n3.*shop_db: 1 of 1 tasks have no node.*shop_queue/s);
     await shows(service(page, "shop_db").locator(".problem"), /^\s*waits for n3\s*$/);
+    await look(page, DESKTOP, "light");
     await audit(page, "dead-node");
     await look(page, PHONE, "light");
     await audit(page, "dead-node-phone");

@@ -14,10 +14,7 @@ use super::{
     service::build_service,
     vip_mark,
 };
-use crate::{
-    MeshProblem,
-    desired::{DesiredMesh, MeshRange, MeshService},
-};
+use crate::desired::{DesiredMesh, MeshProblem, MeshRange, MeshService};
 
 impl Lowering {
     /// Marks the packets to each range at the node's addresses, in the sandboxes of the service's networks.

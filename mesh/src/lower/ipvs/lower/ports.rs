@@ -17,10 +17,7 @@ use super::{
     Lowering, PublishedKey, PublishedTarget,
     service::{Candidate, UsableBackends, build_service, candidates_in},
 };
-use crate::{
-    MeshProblem,
-    desired::{self, BackendState, DesiredMesh, MeshPort, MeshService, vip_addresses},
-};
+use crate::desired::{self, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshService, vip_addresses};
 
 impl Lowering {
     /// Publishes a port on the addresses of this node.

@@ -8,7 +8,7 @@ use model::{
 use netd_doctor::{Check, assign_to_node, databases};
 use netd_lifecycle::ClusterMember;
 
-use crate::problems::leader;
+use crate::handlers::problems::leader;
 
 /// Asks the leader for its problems. The check `https` appears only if a service uses HTTPS.
 pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {

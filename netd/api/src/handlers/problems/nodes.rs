@@ -150,7 +150,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub(in crate::problems) fn worker(hostname: &str) -> Node {
+    pub(in crate::handlers::problems) fn worker(hostname: &str) -> Node {
         let node = serde_json::json!({
             "hostname": hostname, "role": "worker", "availability": "active", "key": [], "down": false,
         });
@@ -158,7 +158,7 @@ pub(super) mod tests {
     }
 
     /// Node 1 is down, node 2 lacks netd, node 3 lacks netd-run, and node 5 is unfit.
-    pub(in crate::problems) fn some_unavailable() -> UnavailableNodes {
+    pub(in crate::handlers::problems) fn some_unavailable() -> UnavailableNodes {
         let absences = [
             (1, Absence::Dead),
             (2, Absence::Outage(Outage::NetdStopped)),

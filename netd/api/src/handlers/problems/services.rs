@@ -273,7 +273,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::problems::nodes::tests::{some_unavailable, worker};
+    use crate::handlers::problems::nodes::tests::{some_unavailable, worker};
 
     const WAITS_FOR_N1: &str = "db.1 waits for n1, which has its volume data and is down; \
         it starts when that node is back; if the node is lost for good, to start without it: netctl volume rm data";

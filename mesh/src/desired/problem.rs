@@ -5,7 +5,7 @@ use model::{
     problem::{Problem, Subject},
 };
 
-use crate::BackendId;
+use super::BackendId;
 
 /// Something that a plan had to leave out. The rest stays valid; the daemon reports the problem and plans again.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
