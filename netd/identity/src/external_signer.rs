@@ -96,10 +96,10 @@ pub(crate) async fn sign_externally(
 ) -> Result<Option<Issued>, IdentityError> {
     let mut last_error = IdentityError::ExternalSigner {
         url: "(none)".into(),
-        why: Problem::new(
+        why: Box::new(Problem::new(
             "none is set, and the CA's key is not here",
             "netctl cluster update external-ca=url=https://...",
-        ),
+        )),
     };
 
     for signer in signers {
@@ -116,7 +116,7 @@ pub(crate) async fn sign_externally(
 
         last_error = IdentityError::ExternalSigner {
             url: signer.url.clone(),
-            why,
+            why: Box::new(why),
         };
         tracing::warn!("{last_error}");
     }
@@ -293,7 +293,10 @@ mod tests {
         ] {
             let why = Problem::new("x", nested);
             let logged = model::hint::inline("the external signer u did not sign: x", &expected);
-            let error = IdentityError::ExternalSigner { url: "u".into(), why };
+            let error = IdentityError::ExternalSigner {
+                url: "u".into(),
+                why: Box::new(why),
+            };
             assert_eq!(error.to_string(), logged);
 
             let answer = model::ApiError::from(error);

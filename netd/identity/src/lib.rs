@@ -84,7 +84,7 @@ pub enum IdentityError {
     ExternalSigner {
         url: String,
         /// The cause, which may have a hint of its own.
-        why: Problem,
+        why: Box<Problem>,
     },
     /// The certificate expired this many days ago, which is too long for a renewal.
     TooOld(u64),

@@ -150,8 +150,7 @@ impl Overview {
         for view in views {
             let mut route = Route::new(view);
             let subject = Subject::Route {
-                service: route.service.clone(),
-                route: route.name.clone(),
+                name: route.name.clone(),
             };
             if let Some(nodes) = self.awaited_nodes.get(&subject) {
                 route.problem = Some(Remark::new(&describe_wait(nodes).into()));

@@ -71,7 +71,7 @@ impl Status {
     fn problems_from_lines(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for line in &self.problems {
-            let services = self.services.iter().map(|view| (&view.name, &view.service.spec));
+            let services = self.services.iter().map(|view| &view.name);
             problems.push(v0_5::decode_status_line(line, self.me, services));
         }
 

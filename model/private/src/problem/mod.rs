@@ -50,10 +50,8 @@ pub enum Subject {
     },
     /// An HTTPS route.
     Route {
-        /// The service behind it.
-        service: Name,
         /// Its name and path, as `NAME` or `NAME/PATH`.
-        route: String,
+        name: String,
     },
     /// An endpoint.
     Endpoint {

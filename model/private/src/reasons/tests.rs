@@ -17,8 +17,8 @@ fn the_problem_of_a_public_name_begins_with_its_url() {
         .context(v0_4::public_name_context("shop.example"))
         .to_string();
     assert_eq!(written, "https://shop.example: x");
-    assert!(v0_4::is_about_public_name("https://shop.example: x"));
-    assert!(!v0_4::is_about_public_name("cannot reach https://ca.example"));
+    assert_eq!(v0_4::public_name_of("https://shop.example: x"), Some("shop.example"));
+    assert_eq!(v0_4::public_name_of("cannot reach https://ca.example: x"), None);
 }
 
 #[test]

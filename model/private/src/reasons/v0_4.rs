@@ -132,14 +132,15 @@ pub(crate) fn is_seen_by_leader(problem: &str) -> bool {
     problem.starts_with(SEEN_BY_LEADER)
 }
 
-/// Returns the start of a problem that [`is_about_public_name`] recognises.
+/// Returns the start of a problem that concerns this route.
 pub fn public_name_context(route: &str) -> String {
     format!("{PUBLIC_NAME_PREFIX}{route}")
 }
 
-/// Whether one of `Status::problems` concerns a public name, and not the node. It then reads `https://NAME: PROBLEM`.
-pub(super) fn is_about_public_name(problem: &str) -> bool {
-    problem.starts_with(PUBLIC_NAME_PREFIX)
+/// Returns the route, if one of `Status::problems` concerns one, and not the node. It then reads `https://NAME: PROBLEM`.
+pub(super) fn public_name_of(problem: &str) -> Option<&str> {
+    let (route, _) = problem.strip_prefix(PUBLIC_NAME_PREFIX)?.split_once(": ")?;
+    Some(route)
 }
 
 /// Derives the reason from `ServiceView::failing`. A task's report begins with its id, `SERVICE.SLOT`.

@@ -3,13 +3,10 @@
 //! Besides older peers, the fields that are frozen have that form, such as a runner's report and `Service::problem`
 //! in the replicated state. No other module takes such a line apart.
 
-use released_model::{Name, NodeId, ServiceSpec, hint};
+use released_model::{Name, NodeId, hint};
 
 use super::v0_4;
-use crate::{
-    https::routes_of,
-    problem::{Cause, Problem, Subject},
-};
+use crate::problem::{Cause, Problem, Subject};
 
 /// Reads `MESSAGE; try: COMMAND` or `MESSAGE; hint: ADVICE`. A line says nothing of a subject or a cause.
 pub fn decode_line(line: &str) -> Problem {
@@ -55,17 +52,13 @@ pub fn decode_service_line(service: &Name, line: &str) -> Problem {
         .caused_by(Cause::Tasks)
 }
 
-/// Reads a line about the HTTPS proxy or one of the routes of these services.
-pub fn decode_https_line<'a>(line: &str, services: impl Iterator<Item = (&'a Name, &'a ServiceSpec)>) -> Problem {
-    let problem = decode_line(line).caused_by(Cause::Https);
-    for (service, spec) in services {
-        let mut routes = routes_of(spec).into_keys().map(|key| key.to_string());
-        if let Some(route) = routes.find(|route| line.starts_with(&format!("{}: ", v0_4::public_name_context(route)))) {
-            let service = service.clone();
-            return problem.about(Subject::Route { service, route });
-        }
-    }
-    problem.about(Subject::Cluster)
+/// Reads a line about the HTTPS proxy or about a route.
+pub fn decode_https_line(line: &str) -> Problem {
+    let subject = match v0_4::public_name_of(line) {
+        Some(name) => Subject::Route { name: name.to_owned() },
+        None => Subject::Cluster,
+    };
+    decode_line(line).about(subject).caused_by(Cause::Https)
 }
 
 /// Reads one of `Status::problems`. Unless it concerns a route or a way out of one of the `services`, it is a problem
@@ -73,14 +66,14 @@ pub fn decode_https_line<'a>(line: &str, services: impl Iterator<Item = (&'a Nam
 pub(crate) fn decode_status_line<'a>(
     line: &str,
     answering_node: Option<NodeId>,
-    mut services: impl Iterator<Item = (&'a Name, &'a ServiceSpec)>,
+    mut services: impl Iterator<Item = &'a Name>,
 ) -> Problem {
-    if v0_4::is_about_public_name(line) {
-        return decode_https_line(line, services);
+    if v0_4::public_name_of(line).is_some() {
+        return decode_https_line(line);
     }
 
-    match services.find(|(name, _)| line.starts_with(&crate::egress::closed_way_prefix(name))) {
-        Some((name, _)) => decode_line(line).about_service(name).caused_by(Cause::Egress),
+    match services.find(|name| line.starts_with(&crate::egress::closed_way_prefix(name))) {
+        Some(name) => decode_line(line).about_service(name).caused_by(Cause::Egress),
         None => Problem {
             node: answering_node,
             ..decode_line(line)

@@ -89,10 +89,7 @@ pub(crate) fn problems(member: &ClusterMember, manager: &Manager) -> Vec<Problem
         Some(
             problem
                 .context(v0_4::public_name_context(&route))
-                .about(Subject::Route {
-                    service: view.service,
-                    route,
-                }),
+                .about(Subject::Route { name: route }),
         )
     });
     let all = controller::proxy_problem(member).into_iter().chain(of_routes);

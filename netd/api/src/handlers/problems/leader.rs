@@ -4,7 +4,7 @@
 
 use axum::extract::State;
 use model::{
-    ApiError, Intent,
+    ApiError,
     problem::{Cause, Problem, error_lines},
     reasons::v0_5,
 };
@@ -49,13 +49,12 @@ impl LeaderProblems {
         }
     }
 
-    fn into_problems(self, intent: &Intent) -> Vec<Problem> {
+    fn into_problems(self) -> Vec<Problem> {
         if !self.details.is_empty() {
             return self.details;
         }
 
-        let services = || intent.services.iter().map(|(name, service)| (name, &service.spec));
-        let mut problems = Vec::from_iter(self.https.iter().map(|line| v0_5::decode_https_line(line, services())));
+        let mut problems = Vec::from_iter(self.https.iter().map(|line| v0_5::decode_https_line(line)));
         for (lines, cause) in [(self.images, Cause::Image), (self.moves, Cause::Volume)] {
             problems.extend(lines.iter().map(|line| v0_5::decode_line(line).caused_by(cause)));
         }
@@ -81,5 +80,5 @@ pub(crate) async fn read(member: &ClusterMember) -> Result<Vec<Problem>, ApiErro
     }
 
     let answer = query_leader(member, PATH, |manager| LeaderProblems::collect(member, manager)).await?;
-    Ok(answer.into_problems(&intent))
+    Ok(answer.into_problems())
 }

@@ -10,6 +10,7 @@ use cluster::volumes::LeftDataNotice;
 use model::{
     Intent, Name, NodeId,
     api::ServiceView,
+    https::routes_of,
     problem::{Cause, Problem, Subject},
     reasons::v0_5,
 };
@@ -245,24 +246,27 @@ fn describe_stuck(intent: &Intent, view: &ServiceView, waits: &Waits) -> Vec<Pro
 
 /// Makes the failing route of a service that has no task left a consequence of the node that the service waits for.
 pub(super) fn attribute_routes(problems: &mut [Problem], views: &[ServiceView], of_services: &[Problem]) {
-    for problem in problems {
-        let Subject::Route { service, .. } = &problem.subject else {
-            continue;
-        };
-        let Some(view) = views.iter().find(|view| view.name == *service) else {
-            continue;
-        };
-        // The proxy's own errors and those of certificates have other causes.
-        if problem.cause != Cause::Tasks || view.ready > 0 {
-            continue;
+    let mut cause_by_service = BTreeMap::new();
+    for wait in of_services {
+        if let (Subject::Service { name }, Cause::NodeUnavailable { .. }) = (&wait.subject, wait.cause) {
+            cause_by_service.entry(name).or_insert(wait.cause);
         }
+    }
 
-        let subject = Subject::Service { name: service.clone() };
-        let wait = of_services
-            .iter()
-            .find(|wait| wait.subject == subject && matches!(wait.cause, Cause::NodeUnavailable { .. }));
-        if let Some(wait) = wait {
-            problem.cause = wait.cause;
+    let mut cause_by_route = BTreeMap::new();
+    for view in views.iter().filter(|view| view.ready == 0) {
+        if let Some(cause) = cause_by_service.get(&view.name) {
+            let routes = routes_of(&view.service.spec).into_keys();
+            cause_by_route.extend(routes.map(|route| (route.to_string(), *cause)));
+        }
+    }
+
+    // The proxy's own errors and those of certificates have other causes.
+    for problem in problems.iter_mut().filter(|problem| problem.cause == Cause::Tasks) {
+        if let Subject::Route { name } = &problem.subject
+            && let Some(cause) = cause_by_route.get(name)
+        {
+            problem.cause = *cause;
         }
     }
 }
@@ -396,11 +400,16 @@ mod tests {
             (Cause::Tasks, 1, Cause::Tasks),
             (Cause::Https, 0, Cause::Https),
         ] {
-            let view = database(ready, Some(WAITS_FOR_N1));
+            let mut view = database(ready, Some(WAITS_FOR_N1));
+            let route = serde_json::from_value(json!({"port": 80})).unwrap();
+            view.service
+                .spec
+                .fields
+                .https_routes
+                .insert("db.example.com".to_owned(), route);
             let waits = describe_unplaced(&Intent::default(), &view, &waiting_for(&[1]), &some_unavailable());
             let mut routes = [Problem::new("it fails", "").caused_by(cause).about(Subject::Route {
-                service: view.name.clone(),
-                route: "db.example".to_owned(),
+                name: "db.example.com".to_owned(),
             })];
 
             attribute_routes(&mut routes, &[view], &waits);
