@@ -82,7 +82,7 @@ fn dead_node_is_one_problem(n1: &Host) -> Result<()> {
         "- stays.1 waits for n2, which has its volume stays and is down",
     )?;
     let screen = n1.netctl("status")?;
-    ensure!(screen.code == 5 && !screen.stdout.contains("--forget"), "{screen:?}");
+    ensure!(screen.code == 5 && !screen.stdout.contains("volume rm"), "{screen:?}");
     says(n1, "status -o wide", "netctl volume rm stays --node n2 --forget")
 }
 

@@ -123,22 +123,18 @@ impl Overview {
     }
 
     /// Lets a service that waits for an unavailable node only name that node, whose own entry tells the rest.
-    ///
-    /// Any other trouble of a service's slots or update is worded as in the status too, which leaves out the commands
-    /// that would give up a dead node's data.
     fn refer_to_awaited_nodes(&mut self, groups: &[ProblemGroup], views: &[ServiceView]) {
         for (service, view) in self.services.iter_mut().zip(views) {
             let subject = Subject::Service {
                 name: service.name.clone(),
             };
-            let awaited = self.awaited_nodes.get(&subject);
-            if awaited.is_none() && view.trouble().is_none() {
+            let Some(nodes) = self.awaited_nodes.get(&subject) else {
                 continue;
-            }
+            };
 
             let own = groups.iter().map(|group| &group.problem);
             let own = own.filter(|problem| problem.subject == subject && has_own_row(problem));
-            let mut texts = Vec::from_iter(awaited.map(|nodes| describe_wait(nodes)));
+            let mut texts = vec![describe_wait(nodes)];
             texts.extend(service::pause_reason(view));
             texts.extend(own.map(ToString::to_string));
             service.problem = Some(texts.join("; "));

@@ -169,11 +169,17 @@ impl State {
 
         let mut awaited = BTreeMap::new();
         for name in lacking.into_iter().filter(|name| !self.lacks_nodes(name)) {
+            // A node with an outage keeps the slots that it has, so only a gain counts.
             let placed = self.copy_placement(name);
+            let gains_slots = |id: &NodeId| {
+                let count_before = intent.slots(name, *id).map_or(0, SlotSet::len);
+                placed.get(id).map_or(0, SlotSet::len) > count_before
+            };
+
             let mut nodes = away.clone();
             // A service that only comes after a waiting one may get no slot on these nodes itself.
-            if nodes.iter().any(|id| placed.contains_key(id)) {
-                nodes.retain(|id| placed.contains_key(id));
+            if nodes.iter().any(gains_slots) {
+                nodes.retain(gains_slots);
             }
             awaited.insert(name.clone(), nodes);
         }

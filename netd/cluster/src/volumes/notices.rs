@@ -147,17 +147,14 @@ struct Abandoned<'a> {
 pub struct LeftDataNotice {
     message: String,
     way_back: String,
-    /// The command that deletes or forgets the data.
+    /// The command that deletes or forgets the data. It is not offered for a node that is down, and may return.
     give_up: Option<String>,
-    /// Whether a node with the data is down, and may just not be back yet.
-    is_on_dead_node: bool,
 }
 
 impl LeftDataNotice {
-    /// Returns the notice for a status. That does not suggest giving up the data of a node that may return.
     pub fn into_problem(self) -> Problem {
         let mut problem = Problem::new(self.message, self.way_back);
-        problem.remedies.extend(self.give_up.filter(|_| !self.is_on_dead_node));
+        problem.remedies.extend(self.give_up);
         problem
     }
 }
@@ -272,7 +269,6 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
             ),
             way_back: format!("if it has: netctl volume use {volume} {host}"),
             give_up: None,
-            is_on_dead_node: false,
         };
     }
 
@@ -289,9 +285,11 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
             give_up: Some(format!(
                 "to give it up: netctl volume rm {volume} --node {host} --forget"
             )),
-            is_on_dead_node: false,
         };
     }
+
+    let mut holders = copies(intent, volume).filter_map(|(id, _)| intent.nodes.get(&id));
+    let is_on_dead_node = holders.any(|node| node.down && hosts.contains(&node.hostname.as_str()));
 
     // Only the operator knows which of several copies counts.
     let host = if let [only] = hosts[..] { only } else { "NODE" };
@@ -299,8 +297,7 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
     LeftDataNotice {
         message: format!("{name}.{slot} has left its volume {volume} behind on {hosts}"),
         way_back: format!("to return to it: netctl volume use {volume} {host}"),
-        give_up: Some(format!("to give it up: netctl volume rm {volume} --node {host}")),
-        is_on_dead_node: copies(intent, volume).any(|(id, _)| intent.nodes.get(&id).is_some_and(|node| node.down)),
+        give_up: (!is_on_dead_node).then(|| format!("to give it up: netctl volume rm {volume} --node {host}")),
     }
 }
 

@@ -171,17 +171,18 @@ fn describe_unplaced(
         .nodes
         .iter()
         .filter(|(id, node)| node.down || unavailable.contains(**id));
-    let with_data = away
+    let data_node = away
         .find(|(_, node)| v0_5::is_wait_for(line, &node.hostname))
         .map(|(id, _)| *id);
     let wait = v0_5::decode_wait(name, line);
     let see_tasks = format!("netctl service ps {name}");
 
-    let previewed = waits.unplaced.as_ref().map(|unplaced| unplaced.get(name));
-    let awaited = previewed.flatten().into_iter().flatten().copied().chain(with_data);
+    let previewed = waits.unplaced.as_ref().and_then(|unplaced| unplaced.get(name));
+    let lacks_nodes_anyway = waits.unplaced.is_some() && previewed.is_none();
+    let awaited = previewed.into_iter().flatten().copied().chain(data_node);
     let awaited = BTreeSet::from_iter(awaited.filter(|node| unavailable.contains(*node)));
     if awaited.is_empty() {
-        return match with_data {
+        return match data_node {
             // The log counts the node as down, but it has just returned, or only the leader has lost it.
             Some(_) => vec![
                 Problem::new(wait.message, see_tasks)
@@ -195,14 +196,14 @@ fn describe_unplaced(
     let mut problems = Vec::new();
     for node in awaited {
         // The line speaks only of the first slot that waits.
-        let problem = if with_data.is_none_or(|named| named == node) {
+        let problem = if data_node.is_none_or(|named| named == node) {
             wait.clone()
         } else {
             of_service(view, Problem::new("further tasks wait for this node", ""))
         };
         problems.push(problem.caused_by(Cause::NodeUnavailable { node }));
     }
-    if previewed == Some(None) {
+    if lacks_nodes_anyway {
         let message = "some tasks would lack a node even if all nodes were back";
         problems.push(of_service(view, Problem::new(message, see_tasks)));
     }
@@ -234,7 +235,7 @@ fn describe_stuck(intent: &Intent, view: &ServiceView, waits: &Waits) -> Vec<Pro
     let stuck = waits.stuck.get(&view.name).cloned();
     let left_behind = cluster::volumes::left_behind(intent, &view.name, &view.service);
 
-    // The line has both. A leader of release 0.5 gives its part in no other form.
+    // The line joins the leader's reason and the notice. A leader of release 0.5 gives its reason in no other form.
     let is_only_left_behind = left_behind.as_ref().is_some_and(|notice| notice.to_string() == *line);
     if stuck.is_none() && !is_only_left_behind {
         return vec![v0_5::decode_service_line(&view.name, line)];

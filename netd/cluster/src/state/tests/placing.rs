@@ -548,5 +548,9 @@ fn tasks_await_a_dead_node_only_if_its_return_would_place_them_all() {
             (count, count),
             "{service}"
         );
+
+        // In the status, all services compete for the nodes at once. These have room for all of them.
+        let by_service = log.state.clone().nodes_awaited_by_services();
+        assert_eq!(by_service.get(&name(service)).map_or(0, Vec::len), count, "{service}");
     }
 }

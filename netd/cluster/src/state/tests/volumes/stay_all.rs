@@ -174,11 +174,8 @@ fn data_that_the_services_own_move_leaves_behind_is_no_problem() {
         assert_eq!(Vec::from_iter(notices.iter().map(|notice| notice.accepted)), [accepted]);
         let problem = volumes::left_behind(&log.state.intent, &name("db"), log.service("db"));
         assert_eq!(problem.is_none(), accepted);
-        if let Some(notice) = problem {
-            assert!(notice.to_string().contains("volume rm"), "{notice}");
-            let in_status = notice.into_problem().to_string();
-            assert!(!in_status.contains("volume rm"), "its node may return: {in_status}");
-        }
+        let message = &notices[0].message;
+        assert!(!message.contains("volume rm"), "its node may return: {message}");
     }
 }
 
