@@ -409,6 +409,9 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
     // A lost entry is restored within a third of its TTL.
     end_session(&mut mock.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
     wait_until_listed(true).await;
+    let mut problems = netd_problems::current();
+    problems.retain(|problem| problem.message.contains("cannot be announced"));
+    assert_eq!(problems, []);
     a.set_address(None);
     wait_until_listed(false).await;
     a.set_address(Some("198.51.100.1:2377".into()));
