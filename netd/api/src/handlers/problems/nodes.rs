@@ -9,8 +9,7 @@ use model::{
     problem::{Cause, Problem},
 };
 
-/// The nodes that are down, or that lack netd or netd-run.
-#[derive(Default)]
+/// The nodes that are dead, that cannot serve, or that lack netd or netd-run.
 pub(super) struct UnavailableNodes(BTreeMap<NodeId, UnavailableNode>);
 
 struct UnavailableNode {

@@ -83,9 +83,8 @@ async fn find_waits(member: &ClusterMember, manager: &Arc<Manager>) -> Waits {
 
 /// Asks the leader. Without its answer, as from release 0.5, a manager still knows the unplaced slots from its own log.
 async fn fetch_waits(member: &ClusterMember) -> Waits {
-    if member.leading().is_none()
-        && let Ok(waits) = query_leader(member, WAITS_PATH, |_| Waits::default()).await
-    {
+    // The leader itself gets `None`, and goes on like any other manager.
+    if let Ok(Some(waits)) = query_leader(member, WAITS_PATH, |_| None).await {
         return waits;
     }
     match member.manager_now() {
@@ -148,7 +147,7 @@ fn describe_lost_tasks(intent: &Intent, view: &ServiceView, unavailable: &Unavai
     on_dead_nodes
         .take(MAX_AWAITED_NODES)
         .map(|(&node, slots)| {
-            let message = format!("{} of {} tasks ran there", slots.len(), view.wanted);
+            let message = format!("{} of {} tasks are placed there", slots.len(), view.wanted);
             of_service(view, Problem::from(message).caused_by(Cause::NodeUnavailable { node }))
         })
         .collect()
@@ -387,7 +386,7 @@ mod tests {
 
         let lost = describe_lost_tasks(&intent, &database(1, None), &some_unavailable());
         let lost = Vec::from_iter(lost.iter().map(|problem| (problem.cause, problem.message.as_str())));
-        assert_eq!(lost, [(away(1), "db: 1 of 2 tasks ran there")]);
+        assert_eq!(lost, [(away(1), "db: 1 of 2 tasks are placed there")]);
         assert_eq!(
             describe_lost_tasks(&intent, &database(2, None), &some_unavailable()),
             []
