@@ -157,3 +157,20 @@ pub(crate) async fn report_problems(netd: Client) {
         sent = status.problems;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use model::problem::Cause;
+
+    use super::*;
+
+    #[test]
+    fn many_problems_of_one_cause_do_not_crowd_out_another() {
+        let problem = |message: String, cause| Problem::from(message).caused_by(cause);
+        let mut problems = Vec::from_iter((1..=20).map(|slot| problem(format!("task {slot}"), Cause::Tasks)));
+        problems.push(problem("another cause".to_owned(), Cause::Membership));
+
+        let kept = Vec::from_iter(limit_each_cause(problems).into_iter().map(|problem| problem.message));
+        assert_eq!(kept, ["task 1", "task 2", "another cause"]);
+    }
+}

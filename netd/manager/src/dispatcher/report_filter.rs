@@ -226,6 +226,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_problems_of_a_report_are_bounded_and_escaped() {
+        let hostile = format!("\u{1b}[2J{}", "x".repeat(5000));
+        let mut problem = model::problem::Problem::from(hostile.clone());
+        problem.remedies = vec![hostile.clone(); 10];
+        let mut report = NodeReport {
+            problems: vec![hostile; 200],
+            problem_details: vec![problem; 200],
+            ..NodeReport::default()
+        };
+
+        limit_and_escape_problems(&mut report);
+
+        assert_eq!((report.problems.len(), report.problem_details.len()), (128, 128));
+        let problem = &report.problem_details[0];
+        assert_eq!(problem.remedies.len(), 4);
+        for text in [&report.problems[0], &problem.message, &problem.remedies[0]] {
+            assert!(!text.contains('\u{1b}'), "{text:?}");
+            // The escape sequence took four of the 2000 characters.
+            assert_eq!(text.rsplit_once("[2J").unwrap().1, "x".repeat(1996));
+        }
+    }
+
+    #[test]
     fn a_confined_worker_reports_on_the_slots_that_it_has_held() {
         let worker = NodeId(2);
         let web: Name = "web".parse().unwrap();
