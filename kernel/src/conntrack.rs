@@ -9,7 +9,7 @@ use std::{
 };
 
 use mesh::{
-    ipvs::rules::Transport,
+    rules::Transport,
     stale::{Ends, FlowAddresses, StaleReason, TrackedFlow},
 };
 use model::problem::Explain;

@@ -4,8 +4,9 @@
 //! path, which compares it with the kernel's state and returns an ordered plan (docs/design/datapaths.md):
 //!
 //! - [`ebpf`] plans writes to the BPF maps, and uses [`maglev`] for consistent hashing.
-//! - [`ipvs`] plans IPVS services, and the nf_tables or iptables rules that lead packets to them.
+//! - [`ipvs`] plans IPVS services.
 //!
+//! [`rules`] has the packet rules of both data paths, and compiles them for nf_tables and iptables.
 //! [`stale`] finds the flows that a change has left with a wrong destination.
 //! [`filtered_ports`] selects the ports that pass the host's firewall with eBPF, and [`client_checks`] applies allow
 //! lists in place of a stopped node.
@@ -19,6 +20,7 @@ mod family;
 pub mod filtered_ports;
 pub mod lower;
 pub mod maglev;
+pub mod rules;
 pub mod stale;
 
 pub use desired::{
@@ -26,4 +28,5 @@ pub use desired::{
     MeshService, Nat64, ProxyAccess, ProxyPortState,
 };
 pub use distances::Distances;
+pub use family::Family;
 pub use lower::{ebpf, ipvs};

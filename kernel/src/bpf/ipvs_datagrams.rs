@@ -10,7 +10,7 @@ use ebpf_abi::{
     Addr,
     ipvs::{Flow, FlowKey, HERE},
 };
-use mesh::ipvs::rules::Transport;
+use mesh::rules::Transport;
 
 use super::{BpfError, batch, error::map_error, sys};
 

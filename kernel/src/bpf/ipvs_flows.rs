@@ -20,7 +20,10 @@ use ebpf_abi::{
     ipvs::{CRC_FACTORS, ShortcutTask, TargetKey, TargetRangeKey},
     port_ranges::PortBlock,
 };
-use mesh::ipvs::{Target, TargetClients, TargetRange, rules::Transport};
+use mesh::{
+    ipvs::{Target, TargetClients, TargetRange},
+    rules::Transport,
+};
 use overlay::{GatewayRows, ipvs::Shortcuts};
 
 pub use super::pinned_program::remove;

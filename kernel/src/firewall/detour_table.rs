@@ -15,7 +15,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ebpf_abi::detour::{MARK_OUTBOUND, MARK_RETURNED};
-use mesh::lower::ipvs::{
+use mesh::{
     Family,
     rules::{
         Hook, TableName,

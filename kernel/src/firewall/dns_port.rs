@@ -7,7 +7,7 @@
 use std::{io, net::Ipv4Addr, os::fd::AsFd};
 
 pub use ebpf_abi::names::LISTENER_PORT;
-use mesh::lower::ipvs::rules::{
+use mesh::rules::{
     Hook, TableName,
     nft::{Expression, Header, MetaKey, NftChain, SocketKey, Verdict},
 };

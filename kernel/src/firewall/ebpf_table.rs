@@ -31,12 +31,14 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ebpf_abi::MARK_COLLIDING_CLIENT;
-use mesh::lower::ipvs::Family;
-use mesh::lower::ipvs::rules::{
-    Hook, TableName, Transport,
-    nft::{
-        Change, Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftRule, NftSet, NftTable, Verdict,
-        change, match_syn, match_udp_between, seen_set,
+use mesh::{
+    Family,
+    rules::{
+        Hook, TableName, Transport,
+        nft::{
+            Change, Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftRule, NftSet, NftTable,
+            Verdict, change, match_syn, match_udp_between, seen_set,
+        },
     },
 };
 use overlay::{

@@ -2,7 +2,7 @@
 
 use std::{io, path::PathBuf};
 
-use mesh::lower::ipvs::{Family, rules::TableName};
+use mesh::{Family, rules::TableName};
 use model::problem::Explain;
 
 use crate::{netlink::NetlinkError, netns::NetnsError};

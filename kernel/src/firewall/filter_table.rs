@@ -19,15 +19,11 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ebpf_abi::filtered_ports::{MARK_ACCEPTED, MARK_REPLY_COPY};
 use mesh::{
+    Family,
     filtered_ports::FilteredPort,
-    ipvs::{
-        Family,
-        rules::{
-            Hook, TableName,
-            nft::{
-                Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftSet, NftTable, Register, Verdict,
-            },
-        },
+    rules::{
+        Hook, TableName,
+        nft::{Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftSet, NftTable, Register, Verdict},
     },
 };
 use model::Proto;

@@ -30,7 +30,7 @@ mod watch;
 
 use std::os::fd::BorrowedFd;
 
-use mesh::lower::ipvs::rules::{
+use mesh::rules::{
     Rules,
     nft::{Change, build_table, change},
 };

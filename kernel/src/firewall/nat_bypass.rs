@@ -5,7 +5,7 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use mesh::lower::ipvs::rules::{
+use mesh::rules::{
     Hook, TableName,
     nft::{Comparison, Expression, Header, MetaKey, NftChain},
 };

@@ -10,7 +10,7 @@ use std::{
     time::Instant,
 };
 
-use mesh::lower::ipvs::{
+use mesh::{
     Family,
     rules::{
         iptables::recent_list,

@@ -2,7 +2,7 @@
 //!
 //! They hold rules that the IPVS data path has among those of its host.
 
-use mesh::lower::ipvs::rules::{Rules, nft::build_table};
+use mesh::rules::{Rules, nft::build_table};
 
 use super::{
     FirewallError,
@@ -37,7 +37,7 @@ impl SideTable {
     ///
     /// Returns whether that needed a write, or `None` if the caller must apply all rules.
     ///
-    /// [`NftTable::replace_elements`]: mesh::lower::ipvs::rules::nft::NftTable::replace_elements
+    /// [`NftTable::replace_elements`]: mesh::rules::nft::NftTable::replace_elements
     pub fn replace_entries(&mut self, before: &Rules, after: &Rules) -> Option<bool> {
         self.0.replace_elements(&build_table(before), &build_table(after))
     }

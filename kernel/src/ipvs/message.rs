@@ -3,7 +3,10 @@
 
 use std::net::IpAddr;
 
-use mesh::ipvs::{Dest, DestKey, Family, Forward, IpvsStep, IpvsTimeouts, ServiceKey, Settings, rules::Transport};
+use mesh::{
+    ipvs::{Dest, DestKey, Family, Forward, IpvsStep, IpvsTimeouts, ServiceKey, Settings},
+    rules::Transport,
+};
 
 use super::genl;
 use crate::netlink::{Request, Writer};

@@ -9,9 +9,12 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use mesh::ipvs::{
-    Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, SchedFlags, Scheduler,
-    ServiceKey, Settings, Target, rules::Transport,
+use mesh::{
+    ipvs::{
+        Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, MARK_BASE, MARK_COUNT, SchedFlags,
+        Scheduler, ServiceKey, Settings, Target,
+    },
+    rules::Transport,
 };
 use model::Proto;
 

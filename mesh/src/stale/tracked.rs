@@ -16,7 +16,7 @@ use model::Map;
 use crate::{
     desired::is_publishable,
     filtered_ports::FilteredPort,
-    ipvs::rules::{Published, PublishedRange, Transport},
+    rules::{Published, PublishedRange, Transport},
 };
 
 /// The source and the destination of one direction of a flow.
@@ -286,7 +286,7 @@ fn strip_translator(tracked: IpAddr, wanted: IpAddr) -> (IpAddr, IpAddr) {
 #[cfg(test)]
 mod tests {
     use super::{StaleReason::*, Transport::*, *};
-    use crate::ipvs::rules::Allow;
+    use crate::rules::Allow;
 
     fn address_of(name: &str) -> IpAddr {
         IpAddr::from(match name {

@@ -17,7 +17,7 @@ use kernel::{
     firewall::{FirewallError, SideTable},
 };
 use mesh::{
-    ipvs::rules::{Device, EgressRules, Rules},
+    rules::{Device, EgressRules, Rules},
     stale::EgressSources,
 };
 use model::{

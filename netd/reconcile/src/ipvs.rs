@@ -28,7 +28,8 @@ use kernel::{
 };
 use mesh::{
     MeshProblem,
-    ipvs::{IpvsTable, Lowered, Scheduler, rules},
+    ipvs::{IpvsTable, Lowered, Scheduler},
+    rules,
     stale::ForwardedPorts,
 };
 use model::{

@@ -10,7 +10,7 @@ use kernel::{
     firewall::{FirewallError, SideTable},
     rtnl::Rtnl,
 };
-use mesh::{DesiredMesh, ebpf::TranslatedPorts, ipvs::rules::Rules, stale::ForwardedPorts};
+use mesh::{DesiredMesh, ebpf::TranslatedPorts, rules::Rules, stale::ForwardedPorts};
 use model::problem::{Explain, Problem};
 
 use crate::{

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh::lower::ipvs::Family;
+use mesh::Family;
 use model::{Proto, address_set::AddressSet, api::PortGuard};
 
 use super::{

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-use mesh::{filtered_ports::ConcernedPorts, ipvs::Family};
+use mesh::{Family, filtered_ports::ConcernedPorts};
 use model::Proto;
 
 use super::{

@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh::lower::ipvs::{Family, rules::TableName};
+use mesh::{Family, rules::TableName};
 use model::api::PortGuard;
 use nix::{
     errno::Errno,

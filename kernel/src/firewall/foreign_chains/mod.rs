@@ -20,7 +20,7 @@ mod nft;
 
 use std::{collections::BTreeSet, error::Error};
 
-use mesh::{filtered_ports::ConcernedPorts, lower::ipvs::Family};
+use mesh::{Family, filtered_ports::ConcernedPorts};
 use model::{
     api::PortGuard,
     problem::{Cause, Problem},

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use mesh::lower::ipvs::rules::{
+use mesh::rules::{
     Transport,
     nft::{Expression, Header, MetaKey},
 };

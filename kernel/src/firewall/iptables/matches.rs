@@ -5,7 +5,7 @@
 
 use std::{io, os::fd::AsRawFd};
 
-use mesh::lower::ipvs::Family;
+use mesh::Family;
 
 use crate::firewall::watch::{level, raw_socket};
 

@@ -11,7 +11,7 @@ mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh::lower::ipvs::{
+use mesh::{
     Family,
     rules::{
         Rules, TableName,

@@ -4,7 +4,7 @@
 
 use std::{borrow::Cow, io};
 
-use mesh::lower::ipvs::{
+use mesh::{
     Family,
     rules::{Action, Match, Rule, Rules},
 };

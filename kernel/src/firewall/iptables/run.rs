@@ -6,7 +6,7 @@ use std::{
     process::{Command, Output, Stdio},
 };
 
-use mesh::lower::ipvs::{
+use mesh::{
     Family,
     rules::{
         TableName,

@@ -3,7 +3,7 @@
 //! A *clause* is a short run of expressions, typically one that loads a field into a register and one that
 //! compares it. All helpers use the first register.
 
-use mesh::lower::ipvs::rules::nft::{Comparison, Expression, FlowKey, Header, MetaKey, NftRule};
+use mesh::rules::nft::{Comparison, Expression, FlowKey, Header, MetaKey, NftRule};
 
 /// Offsets of the addresses in the IP headers.
 pub(in crate::firewall) const SOURCE_V4: u32 = 12;

@@ -3,7 +3,7 @@
 //! Each message is a [`Part`] of a transaction, and names the kernel option that it needs for the case that
 //! it is refused.
 
-use mesh::lower::ipvs::rules::nft::{
+use mesh::rules::nft::{
     DYNAMIC_SET_SIZE, DYNAMIC_SET_TIMEOUT, Elements, Expression, Field, NftChain, NftRule, NftSet, NftTable, SetChange,
     Verdict,
 };

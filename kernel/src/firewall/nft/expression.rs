@@ -3,7 +3,7 @@
 //! A rule is a small program: its expressions load packet fields into registers, compare them, and act.
 //! Each is sent as its name and a nest of its own attributes.
 
-use mesh::lower::ipvs::{
+use mesh::{
     Family,
     rules::nft::{Comparison, Expression, FlowKey, Header, MetaKey, Register, SocketKey, Verdict},
 };

@@ -16,7 +16,7 @@ pub(super) mod read;
 pub(super) mod testing;
 pub(super) mod uapi;
 
-use mesh::lower::ipvs::rules::nft::{Change, NftTable, ObservedNftTable, change};
+use mesh::rules::nft::{Change, NftTable, ObservedNftTable, change};
 
 use self::{
     batch::{BatchError, transact},

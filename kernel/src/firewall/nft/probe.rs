@@ -1,6 +1,6 @@
 //! Finds out whether the kernel's nf_tables has every feature that the IPVS data path uses.
 
-use mesh::lower::ipvs::{
+use mesh::{
     Family,
     rules::nft::{Comparison, Elements, Expression, Field, Header, MetaKey, NftChain, NftRule, NftSet},
 };

@@ -5,14 +5,16 @@
 
 use std::collections::BTreeMap;
 
-use mesh::lower::ipvs::{
+use mesh::{
     Family,
     rules::nft::{ChainShape, Elements, ObservedNftTable, TableShape},
 };
 use nix::errno::Errno;
 
-use super::message::{INET, TABLE_COMMENT, attrs, comment_of, kind, request, request_of};
-use super::uapi::*;
+use super::{
+    message::{INET, TABLE_COMMENT, attrs, comment_of, kind, request, request_of},
+    uapi::*,
+};
 use crate::{
     firewall::FirewallError,
     netlink::{Answer, Attrs, NetlinkError, Socket},

@@ -1,6 +1,6 @@
 //! Test helpers that create foreign tables, and damage or read netd's.
 
-use mesh::lower::ipvs::rules::{Rules, nft::ObservedNftTable};
+use mesh::rules::{Rules, nft::ObservedNftTable};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 
 use super::{
@@ -143,7 +143,7 @@ impl Nft {
     /// Sends a full rebuild whose last message fails.
     pub(in crate::firewall) fn cut_short(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         transact(&mut self.socket, |_, _| {
-            let mut parts = encode::rebuild(TABLE, &mesh::lower::ipvs::rules::nft::build_table(rules));
+            let mut parts = encode::rebuild(TABLE, &mesh::rules::nft::build_table(rules));
             parts.push(probe::abort());
             Ok(parts)
         })

@@ -1,6 +1,6 @@
 //! iptables changes one table at a time. No step in between may open a port to a client that its allow list excludes.
 
-use mesh::lower::ipvs::{
+use mesh::{
     Family,
     rules::{
         PublishedRange, TableName,

@@ -2,7 +2,7 @@
 
 use std::{io::Write, process::Stdio, time::Duration};
 
-use mesh::lower::ipvs::Family;
+use mesh::Family;
 
 use super::{
     super::foreign_chains::{self, RequiredTraffic},

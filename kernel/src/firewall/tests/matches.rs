@@ -1,4 +1,4 @@
-use mesh::lower::ipvs::Family;
+use mesh::Family;
 
 use super::{apply::world, *};
 use crate::firewall::iptables::matches;

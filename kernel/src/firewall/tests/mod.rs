@@ -13,8 +13,8 @@ mod world;
 use std::{collections::BTreeSet, net::IpAddr, path::Path, process::Command};
 
 use ipnet::IpNet;
-use mesh::lower::ipvs::{
-    MARK_BASE,
+use mesh::{
+    lower::ipvs::MARK_BASE,
     rules::{Allow, Destination, HostNetwork, HostRules, Published, Rules, SandboxRules, Transport},
 };
 

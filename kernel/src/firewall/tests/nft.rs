@@ -3,7 +3,7 @@
 mod ebpf_table;
 mod side_table;
 
-use mesh::lower::ipvs::rules::nft::build_table;
+use mesh::rules::nft::build_table;
 
 use super::{
     super::{

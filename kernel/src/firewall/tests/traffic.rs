@@ -199,7 +199,7 @@ fn a_range_keeps_its_ports_and_has_the_options_of_one() {
         for ((vip, _, node, stranger), client) in FAMILIES.into_iter().zip(["198.18.0.10", "fd18::10"]) {
             for masquerade in [false, true] {
                 let mut wanted = host([]);
-                wanted.ranges.insert(mesh::ipvs::rules::PublishedRange {
+                wanted.ranges.insert(mesh::rules::PublishedRange {
                     transport: Transport::Udp,
                     first: 10_000,
                     last: 30_000,

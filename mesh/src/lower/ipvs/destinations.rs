@@ -11,8 +11,10 @@ use std::{
 use ebpf_abi::client_ports::Destination;
 use model::Proto;
 
-use super::rules::NodeRange;
-use crate::desired::{Backend, DesiredMesh, MeshPort, MeshRange, MeshService, is_publishable, vip_addresses};
+use crate::{
+    desired::{Backend, DesiredMesh, MeshPort, MeshRange, MeshService, is_publishable, vip_addresses},
+    rules::NodeRange,
+};
 
 /// An address with one of its ports, or with `None` for all other ports.
 pub type DestinationKey = (IpAddr, Option<(Proto, u16)>);

@@ -36,10 +36,12 @@ pub use self::{
 };
 use super::{
     refusal::is_refusing_address,
-    rules::{Allow, PublishedRange},
     table::{self, DestKey, Family, IpvsService, IpvsTable, Mark, ServiceKey, Target, TargetRange, mark_of},
 };
-use crate::desired::{Backend, BackendLocation, DesiredMesh, MeshPort, MeshProblem, MeshService, vip_addresses};
+use crate::{
+    desired::{Backend, BackendLocation, DesiredMesh, MeshPort, MeshProblem, MeshService, vip_addresses},
+    rules::{Allow, PublishedRange},
+};
 
 /// The first mark index for the unpublished ports of VIPs. Published ports have the indices below it.
 pub const VIP_MARKS: u32 = 1 << 23;

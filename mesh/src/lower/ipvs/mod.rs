@@ -1,7 +1,7 @@
 //! Plans load balancing with the kernel's IPVS, which runs in a separate namespace for each network.
 //!
 //! [`lower()`] computes the wanted [`IpvsTable`] of each network, and [`plan()`] diffs it against the observed one.
-//! [`rules`] builds the packet rules that give each packet the firewall mark of its service.
+//! [`crate::rules`] builds the packet rules that give each packet the firewall mark of its service.
 //!
 //! The managers assign the marks, which are equal on all nodes. So a restarted daemon recognises its services, and a
 //! second plan is empty.
@@ -10,7 +10,6 @@ mod destinations;
 mod lower;
 mod plan;
 mod refusal;
-pub mod rules;
 mod scheduler;
 mod table;
 #[cfg(test)]

@@ -15,7 +15,7 @@ use cluster::{
         gateways::has_place_in_service,
     },
 };
-use mesh::{ipvs::rules::EgressRules, stale::EgressSources};
+use mesh::{rules::EgressRules, stale::EgressSources};
 use model::{EndpointId, Intent, Map, Name, NodeId, Vni, spec::Egress};
 use netd_agent::endpoints::Endpoint;
 use overlay::{EgressPlan, RemoteClient, WayOut};

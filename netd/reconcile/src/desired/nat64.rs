@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use mesh::{
     BackendId, MeshService, Nat64,
-    ipvs::rules::{HostRules, Published, PublishedRange, Rules},
+    rules::{HostRules, Published, PublishedRange, Rules},
 };
 use model::{Intent, Name, row::Ipv4Ports, spec::PolicyMode};
 use overlay::{ipvs::marks::reply_by_table, names};

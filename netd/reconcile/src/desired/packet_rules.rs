@@ -8,7 +8,10 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use mesh::ipvs::{Lowered, Sandbox, rules};
+use mesh::{
+    ipvs::{Lowered, Sandbox},
+    rules,
+};
 use model::{NodeId, Proto, Vni};
 use overlay::{ipvs::marks::reply_by_table, names};
 

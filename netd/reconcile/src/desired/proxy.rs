@@ -3,10 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddrV4};
 
 use ipnet::IpNet;
-use mesh::{
-    ProxyAccess, ProxyPortState,
-    ipvs::{Lowered, rules::ProxyRules},
-};
+use mesh::{ProxyAccess, ProxyPortState, ipvs::Lowered, rules::ProxyRules};
 use model::{Intent, Name, https::PROXY, intent::Service, proxy_reach};
 use overlay::{DesiredOverlay, names};
 

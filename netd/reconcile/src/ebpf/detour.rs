@@ -8,7 +8,7 @@ use kernel::{
     bpf::{BpfError, DataPath},
     firewall::{DetourTable, FirewallError},
 };
-use mesh::lower::ipvs::Family;
+use mesh::Family;
 use model::problem::{Explain, Problem};
 use netd_agent::host;
 

@@ -11,7 +11,10 @@ use kernel::{
     ipvs,
     netns::{self, Netns},
 };
-use mesh::ipvs::{Destinations, Family, IpvsTable, Lowered, Sandbox, Scheduler, lower, rules};
+use mesh::{
+    ipvs::{Destinations, Family, IpvsTable, Lowered, Sandbox, Scheduler, lower},
+    rules,
+};
 use model::{
     Vni,
     problem::{Explain, Problem},

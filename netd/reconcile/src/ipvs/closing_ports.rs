@@ -13,7 +13,7 @@ use std::{
 };
 
 use kernel::{fabric::Extent, firewall::Firewall, netns::Netns};
-use mesh::ipvs::rules::{Action, Device, Hook, HostRules, Match, Rule, Rules, SandboxRules, TableName};
+use mesh::rules::{Action, Device, Hook, HostRules, Match, Rule, Rules, SandboxRules, TableName};
 use model::{Intent, Vni, problem::Explain};
 use overlay::names;
 
@@ -166,8 +166,8 @@ fn with_barred_networks(mut rules: Rules, networks: &[Vni]) -> Rules {
 
 #[cfg(test)]
 mod tests {
-    use mesh::ipvs::{
-        MARK_BASE,
+    use mesh::{
+        ipvs::MARK_BASE,
         rules::{Destination, NodeRange, Transport},
     };
 

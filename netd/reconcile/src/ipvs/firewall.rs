@@ -1,7 +1,7 @@
 //! Keeps the packet rules of one namespace, and writes them only when their input has changed.
 
 use kernel::{fabric::Extent, firewall::Firewall, netns::Netns};
-use mesh::ipvs::rules;
+use mesh::rules;
 
 use crate::error::KernelError;
 

@@ -11,8 +11,11 @@ use std::{
 
 use cluster::rows::Facts;
 use kernel::fabric::{self, Extent};
-use mesh::DesiredMesh;
-use mesh::ipvs::{Destinations, IpvsTable, Lowered, lower, rules::SandboxRules, without_steady_backends};
+use mesh::{
+    DesiredMesh,
+    ipvs::{Destinations, IpvsTable, Lowered, lower, without_steady_backends},
+    rules::SandboxRules,
+};
 use model::{Intent, Vni};
 use overlay::{ChangedEndpoints, DesiredOverlay};
 

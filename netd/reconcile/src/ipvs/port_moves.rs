@@ -10,8 +10,8 @@ use std::{
     net::{IpAddr, SocketAddrV4},
 };
 
-use mesh::ipvs::{
-    Family, Lowered,
+use mesh::{
+    ipvs::{Family, Lowered},
     rules::{HostRules, Transport},
 };
 use model::Vni;
@@ -101,7 +101,7 @@ impl PortDestinations {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use mesh::ipvs::rules::{Allow, Published};
+    use mesh::rules::{Allow, Published};
 
     use super::*;
 

@@ -13,7 +13,7 @@ use std::{
 use cluster::{rows::Facts, view::egress::networks_by_default_route};
 use kernel::conntrack::ConntrackError;
 use mesh::{
-    ipvs::rules::Transport,
+    rules::Transport,
     stale::{AddressHolder, Ends, ForwardedPorts, HostTranslations, StaleReason},
 };
 use model::{

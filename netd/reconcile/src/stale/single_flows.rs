@@ -23,8 +23,8 @@ use kernel::{
     },
     netns::{self, Netns},
 };
-use mesh::ipvs::{
-    BY_ADDRESS, DestKey, Family, IpvsTable, Mark, Sandbox, ServiceKey, Target, is_refusing_address,
+use mesh::{
+    ipvs::{BY_ADDRESS, DestKey, Family, IpvsTable, Mark, Sandbox, ServiceKey, Target, is_refusing_address},
     rules::{Destination, NodeRange, SandboxRules, Transport},
 };
 use model::{

@@ -7,7 +7,7 @@ use nix::sys::memfd::{MFdFlags, memfd_create};
 use super::{stack_file, sure};
 
 pub(super) fn open(bytes: &[u8]) {
-    mesh::lower::ipvs::rules::iptables::Saved::parse(&String::from_utf8_lossy(bytes));
+    mesh::rules::iptables::Saved::parse(&String::from_utf8_lossy(bytes));
     let mut file = File::from(sure(memfd_create("input", MFdFlags::MFD_CLOEXEC)));
     sure(file.write_all(bytes));
     let path = format!("/proc/self/fd/{}", file.as_raw_fd());

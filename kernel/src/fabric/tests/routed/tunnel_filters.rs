@@ -5,7 +5,7 @@ use mesh::{
         Dest, DestKey, Family, Forward, IpvsService, IpvsTable, IpvsTimeouts, SchedFlags, Scheduler, ServiceKey,
         Target, mark_of, plan,
     },
-    lower::ipvs::rules::{Destination, HostNetwork, HostRules, SandboxRules, Transport},
+    rules::{Destination, HostNetwork, HostRules, SandboxRules, Transport},
 };
 
 use super::*;

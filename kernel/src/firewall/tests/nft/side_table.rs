@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use mesh::lower::ipvs::rules::{Allow, HostRules, Published, Rules, Transport};
+use mesh::rules::{Allow, HostRules, Published, Rules, Transport};
 
 use crate::{
     firewall::{

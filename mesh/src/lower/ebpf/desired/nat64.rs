@@ -19,7 +19,7 @@ use super::{
 use crate::{
     desired::{DesiredMesh, MeshPort, is_publishable},
     family::Family,
-    lower::ipvs::rules::{Allow, Published, PublishedRange, Transport},
+    rules::{Allow, Published, PublishedRange, Transport},
 };
 
 /// The input of the host's rules for the translated ports. Clones share their single ports.

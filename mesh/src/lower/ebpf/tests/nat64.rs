@@ -7,7 +7,7 @@ use ebpf_abi::{
 use model::Proto;
 
 use super::{super::desired::DesiredMaps, *};
-use crate::{Nat64, ipvs::rules::Allow};
+use crate::{Nat64, rules::Allow};
 
 #[derive(Debug, Clone, Copy)]
 enum Task {

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     Nat64,
-    ipvs::rules::{
+    rules::{
         Allow, HostRules, Published, PublishedRange, Transport,
         nft::{Change, NftTable, SetChange, build_table, change},
     },

@@ -5,16 +5,16 @@
 use model::{Proto, Vni};
 
 use super::{
-    super::{
-        rules::NodeRange,
-        table::{Family, Mark, ServiceKey},
-    },
+    super::table::{Family, Mark, ServiceKey},
     Lowering, PortTargets,
     ports::{addresses_for_tasks, vip_address},
     service::build_service,
     vip_mark,
 };
-use crate::desired::{DesiredMesh, MeshProblem, MeshRange, MeshService};
+use crate::{
+    desired::{DesiredMesh, MeshProblem, MeshRange, MeshService},
+    rules::NodeRange,
+};
 
 impl Lowering {
     /// Marks the packets to each range at the node's addresses, in the sandboxes of the service's networks.

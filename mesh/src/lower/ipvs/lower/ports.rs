@@ -10,14 +10,14 @@ use ebpf_abi::nat64;
 use model::{Vni, intent::Vip, spec::SourceIp};
 
 use super::{
-    super::{
-        rules::Allow,
-        table::{Family, Mark},
-    },
+    super::table::{Family, Mark},
     Lowering, PublishedKey, PublishedTarget,
     service::{Candidate, UsableBackends, build_service, candidates_in},
 };
-use crate::desired::{self, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshService, vip_addresses};
+use crate::{
+    desired::{self, BackendState, DesiredMesh, MeshPort, MeshProblem, MeshService, vip_addresses},
+    rules::Allow,
+};
 
 impl Lowering {
     /// Publishes a port on the addresses of this node.

@@ -14,13 +14,13 @@ use ebpf_abi::nat64;
 use model::{Proto, Vni, spec::SourceIp};
 
 use super::{
-    super::{
-        rules::{Allow, PublishedRange},
-        table::{Family, TargetClients, TargetRange},
-    },
+    super::table::{Family, TargetClients, TargetRange},
     Lowering, PortTargets, Sandbox, idle_timeout,
 };
-use crate::desired::{DesiredMesh, MeshRange, MeshService, vip_addresses};
+use crate::{
+    desired::{DesiredMesh, MeshRange, MeshService, vip_addresses},
+    rules::{Allow, PublishedRange},
+};
 
 impl Lowering {
     /// Publishes each range of `service` in the address families in which it has a destination.

@@ -8,10 +8,8 @@ use std::{
 use ipnet::Ipv4Net;
 use model::Proto;
 
-use super::super::{
-    rules::NodeRange,
-    table::{BY_ADDRESS, DestKey, Family, IpvsTable, Mark, ServiceKey, Target},
-};
+use super::super::table::{BY_ADDRESS, DestKey, Family, IpvsTable, Mark, ServiceKey, Target};
+use crate::rules::NodeRange;
 
 /// The IPVS table and packet marks of one network's namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
