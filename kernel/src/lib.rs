@@ -21,6 +21,7 @@ pub mod cgroup;
 pub mod conntrack;
 pub mod datagrams;
 mod erased_errors;
+mod extent;
 pub mod fabric;
 pub mod features;
 pub mod firewall;
@@ -51,3 +52,4 @@ pub mod xfrm;
 mod testing;
 
 pub use erased_errors::explain;
+pub use extent::Extent;

@@ -3,15 +3,10 @@
 //! A machine outside the cluster may have an address in a network's subnet. So the host treats an address as netd's
 //! only if the log has given it out: as a service's virtual address, in a node's block, or singly.
 
-use std::collections::BTreeSet;
-
 use ipnet::IpNet;
 use model::Vni;
 
-use crate::{
-    desired::{DesiredOverlay, RemoteNode},
-    objects::{Range, merge_into_ranges},
-};
+use crate::desired::{DesiredOverlay, RemoteNode};
 
 impl DesiredOverlay {
     /// The claimed prefixes, each with its network. No endpoint affects them, so attaching one changes none.
@@ -32,8 +27,8 @@ impl DesiredOverlay {
             .map(|(vni, prefix)| (vni, prefix.trunc()))
     }
 
-    pub(crate) fn claimed_ranges(&self) -> BTreeSet<Range> {
-        merge_into_ranges(self.claimed_prefixes().map(|(_, prefix)| prefix))
+    pub(crate) fn aggregate_claimed_prefixes(&self) -> Vec<IpNet> {
+        IpNet::aggregate(&self.claimed_prefixes().map(|(_, prefix)| prefix).collect())
     }
 }
 
@@ -48,15 +43,9 @@ mod tests {
         let node = desired.node.as_mut().unwrap();
         node.singles.insert((vni(4096), "fd00:77::9".parse().unwrap()));
 
-        let ranges = desired.claimed_ranges().into_iter();
         assert_eq!(
-            Vec::from_iter(ranges.map(|(first, last)| format!("{first}-{last}"))),
-            [
-                "10.77.0.1-10.77.0.1",
-                "10.77.16.0-10.77.16.31",
-                "10.77.99.9-10.77.99.9",
-                "fd00:77::9-fd00:77::9"
-            ]
+            Vec::from_iter(desired.aggregate_claimed_prefixes().iter().map(ToString::to_string)),
+            ["10.77.0.1/32", "10.77.16.0/27", "10.77.99.9/32", "fd00:77::9/128"]
         );
     }
 }

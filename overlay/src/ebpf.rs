@@ -6,13 +6,14 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use model::EndpointId;
 
 use crate::{
     common::{self, Abilities, CLOSED_VETH_MAC, IPV6_MIN_MTU, enable_forwarding, set_device_sysctl},
     desired::{DesiredOverlay, OverlayEndpoint, OverlayNetwork, OverlayNode},
     ebpf_exit, ebpf_filter, names, nat64,
-    objects::{Filter, Link, LinkKind, RouteKey, Sysctl, WantedNamespace, WantedObjects, merge_into_ranges},
+    objects::{Filter, Link, LinkKind, RouteKey, Sysctl, WantedNamespace, WantedObjects},
     protection::TunnelKind,
     vpn_routes,
 };
@@ -72,9 +73,9 @@ pub fn packet_filter(desired: &DesiredOverlay) -> Option<Filter> {
     let named_like_veths = node.uplinks.iter().filter(|name| name.starts_with(names::VETH_PREFIX));
     let with_outside_access = desired.networks.values().filter(|network| !network.internal);
     Some(Filter {
-        pools: merge_into_ranges(desired.networks.values().flat_map(OverlayNetwork::subnets)),
-        claimed: desired.claimed_ranges(),
-        outside: merge_into_ranges(with_outside_access.flat_map(OverlayNetwork::subnets)),
+        pools: IpNet::aggregate(&desired.networks.values().flat_map(OverlayNetwork::subnets).collect()),
+        claimed: desired.aggregate_claimed_prefixes(),
+        outside: IpNet::aggregate(&with_outside_access.flat_map(OverlayNetwork::subnets).collect()),
         tunnel: Some((node.vtep, node.vxlan_port)),
         tunnel_device: desired.protection.device.clone(),
         untracked_wireguard: desired.protection.untracked,

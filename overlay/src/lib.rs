@@ -50,8 +50,8 @@ pub use impairment::{Impairment, find_impairments};
 pub use model::row::NamespaceFault;
 pub use objects::{
     Filter, FilterPosition, ForeignRoute, Link, LinkKind, Ns, ObservedLink, ObservedNamespace, ObservedObjects,
-    ObservedSandbox, PeerIn, Range, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Suppress, Sysctl, Tunnel,
-    WantedNamespace, WantedObjects, merge_into_ranges,
+    ObservedSandbox, PeerIn, Route, RouteKey, RouteKind, Rule, Sandbox, Stray, Suppress, Sysctl, Tunnel,
+    WantedNamespace, WantedObjects,
 };
 pub use plan::{ChangedEndpoints, Conflict, EndpointPart, OverlayPlan, plan, plan_growth};
 pub use protection::{Protection, TunnelKind, UntrackedWireguard, VpnState, inner_address};

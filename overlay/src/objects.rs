@@ -268,18 +268,16 @@ pub struct WantedNamespace {
     pub sysctls: BTreeMap<String, Sysctl>,
 }
 
-/// A range of addresses of one family, both ends included.
-pub type Range = (IpAddr, IpAddr);
-
-/// The parameters of the packet filter (`table inet netd`).
+/// The parameters of the packet filter (`table inet netd`). Its prefixes are aggregated, so that equal addresses give
+/// equal filters.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Filter {
     /// Addresses of all networks.
-    pub pools: BTreeSet<Range>,
+    pub pools: Vec<IpNet>,
     /// Those that netd has given out. No packet from outside may have one as its source.
-    pub claimed: BTreeSet<Range>,
+    pub claimed: Vec<IpNet>,
     /// Those of networks that may reach the outside.
-    pub outside: BTreeSet<Range>,
+    pub outside: Vec<IpNet>,
     /// Data-path address and UDP port of this node's VXLAN, which is exempt from conntrack. Tracking it is useless and
     /// would cost about 5 % per mesh connection.
     pub tunnel: Option<(IpAddr, u16)>,
@@ -293,31 +291,6 @@ pub struct Filter {
     pub filters_ports: bool,
     /// The host's own devices whose names begin like those of tasks' veths.
     pub foreign_devices: BTreeSet<String>,
-}
-
-/// Merges overlapping and adjacent subnets into ranges, as an nftables interval set needs them.
-pub fn merge_into_ranges(nets: impl IntoIterator<Item = IpNet>) -> BTreeSet<Range> {
-    let sorted: BTreeSet<Range> = nets.into_iter().map(|net| (net.network(), net.broadcast())).collect();
-    let mut merged: Vec<Range> = Vec::new();
-    for (start, end) in sorted {
-        match merged.last_mut() {
-            Some((_, last))
-                if start.is_ipv4() == last.is_ipv4() && (start <= *last || are_consecutive(*last, start)) =>
-            {
-                *last = end.max(*last)
-            }
-            _ => merged.push((start, end)),
-        }
-    }
-    merged.into_iter().collect()
-}
-
-fn are_consecutive(a: IpAddr, b: IpAddr) -> bool {
-    match (a, b) {
-        (IpAddr::V4(a), IpAddr::V4(b)) => u32::from(a).checked_add(1) == Some(u32::from(b)),
-        (IpAddr::V6(a), IpAddr::V6(b)) => u128::from(a).checked_add(1) == Some(u128::from(b)),
-        _ => false,
-    }
 }
 
 /// The objects that netd wants on this node, in all namespaces.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use super::{BpfError, batch, sys::Plain};
+use crate::Extent;
 
 fn is_full(e: &io::Error) -> bool {
     matches!(e.raw_os_error(), Some(libc::E2BIG | libc::ENOSPC))
@@ -160,6 +161,15 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
             merged.entry(*key).or_insert(*value);
         }
         self.sync(&merged)
+    }
+
+    /// Calls [`Self::sync`] or [`Self::add`], as `extent` says. Returns the number of writes.
+    pub fn write(&mut self, wanted: &BTreeMap<K, V>, extent: Extent) -> Result<u64, BpfError> {
+        let count = match extent {
+            Extent::All => self.sync(wanted)?,
+            Extent::Additions => self.add(wanted)?,
+        };
+        Ok(count.writes())
     }
 
     /// Replaces the entries `before` by those `after`, and leaves all others. Returns the number of writes.

@@ -146,7 +146,7 @@ pub struct DataPath {
     pub network_mtus: MirroredMap<u32, u32>,
     /// WireGuard's UDP port, in its only cell.
     pub wireguard_port: MirroredMap<u32, u32>,
-    /// Its only cell is 1 while the host has the rules of [`crate::firewall::DetourTable`].
+    /// Its only cell is 1 while the host has the tables [`crate::firewall::OwnTable::Detour`].
     pub detour_ready: MirroredMap<u32, u32>,
     /// A bit for each port whose clients must pass the host's forwarding rules.
     pub filtered_ports: MirroredMap<u32, u32>,

@@ -7,10 +7,7 @@ use overlay::{Filter, Ns, ObservedNamespace, OverlayPlan, OverlayStep, WantedNam
 
 use super::{ObserveError, read_namespace};
 use crate::{
-    firewall::{
-        FirewallError,
-        ebpf_table::{self, TableState, TableWriter},
-    },
+    firewall::{FirewallError, OwnTable, TableState, TableWriter, ebpf_table},
     rtnl::Rtnl,
     sysctl::Sysctls,
 };
@@ -70,10 +67,10 @@ impl HostReading {
     /// Makes netd's nf_tables table hold `filter`. Returns `false` if it already did.
     pub(super) fn update_filter(&mut self, filter: &Filter) -> Result<bool, FirewallError> {
         self.filter = None;
-        match &mut self.filter_writer {
-            Some(writer) => writer.set(filter),
-            None => self.filter_writer.insert(TableWriter::open()?).set(filter),
-        }
+        let writer = self
+            .filter_writer
+            .get_or_insert_with(|| TableWriter::new(OwnTable::Main));
+        writer.apply(ebpf_table::build(filter))
     }
 
     /// Forgets the objects and sysctls after a kernel event. Events that follow [`HostReading::invalidate`] are

@@ -39,9 +39,10 @@ pub use self::{
     observe::observe,
     task_watch::{TaskEvents, TaskWatch},
 };
-use crate::modules::MissingFeature;
 use crate::{
+    Extent,
     firewall::FirewallError,
+    modules::MissingFeature,
     netlink::{NetlinkError, Refusal},
     netns::NetnsError,
     rtnl::RtnlError,
@@ -283,14 +284,6 @@ pub fn apply_without_reading(plan: &OverlayPlan, cache: &mut NamespaceCache) -> 
         cache.discard_sandbox_events();
     }
     is_applied
-}
-
-/// How much of a plan is carried out.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Extent {
-    All,
-    /// Only steps that add something.
-    Additions,
 }
 
 fn run_round(

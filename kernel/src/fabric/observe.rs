@@ -15,7 +15,7 @@ use super::{
     sandbox,
 };
 use crate::{
-    firewall::{FirewallError, ebpf_table::TableState},
+    firewall::{FirewallError, TableState},
     netns::{self, Netns},
     rtnl::Rtnl,
     socket_option::netns_cookie,

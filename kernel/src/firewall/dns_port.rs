@@ -7,26 +7,23 @@
 use std::{io, net::Ipv4Addr, os::fd::AsFd};
 
 pub use ebpf_abi::names::LISTENER_PORT;
-use mesh::rules::{
-    Hook, TableName,
-    nft::{Expression, Header, MetaKey, NftChain, SocketKey, Verdict},
+use mesh::{
+    Family,
+    rules::{
+        Hook, TableName,
+        nft::{
+            Expression, Header, MetaKey, NftChain, NftTable, SocketKey, Verdict,
+            clause::{DESTINATION_PORT, DESTINATION_V4, SOURCE_PORT, SOURCE_V4, equal, is_family, load, meta_is, rule},
+        },
+    },
 };
 use model::Proto;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::sys::socket::{setsockopt, sockopt};
 
-use super::{
-    FirewallError,
-    nft::{
-        batch,
-        clause::{DESTINATION_PORT, DESTINATION_V4, SOURCE_PORT, SOURCE_V4, equal, load, meta_is, rule},
-        encode, read,
-        uapi::NF_INET_LOCAL_IN,
-    },
-};
+use super::{FirewallError, OwnTable, TableWriter};
 pub use crate::netlink::Changes;
 
-const TABLE: &str = "netd-dns";
 const DNS_PORT: u16 = 53;
 /// Runs after the chains that filter (priority 0) and translate (100).
 const INPUT_PRIORITY: i32 = 300;
@@ -39,18 +36,7 @@ pub fn receive_on(socket: &impl AsFd) -> io::Result<()> {
 
 /// Writes the rules into the calling thread's namespace, unless it has them.
 pub fn divert(server: Ipv4Addr) -> Result<(), FirewallError> {
-    let chains = build_chains(server);
-    let wanted = chains
-        .iter()
-        .flat_map(|(_, chain)| &chain.rules)
-        .map(|rule| &rule.comment);
-    let written = batch::transact::<FirewallError>(&mut batch::open()?, |socket, _| {
-        Ok(match read::rule_comments(socket, TABLE)? {
-            Some(existing) if existing.iter().eq(wanted.clone()) => Vec::new(),
-            existing => encode::plain_table(TABLE, existing.is_some(), &chains),
-        })
-    });
-    written.map(drop)
+    TableWriter::new(OwnTable::TaskDns).apply(build_table(server)).map(drop)
 }
 
 /// Subscribes to all changes of nf_tables in the calling thread's namespace.
@@ -63,23 +49,20 @@ pub fn watch() -> io::Result<Changes> {
 /// Returns the socket that it has used. Closing that waits for an RCU grace period, which a caller in a hurry can
 /// leave to another thread.
 pub fn remove() -> Result<impl Send + 'static, FirewallError> {
-    let mut socket = batch::open()?;
-    let removed = batch::transact::<FirewallError>(&mut socket, |socket, _| {
-        let existing = read::rule_comments(socket, TABLE)?;
-        Ok(Vec::from_iter(existing.map(|_| encode::delete_table(TABLE))))
-    });
-    removed.map(|_| socket)
+    let mut writer = TableWriter::new(OwnTable::TaskDns);
+    writer.remove()?;
+    Ok(writer)
 }
 
 /// Builds the input chain for queries to `server`, and the output chain for its replies.
-fn build_chains(server: Ipv4Addr) -> [(&'static str, NftChain); 2] {
+fn build_table(server: Ipv4Addr) -> NftTable {
     let mut queries = Vec::new();
     let mut replies = Vec::new();
     let listener = LISTENER_PORT;
     for proto in [Proto::Udp, Proto::Tcp] {
         let rewrite_port = |address_offset, port_offset, from: u16, to| {
             let clauses: [&[Expression]; 5] = [
-                &meta_is(MetaKey::Family, &[libc::AF_INET as u8]),
+                &is_family(Family::V4),
                 &[load(Header::Network, address_offset, 4), equal(&server.octets())],
                 &meta_is(MetaKey::Transport, &[proto.number()]),
                 &[load(Header::Transport, port_offset, 2), equal(&from.to_be_bytes())],
@@ -120,16 +103,14 @@ fn build_chains(server: Ipv4Addr) -> [(&'static str, NftChain); 2] {
     }
 
     let input = NftChain {
-        kind: "filter",
-        hook: NF_INET_LOCAL_IN,
-        hook_name: "input",
         priority: INPUT_PRIORITY,
-        rules: queries,
+        ..NftChain::new(TableName::Filter, Hook::Input, queries)
     };
-    [
-        ("input", input),
-        ("output", NftChain::new(TableName::Raw, Hook::Output, replies)),
-    ]
+    let output = NftChain::new(TableName::Raw, Hook::Output, replies);
+    NftTable {
+        chains: [("input".to_owned(), input), ("output".to_owned(), output)].into(),
+        ..NftTable::default()
+    }
 }
 
 fn set_port(offset: u32, port: u16) -> [Expression; 2] {

@@ -1,8 +1,8 @@
 //! Packet filters: nf_tables for both data paths, and iptables-legacy for IPVS on kernels without nf_tables.
 //!
-//! The eBPF data path has a few fixed rules (`ebpf_table`). For IPVS, a [`Firewall`] holds the [`Rules`] of one
-//! namespace. [`Firewall::open`] chooses the backend by probing the kernel. Every backend reads first and
-//! writes only differences.
+//! `mesh::rules` has the rules, and this module writes them. A [`TableWriter`] serves any of netd's tables in nf_tables.
+//! For IPVS, a [`Firewall`] holds the [`Rules`] of one namespace, and [`Firewall::open`] chooses its backend by probing
+//! the kernel. Every backend reads first and writes only differences.
 //!
 //! nf_tables changes table `inet netd` in one transaction. iptables changes the chains `NETD-*` with one run of
 //! `iptables-legacy-restore --noflush` per family. That is atomic only per table, so filters come before NAT, and
@@ -13,39 +13,31 @@
 //! [`Firewall::changed`] detects foreign changes to netd's rules, and the next [`Firewall::apply`] repairs
 //! them.
 
-mod detour_table;
 pub mod dns_port;
 pub(crate) mod ebpf_table;
 mod error;
-mod filter_table;
 pub mod foreign_chains;
 mod iptables;
 mod nat_bypass;
 mod nft;
 mod seen_sources;
-mod side_table;
 #[cfg(test)]
 mod tests;
 mod watch;
 
 use std::os::fd::BorrowedFd;
 
-use mesh::rules::{
-    Rules,
-    nft::{Change, build_table, change},
-};
+use mesh::rules::{Rules, nft::build_table};
 use model::problem::Problem;
 
+use self::watch::FirewallWatch;
 pub use self::{
-    detour_table::DetourTable,
     error::FirewallError,
-    filter_table::FilterTable,
     nat_bypass::NatBypass,
+    nft::{OwnTable, TableState, TableWriter},
     seen_sources::SeenSources,
-    side_table::SideTable,
     watch::{ChangedRules, NftEvents},
 };
-use self::{nft::read::Unmarked, watch::FirewallWatch};
 use crate::netns::{self, Netns};
 
 /// The backend that holds a [`Firewall`]'s rules.
@@ -76,7 +68,7 @@ pub struct Firewall {
 
 enum FirewallBackend {
     /// The watch starts before the first read.
-    Nft(nft::Nft, FirewallWatch),
+    Nft(TableWriter, FirewallWatch),
     Iptables(iptables::Iptables),
 }
 
@@ -103,7 +95,7 @@ impl Firewall {
             backend: match kind {
                 FirewallKind::Nftables => {
                     let (watch, nft) =
-                        netns::run_in(netns, || (FirewallWatch::events(), nft::Nft::open(Unmarked::Refuse)))?;
+                        netns::run_in(netns, || (FirewallWatch::events(), TableWriter::open_exclusive()))?;
                     FirewallBackend::Nft(nft?, watch?)
                 }
                 FirewallKind::Iptables => FirewallBackend::Iptables(iptables::Iptables::default()),
@@ -177,7 +169,7 @@ impl Firewall {
     pub fn remove_other(&mut self) -> Result<bool, FirewallError> {
         let other = match self.backend {
             FirewallBackend::Nft(..) => netns::run_in(&self.netns, iptables::Iptables::remove_if_used)?,
-            FirewallBackend::Iptables(_) => netns::run_in(&self.netns, || nft::Nft::open(Unmarked::Refuse)?.remove())?,
+            FirewallBackend::Iptables(_) => netns::run_in(&self.netns, || TableWriter::open_exclusive()?.remove())?,
         };
         match other {
             Err(FirewallError::Missing { .. }) => Ok(false),
@@ -188,7 +180,7 @@ impl Firewall {
     /// Whether any of netd's rules exist, correct or not.
     pub fn has_rules(&mut self) -> Result<bool, FirewallError> {
         match &mut self.backend {
-            FirewallBackend::Nft(nft, _) => Ok(nft.observe()?.is_some()),
+            FirewallBackend::Nft(nft, _) => nft.exists(),
             FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.has_rules())?,
         }
     }
@@ -196,10 +188,7 @@ impl Firewall {
     /// Whether netd's rules exist, and [`Firewall::apply`] would change them. Writes nothing.
     pub fn has_other_rules_than(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         match &mut self.backend {
-            FirewallBackend::Nft(nft, _) => {
-                let existing = nft.observe()?;
-                Ok(existing.is_some_and(|table| change(Some(&table), &build_table(rules)) != Change::None))
-            }
+            FirewallBackend::Nft(nft, _) => Ok(nft.compare(&build_table(rules))? == TableState::Different),
             FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.has_other_rules_than(rules))?,
         }
     }

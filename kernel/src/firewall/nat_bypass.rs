@@ -5,18 +5,20 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use mesh::rules::{
-    Hook, TableName,
-    nft::{Comparison, Expression, Header, MetaKey, NftChain},
+use mesh::{
+    Family,
+    rules::{
+        Hook, TableName,
+        nft::{
+            Comparison, Expression, Header, NftChain,
+            clause::{DESTINATION_PORT, DESTINATION_V4, SOURCE_V4, equal, is_family, load, rule},
+        },
+    },
 };
 
 use super::{
     FirewallError,
-    nft::{
-        batch,
-        clause::{DESTINATION_PORT, DESTINATION_V4, SOURCE_V4, equal, load, meta_is, rule},
-        encode,
-    },
+    nft::{batch, encode},
 };
 use crate::netlink::Socket;
 
@@ -38,7 +40,7 @@ impl NatBypass {
                 to.port()
             ),
             &[
-                &meta_is(MetaKey::Family, &[libc::AF_INET as u8]),
+                &is_family(Family::V4),
                 &[load(Header::Network, SOURCE_V4, 4), other_source],
                 &[load(Header::Network, DESTINATION_V4, 4), equal(&to.ip().octets())],
                 &[

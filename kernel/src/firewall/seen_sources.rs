@@ -19,8 +19,8 @@ use mesh::{
 };
 
 use super::{
-    FirewallError, FirewallKind,
-    nft::{batch, message::TABLE, read},
+    FirewallError, FirewallKind, OwnTable,
+    nft::{batch, read},
 };
 use crate::netlink::Socket;
 
@@ -50,7 +50,7 @@ impl SeenSources {
         let mut sources = BTreeSet::new();
         for family in [Family::V4, Family::V6] {
             let (name, set) = seen_set(family);
-            for (key, _) in read::read_elements(socket, TABLE, &name, set.flags())?.keys() {
+            for (key, _) in read::read_elements(socket, OwnTable::Main, &name, set.flags())?.keys() {
                 sources.extend(match family {
                     Family::V4 => key.first_chunk::<4>().copied().map(IpAddr::from),
                     Family::V6 => key.first_chunk::<16>().copied().map(IpAddr::from),

@@ -1,8 +1,9 @@
-//! The packet filter of the IPVS data path: rules as data, and their lowering to nf_tables and iptables.
+//! The packet rules of both data paths as data, and their lowering to nf_tables and iptables
+//! (docs/design/packet-rules.md).
 //!
-//! [`HostRules`] and [`SandboxRules`] produce the [`Rules`] of the host's namespace and of a network's. With nf_tables,
-//! everything that grows with services is in maps. With iptables-legacy it is a tree of chains, so a packet passes
-//! dozens of rules instead of thousands.
+//! [`HostRules`] and [`SandboxRules`] produce the [`Rules`] of the host's namespace and of a network's on the IPVS data
+//! path, and [`EbpfHostRules`] those of the host with eBPF. With nf_tables, everything that grows with services is in
+//! maps. With iptables-legacy it is a tree of chains, so a packet passes dozens of rules instead of thousands.
 //!
 //! Each lowering has a `change` function that diffs observed against wanted state. `tests/snapshots` shows both forms
 //! in full.
@@ -15,7 +16,10 @@ mod sandbox;
 #[cfg(test)]
 mod tests;
 
-pub use host::{Allow, EgressRules, HostNetwork, HostRules, ProxyRules, Published, PublishedRange, WireguardRules};
+pub use host::{
+    Allow, EbpfHostRules, EgressRules, HostNetwork, HostRules, ProxyRules, Published, PublishedRange, SubnetRules,
+    TunnelRules, WireguardRules,
+};
 pub use rule::{
     Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rule, Rules, TableName, Transport, ValueKind,
     families_of,

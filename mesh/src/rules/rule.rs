@@ -122,6 +122,10 @@ impl Hook {
 pub enum Device {
     Named(String),
     Prefix(String),
+    /// The devices with this prefix, except for the named ones.
+    ///
+    /// A rule must not negate it. iptables cannot express it, since a rule there has only one match for each device.
+    PrefixExcept(String, BTreeSet<String>),
 }
 
 impl Device {
@@ -131,6 +135,12 @@ impl Device {
 
     pub fn prefix(name: &str) -> Self {
         Device::Prefix(name.to_owned())
+    }
+
+    /// Selects the devices with `prefix`, except for those among `foreign`.
+    pub fn prefix_except(prefix: &str, foreign: &BTreeSet<String>) -> Self {
+        let exceptions = foreign.iter().filter(|name| name.starts_with(prefix));
+        Device::PrefixExcept(prefix.to_owned(), exceptions.cloned().collect())
     }
 }
 
@@ -185,6 +195,8 @@ pub enum Match {
     Listed(&'static str),
     /// The packet matches no entry of the named list. iptables cannot express that, so the rule needs `Nftables` too.
     NotListed(&'static str),
+    /// The destination is in one of the source prefixes of the named list. iptables cannot express that.
+    ToListed(&'static str),
     /// Restricts the rule to nf_tables. Only there does an accepted packet still meet the rules of other programs.
     Nftables,
     /// Restricts the rule to iptables.
@@ -207,6 +219,8 @@ pub enum Action {
     RecordSource,
     /// Lowers the maximum segment size in a TCP SYN or SYN-ACK to this many bytes, and continues.
     ClampMss(u16),
+    /// Like `ClampMss`, to the size that fits the routes to the packet's destination and to its source.
+    ClampMssToRoute,
     /// Skips the rest of the chain.
     Return,
     /// Exempts the packet from conntrack and continues.

@@ -14,10 +14,10 @@ use cluster::rows::Facts;
 use kernel::{
     bpf::ipvs_datagrams::DatagramFlows,
     conntrack::{self, ConntrackError},
-    firewall::{FirewallError, SideTable},
+    firewall::{FirewallError, OwnTable, TableWriter},
 };
 use mesh::{
-    rules::{Device, EgressRules, Rules},
+    rules::{Device, EgressRules, nft::build_table},
     stale::EgressSources,
 };
 use model::{
@@ -202,7 +202,7 @@ impl WithheldRows {
 #[derive(Default)]
 pub(crate) struct EgressTable {
     /// Stays open, because it caches the kernel's table.
-    table: Option<SideTable>,
+    table: Option<TableWriter>,
     /// `None` forces a comparison with the kernel.
     installed: Option<EgressRules>,
 }
@@ -225,10 +225,10 @@ impl EgressTable {
         self.installed.is_none()
     }
 
-    fn open(&mut self) -> Result<&mut SideTable, FirewallError> {
+    fn open(&mut self) -> Result<&mut TableWriter, FirewallError> {
         let table = match self.table.take() {
             Some(table) => table,
-            None => SideTable::open_egress()?,
+            None => TableWriter::new(OwnTable::Egress),
         };
         Ok(self.table.insert(table))
     }
@@ -240,9 +240,8 @@ impl EgressTable {
         }
         self.installed = None;
 
-        let mut rules = Rules::default();
-        wanted.add_to(&mut rules, Device::prefix(names::VETH_PREFIX));
-        let wrote = self.open()?.apply(&rules)?;
+        let rules = wanted.ebpf_rules(Device::prefix(names::VETH_PREFIX));
+        let wrote = self.open()?.apply(build_table(&rules))?;
         self.installed = Some(wanted);
         Ok(wrote)
     }

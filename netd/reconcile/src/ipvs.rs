@@ -20,8 +20,9 @@ use std::{
 };
 
 use kernel::{
+    Extent,
     bpf::ipvs_flows::{self, FlowProgram},
-    fabric::{self, Extent, OverlayKind},
+    fabric::{self, OverlayKind},
     firewall::{Firewall, FirewallKind},
     ipvs::{self, Abilities},
     netns::{Netns, NetnsId},

@@ -7,10 +7,15 @@ use std::{collections::BTreeSet, path::PathBuf};
 
 use kernel::{
     bpf::{BpfError, nat64},
-    firewall::{FirewallError, SideTable},
+    firewall::{FirewallError, OwnTable, TableWriter},
     rtnl::Rtnl,
 };
-use mesh::{DesiredMesh, ebpf::TranslatedPorts, rules::Rules, stale::ForwardedPorts};
+use mesh::{
+    DesiredMesh,
+    ebpf::TranslatedPorts,
+    rules::{Rules, nft::build_table},
+    stale::ForwardedPorts,
+};
 use model::problem::{Explain, Problem};
 
 use crate::{
@@ -60,7 +65,7 @@ impl Nat64Program {
 #[derive(Default)]
 pub(crate) struct Nat64Rules {
     /// Stays open, because it caches the kernel's table.
-    table: Option<SideTable>,
+    table: Option<TableWriter>,
     wanted: TranslatedPorts,
     /// What the kernel has. `None` forces a comparison of the whole table.
     applied: Option<AppliedPorts>,
@@ -150,9 +155,9 @@ impl Nat64Rules {
         let [before, after] = applied.ports.changed_ports(&self.wanted)?;
         // Ranges have no entries in the lists.
         let no_ranges = BTreeSet::new();
-        let wrote = self.table.as_mut()?.replace_entries(
-            &ebpf_rules(&view.intent, &view.host, &before, &no_ranges),
-            &ebpf_rules(&view.intent, &view.host, &after, &no_ranges),
+        let wrote = self.table.as_mut()?.replace_elements(
+            &build_table(&ebpf_rules(&view.intent, &view.host, &before, &no_ranges)),
+            &build_table(&ebpf_rules(&view.intent, &view.host, &after, &no_ranges)),
         )?;
 
         applied.ports = self.wanted.clone();
@@ -179,13 +184,13 @@ impl Nat64Rules {
     fn write(&mut self, rules: &Rules, only_add: bool) -> Result<bool, FirewallError> {
         let table = match &mut self.table {
             Some(table) => table,
-            None => self.table.insert(SideTable::open_nat64()?),
+            None => self.table.insert(TableWriter::new(OwnTable::Nat64)),
         };
         // A possibly stale view must not replace existing rules.
         if only_add && table.exists()? {
             return Ok(false);
         }
-        table.apply(rules)
+        table.apply(build_table(rules))
     }
 }
 

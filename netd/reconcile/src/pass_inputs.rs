@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use cluster::rows::Facts;
-use kernel::fabric::{self, Extent, NamespaceCache, Round};
+use kernel::{
+    Extent,
+    fabric::{self, NamespaceCache, Round},
+};
 use model::{EndpointId, Intent, Map};
 use netd_agent::{datapath::DatapathInputs, endpoints::Endpoint, host::Host};
 use overlay::WantedObjects;

@@ -325,21 +325,6 @@ proptest! {
         let after: Vec<_> = theirs.iter().map(|(ns, n)| k.space(ns).unwrap().links[n].clone()).collect();
         prop_assert_eq!(before, after);
     }
-
-    /// Ranges hold exactly the addresses of the subnets, in order, and do not touch.
-    #[test]
-    fn ranges_are_the_subnets(nets in prop::collection::vec((any::<u16>(), 8u8..=32), 0..12), probes in prop::collection::vec(any::<u32>(), 32)) {
-        let nets: Vec<ipnet::IpNet> = nets.into_iter().map(|(a, l)| ipnet::Ipv4Net::new((u32::from(a) << 16).into(), l).unwrap().trunc().into()).collect();
-        let got = merge_into_ranges(nets.iter().copied());
-        for probe in probes.into_iter().map(std::net::Ipv4Addr::from).map(IpAddr::V4).chain(nets.iter().flat_map(|n| [n.network(), n.broadcast()])) {
-            let inside = got.iter().any(|(a, b)| (a..=b).contains(&&probe));
-            prop_assert_eq!(inside, nets.iter().any(|n| n.contains(&probe)));
-        }
-        for (a, b) in got.iter().zip(got.iter().skip(1)) {
-            let (IpAddr::V4(end), IpAddr::V4(start)) = (a.1, b.0) else { panic!() };
-            prop_assert!(u32::from(end) + 1 < u32::from(start));
-        }
-    }
 }
 
 proptest! {

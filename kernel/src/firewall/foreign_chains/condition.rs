@@ -8,13 +8,8 @@ use std::{net::IpAddr, ops::RangeInclusive};
 use ipnet::IpNet;
 use model::address_set::AddressSet;
 
-use crate::{
-    firewall::nft::{
-        clause::{DESTINATION_PORT, SOURCE_V4, SOURCE_V6},
-        uapi::*,
-    },
-    netlink::Attrs,
-};
+use crate::{firewall::nft::uapi::*, netlink::Attrs};
+use mesh::rules::nft::clause::{DESTINATION_PORT, SOURCE_V4, SOURCE_V6};
 
 /// One test that a packet must pass for a rule to apply.
 #[derive(Debug, Clone, PartialEq, Eq)]

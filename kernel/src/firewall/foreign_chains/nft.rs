@@ -7,7 +7,10 @@ use std::collections::BTreeSet;
 
 use mesh::rules::{
     Transport,
-    nft::{Expression, Header, MetaKey},
+    nft::{
+        Expression, Header, MetaKey,
+        clause::{DESTINATION_PORT, equal, load},
+    },
 };
 use model::api::PortGuard;
 use nix::errno::Errno;
@@ -21,12 +24,11 @@ use super::{
 };
 use crate::{
     firewall::{
-        FirewallError,
+        FirewallError, OwnTable,
         nft::{
             batch::{open, transact},
-            clause::{DESTINATION_PORT, equal, load},
             encode::{AcceptRule, delete_rule, insert_rule},
-            message::{DETOUR_TABLE, FILTER_TABLE, NAT64_TABLE, TABLE, attrs, comment_of},
+            message::{attrs, comment_of},
             read::{BaseChain, base_chains},
             uapi::*,
         },
@@ -126,7 +128,7 @@ fn filter_chains(hooks: [u32; 2]) -> Result<Option<(Socket, Vec<BaseChain>)>, Fi
         other => other?,
     };
     chains.retain(|chain| {
-        let is_ours = [TABLE, NAT64_TABLE, DETOUR_TABLE, FILTER_TABLE].contains(&chain.table.as_str());
+        let is_ours = OwnTable::find(chain.protocol, &chain.table).is_some();
         !is_ours && chain.kind == "filter" && hooks.contains(&chain.hook)
     });
     Ok(Some((socket, chains)))

@@ -26,7 +26,7 @@ const MODULES: [OptionalModule; 3] = [
         name: "xt_TCPMSS",
         option: "CONFIG_NETFILTER_XT_TARGET_TCPMSS",
         loss: Some("large transfers between tasks and the outside may depend on ICMP"),
-        is_needed_by: |rule| matches!(rule.action, Action::ClampMss(_)),
+        is_needed_by: |rule| matches!(rule.action, Action::ClampMss(_) | Action::ClampMssToRoute),
         is_present: || matches::has_target("TCPMSS"),
     },
     OptionalModule {

@@ -46,8 +46,8 @@ impl Part {
         }
     }
 
-    /// Addresses the message to a table of another family than `inet`.
-    pub(in crate::firewall) fn in_family(mut self, family: u8) -> Self {
+    /// Addresses the message to a table of this family. The default is `inet`.
+    pub(super) fn in_family(mut self, family: u8) -> Self {
         // The body begins with `struct nfgenmsg`, and that with the family.
         if let Some(first) = self.request.body.first_mut() {
             *first = family;

@@ -43,9 +43,10 @@ pub(in crate::firewall) fn delete_table(name: &str) -> Part {
     })
 }
 
-/// Replaces the whole table. Creating it first lets the deletion succeed if there was none.
-pub(super) fn rebuild(table_name: &str, table: &NftTable) -> Vec<Part> {
-    let mut parts = vec![new_table(table_name), delete_table(table_name), new_table(table_name)];
+/// Creates the whole table. With `replaces` it deletes the table of that name first.
+pub(super) fn rebuild(table_name: &str, replaces: bool, table: &NftTable) -> Vec<Part> {
+    let mut parts = Vec::from_iter(replaces.then(|| delete_table(table_name)));
+    parts.push(new_table(table_name));
     for (id, (name, set)) in (1u32..).zip(&table.sets) {
         parts.push(new_set(table_name, name, id, set));
         push_elements(
@@ -75,20 +76,6 @@ pub(in crate::firewall) fn owned_table(table: &str, name: &str, chain: &NftChain
     first.option = "CONFIG_NF_TABLES_INET of Linux 5.12 or newer";
     let mut parts = vec![first, new_chain(table, name, chain)];
     parts.extend(chain.rules.iter().map(|rule| new_rule(table, name, rule)));
-    parts
-}
-
-/// Creates a table without sets. With `replaces` it deletes the table of that name first.
-pub(in crate::firewall) fn plain_table(table: &str, replaces: bool, chains: &[(&str, NftChain)]) -> Vec<Part> {
-    let mut parts = Vec::new();
-    if replaces {
-        parts.push(delete_table(table));
-    }
-    parts.push(new_table(table));
-    for (name, chain) in chains {
-        parts.push(new_chain(table, name, chain));
-        parts.extend(chain.rules.iter().map(|rule| new_rule(table, name, rule)));
-    }
     parts
 }
 

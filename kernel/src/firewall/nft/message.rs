@@ -2,16 +2,12 @@
 //!
 //! A message's type has the netfilter subsystem in its high byte, and the command in its low one.
 
-use super::uapi::{NFTA_SET_ELEM_LIST_SET, NFTA_TABLE_NAME};
+use super::{
+    OwnTable,
+    uapi::{NFTA_SET_ELEM_LIST_SET, NFTA_TABLE_NAME},
+};
 use crate::netlink::{Answer, Attrs, Request, Writer};
 
-pub(in crate::firewall) const TABLE: &str = "netd";
-/// The table of translated ports on the eBPF data path.
-pub(in crate::firewall) const NAT64_TABLE: &str = "netd-nat64";
-pub(in crate::firewall) const EGRESS_TABLE: &str = "netd-egress";
-pub(in crate::firewall) const FILTER_TABLE: &str = "netd-filter";
-/// The only table of netd in the families `ip` and `ip6`.
-pub(in crate::firewall) const DETOUR_TABLE: &str = "netd-detour";
 /// Comment of the table, by which it is known as ours.
 pub(super) const TABLE_COMMENT: &str = "netd";
 /// `NFNL_SUBSYS_NFTABLES`.
@@ -117,12 +113,17 @@ pub(in crate::firewall) fn classify_event(kind: u16, body: &[u8]) -> MessageCont
 
     // Every other message names its table under the same attribute number.
     let table = Attrs(body.get(NFGENMSG_LEN..).unwrap_or_default()).string(NFTA_TABLE_NAME);
-    let is_ours = match table.as_deref() {
-        // Each published port or task changes the elements of these tables, and must not cost a resync.
-        Some(NAT64_TABLE | EGRESS_TABLE | FILTER_TABLE) => command <= kind::DEL_RULE,
-        other => other == Some(TABLE),
+    let own_table = body
+        .first()
+        .zip(table)
+        .and_then(|(protocol, name)| OwnTable::find(*protocol, &name));
+    let is_ours = match own_table {
+        Some(OwnTable::Main) => true,
+        // Each published port or task changes the elements of the other tables, and must not cost a resync.
+        Some(_) => command <= kind::DEL_RULE,
+        None => false,
     };
-    if (body.first() == Some(&INET) && is_ours) || table.as_deref() == Some(DETOUR_TABLE) {
+    if is_ours {
         MessageContext::Ours
     } else if command <= kind::DEL_RULE {
         // The commands for tables, chains and rules have the lowest numbers.

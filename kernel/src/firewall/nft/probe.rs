@@ -2,12 +2,13 @@
 
 use mesh::{
     Family,
-    rules::nft::{Comparison, Elements, Expression, Field, Header, MetaKey, NftChain, NftRule, NftSet},
+    rules::nft::{
+        Comparison, Elements, Expression, Field, Header, MetaKey, NftChain, NftRule, NftSet, clause::DESTINATION_PORT,
+    },
 };
 
 use super::{
     batch::{BatchError, Part, open, transact},
-    clause::DESTINATION_PORT,
     encode::{delete_table, new_chain, new_rule, new_set, new_table},
     uapi::*,
 };

@@ -12,7 +12,8 @@ use mesh::{
 use nix::errno::Errno;
 
 use super::{
-    message::{INET, TABLE_COMMENT, attrs, comment_of, kind, request, request_of},
+    OwnTable,
+    message::{INET, TABLE_COMMENT, attrs, comment_of, kind, request_of},
     uapi::*,
 };
 use crate::{
@@ -59,55 +60,23 @@ fn list_objects(
     Ok(answers)
 }
 
-/// The comments of the rules of an `inet` table, in order. `None` if there is no such table.
-pub(in crate::firewall) fn rule_comments(
-    socket: &mut Socket,
-    table: &str,
-) -> Result<Option<Vec<String>>, FirewallError> {
-    rule_comments_in(socket, INET, table)
-}
-
-/// Like [`rule_comments`], for a table of any family.
-pub(in crate::firewall) fn rule_comments_in(
-    socket: &mut Socket,
-    family: u8,
-    table: &str,
-) -> Result<Option<Vec<String>>, FirewallError> {
-    match socket.get(&request_of(family, kind::GET_TABLE, 0, |writer| {
-        _ = writer.string(NFTA_TABLE_NAME, table)
-    })) {
-        Ok(_) => {}
-        Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EAFNOSUPPORT) => return Ok(None),
-        Err(e) => return Err(read_error("the table")(e)),
-    }
-    let rules = list_objects(socket, family, kind::GET_RULE, table, None).map_err(read_error("rules"))?;
-    let comment = |rule| {
-        attrs(rule)
-            .get(NFTA_RULE_USERDATA)
-            .and_then(comment_of)
-            .unwrap_or_default()
-            .to_owned()
-    };
-    Ok(Some(rules.iter().map(comment).collect()))
-}
-
-/// Reads one of netd's `inet` tables, if it exists.
+/// Reads one of netd's tables, if it exists.
 pub(super) fn table(
     socket: &mut Socket,
-    table_name: &str,
+    table: OwnTable,
     unmarked: Unmarked,
 ) -> Result<Option<ObservedNftTable>, FirewallError> {
-    let get = request(kind::GET_TABLE, 0, |writer| {
-        _ = writer.string(NFTA_TABLE_NAME, table_name)
+    let get = request_of(table.protocol(), kind::GET_TABLE, 0, |writer| {
+        _ = writer.string(NFTA_TABLE_NAME, table.name())
     });
     let is_marked = match socket.get(&get) {
-        Ok(table) => attrs(&table).get(NFTA_TABLE_USERDATA).and_then(comment_of) == Some(TABLE_COMMENT),
+        Ok(answer) => attrs(&answer).get(NFTA_TABLE_USERDATA).and_then(comment_of) == Some(TABLE_COMMENT),
         Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EAFNOSUPPORT) => return Ok(None),
         Err(e) => return Err(read_error("the table")(e)),
     };
 
     let mut shape = TableShape::default();
-    read_chains(socket, table_name, &mut shape)?;
+    read_chains(socket, table, &mut shape)?;
     if !is_marked && unmarked == Unmarked::Refuse && !is_of_an_older_release(&shape) {
         let chains: Vec<String> = shape.chains.keys().map(|chain| format!("chain {chain}")).collect();
         return Err(FirewallError::ForeignTable {
@@ -115,18 +84,18 @@ pub(super) fn table(
         });
     }
 
-    read_rules(socket, table_name, &mut shape)?;
-    read_sets(socket, table_name, &mut shape)?;
+    read_rules(socket, table, &mut shape)?;
+    read_sets(socket, table, &mut shape)?;
     let mut elements = BTreeMap::new();
     for (name, (_, _, flags)) in &shape.sets {
-        elements.insert(name.clone(), read_elements(socket, table_name, name, *flags)?);
+        elements.insert(name.clone(), read_elements(socket, table, name, *flags)?);
     }
     Ok(Some(ObservedNftTable { shape, elements }))
 }
 
 /// Adds the chains of netd's table to `shape`, without their rules.
-fn read_chains(socket: &mut Socket, table_name: &str, shape: &mut TableShape) -> Result<(), FirewallError> {
-    for answer in list_own(socket, table_name, kind::GET_CHAIN, "chains")? {
+fn read_chains(socket: &mut Socket, table: OwnTable, shape: &mut TableShape) -> Result<(), FirewallError> {
+    for answer in list_own(socket, table, kind::GET_CHAIN, "chains")? {
         let chain = attrs(&answer);
         if let Some(name) = chain.string(NFTA_CHAIN_NAME) {
             shape.chains.insert(name, parse_chain_shape(chain));
@@ -136,8 +105,8 @@ fn read_chains(socket: &mut Socket, table_name: &str, shape: &mut TableShape) ->
 }
 
 /// Adds each rule's comment to its chain in `shape`, in the kernel's order.
-fn read_rules(socket: &mut Socket, table_name: &str, shape: &mut TableShape) -> Result<(), FirewallError> {
-    for answer in list_own(socket, table_name, kind::GET_RULE, "rules")? {
+fn read_rules(socket: &mut Socket, table: OwnTable, shape: &mut TableShape) -> Result<(), FirewallError> {
+    for answer in list_own(socket, table, kind::GET_RULE, "rules")? {
         let rule = attrs(&answer);
         let comment = rule.get(NFTA_RULE_USERDATA).and_then(comment_of).unwrap_or_default();
         if let Some(chain) = rule
@@ -151,8 +120,8 @@ fn read_rules(socket: &mut Socket, table_name: &str, shape: &mut TableShape) -> 
 }
 
 /// Adds the definitions of the sets of netd's table to `shape`.
-fn read_sets(socket: &mut Socket, table_name: &str, shape: &mut TableShape) -> Result<(), FirewallError> {
-    for answer in list_own(socket, table_name, kind::GET_SET, "sets")? {
+fn read_sets(socket: &mut Socket, table: OwnTable, shape: &mut TableShape) -> Result<(), FirewallError> {
+    for answer in list_own(socket, table, kind::GET_SET, "sets")? {
         let set = attrs(&answer);
         let Some(name) = set.string(NFTA_SET_NAME) else {
             continue;
@@ -168,13 +137,13 @@ fn read_sets(socket: &mut Socket, table_name: &str, shape: &mut TableShape) -> R
 /// Reads the elements of the set `name`, which has these `flags`.
 pub(in crate::firewall) fn read_elements(
     socket: &mut Socket,
-    table_name: &str,
+    table: OwnTable,
     name: &str,
     flags: u32,
 ) -> Result<Elements, FirewallError> {
-    let list = request(kind::GET_ELEMENT, 0, |writer| {
+    let list = request_of(table.protocol(), kind::GET_ELEMENT, 0, |writer| {
         writer
-            .string(NFTA_SET_ELEM_LIST_TABLE, table_name)
+            .string(NFTA_SET_ELEM_LIST_TABLE, table.name())
             .string(NFTA_SET_ELEM_LIST_SET, name);
     });
     let answers = match socket.dump(&list) {
@@ -186,13 +155,8 @@ pub(in crate::firewall) fn read_elements(
 }
 
 /// Lists the chains, rules or sets of netd's table. `what` names them in an error.
-fn list_own(
-    socket: &mut Socket,
-    table_name: &str,
-    kind: u16,
-    what: &'static str,
-) -> Result<Vec<Answer>, FirewallError> {
-    match list_objects(socket, INET, kind, table_name, None) {
+fn list_own(socket: &mut Socket, table: OwnTable, kind: u16, what: &'static str) -> Result<Vec<Answer>, FirewallError> {
+    match list_objects(socket, table.protocol(), kind, table.name(), None) {
         // The table was deleted meanwhile; the transaction will notice.
         Err(e) if e.is(Errno::ENOENT) => Ok(Vec::new()),
         other => other.map_err(read_error(what)),

@@ -4,10 +4,10 @@ use mesh::rules::{Rules, nft::ObservedNftTable};
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 
 use super::{
-    Nft,
+    OwnTable,
     batch::{self, Part, open, transact},
     encode,
-    message::{TABLE, kind, request},
+    message::{kind, request},
     probe,
     read::{self, Unmarked},
     uapi::*,
@@ -18,6 +18,7 @@ use crate::{
     netns::{self, Netns},
 };
 
+const TABLE: &str = OwnTable::Main.name();
 const CREATE: u16 = NLM_F_CREATE | NLM_F_ACK;
 
 fn commit(socket: &mut Socket, requests: &[Request]) {
@@ -139,15 +140,13 @@ pub(in crate::firewall) fn damage(ns: &Netns, what: Damage) {
     send(ns, vec![message]);
 }
 
-impl Nft {
-    /// Sends a full rebuild whose last message fails.
-    pub(in crate::firewall) fn cut_short(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
-        transact(&mut self.socket, |_, _| {
-            let mut parts = encode::rebuild(TABLE, &mesh::rules::nft::build_table(rules));
-            parts.push(probe::abort());
-            Ok(parts)
-        })
-    }
+/// Sends a full rebuild of the calling thread's table, whose last message fails.
+pub(in crate::firewall) fn cut_short(rules: &Rules) -> Result<bool, FirewallError> {
+    transact(&mut open()?, |_, _| {
+        let mut parts = encode::rebuild(TABLE, true, &mesh::rules::nft::build_table(rules));
+        parts.push(probe::abort());
+        Ok(parts)
+    })
 }
 
 /// The table of the calling thread's namespace, if nothing changed while it was read.
@@ -155,7 +154,9 @@ pub(in crate::firewall) fn read_stable_table() -> Option<ObservedNftTable> {
     let mut socket = open().unwrap();
     let before = batch::generation(&mut socket).unwrap();
     batch::wait_for_commit(&mut socket, before);
-    let table = read::table(&mut socket, TABLE, Unmarked::Refuse).ok().flatten();
+    let table = read::table(&mut socket, OwnTable::Main, Unmarked::Refuse)
+        .ok()
+        .flatten();
     if batch::generation(&mut socket).unwrap() == before {
         table
     } else {

@@ -10,7 +10,6 @@ pub(crate) const NFPROTO_IPV6: u8 = 10;
 
 // Hooks.
 pub(crate) const NF_INET_PRE_ROUTING: u32 = 0;
-pub(crate) const NF_INET_LOCAL_IN: u32 = 1;
 pub(crate) const NF_INET_LOCAL_OUT: u32 = 3;
 pub(crate) const NF_INET_POST_ROUTING: u32 = 4;
 

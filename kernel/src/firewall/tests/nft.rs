@@ -8,11 +8,12 @@ use mesh::rules::nft::build_table;
 use super::{
     super::{
         foreign_chains::{self, RequiredTraffic},
-        nft::{Nft, read::Unmarked, testing as nft},
+        nft::testing as nft,
     },
     apply::world,
     *,
 };
+use crate::firewall::{TableWriter, nft::testing};
 
 #[test]
 fn the_kernel_is_asked_which_it_has_and_nothing_comes_of_it() {
@@ -45,12 +46,12 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
     let (_folder, ns) = world("fw-cut");
     let (one, two) = (sandbox(300).rules(), everything());
     netns::run_in(&ns, || {
-        let mut nft = Nft::open(Unmarked::Refuse).unwrap();
+        let mut nft = TableWriter::open_exclusive().unwrap();
         nft.apply(build_table(&one)).unwrap();
         // All of the other rules, refused at the last message.
-        assert!(nft.cut_short(&two).is_err());
+        assert!(testing::cut_short(&two).is_err());
         assert!(
-            !Nft::open(Unmarked::Refuse).unwrap().apply(build_table(&one)).unwrap(),
+            !TableWriter::open_exclusive().unwrap().apply(build_table(&one)).unwrap(),
             "the old ones, all of them"
         );
     })
@@ -59,7 +60,7 @@ fn a_change_that_is_cut_leaves_the_old_and_none_is_ever_mixed() {
     std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             netns::run_in(&ns, || {
-                let mut nft = Nft::open(Unmarked::Refuse).unwrap();
+                let mut nft = TableWriter::open_exclusive().unwrap();
                 for _ in 0..25 {
                     assert!(nft.apply(build_table(&two)).unwrap());
                     assert!(nft.apply(build_table(&one)).unwrap());

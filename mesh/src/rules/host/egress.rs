@@ -34,10 +34,17 @@ pub struct EgressRules {
 }
 
 impl EgressRules {
+    /// The rule set of a node with eBPF. Its programs pass no barred client's packet to the host.
+    pub fn ebpf_rules(&self, overlay_devices: Device) -> Rules {
+        let mut rules = Rules::default();
+        self.add_to(&mut rules, overlay_devices);
+        rules
+    }
+
     /// Adds the rules for SNAT, which must end their chain. `overlay_devices` lead to tasks.
     ///
     /// They come before other programs' rules, since a firewall that masquerades the uplink would win otherwise.
-    pub fn add_to(&self, rules: &mut Rules, overlay_devices: Device) {
+    pub(super) fn add_to(&self, rules: &mut Rules, overlay_devices: Device) {
         if self.sources.is_empty() {
             return;
         }

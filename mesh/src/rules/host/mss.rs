@@ -9,6 +9,13 @@ use crate::{
     rules::{Action, Device, Hook, Match, Rules, TableName},
 };
 
+/// Clamps to the MTU of the route, for a host whose route to each task has the MTU of that task's network.
+pub(super) fn clamp_to_route(rules: &mut Rules, overlay_devices: &Device) {
+    for direction in [Match::In(overlay_devices.clone()), Match::Out(overlay_devices.clone())] {
+        rules.add(TableName::Filter, Hook::Forward, [direction], Action::ClampMssToRoute);
+    }
+}
+
 impl HostRules {
     /// Adds one set of rules for all networks, and another for each network that is narrower than the widest.
     pub(super) fn clamp_mss(&self, rules: &mut Rules) {

@@ -58,7 +58,7 @@ impl HostRules {
         rules
     }
 
-    fn translator(&self) -> Option<Device> {
+    pub(super) fn translator(&self) -> Option<Device> {
         self.nat64_device.as_deref().map(Device::named)
     }
 

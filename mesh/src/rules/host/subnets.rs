@@ -1,29 +1,45 @@
-//! Lets the host share a network's subnet with machines outside the cluster (docs/design/host-traffic.md).
+//! The rules between the networks' subnets and the outside.
 //!
-//! The host talks to such a machine unless netd has *claimed* its address by giving it out. For tasks the whole subnet
-//! belongs to the network, so nothing passes between them and that machine.
+//! The host may share a subnet with machines outside the cluster (docs/design/host-traffic.md). It talks to such a
+//! machine unless netd has *claimed* its address by giving it out. For tasks the whole subnet belongs to the network,
+//! so nothing passes between them and that machine.
 
 use ipnet::IpNet;
 
-use super::{HostRules, source_list, subnet_list};
+use super::source_list;
 use crate::rules::{Action, Device, Hook::*, Match::*, Rules, TableName::*};
 
 /// The list of the subnets of all networks.
-const POOLS: &str = "pools";
+pub(super) const POOLS: &str = "pools";
 /// The list of the addresses that netd has given out.
 const CLAIMED: &str = "claimed";
+/// The list of the subnets of the networks that may reach the outside.
+const OUTSIDE: &str = "outside";
 
-impl HostRules {
+/// The addresses of this node's networks. Prefixes may overlap.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SubnetRules {
+    /// The host's devices that lead to tasks.
+    pub devices: Device,
+    /// The subnets of all networks.
+    pub pools: Vec<IpNet>,
+    /// The parts of them that netd has given out.
+    pub claimed: Vec<IpNet>,
+    /// The subnets whose tasks may reach the outside.
+    pub outside: Vec<IpNet>,
+}
+
+impl SubnetRules {
     /// Records outside packets with a source in a subnet, and drops them if that address is claimed.
     ///
-    /// These rules must end their chain, since most packets return early.
+    /// Tasks' packets skip the rest of the chain. With nf_tables, so do all packets from outside the subnets.
     pub(super) fn check_outside_sources(&self, rules: &mut Rules) {
-        rules.lists.insert(POOLS, subnet_list(self.networks.iter()));
+        rules.lists.insert(POOLS, source_list(IpNet::aggregate(&self.pools)));
         rules
             .lists
             .insert(CLAIMED, source_list(IpNet::aggregate(&self.claimed)));
 
-        rules.add(Raw, Prerouting, [In(self.network_devices())], Action::Return);
+        rules.add(Raw, Prerouting, [In(self.devices.clone())], Action::Return);
         // A shortcut, so that an ordinary packet costs one lookup.
         rules.add(Raw, Prerouting, [Nftables, NotListed(POOLS)], Action::Return);
         for action in [Action::RecordSource, Action::DropBy(CLAIMED)] {
@@ -31,29 +47,22 @@ impl HostRules {
         }
     }
 
-    /// Keeps outside clients with a source in a subnet from published ports. A task would take them for its neighbours.
-    pub(super) fn keep_subnet_sources_out(&self, rules: &mut Rules) {
-        let translator = self.nat64_device.as_deref().map(Device::named);
-        for device in [self.network_devices()].into_iter().chain(translator) {
-            let matches = [Out(device), Listed(POOLS), NotIn(self.network_devices())];
-            rules.add(Filter, Forward, matches, Action::Drop);
-        }
+    /// Drops the packets of tasks that conntrack fits into no flow. They are not masqueraded, so another node would
+    /// report the task's address as a collision.
+    pub(super) fn drop_invalid_packets(&self, rules: &mut Rules) {
+        rules.add(Filter, Forward, [In(self.devices.clone()), Invalid], Action::Drop);
     }
 
-    /// Drops the packets of tasks that would leave the host with an address of a network.
-    ///
-    /// Earlier rules must have decided on all packets that enter a network.
-    pub(super) fn keep_overlay_addresses_in(&self, rules: &mut Rules) {
-        // The host routes only claimed addresses into the networks, and the rest of a subnet to its gateway.
-        let subnets = self.networks.iter().flat_map(|network| &network.pools).copied();
-        for subnet in IpNet::aggregate(&subnets.collect()) {
-            rules.add(Filter, Forward, [To(subnet), In(self.network_devices())], Action::Drop);
-        }
-
-        // Neither of these is masqueraded, so another node would report the task's address as a collision.
-        rules.add(Filter, Forward, [In(self.network_devices()), Invalid], Action::Drop);
-        for internal in self.networks.iter().filter(|network| !network.outside) {
-            rules.add(Filter, Forward, [In(Device::named(&internal.device))], Action::Drop);
-        }
+    /// Gives tasks their node's address. Earlier rules must have decided on all packets that enter a network.
+    pub(super) fn masquerade(&self, rules: &mut Rules) {
+        rules
+            .lists
+            .insert(OUTSIDE, source_list(IpNet::aggregate(&self.outside)));
+        rules.add(
+            Nat,
+            Postrouting,
+            [Listed(OUTSIDE), In(self.devices.clone())],
+            Action::Masquerade,
+        );
     }
 }

@@ -115,13 +115,7 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
     if rule.matches.contains(&Match::Nftables) {
         return;
     }
-    debug_assert!(
-        !rule
-            .matches
-            .iter()
-            .any(|condition| matches!(condition, Match::NotListed(_))),
-        "iptables cannot express {rule:?}"
-    );
+    debug_assert!(rule.matches.iter().all(can_express), "iptables cannot express {rule:?}");
 
     for entry in expand_list_match(rule, rules, family) {
         let mut matches = RuleMatches::default();
@@ -149,6 +143,7 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
             Action::Masquerade => "-j MASQUERADE".to_owned(),
             Action::RecordSource => record_source(family),
             Action::ClampMss(mss) => format!("-p tcp -m tcp --tcp-flags SYN SYN -j TCPMSS --set-mss {mss}"),
+            Action::ClampMssToRoute => "-p tcp -m tcp --tcp-flags SYN SYN -j TCPMSS --clamp-mss-to-pmtu".to_owned(),
             Action::AcceptBy(name)
             | Action::DropBy(name)
             | Action::AcceptUntrackedBy(name)
@@ -172,6 +167,14 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
             // Skip the rest of the chain if the list has set a service mark.
             lines.push(format!("-m mark --mark {MARK_BASE:#x}/{MARK_KIND_MASK:#x} -j RETURN"));
         }
+    }
+}
+
+fn can_express(condition: &Match) -> bool {
+    match condition {
+        Match::NotListed(_) | Match::ToListed(_) => false,
+        Match::In(device) | Match::NotIn(device) | Match::Out(device) => !matches!(device, Device::PrefixExcept(..)),
+        _ => true,
     }
 }
 
@@ -258,7 +261,7 @@ fn prefix_match(flag: &str, net: IpNet) -> Option<String> {
 fn device_match(flag: &str, device: &Device) -> String {
     match device {
         Device::Named(name) => format!("{flag} {name}"),
-        Device::Prefix(name) => format!("{flag} {name}+"),
+        Device::Prefix(name) | Device::PrefixExcept(name, _) => format!("{flag} {name}+"),
     }
 }
 
@@ -289,7 +292,9 @@ impl RuleMatches {
     fn add(&mut self, condition: &Match, family: Family) {
         match condition {
             // Each family has its own program, and the caller adds a list's entries.
-            Match::InFamily(_) | Match::Listed(_) | Match::NotListed(_) | Match::Nftables | Match::Iptables => {}
+            Match::InFamily(_) | Match::Listed(_) | Match::Nftables | Match::Iptables => {}
+            // `can_express` rules these out.
+            Match::NotListed(_) | Match::ToListed(_) => {}
             Match::In(device) => self.input = Some(device_match("-i", device)),
             Match::NotIn(device) => self.input = Some(device_match("! -i", device)),
             Match::Out(device) => self.output = Some(device_match("-o", device)),

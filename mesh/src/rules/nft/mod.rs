@@ -3,8 +3,14 @@
 //!
 //! An [`NftTable`] maps directly to netlink messages. Each rule's comment holds its hash, so netd compares rules
 //! without decoding expressions. Each rule also has its text as `nft list table inet netd` prints it.
+//!
+//! [`build_table`] compiles [`Rules`](super::Rules). Two tables of the eBPF data path rewrite or copy packets, which only
+//! nf_tables can do. [`detour_table`] and [`filter_table`] build those from [`clause`]s.
 
 mod change;
+pub mod clause;
+mod detour;
+mod filtered_ports;
 mod lower;
 mod text;
 
@@ -13,9 +19,12 @@ use std::{collections::BTreeMap, time::Duration};
 use super::fingerprint;
 use crate::Family;
 
+pub(super) use self::lower::build_table_with_names;
 pub use self::{
     change::{Change, SetChange, change},
-    lower::{build_table, match_syn, match_udp_between, seen_set},
+    detour::detour_table,
+    filtered_ports::{FilterTableOptions, filter_table},
+    lower::{build_table, seen_set},
 };
 
 /// A 4-byte register, 0-15, where 0 is `NFT_REG32_00` (linux/netfilter/nf_tables.h). Longer values extend into the

@@ -1,5 +1,6 @@
 mod allow_lists;
 mod change;
+mod ebpf;
 mod proxy;
 
 use std::{

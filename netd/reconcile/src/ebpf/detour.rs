@@ -6,9 +6,12 @@ use std::collections::BTreeMap;
 
 use kernel::{
     bpf::{BpfError, DataPath},
-    firewall::{DetourTable, FirewallError},
+    firewall::{FirewallError, OwnTable, TableWriter},
 };
-use mesh::Family;
+use mesh::{
+    Family,
+    rules::nft::{NftTable, detour_table},
+};
 use model::problem::{Explain, Problem};
 use netd_agent::host;
 
@@ -17,7 +20,7 @@ use crate::outcome::PassOutcome;
 #[derive(Default)]
 pub(super) struct DetourRules {
     /// Stays open, because closing its socket waits for the kernel.
-    table: Option<DetourTable>,
+    writers: BTreeMap<Family, TableWriter>,
     /// Whether the rules were wanted at the last attempt to write them. `None` forces a comparison.
     attempted: Option<bool>,
     /// Whether the rules also serve filtered ports.
@@ -68,11 +71,20 @@ impl DetourRules {
     }
 
     fn apply(&mut self, families: &[Family]) -> Result<bool, FirewallError> {
-        let table = match &mut self.table {
-            Some(table) => table,
-            None => self.table.insert(DetourTable::open()?),
-        };
-        table.apply(families, self.filters_ports)
+        let mut wrote = false;
+        for family in [Family::V4, Family::V6] {
+            let table = if families.contains(&family) {
+                detour_table(family, self.filters_ports)
+            } else {
+                NftTable::default()
+            };
+            let writer = self
+                .writers
+                .entry(family)
+                .or_insert_with(|| TableWriter::new(OwnTable::Detour(family)));
+            wrote |= writer.apply(table)?;
+        }
+        Ok(wrote)
     }
 }
 

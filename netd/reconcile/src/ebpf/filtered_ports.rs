@@ -7,21 +7,24 @@ use std::collections::BTreeSet;
 
 use kernel::{
     bpf::{BpfError, DataPath},
-    firewall::{FilterTable, FirewallError},
+    firewall::{FirewallError, OwnTable, TableWriter},
 };
 use mesh::{
     DesiredMesh,
     filtered_ports::{ConcernedPorts, FilteredPort, encode_bitmap},
+    rules::nft::{FilterTableOptions, filter_table},
     stale::ForwardedPorts,
 };
 use model::problem::{Explain, Problem};
+use overlay::names;
 
 use crate::{outcome::PassOutcome, stale::ConntrackSweep};
 
 #[derive(Default)]
 pub(super) struct FilteredPorts {
     /// Stays open, because it caches the kernel's table.
-    table: Option<FilterTable>,
+    table: Option<TableWriter>,
+    lacks_zones: bool,
     /// The numbers that the host's rules name.
     named: ConcernedPorts,
     /// The same with the ports in host mode that lead to them.
@@ -92,8 +95,7 @@ impl FilteredPorts {
             return Ok(());
         }
         // A possibly stale view must not replace the rules of an earlier run.
-        let keeps_table =
-            only_add && self.written.is_empty() && self.open_table().and_then(FilterTable::exists).unwrap_or(false);
+        let keeps_table = only_add && self.written.is_empty() && self.writer().exists().unwrap_or(false);
         if !keeps_table {
             self.write_table(&self.written | &self.wanted, outcome);
         }
@@ -142,12 +144,12 @@ impl FilteredPorts {
 
     pub(super) fn remove(&mut self) -> Result<(), FirewallError> {
         *self = FilteredPorts::default();
-        self.open_table()?.apply(&BTreeSet::new()).map(drop)
+        self.writer().remove().map(drop)
     }
 
     /// Returns whether the table now has `ports`. A failure goes to `outcome`.
     fn write_table(&mut self, ports: BTreeSet<FilteredPort>, outcome: &mut PassOutcome) -> bool {
-        match self.open_table().and_then(|table| table.apply(&ports)) {
+        match self.apply_table(&ports) {
             Ok(wrote) => {
                 outcome.writes += u64::from(wrote);
                 self.has_changed |= wrote || self.written != ports;
@@ -166,12 +168,30 @@ impl FilteredPorts {
         }
     }
 
-    fn open_table(&mut self) -> Result<&mut FilterTable, FirewallError> {
-        let table = match self.table.take() {
-            Some(table) => table,
-            None => FilterTable::open()?,
+    fn apply_table(&mut self, ports: &BTreeSet<FilteredPort>) -> Result<bool, FirewallError> {
+        let build = |has_zones| {
+            filter_table(
+                ports,
+                FilterTableOptions {
+                    device: names::FILTER,
+                    routed_destinations: names::FILTER_DESTINATIONS,
+                    has_zones,
+                },
+            )
         };
-        Ok(self.table.insert(table))
+        let has_zones = !self.lacks_zones;
+        match self.writer().apply(build(has_zones)) {
+            Err(FirewallError::Missing { .. }) if has_zones => {
+                let wrote = self.writer().apply(build(false))?;
+                self.lacks_zones = true;
+                Ok(wrote)
+            }
+            result => result,
+        }
+    }
+
+    fn writer(&mut self) -> &mut TableWriter {
+        self.table.get_or_insert_with(|| TableWriter::new(OwnTable::Filter))
     }
 }
 

@@ -7,8 +7,7 @@ use std::{
 };
 
 use kernel::{
-    fabric::Extent,
-    ipvs,
+    Extent, ipvs,
     netns::{self, Netns},
 };
 use mesh::{

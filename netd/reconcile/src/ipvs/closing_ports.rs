@@ -12,7 +12,7 @@ use std::{
     net::IpAddr,
 };
 
-use kernel::{fabric::Extent, firewall::Firewall, netns::Netns};
+use kernel::{Extent, firewall::Firewall, netns::Netns};
 use mesh::rules::{Action, Device, Hook, HostRules, Match, Rule, Rules, SandboxRules, TableName};
 use model::{Intent, Vni, problem::Explain};
 use overlay::names;

@@ -1,6 +1,6 @@
 //! Keeps the packet rules of one namespace, and writes them only when their input has changed.
 
-use kernel::{fabric::Extent, firewall::Firewall, netns::Netns};
+use kernel::{Extent, firewall::Firewall, netns::Netns};
 use mesh::rules;
 
 use crate::error::KernelError;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use cluster::rows::Facts;
-use kernel::fabric::{self, Extent};
+use kernel::{Extent, fabric};
 use mesh::{
     DesiredMesh,
     ipvs::{Destinations, IpvsTable, Lowered, lower, without_steady_backends},

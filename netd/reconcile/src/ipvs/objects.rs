@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kernel::{bpf::ipvs_flows::FlowProgram, fabric::Extent, netns::Netns};
+use kernel::{Extent, bpf::ipvs_flows::FlowProgram, netns::Netns};
 use mesh::stale::EgressSources;
 use model::{Vni, problem::Explain};
 use overlay::{DesiredOverlay, ObservedSandbox, names};

@@ -12,8 +12,8 @@ use overlay::Filter;
 
 use crate::{
     firewall::{
-        Firewall, FirewallError,
-        ebpf_table::{TableState, compare, remove, set},
+        Firewall, FirewallError, TableState,
+        ebpf_table::{compare, remove, set},
         nft::{
             batch::{open, transact},
             encode::delete_table,
@@ -31,7 +31,7 @@ use crate::{
 };
 
 fn filter(pools: &[&str], outside: &[&str]) -> Filter {
-    let nets = |l: &[&str]| overlay::merge_into_ranges(l.iter().map(|n| n.parse::<IpNet>().unwrap()));
+    let nets = |l: &[&str]| IpNet::aggregate(&l.iter().map(|n| n.parse().unwrap()).collect());
     Filter {
         nat64: false,
         filters_ports: false,
@@ -191,9 +191,9 @@ fn it_is_written_once_read_back_and_repaired() {
         assert!(holds(&moved));
         // Many ranges, over several messages.
         let many = Filter {
-            pools: overlay::merge_into_ranges(
-                (0..3000u32).map(|i| IpNet::new(IpAddr::V4((0x0a00_0000 + i * 512).into()), 24).unwrap()),
-            ),
+            pools: (0..3000u32)
+                .map(|i| IpNet::new(IpAddr::V4((0x0a00_0000 + i * 512).into()), 24).unwrap())
+                .collect(),
             ..two
         };
         assert!(set(&many).unwrap());
@@ -292,7 +292,7 @@ fn tasks_reach_the_outside_by_their_nodes_address_and_are_not_reached_unasked() 
         let at = |a: &str, port: u16| std::net::SocketAddr::new(a.parse().unwrap(), port).to_string();
         let (inside, outside) = (socket(&task, &at(t, 1000)), socket(&outsider, &at(o, 2000)));
         let open = Filter {
-            pools: overlay::merge_into_ranges(["10.77.0.0/16", "fd00:77::/64"].map(|n| n.parse().unwrap())),
+            pools: ["10.77.0.0/16", "fd00:77::/64"].map(|n| n.parse().unwrap()).into(),
             ..Filter::default()
         };
         // Before: routed plainly, both ways. The first packet also resolves the neighbours.

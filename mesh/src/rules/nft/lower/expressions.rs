@@ -14,6 +14,7 @@ use crate::{
             Comparison,
             Expression::{self, *},
             FlowKey, Header, MetaKey, NftRule, Register, Verdict, address_field,
+            clause::{self, DESTINATION_PORT, DESTINATION_V4, DESTINATION_V6, SOURCE_PORT, SOURCE_V4, SOURCE_V6},
         },
     },
 };
@@ -26,24 +27,16 @@ const RTN_LOCAL: u32 = 2;
 const STATE_ESTABLISHED_OR_RELATED: u32 = 2 | 4;
 const STATE_NEW: u32 = 8;
 const STATE_INVALID: u32 = 1;
-/// `IP_CT_DIR_REPLY` of nf_conntrack_tuple_common.h.
-const REPLY: u8 = 1;
 /// `IPS_DST_NAT` of nf_conntrack_common.h.
 const STATUS_TRANSLATED: u32 = 1 << 5;
 /// `IPS_ASSURED`.
 const STATUS_ASSURED: u32 = 1 << 2;
-/// The address families of linux/netfilter.h.
-const NFPROTO_IPV4: u8 = 2;
-const NFPROTO_IPV6: u8 = 10;
-/// The offsets of the ports in a TCP, UDP or SCTP header.
-const SOURCE_PORT_OFFSET: u32 = 0;
-const DESTINATION_PORT_OFFSET: u32 = 2;
 
 /// The register that every match and action starts with. None of them needs a value of the one before.
 const REG0: Register = 0;
 
 /// Matches a TCP SYN or SYN-ACK: `tcp flags syn` in nft's syntax.
-pub fn match_syn() -> [Expression; 5] {
+fn match_syn() -> [Expression; 5] {
     // RFC 9293, 3.1.
     const FLAGS_OFFSET: u32 = 13;
     const SYN: u8 = 2;
@@ -60,34 +53,6 @@ pub fn match_syn() -> [Expression; 5] {
         And(REG0, vec![SYN]),
         Compare(REG0, Comparison::IsNot, vec![0]),
     ]
-}
-
-/// Matches a UDP datagram whose source and destination port are both `port`, and that has this `length` if one is given.
-/// Also returns the match in nft's syntax.
-pub fn match_udp_between(port: u16, length: Option<u16>) -> (String, Vec<Expression>) {
-    // RFC 768.
-    const LENGTH_OFFSET: u32 = 4;
-    let load = |offset, length| Payload {
-        header: Header::Transport,
-        offset,
-        length,
-        to: REG0,
-    };
-
-    // The ports come first, since one comparison of both rules out nearly all other packets.
-    let mut text = format!("th sport {port} th dport {port} meta l4proto udp");
-    let mut expressions = vec![
-        load(SOURCE_PORT_OFFSET, 4),
-        Compare(REG0, Comparison::Is, [port.to_be_bytes(); 2].concat()),
-        Meta(MetaKey::Transport, REG0),
-        Compare(REG0, Comparison::Is, vec![Transport::Udp.number()]),
-    ];
-    if let Some(length) = length {
-        text += &format!(" udp length {length}");
-        expressions.push(load(LENGTH_OFFSET, 2));
-        expressions.push(Compare(REG0, Comparison::Is, length.to_be_bytes().to_vec()));
-    }
-    (text, expressions)
 }
 
 /// One of the two addresses in an IP header.
@@ -107,6 +72,7 @@ impl Side {
 }
 
 /// Collects the expressions of one rule, and its text in nft's syntax.
+#[derive(Default)]
 struct RuleBuilder {
     expressions: Vec<Expression>,
     text: Vec<String>,
@@ -118,12 +84,17 @@ struct RuleBuilder {
     has_family_check: bool,
 }
 
+/// Compiles a match that needs neither an address nor a list, for a rule that [`Rule`] cannot describe as a whole.
+pub fn compile_match(condition: &Match) -> Vec<Expression> {
+    let mut builder = RuleBuilder::default();
+    builder.add_match(condition, &Rules::default());
+    builder.expressions
+}
+
 pub(super) fn build_rule(rule: &Rule, rules: &Rules, family: Option<Family>) -> NftRule {
     let mut builder = RuleBuilder {
-        expressions: Vec::new(),
-        text: Vec::new(),
         family,
-        has_family_check: false,
+        ..RuleBuilder::default()
     };
     for condition in &rule.matches {
         builder.add_match(condition, rules);
@@ -145,12 +116,7 @@ impl RuleBuilder {
         }
 
         self.has_family_check = true;
-        let number = match family {
-            Family::V4 => NFPROTO_IPV4,
-            Family::V6 => NFPROTO_IPV6,
-        };
-        self.expressions.push(Meta(MetaKey::Family, REG0));
-        self.expressions.push(Compare(REG0, Comparison::Is, vec![number]));
+        self.expressions.extend(clause::is_family(family));
     }
 
     /// Like [`Self::check_family`], but also shows the check in the text.
@@ -174,12 +140,11 @@ impl RuleBuilder {
     }
 
     fn load_address(&mut self, side: Side, to: Register) {
-        // The header layouts of RFC 8200 and RFC 791.
         let (offset, length) = match (self.family, side) {
-            (Some(Family::V6), Side::Source) => (8, 16),
-            (Some(Family::V6), Side::Destination) => (24, 16),
-            (_, Side::Source) => (12, 4),
-            (_, Side::Destination) => (16, 4),
+            (Some(Family::V6), Side::Source) => (SOURCE_V6, 16),
+            (Some(Family::V6), Side::Destination) => (DESTINATION_V6, 16),
+            (_, Side::Source) => (SOURCE_V4, 4),
+            (_, Side::Destination) => (DESTINATION_V4, 4),
         };
         self.expressions.push(Payload {
             header: Header::Network,
@@ -192,7 +157,7 @@ impl RuleBuilder {
     fn load_port(&mut self, to: Register) {
         self.expressions.push(Payload {
             header: Header::Transport,
-            offset: DESTINATION_PORT_OFFSET,
+            offset: DESTINATION_PORT,
             length: 2,
             to,
         });
@@ -231,12 +196,19 @@ impl RuleBuilder {
                 octets.resize(NAME_OCTETS, 0);
                 octets
             }
-            Device::Prefix(name) => {
+            Device::Prefix(name) | Device::PrefixExcept(name, _) => {
                 self.push_text(format!("{word} {not}\"{name}*\""));
                 name.clone().into_bytes()
             }
         };
         self.expressions.push(Compare(REG0, comparison, octets));
+
+        if let Device::PrefixExcept(_, exceptions) = device {
+            debug_assert_eq!(comparison, Comparison::Is, "one rule cannot negate {device:?}");
+            for name in exceptions {
+                self.match_device(key, &Device::named(name), Comparison::IsNot);
+            }
+        }
     }
 
     /// Matches if any of `bits` is set, in host byte order.
@@ -294,7 +266,8 @@ impl RuleBuilder {
                 self.check_family();
                 self.push_text("ct direction reply");
                 self.expressions.push(Flow(FlowKey::Direction, REG0));
-                self.expressions.push(Compare(REG0, Comparison::Is, vec![REPLY]));
+                self.expressions
+                    .push(Compare(REG0, Comparison::Is, vec![clause::REPLY_DIRECTION]));
                 self.add_match(&Match::OriginalDestination(*address), rules);
             }
             Match::OriginalDestination(address) => {
@@ -325,6 +298,15 @@ impl RuleBuilder {
                     self.expressions.push(Lacks { set, key: REG0 });
                 }
             }
+            Match::ToListed(name) => {
+                let destination = ListKey {
+                    from: false,
+                    to: true,
+                    transport: false,
+                    port: false,
+                };
+                self.match_set(name, destination);
+            }
             Match::Listed(name) => {
                 if let Some(list) = rules.lists.get(name) {
                     self.match_set(name, list.key);
@@ -351,7 +333,7 @@ impl RuleBuilder {
             Compare(REG0, Comparison::Is, vec![transport.number()]),
             Payload {
                 header: Header::Transport,
-                offset: SOURCE_PORT_OFFSET,
+                offset: SOURCE_PORT,
                 length: 2,
                 to: REG0,
             },
@@ -360,9 +342,25 @@ impl RuleBuilder {
     }
 
     fn match_udp_between(&mut self, port: u16, length: Option<u16>) {
-        let (text, expressions) = match_udp_between(port, length);
-        self.push_text(text);
-        self.expressions.extend(expressions);
+        // RFC 768.
+        const LENGTH_OFFSET: u32 = 4;
+
+        // The ports come first, since one comparison of both rules out nearly all other packets.
+        self.push_text(format!("th sport {port} th dport {port} meta l4proto udp"));
+        self.expressions.extend([
+            clause::load(Header::Transport, SOURCE_PORT, 4),
+            clause::equal(&[port.to_be_bytes(); 2].concat()),
+        ]);
+        self.expressions
+            .extend(clause::meta_is(MetaKey::Transport, &[Transport::Udp.number()]));
+
+        if let Some(length) = length {
+            self.push_text(format!("udp length {length}"));
+            self.expressions.extend([
+                clause::load(Header::Transport, LENGTH_OFFSET, 2),
+                clause::equal(&length.to_be_bytes()),
+            ]);
+        }
     }
 
     fn match_port_range(&mut self, transport: Transport, first: u16, last: u16) {
@@ -446,6 +444,11 @@ impl RuleBuilder {
                 self.expressions.extend(match_syn());
                 self.expressions
                     .extend([Load(REG0, mss.to_be_bytes().to_vec()), SetMss(REG0)]);
+            }
+            Action::ClampMssToRoute => {
+                self.push_text("tcp flags syn tcp option maxseg size set rt mtu");
+                self.expressions.extend(match_syn());
+                self.expressions.extend([RouteMss(REG0), SetMss(REG0)]);
             }
             Action::Return => self.add_verdict("return", Verdict::Return),
             Action::NoTrack => {

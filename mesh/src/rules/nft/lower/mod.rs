@@ -5,14 +5,12 @@
 mod expressions;
 mod sets;
 
+pub(super) use self::sets::octets;
 use self::{
     expressions::build_rule,
     sets::{build_set, set_name},
 };
-pub use self::{
-    expressions::{match_syn, match_udp_between},
-    sets::seen_set,
-};
+pub use self::{expressions::compile_match, sets::seen_set};
 use super::{NftChain, NftRule, NftTable};
 use crate::{
     Family,
@@ -21,6 +19,14 @@ use crate::{
 
 /// The table of a namespace. It has no chains if there are no rules.
 pub fn build_table(rules: &Rules) -> NftTable {
+    build_table_with_names(rules, |_, _| None)
+}
+
+/// Like [`build_table`], but `name_chain` may replace a chain's usual name, such as `raw-output`.
+pub(in crate::rules) fn build_table_with_names(
+    rules: &Rules,
+    name_chain: impl Fn(TableName, Hook) -> Option<&'static str>,
+) -> NftTable {
     let mut nft_table = NftTable::default();
     for ((table, hook), chain_rules) in &rules.chains {
         let mut lowered = Vec::new();
@@ -33,9 +39,11 @@ pub fn build_table(rules: &Rules) -> NftTable {
         if !lowered.is_empty() {
             let chain = NftChain::new(*table, *hook, lowered);
             let suffix = if *hook == Hook::EarlyPostrouting { "-early" } else { "" };
-            nft_table
-                .chains
-                .insert(format!("{table}-{}{suffix}", chain.hook_name), chain);
+            let name = match name_chain(*table, *hook) {
+                Some(name) => name.to_owned(),
+                None => format!("{table}-{}{suffix}", chain.hook_name),
+            };
+            nft_table.chains.insert(name, chain);
         }
     }
     nft_table
@@ -112,7 +120,7 @@ fn lower_rule(rule: &Rule, rules: &Rules, table: &mut NftTable, lowered: &mut Ve
 fn lists_used_by(rule: &Rule) -> Vec<&'static str> {
     let mut lists = Vec::new();
     for condition in &rule.matches {
-        if let Match::Listed(name) | Match::NotListed(name) = condition {
+        if let Match::Listed(name) | Match::NotListed(name) | Match::ToListed(name) = condition {
             lists.push(*name);
         }
     }

@@ -63,7 +63,7 @@ pub(super) fn build_set(list: &List, family: Family) -> NftSet {
     }
 }
 
-pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+pub(in crate::rules::nft) fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),

@@ -18,59 +18,31 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use ebpf_abi::filtered_ports::{MARK_ACCEPTED, MARK_REPLY_COPY};
-use mesh::{
-    Family,
-    filtered_ports::FilteredPort,
-    rules::{
-        Hook, TableName,
-        nft::{Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftSet, NftTable, Register, Verdict},
-    },
-};
 use model::Proto;
-use overlay::names::{FILTER, FILTER_DESTINATIONS};
 
 use super::{
-    FirewallError,
-    nft::{
-        Nft,
-        clause::{
-            DESTINATION_PORT, DESTINATION_V4, DESTINATION_V6, SOURCE_PORT, SOURCE_V4, SOURCE_V6, equal, has_dnat,
-            is_invalid, load, meta_is, rule,
-        },
-        message::FILTER_TABLE,
-        read::Unmarked,
-        uapi::{IP_CT_DIR_ORIGINAL, NFPROTO_IPV4, NFPROTO_IPV6},
+    Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftSet, NftTable, Register, Verdict,
+    clause::{
+        CONNTRACK_PRIORITY, DESTINATION_PORT, DESTINATION_V4, DESTINATION_V6, DNAT_PRIORITY, ORIGINAL_DIRECTION,
+        SNAT_PRIORITY, SOURCE_PORT, SOURCE_V4, SOURCE_V6, compile_match, equal, is_family, load, meta_is, rule,
     },
+    lower::octets,
+};
+use crate::{
+    Family,
+    filtered_ports::FilteredPort,
+    rules::{Device, Hook, Match, TableName},
 };
 
-/// The table `inet netd-filter`, in the namespace of the thread that has opened it.
-pub struct FilterTable {
-    nft: Nft,
-    /// Whether the kernel may have conntrack's zones. Few hosts need the rule that uses them.
-    has_zones: bool,
-}
-
-impl FilterTable {
-    pub fn open() -> Result<Self, FirewallError> {
-        let nft = Nft::open_named(FILTER_TABLE, Unmarked::Adopt)?;
-        Ok(FilterTable { nft, has_zones: true })
-    }
-
-    /// Makes the table serve `ports`, or removes it if there are none. Returns whether that needed a write.
-    pub fn apply(&mut self, ports: &BTreeSet<FilteredPort>) -> Result<bool, FirewallError> {
-        match self.nft.apply(build_table(ports, self.has_zones)) {
-            Err(FirewallError::Missing { .. }) if self.has_zones => {
-                let wrote = self.nft.apply(build_table(ports, false))?;
-                self.has_zones = false;
-                Ok(wrote)
-            }
-            result => result,
-        }
-    }
-
-    pub fn exists(&mut self) -> Result<bool, FirewallError> {
-        Ok(self.nft.observe()?.is_some())
-    }
+/// The properties of the host that the table depends on.
+#[derive(Debug, Clone, Copy)]
+pub struct FilterTableOptions {
+    /// The veth that leads back to the programs.
+    pub device: &'static str,
+    /// The IPv4 and the IPv6 address that the host routes into that veth.
+    pub routed_destinations: [IpAddr; 2],
+    /// Whether the kernel has conntrack's zones. Few hosts need the rule that uses them.
+    pub has_zones: bool,
 }
 
 /// A chain's name, type, hook and priority.
@@ -78,27 +50,12 @@ impl FilterTable {
 struct Chain(&'static str, TableName, Hook, i32);
 
 const EARLY: Chain = Chain("early", TableName::Filter, Hook::Prerouting, -LATE);
-const COPIES: Chain = Chain(
-    "copies",
-    TableName::Filter,
-    Hook::Prerouting,
-    libc::NF_IP_PRI_CONNTRACK - 1,
-);
-const TRACKED: Chain = Chain(
-    "tracked",
-    TableName::Filter,
-    Hook::Prerouting,
-    libc::NF_IP_PRI_CONNTRACK + 2,
-);
-const PORTS: Chain = Chain("ports", TableName::Nat, Hook::Prerouting, libc::NF_IP_PRI_NAT_DST - 1);
+const COPIES: Chain = Chain("copies", TableName::Filter, Hook::Prerouting, CONNTRACK_PRIORITY - 1);
+const TRACKED: Chain = Chain("tracked", TableName::Filter, Hook::Prerouting, CONNTRACK_PRIORITY + 2);
+const PORTS: Chain = Chain("ports", TableName::Nat, Hook::Prerouting, DNAT_PRIORITY - 1);
 const DIVERT: Chain = Chain("divert", TableName::Filter, Hook::Prerouting, LATE);
 const ROUTED: Chain = Chain("routed", TableName::Filter, Hook::Forward, -LATE);
-const SOURCES: Chain = Chain(
-    "sources",
-    TableName::Nat,
-    Hook::Postrouting,
-    libc::NF_IP_PRI_NAT_SRC - 1,
-);
+const SOURCES: Chain = Chain("sources", TableName::Nat, Hook::Postrouting, SNAT_PRIORITY - 1);
 const ACCEPTED: Chain = Chain("accepted", TableName::Filter, Hook::Postrouting, LATE);
 /// A priority behind the usual ones, so that other programs' chains see only the translated destination.
 const LATE: i32 = 1000;
@@ -120,7 +77,6 @@ struct End {
 /// What differs between IPv4 and IPv6.
 struct Layout {
     family: Family,
-    nfproto: u8,
     /// Ends the names of the sets.
     version: u8,
     address: Field,
@@ -131,7 +87,6 @@ struct Layout {
 const LAYOUTS: [Layout; 2] = [
     Layout {
         family: Family::V4,
-        nfproto: NFPROTO_IPV4,
         version: 4,
         address: Field::V4,
         source: End {
@@ -145,7 +100,6 @@ const LAYOUTS: [Layout; 2] = [
     },
     Layout {
         family: Family::V6,
-        nfproto: NFPROTO_IPV6,
         version: 6,
         address: Field::V6,
         source: End {
@@ -159,9 +113,10 @@ const LAYOUTS: [Layout; 2] = [
     },
 ];
 
-fn build_table(ports: &BTreeSet<FilteredPort>, has_zones: bool) -> NftTable {
+/// Builds the table for `ports`. It is empty if there are none.
+pub fn filter_table(ports: &BTreeSet<FilteredPort>, options: FilterTableOptions) -> NftTable {
     let mut table = NftTable::default();
-    for (layout, routed_destination) in LAYOUTS.iter().zip(FILTER_DESTINATIONS) {
+    for (layout, routed_destination) in LAYOUTS.iter().zip(options.routed_destinations) {
         let of_family = Vec::from_iter(ports.iter().filter(|port| Family::of(port.to) == layout.family));
         if of_family.is_empty() {
             continue;
@@ -170,8 +125,9 @@ fn build_table(ports: &BTreeSet<FilteredPort>, has_zones: bool) -> NftTable {
         let mut builder = Builder {
             table: &mut table,
             layout,
+            veth: Device::named(options.device),
         };
-        if has_zones {
+        if options.has_zones {
             // Many hosts exempt `lo` from conntrack. Such a rule skips a packet that already has a zone.
             let set_default_zone = [Expression::Load(0, vec![0; 2]), Expression::SetZone(0)];
             builder.add(EARLY, "keep copies tracked", &[&is_copy(), &set_default_zone]);
@@ -192,6 +148,7 @@ fn build_table(ports: &BTreeSet<FilteredPort>, has_zones: bool) -> NftTable {
 struct Builder<'a> {
     table: &'a mut NftTable,
     layout: &'a Layout,
+    veth: Device,
 }
 
 impl Builder<'_> {
@@ -200,8 +157,12 @@ impl Builder<'_> {
             priority,
             ..NftChain::new(kind, hook, Vec::new())
         });
-        let is_of_family = meta_is(MetaKey::Family, &[self.layout.nfproto]);
+        let is_of_family = is_family(self.layout.family);
         chain.rules.push(rule(purpose, &[&is_of_family, &clauses.concat()]));
+    }
+
+    fn is_to_veth(&self) -> Vec<Expression> {
+        compile_match(&Match::Out(self.veth.clone()))
     }
 
     /// Adds a set, or with a `value` a map. Returns its whole name.
@@ -334,7 +295,7 @@ impl Builder<'_> {
         self.add(
             TRACKED,
             "drop invalid packets",
-            &[&is_invalid(), is_filtered, &is_to_host(), &[DROP]],
+            &[&compile_match(&Match::Invalid), is_filtered, &is_to_host(), &[DROP]],
         );
     }
 
@@ -346,7 +307,7 @@ impl Builder<'_> {
 
         let divert = [
             Expression::Flow(FlowKey::Direction, 0),
-            equal(&[IP_CT_DIR_ORIGINAL]),
+            equal(&[ORIGINAL_DIRECTION]),
             layout.load_address(layout.destination, 0),
             Expression::Lookup {
                 set,
@@ -367,7 +328,7 @@ impl Builder<'_> {
             Expression::Flow(FlowKey::ReplySource(layout.family), ADDRESS),
             layout.set_address(layout.destination),
         ];
-        self.add(ROUTED, "show the translated destination", &[&is_to_veth(), &undo]);
+        self.add(ROUTED, "show the translated destination", &[&self.is_to_veth(), &undo]);
         self.add(ROUTED, "drop misrouted packets", &[&is_misrouted, &[DROP]]);
     }
 
@@ -379,14 +340,18 @@ impl Builder<'_> {
             layout.load_address(layout.source, ADDRESS),
             Expression::Source(layout.family, ADDRESS),
         ];
-        self.add(SOURCES, "keep the source", &[&is_to_veth(), &has_dnat(), &keep_source]);
+        self.add(
+            SOURCES,
+            "keep the source",
+            &[&self.is_to_veth(), &has_dnat(), &keep_source],
+        );
 
         let load_address = Expression::Flow(FlowKey::FirstDestination(layout.family), ADDRESS);
         let restore_address = [load_address, layout.set_address(layout.destination)];
         self.add(
             ACCEPTED,
             "restore the address",
-            &[&is_to_veth(), &has_dnat(), &restore_address],
+            &[&self.is_to_veth(), &has_dnat(), &restore_address],
         );
 
         // Each rule names its protocol, or nft could not load its own listing of this table again.
@@ -404,7 +369,7 @@ impl Builder<'_> {
             self.add(
                 ACCEPTED,
                 "restore the port, and mark",
-                &[&is_to_veth(), &has_dnat(), &accept],
+                &[&self.is_to_veth(), &has_dnat(), &accept],
             );
         }
     }
@@ -426,20 +391,16 @@ impl Layout {
     }
 }
 
-fn is_copy() -> [Expression; 2] {
-    meta_is(MetaKey::Mark, &MARK_REPLY_COPY.to_ne_bytes())
+fn is_copy() -> Vec<Expression> {
+    compile_match(&Match::Marked(MARK_REPLY_COPY))
 }
 
-fn is_to_host() -> [Expression; 2] {
-    [
-        Expression::DestinationType(0),
-        equal(&u32::from(libc::RTN_LOCAL).to_ne_bytes()),
-    ]
+fn is_to_host() -> Vec<Expression> {
+    compile_match(&Match::Local)
 }
 
-fn is_to_veth() -> [Expression; 2] {
-    // The final zero keeps the name from matching as a prefix.
-    meta_is(MetaKey::Out, format!("{FILTER}\0").as_bytes())
+fn has_dnat() -> Vec<Expression> {
+    compile_match(&Match::Translated)
 }
 
 /// Encodes protocol, port and any bound address. Each field fills whole registers.
@@ -448,11 +409,4 @@ fn encode_key(port: &FilteredPort) -> Vec<u8> {
     let mut key = vec![port.proto.number(), 0, 0, 0, high, low, 0, 0];
     key.extend(port.on.into_iter().flat_map(octets));
     key
-}
-
-fn octets(address: IpAddr) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => address.octets().to_vec(),
-        IpAddr::V6(address) => address.octets().to_vec(),
-    }
 }

@@ -15,89 +15,41 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ebpf_abi::detour::{MARK_OUTBOUND, MARK_RETURNED};
-use mesh::{
-    Family,
-    rules::{
-        Hook, TableName,
-        nft::{Comparison, Expression, FlowKey, Header, MetaKey, NftChain, NftRule, Verdict},
-    },
-};
 
 use super::{
-    FirewallError,
-    nft::{
-        batch::{self, Part},
-        clause::{equal, has_dnat, load, meta_is, rule},
-        encode,
-        message::DETOUR_TABLE,
-        read,
-        uapi::{IP_CT_DIR_ORIGINAL, NFPROTO_IPV4, NFPROTO_IPV6},
-    },
+    Comparison, Expression, FlowKey, Header, MetaKey, NftChain, NftRule, NftTable, Verdict,
+    clause::{CONNTRACK_PRIORITY, ORIGINAL_DIRECTION, REPLY_DIRECTION, compile_match, equal, load, meta_is, rule},
 };
-use crate::netlink::Socket;
+use crate::{
+    Family,
+    rules::{Hook, Match, TableName},
+};
 
 /// Right behind conntrack, and before any translation.
-const PRIORITY: i32 = libc::NF_IP_PRI_CONNTRACK + 1;
-/// `IP_CT_DIR_REPLY` and `IPS_SRC_NAT` of linux/netfilter/nf_conntrack_common.h.
-const REPLY_DIRECTION: u8 = 1;
+const PRIORITY: i32 = CONNTRACK_PRIORITY + 1;
+/// `IPS_SRC_NAT` of linux/netfilter/nf_conntrack_common.h.
 const SNAT_STATUS: u32 = 1 << 4;
 const LOOPBACK_IFINDEX: u32 = 1;
+/// The protocol numbers (IANA), and the types of an echo request (RFC 792, RFC 4443).
+const ICMP: u8 = 1;
+const ICMPV6: u8 = 58;
 const ICMP_ECHO: u8 = 8;
 const ICMPV6_ECHO_REQUEST: u8 = 128;
 
-/// The tables `netd-detour`, in the namespace of the thread that has opened this.
-pub struct DetourTable(Socket);
-
-impl DetourTable {
-    pub fn open() -> Result<Self, FirewallError> {
-        batch::open().map(DetourTable)
-    }
-
-    /// Makes the table exist for these families, and for no other. Returns whether that needed a write.
-    ///
-    /// With `filters_ports`, it also returns the ICMP errors about filtered ports (docs/design/filtered-ports.md).
-    pub fn apply(&mut self, families: &[Family], filters_ports: bool) -> Result<bool, FirewallError> {
-        batch::transact(&mut self.0, |socket, _| {
-            let mut parts = Vec::new();
-            for family in [Family::V4, Family::V6] {
-                parts.extend(plan_table(socket, family, families.contains(&family), filters_ports)?);
-            }
-            Ok(parts)
-        })
-    }
-}
-
-/// Returns the messages that write or delete one family's table, if it is not as wanted.
-fn plan_table(
-    socket: &mut Socket,
-    family: Family,
-    is_wanted: bool,
-    filters_ports: bool,
-) -> Result<Vec<Part>, FirewallError> {
-    let protocol = match family {
-        Family::V4 => NFPROTO_IPV4,
-        Family::V6 => NFPROTO_IPV6,
-    };
-    let chains = build_chains(family, filters_ports);
-    let rules = chains.iter().flat_map(|(_, chain)| &chain.rules);
-    let comments = rules.map(|rule| &rule.comment);
-
-    let parts = match (read::rule_comments_in(socket, protocol, DETOUR_TABLE)?, is_wanted) {
-        (None, false) => Vec::new(),
-        (Some(_), false) => vec![encode::delete_table(DETOUR_TABLE)],
-        (Some(existing), true) if existing.iter().eq(comments) => Vec::new(),
-        (existing, true) => encode::plain_table(DETOUR_TABLE, existing.is_some(), &chains),
-    };
-    Ok(parts.into_iter().map(|part| part.in_family(protocol)).collect())
-}
-
-fn build_chains(family: Family, filters_ports: bool) -> [(&'static str, NftChain); 2] {
+/// Builds the table of one family.
+///
+/// With `filters_ports`, it also returns the ICMP errors about filtered ports (docs/design/filtered-ports.md).
+pub fn detour_table(family: Family, filters_ports: bool) -> NftTable {
+    let mut table = NftTable::default();
     // With br_netfilter, a bridge runs the prerouting hooks before the programs see its packets, and never again.
-    [("prerouting", Hook::Prerouting), ("input", Hook::Input)].map(|(name, hook)| {
-        let mut chain = NftChain::new(TableName::Filter, hook, build_rules(family, filters_ports));
-        chain.priority = PRIORITY;
-        (name, chain)
-    })
+    for (name, hook) in [("prerouting", Hook::Prerouting), ("input", Hook::Input)] {
+        let chain = NftChain {
+            priority: PRIORITY,
+            ..NftChain::new(TableName::Filter, hook, build_rules(family, filters_ports))
+        };
+        table.chains.insert(name.to_owned(), chain);
+    }
+    table
 }
 
 fn build_rules(family: Family, filters_ports: bool) -> Vec<NftRule> {
@@ -154,16 +106,16 @@ fn build_rules(family: Family, filters_ports: bool) -> Vec<NftRule> {
 /// Matches ICMP on its way to a translated destination, except for echo requests.
 fn is_error_from_client(family: Family) -> Vec<Expression> {
     let (protocol, echo_request) = match family {
-        Family::V4 => (libc::IPPROTO_ICMP, ICMP_ECHO),
-        Family::V6 => (libc::IPPROTO_ICMPV6, ICMPV6_ECHO_REQUEST),
+        Family::V4 => (ICMP, ICMP_ECHO),
+        Family::V6 => (ICMPV6, ICMPV6_ECHO_REQUEST),
     };
-    let mut clause = meta_is(MetaKey::Transport, &[protocol as u8]).to_vec();
+    let mut clause = meta_is(MetaKey::Transport, &[protocol]).to_vec();
     clause.extend([
         load(Header::Transport, 0, 1),
         Expression::Compare(0, Comparison::IsNot, vec![echo_request]),
     ]);
-    clause.extend(has_dnat());
-    clause.extend([Expression::Flow(FlowKey::Direction, 0), equal(&[IP_CT_DIR_ORIGINAL])]);
+    clause.extend(compile_match(&Match::Translated));
+    clause.extend([Expression::Flow(FlowKey::Direction, 0), equal(&[ORIGINAL_DIRECTION])]);
     clause
 }
 

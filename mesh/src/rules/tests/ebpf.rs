@@ -1,0 +1,58 @@
+//! The tables of the eBPF data path. A changed comment in a snapshot makes every node rebuild that table once.
+
+use super::*;
+
+fn veths() -> Device {
+    Device::prefix_except("nv", &["eth0".to_owned(), "nvme0".to_owned()].into())
+}
+
+fn plain_node() -> EbpfHostRules {
+    EbpfHostRules {
+        tunnel: Some(TunnelRules {
+            address: ip("198.18.0.1"),
+            port: 4789,
+            device: None,
+        }),
+        wireguard: None,
+        subnets: SubnetRules {
+            devices: Device::prefix("nv"),
+            pools: Vec::from_iter(nets(&["10.128.0.0/16", "10.129.0.0/16", "fd00:80::/64"])),
+            claimed: host().claimed,
+            outside: Vec::from_iter(nets(&["10.128.0.0/16", "fd00:80::/64"])),
+        },
+        nat64_device: None,
+        filter_device: None,
+    }
+}
+
+#[test]
+fn the_rules_of_a_plain_node() {
+    insta::assert_snapshot!("plain", plain_node().table().to_string());
+}
+
+#[test]
+fn the_rules_of_a_node_with_every_option() {
+    let mut node = plain_node();
+    node.tunnel.as_mut().unwrap().device = Some("wg0".to_owned());
+    node.wireguard = Some(WireguardRules {
+        address: ip("198.18.0.1"),
+        port: 7947,
+        only_udp_length: Some(104),
+    });
+    node.subnets.devices = veths();
+    node.nat64_device = Some("nv64".to_owned());
+    node.filter_device = Some("nvh0".to_owned());
+    insta::assert_snapshot!("every_option", node.table().to_string());
+}
+
+#[test]
+fn the_rules_for_egress_addresses() {
+    let egress = EgressRules {
+        sources: [(ip("10.128.16.2"), ip("198.18.0.7"))].into(),
+        barred: [ip("10.128.16.3")].into(),
+        node_addresses: [ip("198.18.0.1"), ip("198.18.0.2")].into(),
+    };
+    let without_foreign_devices = Device::prefix_except("nv", &["eth0".to_owned()].into());
+    let table = nft::build_table(&egress.ebpf_rules(without_foreign_devices));
+    insta::assert_snapshot!("egress", table.to_string());
+}
