@@ -10,26 +10,15 @@ use ebpf_abi::client_checks::CheckKey;
 use ipnet::IpNet;
 use kernel::bpf::{BpfError, MirroredMap};
 use mesh::client_checks::{DesiredChecks, interim_rows};
-use model::{Intent, PublishAddress, Release, api::NodeHealth, intent::Service, problem::Explain};
+use model::{Intent, PublishAddress, Release, api::NodeHealth, intent::Service};
 
-use crate::{outcome::PassOutcome, pass_inputs::PassInputs};
+use crate::pass_inputs::PassInputs;
 
 /// From this format on, every node's row has all addresses of its host.
 const ROWS_HAVE_ADDRESSES: Release = Release(0, 6);
 
-/// Makes the trie `client_checks` match the view, unless that may be stale. A failure holds up nothing else.
-pub(crate) fn apply(trie: &mut MirroredMap<CheckKey, u32>, pass: &PassInputs<'_>, outcome: &mut PassOutcome) {
-    if pass.inputs.only_add {
-        return;
-    }
-    match write_checks(trie, pass) {
-        Ok(writes) => outcome.writes += writes,
-        Err(error) => outcome.problems.push(error.explain()),
-    }
-}
-
-/// Returns the number of writes.
-fn write_checks(trie: &mut MirroredMap<CheckKey, u32>, pass: &PassInputs<'_>) -> Result<u64, BpfError> {
+/// Makes the trie `client_checks` match the view, which must be current. Returns the number of writes.
+pub(crate) fn apply(trie: &mut MirroredMap<CheckKey, u32>, pass: &PassInputs<'_>) -> Result<u64, BpfError> {
     let mut desired = find_stopped_nodes(pass.intent, pass.facts, trie);
     if !desired.stopped_nodes.is_empty() {
         add_local_backends(&mut desired, pass);

@@ -12,12 +12,13 @@ use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use cluster::rows::Facts;
 use kernel::{
+    Extent,
     bpf::ipvs_datagrams::DatagramFlows,
     conntrack::{self, ConntrackError},
     firewall::{FirewallError, OwnTable, TableWriter},
 };
 use mesh::{
-    rules::{Device, EgressRules, nft::build_table},
+    rules::{Device, Rules, nft::build_table},
     stale::EgressSources,
 };
 use model::{
@@ -31,25 +32,33 @@ use overlay::{EgressPlan, GatewayRows, names};
 use crate::{
     desired::{
         HostFacts,
-        egress::{EgressInputs, egress_resolvers, egress_sources},
+        egress::{EgressInputs, egress_resolvers, egress_rules, egress_sources},
     },
     error::KernelError,
+    kernel_cache::{KernelCache, Recheck, Rechecks},
     outcome::PassOutcome,
     stopping_services::StoppingServices,
 };
 
 /// What the passes of both data paths remember about `--egress`.
-#[derive(Default)]
 pub(crate) struct EgressState {
     /// The intent that `users` is from.
     intent: Arc<Intent>,
     /// The services with the option. Without one, a pass does no further work here.
     users: BTreeSet<Name>,
     /// The sources with which conntrack was last compared.
-    swept: EgressSources,
+    swept: KernelCache<EgressSources>,
 }
 
 impl EgressState {
+    pub(crate) fn new(rechecks: &Rechecks) -> Self {
+        EgressState {
+            intent: Arc::default(),
+            users: BTreeSet::new(),
+            swept: rechecks.new_cache(&[Recheck::Resync]),
+        }
+    }
+
     /// Computes this node's part for the pass that begins.
     pub(crate) fn plan(
         &mut self,
@@ -90,7 +99,7 @@ impl EgressState {
 
     /// Makes the next pass read conntrack, because the rules may have been missing for a moment.
     pub(crate) fn distrust_flows(&mut self) {
-        self.swept = EgressSources::default();
+        self.swept.clear();
     }
 
     /// Deletes the flows that leave under another source than `plan` gives them. Call it when the host has its rules.
@@ -103,8 +112,9 @@ impl EgressState {
         }
 
         let sources = egress_sources(&self.intent, plan);
-        let is_swept = |(client, source)| self.swept.by_client.get(client) == Some(source);
-        let has_lost_nodes = !self.swept.node_addresses.is_subset(&sources.node_addresses);
+        let swept = self.swept.take().unwrap_or_default();
+        let is_swept = |(client, source)| swept.by_client.get(client) == Some(source);
+        let has_lost_nodes = !swept.node_addresses.is_subset(&sources.node_addresses);
         let needs_sweep = has_lost_nodes || !sources.by_client.iter().all(is_swept);
         if needs_sweep {
             let deleted = conntrack::delete_by_addresses(|flow| sources.contradicts(flow))?;
@@ -113,8 +123,8 @@ impl EgressState {
                 "checked the sources of the flows of services with an egress option"
             );
         }
-        self.swept = sources;
-        Ok(needs_sweep.then_some(&self.swept))
+        self.swept.store(sources, Extent::All);
+        Ok(self.swept.applied().filter(|_| needs_sweep))
     }
 
     /// Reports the resolvers that netd may ask only from inside their tasks, and warns of the tasks that have none.
@@ -199,55 +209,47 @@ impl WithheldRows {
 }
 
 /// The host's rules on the eBPF data path.
-#[derive(Default)]
 pub(crate) struct EgressTable {
-    /// Stays open, because it caches the kernel's table.
-    table: Option<TableWriter>,
-    /// `None` forces a comparison with the kernel.
-    installed: Option<EgressRules>,
+    writer: TableWriter,
+    rules: KernelCache<Rules>,
 }
 
 impl EgressTable {
-    /// Restores the table if another program has removed it. Returns whether that needed a write.
+    pub(crate) fn new(rechecks: &Rechecks) -> Self {
+        EgressTable {
+            writer: TableWriter::new(OwnTable::Egress),
+            rules: rechecks.new_cache(&[Recheck::Resync]),
+        }
+    }
+
+    /// Restores the table if another program may have removed it. Returns the number of writes.
     ///
     /// Call it before the data path's own table is repaired, whose masquerading would apply in the meantime. After a
-    /// start of netd, it does not know what the table had. It then keeps an existing table, or else writes `wanted`.
-    pub(crate) fn repair(&mut self, wanted: EgressRules) -> Result<bool, FirewallError> {
-        match self.installed.take() {
-            Some(installed) => self.apply(installed),
-            None if wanted.sources.is_empty() || self.open()?.exists()? => Ok(false),
-            None => self.apply(wanted),
+    /// start of netd, it does not know what the table had. It then keeps an existing table, or else writes the wanted one.
+    pub(crate) fn repair(&mut self, host: &HostFacts) -> Result<u64, FirewallError> {
+        if self.rules.applied().is_some() {
+            return Ok(0);
+        }
+        match self.rules.last_applied().cloned() {
+            Some(former) => self.write(former, Extent::All),
+            None => self.write(build_ebpf_rules(host), Extent::Additions),
         }
     }
 
-    /// Whether the kernel's table may differ from the last one that was written.
-    pub(crate) fn is_unknown(&self) -> bool {
-        self.installed.is_none()
+    /// Returns the number of writes.
+    pub(crate) fn apply(&mut self, host: &HostFacts) -> Result<u64, FirewallError> {
+        self.write(build_ebpf_rules(host), Extent::All)
     }
 
-    fn open(&mut self) -> Result<&mut TableWriter, FirewallError> {
-        let table = match self.table.take() {
-            Some(table) => table,
-            None => TableWriter::new(OwnTable::Egress),
-        };
-        Ok(self.table.insert(table))
+    fn write(&mut self, wanted: Rules, extent: Extent) -> Result<u64, FirewallError> {
+        self.rules.ensure(wanted, extent, |rules| {
+            self.writer.write(build_table(rules), extent).map(u64::from)
+        })
     }
+}
 
-    /// Returns whether that needed a write.
-    pub(crate) fn apply(&mut self, wanted: EgressRules) -> Result<bool, FirewallError> {
-        if self.installed.as_ref() == Some(&wanted) {
-            return Ok(false);
-        }
-        self.installed = None;
-
-        let rules = wanted.ebpf_rules(Device::prefix(names::VETH_PREFIX));
-        let wrote = self.open()?.apply(build_table(&rules))?;
-        self.installed = Some(wanted);
-        Ok(wrote)
-    }
-
-    pub(crate) fn remove(&mut self) -> Result<(), FirewallError> {
-        self.installed = None;
-        self.apply(EgressRules::default()).map(drop)
-    }
+fn build_ebpf_rules(host: &HostFacts) -> Rules {
+    // An uplink may have a name such as `nvme0`, and its packets need their egress address too.
+    let veths = Device::prefix_except(names::VETH_PREFIX, &host.ingress_devices);
+    egress_rules(&host.egress).ebpf_rules(veths)
 }

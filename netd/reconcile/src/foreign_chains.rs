@@ -13,13 +13,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kernel::firewall::{
-    FirewallError,
-    foreign_chains::{self, Obstacle, RequiredTraffic},
+use kernel::{
+    Extent,
+    firewall::{
+        FirewallError,
+        foreign_chains::{self, Obstacle, RequiredTraffic},
+    },
 };
 
 use mesh::filtered_ports::ConcernedPorts;
 use model::{api::PortGuard, problem::Problem};
+
+use crate::kernel_cache::KernelCache;
 
 /// Resync interval, for changes that raise no event.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
@@ -32,7 +37,7 @@ pub(crate) struct ForeignChains {
     /// A chain has changed since the last check.
     changed: Arc<AtomicBool>,
     /// The input and time of the last check.
-    last_sync: Option<(RequiredTraffic, Instant)>,
+    last_sync: KernelCache<(RequiredTraffic, Instant)>,
     legacy_in_use: bool,
     /// Chains that still block our traffic.
     obstacles: Vec<Problem>,
@@ -52,17 +57,21 @@ impl ForeignChains {
     /// Whether [`Self::recheck`] must be called periodically.
     pub(crate) fn needs_polling(&self) -> bool {
         // No event announces the first rule in iptables-legacy either.
-        self.legacy_in_use || self.concerned.is_some()
+        self.legacy_in_use || self.is_strict()
     }
 
     /// Chooses whether the chains must hold, so that a check finds [`Self::concerned`].
     pub(crate) fn set_strict(&mut self, is_strict: bool) {
-        if is_strict != self.concerned.is_some() {
+        if is_strict != self.is_strict() {
             // Until the chains have been read, they may concern any port.
             self.concerned = is_strict.then(ConcernedPorts::all);
             self.bypassed.clear();
-            self.last_sync = None;
+            self.last_sync.clear();
         }
+    }
+
+    pub(crate) fn is_strict(&self) -> bool {
+        self.concerned.is_some()
     }
 
     pub(crate) fn concerned(&self) -> ConcernedPorts {
@@ -73,7 +82,7 @@ impl ForeignChains {
     pub(crate) fn set_bypassing(&mut self, devices: &BTreeSet<String>) {
         if self.bypassing != *devices {
             self.bypassing.clone_from(devices);
-            self.last_sync = None;
+            self.last_sync.clear();
         }
     }
 
@@ -85,21 +94,21 @@ impl ForeignChains {
     /// Updates the chains if a check is due. Returns the number of writes.
     pub(crate) fn sync(&mut self, required: RequiredTraffic) -> Result<u64, FirewallError> {
         let changed = self.changed.swap(false, Ordering::AcqRel);
-        let interval = if self.legacy_in_use || (self.concerned.is_some() && foreign_chains::is_legacy_used()) {
+        let interval = if self.legacy_in_use || (self.is_strict() && foreign_chains::is_legacy_used()) {
             LEGACY_POLL_INTERVAL
         } else {
             RESYNC_INTERVAL
         };
         let is_fresh = self
             .last_sync
-            .as_ref()
+            .applied()
             .is_some_and(|(last, synced_at)| *last == required && synced_at.elapsed() < interval);
         if is_fresh && !changed {
             return Ok(0);
         }
 
         // After a failure below, the next call tries again.
-        self.last_sync = None;
+        self.last_sync.clear();
         if let Some(concerned) = &mut self.concerned {
             *concerned = foreign_chains::find_concerned_ports(&self.bypassing)?;
         }
@@ -113,14 +122,14 @@ impl ForeignChains {
         let (writes, obstacles) = foreign_chains::ensure_accept_rules(&required)?;
         self.obstacles = obstacles.iter().map(Obstacle::to_problem).collect();
         self.legacy_in_use = foreign_chains::is_legacy_used();
-        self.last_sync = Some((required, Instant::now()));
+        self.last_sync.store((required, Instant::now()), Extent::All);
         Ok(writes)
     }
 
     /// Repeats `sync` with its last input. Returns whether a pass is needed, because that failed or the blocking chains
     /// changed.
     pub(crate) fn recheck(&mut self) -> bool {
-        let Some((required, _)) = self.last_sync.clone() else {
+        let Some((required, _)) = self.last_sync.applied().cloned() else {
             return true;
         };
         let obstacles = self.obstacles.clone();
@@ -139,7 +148,7 @@ impl ForeignChains {
 
     /// Removes our rules from other programs' chains.
     pub(crate) fn remove_rules(&mut self) -> Result<(), FirewallError> {
-        self.last_sync = None;
+        self.last_sync.clear();
         foreign_chains::ensure_accept_rules(&RequiredTraffic::default()).map(drop)
     }
 }

@@ -7,6 +7,7 @@
 //! this node's endpoints. Most passes trust what the last one wrote. A resync reads the kernel's objects again.
 //!
 //! - `pass_loop` decides when a pass runs, woken by the agent and by `kernel_events`. `handles::pass` runs it.
+//! - A pass is a list of `stage`s, and each remembers its writes in a `kernel_cache` (docs/design/passes.md).
 //! - [`desired`] computes the wanted state without I/O.
 //! - `ebpf` and `ipvs` are the two data paths, of which a node uses one.
 //! - `encryption`, `guards` (network policy), `multicast`, `reserved_ports` and `foreign_chains` serve both.
@@ -28,6 +29,7 @@ mod handles;
 mod held_overlay;
 mod index_owners;
 mod ipvs;
+mod kernel_cache;
 mod kernel_events;
 mod map_growth;
 mod multicast;
@@ -40,6 +42,7 @@ mod port_table_growth;
 mod released_addresses;
 mod reserved_ports;
 mod rule_locations;
+mod stage;
 mod stale;
 mod stopping_services;
 mod sysctl_restore;

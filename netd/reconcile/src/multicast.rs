@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use cluster::rows::Facts;
 use ebpf_abi::multicast::MAX_COPIES;
 use kernel::{
+    Extent,
     bpf::{BpfError, multicast::GroupMaps},
     fabric,
 };
@@ -17,6 +18,7 @@ use overlay::multicast::{Segment, completed_rows, replace_endpoints, wanted_rows
 
 use crate::{
     desired::{self, ViewInputs},
+    kernel_cache::{KernelCache, Recheck, Rechecks},
     outcome::PassOutcome,
     pass_inputs::PassInputs,
 };
@@ -29,10 +31,9 @@ pub(crate) struct GroupHandles<'a> {
 }
 
 /// What has been written to the maps.
-#[derive(Default)]
 pub(crate) struct Multicast {
-    /// `None` makes the next update read the maps, and compare everything.
-    written: Option<Written>,
+    /// Without a value, the next update reads the maps, and compares everything.
+    written: KernelCache<Written>,
     /// The veths of the last pass in which the data path has succeeded.
     attached: Option<Map<EndpointId, u32>>,
 }
@@ -73,20 +74,17 @@ impl Written {
 }
 
 impl Multicast {
-    pub(crate) fn invalidate_caches(&mut self) {
-        self.written = None;
+    pub(crate) fn new(rechecks: &Rechecks) -> Self {
+        Multicast {
+            written: rechecks.new_cache(&[Recheck::Reread]),
+            attached: None,
+        }
     }
 
-    /// Serves the endpoints in `outcome.attached`. That list may be incomplete if the data path `has_failed`. The
+    /// Serves the endpoints in `outcome.attached`. That list may be incomplete if the data path has failed. The
     /// previous one then counts, so that a removed node still stops getting copies.
-    pub(crate) fn pass(
-        &mut self,
-        handles: GroupHandles<'_>,
-        pass: &PassInputs<'_>,
-        has_failed: bool,
-        outcome: &mut PassOutcome,
-    ) {
-        if !has_failed {
+    pub(crate) fn pass(&mut self, handles: GroupHandles<'_>, pass: &PassInputs<'_>, outcome: &mut PassOutcome) {
+        if pass.is_datapath_applied {
             self.attached = Some(outcome.attached.clone());
         }
         let Some(attached) = &self.attached else { return };
@@ -94,10 +92,9 @@ impl Multicast {
         let mut view = pass.view();
         view.host.ifindex.clone_from(attached);
         let maps_have_carried = handles.maps.counters().is_ok_and(|counters| !counters.is_empty());
-        let result = if pass.inputs.only_add {
-            add_endpoints(handles, &view)
-        } else {
-            self.update(handles, view)
+        let result = match pass.extent {
+            Extent::All => self.update(handles, view),
+            Extent::Additions => add_endpoints(handles, &view),
         };
         match result {
             Ok(writes) => outcome.writes += writes,
@@ -105,7 +102,7 @@ impl Multicast {
         }
 
         // A large cluster that uses no multicast has nothing to be warned of.
-        if maps_have_carried && let Some(written) = &self.written {
+        if maps_have_carried && let Some(written) = self.written.applied() {
             for (name, _) in written
                 .crowded
                 .iter()
@@ -126,7 +123,7 @@ impl Multicast {
     /// Makes the maps match `view`. Returns the number of writes.
     fn update(&mut self, handles: GroupHandles<'_>, view: ViewInputs) -> Result<u64, BpfError> {
         let GroupHandles { maps, shared_tunnel } = handles;
-        if self.written.is_none() {
+        if self.written.applied().is_none() {
             maps.refresh()?;
         }
         if let Some(mut written) = self.written.take()
@@ -135,7 +132,7 @@ impl Multicast {
             && let Some(writes) = written.follow_endpoints(maps, &view)?
         {
             written.view = view;
-            self.written = Some(written);
+            self.written.store(written, Extent::All);
             return Ok(writes);
         }
 
@@ -149,12 +146,13 @@ impl Multicast {
         );
 
         segments.iter_mut().for_each(Segment::forget_blocks);
-        self.written = Some(Written {
+        let written = Written {
             view,
             shared_tunnel,
             segments,
             crowded: rows.crowded,
-        });
+        };
+        self.written.store(written, Extent::All);
         Ok(writes)
     }
 
@@ -166,7 +164,7 @@ impl Multicast {
         intent: &Arc<Intent>,
         facts: &Arc<Facts>,
     ) -> Option<u64> {
-        let view = self.written.as_ref()?.view.with(intent, facts);
+        let view = self.written.applied()?.view.with(intent, facts);
         self.update(handles, view).ok()
     }
 }

@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, path::PathBuf};
 
 use kernel::{
+    Extent,
     bpf::{BpfError, nat64},
     firewall::{FirewallError, OwnTable, TableWriter},
     rtnl::Rtnl,
@@ -13,84 +14,106 @@ use kernel::{
 use mesh::{
     DesiredMesh,
     ebpf::TranslatedPorts,
-    rules::{Rules, nft::build_table},
+    rules::{
+        HostRules, Published, PublishedRange,
+        nft::{self, NftTable},
+    },
     stale::ForwardedPorts,
 };
 use model::problem::{Explain, Problem};
 
 use crate::{
-    desired::{ViewInputs, nat64::ebpf_rules},
+    desired::nat64::ebpf_host_rules,
+    kernel_cache::{KernelCache, Recheck, Rechecks},
     outcome::PassOutcome,
+    pass_inputs::PassInputs,
 };
 
 /// The translator's program, on both data paths.
 pub(crate) struct Nat64Program {
     pin_dir: PathBuf,
-    /// Whether the program was wanted when the kernel last matched. `None` forces a comparison.
-    applied: Option<bool>,
+    is_attached: KernelCache<bool>,
 }
 
 impl Nat64Program {
-    pub(crate) fn new(pin_dir: PathBuf) -> Self {
-        Nat64Program { pin_dir, applied: None }
-    }
-
-    pub(crate) fn request_resync(&mut self) {
-        self.applied = None;
+    pub(crate) fn new(pin_dir: PathBuf, rechecks: &Rechecks) -> Self {
+        Nat64Program {
+            pin_dir,
+            is_attached: rechecks.new_cache(&[Recheck::Resync]),
+        }
     }
 
     /// Attaches or unpins the program. Call it after the data path has made or removed the veth.
-    pub(crate) fn pass(&mut self, rtnl: &mut Rtnl, is_wanted: bool, outcome: &mut PassOutcome) {
-        if self.applied == Some(is_wanted) {
-            return;
+    pub(crate) fn pass(&mut self, rtnl: &mut Rtnl, is_wanted: bool, extent: Extent, outcome: &mut PassOutcome) {
+        let result = self
+            .is_attached
+            .ensure(is_wanted, extent, |_| match (is_wanted, extent) {
+                (true, _) => nat64::attach(rtnl, &self.pin_dir),
+                (false, Extent::All) => Ok(nat64::remove(&self.pin_dir).map(|()| 0)?),
+                (false, Extent::Additions) => Ok(0),
+            });
+        match result {
+            Ok(writes) => outcome.writes += writes,
+            Err(e) => outcome.lasting_problems.push(describe_failure(&e)),
         }
-        let result = if is_wanted {
-            nat64::attach(rtnl, &self.pin_dir).map(|writes| outcome.writes += writes)
-        } else {
-            self.unload().map_err(Into::into)
-        };
-        self.applied = result.is_ok().then_some(is_wanted);
-        outcome
-            .lasting_problems
-            .extend(result.err().map(|e| describe_failure(&e)));
     }
 
-    pub(crate) fn unload(&mut self) -> Result<(), BpfError> {
-        self.applied = None;
+    pub(crate) fn unload(self) -> Result<(), BpfError> {
         nat64::remove(&self.pin_dir)
     }
 }
 
 /// The host's rules for translated ports on the eBPF data path.
-#[derive(Default)]
 pub(crate) struct Nat64Rules {
-    /// Stays open, because it caches the kernel's table.
-    table: Option<TableWriter>,
+    writer: TableWriter,
     wanted: TranslatedPorts,
-    /// What the kernel has. `None` forces a comparison of the whole table.
-    applied: Option<AppliedPorts>,
-    /// The ports that the sweep of conntrack knows. `None` after a write, since the former rules may have misled flows.
-    reported: Option<ForwardedPorts>,
+    table: KernelCache<TableInput>,
+    /// The ports of the applied table, for the sweep of conntrack.
+    forwarded: ForwardedPorts,
+    /// Whether the sweep must hear of them: at the start, and after each write or change. The former rules may have
+    /// misled flows.
+    is_report_due: bool,
 }
 
-struct AppliedPorts {
+/// Everything that the table depends on.
+#[derive(PartialEq)]
+struct TableInput {
+    /// `None` on a node without a translator, which has no table.
+    host: Option<HostRules>,
     ports: TranslatedPorts,
-    /// The same ports, for the sweep of conntrack.
-    forwarded: ForwardedPorts,
+}
+
+impl TableInput {
+    /// Builds this host's table for any selection of ports.
+    fn build_table(&self, ports: &BTreeSet<Published>, ranges: &BTreeSet<PublishedRange>) -> NftTable {
+        let Some(host) = &self.host else {
+            return NftTable::default();
+        };
+        let with_ports = HostRules {
+            published: ports.clone(),
+            ranges: ranges.clone(),
+            ..host.clone()
+        };
+        nft::build_table(&with_ports.nat64_rules())
+    }
 }
 
 impl Nat64Rules {
-    pub(crate) fn request_resync(&mut self) {
-        self.applied = None;
+    pub(crate) fn new(rechecks: &Rechecks) -> Self {
+        Nat64Rules {
+            writer: TableWriter::new(OwnTable::Nat64),
+            wanted: TranslatedPorts::default(),
+            table: rechecks.new_cache(&[Recheck::Resync]),
+            forwarded: ForwardedPorts::default(),
+            is_report_due: true,
+        }
     }
 
-    /// Takes the ports of all services, and forces a comparison of the whole table.
-    ///
-    /// The rules also depend on the host and on the setting `nat64`. A change of either leads here, because
-    /// [`MeshFollower::follow`](crate::desired::MeshFollower::follow) refuses it.
+    /// Takes the ports of all services.
     pub(crate) fn set_services(&mut self, mesh: &DesiredMesh) {
         self.wanted = TranslatedPorts::of(mesh);
-        self.applied = None;
+        // The new ports share no memory with the cached ones, so each comparison of the two would visit them all.
+        self.table.clear();
     }
 
     /// Takes the ports of some changed services.
@@ -98,99 +121,75 @@ impl Nat64Rules {
         self.wanted.replace(before, after);
     }
 
-    /// Whether [`Self::apply`] has nothing to do.
+    /// Whether the kernel's table has the wanted ports.
     pub(crate) fn is_applied(&self) -> bool {
-        self.applied
-            .as_ref()
-            .is_some_and(|applied| applied.ports == self.wanted)
+        self.table.applied().is_some_and(|applied| applied.ports == self.wanted)
     }
 
-    pub(crate) fn apply(&mut self, view: &ViewInputs, only_add: bool, outcome: &mut PassOutcome) {
-        if self.is_applied() {
+    pub(crate) fn apply(&mut self, pass: &PassInputs<'_>, outcome: &mut PassOutcome) {
+        let wanted = TableInput {
+            host: ebpf_host_rules(pass.intent, &pass.host),
+            ports: self.wanted.clone(),
+        };
+        if self.table.holds(&wanted, pass.extent) {
             return;
         }
 
-        // Only a success restores `self.applied`, so a comparison of the whole table follows any failure. With
-        // `only_add` the view may be stale, and must replace no port.
-        let applied = self.applied.take().filter(|_| !only_add);
-        let result = match applied.and_then(|applied| self.write_changed_ports(applied, view)) {
+        let applied = self.table.take();
+        let result = match applied.and_then(|applied| self.write_changed_ports(&applied, &wanted)) {
             Some(wrote) => Ok(wrote),
-            None => self.write_all_ports(view, only_add),
+            None => self.write_all_ports(&wanted, pass.extent),
         };
         match result {
             Ok(wrote) => {
                 outcome.writes += u64::from(wrote);
-                if wrote {
-                    self.reported = None;
-                }
+                self.is_report_due |= wrote;
+                self.table.store(wanted, pass.extent);
             }
-            Err(e) => {
-                // An older table may admit clients that an allow list no longer names.
-                if self.table.as_mut().is_some_and(|table| table.exists().unwrap_or(true)) {
-                    outcome.problems.push(describe_failure(&e));
-                } else {
-                    outcome.lasting_problems.push(describe_failure(&e));
-                }
-            }
+            // An older table may admit clients that an allow list no longer names.
+            Err(e) if self.writer.exists().unwrap_or(true) => outcome.problems.push(describe_failure(&e)),
+            Err(e) => outcome.lasting_problems.push(describe_failure(&e)),
         }
     }
 
     /// Returns the applied ports once after a start, and once after each write or change.
     pub(crate) fn take_changed_ports(&mut self) -> Option<ForwardedPorts> {
-        let forwarded = &self.applied.as_ref()?.forwarded;
-        let former = self.reported.replace(forwarded.clone());
-        (former != self.reported).then(|| forwarded.clone())
+        self.table.applied()?;
+        std::mem::take(&mut self.is_report_due).then(|| self.forwarded.clone())
     }
 
-    pub(crate) fn remove(&mut self) -> Result<(), FirewallError> {
-        self.applied = None;
-        self.write(&Rules::default(), false).map(drop)
-    }
-
-    /// Writes the ports that differ from `applied`. Returns whether that needed a write.
+    /// Writes the ports in which `wanted` differs from `applied`. Returns whether that needed a write.
     ///
-    /// Returns `None` if the whole table must be compared: a range has changed, a list gets its first entry or loses
-    /// its last, or the kernel has refused the change.
-    fn write_changed_ports(&mut self, mut applied: AppliedPorts, view: &ViewInputs) -> Option<bool> {
-        let [before, after] = applied.ports.changed_ports(&self.wanted)?;
+    /// Returns `None` if the whole table must be compared: the host or a range has changed, a list gets its first entry
+    /// or loses its last, or the kernel has refused the change.
+    fn write_changed_ports(&mut self, applied: &TableInput, wanted: &TableInput) -> Option<bool> {
+        if applied.host != wanted.host {
+            return None;
+        }
+        let [before, after] = applied.ports.changed_ports(&wanted.ports)?;
+
         // Ranges have no entries in the lists.
         let no_ranges = BTreeSet::new();
-        let wrote = self.table.as_mut()?.replace_elements(
-            &build_table(&ebpf_rules(&view.intent, &view.host, &before, &no_ranges)),
-            &build_table(&ebpf_rules(&view.intent, &view.host, &after, &no_ranges)),
+        let wrote = self.writer.replace_elements(
+            &wanted.build_table(&before, &no_ranges),
+            &wanted.build_table(&after, &no_ranges),
         )?;
-
-        applied.ports = self.wanted.clone();
-        applied.forwarded.replace_ports(&before, &after);
-        self.applied = Some(applied);
+        self.forwarded.replace_ports(&before, &after);
         Some(wrote)
     }
 
     /// Compares the whole table with the kernel's. Returns whether that needed a write.
-    fn write_all_ports(&mut self, view: &ViewInputs, only_add: bool) -> Result<bool, FirewallError> {
-        let ports = self.wanted.ports();
+    fn write_all_ports(&mut self, wanted: &TableInput, extent: Extent) -> Result<bool, FirewallError> {
+        let ports = wanted.ports.ports();
         tracing::debug!(ports = ports.len(), "comparing the translator's whole table");
-        let rules = ebpf_rules(&view.intent, &view.host, &ports, &self.wanted.ranges);
-        let wrote = self.write(&rules, only_add)?;
-        if !only_add {
-            self.applied = Some(AppliedPorts {
-                ports: self.wanted.clone(),
-                forwarded: ForwardedPorts::new(&ports, &self.wanted.ranges),
-            });
-        }
-        Ok(wrote)
-    }
+        let wrote = self
+            .writer
+            .write(wanted.build_table(&ports, &wanted.ports.ranges), extent)?;
 
-    fn write(&mut self, rules: &Rules, only_add: bool) -> Result<bool, FirewallError> {
-        let table = match &mut self.table {
-            Some(table) => table,
-            None => self.table.insert(TableWriter::new(OwnTable::Nat64)),
-        };
-        // A possibly stale view must not replace existing rules.
-        if only_add && table.exists()? {
-            return Ok(false);
-        }
-        table.apply(build_table(rules))
+        let forwarded = ForwardedPorts::new(&ports, &wanted.ports.ranges);
+        self.is_report_due |= forwarded != self.forwarded;
+        self.forwarded = forwarded;
+        Ok(wrote)
     }
 }
 

@@ -17,26 +17,31 @@ use mesh::ebpf::Sizing;
 use model::problem::{Explain, Problem};
 use netd_config::Config;
 
-use crate::map_growth;
+use crate::{
+    kernel_cache::{Expiry, Recheck, Rechecks},
+    map_growth,
+};
 
 pub(crate) struct PortTableGrowth {
     pin_dir: PathBuf,
     sizing: Sizing,
     /// The thread that enlarges tables. That may take seconds, which must not delay a pass.
     growing: Option<JoinHandle<Result<(), BpfError>>>,
-    /// Why a table did not grow. It holds back further attempts.
+    /// Why a table did not grow. It holds back further attempts until `retry`.
     failure: Option<Problem>,
+    retry: Expiry,
     /// The sizes of the tables that are nearly full, and at their limit.
     crowded: BTreeMap<PortTable, u32>,
 }
 
 impl PortTableGrowth {
-    pub(crate) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config, rechecks: &Rechecks) -> Self {
         PortTableGrowth {
             pin_dir: config.ipvs_pin_dir(),
             sizing: map_growth::read_sizing(config),
             growing: None,
             failure: None,
+            retry: rechecks.new_expiry(&[Recheck::Reread]),
             crowded: BTreeMap::new(),
         }
     }
@@ -44,6 +49,9 @@ impl PortTableGrowth {
     /// Measures the tables, and starts a growth that is due. Returns whether [`Self::warning`] has changed.
     pub(crate) fn poll(&mut self) -> bool {
         let before = self.warning();
+        if self.retry.take_due() {
+            self.failure = None;
+        }
         if let Some(thread) = self.growing.take_if(|thread| thread.is_finished())
             && let Err(e) = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
         {
@@ -68,10 +76,6 @@ impl PortTableGrowth {
                 format!("set datapath.flows = {flows} in this node's configuration file, and restart netd"),
             ))
         })
-    }
-
-    pub(crate) fn clear_failure(&mut self) {
-        self.failure = None;
     }
 
     fn start_due_growth(&mut self) -> Result<(), BpfError> {

@@ -42,6 +42,25 @@ fn a_service_leaves_from_the_address_of_one_node() {
 }
 
 #[test]
+fn a_service_leaves_from_its_address_by_an_uplink_named_like_a_veth() {
+    in_lab("egress-uplink", 1, |lab| {
+        let node = lab.host("n1")?;
+        let [v4, v6] = FLOATING;
+        node.script(
+            "ip link set eth0 down; ip link set eth0 name nvlan0 up; ip address replace $1/64 dev nvlan0 nodad
+             ip route replace default via 198.18.0.1; ip route replace default via fd18::1
+             ip address add $2/24 dev nvlan0; ip address add $3/128 dev nvlan0 nodad preferred_lft 0",
+            &[&node.v6().to_string(), &v4.to_string(), &v6.to_string()],
+        )?;
+        lab.form_cluster()?;
+
+        let scene = Scene::new(lab, "--mode global")?;
+        scene.choose(FLOATING)?;
+        scene.outside.saw_no_other()
+    });
+}
+
+#[test]
 fn a_confined_worker_cannot_declare_an_address_to_be_inside() {
     const CLAIMED: &str = "198.18.0.85";
 

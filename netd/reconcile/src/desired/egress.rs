@@ -165,21 +165,8 @@ impl EgressInputs<'_> {
     }
 }
 
-/// The input for the host's rules on the eBPF data path, whose programs pass no other client's packets to the host.
+/// The input for the host's rules.
 pub(crate) fn egress_rules(plan: &EgressPlan) -> EgressRules {
-    let sources = plan.sources();
-    if sources.is_empty() {
-        return EgressRules::default();
-    }
-    EgressRules {
-        sources,
-        barred: BTreeSet::new(),
-        node_addresses: plan.node_addresses.clone(),
-    }
-}
-
-/// The input for the host's rules on the IPVS data path.
-pub(crate) fn egress_rules_with_bars(plan: &EgressPlan) -> EgressRules {
     let sources = plan.sources();
     let barred = plan.local_clients.iter().filter(|client| !sources.contains_key(client));
     EgressRules {

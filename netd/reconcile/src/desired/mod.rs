@@ -24,7 +24,8 @@ use std::{
     sync::Arc,
 };
 
-use model::{EndpointId, Map, NodeId, Vni, row::Datapath};
+use model::{EndpointId, Intent, Map, NodeId, Vni, row::Datapath};
+use netd_agent::host::Host;
 
 pub(crate) use balancing::publishes_udp;
 pub(crate) use changes::{ChangedVips, MeshFollower, ViewInputs};
@@ -74,7 +75,38 @@ pub struct HostFacts {
     pub egress: Arc<overlay::EgressPlan>,
 }
 
+/// The underlay MTU to assume while no device has the data-path address: Ethernet's.
+const FALLBACK_MTU: u32 = 1500;
+
 impl HostFacts {
+    /// Takes what is known before the first stage of a pass. `vtep` is the node's data-path address.
+    pub(crate) fn new(me: NodeId, datapath: Datapath, intent: &Intent, vtep: IpAddr, observed: &Host) -> HostFacts {
+        let mut addresses = observed.addresses.clone();
+        addresses.extend(routed_addresses(&observed.local_routes).map(|(address, _)| address));
+        let mut host = HostFacts {
+            me,
+            datapath,
+            vtep,
+            vxlan_port: intent.settings.data_path_port,
+            underlay_mtu: observed.underlay.as_ref().map_or(FALLBACK_MTU, |(_, mtu)| *mtu),
+            uplinks: observed.uplinks.clone(),
+            ingress_devices: observed.ingress_devices.clone(),
+            reply_tables: BTreeMap::new(),
+            direct_tunnel: false,
+            protection: overlay::Protection::default(),
+            floating: BTreeSet::new(),
+            addresses,
+            local_routes: observed.local_routes.clone(),
+            devices: observed.devices.clone(),
+            ifindex: Map::new(),
+            unused_networks: BTreeSet::new(),
+            released: BTreeSet::new(),
+            egress: Arc::default(),
+        };
+        host.add_floating(&observed.floating);
+        host
+    }
+
     /// Makes published ports answer on the floating addresses of these devices.
     pub(crate) fn add_floating(&mut self, by_device: &BTreeMap<String, BTreeSet<IpAddr>>) {
         for (device, addresses) in by_device {

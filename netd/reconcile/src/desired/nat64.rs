@@ -1,11 +1,6 @@
 //! Derives the inputs of the translation between IPv6 and IPv4 (docs/design/nat64.md).
 
-use std::collections::BTreeSet;
-
-use mesh::{
-    BackendId, MeshService, Nat64,
-    rules::{HostRules, Published, PublishedRange, Rules},
-};
+use mesh::{BackendId, MeshService, Nat64, rules::HostRules};
 use model::{Intent, Name, row::Ipv4Ports, spec::PolicyMode};
 use overlay::{ipvs::marks::reply_by_table, names};
 
@@ -59,27 +54,15 @@ pub(super) fn record_ipv4_ports(service: &mut MeshService, id: &BackendId, find_
     }
 }
 
-/// The host's rules for these translated ports on the eBPF data path. A node without a translator has none.
-pub(crate) fn ebpf_rules(
-    intent: &Intent,
-    host: &HostFacts,
-    ports: &BTreeSet<Published>,
-    ranges: &BTreeSet<PublishedRange>,
-) -> Rules {
-    if !is_active(intent, host) {
-        return Rules::default();
-    }
-
+/// The input for the translator's rules on the eBPF data path, without any port. A node without a translator has none.
+pub(crate) fn ebpf_host_rules(intent: &Intent, host: &HostFacts) -> Option<HostRules> {
     let tables = host.reply_tables.iter();
-    let input = HostRules {
+    is_active(intent, host).then(|| HostRules {
         tunnel: Some((host.vtep, host.vxlan_port)),
         nat64_device: Some(names::NAT64.to_owned()),
         answers: tables
             .map(|(address, table)| (*address, reply_by_table(*table)))
             .collect(),
-        published: ports.clone(),
-        ranges: ranges.clone(),
         ..HostRules::default()
-    };
-    input.nat64_rules()
+    })
 }

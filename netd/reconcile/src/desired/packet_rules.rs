@@ -15,7 +15,7 @@ use mesh::{
 use model::{NodeId, Proto, Vni};
 use overlay::{ipvs::marks::reply_by_table, names};
 
-use super::{HostFacts, egress::egress_rules_with_bars, proxy, underlay};
+use super::{HostFacts, egress::egress_rules, proxy, underlay};
 
 /// Inputs of the rules in the host's namespace.
 pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, host: &HostFacts) -> rules::HostRules {
@@ -73,7 +73,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         open_link_local: open_link_local.collect(),
         link_local_resolvers: link_local_resolvers.collect(),
         proxy: proxy::host_rules(desired, lowered),
-        egress: egress_rules_with_bars(&desired.egress),
+        egress: egress_rules(&desired.egress),
     }
 }
 

@@ -9,7 +9,10 @@ use std::{
 };
 
 use ebpf_abi::{Backend, SvcKey, SvcVal};
-use kernel::bpf::{BpfError, DataPath};
+use kernel::{
+    Extent,
+    bpf::{BpfError, DataPath},
+};
 use mesh::ebpf::{AppliedMaps, MapStep, ObservedMaps, PurgeQueue};
 use model::problem::Problem;
 
@@ -28,7 +31,6 @@ const PURGE_PAUSE_PER_BACKEND: Duration = Duration::from_micros(50);
 const PURGE_PAUSE_LIMIT: Duration = Duration::from_secs(5);
 
 /// The host's rules that depend on the published ports.
-#[derive(Default)]
 pub(super) struct PortRules {
     pub(super) nat64: Nat64Rules,
     pub(super) filtered: FilteredPorts,
@@ -51,7 +53,7 @@ impl BalancingMaps {
         rules: &mut PortRules,
         view: ViewInputs,
         sweep: &mut AffinitySweep,
-        only_add: bool,
+        extent: Extent,
         outcome: &mut PassOutcome,
     ) -> Result<Option<BalancingMaps>, KernelError> {
         let earlier_problems = outcome.count_problems();
@@ -59,9 +61,9 @@ impl BalancingMaps {
         let wanted = mesh.whole();
         rules.nat64.set_services(&wanted);
         rules.filtered.set_services(&wanted);
-        rules.filtered.add_new_ports(datapath, only_add, outcome)?;
-        let observed = apply_balancing(datapath, growth, &wanted, only_add, outcome)?;
-        if only_add {
+        rules.filtered.add_new_ports(datapath, extent, outcome)?;
+        let observed = apply_balancing(datapath, growth, &wanted, extent, outcome)?;
+        if extent == Extent::Additions {
             return Ok(None);
         }
         rules.filtered.remove_old_ports(datapath, outcome)?;
@@ -115,7 +117,7 @@ impl BalancingMaps {
             return Ok(None);
         };
         self.retired.defer(&mut steps);
-        rules.filtered.add_new_ports(datapath, false, outcome)?;
+        rules.filtered.add_new_ports(datapath, Extent::All, outcome)?;
         self.apply(datapath, &steps, outcome)?;
         rules.filtered.remove_old_ports(datapath, outcome)?;
         sweep.note_change(Some(&change.before), change.after);
@@ -169,7 +171,7 @@ fn apply_balancing(
     datapath: &mut DataPath,
     growth: &mut MapGrowth,
     wanted: &mesh::DesiredMesh,
-    only_add: bool,
+    extent: Extent,
     outcome: &mut PassOutcome,
 ) -> Result<ObservedMaps, KernelError> {
     let longest_row = growth.grow_for_mesh(datapath, wanted, outcome);
@@ -180,7 +182,10 @@ fn apply_balancing(
         plan = mesh::ebpf::plan(wanted, &observed);
     }
 
-    let plan = if only_add { plan.additions(&observed) } else { plan };
+    let plan = match extent {
+        Extent::All => plan,
+        Extent::Additions => plan.additions(&observed),
+    };
     outcome.record_mesh(&plan.problems);
     for step in &plan.steps {
         outcome.writes += apply_step(datapath, step)?;

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use kernel::{
+    Extent,
     bpf::{BpfError, DataPath},
     firewall::{FirewallError, OwnTable, TableWriter},
 };
@@ -14,77 +15,82 @@ use mesh::{
 };
 use model::problem::{Explain, Problem};
 use netd_agent::host;
+use overlay::DesiredOverlay;
 
-use crate::outcome::PassOutcome;
+use crate::{
+    kernel_cache::{KernelCache, Recheck, Rechecks},
+    outcome::PassOutcome,
+};
 
-#[derive(Default)]
 pub(super) struct DetourRules {
-    /// Stays open, because closing its socket waits for the kernel.
-    writers: BTreeMap<Family, TableWriter>,
-    /// Whether the rules were wanted at the last attempt to write them. `None` forces a comparison.
-    attempted: Option<bool>,
-    /// Whether the rules also serve filtered ports.
-    filters_ports: bool,
+    writers: [(Family, TableWriter); 2],
+    /// The input of the last attempt to write the tables. A failed one is repeated only at the next resync.
+    attempted: KernelCache<TablesInput>,
     /// Why that attempt failed.
     warning: Option<Problem>,
 }
 
-impl DetourRules {
-    pub(super) fn request_resync(&mut self) {
-        self.attempted = None;
-    }
+#[derive(Clone, Copy, PartialEq)]
+struct TablesInput {
+    is_wanted: bool,
+    /// Whether the rules also serve filtered ports.
+    filters_ports: bool,
+}
 
-    pub(super) fn set_filters_ports(&mut self, filters_ports: bool) {
-        if std::mem::replace(&mut self.filters_ports, filters_ports) != filters_ports {
-            self.request_resync();
+impl DetourRules {
+    pub(super) fn new(rechecks: &Rechecks) -> Self {
+        DetourRules {
+            writers: [Family::V4, Family::V6].map(|family| (family, TableWriter::new(OwnTable::Detour(family)))),
+            attempted: rechecks.new_cache(&[Recheck::Resync]),
+            warning: None,
         }
     }
 
     /// Writes or removes the rules. The programs use them only while they exist.
-    pub(super) fn pass(
+    pub(super) fn apply(
         &mut self,
         datapath: &mut DataPath,
-        is_wanted: bool,
+        desired: &DesiredOverlay,
+        extent: Extent,
         outcome: &mut PassOutcome,
     ) -> Result<(), BpfError> {
-        if !is_wanted {
-            outcome.writes += set_ready(datapath, false)?;
+        let input = TablesInput {
+            // Like the packet filter, the rules turn conntrack on, which a node without networks does not need.
+            is_wanted: !desired.networks.is_empty(),
+            filters_ports: desired.filters_ports,
+        };
+        match (input.is_wanted, extent) {
+            (true, _) => {}
+            (false, Extent::All) => outcome.writes += set_ready(datapath, false)?,
+            (false, Extent::Additions) => return Ok(()),
         }
-        if self.attempted.replace(is_wanted) != Some(is_wanted) {
-            let families: &[Family] = match (is_wanted, host::has_ipv6()) {
-                (false, _) => &[],
-                (true, false) => &[Family::V4],
-                (true, true) => &[Family::V4, Family::V6],
-            };
-            let result = self.apply(families).map(|wrote| outcome.writes += u64::from(wrote));
+
+        if !self.attempted.holds(&input, extent) {
+            let result = self.write_tables(input, extent, outcome);
             self.warning = result.err().map(|error| describe_failure(&error));
+            self.attempted.store(input, extent);
         }
 
         outcome.lasting_problems.extend(self.warning.clone());
-        outcome.writes += set_ready(datapath, is_wanted && self.warning.is_none())?;
+        outcome.writes += set_ready(datapath, input.is_wanted && self.warning.is_none())?;
         Ok(())
     }
 
-    pub(super) fn remove(&mut self) -> Result<(), FirewallError> {
-        self.attempted = None;
-        self.apply(&[]).map(drop)
-    }
-
-    fn apply(&mut self, families: &[Family]) -> Result<bool, FirewallError> {
-        let mut wrote = false;
-        for family in [Family::V4, Family::V6] {
-            let table = if families.contains(&family) {
-                detour_table(family, self.filters_ports)
+    fn write_tables(
+        &mut self,
+        input: TablesInput,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) -> Result<(), FirewallError> {
+        for (family, writer) in &mut self.writers {
+            let table = if input.is_wanted && (*family == Family::V4 || host::has_ipv6()) {
+                detour_table(*family, input.filters_ports)
             } else {
                 NftTable::default()
             };
-            let writer = self
-                .writers
-                .entry(family)
-                .or_insert_with(|| TableWriter::new(OwnTable::Detour(family)));
-            wrote |= writer.apply(table)?;
+            outcome.writes += u64::from(writer.write(table, extent)?);
         }
-        Ok(wrote)
+        Ok(())
     }
 }
 

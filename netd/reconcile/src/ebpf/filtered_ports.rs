@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use kernel::{
+    Extent,
     bpf::{BpfError, DataPath},
     firewall::{FirewallError, OwnTable, TableWriter},
 };
@@ -18,22 +19,23 @@ use mesh::{
 use model::problem::{Explain, Problem};
 use overlay::names;
 
-use crate::{outcome::PassOutcome, stale::ConntrackSweep};
+use crate::{
+    kernel_cache::{KernelCache, Recheck, Rechecks},
+    outcome::PassOutcome,
+    stale::ConntrackSweep,
+};
 
-#[derive(Default)]
 pub(super) struct FilteredPorts {
-    /// Stays open, because it caches the kernel's table.
-    table: Option<TableWriter>,
-    lacks_zones: bool,
+    writer: TableWriter,
+    options: FilterTableOptions,
     /// The numbers that the host's rules name.
     named: ConcernedPorts,
     /// The same with the ports in host mode that lead to them.
     concerned: ConcernedPorts,
     wanted: BTreeSet<FilteredPort>,
-    /// The ports that the table had after its last write.
-    written: BTreeSet<FilteredPort>,
-    /// Whether the table and the bitmap are known to have exactly the wanted ports.
-    is_applied: bool,
+    /// The ports that the table had after its last write. They count as applied while the table and the bitmap have
+    /// exactly the wanted ports.
+    written: KernelCache<BTreeSet<FilteredPort>>,
     /// Whether the sweep of conntrack must hear of a change.
     has_changed: bool,
     /// Whether the host's rules have caused that change.
@@ -41,12 +43,25 @@ pub(super) struct FilteredPorts {
 }
 
 impl FilteredPorts {
-    pub(super) fn request_resync(&mut self) {
-        self.is_applied = false;
+    pub(super) fn new(rechecks: &Rechecks) -> Self {
+        FilteredPorts {
+            writer: TableWriter::new(OwnTable::Filter),
+            options: FilterTableOptions {
+                device: names::FILTER,
+                routed_destinations: names::FILTER_DESTINATIONS,
+                has_zones: true,
+            },
+            named: ConcernedPorts::default(),
+            concerned: ConcernedPorts::default(),
+            wanted: BTreeSet::new(),
+            written: rechecks.new_cache(&[Recheck::Resync, Recheck::Reread]),
+            has_changed: false,
+            has_new_rules: false,
+        }
     }
 
     pub(super) fn is_applied(&self) -> bool {
-        self.is_applied
+        self.written.applied().is_some()
     }
 
     /// Takes the numbers that the host's rules name. Returns whether [`Self::set_services`] must follow.
@@ -65,7 +80,9 @@ impl FilteredPorts {
         // One port's number may be the target of another.
         while self.concerned.add_host_mode_ports(mesh) {}
         self.wanted = self.concerned.select(mesh);
-        self.is_applied &= self.wanted == self.written;
+        if !self.written.holds(&self.wanted, Extent::All) {
+            self.written.expire();
+        }
     }
 
     /// Takes some changed services. Returns `false` if the change may affect others, so that all must be set.
@@ -79,7 +96,7 @@ impl FilteredPorts {
         if old != new {
             self.wanted.retain(|port| !old.contains(port));
             self.wanted.extend(new);
-            self.is_applied = false;
+            self.written.expire();
         }
         true
     }
@@ -88,16 +105,21 @@ impl FilteredPorts {
     pub(super) fn add_new_ports(
         &mut self,
         datapath: &mut DataPath,
-        only_add: bool,
+        extent: Extent,
         outcome: &mut PassOutcome,
     ) -> Result<(), BpfError> {
-        if self.is_applied || self.wanted.is_empty() {
+        if self.is_applied() || self.wanted.is_empty() {
             return Ok(());
         }
-        // A possibly stale view must not replace the rules of an earlier run.
-        let keeps_table = only_add && self.written.is_empty() && self.writer().exists().unwrap_or(false);
-        if !keeps_table {
-            self.write_table(&self.written | &self.wanted, outcome);
+
+        let ports = match self.written.last_stored() {
+            Some(written) => Some(written | &self.wanted),
+            // A possibly stale view must not replace the rules of an earlier run.
+            None if extent == Extent::Additions && self.writer.exists().unwrap_or(false) => None,
+            None => Some(self.wanted.clone()),
+        };
+        if let Some(ports) = ports {
+            self.write_table(ports, Extent::Additions, outcome);
         }
 
         let mut cells = encode_bitmap(&self.wanted);
@@ -113,9 +135,9 @@ impl FilteredPorts {
         datapath: &mut DataPath,
         outcome: &mut PassOutcome,
     ) -> Result<(), BpfError> {
-        if !self.is_applied {
+        if !self.is_applied() {
             outcome.writes += datapath.filtered_ports.sync(&encode_bitmap(&self.wanted))?.writes();
-            self.is_applied = self.write_table(self.wanted.clone(), outcome);
+            self.write_table(self.wanted.clone(), Extent::All, outcome);
         }
         Ok(())
     }
@@ -129,69 +151,59 @@ impl FilteredPorts {
         if !self.named.is_empty() {
             return Ok(());
         }
-        self.is_applied &= std::mem::take(&mut self.wanted).is_empty();
+        if !self.wanted.is_empty() {
+            self.wanted.clear();
+            self.written.expire();
+        }
         self.remove_old_ports(datapath, outcome)
     }
 
     pub(super) fn report_changes(&mut self, sweep: &mut ConntrackSweep) {
-        if std::mem::take(&mut self.has_changed) {
+        if std::mem::take(&mut self.has_changed)
+            && let Some(written) = self.written.last_stored()
+        {
             sweep.note_filtered_ports(
-                ForwardedPorts::of_filtered(&self.written),
+                ForwardedPorts::of_filtered(written),
                 std::mem::take(&mut self.has_new_rules),
             );
         }
     }
 
-    pub(super) fn remove(&mut self) -> Result<(), FirewallError> {
-        *self = FilteredPorts::default();
-        self.writer().remove().map(drop)
-    }
-
-    /// Returns whether the table now has `ports`. A failure goes to `outcome`.
-    fn write_table(&mut self, ports: BTreeSet<FilteredPort>, outcome: &mut PassOutcome) -> bool {
+    /// Makes the table have exactly `ports`. With [`Extent::Additions`], some of them are no longer wanted. A failure
+    /// goes to `outcome`.
+    fn write_table(&mut self, ports: BTreeSet<FilteredPort>, extent: Extent, outcome: &mut PassOutcome) {
         match self.apply_table(&ports) {
             Ok(wrote) => {
                 outcome.writes += u64::from(wrote);
-                self.has_changed |= wrote || self.written != ports;
-                self.written = ports;
-                true
+                let former = self.written.last_stored();
+                self.has_changed |= wrote || former.map_or(!ports.is_empty(), |former| *former != ports);
+                self.written.store(ports, extent);
             }
             // The table is not needed, and a kernel without nf_tables has none to remove.
-            Err(FirewallError::Missing { .. }) if ports.is_empty() => true,
+            Err(FirewallError::Missing { .. }) if ports.is_empty() => self.written.store(ports, extent),
             Err(error) => {
                 let problem = describe_failure(&error);
                 if !outcome.problems.contains(&problem) {
                     outcome.problems.push(problem);
                 }
-                false
             }
         }
     }
 
+    /// Writes the table, without the rule for zones if the kernel lacks them. Returns whether that needed a write.
     fn apply_table(&mut self, ports: &BTreeSet<FilteredPort>) -> Result<bool, FirewallError> {
-        let build = |has_zones| {
-            filter_table(
-                ports,
-                FilterTableOptions {
-                    device: names::FILTER,
-                    routed_destinations: names::FILTER_DESTINATIONS,
-                    has_zones,
-                },
-            )
-        };
-        let has_zones = !self.lacks_zones;
-        match self.writer().apply(build(has_zones)) {
-            Err(FirewallError::Missing { .. }) if has_zones => {
-                let wrote = self.writer().apply(build(false))?;
-                self.lacks_zones = true;
+        match self.writer.apply(filter_table(ports, self.options)) {
+            Err(FirewallError::Missing { .. }) if self.options.has_zones => {
+                let without_zones = FilterTableOptions {
+                    has_zones: false,
+                    ..self.options
+                };
+                let wrote = self.writer.apply(filter_table(ports, without_zones))?;
+                self.options = without_zones;
                 Ok(wrote)
             }
             result => result,
         }
-    }
-
-    fn writer(&mut self) -> &mut TableWriter {
-        self.table.get_or_insert_with(|| TableWriter::new(OwnTable::Filter))
     }
 }
 

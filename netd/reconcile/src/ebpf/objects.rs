@@ -12,7 +12,8 @@ use std::{
 
 use ebpf_abi::{MemberVal, NodeCfg, RouteKey, RouteVal, flow_counters::SAMPLING_SHIFT, underlay::CFG_L3_DEVICES};
 use kernel::{
-    bpf::{self, Attached, BpfError, DataPath, Hook},
+    Extent,
+    bpf::{Attached, BpfError, DataPath, Hook},
     fabric::OverlayKind,
 };
 use model::{
@@ -22,7 +23,7 @@ use model::{
 use netd_agent::host::{self, Host};
 use netd_util::text::and_more;
 
-use super::CleanPass;
+use super::AppliedOverlay;
 use crate::{
     desired::{self, ChangedVips},
     egress::WithheldRows,
@@ -63,7 +64,6 @@ pub(super) fn apply_objects(
     maps: &mut OverlayMaps<'_>,
     netns_dir: &Path,
     pass: &mut PassInputs<'_>,
-    only_add: bool,
     outcome: &mut PassOutcome,
 ) -> Result<(HeldOverlay, Vec<Problem>), KernelError> {
     outcome.attached.clear();
@@ -92,7 +92,7 @@ pub(super) fn apply_objects(
             &rows,
             &pass.observed_host,
             observed,
-            only_add,
+            pass.extent,
             &mut outcome.problems,
         )?;
         lasting_problems.extend(datapath.behind().iter().map(|index| {
@@ -134,11 +134,11 @@ pub(super) fn apply_objects(
 pub(super) fn follow_objects(
     maps: &mut OverlayMaps<'_>,
     netns_dir: &Path,
-    last: CleanPass,
+    last: AppliedOverlay,
     pass: &mut PassInputs<'_>,
     outcome: &mut PassOutcome,
 ) -> Option<(HeldOverlay, Vec<Problem>)> {
-    let CleanPass {
+    let AppliedOverlay {
         view: last,
         mut overlay,
         lasting_problems,
@@ -188,7 +188,7 @@ pub(super) fn follow_objects(
         outcome.writes += replace_vip_routes(maps.datapath, &vips).ok()?;
         if !changed.is_empty() {
             let gateways = maps.gateway_rows(&overlay.desired, &overlay.devices);
-            outcome.writes += write_count(maps.datapath.gateways.sync(&gateways).ok()?);
+            outcome.writes += maps.datapath.gateways.sync(&gateways).ok()?.writes();
         }
     }
 
@@ -241,7 +241,7 @@ fn write_maps(
 
     // The map is a set of interface indices.
     let l3_devices = pass.observed_host.l3_devices.iter().map(|index| (*index, 1)).collect();
-    outcome.writes += write_count(datapath.l3_devices.sync(&l3_devices)?);
+    outcome.writes += datapath.l3_devices.sync(&l3_devices)?.writes();
     if !l3_devices.is_empty()
         && let Some(config) = &mut rows.config
     {
@@ -258,11 +258,9 @@ fn write_maps(
     }
 
     // An endpoint that gets the flag of `--egress` must find the addresses of the cluster, or it would lose them too.
-    outcome.writes += write_count(datapath.gateways.add(&gateways)?);
-    outcome.writes += write_overlay_rows(datapath, &rows, pass.inputs.only_add)?;
-    if !pass.inputs.only_add {
-        outcome.writes += write_count(datapath.gateways.sync(&gateways)?);
-    }
+    outcome.writes += datapath.gateways.add(&gateways)?.writes();
+    outcome.writes += write_overlay_rows(datapath, &rows, pass.extent)?;
+    outcome.writes += datapath.gateways.write(&gateways, pass.extent)?;
     Ok(rows)
 }
 
@@ -279,42 +277,26 @@ fn vip_routes(vips: &BTreeSet<(Vni, IpAddr)>) -> BTreeMap<RouteKey, RouteVal> {
         .collect()
 }
 
-fn write_count(count: bpf::SyncCount) -> u64 {
-    (count.added + count.changed + count.removed) as u64
-}
-
 /// Writes the map entries of endpoints, nodes and routes. Returns the number of writes.
-fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, only_add: bool) -> Result<u64, BpfError> {
-    if only_add {
-        return Ok(write_count(datapath.pools.add(&rows.pools)?)
-            + write_count(datapath.network_mtus.add(&rows.network_mtus)?)
-            + write_count(datapath.wireguard_port.add(&rows.wireguard_port)?)
-            + write_count(datapath.members.add(&rows.members)?)
-            + write_count(datapath.vtep_addrs.add(&rows.vtep_addrs)?)
-            + write_count(datapath.vtep_handles.add(&rows.vtep_handles)?)
-            + write_count(datapath.ep_config.add(&rows.ep_config)?)
-            + write_count(datapath.ep_extra.add(&rows.ep_extra)?)
-            + write_count(datapath.ep_by_addr.add(&rows.ep_by_addr)?)
-            + write_count(datapath.ep_by_mac.add(&rows.ep_by_mac)?)
-            + write_count(datapath.routes.add(&rows.routes)?));
-    }
+fn write_overlay_rows(datapath: &mut DataPath, rows: &overlay::OverlayRows, extent: Extent) -> Result<u64, BpfError> {
+    let mut writes = datapath.pools.write(&rows.pools, extent)?
+        + datapath.network_mtus.write(&rows.network_mtus, extent)?
+        + datapath.wireguard_port.write(&rows.wireguard_port, extent)?;
 
-    let mut writes = write_count(datapath.pools.sync(&rows.pools)?);
-    writes += write_count(datapath.network_mtus.sync(&rows.network_mtus)?);
-    writes += write_count(datapath.wireguard_port.sync(&rows.wireguard_port)?);
     let moved = moved_vteps(datapath.members.get_all(), &rows.members);
-    if !moved.is_empty() {
+    if extent == Extent::All && !moved.is_empty() {
         writes += suspend_moved_nodes(datapath, &moved)?;
         writes += datapath.move_nodes(&moved)? as u64;
     }
-    writes += write_count(datapath.members.sync(&rows.members)?)
-        + write_count(datapath.vtep_addrs.sync(&rows.vtep_addrs)?)
-        + write_count(datapath.vtep_handles.sync(&rows.vtep_handles)?)
-        + write_count(datapath.ep_config.sync(&rows.ep_config)?)
-        + write_count(datapath.ep_extra.sync(&rows.ep_extra)?)
-        + write_count(datapath.ep_by_addr.sync(&rows.ep_by_addr)?)
-        + write_count(datapath.ep_by_mac.sync(&rows.ep_by_mac)?)
-        + write_count(datapath.routes.sync(&rows.routes)?);
+
+    writes += datapath.members.write(&rows.members, extent)?
+        + datapath.vtep_addrs.write(&rows.vtep_addrs, extent)?
+        + datapath.vtep_handles.write(&rows.vtep_handles, extent)?
+        + datapath.ep_config.write(&rows.ep_config, extent)?
+        + datapath.ep_extra.write(&rows.ep_extra, extent)?
+        + datapath.ep_by_addr.write(&rows.ep_by_addr, extent)?
+        + datapath.ep_by_mac.write(&rows.ep_by_mac, extent)?
+        + datapath.routes.write(&rows.routes, extent)?;
     Ok(writes)
 }
 
@@ -335,7 +317,7 @@ fn suspend_moved_nodes(datapath: &mut DataPath, moved: &BTreeMap<u32, u32>) -> R
     // Encrypted packets on an IPv4 underlay find their sender in this map, and skip `members`.
     let mut handles = datapath.vtep_handles.get_all().clone();
     handles.retain(|_, vtep| !moved.contains_key(vtep));
-    Ok(writes + write_count(datapath.vtep_handles.sync(&handles)?))
+    Ok(writes + datapath.vtep_handles.sync(&handles)?.writes())
 }
 
 fn suspended(member: MemberVal) -> MemberVal {
@@ -366,7 +348,7 @@ fn missing_ipv6_warning(intent: &Intent) -> Option<Problem> {
     ))
 }
 
-/// Attaches programs to every device that needs one. Detaches them elsewhere, unless `only_add`.
+/// Attaches programs to every device that needs one. With [`Extent::All`], detaches them elsewhere.
 ///
 /// Returns the number of writes. A failure to attach goes to `problems`, so that it holds up no other device.
 fn attach_programs(
@@ -374,7 +356,7 @@ fn attach_programs(
     rows: &overlay::OverlayRows,
     observed_host: &Host,
     observed: &overlay::ObservedObjects,
-    only_add: bool,
+    extent: Extent,
     problems: &mut Vec<Problem>,
 ) -> Result<u64, BpfError> {
     let mut writes = datapath.sweep()?.len() as u64;
@@ -395,7 +377,7 @@ fn attach_programs(
     wanted.push((Hook::Host, LOOPBACK_IFINDEX));
 
     for (hook, index) in datapath.attached() {
-        if !only_add && !wanted.contains(&(hook, index)) {
+        if extent == Extent::All && !wanted.contains(&(hook, index)) {
             writes += u64::from(datapath.detach(hook, index)?);
         }
     }

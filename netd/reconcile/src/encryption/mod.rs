@@ -19,9 +19,12 @@ use cluster::{
     view,
 };
 use device::{DesiredDevice, Device};
-use kernel::wireguard::{self, WireguardError};
+use kernel::{
+    Extent,
+    wireguard::{self, WireguardError},
+};
 use model::{Intent, NodeId, encryption::EncryptionPhase, problem::Problem};
-use netd_agent::datapath::{DatapathInputs, EncryptionStatus};
+use netd_agent::datapath::EncryptionStatus;
 use netd_config::Config;
 use overlay::{Protection, UntrackedWireguard};
 use phase::SavedPhase;
@@ -29,7 +32,9 @@ use tracking::Tracking;
 
 use crate::{
     desired::encryption::{TunnelMtu, peers},
+    kernel_cache::{Expiry, Recheck, Rechecks},
     outcome::PassOutcome,
+    pass_inputs::PassInputs,
 };
 
 /// Silent peers that the status names.
@@ -41,21 +46,18 @@ pub(crate) struct Encryption {
     tracking: Tracking,
     /// `None` while encryption is off.
     device: Option<Device>,
+    /// Changes of WireGuard raise no event.
+    recheck: Expiry,
 }
 
 impl Encryption {
-    pub(crate) fn open(config: &Config) -> Encryption {
+    pub(crate) fn open(config: &Config, rechecks: &Rechecks) -> Encryption {
         Encryption {
             namespace: config.tunnel_namespace(),
             saved: SavedPhase::open(&config.node.state_dir),
             tracking: Tracking::open(config),
             device: None,
-        }
-    }
-
-    pub(crate) fn request_resync(&mut self) {
-        if let Some(device) = &mut self.device {
-            device.request_resync();
+            recheck: rechecks.new_expiry(&[Recheck::Routine]),
         }
     }
 
@@ -94,14 +96,10 @@ impl Encryption {
 
     /// Syncs WireGuard and records its status in `outcome`. Runs before the data path's pass, and returns the settings
     /// of the tunnel that the data path must build.
-    pub(crate) fn pass(
-        &mut self,
-        inputs: &DatapathInputs,
-        intent: &Intent,
-        facts: &Facts,
-        underlay_mtu: u32,
-        outcome: &mut PassOutcome,
-    ) -> Protection {
+    pub(crate) fn pass(&mut self, pass: &PassInputs<'_>, outcome: &mut PassOutcome) -> Protection {
+        let PassInputs {
+            inputs, intent, facts, ..
+        } = pass;
         outcome.problems.extend(self.saved.save(intent).err());
         // An outdated intent must not take the node back to an earlier phase, so a newer saved one wins.
         let newer_phase = self.saved.newer_than(intent);
@@ -112,9 +110,13 @@ impl Encryption {
 
         let me = inputs.me;
         let port = intent.fields.encryption_port();
+        let underlay_mtu = pass.host.underlay_mtu;
         let mtu = TunnelMtu::new(intent, underlay_mtu);
         let probe = phase.receives_encrypted();
         let device = self.device.get_or_insert_default();
+        if self.recheck.take_due() {
+            device.request_resync();
+        }
         device.sends_trials = self.tracking.can_try(port);
         outcome.writes += device.sync(DesiredDevice {
             namespace: self.namespace.clone(),
@@ -126,7 +128,7 @@ impl Encryption {
             underlay_mtu,
             peers: peers(intent, facts, me),
             probe,
-            stale: inputs.only_add || newer_phase.is_some(),
+            stale: pass.extent == Extent::Additions || newer_phase.is_some(),
         });
 
         let Findings { problems, apart } = describe_problems(device, intent, facts, me);

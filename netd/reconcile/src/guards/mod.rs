@@ -26,12 +26,15 @@ use cluster::{
 };
 use ebpf_abi::policy::{Guard, MAX_EDGES, MAX_RULE_ENTRIES, MAX_STREAMS, SHARED_CLASS};
 use ipnet::IpNet;
-use kernel::bpf::{
-    self, BpfError,
-    policy::{GuardError, PolicyProgram, Veth},
+use kernel::{
+    Extent,
+    bpf::{
+        self, BpfError,
+        policy::{GuardError, PolicyProgram, Veth},
+    },
 };
 use model::{
-    EndpointId, EndpointRow, Intent, Map, Name,
+    EndpointId, EndpointRow, Intent, Name,
     kept_ports::KeptPorts,
     port_hosts::PortHosts,
     problem::{Cause, Explain, Problem, Subject},
@@ -43,8 +46,7 @@ use netd_config::Config;
 use policy::lower::{self, Local, ROOM_FOR_RULES, Tables};
 
 use crate::{
-    desired::{HostFacts, peers},
-    outcome::PassOutcome,
+    desired::peers, kernel_cache::KernelCache, outcome::PassOutcome, pass_inputs::PassInputs,
     stopping_services::StoppingServices,
 };
 
@@ -60,8 +62,6 @@ pub(crate) struct Guards {
     datapath_pins: PathBuf,
     /// The folder of the sandboxes, with IPVS.
     sandboxes: Option<PathBuf>,
-    /// The view may be stale, so nothing in the kernel may be removed or replaced.
-    only_add: bool,
     /// `None` leaves the key in the kernel as it is.
     pub(crate) probe_key: Option<ProbeKey>,
     program: Option<PolicyProgram>,
@@ -85,22 +85,21 @@ pub(crate) struct Guards {
     kept_ports: KeptPorts,
     /// Empty unless some guard judges calls.
     port_hosts: PortHosts,
-    tables: Tables,
+    tables: Arc<Tables>,
     /// The guarded endpoints that may reach nothing outside the cluster.
     shut_in: BTreeSet<u64>,
-    /// Whether the kernel has the rules and ranges of `tables`.
-    is_written: bool,
+    /// The tables whose rules and ranges the open `program` has.
+    written: KernelCache<Arc<Tables>>,
     /// The settings and veth with which each guard was last written. A guard that still matches needs no system call.
     checked: BTreeMap<u64, (Guard, Veth)>,
 }
 
 impl Guards {
-    pub(crate) fn new(config: &Config, datapath: Datapath, only_add: bool) -> Guards {
+    pub(crate) fn new(config: &Config, datapath: Datapath) -> Guards {
         Guards {
             pins: config.policy_pin_dir(),
             datapath_pins: config.node.bpffs_dir.clone(),
             sandboxes: (datapath == Datapath::Ipvs).then(|| config.netns_dir()),
-            only_add,
             probe_key: None,
             program: None,
             opened_at: Instant::now(),
@@ -114,9 +113,9 @@ impl Guards {
             locals: BTreeMap::new(),
             kept_ports: KeptPorts::new(),
             port_hosts: PortHosts::default(),
-            tables: Tables::default(),
+            tables: Arc::default(),
             shut_in: BTreeSet::new(),
-            is_written: false,
+            written: KernelCache::default(),
             checked: BTreeMap::new(),
         }
     }
@@ -133,16 +132,8 @@ impl Guards {
 
     /// Brings the guards up to date. A new endpoint that must enforce policy stays in `outcome.attached` only if it has
     /// got its guard.
-    pub(crate) fn pass(
-        &mut self,
-        intent: &Arc<Intent>,
-        facts: &Arc<Facts>,
-        endpoints: &Map<EndpointId, Endpoint>,
-        stopping: &StoppingServices,
-        host: &HostFacts,
-        outcome: &mut PassOutcome,
-    ) {
-        self.plan(intent, facts, endpoints, stopping, host);
+    pub(crate) fn pass(&mut self, pass: &PassInputs<'_>, stopping: &StoppingServices, outcome: &mut PassOutcome) {
+        self.plan(pass, stopping);
         // No guard is wanted, and without pins there is none to remove.
         if self.locals.is_empty() && !self.pins.is_dir() {
             self.program = None;
@@ -150,7 +141,7 @@ impl Guards {
         }
 
         let endpoints = Endpoints::from_iter(
-            endpoints
+            pass.endpoints
                 .iter()
                 .map(|(id, endpoint)| (endpoint.guard_number(id), (id, endpoint))),
         );
@@ -160,7 +151,7 @@ impl Guards {
             .filter_map(|number| Some(endpoints.get(number)?.0.clone()))
             .collect();
 
-        if let Err(why) = self.apply_unless_refused(&endpoints, outcome) {
+        if let Err(why) = self.apply_unless_refused(&endpoints, pass.extent, outcome) {
             // A program that has never loaded guards nothing, and no endpoint needs it now.
             if self.locals.is_empty() && self.verifier_error.is_some() && self.unload().is_ok() {
                 return;
@@ -173,7 +164,12 @@ impl Guards {
     }
 
     /// Calls [`Self::apply`], or repeats a recent error of the verifier.
-    fn apply_unless_refused(&mut self, endpoints: &Endpoints<'_>, outcome: &mut PassOutcome) -> Result<(), Problem> {
+    fn apply_unless_refused(
+        &mut self,
+        endpoints: &Endpoints<'_>,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) -> Result<(), Problem> {
         if let Some(problem) = &self.verifier_error
             && self.opened_at.elapsed() < RESYNC_INTERVAL
         {
@@ -181,7 +177,7 @@ impl Guards {
         }
 
         self.verifier_error = None;
-        let Err(error) = self.apply(endpoints, outcome) else {
+        let Err(error) = self.apply(endpoints, extent, outcome) else {
             return Ok(());
         };
         let problem = error.explain().context(CANNOT_ENFORCE).caused_by(Cause::Policy);
@@ -192,15 +188,11 @@ impl Guards {
     }
 
     /// Stores the inputs, and recomputes the tables if the guarded endpoints or the rules have changed.
-    fn plan(
-        &mut self,
-        intent: &Arc<Intent>,
-        facts: &Arc<Facts>,
-        endpoints: &Map<EndpointId, Endpoint>,
-        stopping: &StoppingServices,
-        host: &HostFacts,
-    ) {
-        let intent = stopping.extend_intent(intent);
+    fn plan(&mut self, pass: &PassInputs<'_>, stopping: &StoppingServices) {
+        let PassInputs {
+            facts, endpoints, host, ..
+        } = pass;
+        let intent = stopping.extend_intent(pass.intent);
         self.has_stopping_services = !stopping.is_empty();
         self.frozen = endpoints
             .iter()
@@ -225,20 +217,19 @@ impl Guards {
 
         let inputs_differ = locals != self.locals || kept_ports != self.kept_ports || port_hosts != self.port_hosts;
         if inputs_differ || (needs_guards && (rules_may_differ(&self.intent, &intent) || nodes_differ())) {
-            self.tables = lower::build_tables(
+            self.tables = Arc::new(lower::build_tables(
                 &intent,
                 &locals,
                 &node_addresses(&intent, facts),
                 &further_node_addresses(&intent, facts),
                 &kept_ports,
                 &port_hosts,
-            );
+            ));
             self.shut_in = wanted::shut_in(&intent, &locals);
-            self.is_written = false;
         }
 
         self.intent = intent;
-        self.facts = facts.clone();
+        self.facts = pass.facts.clone();
         self.locals = locals;
         self.kept_ports = kept_ports;
         self.port_hosts = port_hosts;
@@ -271,7 +262,7 @@ impl Guards {
         }
 
         self.opened_at = Instant::now();
-        self.is_written = false;
+        self.written.clear();
         self.checked.clear();
         let program = PolicyProgram::open(&self.pins, &self.datapath_pins)?;
         if let Some(key) = self.probe_key {
@@ -282,26 +273,32 @@ impl Guards {
     }
 
     /// Writes the planned tables and guards to the kernel.
-    fn apply(&mut self, endpoints: &Endpoints<'_>, outcome: &mut PassOutcome) -> Result<(), GuardError> {
+    fn apply(
+        &mut self,
+        endpoints: &Endpoints<'_>,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) -> Result<(), GuardError> {
         let mut program = self.take_program(endpoints)?;
         let writes_before = outcome.writes;
+        let has_new_tables = !self.written.holds(&self.tables, extent);
+        self.written.clear();
 
         // New entries come before the guards that need them. Without them, a guard denies.
-        let added = self.add_table_entries(&mut program, outcome);
-        self.write_guards(&mut program, endpoints, outcome);
-        if self.only_add {
-            added?;
-        } else {
+        let added = self.add_table_entries(&mut program, has_new_tables, extent, outcome);
+        self.write_guards(&mut program, endpoints, extent, outcome);
+        match extent {
             // The sync writes whatever could not be added, so its result replaces `added`.
-            self.sync_tables(&mut program, outcome)?;
+            Extent::All => self.sync_tables(&mut program, has_new_tables, outcome)?,
+            Extent::Additions => added?,
         }
 
         // Check open connections against the new rules. With truncated tables, that would cut allowed ones.
-        let has_changed = !self.is_written || outcome.writes > writes_before;
+        let has_changed = has_new_tables || outcome.writes > writes_before;
         if has_changed && !self.tables.is_cut {
             program.recheck_flows()?;
         }
-        self.is_written = true;
+        self.written.store(self.tables.clone(), extent);
         self.update_counting(&program)?;
         self.warn_of_full_maps(&program, outcome)?;
 
@@ -338,27 +335,38 @@ impl Guards {
     }
 
     /// Adds missing rules and identities, and removes nothing.
-    fn add_table_entries(&self, program: &mut PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
+    fn add_table_entries(
+        &self,
+        program: &mut PolicyProgram,
+        has_new_tables: bool,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) -> Result<(), BpfError> {
         let Tables {
             rules, ranges, hosts, ..
-        } = &self.tables;
-        if !self.is_written {
+        } = &*self.tables;
+        if has_new_tables {
             outcome.writes += program.rules.add(rules)?.writes() + program.ranges.add(ranges)?.writes();
             outcome.writes += program.hosts.add(hosts)?.writes();
         }
-        // Under unchanged rules, new identities can wait for `sync_tables`. With `only_add`, that never runs.
-        if self.only_add || !self.is_written {
+        // Under unchanged rules, new identities can wait for `sync_tables`. A pass that only adds skips that.
+        if has_new_tables || extent == Extent::Additions {
             outcome.writes += program.peers.add(&self.identities(outcome))?.writes();
         }
         Ok(())
     }
 
     /// Makes the rules and identities in the kernel equal to the wanted ones.
-    fn sync_tables(&self, program: &mut PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
+    fn sync_tables(
+        &self,
+        program: &mut PolicyProgram,
+        has_new_tables: bool,
+        outcome: &mut PassOutcome,
+    ) -> Result<(), BpfError> {
         let Tables {
             rules, ranges, hosts, ..
-        } = &self.tables;
-        if !self.is_written {
+        } = &*self.tables;
+        if has_new_tables {
             // An address gets its new group of ports before the entries of the old one go.
             outcome.writes += program.hosts.sync(hosts)?.writes();
             outcome.writes += remove_shared_entries(program, &self.tables)?;
@@ -388,10 +396,19 @@ impl Guards {
     }
 
     /// Installs or updates the wanted guards, and releases the others.
-    fn write_guards(&mut self, program: &mut PolicyProgram, endpoints: &Endpoints<'_>, outcome: &mut PassOutcome) {
+    fn write_guards(
+        &mut self,
+        program: &mut PolicyProgram,
+        endpoints: &Endpoints<'_>,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) {
         let guarded = BTreeSet::from_iter(program.endpoints());
         let all = &guarded | &self.locals.keys().copied().collect();
-        let to_visit = if self.only_add { &all - &guarded } else { all };
+        let to_visit = match extent {
+            Extent::All => all,
+            Extent::Additions => &all - &guarded,
+        };
         for number in to_visit {
             if guarded.contains(&number) && self.frozen.contains(&number) {
                 continue;
@@ -497,7 +514,7 @@ impl Guards {
             return Some(0);
         }
         // The rules of a removed service must go with its last endpoint, which only a pass notices.
-        if self.has_stopping_services || self.only_add {
+        if self.has_stopping_services || self.written.applied().is_none() {
             return None;
         }
         if self.kept_ports_differ(facts) || self.host_ports_may_differ(facts) {

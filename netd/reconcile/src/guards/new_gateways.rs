@@ -4,40 +4,34 @@
 //! port's allow list. A gateway brings clients that have not. A pass writes the guards after the data path, so these
 //! clients would reach the target in between.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
-use cluster::{
-    rows::Facts,
-    view::{gateways::node_addresses, trusted_addresses::further_node_addresses},
-};
+use cluster::view::{gateways::node_addresses, trusted_addresses::further_node_addresses};
 use ebpf_abi::policy::FOREIGN;
 use kernel::bpf::{BpfError, policy::PolicyProgram};
-use model::{EndpointId, Intent, Map};
-use netd_agent::endpoints::Endpoint;
+use model::Intent;
 use policy::lower::{self, Tables};
 
 use super::Guards;
-use crate::{desired::HostFacts, stopping_services::StoppingServices};
+use crate::{pass_inputs::PassInputs, stopping_services::StoppingServices};
 
 impl Guards {
-    /// Closes the targets that the gateways of `intent` would expose. Returns the number of writes.
+    /// Closes the targets that the view's gateways would expose. The view must be current. Returns the number of writes.
     pub(crate) fn prepare_for_gateways(
         &mut self,
-        intent: &Arc<Intent>,
-        facts: &Arc<Facts>,
-        endpoints: &Map<EndpointId, Endpoint>,
+        pass: &PassInputs<'_>,
         stopping: &StoppingServices,
-        host: &HostFacts,
     ) -> Result<u64, BpfError> {
+        let intent = pass.intent;
         if self.program.is_some() {
             return self.rewrite_last_rules(intent);
         }
 
-        let may_have_rules = !self.only_add && self.verifier_error.is_none() && self.pins.is_dir();
+        let may_have_rules = self.verifier_error.is_none() && self.pins.is_dir();
         if !may_have_rules || !intent.services.values().any(|service| service.spec.fields.gateway) {
             return Ok(0);
         }
-        self.plan(intent, facts, endpoints, stopping, host);
+        self.plan(pass, stopping);
         self.narrow_pinned_rules()
     }
 
@@ -45,7 +39,7 @@ impl Guards {
     /// planned entries, and removes only those that open a target to everybody and are no longer wanted.
     fn narrow_pinned_rules(&self) -> Result<u64, BpfError> {
         let mut program = PolicyProgram::open(&self.pins, &self.datapath_pins)?;
-        let Tables { rules, ranges, .. } = &self.tables;
+        let Tables { rules, ranges, .. } = &*self.tables;
         let added = program.rules.add(rules)?.writes() + program.ranges.add(ranges)?.writes();
 
         let mut kept = program.rules.get_all().clone();
@@ -55,11 +49,7 @@ impl Guards {
 
     /// Rewrites the rules of the last pass for the gateways that `intent` adds.
     fn rewrite_last_rules(&mut self, intent: &Intent) -> Result<u64, BpfError> {
-        let Some(program) = self
-            .program
-            .as_mut()
-            .filter(|_| !self.only_add && !self.locals.is_empty())
-        else {
+        let Some(program) = self.program.as_mut().filter(|_| !self.locals.is_empty()) else {
             return Ok(0);
         };
         let Some(interim) = with_new_gateways(&self.intent, intent) else {
@@ -74,7 +64,7 @@ impl Guards {
             &self.kept_ports,
             &self.port_hosts,
         );
-        self.is_written = false;
+        self.written.clear();
 
         // The entries for the allow list's clients come before the one for everybody goes.
         // The sync writes whatever could not be added, so only its result counts.

@@ -1,8 +1,9 @@
 //! Owns the handles to the kernel state that the reconciler writes.
 //!
-//! This file opens them, polls them between passes, and unloads them. `pass` has the stages of a pass.
+//! This file opens them, polls them between passes, and unloads them. `pass` runs a pass, and `stages` has its steps.
 
 mod pass;
+mod stages;
 
 use std::{
     collections::BTreeMap,
@@ -12,8 +13,8 @@ use std::{
     time::Duration,
 };
 
-use cluster::port_set::PortSet;
-use kernel::{fabric::NamespaceCache, firewall::FirewallKind, rtnl::Rtnl};
+use cluster::{outside_peers::PeerReport, port_set::PortSet};
+use kernel::{Extent, fabric::NamespaceCache, firewall::FirewallKind, rtnl::Rtnl};
 use model::{Intent, Map, problem::Problem};
 use netd_agent::{
     datapath::ChosenDatapath,
@@ -33,6 +34,7 @@ use crate::{
     foreign_chains::ForeignChains,
     guards::Guards,
     ipvs::Ipvs,
+    kernel_cache::{KernelCache, Recheck, Rechecks},
     map_growth::MapGrowth,
     multicast::{GroupHandles, Multicast},
     nat64::Nat64Program,
@@ -48,16 +50,28 @@ use crate::{
 
 /// Handles to all kernel state that the reconciler writes.
 pub struct KernelHandles {
+    chosen: ChosenDatapath,
+    rechecks: Rechecks,
+    /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
+    host: KernelCache<(IpAddr, host::Host)>,
+    address_grace: AddressGrace,
+    // A pass lends these three to its stages, as fields of `PassInputs`.
+    sysctl_restore: SysctlRestore,
+    namespaces: NamespaceCache,
+    pub(crate) task_namespaces: TaskNamespaces,
+    parts: Parts,
+}
+
+/// The handles that the stages of a pass work on.
+struct Parts {
     rtnl: Rtnl,
     reserved_ports: ReservedPorts,
-    /// The ports that `reserved_ports` was last synced with. `None` forces another sync.
-    reserved_for: Option<PortSet>,
+    /// The ports that `reserved_ports` was last synced with.
+    reserved_for: KernelCache<PortSet>,
     task_reserved_ports: TaskReservedPorts,
     published_ports: PublishedPortNumbers,
-    sysctl_restore: SysctlRestore,
     last_datapath: LastDatapath,
     dirs: DatapathDirs,
-    chosen: ChosenDatapath,
     datapath: DatapathHandles,
     port_tables: PortTableGrowth,
     encryption: Encryption,
@@ -67,15 +81,10 @@ pub struct KernelHandles {
     multicast: Multicast,
     nat64: Nat64Program,
     foreign_chains: ForeignChains,
-    address_grace: AddressGrace,
     conntrack: ConntrackSweep,
-    pub(crate) collisions: Collisions,
+    collisions: Collisions,
     released: ReleasedAddresses,
     unused_networks: UnusedNetworks,
-    namespaces: NamespaceCache,
-    pub(crate) task_namespaces: TaskNamespaces,
-    /// The host as last read, with its data-path address. Each change of it raises an event, and so a resync.
-    cached_host: Option<(IpAddr, host::Host)>,
 }
 
 /// The directories of the data paths.
@@ -97,9 +106,14 @@ impl DatapathHandles {
     /// Returns `None` while no program is loaded.
     fn groups(&mut self) -> Option<GroupHandles<'_>> {
         match self {
-            DatapathHandles::Ebpf(ebpf) => ebpf.groups(),
+            DatapathHandles::Ebpf(ebpf) => Some(ebpf.groups()),
             DatapathHandles::Ipvs(ipvs) => ipvs.groups(),
         }
+    }
+
+    /// Whether the host's rules are in chains shared with other programs, as they are with iptables.
+    fn uses_shared_chains(&self) -> bool {
+        matches!(self, DatapathHandles::Ipvs(ipvs) if ipvs.uses_shared_chains())
     }
 
     /// Tells the sweep which ports the host's rules forward, if these rules have changed.
@@ -119,7 +133,7 @@ impl DatapathHandles {
 
 impl KernelHandles {
     pub(crate) fn set_probe_key(&mut self, key: Option<model::row::ProbeKey>) {
-        self.guards.probe_key = key;
+        self.parts.guards.probe_key = key;
     }
 
     /// Chooses and opens the data path in the calling thread's namespace, adopting existing objects. For `only_add`,
@@ -152,43 +166,48 @@ impl KernelHandles {
             bpffs: config.node.bpffs_dir.clone(),
             ipvs_pins: config.ipvs_pin_dir(),
         };
+        let rechecks = Rechecks::default();
         let datapath = match support {
             DatapathSupport::Ipvs(support) => {
-                DatapathHandles::Ipvs(Box::new(Ipvs::open(&dirs.netns, &dirs.ipvs_pins, support)?))
+                DatapathHandles::Ipvs(Box::new(Ipvs::open(&dirs.netns, &dirs.ipvs_pins, support, &rechecks)?))
             }
             DatapathSupport::Ebpf => {
                 let growth = MapGrowth::new(config);
-                DatapathHandles::Ebpf(Box::new(Ebpf::open(&dirs.bpffs, &dirs.netns, growth)?))
+                DatapathHandles::Ebpf(Box::new(Ebpf::open(&dirs.bpffs, &dirs.netns, growth, &rechecks)?))
             }
         };
 
-        Ok(KernelHandles {
+        let parts = Parts {
             rtnl: Rtnl::open()?,
-            guards: Guards::new(config, chosen.datapath, only_add),
-            stopping: StoppingServices::open(config),
-            egress: EgressState::default(),
-            multicast: Multicast::default(),
-            nat64: Nat64Program::new(config.nat64_pin_dir()),
             reserved_ports: ReservedPorts::open(state),
-            reserved_for: None,
-            task_reserved_ports: TaskReservedPorts::open(state),
+            reserved_for: rechecks.new_cache(&[Recheck::Routine]),
+            task_reserved_ports: TaskReservedPorts::open(state, &rechecks),
             published_ports: PublishedPortNumbers::default(),
-            sysctl_restore: SysctlRestore::open(state),
             last_datapath,
             dirs,
-            chosen,
             datapath,
-            port_tables: PortTableGrowth::new(config),
-            encryption: Encryption::open(config),
+            port_tables: PortTableGrowth::new(config, &rechecks),
+            encryption: Encryption::open(config, &rechecks),
+            stopping: StoppingServices::open(config),
+            guards: Guards::new(config, chosen.datapath),
+            egress: EgressState::new(&rechecks),
+            multicast: Multicast::new(&rechecks),
+            nat64: Nat64Program::new(config.nat64_pin_dir(), &rechecks),
             foreign_chains: ForeignChains::default(),
-            address_grace: AddressGrace::default(),
             conntrack: ConntrackSweep::default(),
             collisions: Collisions::default(),
             released: ReleasedAddresses::default(),
             unused_networks: UnusedNetworks::default(),
+        };
+        Ok(KernelHandles {
+            chosen,
+            host: rechecks.new_cache(&[Recheck::Resync]),
+            rechecks,
+            address_grace: AddressGrace::default(),
+            sysctl_restore: SysctlRestore::open(state),
             namespaces: NamespaceCache::default(),
             task_namespaces: TaskNamespaces::open(config).map_err(KernelError::TaskWatch)?,
-            cached_host: None,
+            parts,
         })
     }
 
@@ -197,37 +216,27 @@ impl KernelHandles {
         &self.chosen
     }
 
-    /// Makes the next pass read the kernel instead of trusting its cached copy.
-    pub fn invalidate_caches(&mut self) {
-        self.multicast.invalidate_caches();
-        self.port_tables.clear_failure();
-        match &mut self.datapath {
-            DatapathHandles::Ebpf(ebpf) => ebpf.invalidate_caches(),
-            DatapathHandles::Ipvs(ipvs) => ipvs.invalidate_caches(),
-        }
+    /// The outside machines in the networks' subnets.
+    pub(crate) fn peers(&self) -> &PeerReport {
+        &self.parts.collisions.report
+    }
+
+    /// Makes the next pass read the maps and the IPVS tables instead of trusting its copies.
+    pub(crate) fn request_reread(&mut self) {
+        self.rechecks.request(Recheck::Reread);
     }
 
     /// Makes the next pass resync all objects, including unchanged ones.
     pub fn request_resync(&mut self) {
         self.namespaces.forget_host();
-        self.cached_host = None;
-        self.nat64.request_resync();
-        self.egress.distrust_flows();
-        self.reserved_for = None;
-        self.encryption.request_resync();
-        match &mut self.datapath {
-            DatapathHandles::Ebpf(ebpf) => ebpf.request_resync(),
-            DatapathHandles::Ipvs(ipvs) => ipvs.request_resync(),
-        }
+        self.rechecks.request(Recheck::Resync);
     }
 
     /// Requests a resync if anything has changed in the kernel since the last one.
     pub(crate) fn resync_if_changed(&mut self) {
-        // Sysctls and WireGuard raise no events.
-        self.reserved_for = None;
-        self.encryption.request_resync();
+        self.rechecks.request(Recheck::Routine);
         if self.namespaces.has_changes()
-            || matches!(&self.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.has_broken_link())
+            || matches!(&self.parts.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.has_broken_link())
         {
             self.request_resync();
         }
@@ -236,70 +245,69 @@ impl KernelHandles {
     /// Requests a resync that also enters the tasks that have raised no event.
     pub(crate) fn request_full_resync(&mut self) {
         self.namespaces = NamespaceCache::default();
-        self.task_reserved_ports.request_resync();
-        self.request_resync();
+        self.rechecks.request(Recheck::FullResync);
     }
 
     /// Whether the data path detects changes to its own rules through `poll_for_changes`.
     pub fn polls_own_rules(&self) -> bool {
-        matches!(self.datapath, DatapathHandles::Ipvs(_))
+        matches!(self.parts.datapath, DatapathHandles::Ipvs(_))
     }
 
     /// Whether `poll_for_changes` must be called periodically.
     pub fn needs_polling(&self) -> bool {
         self.polls_own_rules()
-            || self.encryption.needs_polling()
-            || self.conntrack.is_pending()
-            || self.foreign_chains.needs_polling()
-            || matches!(&self.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.needs_polling())
+            || self.parts.encryption.needs_polling()
+            || self.parts.conntrack.is_pending()
+            || self.parts.foreign_chains.needs_polling()
+            || matches!(&self.parts.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.needs_polling())
     }
 
     /// Whether something that raises no event needs a pass: another program's change to our objects, or the first
     /// traffic.
     pub fn poll_for_changes(&mut self) -> bool {
-        let foreign_changed = self.foreign_chains.needs_polling() && self.foreign_chains.recheck();
-        let datapath_changed = match &mut self.datapath {
+        let foreign_changed = self.parts.foreign_chains.needs_polling() && self.parts.foreign_chains.recheck();
+        let datapath_changed = match &mut self.parts.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.is_pass_due(),
             DatapathHandles::Ipvs(ipvs) => {
-                let warning_changed = self.port_tables.poll();
+                let warning_changed = self.parts.port_tables.poll();
                 let rules_changed = ipvs.invalidate_if_changed();
                 if rules_changed {
-                    self.egress.distrust_flows();
+                    self.parts.egress.distrust_flows();
                 }
                 rules_changed || warning_changed
             }
         };
         let sweep_needs_pass = self.sweep_stale_flows();
-        self.encryption.poll() || datapath_changed || foreign_changed || sweep_needs_pass
+        self.parts.encryption.poll() || datapath_changed || foreign_changed || sweep_needs_pass
     }
 
     /// Makes the kernel forget the flows that recent passes have outdated. Returns whether a pass is due.
     fn sweep_stale_flows(&mut self) -> bool {
-        let needs_pass = match &mut self.datapath {
+        let needs_pass = match &mut self.parts.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.move_udp_flows(),
             DatapathHandles::Ipvs(ipvs) => ipvs.move_udp_flows(),
         };
-        self.conntrack.sweep_if_due() || needs_pass
+        self.parts.conntrack.sweep_if_due() || needs_pass
     }
 
     /// The flag to set when another program changes its packet filter.
     pub fn foreign_chains_changed(&self) -> Arc<AtomicBool> {
-        self.foreign_chains.changed_flag()
+        self.parts.foreign_chains.changed_flag()
     }
 
     /// Handles such a change. Returns whether a pass is needed to update the status.
     pub fn recheck_foreign_chains(&mut self) -> bool {
-        self.encryption.probe_soon();
-        self.foreign_chains.recheck()
+        self.parts.encryption.probe_soon();
+        self.parts.foreign_chains.recheck()
     }
 
     /// Counters of the data path that are not 0.
     pub fn counters(&mut self) -> Result<BTreeMap<String, u64>, KernelError> {
-        let mut counters = match &mut self.datapath {
+        let mut counters = match &mut self.parts.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.counters()?,
             DatapathHandles::Ipvs(ipvs) => ipvs.counters()?,
         };
-        if let Some(groups) = self.datapath.groups() {
+        if let Some(groups) = self.parts.datapath.groups() {
             counters.extend(groups.maps.counters()?);
         }
         Ok(counters)
@@ -313,43 +321,48 @@ impl KernelHandles {
         max_age: Duration,
         problems: &mut Vec<Problem>,
     ) {
-        let firewall = match &self.datapath {
-            DatapathHandles::Ipvs(ipvs) if ipvs.uses_shared_chains() => FirewallKind::Iptables,
-            _ => FirewallKind::Nftables,
+        let firewall = if self.parts.datapath.uses_shared_chains() {
+            FirewallKind::Iptables
+        } else {
+            FirewallKind::Nftables
         };
-        problems.retain(|problem| !self.collisions.problems.contains(problem));
-        self.collisions.refresh(
+        problems.retain(|problem| !self.parts.collisions.problems.contains(problem));
+        self.parts.collisions.refresh(
             intent,
             firewall,
             &config.dns.resolv_conf,
-            &self.released.in_use,
+            &self.parts.released.in_use,
             max_age,
         );
-        problems.extend_from_slice(&self.collisions.problems);
+        problems.extend_from_slice(&self.parts.collisions.problems);
     }
 
     /// Removes all of netd's kernel objects.
-    pub fn unload(&mut self) -> Result<(), KernelError> {
+    pub(crate) fn unload(mut self) -> Result<(), KernelError> {
         self.namespaces = NamespaceCache::default();
         self.task_namespaces.release_unwanted(&Default::default(), &Map::new());
-        self.rtnl.remove_floating_addresses(|_| true)?;
+        self.parts.rtnl.remove_floating_addresses(|_| true)?;
         // Syncing with no ports releases all reservations.
         let no_ports = PortSet::default();
-        self.reserved_ports.sync(&no_ports)?;
+        self.parts.reserved_ports.sync(&no_ports, Extent::All)?;
         let mut ignored_problems = Vec::new();
-        self.task_reserved_ports
-            .sync(&no_ports, &Scope::All, &BTreeMap::new(), &mut ignored_problems);
-        match &mut self.datapath {
+        self.parts.task_reserved_ports.sync(
+            &no_ports,
+            &Scope::All,
+            &BTreeMap::new(),
+            Extent::All,
+            &mut ignored_problems,
+        );
+        match self.parts.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.unload()?,
             DatapathHandles::Ipvs(ipvs) => ipvs.unload()?,
         }
-        self.conntrack.release_all();
-        self.guards.unload()?;
-        self.multicast.invalidate_caches();
-        self.nat64.unload()?;
-        self.foreign_chains.remove_rules()?;
+        self.parts.conntrack.release_all();
+        self.parts.guards.unload()?;
+        self.parts.nat64.unload()?;
+        self.parts.foreign_chains.remove_rules()?;
         self.sysctl_restore.restore_unwanted(&BTreeMap::new())?;
-        self.encryption.remove()?;
+        self.parts.encryption.remove()?;
         Ok(())
     }
 }

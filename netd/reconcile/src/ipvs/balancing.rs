@@ -1,4 +1,4 @@
-//! The second stage of a full pass: each sandbox's virtual servers and marking rules, then the host's rules.
+//! The services of a full pass: each sandbox's virtual servers and marking rules, then the host's rules.
 //! [`super::port_moves`] has the exception from that order.
 
 use std::{
@@ -24,6 +24,7 @@ use super::{Ipvs, SandboxHandles, firewall::NamespaceFirewall, port_moves::PortD
 use crate::{
     desired,
     error::KernelError,
+    kernel_cache::Recheck,
     outcome::PassOutcome,
     pass_inputs::PassInputs,
     stale::{LeavingBackends, SingleFlowSweep},
@@ -37,9 +38,9 @@ impl Ipvs {
         mut wanted: mesh::DesiredMesh,
         desired: &DesiredOverlay,
         sandboxes_present: &BTreeSet<Vni>,
-        extent: Extent,
         outcome: &mut PassOutcome,
     ) -> Result<Lowered, KernelError> {
+        let extent = pass.extent;
         self.omitted_sctp_ports.clear();
         if wanted.has_sctp() && !self.host.firewall.matches_sctp()? {
             self.omitted_sctp_ports = wanted.remove_sctp_ports();
@@ -198,10 +199,10 @@ impl Ipvs {
                 free.insert(SandboxHandles {
                     id: netns.id(),
                     ipvs: netns::run_in(&netns, ipvs::Ipvs::open)??,
-                    table: None,
+                    table: self.rechecks.new_cache(&[Recheck::Reread]),
                     leaving: LeavingBackends::default(),
                     single_flows: SingleFlowSweep::default(),
-                    filter: NamespaceFirewall::open(&netns)?,
+                    filter: NamespaceFirewall::open(&netns, &self.rechecks)?,
                 })
             }
         };
@@ -212,7 +213,7 @@ impl Ipvs {
         };
         let table = network.plan_table(sandbox, &observed);
         if table == observed || network.apply_table(vni, &observed, &table, extent, outcome) {
-            network.table = Some(table);
+            network.table.store(table, Extent::All);
         }
         outcome.writes += network.filter.apply(rules, extent, |sandbox| sandbox.rules())?;
         Ok(())

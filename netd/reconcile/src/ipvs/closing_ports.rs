@@ -78,7 +78,7 @@ impl Ipvs {
             return;
         }
 
-        self.host.invalidate();
+        self.host.installed.expire();
         match self
             .host
             .firewall
@@ -90,7 +90,7 @@ impl Ipvs {
     }
 
     fn find_written_rules(&self, vni: Vni) -> Option<&SandboxRules> {
-        self.networks.get(&vni)?.filter.last_written()
+        self.networks.get(&vni)?.filter.installed.last_applied()
     }
 
     fn has_other_rules(&self, vni: Vni, wanted: &SandboxRules) -> Result<bool, KernelError> {

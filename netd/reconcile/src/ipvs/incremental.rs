@@ -19,7 +19,7 @@ use mesh::{
 use model::{Intent, Vni};
 use overlay::{ChangedEndpoints, DesiredOverlay};
 
-use super::{AppliedServices, CleanPass, Ipvs, SandboxHandles, port_moves::PortDestinations};
+use super::{AppliedOverlay, AppliedServices, Ipvs, SandboxHandles, port_moves::PortDestinations};
 use crate::{
     desired::{self, ViewInputs},
     error::KernelError,
@@ -41,7 +41,7 @@ impl Ipvs {
     /// The overlay in `last` gets the changed endpoints too, which the rules do not depend on.
     pub(super) fn follow_overlay(
         &mut self,
-        last: &mut CleanPass,
+        last: &mut AppliedOverlay,
         now: &ViewInputs,
         pass: &mut PassInputs<'_>,
         outcome: &mut PassOutcome,
@@ -121,7 +121,7 @@ impl Ipvs {
     /// Updates the other nodes' addresses and blocks in the host's installed rules. Returns the number of writes.
     fn apply_members(&mut self, desired: &DesiredOverlay) -> Result<u64, KernelError> {
         // Without cached rules there is nothing to amend. `can_follow_services` excludes that case.
-        let Some(mut rules) = self.host.installed.clone() else {
+        let Some(mut rules) = self.host.installed.applied().cloned() else {
             return Ok(0);
         };
         rules.members = desired.remotes.values().map(|remote| remote.vtep).collect();
@@ -139,24 +139,30 @@ impl Ipvs {
         let Some(services) = self.services.take() else {
             return false;
         };
-        let Some(last) = &self.last_clean else { return false };
+        let Some(last) = self.overlay.applied() else {
+            return false;
+        };
         if !self.can_follow_services(&last.sandboxes_present) {
             return false;
         }
 
         let desired = last.overlay.desired.clone();
         let now = services.mesh.view().with(intent, facts);
-        let updated = self.follow_services(services, &now, &desired, &desired, outcome);
-        if outcome.count_problems() == 0 {
-            self.services = updated;
+        match self.follow_services(services, &now, &desired, &desired, outcome) {
+            Some(followed) if outcome.count_problems() == 0 => {
+                self.services.store(followed, Extent::All);
+                true
+            }
+            _ => false,
         }
-        self.services.is_some()
     }
 
     /// Whether all tables and rules are known, and none had to be adapted to the kernel.
     pub(super) fn can_follow_services(&self, sandboxes: &BTreeSet<Vni>) -> bool {
-        let is_cached = |handles: &SandboxHandles| handles.table.is_some() && handles.filter.installed.is_some();
-        self.host.installed.is_some()
+        let is_cached = |handles: &SandboxHandles| {
+            handles.table.applied().is_some() && handles.filter.installed.applied().is_some()
+        };
+        self.host.installed.applied().is_some()
             && sandboxes
                 .iter()
                 .all(|vni| self.networks.get(vni).is_some_and(is_cached))
@@ -309,7 +315,7 @@ impl Ipvs {
         };
         if network.apply_table(vni, &old, &new, Extent::All, outcome) {
             cached.replace(&old, new);
-            network.table = Some(cached);
+            network.table.store(cached, Extent::All);
         }
     }
 }

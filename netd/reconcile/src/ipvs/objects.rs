@@ -1,4 +1,4 @@
-//! The first stage of a full pass: sandboxes, devices and routes, and their entries in the flow program.
+//! The objects of a full pass: sandboxes, devices and routes, and their entries in the flow program.
 
 use std::collections::BTreeSet;
 
@@ -18,9 +18,9 @@ impl Ipvs {
     pub(super) fn apply_objects(
         &mut self,
         pass: &mut PassInputs<'_>,
-        extent: Extent,
         outcome: &mut PassOutcome,
     ) -> Result<(HeldOverlay, BTreeSet<Vni>), KernelError> {
+        let extent = pass.extent;
         outcome.attached.clear();
         let desired = desired::desired_overlay(pass.intent, pass.facts, &pass.host, pass.endpoints);
         if extent == Extent::All {
@@ -109,7 +109,7 @@ impl Ipvs {
         if self.flows.is_none() && is_needed {
             self.flows = Some(FlowProgram::open(&self.pin_dir)?);
             // The new maps need all services, not only the changed ones.
-            self.host.installed = None;
+            self.services.clear();
         }
         Ok(())
     }
@@ -120,7 +120,7 @@ impl Ipvs {
         let mut writes = 0;
         for endpoint in desired.endpoints.values() {
             if let Some(SandboxHandles { filter, .. }) = self.networks.get_mut(&endpoint.vni)
-                && let Some(mut wanted) = filter.installed.as_ref().filter(|rules| rules.is_vacant).cloned()
+                && let Some(mut wanted) = filter.installed.applied().filter(|rules| rules.is_vacant).cloned()
             {
                 wanted.is_vacant = false;
                 writes += filter.apply(wanted, extent, |sandbox| sandbox.rules())?;

@@ -15,7 +15,7 @@ use std::{
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
-        mpsc::{Receiver, RecvTimeoutError},
+        mpsc::{Receiver, RecvTimeoutError, SyncSender},
     },
     time::{Duration, Instant},
 };
@@ -81,6 +81,8 @@ pub(crate) struct PassLoop {
     unchanged_by_status: Map<EndpointId, Endpoint>,
     /// Something other than the view has asked for the next pass.
     needs_whole_pass: bool,
+    /// Set if the loop must unload the kernel when it stops. It gets the result.
+    unload_reply: Option<SyncSender<Result<(), String>>>,
 }
 
 /// What the loop does in response to a [`Wake`].
@@ -151,6 +153,7 @@ impl PassLoop {
             ended: BTreeSet::new(),
             unchanged_by_status: Map::new(),
             needs_whole_pass: true,
+            unload_reply: None,
         }
     }
 
@@ -176,8 +179,13 @@ impl PassLoop {
                 PassEnd::Postponed(left) => left,
             };
             if !self.wait(pause) {
-                return;
+                break;
             }
+        }
+
+        if let Some(reply) = self.unload_reply {
+            // The reply fails only if nobody waits for it.
+            let _ = reply.send(self.kernel.unload().map_err(|e| e.explain().to_string()));
         }
     }
 
@@ -233,7 +241,7 @@ impl PassLoop {
 
         if self.caches_read_at.elapsed() >= CACHE_LIFETIME.max(self.min_resync_interval()) {
             self.caches_read_at = Instant::now();
-            self.kernel.invalidate_caches();
+            self.kernel.request_reread();
         }
     }
 
@@ -271,12 +279,12 @@ impl PassLoop {
             Wake::ReadCounters(reply) => {
                 self.read_counters();
                 self.publish_collisions();
-                // Here and below, a reply fails only if nobody waits for it.
+                // The reply fails only if nobody waits for it.
                 let _ = reply.try_send(());
                 WakeEffect::Wait
             }
             Wake::Unload(reply) => {
-                let _ = reply.send(self.kernel.unload().map_err(|e| e.explain().to_string()));
+                self.unload_reply = Some(reply);
                 WakeEffect::Stop
             }
             Wake::Stop => WakeEffect::Stop,

@@ -27,7 +27,7 @@ impl PassLoop {
         self.kernel
             .report_collisions(&self.inputs.config, &intent, Duration::ZERO, &mut problems);
 
-        let peers = &self.kernel.collisions.report;
+        let peers = self.kernel.peers();
         self.status.send_if_modified(|status| {
             let has_changed = status.problems != problems || status.peers != *peers;
             if has_changed {
@@ -130,7 +130,7 @@ impl PassLoop {
             },
             problems: outcome.all_problems(),
             bypassed: outcome.bypassed,
-            peers: self.kernel.collisions.report.clone(),
+            peers: self.kernel.peers().clone(),
             endpoints: outcome.endpoints,
             attached: outcome.attached,
             impaired: outcome.impaired,

@@ -12,7 +12,10 @@ use std::{
 };
 
 use cluster::port_set::PortSet;
-use kernel::sysctl::{self, SysctlError};
+use kernel::{
+    Extent,
+    sysctl::{self, SysctlError},
+};
 use model::{Map, Name, intent::Service};
 
 pub(crate) use tasks::TaskReservedPorts;
@@ -98,13 +101,8 @@ impl ReservedPorts {
         ReservedPorts { file, ours, boot }
     }
 
-    /// The ports that netd has reserved.
-    pub(crate) fn owned(&self) -> PortSet {
-        self.ours.clone()
-    }
-
     /// Reserves these ports and keeps other programs' entries. Returns the number of writes.
-    pub(crate) fn sync(&mut self, published: &PortSet) -> Result<u64, SysctlError> {
+    pub(crate) fn sync(&mut self, published: &PortSet, extent: Extent) -> Result<u64, SysctlError> {
         let Some(range) = ephemeral_range()? else {
             return Ok(0);
         };
@@ -114,7 +112,7 @@ impl ReservedPorts {
         }
 
         let current = parse_ports(&sysctl::read(RESERVED_PORTS)?.unwrap_or_default());
-        let (list, ours) = merge(&current, &self.ours, &wanted);
+        let (list, ours) = merge(&current, &self.ours, &wanted, extent);
         if ours != self.ours {
             // Record our entries before writing the sysctl, so that a crash in between never removes the operator's.
             let text = format_ports(&ours) + BOOT_ID_PREFIX + &self.boot;
@@ -159,9 +157,12 @@ fn reservable(published: &PortSet, ephemeral: &RangeInclusive<u16>) -> PortSet {
 }
 
 /// Returns the list to write and our share of it. An entry that someone else added never becomes ours.
-fn merge(current: &PortSet, ours: &PortSet, wanted: &PortSet) -> (PortSet, PortSet) {
+fn merge(current: &PortSet, ours: &PortSet, wanted: &PortSet, extent: Extent) -> (PortSet, PortSet) {
     let foreign = current.difference(ours);
-    let ours = wanted.difference(&foreign);
+    let ours = match extent {
+        Extent::All => wanted.difference(&foreign),
+        Extent::Additions => wanted.difference(&foreign).union(ours),
+    };
     (foreign.union(&ours), ours)
 }
 
@@ -220,10 +221,15 @@ mod tests {
     #[test]
     fn the_operators_entries_stay() {
         let set = |t: &str| parse_ports(t);
-        let (list, ours) = merge(&set("40000-40002,50000"), &set("50000"), &set("40001,45000"));
+        let (list, ours) = merge(
+            &set("40000-40002,50000"),
+            &set("50000"),
+            &set("40001,45000"),
+            Extent::All,
+        );
         assert_eq!(format_ports(&list), "40000-40002,45000\n");
         assert_eq!(format_ports(&ours), "45000\n");
-        let (list, ours) = merge(&list, &ours, &set(""));
+        let (list, ours) = merge(&list, &ours, &set(""), Extent::All);
         assert_eq!(format_ports(&list), "40000-40002\n");
         assert!(ours.is_empty());
     }

@@ -10,6 +10,7 @@ use std::{
 
 use cluster::port_set::PortSet;
 use kernel::{
+    Extent,
     netns::{self, Netns},
     sysctl::{self, SysctlError},
 };
@@ -20,10 +21,12 @@ use model::{
 use netd_agent::endpoints::{Endpoint, EndpointSnapshot, Scope};
 
 use super::{RESERVED_PORTS, ephemeral_range, format_ports, merge, parse_ports, reservable};
-use crate::error::KernelError;
+use crate::{
+    error::KernelError,
+    kernel_cache::{Expiry, KernelCache, Recheck, Rechecks},
+};
 
 /// The ports that netd reserved in tasks. Saved on disk, because a task outlives netd and may have its own entries.
-#[derive(Debug)]
 pub(crate) struct TaskReservedPorts {
     file: PathBuf,
     /// By namespace; those without an entry of ours are left out.
@@ -31,7 +34,9 @@ pub(crate) struct TaskReservedPorts {
     /// Namespaces that were brought up to date since netd started.
     synced: BTreeMap<PathBuf, TaskNamespace>,
     /// The inputs of the last [`Self::follow`], if that had no problem.
-    followed: Option<(PortSet, EndpointSnapshot)>,
+    followed: KernelCache<(PortSet, EndpointSnapshot)>,
+    /// A task may change its range of ephemeral ports without an event.
+    recheck: Expiry,
 }
 
 /// What a namespace was last synced with.
@@ -53,7 +58,7 @@ struct Update {
 
 impl TaskReservedPorts {
     /// Loads the saved entries. Without a readable file netd owns none, and so removes none from any task.
-    pub(crate) fn open(state_dir: &Path) -> TaskReservedPorts {
+    pub(crate) fn open(state_dir: &Path, rechecks: &Rechecks) -> TaskReservedPorts {
         let file = state_dir.join("reserved-ports-of-tasks");
         let text = std::fs::read_to_string(&file).unwrap_or_default();
         let line = |line: &str| {
@@ -64,14 +69,9 @@ impl TaskReservedPorts {
             file,
             ours: text.lines().filter_map(line).collect(),
             synced: BTreeMap::new(),
-            followed: None,
+            followed: KernelCache::default(),
+            recheck: rechecks.new_expiry(&[Recheck::FullResync]),
         }
-    }
-
-    /// Makes the next call enter every task, which may have changed its range of ephemeral ports.
-    pub(crate) fn request_resync(&mut self) {
-        self.synced.clear();
-        self.followed = None;
     }
 
     /// Like [`Self::sync`], for the namespaces that have changed since the last call.
@@ -80,8 +80,14 @@ impl TaskReservedPorts {
         published: &PortSet,
         endpoints: &Map<EndpointId, Endpoint>,
         attached: &Map<EndpointId, u32>,
+        extent: Extent,
         problems: &mut Vec<Problem>,
     ) -> u64 {
+        if self.recheck.take_due() {
+            self.synced.clear();
+            self.followed.clear();
+        }
+
         let now = EndpointSnapshot {
             endpoints: endpoints.clone(),
             devices: attached.clone(),
@@ -100,10 +106,10 @@ impl TaskReservedPorts {
         let writes = if scope.is_empty() {
             0
         } else {
-            self.sync(published, &scope, &tasks, problems)
+            self.sync(published, &scope, &tasks, extent, problems)
         };
         if problems.len() == earlier_problems {
-            self.followed = Some((published.clone(), now));
+            self.followed.store((published.clone(), now), extent);
         }
         writes
     }
@@ -116,6 +122,7 @@ impl TaskReservedPorts {
         published: &PortSet,
         scope: &Scope,
         tasks: &BTreeMap<&Path, BTreeSet<u32>>,
+        extent: Extent,
         problems: &mut Vec<Problem>,
     ) -> u64 {
         let before = self.ours.clone();
@@ -126,7 +133,7 @@ impl TaskReservedPorts {
         let mut updates = Vec::new();
         // A task without a veth is not attached. It keeps its entries, but gets no new ones.
         for (path, devices) in tasks.iter().filter(|(_, devices)| !devices.is_empty()) {
-            match self.plan_update(path, devices, published) {
+            match self.plan_update(path, devices, published, extent) {
                 Ok(Some(update)) => updates.push((*path, update)),
                 Ok(None) => {}
                 Err(e) => problems.push(e.explain().context(path.display())),
@@ -161,6 +168,7 @@ impl TaskReservedPorts {
         path: &Path,
         devices: &BTreeSet<u32>,
         published: &PortSet,
+        extent: Extent,
     ) -> Result<Option<Update>, KernelError> {
         let wanted_in = |range: &Option<RangeInclusive<u16>>| match range {
             Some(range) => reservable(published, range),
@@ -179,7 +187,12 @@ impl TaskReservedPorts {
         };
         let wanted = wanted_in(&range);
         let current = parse_ports(&current.unwrap_or_default());
-        let (list, ours) = merge(&current, self.ours.get(path).unwrap_or(&PortSet::default()), &wanted);
+        let (list, ours) = merge(
+            &current,
+            self.ours.get(path).unwrap_or(&PortSet::default()),
+            &wanted,
+            extent,
+        );
         if ours.is_empty() {
             self.ours.remove(path);
         } else {
@@ -205,7 +218,7 @@ impl TaskReservedPorts {
             }
             let released = in_namespace(path, || {
                 let current = parse_ports(&sysctl::read(RESERVED_PORTS)?.unwrap_or_default());
-                let (list, _) = merge(&current, ours, &PortSet::default());
+                let (list, _) = merge(&current, ours, &PortSet::default(), Extent::All);
                 sysctl::set(RESERVED_PORTS, &format_ports(&list))
             });
             match &released {
@@ -266,20 +279,33 @@ mod tests {
                 &ports.iter().map(|port| *port..=*port).collect(),
                 &Scope::All,
                 &tasks,
+                Extent::All,
                 &mut problems,
             );
             assert_eq!(problems, []);
             (writes, list(&path))
         };
-        let mut reserve = TaskReservedPorts::open(&dir);
+        let mut reserve = TaskReservedPorts::open(&dir, &Rechecks::default());
         assert_eq!(
             sync(&mut reserve, &[80, 40_000, 50_000], 7),
             (1, "40000,50000".to_owned())
         );
         assert_eq!(sync(&mut reserve, &[80, 81, 40_000, 50_000], 7).0, 0);
         // A restarted netd recognises its entries and leaves the task's own.
-        let mut reserve = TaskReservedPorts::open(&dir);
+        let mut reserve = TaskReservedPorts::open(&dir, &Rechecks::default());
         assert_eq!(sync(&mut reserve, &[80, 40_000], 7), (0, "40000,50000".to_owned()));
+        // An outdated view takes no reservation away.
+        let tasks = BTreeMap::from([(path.as_path(), BTreeSet::from([7]))]);
+        let mut locked = TaskReservedPorts::open(&dir, &Rechecks::default());
+        locked.sync(
+            &parse_ports("41000"),
+            &Scope::All,
+            &tasks,
+            Extent::Additions,
+            &mut Vec::new(),
+        );
+        assert_eq!(list(&path), "40000,41000,50000");
+        let mut reserve = TaskReservedPorts::open(&dir, &Rechecks::default());
         assert_eq!(sync(&mut reserve, &[80], 7), (1, "50000".to_owned()));
         // A task that is started again has a new namespace at the same path.
         assert_eq!(sync(&mut reserve, &[40_000], 7).1, "40000,50000");
@@ -288,7 +314,13 @@ mod tests {
         assert_eq!(sync(&mut reserve, &[40_000], 9), (1, "40000".to_owned()));
         // One that is detached and lives on gets its list back.
         assert_eq!(
-            reserve.sync(&parse_ports("40000"), &Scope::All, &BTreeMap::new(), &mut Vec::new()),
+            reserve.sync(
+                &parse_ports("40000"),
+                &Scope::All,
+                &BTreeMap::new(),
+                Extent::All,
+                &mut Vec::new()
+            ),
             1
         );
         assert_eq!(list(&path), "");

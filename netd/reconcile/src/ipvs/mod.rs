@@ -2,8 +2,8 @@
 //! host's rules. [`port_moves`] has the exception from that order.
 //!
 //! A sandbox is the network namespace that holds one overlay network's VXLAN device and IPVS table. A small eBPF
-//! program, the flow program, returns replies. [`objects`] and [`balancing`] are the stages of a full pass, and
-//! [`incremental`] has the cheaper updates.
+//! program, the flow program, returns replies. [`stages`] has the order of a pass. [`objects`] and [`balancing`] compare
+//! everything, and [`incremental`] has the cheaper updates.
 
 mod balancing;
 mod closing_ports;
@@ -12,10 +12,12 @@ mod incremental;
 mod objects;
 mod port_moves;
 mod reply_networks;
+mod stages;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
+    sync::Arc,
     time::Instant,
 };
 
@@ -42,16 +44,17 @@ use overlay::{DesiredOverlay, names};
 
 use self::{firewall::NamespaceFirewall, port_moves::PortDestinations, reply_networks::ReplyNetworks};
 use crate::{
-    client_checks, collisions,
     conntrack::Conntrack,
     desired::{MeshFollower, ViewInputs},
     egress::WithheldRows,
     error::KernelError,
     held_overlay::HeldOverlay,
+    kernel_cache::{Expiry, KernelCache, Recheck, Rechecks},
     multicast::GroupHandles,
     outcome::{PassOutcome, failed_steps},
     pass_inputs::PassInputs,
     rule_locations,
+    stage::run_stages,
     stale::{LeavingBackends, SingleFlowSweep},
 };
 
@@ -66,7 +69,7 @@ pub(crate) struct Ipvs {
     withheld: WithheldRows,
     abilities: Abilities,
     host: NamespaceFirewall<rules::HostRules>,
-    /// Where the host's rules lead each port. Unlike `host.installed`, this outlasts a resync and a failed write.
+    /// Where the host's rules lead each port. Unlike `host.installed`, this outlasts a failed write.
     port_destinations: PortDestinations,
     /// The last result of [`Self::take_changed_ports`].
     reported_ports: Option<ForwardedPorts>,
@@ -77,11 +80,15 @@ pub(crate) struct Ipvs {
     /// Published SCTP ports omitted because the packet filter cannot match SCTP.
     omitted_sctp_ports: Vec<MeshProblem>,
     conntrack: Conntrack,
-    /// The last pass, if it had no problems.
-    last_clean: Option<CleanPass>,
-    services: Option<AppliedServices>,
-    /// Forces the next pass to resync all objects.
-    resync_due: bool,
+    /// This and `services` outlast only a pass without problems.
+    overlay: KernelCache<AppliedOverlay>,
+    services: KernelCache<AppliedServices>,
+    /// Between two stages of a pass, the overlay that `services` was written for. `None` if the sandboxes have changed.
+    former_overlay: Option<Arc<DesiredOverlay>>,
+    /// When the copies of the maps in `flows`, and `abilities`, must be read again.
+    reread: Expiry,
+    /// For the caches of new sandboxes.
+    rechecks: Rechecks,
 }
 
 /// Exists while all services and rules match the view of `mesh`.
@@ -91,8 +98,8 @@ struct AppliedServices {
     outline: Lowered,
 }
 
-/// A pass without problems, after which the kernel matched the view.
-struct CleanPass {
+/// The network objects, with the view that they match.
+struct AppliedOverlay {
     view: ViewInputs,
     overlay: HeldOverlay,
     /// Networks whose sandbox exists.
@@ -103,8 +110,7 @@ struct CleanPass {
 struct SandboxHandles {
     id: NetnsId,
     ipvs: ipvs::Ipvs,
-    /// The cached IPVS table; `None` forces a read.
-    table: Option<IpvsTable>,
+    table: KernelCache<IpvsTable>,
     leaving: LeavingBackends,
     single_flows: SingleFlowSweep,
     filter: NamespaceFirewall<rules::SandboxRules>,
@@ -112,8 +118,13 @@ struct SandboxHandles {
 
 impl Ipvs {
     /// Opens the data path in the calling thread's namespace. Nothing is written.
-    pub(crate) fn open(netns_dir: &Path, pin_dir: &Path, abilities: Abilities) -> Result<Ipvs, KernelError> {
-        let host = NamespaceFirewall::open(&Netns::current()?)?;
+    pub(crate) fn open(
+        netns_dir: &Path,
+        pin_dir: &Path,
+        abilities: Abilities,
+        rechecks: &Rechecks,
+    ) -> Result<Ipvs, KernelError> {
+        let host = NamespaceFirewall::open(&Netns::current()?, rechecks)?;
         tracing::info!("data path opened: {abilities}, rules in {}", host.firewall.kind());
         Ok(Ipvs {
             netns_dir: netns_dir.to_owned(),
@@ -129,9 +140,11 @@ impl Ipvs {
             missing_schedulers: BTreeMap::new(),
             omitted_sctp_ports: Vec::new(),
             conntrack: Conntrack::default(),
-            last_clean: None,
-            services: None,
-            resync_due: true,
+            overlay: rechecks.new_cache(&[Recheck::Resync]),
+            services: KernelCache::default(),
+            former_overlay: None,
+            reread: rechecks.new_expiry(&[Recheck::Reread]),
+            rechecks: rechecks.clone(),
         })
     }
 
@@ -151,22 +164,14 @@ impl Ipvs {
         Ok(failed_steps(&round))
     }
 
-    /// Makes the next pass read the kernel instead of trusting its cached copy.
-    pub(crate) fn invalidate_caches(&mut self) {
-        if self.abilities.missing_schedulers().next().is_some()
-            && let Ok(abilities) = ipvs::probe()
-        {
-            // A missing module may have been loaded since.
-            self.abilities = abilities;
+    /// Runs the stages of this data path. Returns `false` if one of them has ended the list.
+    pub(crate) fn pass(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> bool {
+        let is_complete = run_stages(stages::STAGES, self, pass, outcome);
+        if !outcome.is_clean() {
+            self.overlay.clear();
+            self.services.clear();
         }
-        if let Some(flows) = &mut self.flows {
-            flows.mark_stale();
-        }
-        self.host.installed = None;
-        for network in self.networks.values_mut() {
-            network.table = None;
-            network.filter.invalidate();
-        }
+        is_complete
     }
 
     /// Forgets the cached rules that another program has changed. Returns whether a pass is due for them.
@@ -181,7 +186,7 @@ impl Ipvs {
     /// Returns the ports that the host forwards, if they have changed or were repaired since the last call,
     /// or if a service replies on another network.
     pub(crate) fn take_changed_ports(&mut self) -> Option<ForwardedPorts> {
-        let rules = self.host.installed.as_ref()?;
+        let rules = self.host.installed.applied()?;
         let replies_have_moved = self.reply_networks.take_change();
         if !std::mem::take(&mut self.host.has_changed) && !replies_have_moved {
             return None;
@@ -198,7 +203,9 @@ impl Ipvs {
         let now = Instant::now();
         let mut needs_pass = false;
         for (vni, network) in &mut self.networks {
-            let Some(table) = &mut network.table else { continue };
+            let Some(table) = network.table.applied_mut() else {
+                continue;
+            };
             let steps = network.leaving.take_due(table, now);
             for step in &steps {
                 tracing::debug!("network {vni}, moving UDP flows: {step:?}");
@@ -206,12 +213,12 @@ impl Ipvs {
 
             if let Some((step, e)) = network.ipvs.apply(&steps).failed.first() {
                 tracing::warn!("network {vni}, {step:?}: {}", e.explain());
-                network.table = None;
+                network.table.clear();
                 needs_pass = true;
                 continue;
             }
 
-            if let Some(rules) = &network.filter.installed {
+            if let Some(rules) = network.filter.installed.applied() {
                 if std::mem::take(&mut network.filter.has_changed) {
                     network.single_flows.note_rules(rules);
                 }
@@ -238,7 +245,7 @@ impl Ipvs {
             let kind = handles.filter.firewall.kind();
             (
                 *vni,
-                rule_locations::ipvs_network(&self.netns_dir, *vni, kind, handles.table.as_ref(), tunnel),
+                rule_locations::ipvs_network(&self.netns_dir, *vni, kind, handles.table.applied(), tunnel),
             )
         };
         RuleLocations {
@@ -273,18 +280,10 @@ impl Ipvs {
         Ok(non_zero.map(|(name, count)| (name.to_owned(), count)).collect())
     }
 
-    /// Makes the next pass resync all objects.
-    pub(crate) fn request_resync(&mut self) {
-        self.resync_due = true;
-    }
-
     /// Removes this data path from the kernel.
-    pub(crate) fn unload(&mut self) -> Result<(), KernelError> {
+    pub(crate) fn unload(mut self) -> Result<(), KernelError> {
+        // An open handle would keep its sandbox alive.
         self.networks.clear();
-        self.last_clean = None;
-        self.services = None;
-        self.host.installed = None;
-        self.port_destinations = PortDestinations::default();
         // Remove published ports first, while their targets still exist.
         self.host.firewall.remove()?;
         let wanted = self.overlay_kind().want(&DesiredOverlay::default());
@@ -303,92 +302,4 @@ impl Ipvs {
             program: self.flows.as_ref().map(FlowProgram::id),
         }
     }
-
-    /// Brings the network objects up to date, and then the services.
-    ///
-    /// After a clean pass, each of the two stages first tries to write only what has changed since. If that is not
-    /// possible, it plans everything. [`Self::request_resync`] forces that for the objects.
-    pub(crate) fn pass(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> Result<(), KernelError> {
-        let extent = if pass.inputs.only_add {
-            Extent::Additions
-        } else {
-            Extent::All
-        };
-        // The records of the last pass return to `self` only on success, so a full pass follows any failure.
-        let mut last = self.last_clean.take();
-        // Incremental updates also remove entries, which `only_add` forbids.
-        if extent == Extent::Additions {
-            last = None;
-        }
-        // A node without endpoints adopts an earlier run's flow program, and loads it for a published port. If that
-        // fails, the node still forwards all flows that do not collide.
-        if self.flows.is_none() && (self.pin_dir.exists() || pass.intent.services.values().any(has_published_port)) {
-            match FlowProgram::open(&self.pin_dir) {
-                Ok(flows) => self.flows = Some(flows),
-                Err(e) => outcome.problems.push(e.explain()),
-            }
-            last = None;
-        }
-        let resync = std::mem::take(&mut self.resync_due);
-        let services = self.services.take();
-        let mut now = pass.view();
-
-        let (overlay, sandboxes_present) = if !resync
-            && let Some(last) = &mut last
-            && let Some(overlay) = self.follow_overlay(last, &now, pass, outcome)
-        {
-            (overlay, last.sandboxes_present.clone())
-        } else {
-            self.apply_objects(pass, extent, outcome)?
-        };
-        let desired = &overlay.desired;
-        outcome.mtu = desired.node.as_ref().map_or(0, |node| node.mtu);
-        now.host.ifindex.clone_from(&outcome.attached);
-        pass.host.ifindex.clone_from(&outcome.attached);
-
-        if let Some(flows) = &mut self.flows {
-            client_checks::apply(&mut flows.client_checks, pass, outcome);
-        }
-
-        let followed = match last.zip(services) {
-            Some((last, services))
-                if last.sandboxes_present == sandboxes_present && self.can_follow_services(&sandboxes_present) =>
-            {
-                self.follow_services(services, &now, &last.overlay.desired, desired, outcome)
-            }
-            _ => None,
-        };
-        let services = match followed {
-            Some(services) => services,
-            None => {
-                let mesh = MeshFollower::new(now.clone());
-                let outline = self.apply_balancing(pass, mesh.whole(), desired, &sandboxes_present, extent, outcome)?;
-                AppliedServices { mesh, outline }
-            }
-        };
-
-        if extent == Extent::All && outcome.is_clean() {
-            self.services = Some(services);
-            self.last_clean = Some(CleanPass {
-                view: now,
-                overlay,
-                sandboxes_present,
-            });
-        }
-        outcome.lasting_problems.extend(self.conntrack.warning()?);
-        outcome.lasting_problems.extend(
-            self.networks
-                .values()
-                .find_map(|network| network.single_flows.warning()),
-        );
-        outcome.lasting_problems.extend(self.host.firewall.omissions());
-        outcome
-            .lasting_problems
-            .extend(collisions::reserved_device_names(&pass.host.ingress_devices));
-        Ok(())
-    }
-}
-
-fn has_published_port(service: &model::intent::Service) -> bool {
-    !service.ports.is_empty() || !service.spec.fields.port_ranges.is_empty()
 }
