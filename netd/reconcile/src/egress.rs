@@ -18,7 +18,7 @@ use kernel::{
     firewall::{FirewallError, OwnTable, TableWriter},
 };
 use mesh::{
-    rules::{Device, Rules, nft::build_table},
+    rules::{Device, EgressRules, nft::build_table},
     stale::EgressSources,
 };
 use model::{
@@ -211,7 +211,24 @@ impl WithheldRows {
 /// The host's rules on the eBPF data path.
 pub(crate) struct EgressTable {
     writer: TableWriter,
-    rules: KernelCache<Rules>,
+    rules: KernelCache<TableInput>,
+}
+
+/// Everything that the table depends on.
+#[derive(Clone, PartialEq)]
+struct TableInput {
+    rules: EgressRules,
+    veths: Device,
+}
+
+impl TableInput {
+    fn for_host(host: &HostFacts) -> Self {
+        TableInput {
+            rules: egress_rules(&host.egress),
+            // An uplink may have a name such as `nvme0`, and its packets need their egress address too.
+            veths: Device::prefix_except(names::VETH_PREFIX, &host.ingress_devices),
+        }
+    }
 }
 
 impl EgressTable {
@@ -232,24 +249,19 @@ impl EgressTable {
         }
         match self.rules.last_applied().cloned() {
             Some(former) => self.write(former, Extent::All),
-            None => self.write(build_ebpf_rules(host), Extent::Additions),
+            None => self.write(TableInput::for_host(host), Extent::Additions),
         }
     }
 
     /// Returns the number of writes.
     pub(crate) fn apply(&mut self, host: &HostFacts) -> Result<u64, FirewallError> {
-        self.write(build_ebpf_rules(host), Extent::All)
+        self.write(TableInput::for_host(host), Extent::All)
     }
 
-    fn write(&mut self, wanted: Rules, extent: Extent) -> Result<u64, FirewallError> {
-        self.rules.ensure(wanted, extent, |rules| {
-            self.writer.write(build_table(rules), extent).map(u64::from)
+    fn write(&mut self, wanted: TableInput, extent: Extent) -> Result<u64, FirewallError> {
+        self.rules.ensure(wanted, extent, |input| {
+            let table = build_table(&input.rules.ebpf_rules(input.veths.clone()));
+            self.writer.write(table, extent).map(u64::from)
         })
     }
-}
-
-fn build_ebpf_rules(host: &HostFacts) -> Rules {
-    // An uplink may have a name such as `nvme0`, and its packets need their egress address too.
-    let veths = Device::prefix_except(names::VETH_PREFIX, &host.ingress_devices);
-    egress_rules(&host.egress).ebpf_rules(veths)
 }

@@ -92,10 +92,13 @@ pub(crate) struct KernelCache<T> {
     expiry: Expiry,
 }
 
+/// The result of the last write. In any state, the cache may also have *expired*: it then keeps its value for
+/// [`KernelCache::last_applied`] and its kin, but no longer vouches for the kernel.
 enum State<T> {
     /// Nothing was written since netd started, or the last write has failed.
     Unknown,
-    /// What the kernel lacked of the value was added. It may hold other objects too, so nothing may build on the value.
+    /// A write that only adds has handled the value. The kernel may hold other objects too, or older forms of the wanted
+    /// ones, so nothing may build on the value.
     AddOnly(T),
     /// The kernel has exactly the value.
     Applied(T),
@@ -132,6 +135,8 @@ impl<T> KernelCache<T> {
     }
 
     /// Takes [`Self::applied`] as the base of an incremental write. If that fails, the state stays unknown.
+    ///
+    /// An expired value is not returned, and stays in the cache.
     pub(crate) fn take(&mut self) -> Option<T> {
         if self.expiry.is_due() {
             None

@@ -25,9 +25,8 @@ pub enum OwnTable {
 }
 
 impl OwnTable {
-    /// The tables that may be in the host's namespace.
-    const OF_HOST: [OwnTable; 6] = [
-        OwnTable::Main,
+    /// The tables that may be in the host's namespace beside [`OwnTable::Main`]. Only the eBPF data path has them.
+    pub const SIDE_TABLES: [OwnTable; 5] = [
         OwnTable::Nat64,
         OwnTable::Egress,
         OwnTable::Filter,
@@ -57,8 +56,8 @@ impl OwnTable {
 
     /// Finds the table of the host's namespace with this family and name.
     pub(in crate::firewall) fn find(protocol: u8, name: &str) -> Option<OwnTable> {
-        OwnTable::OF_HOST
-            .into_iter()
+        std::iter::once(OwnTable::Main)
+            .chain(OwnTable::SIDE_TABLES)
             .find(|table| table.protocol() == protocol && table.name() == name)
     }
 }

@@ -1,5 +1,8 @@
 //! Keeps the host's rules for the detour (docs/design/detour.md), and tells the programs whether they may use it.
 //!
+//! The programs can neither reassemble fragments nor ask conntrack. They leave a packet that needs either to the host,
+//! and these rules send it back to them.
+//!
 //! A failure is only a warning. The programs then start no detour, and all other traffic is unaffected.
 
 use std::collections::BTreeMap;
@@ -18,16 +21,17 @@ use netd_agent::host;
 use overlay::DesiredOverlay;
 
 use crate::{
-    kernel_cache::{KernelCache, Recheck, Rechecks},
+    kernel_cache::{Expiry, KernelCache, Recheck, Rechecks},
     outcome::PassOutcome,
 };
 
 pub(super) struct DetourRules {
     writers: [(Family, TableWriter); 2],
-    /// The input of the last attempt to write the tables. A failed one is repeated only at the next resync.
-    attempted: KernelCache<TablesInput>,
-    /// Why that attempt failed.
-    warning: Option<Problem>,
+    tables: KernelCache<TablesInput>,
+    /// The input and the error of the last write, if that has failed.
+    failure: Option<(TablesInput, Problem)>,
+    /// When that write is repeated. A kernel that lacks a module would refuse it in every pass.
+    retry: Expiry,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -41,8 +45,9 @@ impl DetourRules {
     pub(super) fn new(rechecks: &Rechecks) -> Self {
         DetourRules {
             writers: [Family::V4, Family::V6].map(|family| (family, TableWriter::new(OwnTable::Detour(family)))),
-            attempted: rechecks.new_cache(&[Recheck::Resync]),
-            warning: None,
+            tables: rechecks.new_cache(&[Recheck::Resync]),
+            failure: None,
+            retry: rechecks.new_expiry(&[Recheck::Resync]),
         }
     }
 
@@ -65,33 +70,42 @@ impl DetourRules {
             (false, Extent::Additions) => return Ok(()),
         }
 
-        if !self.attempted.holds(&input, extent) {
-            let result = self.write_tables(input, extent, outcome);
-            self.warning = result.err().map(|error| describe_failure(&error));
-            self.attempted.store(input, extent);
+        let is_retry_due = self.retry.take_due();
+        self.failure.take_if(|(failed, _)| is_retry_due || *failed != input);
+        if self.failure.is_none() {
+            let write = |input: &TablesInput| write_tables(&mut self.writers, *input, extent);
+            match self.tables.ensure(input, extent, write) {
+                Ok(writes) => outcome.writes += writes,
+                Err(error) => self.failure = Some((input, describe_failure(&error, input))),
+            }
         }
 
-        outcome.lasting_problems.extend(self.warning.clone());
-        outcome.writes += set_ready(datapath, input.is_wanted && self.warning.is_none())?;
-        Ok(())
-    }
-
-    fn write_tables(
-        &mut self,
-        input: TablesInput,
-        extent: Extent,
-        outcome: &mut PassOutcome,
-    ) -> Result<(), FirewallError> {
-        for (family, writer) in &mut self.writers {
-            let table = if input.is_wanted && (*family == Family::V4 || host::has_ipv6()) {
-                detour_table(*family, input.filters_ports)
-            } else {
-                NftTable::default()
-            };
-            outcome.writes += u64::from(writer.write(table, extent)?);
+        if let Some((_, problem)) = &self.failure {
+            outcome.lasting_problems.push(problem.clone());
         }
+        outcome.writes += set_ready(datapath, input.is_wanted && self.failure.is_none())?;
         Ok(())
     }
+}
+
+/// Returns the number of writes.
+///
+/// If the kernel refuses the table for IPv6, the one for IPv4 stays. The programs then start no detour in either family.
+fn write_tables(
+    writers: &mut [(Family, TableWriter)],
+    input: TablesInput,
+    extent: Extent,
+) -> Result<u64, FirewallError> {
+    let mut writes = 0;
+    for (family, writer) in writers {
+        let table = if input.is_wanted && (*family == Family::V4 || host::has_ipv6()) {
+            detour_table(*family, input.filters_ports)
+        } else {
+            NftTable::default()
+        };
+        writes += u64::from(writer.write(table, extent)?);
+    }
+    Ok(writes)
 }
 
 /// Returns the number of writes.
@@ -100,9 +114,12 @@ fn set_ready(datapath: &mut DataPath, is_ready: bool) -> Result<u64, BpfError> {
     Ok(datapath.detour_ready.sync(&cells)?.writes())
 }
 
-fn describe_failure(error: &FirewallError) -> Problem {
-    error.explain().context(
+fn describe_failure(error: &FirewallError, input: TablesInput) -> Problem {
+    let consequence = if input.is_wanted {
         "this node loses fragments that arrive out of order, and the replies of flows that it masquerades as a \
-         published port",
-    )
+         published port"
+    } else {
+        "cannot remove the unused tables netd-detour"
+    };
+    error.explain().context(consequence).into_warning()
 }

@@ -33,8 +33,8 @@ pub(super) struct FilteredPorts {
     /// The same with the ports in host mode that lead to them.
     concerned: ConcernedPorts,
     wanted: BTreeSet<FilteredPort>,
-    /// The ports that the table had after its last write. They count as applied while the table and the bitmap have
-    /// exactly the wanted ports.
+    /// The ports that the table had after its last write. The cache is add-only after [`Self::add_new_ports`], which
+    /// leaves old ports in place, and applied after [`Self::remove_old_ports`].
     written: KernelCache<BTreeSet<FilteredPort>>,
     /// Whether the sweep of conntrack must hear of a change.
     has_changed: bool,
@@ -169,8 +169,8 @@ impl FilteredPorts {
         }
     }
 
-    /// Makes the table have exactly `ports`. With [`Extent::Additions`], some of them are no longer wanted. A failure
-    /// goes to `outcome`.
+    /// Makes the table have exactly `ports`. `extent` tells the cache whether the caller has only added ports to the
+    /// former ones. A failure goes to `outcome`.
     fn write_table(&mut self, ports: BTreeSet<FilteredPort>, extent: Extent, outcome: &mut PassOutcome) {
         match self.apply_table(&ports) {
             Ok(wrote) => {

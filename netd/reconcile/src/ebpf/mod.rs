@@ -26,7 +26,7 @@ use kernel::{
     fabric,
     firewall::{FirewallError, OwnTable, TableWriter},
 };
-use mesh::{Family, filtered_ports::ConcernedPorts};
+use mesh::filtered_ports::ConcernedPorts;
 use model::{Intent, api::DatapathLocation, problem::Problem};
 use netd_agent::datapath::RuleLocations;
 
@@ -47,15 +47,6 @@ use crate::{
     stale::{AffinitySweep, ConntrackSweep},
 };
 
-/// The tables beside `inet netd`, which belongs to the overlay's objects.
-const SIDE_TABLES: [OwnTable; 5] = [
-    OwnTable::Nat64,
-    OwnTable::Filter,
-    OwnTable::Detour(Family::V4),
-    OwnTable::Detour(Family::V6),
-    OwnTable::Egress,
-];
-
 /// Kernel handles of the eBPF data path.
 pub(crate) struct Ebpf {
     bpffs: PathBuf,
@@ -74,6 +65,8 @@ pub(crate) struct Ebpf {
     overlay: KernelCache<AppliedOverlay>,
     /// Without a value, the next pass plans all services.
     balancing: KernelCache<BalancingMaps>,
+    /// Whether the maps may still hold the counters of a removed service.
+    has_stale_counters: bool,
     stale_flows: AffinitySweep,
 }
 
@@ -109,6 +102,7 @@ impl Ebpf {
             withheld: WithheldRows::default(),
             overlay: rechecks.new_cache(&[Recheck::Resync]),
             balancing: KernelCache::default(),
+            has_stale_counters: false,
             stale_flows: AffinitySweep::default(),
         })
     }
@@ -202,13 +196,15 @@ impl Ebpf {
 
     /// Removes this data path from the kernel.
     pub(crate) fn unload(mut self) -> Result<(), KernelError> {
+        // Remove translated ports first, while the translator that they lead to still exists.
+        TableWriter::new(OwnTable::Nat64).remove()?;
         let round = fabric::reconcile(&overlay::DesiredOverlay::default())?;
         for failure in failed_steps(&round) {
             tracing::warn!("{failure}");
         }
         self.growth.finish(&mut self.datapath, &mut PassOutcome::default());
         self.datapath.unload()?;
-        // The tables go last, since tasks and programs rely on them.
+        // The other tables go last, since tasks and programs rely on them.
         Ok(remove_side_tables()?)
     }
 
@@ -246,7 +242,7 @@ impl Ebpf {
 }
 
 fn remove_side_tables() -> Result<(), FirewallError> {
-    for table in SIDE_TABLES {
+    for table in OwnTable::SIDE_TABLES {
         TableWriter::new(table).remove()?;
     }
     Ok(())

@@ -35,6 +35,7 @@ pub(super) const STAGES: &[Stage<Ebpf>] = &[
     Stage::new("client checks", Ebpf::write_client_checks).needs_current_view(),
     Stage::new("services", Ebpf::write_services).essential(),
     Stage::new("translated ports", Ebpf::write_translated_ports),
+    Stage::new("stale counters", Ebpf::sweep_stale_counters),
     Stage::new("growth", Ebpf::grow_maps),
 ];
 
@@ -113,11 +114,9 @@ impl Ebpf {
     }
 
     fn write_detour(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
-        if let Some(AppliedOverlay { overlay, .. }) = self.overlay.last_stored() {
-            self.detour
-                .apply(&mut self.datapath, &overlay.desired, pass.extent, outcome)?;
-        }
-        Ok(())
+        let applied = self.overlay.last_stored().expect("the stage for objects is essential");
+        let desired = &applied.overlay.desired;
+        Ok(self.detour.apply(&mut self.datapath, desired, pass.extent, outcome)?)
     }
 
     fn write_client_checks(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
@@ -136,7 +135,7 @@ impl Ebpf {
         } = self;
         let now = pass.view();
         let last = self.balancing.take();
-        let services_removed = may_have_removed_services(last.as_ref(), &now.intent);
+        self.has_stale_counters |= may_have_removed_services(last.as_ref(), &now.intent);
 
         let mut written = match last {
             Some(last) => last.follow(datapath, port_rules, &now, stale_flows, outcome)?,
@@ -151,17 +150,21 @@ impl Ebpf {
             self.balancing.store(written, pass.extent);
         }
         outcome.lasting_problems.extend(stale_flows.warning());
-
-        if services_removed {
-            // Counters and turns are keyed by a service's index, which a new service may reuse.
-            datapath.sweep_flow_counters()?;
-            datapath.sweep_scheduler_state()?;
-        }
         Ok(())
     }
 
     fn write_translated_ports(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
         self.port_rules.nat64.apply(pass, outcome);
+        Ok(())
+    }
+
+    /// Deletes the counters and turns of removed services. Their key is the service's index, which a new one may reuse.
+    fn sweep_stale_counters(&mut self, _: &mut PassInputs<'_>, _: &mut PassOutcome) -> StageResult {
+        if self.has_stale_counters {
+            self.datapath.sweep_flow_counters()?;
+            self.datapath.sweep_scheduler_state()?;
+            self.has_stale_counters = false;
+        }
         Ok(())
     }
 

@@ -90,9 +90,7 @@ impl Ipvs {
     }
 
     fn write_services(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
-        let Some(applied) = self.overlay.last_stored() else {
-            return Ok(());
-        };
+        let applied = self.overlay.last_stored().expect("the stage for objects is essential");
         let now = applied.view.clone();
         let desired = applied.overlay.desired.clone();
         let sandboxes = applied.sandboxes_present.clone();
