@@ -51,6 +51,30 @@ fn orchestrators_run_tasks_and_steer_endpoints() {
 }
 
 #[test]
+fn a_failed_attach_leaves_a_namespace_that_another_endpoint_uses() {
+    tests::in_cluster("failed-attach", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        create_app_network(n1)?;
+        let attach_owner = |status| ask(n1, "PUT endpoints/owner", r#"{"network": "app"}"#, status);
+        let owner = attach_owner(200)?;
+        let netns = owner["netns"].as_str().context("no namespace")?;
+        n1.netctl("network create back")?.ok()?;
+        n1.netctl(&format!("endpoint add guest --netns {netns} --network back"))?
+            .ok()?;
+        n1.netctl("endpoint rm owner")?.ok()?;
+
+        // No file can replace a directory, so the next endpoint cannot be saved.
+        n1.sh("cd /var/lib/netd && rm endpoints.json && mkdir endpoints.json")?
+            .ok()?;
+        attach_owner(500)?;
+        n1.run(&["test", "-e", netns])?
+            .ok()
+            .context("the namespace of guest is gone")?;
+        Ok(())
+    });
+}
+
+#[test]
 fn a_runner_that_is_killed_during_attaches_leaves_no_endpoint() {
     tests::in_cluster("killed-attach", 1, |lab| {
         let n1 = lab.host("n1")?;

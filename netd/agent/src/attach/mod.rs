@@ -299,7 +299,8 @@ impl Agent {
         if let Err(error) = self.remove_endpoint(prepared.id).await {
             tracing::warn!(endpoint = %prepared.id, "undoing an attach: {}", error.message);
         }
-        if prepared.owns_netns {
+        // The namespace may be older than this attach, and still serve another endpoint.
+        if prepared.owns_netns && !self.is_namespace_in_use(&prepared.netns) {
             self.remove_namespace(prepared.netns).await;
         }
     }
@@ -349,6 +350,7 @@ impl Agent {
                 format!("{} is the host's own namespace", path.display()),
                 "ip netns add NAME",
             )),
+            // An ephemeral endpoint always names a process, so netd never owns its namespace.
             Ok(ns) if req.ephemeral => Ok((self.task_namespace_path(&ns).unwrap_or(path), false)),
             Ok(_) => Ok((path, owns_netns)),
             Err(e) if e.is_absent() => Err(e.explain().into_error(Code::NotFound)),
@@ -387,7 +389,7 @@ impl Agent {
         let mut taken = netd_sync::spawn_blocking(move || list_interfaces(&netns_path))
             .await
             .map_err(|e| ApiError::internal("the namespace", e))?
-            .map_err(|e| ApiError::internal("the namespace's devices", e))?;
+            .map_err(|e| ApiError::internal("the namespace's devices", e.explain()))?;
         let table = self.endpoints();
         taken.extend(
             table
@@ -405,7 +407,7 @@ impl Agent {
         names.ok_or_else(|| {
             ApiError::new(
                 Code::Conflict,
-                "the namespace has a thousand devices",
+                format!("the namespace has no free interface name below {prefix}{MAX_INTERFACES}"),
                 "another namespace",
             )
         })
@@ -563,9 +565,7 @@ async fn has_foreign_default_route(path: PathBuf) -> Result<bool, ApiError> {
 }
 
 /// Lists the names of the interfaces in a namespace. Blocking.
-fn list_interfaces(path: &Path) -> Result<Vec<String>, String> {
-    let ns = Netns::open(path).map_err(|e| e.explain().to_string())?;
-    let mut rtnl = ns.rtnl().map_err(|e| e.explain().to_string())?;
-    let links = rtnl.links().map_err(|e| e.explain().to_string())?;
+fn list_interfaces(path: &Path) -> Result<Vec<String>, netns::NetnsError> {
+    let links = Netns::open(path)?.rtnl()?.links().map_err(netns::NetnsError::Rtnl)?;
     Ok(links.into_iter().map(|link| link.name).collect())
 }
