@@ -325,7 +325,7 @@ impl ClusterTasks {
                     self.explain_status(&mut status, name, &id, *node, desired, facts);
 
                     let mut task = task_view(name, slot, *node, &hostname, &status, desired);
-                    task.addresses = addresses(facts, *node, &id);
+                    task.addresses = task_addresses(facts, *node, &id);
                     views.entry(slot).or_default().push(task);
                 }
             }
@@ -335,7 +335,7 @@ impl ClusterTasks {
         add_job_ends(intent, name, &range, &mut views);
 
         let with_image = |task: TaskView| TaskView {
-            image: image(intent, &task),
+            image: image_of_task(intent, &task),
             ..task
         };
         views.into_values().flatten().map(with_image).collect()
@@ -409,7 +409,7 @@ fn departed_slots<'a>(before: &'a Intent, after: &'a Intent, name: &'a Name) -> 
 }
 
 /// The image of a task's generation, while the log holds that specification.
-fn image(intent: &Intent, task: &TaskView) -> Option<String> {
+fn image_of_task(intent: &Intent, task: &TaskView) -> Option<String> {
     let service = intent.services.get(&task.service)?;
     let (template, generation) = service.template(task.slot);
     // A task that no node has reported has the generation 0.
@@ -429,7 +429,7 @@ fn add_job_ends(intent: &Intent, name: &Name, range: &RangeInclusive<u32>, views
     };
     for (node, slots) in &job.ran_on {
         let hostname = intent.nodes.get(node).map_or("", |n| &n.hostname);
-        for slot in slots.iter().filter(|slot| range.contains(slot)) {
+        for slot in slots.iter_from(*range.start()).take_while(|slot| range.contains(slot)) {
             let failed = job.failed.contains(slot);
             let generation = service.generation;
             let views = views.entry(slot).or_default();
@@ -483,19 +483,23 @@ fn task_view(name: &Name, slot: u32, node: NodeId, hostname: &str, status: &Task
 }
 
 /// Addresses of a task, those on its first network first.
-fn addresses(facts: &Facts, node: NodeId, id: &EndpointId) -> Vec<String> {
+fn task_addresses(facts: &Facts, node: NodeId, id: &EndpointId) -> Vec<String> {
     let Some(rows) = facts.rows.get(&node) else {
         return Vec::new();
     };
     let first = RowKey::Endpoint(id.clone());
     let further = format!("{id}.");
+    // `/` is the character after the dot.
+    let past_further = format!("{id}/");
     let of_task = |key: &RowKey| matches!(key, RowKey::Endpoint(e) if e == id || e.as_str().starts_with(&further));
-    // `web.1`, `web.1.app` and `web.1.db` are adjacent keys.
+    // `web.1.app` and `web.1.db` follow `web.1`, but another endpoint such as `web.1-debug` may stand between them.
+    let may_be_of_task = |key: &RowKey| matches!(key, RowKey::Endpoint(e) if e.as_str() < past_further.as_str());
     let exact = rows.get_key_value(&first);
     exact
         .into_iter()
         .chain(rows.after(Some(first)))
-        .take_while(|(key, _)| of_task(key))
+        .take_while(|(key, _)| may_be_of_task(key))
+        .filter(|(key, _)| of_task(key))
         .filter_map(|(_, row)| match &row.body {
             RowBody::Endpoint(e) => Some([e.v4.map(IpAddr::V4), e.v6.map(IpAddr::V6)]),
             _ => None,
@@ -552,8 +556,8 @@ mod tests {
         }
     }
 
-    fn told(b: &ClusterTasks, reported: &ReportedTasks) -> Vec<(u64, bool, TaskState, u32)> {
-        let lines = b.view(&"web".parse().unwrap(), reported, &Facts::default(), Instant::now());
+    fn task_rows(board: &ClusterTasks, reported: &ReportedTasks) -> Vec<(u64, bool, TaskState, u32)> {
+        let lines = board.view(&"web".parse().unwrap(), reported, &Facts::default(), Instant::now());
         lines
             .iter()
             .map(|l| (l.node.0, l.desired, l.state, l.restarts))
@@ -567,51 +571,57 @@ mod tests {
     use TaskState::*;
 
     #[test]
-    fn a_slot_that_moves_leaves_its_story() {
-        let (t0, mut b) = (Instant::now(), ClusterTasks::default());
-        b.apply_placement(&intent(1, 1, false), t0);
-        assert_eq!(told(&b, &ReportedTasks::new()), [(1, true, Assigned, 0)]);
+    fn a_slot_that_moves_leaves_its_history() {
+        let (t0, mut board) = (Instant::now(), ClusterTasks::default());
+        board.apply_placement(&intent(1, 1, false), t0);
+        assert_eq!(task_rows(&board, &ReportedTasks::new()), [(1, true, Assigned, 0)]);
         // A report from a node that does not hold the slot is ignored.
         let mut reported = report(2, status(Failed, 0, 5));
-        assert_eq!(told(&b, &reported), [(1, true, Assigned, 0)]);
+        assert_eq!(task_rows(&board, &reported), [(1, true, Assigned, 0)]);
         reported.extend(report(1, status(Running, 0, 5)));
-        assert_eq!(told(&b, &reported), [(1, true, Running, 0)]);
-        b.apply_placement(&intent(2, 2, true), t0);
+        assert_eq!(task_rows(&board, &reported), [(1, true, Running, 0)]);
+        board.apply_placement(&intent(2, 2, true), t0);
         let reported = ReportedTasks::new();
-        assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Orphaned, 0)]);
+        assert_eq!(
+            task_rows(&board, &reported),
+            [(2, true, Assigned, 0), (1, false, Orphaned, 0)]
+        );
         // The node was only presumed lost, and reports the real end.
         let past = |s: TaskStatus| PastTasks::from_iter([("web.1".parse().unwrap(), vec![s])]);
-        b.record_ends(NodeId(1), &past(status(Shutdown, 0, unix_secs() + 1)));
-        assert_eq!(told(&b, &reported), [(2, true, Assigned, 0), (1, false, Shutdown, 0)]);
-        b.apply_placement(
+        board.record_ends(NodeId(1), &past(status(Shutdown, 0, unix_secs() + 1)));
+        assert_eq!(
+            task_rows(&board, &reported),
+            [(2, true, Assigned, 0), (1, false, Shutdown, 0)]
+        );
+        board.apply_placement(
             &Arc::new(Intent {
                 revision: 3,
                 ..Intent::default()
             }),
             t0,
         );
-        assert_eq!(told(&b, &reported), []);
+        assert_eq!(task_rows(&board, &reported), []);
     }
 
     #[test]
-    fn a_slot_leaves_no_story_where_nothing_started_it() {
-        let (t0, mut b) = (Instant::now(), ClusterTasks::default());
-        b.apply_placement(&intent(1, 1, false), t0);
-        b.set_idle_nodes(BTreeSet::from([NodeId(1)]));
-        b.apply_placement(&intent(2, 2, true), t0);
-        assert_eq!(told(&b, &ReportedTasks::new()), [(2, true, Assigned, 0)]);
+    fn a_slot_leaves_no_history_where_nothing_started_it() {
+        let (t0, mut board) = (Instant::now(), ClusterTasks::default());
+        board.apply_placement(&intent(1, 1, false), t0);
+        board.set_idle_nodes(BTreeSet::from([NodeId(1)]));
+        board.apply_placement(&intent(2, 2, true), t0);
+        assert_eq!(task_rows(&board, &ReportedTasks::new()), [(2, true, Assigned, 0)]);
     }
 
     #[test]
-    fn a_new_leader_hears_the_story_again_and_keeps_as_much_as_is_wanted() {
-        let mut b = ClusterTasks::default();
-        b.apply_placement(&intent(1, 1, false), Instant::now());
+    fn a_new_leader_hears_the_history_again_and_keeps_as_much_as_is_wanted() {
+        let mut board = ClusterTasks::default();
+        board.apply_placement(&intent(1, 1, false), Instant::now());
         let ends: Vec<TaskStatus> = (0..8).rev().map(|n| status(Failed, n, 100 + u64::from(n))).collect();
         let past = PastTasks::from_iter([("web.1".parse().unwrap(), ends), ("nope.1".parse().unwrap(), vec![])]);
         let reported = report(1, status(Running, 8, 200));
         for _ in 0..2 {
-            b.record_ends(NodeId(1), &past);
-            let lines = told(&b, &reported);
+            board.record_ends(NodeId(1), &past);
+            let lines = task_rows(&board, &reported);
             assert_eq!(
                 lines,
                 [
@@ -625,49 +635,71 @@ mod tests {
         }
         // A task that ended without a restart is listed once.
         let done = status(Complete, 8, 300);
-        b.record_ends(
+        board.record_ends(
             NodeId(1),
             &PastTasks::from_iter([("web.1".parse().unwrap(), vec![done.clone()])]),
         );
-        let lines = told(&b, &report(1, done));
+        let lines = task_rows(&board, &report(1, done));
         assert_eq!(lines[..2], [(1, true, Complete, 8), (1, false, Failed, 7)]);
         // States that nodes may not report are ignored.
-        b.record_ends(
+        board.record_ends(
             NodeId(1),
             &PastTasks::from_iter([("web.1".parse().unwrap(), vec![status(Orphaned, 9, 400)])]),
         );
-        assert_eq!(told(&b, &ReportedTasks::new())[1].2, Complete);
+        assert_eq!(task_rows(&board, &ReportedTasks::new())[1].2, Complete);
     }
 
     #[test]
     fn slots_whose_restarts_are_used_up() {
-        let mut b = ClusterTasks::default();
-        b.apply_placement(&intent(1, 1, false), Instant::now());
+        let mut board = ClusterTasks::default();
+        board.apply_placement(&intent(1, 1, false), Instant::now());
         let mut gone = status(Failed, 3, 5);
         gone.exhausted = true;
         let mut reported = report(1, gone.clone());
         // A report about a slot placed elsewhere does not count.
         reported.extend(report(2, gone));
         let web: Name = "web".parse().unwrap();
-        let used: Vec<_> = b.exhausted_slots(&reported).into_iter().collect();
+        let used: Vec<_> = board.exhausted_slots(&reported).into_iter().collect();
         assert_eq!(used, [((web.clone(), NodeId(1)), SlotSet::from_iter([1]))]);
-        b.set_stuck_reason(&web, NodeId(1), Some("no other node may take it".into()));
-        let lines = b.view(&web, &reported, &Facts::default(), Instant::now());
+        board.set_stuck_reason(&web, NodeId(1), Some("no other node may take it".into()));
+        let lines = board.view(&web, &reported, &Facts::default(), Instant::now());
         assert!(lines[0].message.ends_with("no other node may take it"), "{lines:?}");
     }
 
     #[test]
     fn evicted_ends_do_not_return_with_the_next_report() {
-        let (mut b, web) = (ClusterTasks::default(), "web".parse::<Name>().unwrap());
+        let (mut board, web) = (ClusterTasks::default(), "web".parse::<Name>().unwrap());
         let end = |slot| (EndpointId::task(&web, slot), vec![status(Complete, 0, u64::from(slot))]);
         let mut past: PastTasks = (1..=10_005).map(end).collect();
         // A report may arrive before its service.
-        b.record_ends(NodeId(1), &past);
-        b.apply_placement(&intent(1, 1, false), Instant::now());
-        b.record_ends(NodeId(1), &past);
-        b.evict();
+        board.record_ends(NodeId(1), &past);
+        board.apply_placement(&intent(1, 1, false), Instant::now());
+        board.record_ends(NodeId(1), &past);
+        board.evict();
         past.extend([end(10_006)]);
-        b.record_ends(NodeId(1), &past);
-        assert!(b.past[&web].keys().copied().eq(6..=10_006));
+        board.record_ends(NodeId(1), &past);
+        assert!(board.past[&web].keys().copied().eq(6..=10_006));
+    }
+
+    #[test]
+    fn a_task_has_the_addresses_of_its_own_endpoints_alone() {
+        let mut rows = cluster::rows::Rows::new();
+        for (id, host) in [("web.1", 1), ("web.1-debug", 2), ("web.1.db", 3), ("web.10", 4)] {
+            let endpoint = serde_json::json!({
+                "vni": 4096, "v4": format!("10.0.0.{host}"), "mac": "02:6e:0a:00:00:01", "state": "ready", "listening": [],
+            });
+            let row = model::Row {
+                owner: NodeId(1),
+                key: RowKey::Endpoint(id.parse().unwrap()),
+                version: 1,
+                body: RowBody::Endpoint(serde_json::from_value(endpoint).unwrap()),
+            };
+            rows.insert(row.key.clone(), row.into());
+        }
+        let mut facts = Facts::default();
+        facts.rows.insert(NodeId(1), rows);
+
+        let addresses = task_addresses(&facts, NodeId(1), &"web.1".parse().unwrap());
+        assert_eq!(addresses, ["10.0.0.1", "10.0.0.3"]);
     }
 }
