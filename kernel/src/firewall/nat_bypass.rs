@@ -53,7 +53,7 @@ impl NatBypass {
         let chain = NftChain::new(TableName::Raw, Hook::Output, vec![untracked]);
 
         let mut socket = batch::open()?;
-        batch::transact::<FirewallError>(&mut socket, |_, _| Ok(encode::owned_table(table, "output", &chain)))?;
+        batch::transact::<FirewallError>(&mut socket, |_, _| Ok(encode::new_owned_table(table, "output", &chain)))?;
         Ok(NatBypass { _owner: socket })
     }
 }

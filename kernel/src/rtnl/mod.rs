@@ -45,7 +45,7 @@ pub enum RtnlError {
         #[source]
         source: NetlinkError,
     },
-    /// No socket, or no answers.
+    /// The socket could not be opened, or the kernel did not reply.
     #[error("rtnetlink failed")]
     Socket(#[from] NetlinkError),
     /// A device that should be there is not.
@@ -55,8 +55,9 @@ pub enum RtnlError {
     #[error("no route to {to}")]
     NoRoute {
         to: IpAddr,
+        /// `None` if the kernel has answered with a route that leads to no single host, such as a broadcast route.
         #[source]
-        source: NetlinkError,
+        source: Option<NetlinkError>,
     },
 }
 
@@ -253,7 +254,10 @@ impl Rtnl {
         let answer = self
             .socket
             .get(&request::request(Message::GetRoute(message), 0))
-            .map_err(|source| RtnlError::NoRoute { to, source })?;
+            .map_err(|source| RtnlError::NoRoute {
+                to,
+                source: Some(source),
+            })?;
         let route = match decode::message(&answer) {
             Some(Message::NewRoute(route)) => {
                 let mut routes = decode::routes(route).into_iter();
@@ -261,10 +265,7 @@ impl Rtnl {
             }
             _ => None,
         };
-        let route = route.ok_or(RtnlError::NoRoute {
-            to,
-            source: NetlinkError::Short,
-        })?;
+        let route = route.ok_or(RtnlError::NoRoute { to, source: None })?;
 
         let link = self
             .link_by_index(route.index)?

@@ -77,7 +77,7 @@ impl Explain for SockDiagError {
 
 /// The local end of a socket.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Listener {
+pub struct LocalSocket {
     pub proto: Proto,
     /// The local address. An unspecified IPv6 address usually accepts IPv4 too.
     pub at: SocketAddr,
@@ -86,27 +86,31 @@ pub struct Listener {
 }
 
 /// Everything that listens (TCP, SCTP) or is bound without being connected (UDP) in the calling thread's namespace.
-pub fn listeners() -> Result<BTreeSet<Listener>, SockDiagError> {
+pub fn list_listeners() -> Result<BTreeSet<LocalSocket>, SockDiagError> {
     let mut sockets = local_sockets(LISTEN, UNCONNECTED)?;
     sockets.extend(sctp::listeners());
     Ok(sockets)
 }
 
 /// Everything that uses a port.
-fn port_users() -> Result<BTreeSet<Listener>, SockDiagError> {
+fn port_users() -> Result<BTreeSet<LocalSocket>, SockDiagError> {
     let mut sockets = local_sockets(LISTEN | ACTIVE, UNCONNECTED | ESTABLISHED)?;
     sockets.extend(sctp::listeners());
-    sockets.extend(sctp::associations().iter().map(|association| association.to_listener()));
+    sockets.extend(
+        sctp::associations()
+            .iter()
+            .map(|association| association.to_local_socket()),
+    );
     Ok(sockets)
 }
 
-fn local_sockets(tcp_states: u32, udp_states: u32) -> Result<BTreeSet<Listener>, SockDiagError> {
+fn local_sockets(tcp_states: u32, udp_states: u32) -> Result<BTreeSet<LocalSocket>, SockDiagError> {
     let both = [list(Proto::Tcp, tcp_states)?, list(Proto::Udp, udp_states)?];
     Ok(both.into_iter().flatten().map(|(local, _)| local).collect())
 }
 
 /// The TCP or UDP sockets in `states`, each with its remote address.
-fn list(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, SockDiagError> {
+fn list(proto: Proto, states: u32) -> Result<Vec<(LocalSocket, SocketAddr)>, SockDiagError> {
     // Remembered, because the kernel runs modprobe for each request that it cannot serve.
     static LACKS_TCP_DIAG: AtomicBool = AtomicBool::new(false);
     static LACKS_UDP_DIAG: AtomicBool = AtomicBool::new(false);
@@ -125,7 +129,7 @@ fn list(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, SockDi
 
     let mut sockets = Vec::new();
     for row in proc_net::list(proto, states)? {
-        let local = Listener {
+        let local = LocalSocket {
             proto,
             at: row.local,
             inode: row.inode,
@@ -135,7 +139,7 @@ fn list(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, SockDi
     Ok(sockets)
 }
 
-fn dump(proto: Proto, states: u32) -> Result<Vec<(Listener, SocketAddr)>, NetlinkError> {
+fn dump(proto: Proto, states: u32) -> Result<Vec<(LocalSocket, SocketAddr)>, NetlinkError> {
     let mut socket = Socket::open(NETLINK_SOCK_DIAG)?;
     let mut found = Vec::new();
     for family in [libc::AF_INET as u8, libc::AF_INET6 as u8] {
@@ -216,7 +220,7 @@ pub(crate) fn open_connections() -> Result<Vec<Connection>, SockDiagError> {
     .into_iter()
     .flatten();
     Ok(all
-        .map(|(Listener { proto, at, .. }, remote)| Connection {
+        .map(|(LocalSocket { proto, at, .. }, remote)| Connection {
             proto,
             local: at,
             remote,
@@ -273,7 +277,7 @@ pub struct ListeningPorts {
 pub fn listening_ports(resolver: Ipv4Addr) -> Result<ListeningPorts, SockDiagError> {
     let mut ports = ListeningPorts::default();
     let mut wildcards = BTreeSet::new();
-    for listener in listeners()?.iter().filter(|socket| socket.at.ip() != resolver) {
+    for listener in list_listeners()?.iter().filter(|socket| socket.at.ip() != resolver) {
         // Java binds 127.0.0.1 as a mapped address.
         let address = listener.at.ip().to_canonical();
         if address.is_ipv6() && !address.is_loopback() {
@@ -319,13 +323,13 @@ fn parse_ip(family: u8, address: &[u8; 16]) -> Option<IpAddr> {
 }
 
 /// Parses the local end from a `struct inet_diag_msg`.
-fn parse_local(proto: Proto, body: &[u8]) -> Option<Listener> {
+fn parse_local(proto: Proto, body: &[u8]) -> Option<LocalSocket> {
     let body = body.get(..MESSAGE_LEN)?;
     let port = u16::from_be_bytes(*body.get(LOCAL_PORT_OFFSET..)?.first_chunk()?);
     let address: &[u8; 16] = body.get(LOCAL_ADDRESS_OFFSET..)?.first_chunk()?;
     let ip = parse_ip(*body.first()?, address)?;
     let inode = u32::from_ne_bytes(*body.get(INODE_OFFSET..)?.first_chunk()?);
-    Some(Listener {
+    Some(LocalSocket {
         proto,
         at: SocketAddr::new(ip, port),
         inode,
@@ -357,7 +361,7 @@ impl std::fmt::Display for Holder {
 /// The listeners and live connections on a local port in the calling thread's namespace. Publishing the port would
 /// capture their packets. Scans /proc for their processes only if there are any.
 pub fn holders(proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> {
-    describe_holders(port_users()?, proto, port..=port)
+    Ok(describe_holders(port_users()?, proto, port..=port))
 }
 
 /// Every port that something in the calling thread's namespace uses, as [`holders`] means it.
@@ -367,22 +371,18 @@ pub fn ports_in_use() -> Result<BTreeSet<u16>, SockDiagError> {
 
 /// The listening (TCP, SCTP) or bound but unconnected (UDP) sockets on a port. Kernel sockets, such as VXLAN's, have no
 /// process.
-pub fn listening(proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> {
-    listening_within(proto, port..=port)
+pub fn find_listening_processes(proto: Proto, port: u16) -> Result<Vec<Holder>, SockDiagError> {
+    find_listening_processes_within(proto, port..=port)
 }
 
-/// Like [`listening`], for a range of ports.
-pub fn listening_within(proto: Proto, ports: RangeInclusive<u16>) -> Result<Vec<Holder>, SockDiagError> {
-    describe_holders(listeners()?, proto, ports)
+/// Like [`find_listening_processes`], for a range of ports.
+pub fn find_listening_processes_within(proto: Proto, ports: RangeInclusive<u16>) -> Result<Vec<Holder>, SockDiagError> {
+    Ok(describe_holders(list_listeners()?, proto, ports))
 }
 
 /// Finds the processes behind those of `all` sockets that are on `ports`.
-fn describe_holders(
-    all: BTreeSet<Listener>,
-    proto: Proto,
-    ports: RangeInclusive<u16>,
-) -> Result<Vec<Holder>, SockDiagError> {
-    let found: Vec<Listener> = all
+fn describe_holders(all: BTreeSet<LocalSocket>, proto: Proto, ports: RangeInclusive<u16>) -> Vec<Holder> {
+    let found: Vec<LocalSocket> = all
         .into_iter()
         .filter(|socket| socket.proto == proto && ports.contains(&socket.at.port()))
         .collect();
@@ -392,7 +392,7 @@ fn describe_holders(
         find_owner_pids(&found.iter().map(|socket| socket.inode).collect())
     };
 
-    let holder = |socket: Listener| {
+    let holder = |socket: LocalSocket| {
         let pid = owners.get(&socket.inode).copied();
         let command = pid
             .and_then(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).ok())
@@ -403,7 +403,7 @@ fn describe_holders(
             command,
         }
     };
-    Ok(found.into_iter().map(holder).collect())
+    found.into_iter().map(holder).collect()
 }
 
 /// Maps each socket inode to the lowest pid that has it open, since a master comes before its workers.
@@ -434,11 +434,11 @@ mod tests {
     use crate::{netns, testing::Folder};
 
     #[test]
-    fn what_listens_in_a_namespace_is_told_with_its_owner() {
+    fn listeners_are_listed_with_their_process() {
         let folder = Folder::new("sockdiag");
         let ns = netns::create(&folder.path().join("a")).unwrap();
         netns::run_in(&ns, || {
-            assert_eq!(listeners().unwrap(), BTreeSet::new());
+            assert_eq!(list_listeners().unwrap(), BTreeSet::new());
             let all = TcpListener::bind("0.0.0.0:8080").unwrap();
             let six = TcpListener::bind("[::]:8081").unwrap();
             let own = TcpListener::bind("127.0.0.1:8082").unwrap();
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_from_outside_are_counted_until_all_is_said() {
+    fn outside_connections_count_until_both_ends_close() {
         use crate::rtnl::request::{VethEnd, create_veth};
         let folder = Folder::new("sockdiag-flows");
         let task = netns::create(&folder.path().join("task")).unwrap();

@@ -8,7 +8,7 @@ use std::{
 
 use model::Proto;
 
-use super::Listener;
+use super::LocalSocket;
 
 /// `SCTP_SS_LISTENING` of include/net/sctp/constants.h.
 const LISTENING: u32 = 10;
@@ -35,8 +35,8 @@ impl Association {
         self.port == other.remote_port && self.remote_port == other.port
     }
 
-    pub(super) fn to_listener(&self) -> Listener {
-        Listener {
+    pub(super) fn to_local_socket(&self) -> LocalSocket {
+        LocalSocket {
             proto: Proto::Sctp,
             at: SocketAddr::from((Ipv4Addr::UNSPECIFIED, self.port)),
             inode: self.inode,
@@ -45,7 +45,7 @@ impl Association {
 }
 
 /// Everything that listens in the calling thread's namespace.
-pub(super) fn listeners() -> Vec<Listener> {
+pub(super) fn listeners() -> Vec<LocalSocket> {
     read_table("eps").lines().flat_map(parse_endpoint).collect()
 }
 
@@ -61,7 +61,7 @@ fn read_table(name: &str) -> String {
 
 /// Parses `ENDPT SOCK STY SST HBKT LPORT UID INODE LADDRS`. Returns a listener for each address, if the
 /// socket listens.
-fn parse_endpoint(line: &str) -> Vec<Listener> {
+fn parse_endpoint(line: &str) -> Vec<LocalSocket> {
     const SST: usize = 3;
     const LPORT: usize = 5;
     const INODE: usize = 7;
@@ -75,7 +75,7 @@ fn parse_endpoint(line: &str) -> Vec<Listener> {
     };
 
     let addresses = words.iter().skip(LADDRS).filter_map(|word| word.parse::<IpAddr>().ok());
-    let listener_on = |ip| Listener {
+    let listener_on = |ip| LocalSocket {
         proto: Proto::Sctp,
         at: SocketAddr::new(ip, port),
         inode,
@@ -122,7 +122,7 @@ mod tests {
         let line = "ffff8882 ffff8883 2   1   3  0      17        0        0       0 12346 3868  40001  *10.77.16.3 <-> *198.18.0.9 \t 7500 10 10 0 0 0 0 1 1";
         let a = parse_association(line).unwrap();
         assert_eq!(
-            (a.port, a.remote_port, a.is_active(), a.to_listener().inode),
+            (a.port, a.remote_port, a.is_active(), a.to_local_socket().inode),
             (3868, 40_001, true, 12_346)
         );
         for bad in ["", "a b c", "x x x x y 0 0 0 0 0 0 70000 1"] {

@@ -27,7 +27,12 @@ const KEYS: [[&str; 2]; 2] = [
     ],
 ];
 const MTU: u32 = 1420;
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The offset of the last byte of the source MAC, behind VXLAN's header and the destination MAC.
+const SOURCE_MAC_LAST_BYTE: usize = 8 + 6 + 5;
+/// That byte in the MAC of the sending node, and in the MAC of another one.
+const OWN_ID: u8 = 1;
+const FORGED_ID: u8 = 3;
 
 fn address(node: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, node + 1)
@@ -49,7 +54,11 @@ fn wanted(node: u8, loopback: &str) -> WantedWireguard {
 }
 
 /// Returns the number of writes, and the device as it was before them.
-fn pass(path: &Path, node: u8, wanted: &WantedWireguard) -> Result<(u64, ObservedWireguard), WireguardError> {
+fn reconcile_device(
+    path: &Path,
+    node: u8,
+    wanted: &WantedWireguard,
+) -> Result<(u64, ObservedWireguard), WireguardError> {
     let mut namespace = TunnelNamespace::open(path)?;
     let device = namespace.ensure_device()?;
     let observed = namespace.observe(&device)?;
@@ -67,7 +76,7 @@ fn peers_shake_hands_and_send_only_under_their_own_mac() {
         netns::run_in_new(|| {
             check_available().unwrap();
             for (node, path) in (0..).zip(&paths) {
-                pass(path, node, &wanted(node, loopback)).unwrap();
+                reconcile_device(path, node, &wanted(node, loopback)).unwrap();
             }
             let echo = TunnelNamespace::open(&paths[0]).unwrap().echo_socket().unwrap();
             echo.send(address(1), MTU);
@@ -77,10 +86,10 @@ fn peers_shake_hands_and_send_only_under_their_own_mac() {
                 size: MTU,
             };
             while echo.replies() != [reply] {
-                assert!(began.elapsed() < LIMIT, "no reply over {loopback}");
+                assert!(began.elapsed() < TIMEOUT, "no reply over {loopback}");
                 std::thread::sleep(Duration::from_millis(20));
             }
-            let (writes, observed) = pass(&paths[0], 0, &wanted(0, loopback)).unwrap();
+            let (writes, observed) = reconcile_device(&paths[0], 0, &wanted(0, loopback)).unwrap();
             assert_eq!(writes, 0);
             assert!(observed.peers.values().all(|peer| peer.last_handshake > 0));
 
@@ -88,15 +97,18 @@ fn peers_shake_hands_and_send_only_under_their_own_mac() {
             let [from, to] = paths
                 .each_ref()
                 .map(|path| netns::run_in(&Netns::open(path).unwrap(), bind).unwrap());
-            to.set_read_timeout(Some(LIMIT)).unwrap();
+            to.set_read_timeout(Some(TIMEOUT)).unwrap();
             for size in [100, 3000] {
                 let mut frame = vec![0; size];
-                for id_in_mac in [3, 1] {
-                    frame[19] = id_in_mac;
+                for id_in_mac in [FORGED_ID, OWN_ID] {
+                    frame[SOURCE_MAC_LAST_BYTE] = id_in_mac;
                     from.send_to(&frame, (address(1), 4789)).unwrap();
                 }
                 assert_eq!(hear(&to, &mut frame).unwrap().0, size);
-                assert_eq!(frame[19], 1, "a frame of {size} bytes passed under another node's MAC");
+                assert_eq!(
+                    frame[SOURCE_MAC_LAST_BYTE], OWN_ID,
+                    "a frame of {size} bytes passed under another node's MAC"
+                );
             }
         })
         .unwrap();
@@ -105,13 +117,16 @@ fn peers_shake_hands_and_send_only_under_their_own_mac() {
 
 #[test]
 #[ignore = "lane kernel61"]
-fn a_held_port_is_named_and_many_peers_come_and_go() {
+fn a_port_in_use_is_reported_and_many_peers_are_added_and_removed() {
     let folder = Folder::new("wireguard-peers");
     let path = folder.path().join("tunnel");
     netns::run_in_new(|| {
         let few = wanted(0, "127.0.0.1");
         let holder = UdpSocket::bind(("0.0.0.0", few.port)).unwrap();
-        assert!(matches!(pass(&path, 0, &few), Err(WireguardError::PortHeld(7000))));
+        assert!(matches!(
+            reconcile_device(&path, 0, &few),
+            Err(WireguardError::PortHeld(7000))
+        ));
         drop(holder);
         // More than one message of a dump holds.
         let mut many = few.clone();
@@ -127,8 +142,8 @@ fn a_held_port_is_named_and_many_peers_come_and_go() {
             );
         }
         for wanted in [&many, &few] {
-            pass(&path, 0, wanted).unwrap();
-            let (writes, observed) = pass(&path, 0, wanted).unwrap();
+            reconcile_device(&path, 0, wanted).unwrap();
+            let (writes, observed) = reconcile_device(&path, 0, wanted).unwrap();
             assert_eq!((writes, observed.peers.len()), (0, wanted.peers.len()));
         }
         assert_eq!([remove(&path).unwrap(), remove(&path).unwrap()], [1, 0]);

@@ -93,7 +93,7 @@ pub(super) fn parse_match(name: &str, info: &[u8]) -> Vec<Condition> {
     }
 }
 
-fn u16_at(info: &[u8], offset: usize) -> Option<u16> {
+pub(super) fn u16_at(info: &[u8], offset: usize) -> Option<u16> {
     info.get(offset..)?.first_chunk().copied().map(u16::from_ne_bytes)
 }
 

@@ -139,7 +139,7 @@ pub(super) fn ensure_accept_rules(required: &RequiredTraffic, obstacles: &mut Ve
 }
 
 /// The families and hooks whose chains refuse by default.
-pub(super) fn refusing() -> impl Iterator<Item = (Family, u32)> {
+pub(super) fn chains_refusing_by_default() -> impl Iterator<Item = (Family, u32)> {
     read_tables().flat_map(|table| {
         let refuses = move |hook| {
             table
@@ -240,11 +240,9 @@ fn take_xtables_lock() -> io::Result<Flock<File>> {
     }
 }
 
+/// Reads a field of 16 bits as a `usize`, since most of them are lengths or offsets.
 fn u16_at(bytes: &[u8], offset: usize) -> Option<usize> {
-    bytes
-        .get(offset..)?
-        .first_chunk()
-        .map(|pair| u16::from_ne_bytes(*pair).into())
+    condition::u16_at(bytes, offset).map(usize::from)
 }
 
 /// Copies `bytes` to `offset`, as far as they fit.
@@ -465,10 +463,10 @@ impl LegacyTable {
         };
 
         // For each old offset: the new offset including rules inserted there, and the new offset of the entry itself.
-        let mut slot_offsets = BTreeMap::new();
+        let mut offsets_before_insertion = BTreeMap::new();
         let mut entry_offsets = BTreeMap::new();
         for ((offset, entry), index) in self.entries.iter().zip(0..) {
-            slot_offsets.insert(*offset, replacement.bytes.len());
+            offsets_before_insertion.insert(*offset, replacement.bytes.len());
             if *offset == insert_at {
                 for traffic in wanted {
                     replacement.push(&accept_entry(self.family, traffic), None);
@@ -484,12 +482,12 @@ impl LegacyTable {
         // A chain starts at any rules that were inserted before its first entry, while its policy stays the same
         // entry. A hook that the table does not use has the offset `u32::MAX`.
         for entry in replacement.hook_entry.iter_mut().filter(|entry| **entry != u32::MAX) {
-            *entry = relocate(&slot_offsets, *entry as usize) as u32;
+            *entry = relocate(&offsets_before_insertion, *entry as usize) as u32;
         }
         for entry in replacement.underflow.iter_mut().filter(|entry| **entry != u32::MAX) {
             *entry = relocate(&entry_offsets, *entry as usize) as u32;
         }
-        self.relocate_jumps(&mut replacement.bytes, &slot_offsets, &entry_offsets);
+        self.relocate_jumps(&mut replacement.bytes, &offsets_before_insertion, &entry_offsets);
         replacement
     }
 
@@ -497,7 +495,7 @@ impl LegacyTable {
     fn relocate_jumps(
         &self,
         bytes: &mut [u8],
-        slot_offsets: &BTreeMap<usize, usize>,
+        offsets_before_insertion: &BTreeMap<usize, usize>,
         entry_offsets: &BTreeMap<usize, usize>,
     ) {
         for (old, entry) in &self.entries {
@@ -511,7 +509,7 @@ impl LegacyTable {
             };
             // A rule without a target leads to the next one, which may be ours.
             let map = if to == old + entry.len() {
-                slot_offsets
+                offsets_before_insertion
             } else {
                 entry_offsets
             };
@@ -566,7 +564,11 @@ impl TableReplacement {
             add.extend_from_slice(counted.unwrap_or(&[0; COUNTERS_LEN]));
         }
         // SAFETY: `add` holds no pointers.
-        unsafe { set_option(socket, old.family, SET_ADD_COUNTERS, &add) }
+        if let Err(error) = unsafe { set_option(socket, old.family, SET_ADD_COUNTERS, &add) } {
+            // The rules are in force, and only their counters start over.
+            tracing::warn!(%error, "cannot restore the counters of the iptables rules");
+        }
+        Ok(())
     }
 }
 

@@ -120,13 +120,13 @@ pub struct RefusingChain {
 /// Lists the foreign chains that refuse by default. Changes nothing.
 pub fn refusing_chains() -> Result<Vec<RefusingChain>, FirewallError> {
     let mut chains = Vec::new();
-    for chain in nft::refusing()? {
+    for chain in nft::chains_refusing_by_default()? {
         chains.push(RefusingChain {
             name: nft_name(&chain),
             input: chain.hook == INPUT,
         });
     }
-    for (family, hook) in legacy::refusing() {
+    for (family, hook) in legacy::chains_refusing_by_default() {
         chains.push(RefusingChain {
             name: legacy_name(family, hook),
             input: hook == INPUT,

@@ -67,7 +67,7 @@ pub(super) fn ensure_accept_rules(
 }
 
 /// Lists the chains that refuse whatever their rules do not accept.
-pub(super) fn refusing() -> Result<Vec<BaseChain>, FirewallError> {
+pub(super) fn chains_refusing_by_default() -> Result<Vec<BaseChain>, FirewallError> {
     let Some((mut socket, mut chains)) = filter_chains([INPUT, FORWARD])? else {
         return Ok(Vec::new());
     };

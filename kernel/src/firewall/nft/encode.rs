@@ -1,7 +1,7 @@
 //! Encodes the messages that create and delete tables, sets, chains and rules of nf_tables.
 //!
-//! Each message is a [`Part`] of a transaction, and names the kernel option that it needs for the case that
-//! it is refused.
+//! Each message is a [`Part`] of a transaction. It names the kernel option that it needs, so that a refusal can suggest
+//! that option.
 
 use mesh::rules::nft::{
     DYNAMIC_SET_SIZE, DYNAMIC_SET_TIMEOUT, Elements, Expression, Field, NftChain, NftRule, NftSet, NftTable, SetChange,
@@ -44,20 +44,12 @@ pub(in crate::firewall) fn delete_table(name: &str) -> Part {
 }
 
 /// Creates the whole table. With `replaces` it deletes the table of that name first.
-pub(super) fn rebuild(table_name: &str, replaces: bool, table: &NftTable) -> Vec<Part> {
+pub(super) fn rebuild_table(table_name: &str, replaces: bool, table: &NftTable) -> Vec<Part> {
     let mut parts = Vec::from_iter(replaces.then(|| delete_table(table_name)));
     parts.push(new_table(table_name));
     for (id, (name, set)) in (1u32..).zip(&table.sets) {
         parts.push(new_set(table_name, name, id, set));
-        push_elements(
-            table_name,
-            kind::NEW_ELEMENT,
-            NLM_F_CREATE,
-            name,
-            set,
-            &set.elements,
-            &mut parts,
-        );
+        parts.extend(encode_elements(table_name, kind::NEW_ELEMENT, name, set, &set.elements));
     }
     for (name, chain) in &table.chains {
         parts.push(new_chain(table_name, name, chain));
@@ -67,7 +59,7 @@ pub(super) fn rebuild(table_name: &str, replaces: bool, table: &NftTable) -> Vec
 }
 
 /// Creates a table with one chain. The kernel removes it when the sending socket closes.
-pub(in crate::firewall) fn owned_table(table: &str, name: &str, chain: &NftChain) -> Vec<Part> {
+pub(in crate::firewall) fn new_owned_table(table: &str, name: &str, chain: &NftChain) -> Vec<Part> {
     let mut first = new_part(kind::NEW_TABLE, NLM_F_CREATE, format!("table {table}"), |writer| {
         writer
             .string(NFTA_TABLE_NAME, table)
@@ -80,7 +72,7 @@ pub(in crate::firewall) fn owned_table(table: &str, name: &str, chain: &NftChain
 }
 
 /// Changes only set elements.
-pub(super) fn elements(table_name: &str, changes: &[SetChange], table: &NftTable) -> Vec<Part> {
+pub(super) fn change_elements(table_name: &str, changes: &[SetChange], table: &NftTable) -> Vec<Part> {
     let mut parts = Vec::new();
     for change in changes {
         let Some(set) = table.sets.get(&change.set) else {
@@ -98,24 +90,20 @@ pub(super) fn elements(table_name: &str, changes: &[SetChange], table: &NftTable
                 },
             ));
         }
-        push_elements(
+        parts.extend(encode_elements(
             table_name,
             kind::DEL_ELEMENT,
-            0,
             &change.set,
             set,
             &change.remove,
-            &mut parts,
-        );
-        push_elements(
+        ));
+        parts.extend(encode_elements(
             table_name,
             kind::NEW_ELEMENT,
-            NLM_F_CREATE,
             &change.set,
             set,
             &change.add,
-            &mut parts,
-        );
+        ));
     }
     parts
 }
@@ -165,17 +153,12 @@ pub(super) fn new_set(table: &str, name: &str, id: u32, set: &NftSet) -> Part {
     })
 }
 
-/// Appends the messages that add or delete `elements`, depending on `kind`.
-fn push_elements(
-    table_name: &str,
-    kind: u16,
-    flags: u16,
-    name: &str,
-    set: &NftSet,
-    elements: &Elements,
-    parts: &mut Vec<Part>,
-) {
+/// Returns the messages that add or delete `elements`, depending on `kind`.
+fn encode_elements(table_name: &str, kind: u16, name: &str, set: &NftSet, elements: &Elements) -> Vec<Part> {
+    let flags = if kind == kind::NEW_ELEMENT { NLM_F_CREATE } else { 0 };
     let all: Vec<_> = elements.iter().collect();
+
+    let mut parts = Vec::new();
     for chunk in all.chunks(ELEMENTS_PER_MESSAGE) {
         parts.push(new_part(kind, flags, format!("elements of set {name}"), |writer| {
             writer
@@ -188,6 +171,7 @@ fn push_elements(
                 });
         }));
     }
+    parts
 }
 
 /// Adds one to a big-endian key. Returns `None` on overflow.

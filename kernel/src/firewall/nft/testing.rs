@@ -143,7 +143,7 @@ pub(in crate::firewall) fn damage(ns: &Netns, what: Damage) {
 /// Sends a full rebuild of the calling thread's table, whose last message fails.
 pub(in crate::firewall) fn cut_short(rules: &Rules) -> Result<bool, FirewallError> {
     transact(&mut open()?, |_, _| {
-        let mut parts = encode::rebuild(TABLE, true, &mesh::rules::nft::build_table(rules));
+        let mut parts = encode::rebuild_table(TABLE, true, &mesh::rules::nft::build_table(rules));
         parts.push(probe::abort());
         Ok(parts)
     })

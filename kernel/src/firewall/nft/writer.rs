@@ -89,8 +89,8 @@ impl TableWriter {
             };
             let parts = match change(observed.as_ref(), &wanted) {
                 Change::None => Vec::new(),
-                Change::Elements(sets) => encode::elements(table.name(), &sets, &wanted),
-                Change::Rebuild => encode::rebuild(table.name(), observed.is_some(), &wanted),
+                Change::Elements(sets) => encode::change_elements(table.name(), &sets, &wanted),
+                Change::Rebuild => encode::rebuild_table(table.name(), observed.is_some(), &wanted),
             };
             Ok(address_to(table, parts))
         })?;
@@ -126,7 +126,7 @@ impl TableWriter {
         let result = transact::<FirewallError>(socket, |_, _| {
             Ok(address_to(
                 table,
-                encode::elements(table.name(), &changes, &cached.contents),
+                encode::change_elements(table.name(), &changes, &cached.contents),
             ))
         });
         if let Err(error) = &result {

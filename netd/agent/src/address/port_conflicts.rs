@@ -104,7 +104,7 @@ fn listing_failed(error: impl std::fmt::Display) -> ApiError {
 
 /// Finds a socket that would keep netd from binding `address`.
 fn find_listener(proto: Proto, address: SocketAddr) -> Result<Option<Holder>, ApiError> {
-    let holders = sockdiag::listening(proto, address.port()).map_err(|e| listing_failed(e.explain()))?;
+    let holders = sockdiag::find_listening_processes(proto, address.port()).map_err(|e| listing_failed(e.explain()))?;
     Ok(holders.into_iter().find(|holder| {
         let bound = holder.at.ip().to_canonical();
         address.ip().is_unspecified() || bound.is_unspecified() || address.ip() == bound
@@ -131,7 +131,7 @@ fn vxlan_holder(port: u16, sandboxes: &Path) -> Result<Option<String>, ApiError>
         return Ok(Some(format!("the VXLAN device {}", link.name)));
     }
 
-    let holders = sockdiag::listening(Proto::Udp, port).map_err(|e| listing_failed(e.explain()))?;
+    let holders = sockdiag::find_listening_processes(Proto::Udp, port).map_err(|e| listing_failed(e.explain()))?;
     Ok(holders.first().map(|holder| match holder.pid {
         Some(_) => holder.to_string(),
         None => "a VXLAN device in another namespace (dockerd in swarm mode makes such, flannel too)".to_owned(),
@@ -177,7 +177,7 @@ pub fn check_publishable(port: &PortSpec) -> NodeAnswer {
 /// keeps working.
 pub fn check_range(range: &PortRange, except: &[String]) -> NodeAnswer {
     check_holders(range.on, || {
-        let mut all = sockdiag::listening_within(range.proto, range.numbers())?;
+        let mut all = sockdiag::find_listening_processes_within(range.proto, range.numbers())?;
         all.retain(|holder| holder.command.as_ref().is_none_or(|name| !except.contains(name)));
         Ok(all)
     })

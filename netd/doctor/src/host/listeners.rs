@@ -32,7 +32,7 @@ pub fn no_conflict() -> Finding {
 ///
 /// Ignores sockets without a process, since netd's own tunnel is one.
 pub fn find_conflict(proto: Proto, port: u16, setting: &str) -> Option<Finding> {
-    let holders = match sockdiag::listening(proto, port) {
+    let holders = match sockdiag::find_listening_processes(proto, port) {
         Ok(holders) => holders,
         Err(e) => return Some(Check::LISTENERS.unobserved(e.explain())),
     };

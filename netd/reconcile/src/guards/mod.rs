@@ -1,7 +1,7 @@
 //! Loads the eBPF program that enforces network policy, and keeps its maps up to date. Runs after either data path.
 //!
 //! An endpoint whose policy mode is not `off` gets a guard: the program on its veth, with the endpoint's own settings.
-//! So does one whose calls of published ports are judged, under `protection=strict`.
+//! With `protection=strict`, an endpoint also gets a guard that checks its connections to published ports.
 //! Guards are keyed by [`Endpoint::guard_number`]. A node without such an endpoint loads nothing.
 //!
 //! A pass first plans: it derives the tables of rules from the intent (the cluster's configuration). Then it
@@ -60,7 +60,7 @@ type Endpoints<'a> = BTreeMap<u64, (&'a EndpointId, &'a Endpoint)>;
 pub(crate) struct Guards {
     pins: PathBuf,
     datapath_pins: PathBuf,
-    /// The folder of the sandboxes, with IPVS.
+    /// The directory of the sandboxes, with IPVS.
     sandboxes: Option<PathBuf>,
     /// `None` leaves the key in the kernel as it is.
     pub(crate) probe_key: Option<ProbeKey>,
@@ -76,7 +76,7 @@ pub(crate) struct Guards {
     has_stopping_services: bool,
     /// The endpoints of removed services whose saved definition is unreadable. Only their guards still have their modes.
     frozen: BTreeSet<u64>,
-    /// The inputs of the last pass, and what follows from them.
+    /// The intent of the last pass. This and the fields down to `shut_in` are the result of [`Self::plan`].
     intent: Arc<Intent>,
     facts: Arc<Facts>,
     /// The endpoints that need a guard.
@@ -89,9 +89,9 @@ pub(crate) struct Guards {
     /// The guarded endpoints that may reach nothing outside the cluster.
     shut_in: BTreeSet<u64>,
     /// The tables whose rules and ranges the open `program` has.
-    written: KernelCache<Arc<Tables>>,
+    written_tables: KernelCache<Arc<Tables>>,
     /// The settings and veth with which each guard was last written. A guard that still matches needs no system call.
-    checked: BTreeMap<u64, (Guard, Veth)>,
+    written_guards: BTreeMap<u64, (Guard, Veth)>,
 }
 
 impl Guards {
@@ -115,8 +115,8 @@ impl Guards {
             port_hosts: PortHosts::default(),
             tables: Arc::default(),
             shut_in: BTreeSet::new(),
-            written: KernelCache::default(),
-            checked: BTreeMap::new(),
+            written_tables: KernelCache::default(),
+            written_guards: BTreeMap::new(),
         }
     }
 
@@ -156,7 +156,11 @@ impl Guards {
             if self.locals.is_empty() && self.verifier_error.is_some() && self.unload().is_ok() {
                 return;
             }
-            for number in self.locals.keys().filter(|number| !self.checked.contains_key(number)) {
+            for number in self
+                .locals
+                .keys()
+                .filter(|number| !self.written_guards.contains_key(number))
+            {
                 self.refuse_endpoint(*number, &endpoints, &why, outcome);
             }
             outcome.add_policy_failure(why);
@@ -262,8 +266,8 @@ impl Guards {
         }
 
         self.opened_at = Instant::now();
-        self.written.clear();
-        self.checked.clear();
+        self.written_tables.clear();
+        self.written_guards.clear();
         let program = PolicyProgram::open(&self.pins, &self.datapath_pins)?;
         if let Some(key) = self.probe_key {
             program.set_probe_key(key)?;
@@ -281,8 +285,8 @@ impl Guards {
     ) -> Result<(), GuardError> {
         let mut program = self.take_program(endpoints)?;
         let writes_before = outcome.writes;
-        let has_new_tables = !self.written.holds(&self.tables, extent);
-        self.written.clear();
+        let has_new_tables = !self.written_tables.holds(&self.tables, extent);
+        self.written_tables.clear();
 
         // New entries come before the guards that need them. Without them, a guard denies.
         let added = self.add_table_entries(&mut program, has_new_tables, extent, outcome);
@@ -298,7 +302,7 @@ impl Guards {
         if has_changed && !self.tables.is_cut {
             program.recheck_flows()?;
         }
-        self.written.store(self.tables.clone(), extent);
+        self.written_tables.store(self.tables.clone(), extent);
         self.update_counting(&program)?;
         self.warn_of_full_maps(&program, outcome)?;
 
@@ -321,7 +325,7 @@ impl Guards {
         let since = program.counting_since()?;
         if self.counting_since.is_some_and(|before| before != since) {
             for (number, local) in &self.locals {
-                if let Some((_, veth)) = self.checked.get(number) {
+                if let Some((_, veth)) = self.written_guards.get(number) {
                     program.recount(*number, &veth.netns, &local.encoded_addresses())?;
                 }
             }
@@ -449,7 +453,7 @@ impl Guards {
     /// Installs, updates or releases one guard. Returns the number of writes.
     fn write_guard(&mut self, program: &mut PolicyProgram, number: u64, veth: Option<Veth>) -> Result<u64, GuardError> {
         // The entry returns only on success, so that the next pass retries a failure.
-        let last_written = self.checked.remove(&number);
+        let last_written = self.written_guards.remove(&number);
         let Some((guard, local)) = self.tables.guards.get(&number).zip(self.locals.get(&number)) else {
             program.release(number, veth.as_ref())?;
             return Ok(1);
@@ -461,15 +465,15 @@ impl Guards {
             Some((last_guard, last_veth)) if last_guard == *guard && last_veth == veth => 0,
             _ => program.guard(*guard, &veth, &local.encoded_addresses())?,
         };
-        self.checked.insert(number, (*guard, veth));
+        self.written_guards.insert(number, (*guard, veth));
         Ok(writes)
     }
 
     fn warn_of_full_maps(&self, program: &PolicyProgram, outcome: &mut PassOutcome) -> Result<(), BpfError> {
         if self.tables.is_cut {
             let message = format!(
-                "the rules for this node's tasks need more than {ROOM_FOR_RULES} entries, so some allow no new \
-                 connection, and a removed one cuts none"
+                "the rules for this node's tasks need more than {ROOM_FOR_RULES} entries, so some rules allow \
+                 no new connections, and removing a rule does not close existing ones"
             );
             outcome.lasting_problems.push(
                 Problem::new(message, "replace rules between large groups by network:NAME").caused_by(Cause::Policy),
@@ -514,7 +518,7 @@ impl Guards {
             return Some(0);
         }
         // The rules of a removed service must go with its last endpoint, which only a pass notices.
-        if self.has_stopping_services || self.written.applied().is_none() {
+        if self.has_stopping_services || self.written_tables.applied().is_none() {
             return None;
         }
         if self.kept_ports_differ(facts) || self.host_ports_may_differ(facts) {

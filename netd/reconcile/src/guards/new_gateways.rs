@@ -64,7 +64,7 @@ impl Guards {
             &self.kept_ports,
             &self.port_hosts,
         );
-        self.written.clear();
+        self.written_tables.clear();
 
         // The entries for the allow list's clients come before the one for everybody goes.
         // The sync writes whatever could not be added, so only its result counts.

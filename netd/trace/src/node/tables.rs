@@ -259,7 +259,9 @@ fn read_listeners(agent: &Agent, probe: &Probe, report: &mut Report) -> io::Resu
 
     for (place, port) in places {
         let namespace = Namespace::of(agent, &place).map_err(io::Error::other)?;
-        for holder in namespace.run(|| sockdiag::listening(probe.proto, port).map_err(io::Error::other))? {
+        for holder in
+            namespace.run(|| sockdiag::find_listening_processes(probe.proto, port).map_err(io::Error::other))?
+        {
             report.listeners.push(Listener {
                 place: place.clone(),
                 address: holder.at.ip().to_canonical(),

@@ -230,7 +230,7 @@ async fn check_container_runtime(daemon: &Daemon) -> Option<Finding> {
 
 /// Finds programs that began to listen on a port after it was published.
 fn check_published_ports(member: &ClusterMember) -> Vec<Finding> {
-    let listening: BTreeSet<(Proto, u16)> = match sockdiag::listeners() {
+    let listening: BTreeSet<(Proto, u16)> = match sockdiag::list_listeners() {
         Ok(all) => all
             .iter()
             .map(|listener| (listener.proto, listener.at.port()))
