@@ -227,7 +227,7 @@ impl Agent {
         if let Err(e) = endpoints.remove_lost_tasks() {
             tracing::warn!("cannot remove the endpoints of tasks that ended with the last boot: {e}");
         }
-        endpoints.restore_served(saved_facts.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
+        endpoints.restore_from_rows(saved_facts.rows.get(&me).into_iter().flat_map(|rows| rows.iter()));
         let endpoints = Arc::new(Mutex::new(endpoints));
 
         // Before reconciling, refresh the listening ports and fetch the newest intent.

@@ -104,7 +104,7 @@ impl SyncScope for AllNamespaces {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DaemonState {
     Member,
-    /// It waits for its unlock key, and writes no pulse.
+    /// It waits for its unlock key, and writes no heartbeat.
     Locked,
 }
 
@@ -120,7 +120,7 @@ pub struct EndpointNs {
     pub servers: Vec<IpAddr>,
     /// Whether netd asks a server on loopback or in the cluster from the host, if it refuses the namespace.
     pub falls_back_to_host: bool,
-    /// Whether its queries must take its service's way out. netd then never asks one of `servers` from the host.
+    /// Whether its queries must leave as its service's `--egress` says. netd then never asks one of `servers` from the host.
     pub has_way_out: bool,
     /// The guard numbers of its endpoints, whose policy the queries to `servers` must pass.
     pub guards: Vec<u64>,
@@ -275,7 +275,8 @@ impl DnsServer {
     /// Opens and closes sockets to serve exactly these namespaces, without disturbing those already served. Returns the
     /// failures; the next call retries them.
     ///
-    /// If several paths lead to one namespace, it sees the networks of all of them, in path order.
+    /// If several paths lead to one namespace, it sees the networks of all of them, in path order. Its upstream servers
+    /// and guards are those of the first path.
     pub async fn sync<P: Into<EndpointNs>>(&self, wanted: BTreeMap<P, View>) -> Vec<(PathBuf, DnsProblem)> {
         let wanted: BTreeMap<EndpointNs, View> = wanted
             .into_iter()

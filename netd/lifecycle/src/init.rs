@@ -147,7 +147,7 @@ impl Daemon {
         Ok(ClusterInitAnswer {
             cluster: member.intent().cluster.clone(),
             node: member.me,
-            addr: manager.rpc(),
+            addr: manager.join_address(),
             worker_token: manager.token(Role::Worker)?,
             unlock_key: unlock.map(|key| key.reveal()),
         })

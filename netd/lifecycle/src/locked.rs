@@ -62,7 +62,7 @@ impl LockedManager {
         let facts = watch::Sender::new(facts);
 
         let mut endpoints = Endpoints::open(&state_dir).map_err(|e| ApiError::internal("endpoints", e))?;
-        endpoints.restore_served(
+        endpoints.restore_from_rows(
             facts
                 .borrow()
                 .rows

@@ -97,10 +97,10 @@ impl ClusterMember {
             addresses: self.address_changes(),
             tls: self.credentials().tls().clone(),
             known: self.intent_source().clone(),
-            reach: self.reachable_intent.subscribe(),
+            reachable_intent: self.reachable_intent.subscribe(),
         };
         let manager = Manager::start(parts, self.node.clone());
-        tracing::info!(raft = manager.raft(), "this node is a manager");
+        tracing::info!(raft = manager.own_raft_id(), "this node is a manager");
 
         self.spawn_leadership_watch(&manager);
         self.spawn(follow_leader_with_stream(manager.leader(), self.to_manager.clone()));
@@ -197,10 +197,10 @@ impl ClusterMember {
 
         match (raft_id, self.manager_now()) {
             // The manager's Raft id may be newer than the one in the last intent, but never older.
-            (Some(raft), Some(manager)) if manager.raft() >= raft => Ok(()),
+            (Some(raft), Some(manager)) if manager.own_raft_id() >= raft => Ok(()),
             (Some(raft), Some(manager)) => {
                 tracing::warn!(
-                    had = manager.raft(),
+                    had = manager.own_raft_id(),
                     has = raft,
                     "the log has given this manager another id in Raft"
                 );

@@ -22,7 +22,7 @@ use netd_problems::Reporter;
 use netd_util::IgnorePoison;
 use tokio::time::sleep;
 
-use crate::{Manager, is_living};
+use crate::{Manager, node_queries::is_living};
 
 /// The file's name in the state directory.
 pub const FILE: &str = "missing-guards.json";

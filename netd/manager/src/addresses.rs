@@ -16,7 +16,7 @@ use model::{ApiError, NodeId, Vni};
 use netd_util::clock::unix_secs;
 use tokio::sync::MutexGuard;
 
-use crate::{Manager, RETRY_DELAY};
+use crate::{Manager, proposals::RETRY_DELAY};
 
 /// How long a client's change waits for addresses. It covers the default stop grace of removed tasks, and stays below
 /// the clients' timeout.

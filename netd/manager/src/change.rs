@@ -139,7 +139,7 @@ impl Manager {
         if result.as_ref().is_err_and(|e| !e.retryable) && !self.leads() {
             // A new leader refused the command. Catch up with its log, because the note there may say that the object
             // was in the wanted state already, which counts as success.
-            let _ = tokio::time::timeout(crate::QUERY_TIMEOUT, self.settle()).await;
+            let _ = tokio::time::timeout(crate::node_queries::QUERY_TIMEOUT, self.settle()).await;
         }
 
         if let Some(outcome) = remembered() {

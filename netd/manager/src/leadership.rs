@@ -89,7 +89,7 @@ impl Manager {
         let mut target = None;
         if let Some(node) = to {
             let raft_id = self.voter_raft_id(intent, node)?;
-            if raft_id == self.raft() {
+            if raft_id == self.own_raft_id() {
                 return Ok(node);
             }
             target = Some(raft_id);

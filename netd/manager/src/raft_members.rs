@@ -19,7 +19,7 @@ use netd_rpc::{
 };
 use netd_util::IgnorePoison;
 
-use crate::{Manager, QUERY_TIMEOUT, store::ProposeError};
+use crate::{Manager, node_queries::QUERY_TIMEOUT, store::ProposeError};
 
 /// The longest time between two checks of the membership.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

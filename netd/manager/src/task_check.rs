@@ -72,7 +72,7 @@ impl Manager {
             return Ok(ResolvedImage::default());
         }
 
-        let living = BTreeSet::from_iter(self.living(&intent, &self.node.facts(), self.node.me));
+        let living = BTreeSet::from_iter(self.living_nodes());
         let all = intent.nodes.iter().map(|(id, node)| (*id, node));
         let managers = all
             .filter(|(id, node)| node.role == Role::Manager && living.contains(id))

@@ -1,17 +1,62 @@
-//! Lists the cluster's tasks for the API, a page at a time. Pages are counted in *slots*: a slot is one replica of a
-//! service, and is listed with its current task and its earlier ones.
+//! Lists the cluster's tasks for the API, at once or a page at a time. Pages are counted in *slots*: a slot is one
+//! replica of a service, and is listed with its current task and its earlier ones.
 
-use std::time::Instant;
+use std::{collections::BTreeMap, time::Instant};
 
 use cluster::rows::Facts;
 use model::{
-    EndpointId, Name,
+    EndpointId, Intent, Name,
     api::{MAX_TASKS, TaskView},
 };
 
-use crate::Manager;
+use crate::{
+    Manager,
+    task_trouble::{TaskTrouble, is_complete_or_failing, task_trouble},
+};
 
 impl Manager {
+    /// A service's current and past tasks.
+    pub fn tasks(&self, service: &Name, facts: &Facts) -> Vec<TaskView> {
+        let reported = self
+            .dispatcher
+            .tasks(|id, _| id.slot().is_some_and(|(name, _)| name == *service));
+        self.with_board(|board| {
+            let intent = self.node.intent();
+            let now = Instant::now();
+            // Whoever has seen a job end asks for its tasks at once, before the monitor's next round.
+            if intent.jobs.contains_key(service) {
+                board.apply_placement(&intent, now);
+                self.dispatcher
+                    .each(|node, report| board.record_ends(node, &report.past));
+            }
+            board.view(service, &reported, facts, now)
+        })
+    }
+
+    /// Summarises the nodes' task reports by service.
+    pub fn task_trouble(&self, intent: &Intent) -> BTreeMap<Name, TaskTrouble> {
+        task_trouble(
+            intent,
+            &self.dispatcher.tasks(|_, status| is_complete_or_failing(status)),
+        )
+    }
+
+    /// Up to [`MAX_TASKS`] tasks of any service that match `wanted`.
+    pub fn all_tasks(&self, intent: &Intent, facts: &Facts, wanted: impl Fn(&TaskView) -> bool) -> Vec<TaskView> {
+        let reported = self.dispatcher.tasks(|_, _| true);
+        let now = Instant::now();
+        let mut out = Vec::new();
+        for name in intent.services.keys() {
+            let lines = self.with_board(|board| board.view(name, &reported, facts, now));
+            out.extend(lines.into_iter().filter(|t| wanted(t)));
+            if out.len() > MAX_TASKS {
+                out.truncate(MAX_TASKS);
+                break;
+            }
+        }
+        out
+    }
+
     /// Returns the tasks of up to `limit` slots and, if more follow, the last slot as the cursor for the next page.
     ///
     /// `services` yields each service to list, with the slot number to start from.

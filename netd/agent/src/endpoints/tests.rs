@@ -1,3 +1,8 @@
+use model::{
+    Name, PortSpec, Proto,
+    intent::{PublishedPort, Service},
+};
+
 use super::*;
 
 pub(super) fn intent() -> (Intent, Vni) {
@@ -261,7 +266,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
     for (before, after) in [(Ready, Ready), (Starting, Starting)] {
         let (mut again, row) = (Endpoints::open(&dir).unwrap(), row(before));
         again.update_volatile(&id, |e| e.attached = true);
-        again.restore_served([(&row.key, &row.clone().into())]);
+        again.restore_from_rows([(&row.key, &row.clone().into())]);
         assert_eq!(poll(&mut again, &intent, &[(Tcp, 9000)]), after);
     }
     // A restarted process must become ready again.

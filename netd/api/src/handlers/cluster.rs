@@ -90,7 +90,7 @@ pub(crate) async fn token(
     let manager = member.manager()?;
     Ok(Answer(TokenAnswer {
         token: manager.token(query.role)?,
-        addr: manager.rpc().to_owned(),
+        addr: manager.join_address(),
     }))
 }
 
@@ -102,7 +102,7 @@ pub(crate) async fn rotate_token(
     let manager = member.manager()?;
     Ok(Answer(TokenAnswer {
         token: manager.rotate_token(req.role).await?,
-        addr: manager.rpc().to_owned(),
+        addr: manager.join_address(),
     }))
 }
 

@@ -7,7 +7,7 @@ use model::{
 
 use super::*;
 
-fn with(s: &str, replicas: u32, f: impl FnOnce(&mut model::ServiceSpec)) -> Command {
+fn create_service(s: &str, replicas: u32, f: impl FnOnce(&mut model::ServiceSpec)) -> Command {
     let mut spec = model::ServiceSpec {
         replicas,
         command: vec!["serve".into()],
@@ -17,7 +17,7 @@ fn with(s: &str, replicas: u32, f: impl FnOnce(&mut model::ServiceSpec)) -> Comm
     Command::CreateService { name: name(s), spec }
 }
 
-fn label(node: u64, zone: Option<&str>) -> Command {
+fn set_zone(node: u64, zone: Option<&str>) -> Command {
     Command::UpdateNode {
         node: NodeId(node),
         update: NodeUpdate {
@@ -27,7 +27,7 @@ fn label(node: u64, zone: Option<&str>) -> Command {
     }
 }
 
-fn machine(node: u64, cpu_milli: u64) -> Command {
+fn set_cpu_capacity(node: u64, cpu_milli: u64) -> Command {
     Command::SetMachine {
         node: NodeId(node),
         machine: Machine {
@@ -58,7 +58,7 @@ impl Log {
 #[test]
 fn labels_move_tasks() {
     let mut log = Log::new(2);
-    log.ok(with("web", 2, |s| {
+    log.ok(create_service("web", 2, |s| {
         s.placement.constraints = vec!["node.labels.zone==a".into()]
     }));
     assert_eq!(log.placed("web"), "");
@@ -66,27 +66,27 @@ fn labels_move_tasks() {
         log.problem("web"),
         "2 of 2 tasks have no node: constraint node.labels.zone==a excluded 3; try: netctl node label NODE zone=a"
     );
-    log.ok(label(2, Some("a")));
+    log.ok(set_zone(2, Some("a")));
     assert_eq!(
         (log.placed("web").as_str(), log.problem("web").as_str()),
         ("n2=[(1, 2)]", "")
     );
-    assert_eq!(log.ok(label(2, Some("a"))), Applied::Unchanged);
-    log.ok(label(3, Some("a")));
+    assert_eq!(log.ok(set_zone(2, Some("a"))), Applied::Unchanged);
+    log.ok(set_zone(3, Some("a")));
     assert_eq!(
         log.placed("web"),
         "n2=[(1, 2)]",
         "nothing moves to a node that might have it"
     );
-    log.ok(label(2, None));
+    log.ok(set_zone(2, None));
     assert_eq!(log.placed("web"), "n3=[(1, 2)]");
-    let mut bad = label(2, Some("a"));
+    let mut bad = set_zone(2, Some("a"));
     if let Command::UpdateNode { update, .. } = &mut bad {
         update.labels = BTreeMap::from([("a b".into(), Some("c".into()))]);
     }
     assert!(log.no(bad).message.contains("not a valid label name"));
     let weight = |text: &str| {
-        let mut command = label(2, Some("a"));
+        let mut command = set_zone(2, Some("a"));
         if let Command::UpdateNode { update, .. } = &mut command {
             update.labels = BTreeMap::from([("netd.weight".into(), Some(text.into()))]);
         }
@@ -102,22 +102,22 @@ fn labels_move_tasks() {
 fn machines_are_told_and_reserved() {
     let mut log = Log::new(1);
     let reserve = |cpu_milli| move |s: &mut model::ServiceSpec| s.placement.reserve.cpu_milli = cpu_milli;
-    log.ok(with("web", 3, reserve(500)));
+    log.ok(create_service("web", 3, reserve(500)));
     assert!(
         log.problem("web").contains("capacity not told excluded 2"),
         "{}",
         log.problem("web")
     );
-    log.ok(machine(2, 1000));
+    log.ok(set_cpu_capacity(2, 1000));
     assert_eq!(log.placed("web"), "n2=[(1, 2)]");
     assert_eq!(
         log.problem("web"),
         "1 of 3 tasks have no node: capacity not told excluded 1, CPU 1; try: netctl node inspect NODE"
     );
     assert_eq!(log.state.load(NodeId(2)).reserved.cpu_milli, 1000);
-    assert_eq!(log.ok(machine(2, 1000)), Applied::Unchanged);
+    assert_eq!(log.ok(set_cpu_capacity(2, 1000)), Applied::Unchanged);
     // Freed capacity goes to waiting services.
-    log.ok(with("next", 1, reserve(1000)));
+    log.ok(create_service("next", 1, reserve(1000)));
     assert_eq!(log.placed("next"), "");
     log.ok(scale("web", 0));
     assert_eq!(log.placed("next"), "n2=[(1, 1)]");
@@ -136,24 +136,24 @@ fn release(s: &str, node: u64, slots: (u32, u32)) -> Command {
 #[test]
 fn limits_exclude_smaller_machines_and_reserve_nothing() {
     let mut log = Log::new(1);
-    log.ok(machine(1, 1000));
-    log.ok(machine(2, 2000));
-    log.ok(with("web", 3, |s| s.limits.cpu_milli = 2000));
+    log.ok(set_cpu_capacity(1, 1000));
+    log.ok(set_cpu_capacity(2, 2000));
+    log.ok(create_service("web", 3, |s| s.limits.cpu_milli = 2000));
     assert_eq!(log.placed("web"), "n2=[(1, 3)]");
-    log.ok(with("big", 1, |s| s.limits.cpu_milli = 3000));
+    log.ok(create_service("big", 1, |s| s.limits.cpu_milli = 3000));
     assert!(log.problem("big").contains("limits above the machine excluded 2"));
-    log.ok(machine(1, 3000));
+    log.ok(set_cpu_capacity(1, 3000));
     assert_eq!(log.placed("big"), "n1=[(1, 1)]");
 }
 
 #[test]
-fn what_goes_on_reserves_until_it_ends() {
+fn a_leaving_task_keeps_its_reservation() {
     let mut log = Log::new(1);
     for node in [1, 2] {
-        log.ok(machine(node, 1000));
+        log.ok(set_cpu_capacity(node, 1000));
     }
     let reserve = |cpu_milli| move |s: &mut model::ServiceSpec| s.placement.reserve.cpu_milli = cpu_milli;
-    log.ok(with("web", 2, reserve(500)));
+    log.ok(create_service("web", 2, reserve(500)));
     log.ok(availability(2, Availability::Drain));
     log.ok(availability(2, Availability::Active));
     assert_eq!(
@@ -161,7 +161,7 @@ fn what_goes_on_reserves_until_it_ends() {
         ("n1=[(1, 2)]", "n2=[(2, 2)]")
     );
     assert_eq!(log.state.load(NodeId(2)).reserved.cpu_milli, 500);
-    log.ok(with("next", 1, reserve(1000)));
+    log.ok(create_service("next", 1, reserve(1000)));
     assert_eq!(
         log.placed("next"),
         "",
@@ -184,9 +184,9 @@ fn what_goes_on_reserves_until_it_ends() {
 fn a_service_does_not_take_the_room_of_its_own_tasks_twice() {
     let mut log = Log::new(1);
     for node in [1, 2] {
-        log.ok(machine(node, 1000));
+        log.ok(set_cpu_capacity(node, 1000));
     }
-    log.ok(with("web", 2, |s| s.placement.reserve.cpu_milli = 500));
+    log.ok(create_service("web", 2, |s| s.placement.reserve.cpu_milli = 500));
     log.ok(availability(2, Availability::Drain));
     log.ok(availability(2, Availability::Active));
     log.ok(scale("web", 4));
@@ -202,10 +202,10 @@ fn a_service_does_not_take_the_room_of_its_own_tasks_twice() {
 fn what_goes_on_stays_where_it_runs_when_its_new_node_dies() {
     let mut log = Log::new(1);
     for node in [1, 2] {
-        log.ok(machine(node, 1000));
+        log.ok(set_cpu_capacity(node, 1000));
     }
     let reserve = |s: &mut model::ServiceSpec| s.placement.reserve.cpu_milli = 500;
-    log.ok(with("web", 2, reserve));
+    log.ok(create_service("web", 2, reserve));
     log.ok(availability(2, Availability::Drain));
     log.ok(release("web", 2, (2, 2)));
     log.ok(availability(2, Availability::Active));
@@ -218,10 +218,7 @@ fn what_goes_on_stays_where_it_runs_when_its_new_node_dies() {
         ("n1=[(1, 1)] n2=[(2, 2)]", "n1=[(2, 2)]")
     );
     // The two fill n1 and do not move.
-    log.ok(Command::SetNodeDown {
-        node: NodeId(2),
-        down: true,
-    });
+    log.ok(mark_down(2));
     assert_eq!(
         (log.placed("web").as_str(), log.left("web").as_str()),
         ("n1=[(1, 2)]", "")
@@ -231,17 +228,17 @@ fn what_goes_on_stays_where_it_runs_when_its_new_node_dies() {
 }
 
 #[test]
-fn a_port_of_a_node_that_becomes_free_is_for_who_waits() {
+fn a_freed_host_port_goes_to_a_waiting_service() {
     let mut log = Log::new(1);
     let port = |s: &mut model::ServiceSpec| s.publish = vec!["80,mode=host".parse().unwrap()];
-    log.ok(with("a", 1, port));
+    log.ok(create_service("a", 1, port));
     log.ok(availability(1, Availability::Drain));
     log.ok(availability(1, Availability::Active));
     assert_eq!(
         (log.placed("a").as_str(), log.left("a").as_str()),
         ("n2=[(1, 1)]", "n1=[(1, 1)]")
     );
-    log.ok(with("b", 1, port));
+    log.ok(create_service("b", 1, port));
     assert!(
         log.problem("b").contains("host ports 80/tcp excluded 2"),
         "{}",
@@ -257,7 +254,7 @@ fn a_port_of_a_node_that_becomes_free_is_for_who_waits() {
 #[test]
 fn a_global_service_follows_the_nodes() {
     let mut log = Log::new(1);
-    log.ok(with("agent", 1, |s| s.mode = Mode::Global));
+    log.ok(create_service("agent", 1, |s| s.mode = Mode::Global));
     assert_eq!(log.placed("agent"), "n1=[(1, 1)] n2=[(2, 2)]");
     log.ok(Command::AddNode(node(9, Role::Worker)));
     assert_eq!(log.placed("agent"), "n1=[(1, 1)] n2=[(2, 2)] n3=[(3, 3)]");
@@ -265,10 +262,7 @@ fn a_global_service_follows_the_nodes() {
     assert_eq!(log.placed("agent"), "n1=[(1, 1)] n3=[(3, 3)]");
     log.ok(availability(2, Availability::Active));
     log.ok(Command::RemoveNode { node: NodeId(3) });
-    log.ok(Command::SetNodeDown {
-        node: NodeId(1),
-        down: true,
-    });
+    log.ok(mark_down(1));
     assert_eq!(log.placed("agent"), "n2=[(2, 2)]");
     log.ok(Command::SetNodeDown {
         node: NodeId(1),
@@ -297,14 +291,11 @@ fn a_global_service_follows_the_nodes() {
         log.problem("agent"),
         "1 of 2 nodes have no task: max-tasks excluded 1; try: netctl node update NODE --max-tasks N"
     );
-    log.ok(Command::SetNodeDown {
-        node: NodeId(2),
-        down: true,
-    });
+    log.ok(mark_down(2));
     assert_eq!(
         (log.placed("agent").as_str(), log.problem("agent").as_str()),
         ("n1=[(1, 1)]", ""),
-        "nothing is lacked where it is not meant for"
+        "a dead node does not count as lacking a task"
     );
 }
 
@@ -315,7 +306,7 @@ fn a_node_may_join_paused() {
         TOKEN_WORKER.into(),
         Some(Secret(vec![1])),
     )])));
-    log.ok(with("agent", 1, |s| s.mode = Mode::Global));
+    log.ok(create_service("agent", 1, |s| s.mode = Mode::Global));
     log.ok(Command::Join {
         node: node(2, Role::Worker),
         secret: Secret(vec![1]),
@@ -329,9 +320,9 @@ fn a_node_may_join_paused() {
 #[test]
 fn who_waits_for_another_is_placed_after_it() {
     let mut log = Log::new(1);
-    log.ok(with("c", 1, |s| s.placement.after = vec![name("b")]));
-    log.ok(with("b", 1, |s| s.placement.after = vec![name("a")]));
-    log.ok(with("near", 1, |s| s.placement.near = vec![name("c")]));
+    log.ok(create_service("c", 1, |s| s.placement.after = vec![name("b")]));
+    log.ok(create_service("b", 1, |s| s.placement.after = vec![name("a")]));
+    log.ok(create_service("near", 1, |s| s.placement.near = vec![name("c")]));
     assert!(
         log.problem("b")
             .contains("after a excluded 2; try: netctl service create a"),
@@ -355,12 +346,12 @@ fn who_waits_for_another_is_placed_after_it() {
     });
     assert!(e.message.contains("cannot be after itself"), "{e}");
     log.ok(Command::RemoveService { name: name("a") });
-    let e = log.no(with("a", 1, |s| s.placement.after = vec![name("c")]));
+    let e = log.no(create_service("a", 1, |s| s.placement.after = vec![name("c")]));
     assert!(e.message.contains("neither would ever be placed"), "{e}");
 }
 
 #[test]
-fn what_cannot_be_meant_is_refused() {
+fn invalid_placement_specs_are_refused() {
     let mut log = Log::new(0);
     type Wish = fn(&mut PlacementSpec);
     let bad: [(&str, Wish); 6] = [
@@ -374,7 +365,7 @@ fn what_cannot_be_meant_is_refused() {
         ("64 constraints", |p| p.constraints = vec!["node.id!=n1".into(); 65]),
     ];
     for (text, f) in bad {
-        let e = log.no(with("x", 1, |s| f(&mut s.placement)));
+        let e = log.no(create_service("x", 1, |s| f(&mut s.placement)));
         assert!(e.message.contains(text), "{e}");
         assert!(!e.hint.is_empty());
     }
@@ -396,7 +387,7 @@ fn a_rebalance_is_asked_for() {
         .preview(&name("web"), &Proposal::Rebalance(2))
         .unwrap();
     assert_eq!((seen.moves.len(), seen.after[&NodeId(2)].len()), (1, 2));
-    assert_eq!(log.placed("web"), "n1=[(1, 6)]", "looked at, not done");
+    assert_eq!(log.placed("web"), "n1=[(1, 6)]", "a preview moves nothing");
     assert_eq!(log.ok(rebalance(2)), Applied::Moved(2));
     assert_eq!(log.placed("web"), "n1=[(1, 4)] n2=[(5, 6)]");
     assert_eq!(log.ok(rebalance(9)), Applied::Moved(1));
@@ -416,7 +407,7 @@ fn a_rebalance_is_asked_for() {
 #[test]
 fn a_preview_changes_nothing_and_is_true() {
     let mut log = Log::new(2);
-    let Command::CreateService { spec, .. } = with("web", 5, |s| s.placement.max_per_node = Some(1)) else {
+    let Command::CreateService { spec, .. } = create_service("web", 5, |s| s.placement.max_per_node = Some(1)) else {
         unreachable!()
     };
     let seen = log
@@ -450,11 +441,11 @@ fn constraints_follow_a_nodes_role_and_name() {
     ] {
         let mut log = Log::new(1);
         set_format(&mut log, format);
-        log.ok(with("proxy", 1, |spec| {
+        log.ok(create_service("proxy", 1, |spec| {
             spec.mode = model::spec::Mode::Global;
             spec.placement.constraints = vec!["node.role==manager".into()];
         }));
-        log.ok(with("db", 1, |spec| {
+        log.ok(create_service("db", 1, |spec| {
             spec.placement.constraints = vec!["node.hostname==db".into()]
         }));
 
@@ -484,7 +475,7 @@ fn constraints_follow_a_nodes_role_and_name() {
     }
 }
 
-fn death(node: u64) -> Command {
+fn mark_down(node: u64) -> Command {
     Command::SetNodeDown {
         node: NodeId(node),
         down: true,
@@ -498,15 +489,15 @@ fn tasks_on_full_nodes_count_for_their_zone_since_format_6() {
             let mut log = Log::new(3);
             set_format(&mut log, model::Release(0, minor));
             for (node, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "b")] {
-                log.ok(label(node, Some(zone)));
+                log.ok(set_zone(node, Some(zone)));
             }
-            log.ok(with("web", if has_death { 2 } else { 1 }, |spec| {
+            log.ok(create_service("web", if has_death { 2 } else { 1 }, |spec| {
                 spec.placement.spread = vec!["node.labels.zone".into()];
                 spec.placement.max_per_node = Some(1);
             }));
 
             let (command, node) = if has_death {
-                (death(3), after_death)
+                (mark_down(3), after_death)
             } else {
                 (scale("web", 2), after_scaling)
             };
@@ -519,20 +510,26 @@ fn tasks_on_full_nodes_count_for_their_zone_since_format_6() {
 #[test]
 fn tasks_await_a_dead_node_only_if_its_return_would_place_them_all() {
     let mut log = Log::new(3);
-    log.ok(label(2, Some("a")));
-    log.ok(with("free", 4, |_| {}));
-    log.ok(with("pinned", 1, |spec| {
+    log.ok(set_zone(2, Some("a")));
+    log.ok(create_service("free", 4, |_| {}));
+    log.ok(create_service("pinned", 1, |spec| {
         spec.placement.constraints = vec!["node.labels.zone==a".into()]
     }));
-    log.ok(with("beside", 1, |spec| spec.placement.near = vec![name("pinned")]));
-    log.ok(with("mistyped", 1, |spec| {
+    log.ok(create_service("beside", 1, |spec| {
+        spec.placement.near = vec![name("pinned")]
+    }));
+    log.ok(create_service("mistyped", 1, |spec| {
         spec.placement.constraints = vec!["node.labels.zone==x".into()]
     }));
-    log.ok(with("one-each", 4, |spec| spec.placement.max_per_node = Some(1)));
-    log.ok(with("too-many", 5, |spec| spec.placement.max_per_node = Some(1)));
+    log.ok(create_service("one-each", 4, |spec| {
+        spec.placement.max_per_node = Some(1)
+    }));
+    log.ok(create_service("too-many", 5, |spec| {
+        spec.placement.max_per_node = Some(1)
+    }));
     assert!(!log.state.may_await_nodes(&name("too-many")));
-    log.ok(death(2));
-    log.ok(death(3));
+    log.ok(mark_down(2));
+    log.ok(mark_down(3));
 
     for (service, count) in [
         ("free", 0),

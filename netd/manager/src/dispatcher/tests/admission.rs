@@ -16,14 +16,14 @@ async fn a_good_token_lets_in() {
     let j = join(&m.token(), m.addr, &key, &OFFER).await.unwrap();
     assert_eq!(j.credentials.node, NodeId(2));
     assert_eq!(j.credentials.role, Role::Worker);
-    assert_eq!(j.credentials.gossip, m.port.now().gossip.keys());
+    assert_eq!(j.credentials.gossip, m.backend.current_secrets().gossip.keys());
     assert_eq!(j.credentials.managers, [m.addr.to_string()]);
     assert_eq!(j.intent.nodes[&NodeId(2)].key, key.public());
     assert_eq!(j.seen, m.addr.ip());
     // The answer was lost, the node tries again: the same node.
     let again = join(&m.token(), m.addr, &key, &OFFER).await.unwrap();
     assert_eq!(again.credentials.node, NodeId(2));
-    assert_eq!(m.port.intent.borrow().nodes.len(), 2);
+    assert_eq!(m.backend.intent.borrow().nodes.len(), 2);
 }
 
 #[tokio::test]
@@ -34,30 +34,30 @@ async fn a_leader_that_was_not_reached_is_tried_again() {
         applied: 7,
         ..NodeReport::default()
     });
-    dispatcher_has(&m, |all| all.contains_key(&w.id)).await;
+    wait_for_reports(&m, |all| all.contains_key(&w.id)).await;
     // The leader's host accepts the connection, but its daemon does not respond.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();
-    let id = NodeId(m.port.next.fetch_add(1, Ordering::SeqCst));
-    let secrets = m.port.now();
+    let id = NodeId(m.backend.next.fetch_add(1, Ordering::SeqCst));
+    let secrets = m.backend.current_secrets();
     let leader = tokio::spawn(async move {
         drop(listener.accept().await.unwrap());
         manager_at(listener, id, secrets)
     });
-    m.port.change(|i| {
+    m.backend.change(|i| {
         i.nodes.insert(id, node(Role::Manager, &[9; 32], "l"));
     });
-    m.port.leader.send_replace(Leader::Other {
+    m.backend.leader.send_replace(Leader::Other {
         node: id,
         addr: addr.to_string(),
     });
-    let l = soon(leader).await.unwrap();
+    let l = with_timeout(leader).await.unwrap();
     // Both managers have the same log.
-    let key = l.port.intent.borrow().nodes[&id].clone();
-    m.port.change(|i| drop(i.nodes.insert(id, key)));
-    l.port.intent.send_replace(m.port.intent.borrow().clone());
+    let key = l.backend.intent.borrow().nodes[&id].clone();
+    m.backend.change(|i| drop(i.nodes.insert(id, key)));
+    l.backend.intent.send_replace(m.backend.intent.borrow().clone());
     // The redirect to the leader is not repeated.
-    dispatcher_has(&l, |all| all.contains_key(&w.id)).await;
+    wait_for_reports(&l, |all| all.contains_key(&w.id)).await;
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn wrong_tokens_are_refused_and_soon_not_looked_at() {
         matches!(&e, JoinError::Refused(e) if e.code == Code::Unavailable),
         "{e}"
     );
-    assert_eq!(m.port.intent.borrow().nodes.len(), 1);
+    assert_eq!(m.backend.intent.borrow().nodes.len(), 1);
 }
 
 #[tokio::test]
@@ -122,11 +122,11 @@ async fn garbage_and_huge_lengths_end_the_connection() {
         let mut tcp = TcpStream::connect(m.addr).await.unwrap();
         tcp.write_all(bytes).await.unwrap();
         let mut rest = Vec::new();
-        let _ = soon(tcp.read_to_end(&mut rest)).await;
+        let _ = with_timeout(tcp.read_to_end(&mut rest)).await;
     }
     let (mut s, _) = connect_pinned(m.addr, m.token().pin).await.unwrap();
     s.write_all(&[0xff; 8]).await.unwrap();
-    assert!(soon(s.read_u8()).await.is_err());
+    assert!(with_timeout(s.read_u8()).await.is_err());
 }
 
 #[tokio::test]
@@ -135,7 +135,7 @@ async fn a_member_of_an_older_release_is_told_how_to_upgrade() {
     let joined = join(&m.token(), m.addr, &NodeKey::generate().unwrap(), &OFFER).await;
     let node = joined.unwrap().credentials.node;
     let (ours, mut theirs) = tokio::io::duplex(4096);
-    let served = soon(session::serve(&m.dispatcher, ours, node, None, None, 0, "0.2.0".into())).await;
+    let served = with_timeout(session::serve(&m.dispatcher, ours, node, None, None, 0, "0.2.0".into())).await;
     assert!(served.is_err());
     let answer = frame::read::<ToNode>(&mut theirs, MAX_MESSAGE_TO_NODE).await.unwrap();
     assert!(matches!(answer, ToNode::Refused(why) if why.hint.contains("0.3, then 0.4")));

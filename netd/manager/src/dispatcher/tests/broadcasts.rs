@@ -18,7 +18,7 @@ fn narrow(m: &TestManager, id: NodeId) -> DuplexStream {
 /// The next increment.
 async fn increment(stream: &mut DuplexStream) -> model::intent::IntentDelta {
     loop {
-        if let ToNode::Delta(d) = soon(frame::read(stream, MAX_MESSAGE_TO_NODE)).await.unwrap() {
+        if let ToNode::Delta(d) = with_timeout(frame::read(stream, MAX_MESSAGE_TO_NODE)).await.unwrap() {
             return *d;
         }
     }
@@ -28,7 +28,7 @@ async fn increment(stream: &mut DuplexStream) -> model::intent::IntentDelta {
 async fn a_slow_stream_gets_one_increment_over_all_that_it_missed() {
     let m = manager().await;
     let (mut fast, slow) = (worker(&m).await, NodeId(50));
-    m.port.change(|i| {
+    m.backend.change(|i| {
         i.nodes.insert(slow, node(Role::Worker, &[50; 32], "slow"));
     });
     let mut stream = narrow(&m, slow);
@@ -37,17 +37,19 @@ async fn a_slow_stream_gets_one_increment_over_all_that_it_missed() {
     let begun = known.revision;
     let mut told = 0;
     for n in 0..50 {
-        m.port
+        m.backend
             .change(|i| i.nodes.get_mut(&NodeId(1)).unwrap().hostname = format!("h{n}"));
-        let want = m.port.intent.borrow().revision;
+        let want = m.backend.intent.borrow().revision;
         // The fast node receives each change, so each is a separate round.
-        soon(fast.intent.wait_for(|i| i.revision >= want)).await.unwrap();
+        with_timeout(fast.intent.wait_for(|i| i.revision >= want))
+            .await
+            .unwrap();
         told += 1;
     }
     assert_eq!(told, 50);
     // The first increment fills the stream; the rest are merged.
     let mut increments = Vec::new();
-    let last = m.port.intent.borrow().clone();
+    let last = m.backend.intent.borrow().clone();
     while known.revision < last.revision {
         let delta = increment(&mut stream).await;
         increments.push((delta.from, delta.to));
@@ -71,7 +73,7 @@ async fn many_streams_are_told_of_many_changes_in_few_rounds() {
     let count = tokio::spawn(async move {
         let mut count = 0u32;
         loop {
-            soon(rounds.changed()).await.unwrap();
+            with_timeout(rounds.changed()).await.unwrap();
             count += 1;
             if rounds.borrow_and_update().intent.nodes.len() == 501 {
                 return count;
@@ -79,7 +81,7 @@ async fn many_streams_are_told_of_many_changes_in_few_rounds() {
         }
     });
     for n in 0..500u64 {
-        m.port.change(|i| {
+        m.backend.change(|i| {
             i.nodes.insert(NodeId(100 + n), node(Role::Worker, &[7; 32], "w"));
         });
         tokio::task::yield_now().await;
@@ -97,13 +99,13 @@ async fn a_single_change_is_told_at_once_however_many_streams_there_are() {
     // With this many streams, rounds are 400 ms apart.
     let streams: Vec<_> = (0..4000).map(|_| m.dispatcher.rounds()).collect();
 
-    m.port
+    m.backend
         .change(|i| i.nodes.get_mut(&NodeId(1)).unwrap().hostname = "renamed".to_owned());
     // The runtime has one thread. Yielding runs the tasks that are ready, and waits for no timer.
     for _ in 0..10 {
         tokio::task::yield_now().await;
     }
 
-    let revision = m.port.intent.borrow().revision;
+    let revision = m.backend.intent.borrow().revision;
     assert!(streams.iter().all(|stream| stream.borrow().intent.revision == revision));
 }

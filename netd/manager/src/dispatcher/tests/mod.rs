@@ -45,14 +45,14 @@ const OFFER: JoinOffer<'static> = JoinOffer {
 struct FakeBackend {
     intent: watch::Sender<Arc<Intent>>,
     secrets: Mutex<ClusterSecrets>,
-    life: Mutex<Duration>,
+    certificate_lifetime: Mutex<Duration>,
     dead: Mutex<Vec<NodeId>>,
     next: AtomicU64,
     leader: watch::Sender<Leader>,
 }
 
 impl FakeBackend {
-    fn now(&self) -> ClusterSecrets {
+    fn current_secrets(&self) -> ClusterSecrets {
         self.secrets.lock().unwrap().clone()
     }
 
@@ -70,13 +70,16 @@ impl DispatcherBackend for FakeBackend {
         self.intent.subscribe()
     }
     fn secrets(&self) -> Result<Arc<ClusterSecrets>, ApiError> {
-        Ok(Arc::new(self.now()))
+        Ok(Arc::new(self.current_secrets()))
     }
     fn certify(&self, csr: Csr, node: NodeId, role: Role) -> BoxFuture<'_, Result<Issued, ApiError>> {
         Box::pin(async move {
             let cluster = self.intent.borrow().cluster.clone();
-            let life = *self.life.lock().unwrap();
-            Ok(self.now().ca.sign(&csr, &Subject { cluster, node, role }, life)?)
+            let life = *self.certificate_lifetime.lock().unwrap();
+            Ok(self
+                .current_secrets()
+                .ca
+                .sign(&csr, &Subject { cluster, node, role }, life)?)
         })
     }
     fn add_node(&self, n: Newcomer) -> BoxFuture<'_, Result<NodeId, ApiError>> {
@@ -171,7 +174,7 @@ fn node(role: Role, key: &[u8], hostname: &str) -> Node {
 }
 
 struct TestManager {
-    port: Arc<FakeBackend>,
+    backend: Arc<FakeBackend>,
     dispatcher: Dispatcher,
     tls: Arc<Tls>,
     addr: SocketAddr,
@@ -183,7 +186,7 @@ async fn manager() -> TestManager {
     manager_at(listener, NodeId(1), ClusterSecrets::create("c1").unwrap())
 }
 
-/// TestManager `id` of the cluster that has these secrets.
+/// Starts the manager `id` of the cluster that has these secrets.
 fn manager_at(listener: TcpListener, id: NodeId, secrets: ClusterSecrets) -> TestManager {
     let key = NodeKey::generate().unwrap();
     let csr = Csr::parse(&key.csr("m").unwrap()).unwrap();
@@ -213,21 +216,21 @@ fn manager_at(listener: TcpListener, id: NodeId, secrets: ClusterSecrets) -> Tes
     let mut me = node(Role::Manager, key.public(), "m");
     me.rpc = Some(addr.to_string());
     intent.nodes.insert(id, me);
-    let port = Arc::new(FakeBackend {
+    let backend = Arc::new(FakeBackend {
         intent: watch::Sender::new(Arc::new(intent)),
         secrets: Mutex::new(secrets),
-        life: Mutex::new(CERTIFICATE_LIFETIME),
+        certificate_lifetime: Mutex::new(CERTIFICATE_LIFETIME),
         dead: Mutex::default(),
         next: AtomicU64::new(2),
         leader: watch::Sender::new(Leader::Me),
     });
-    let dispatcher = Dispatcher::new(port.clone());
+    let dispatcher = Dispatcher::new(backend.clone());
     let server = tokio::spawn({
         let (dispatcher, tls) = (dispatcher.clone(), tls.clone());
         async move { dispatcher.serve(listener, tls).await }
     });
     TestManager {
-        port,
+        backend,
         dispatcher,
         tls,
         addr,
@@ -237,7 +240,7 @@ fn manager_at(listener: TcpListener, id: NodeId, secrets: ClusterSecrets) -> Tes
 
 impl TestManager {
     fn token(&self) -> JoinToken {
-        self.port.now().token(Role::Worker).unwrap()
+        self.backend.current_secrets().token(Role::Worker).unwrap()
     }
 }
 
@@ -270,15 +273,15 @@ async fn worker(m: &TestManager) -> Worker {
 }
 
 /// Awaits `f` with a timeout.
-async fn soon<T>(f: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(f: impl Future<Output = T>) -> T {
     timeout(Duration::from_secs(10), f)
         .await
         .expect("it did not come within 10 s")
 }
 
-async fn dispatcher_has(m: &TestManager, mut what: impl FnMut(&BTreeMap<NodeId, Arc<ReceivedReport>>) -> bool) {
+async fn wait_for_reports(m: &TestManager, mut what: impl FnMut(&BTreeMap<NodeId, Arc<ReceivedReport>>) -> bool) {
     let mut changed = m.dispatcher.changed();
-    soon(async {
+    with_timeout(async {
         while !what(&m.dispatcher.snapshot()) {
             changed.changed().await.unwrap();
         }
@@ -290,14 +293,17 @@ async fn dispatcher_has(m: &TestManager, mut what: impl FnMut(&BTreeMap<NodeId, 
 async fn intent_comes_as_increments() {
     let m = manager().await;
     let mut w = worker(&m).await;
-    soon(w.intent.wait_for(|i| i.nodes.len() == 2)).await.unwrap();
+    with_timeout(w.intent.wait_for(|i| i.nodes.len() == 2)).await.unwrap();
     for name in ["h1", "h2", "h3"] {
-        m.port
+        m.backend
             .change(|i| i.nodes.get_mut(&NodeId(1)).unwrap().hostname = name.into());
-        let want = m.port.intent.borrow().clone();
-        soon(w.intent.wait_for(|i| **i == *want)).await.unwrap();
+        let want = m.backend.intent.borrow().clone();
+        with_timeout(w.intent.wait_for(|i| **i == *want)).await.unwrap();
     }
-    assert_eq!(w.to_manager.keys().borrow().clone(), m.port.now().gossip.keys());
+    assert_eq!(
+        w.to_manager.keys().borrow().clone(),
+        m.backend.current_secrets().gossip.keys()
+    );
 }
 
 #[tokio::test]
@@ -307,11 +313,13 @@ async fn requests_are_answered() {
     let vni = Vni::try_from(4100).unwrap();
     assert_eq!(w.to_manager.request_block(vni).await, Ok(20));
     let id = w.id;
-    soon(w.intent.wait_for(|i| i.blocks.get(&vni).is_some_and(|b| b[&20] == id)))
+    with_timeout(w.intent.wait_for(|i| i.blocks.get(&vni).is_some_and(|b| b[&20] == id)))
         .await
         .unwrap();
     assert_eq!(w.to_manager.release_blocks(vni, [20, 21].into()).await, Ok(()));
-    soon(w.intent.wait_for(|i| i.blocks[&vni].is_empty())).await.unwrap();
+    with_timeout(w.intent.wait_for(|i| i.blocks[&vni].is_empty()))
+        .await
+        .unwrap();
     let (status, body) = w.to_manager.query("/v1/services/web/tasks").await.unwrap();
     assert_eq!((status, body.as_str()), (200, "@2 reads /v1/services/web/tasks"));
 }
@@ -340,9 +348,9 @@ async fn a_certificate_is_renewed_for_the_same_key_alone() {
 }
 
 #[tokio::test]
-async fn reports_reach_the_hub_and_asks_reach_the_node() {
+async fn reports_reach_the_dispatcher_and_task_states_never_go_backwards() {
     let m = manager().await;
-    let mut w = worker(&m).await;
+    let w = worker(&m).await;
     let status = TaskStatus {
         pid: Some(7),
         generation: 3,
@@ -367,12 +375,12 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
         problem_details: vec![model::problem::Problem::new("full", "").into_warning()],
     };
     w.to_manager.report(report.clone());
-    dispatcher_has(&m, |s| s.get(&w.id).is_some_and(|n| n.report == report)).await;
+    wait_for_reports(&m, |s| s.get(&w.id).is_some_and(|n| n.report == report)).await;
     w.to_manager.report(NodeReport {
         applied: 10,
         ..report.clone()
     });
-    dispatcher_has(&m, |s| s[&w.id].report.applied == 10).await;
+    wait_for_reports(&m, |s| s[&w.id].report.applied == 10).await;
     // A running task cannot go back to assigned. An ended one may have restarted unseen.
     let say = |state, restarts, applied| {
         let mut next = report.clone();
@@ -399,15 +407,25 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
     {
         let applied = 11 + n as u64;
         say(state, restarts, applied);
-        dispatcher_has(&m, |s| s[&w.id].report.applied == applied).await;
+        wait_for_reports(&m, |s| s[&w.id].report.applied == applied).await;
         let seen = m.dispatcher.tasks(|_, _| true)[&w.id].values().next().unwrap().state;
         assert_eq!(seen, believed, "{state:?}");
     }
+}
+
+#[tokio::test]
+async fn queries_reach_the_node() {
+    let m = manager().await;
+    let mut w = worker(&m).await;
+    wait_for_reports(&m, |reports| {
+        reports.get(&w.id).is_some_and(|received| received.connected)
+    })
+    .await;
 
     let ask = NodeQuery::PortFree("80".parse().unwrap());
     let wait = Duration::from_secs(5);
     let (answer, ()) = tokio::join!(m.dispatcher.ask(w.id, ask.clone(), wait), async {
-        let (got, tx) = soon(w.asks.recv()).await.unwrap();
+        let (got, tx) = with_timeout(w.asks.recv()).await.unwrap();
         assert_eq!(got, ask);
         tx.send(NodeAnswer::Taken {
             owner: "nginx".into(),
@@ -439,16 +457,20 @@ async fn reports_reach_the_hub_and_asks_reach_the_node() {
 async fn a_draining_owner_hears_when_all_living_nodes_hold_its_rows() {
     let m = manager().await;
     let (a, b) = (worker(&m).await, worker(&m).await);
-    m.port.dead.lock().unwrap().push(NodeId(1));
+    m.backend.dead.lock().unwrap().push(NodeId(1));
     let held = |v| NodeReport {
         held: BTreeMap::from([(a.id, v)]),
         ..NodeReport::default()
     };
     a.to_manager.report(held(7));
     b.to_manager.report(held(6));
-    soon(a.to_manager.acked_version().wait_for(|v| *v == 6)).await.unwrap();
+    with_timeout(a.to_manager.acked_version().wait_for(|v| *v == 6))
+        .await
+        .unwrap();
     b.to_manager.report(held(8));
-    soon(a.to_manager.acked_version().wait_for(|v| *v == 7)).await.unwrap();
+    with_timeout(a.to_manager.acked_version().wait_for(|v| *v == 7))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -456,14 +478,14 @@ async fn a_removed_node_is_cut_off_and_refused() {
     let m = manager().await;
     let w = worker(&m).await;
     let mut connected = w.to_manager.connected();
-    soon(connected.wait_for(|c| *c)).await.unwrap();
-    m.port.change(|i| {
+    with_timeout(connected.wait_for(|c| *c)).await.unwrap();
+    m.backend.change(|i| {
         i.nodes.remove(&w.id);
     });
-    soon(connected.wait_for(|c| !*c)).await.unwrap();
+    with_timeout(connected.wait_for(|c| !*c)).await.unwrap();
     let refused = timeout(Duration::from_millis(500), connected.wait_for(|c| *c)).await;
     assert!(refused.is_err());
-    dispatcher_has(&m, |s| !s.contains_key(&w.id)).await;
+    wait_for_reports(&m, |s| !s.contains_key(&w.id)).await;
 }
 
 #[tokio::test]
@@ -471,7 +493,7 @@ async fn leaving_takes_the_node_out() {
     let m = manager().await;
     let w = worker(&m).await;
     assert_eq!(w.to_manager.leave().await, Ok(()));
-    assert!(!m.port.intent.borrow().nodes.contains_key(&w.id));
+    assert!(!m.backend.intent.borrow().nodes.contains_key(&w.id));
 }
 
 #[tokio::test]
@@ -479,17 +501,17 @@ async fn a_node_comes_back_when_the_manager_does() {
     let mut m = manager().await;
     let w = worker(&m).await;
     let mut connected = w.to_manager.connected();
-    soon(connected.wait_for(|c| *c)).await.unwrap();
+    with_timeout(connected.wait_for(|c| *c)).await.unwrap();
     w.to_manager.report(NodeReport {
         applied: 3,
         ..NodeReport::default()
     });
-    dispatcher_has(&m, |s| s.get(&w.id).is_some_and(|n| n.report.applied == 3)).await;
+    wait_for_reports(&m, |s| s.get(&w.id).is_some_and(|n| n.report.applied == 3)).await;
 
     m.server.abort();
     // Streams live in tasks of their own; a new stream of the node replaces the old one.
-    m.dispatcher = Dispatcher::new(m.port.clone());
-    m.port.change(|_| ());
+    m.dispatcher = Dispatcher::new(m.backend.clone());
+    m.backend.change(|_| ());
     let listener = loop {
         match TcpListener::bind(m.addr).await {
             Ok(l) => break l,
@@ -499,16 +521,16 @@ async fn a_node_comes_back_when_the_manager_does() {
     let (dispatcher, tls) = (m.dispatcher.clone(), m.tls.clone());
     m.server = tokio::spawn(async move { dispatcher.serve(listener, tls).await });
     // The old stream ends when its node is taken out for a moment.
-    let entry = m.port.intent.borrow().nodes[&w.id].clone();
-    m.port.change(|i| {
+    let entry = m.backend.intent.borrow().nodes[&w.id].clone();
+    m.backend.change(|i| {
         i.nodes.remove(&w.id);
     });
-    soon(connected.wait_for(|c| !*c)).await.unwrap();
-    m.port.change(|i| {
+    with_timeout(connected.wait_for(|c| !*c)).await.unwrap();
+    m.backend.change(|i| {
         i.nodes.insert(w.id, entry);
     });
     // The client resends its last report automatically.
-    dispatcher_has(&m, |s| {
+    wait_for_reports(&m, |s| {
         s.get(&w.id).is_some_and(|n| n.connected && n.report.applied == 3)
     })
     .await;
@@ -533,11 +555,11 @@ async fn the_managers_own_node_needs_no_socket() {
         dispatcher: Arc::new(m.dispatcher.clone()),
         leads: true,
     }));
-    soon(rx.wait_for(|i| i.revision == 1)).await.unwrap();
+    with_timeout(rx.wait_for(|i| i.revision == 1)).await.unwrap();
     let (_, body) = to_manager.query("/v1/x").await.unwrap();
     assert_eq!(body, "@1 reads /v1/x");
     drop(to_manager);
-    dispatcher_has(&m, |s| !s[&NodeId(1)].connected).await;
+    wait_for_reports(&m, |s| !s[&NodeId(1)].connected).await;
 }
 
 #[tokio::test]

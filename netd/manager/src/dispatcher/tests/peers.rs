@@ -93,7 +93,7 @@ const TABLE: [(Says, [bool; 10]); 12] = {
 async fn knock(m: &TestManager, peer: Peer) -> (NodeKey, Credentials) {
     let key = NodeKey::generate().unwrap();
     let csr = Csr::parse(&key.csr("p").unwrap()).unwrap();
-    let id = NodeId(m.port.next.fetch_add(1, Ordering::SeqCst));
+    let id = NodeId(m.backend.next.fetch_add(1, Ordering::SeqCst));
     let (shown, logged) = match peer {
         Peer::Manager => (Role::Manager, Role::Manager),
         Peer::Demoted => (Role::Manager, Role::Worker),
@@ -105,13 +105,13 @@ async fn knock(m: &TestManager, peer: Peer) -> (NodeKey, Credentials) {
         _ => key.public().to_vec(),
     };
     if !matches!(peer, Peer::Removed | Peer::Stranger) {
-        m.port.change(|i| {
+        m.backend.change(|i| {
             i.nodes.insert(id, node(logged, &known, "p"));
         });
     }
     let secrets = match peer {
         Peer::OtherCa => ClusterSecrets::create("c1").unwrap(),
-        _ => m.port.now(),
+        _ => m.backend.current_secrets(),
     };
     let who = Subject {
         cluster: if peer == Peer::OtherCluster { "c2" } else { "c1" }.into(),
@@ -129,7 +129,7 @@ async fn knock(m: &TestManager, peer: Peer) -> (NodeKey, Credentials) {
         role: shown,
         certificate: issued.certificate,
         // It trusts the right CA whatever it has itself.
-        ca: m.port.now().ca.bundle(),
+        ca: m.backend.current_secrets().ca.bundle(),
         issuer: issued.issuer,
         gossip: Vec::new(),
         managers: Vec::new(),
@@ -178,7 +178,7 @@ async fn said(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, says:
 }
 
 async fn admitted(s: &mut (impl tokio::io::AsyncRead + Unpin)) -> bool {
-    soon(frame::read::<Result<JoinAnswer, ApiError>>(s, MAX_JOIN))
+    with_timeout(frame::read::<Result<JoinAnswer, ApiError>>(s, MAX_JOIN))
         .await
         .is_ok_and(|a| a.is_ok())
 }
@@ -199,7 +199,7 @@ async fn stream(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, say
             tokio::io::AsyncReadExt::read_exact(&mut s, &mut answer).await?;
             Ok::<_, std::io::Error>(&answer == b"HTTP/1.1")
         };
-        return soon(talk).await.unwrap_or(false);
+        return with_timeout(talk).await.unwrap_or(false);
     }
     let hello = ToManager::Hello {
         instance: 0,
@@ -240,7 +240,7 @@ async fn stream(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, say
             match frame::read::<ToNode>(&mut s, MAX_MESSAGE_TO_NODE).await? {
                 ToNode::Welcome { .. } if says == Says::Hello => return Ok(true),
                 ToNode::Delta(_) if says == Says::Report => {
-                    dispatcher_has(m, |n| n.get(&c.node).is_some_and(|n| n.report.applied == 77)).await;
+                    wait_for_reports(m, |n| n.get(&c.node).is_some_and(|n| n.report.applied == 77)).await;
                     return Ok(true);
                 }
                 ToNode::Reply { reply, .. } => return Ok(reply.is_ok()),
@@ -249,7 +249,7 @@ async fn stream(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, say
             }
         }
     };
-    let done: std::io::Result<bool> = soon(talk).await;
+    let done: std::io::Result<bool> = with_timeout(talk).await;
     done.unwrap_or(false)
 }
 
@@ -268,9 +268,9 @@ async fn who_may_say_what() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
-        let before = m.port.intent.borrow().clone();
+        let before = m.backend.intent.borrow().clone();
         let did = said(&m, &key, &c, peer, says).await;
-        let after = m.port.intent.borrow().clone();
+        let after = m.backend.intent.borrow().clone();
         if did != may {
             return Some(format!("{peer:?} {says:?}: {did}"));
         }
@@ -327,7 +327,13 @@ async fn an_established_stream_ends_with_the_membership_and_with_the_certificate
                 node: c.node,
                 role: c.role,
             };
-            c.install(m.port.now().ca.sign(&csr, &who, Duration::from_secs(2)).unwrap());
+            c.install(
+                m.backend
+                    .current_secrets()
+                    .ca
+                    .sign(&csr, &who, Duration::from_secs(2))
+                    .unwrap(),
+            );
         }
         let tls = Tls::new(&c, &key).unwrap();
         let tcp = TcpStream::connect(m.addr).await.unwrap();
@@ -338,14 +344,14 @@ async fn an_established_stream_ends_with_the_membership_and_with_the_certificate
             version: env!("CARGO_PKG_VERSION").into(),
         };
         frame::write(&mut s, &hello).await.unwrap();
-        dispatcher_has(&m, |n| n.get(&c.node).is_some_and(|n| n.connected)).await;
+        wait_for_reports(&m, |n| n.get(&c.node).is_some_and(|n| n.connected)).await;
         let begun = std::time::Instant::now();
-        m.port.change(|i| {
+        m.backend.change(|i| {
             if change == "removed" {
                 i.nodes.remove(&c.node);
             }
         });
-        let ended = soon(async {
+        let ended = with_timeout(async {
             loop {
                 match frame::read::<ToNode>(&mut s, MAX_MESSAGE_TO_NODE).await {
                     Ok(ToNode::Refused(e)) => return Some(e),

@@ -76,29 +76,29 @@ async fn keeper(m: &TestManager, name: &str) -> Node {
 impl TestManager {
     /// Applies a rotation step and publishes it.
     fn step(&self, step: RotationStep) {
-        self.port.secrets.lock().unwrap().step(step, 0, 0).unwrap();
+        self.backend.secrets.lock().unwrap().step(step, 0, 0).unwrap();
         self.publish_trust();
     }
 
     fn publish_trust(&self) {
-        let trust = self.port.now().trust();
-        self.port.change(|i| i.trust = trust);
+        let trust = self.backend.current_secrets().trust();
+        self.backend.change(|i| i.trust = trust);
     }
 }
 
 #[tokio::test]
 async fn certificates_are_renewed_in_time_and_the_stream_goes_on() {
     let m = manager().await;
-    *m.port.life.lock().unwrap() = Duration::from_secs(4);
+    *m.backend.certificate_lifetime.lock().unwrap() = Duration::from_secs(4);
     let n = keeper(&m, "renew").await;
     let mut connected = n.to_manager.connected();
-    soon(connected.wait_for(|c| *c)).await.unwrap();
+    with_timeout(connected.wait_for(|c| *c)).await.unwrap();
     connected.mark_unchanged();
     let mut last = n.tls.validity();
     let mut points = Vec::new();
     let mut replaced = n.tls.watch_replacements();
     while points.len() < 3 {
-        soon(replaced.changed()).await.unwrap();
+        with_timeout(replaced.changed()).await.unwrap();
         let now = std::time::SystemTime::now();
         let (from, until) = last;
         points
@@ -120,19 +120,27 @@ async fn a_change_of_the_ca_is_followed_at_once() {
     let mut n = keeper(&m, "ca").await;
     m.publish_trust();
     let mut connected = n.to_manager.connected();
-    soon(connected.wait_for(|c| *c)).await.unwrap();
+    with_timeout(connected.wait_for(|c| *c)).await.unwrap();
     connected.mark_unchanged();
-    let old = m.port.now().ca.root().fingerprint();
-    m.port.secrets.lock().unwrap().ca.begin_rotation("c1", None, 0).unwrap();
+    let old = m.backend.current_secrets().ca.root().fingerprint();
+    m.backend
+        .secrets
+        .lock()
+        .unwrap()
+        .ca
+        .begin_rotation("c1", None, 0)
+        .unwrap();
     m.publish_trust();
-    let coming = m.port.now().ca.coming().fingerprint();
-    soon(n.holding.wait_for(|h| h.roots == [old.clone(), coming.clone()]))
+    let coming = m.backend.current_secrets().ca.coming().fingerprint();
+    with_timeout(n.holding.wait_for(|h| h.roots == [old.clone(), coming.clone()]))
         .await
         .unwrap();
     m.step(RotationStep::CaRenew);
-    soon(n.holding.wait_for(|h| h.issuer == coming)).await.unwrap();
+    with_timeout(n.holding.wait_for(|h| h.issuer == coming)).await.unwrap();
     m.step(RotationStep::CaFinish);
-    soon(n.holding.wait_for(|h| h.roots == [coming.clone()])).await.unwrap();
+    with_timeout(n.holding.wait_for(|h| h.roots == [coming.clone()]))
+        .await
+        .unwrap();
     let kept = Credentials::load(&n.vault).unwrap().unwrap();
     assert_eq!(kept.issuer, coming, "what was reported is on the disk");
     assert!(!connected.has_changed().unwrap(), "the stream was broken off");
@@ -143,13 +151,13 @@ async fn a_change_of_the_role_is_followed_at_once() {
     let m = manager().await;
     let n = keeper(&m, "role").await;
     let mut connected = n.to_manager.connected();
-    soon(connected.wait_for(|c| *c)).await.unwrap();
+    with_timeout(connected.wait_for(|c| *c)).await.unwrap();
     let id = Credentials::load(&n.vault).unwrap().unwrap().node;
     let role_on_disk = |n: &Node| Credentials::load(&n.vault).unwrap().unwrap().role;
     for role in [Role::Manager, Role::Worker] {
         let mut replaced = n.tls.watch_replacements();
-        m.port.change(|i| i.nodes.get_mut(&id).unwrap().role = role);
-        soon(async {
+        m.backend.change(|i| i.nodes.get_mut(&id).unwrap().role = role);
+        with_timeout(async {
             while role_on_disk(&n) != role {
                 replaced.changed().await.unwrap();
             }
@@ -157,8 +165,8 @@ async fn a_change_of_the_role_is_followed_at_once() {
         .await;
     }
     // The stream of a worker went on.
-    soon(connected.wait_for(|c| *c)).await.unwrap();
-    soon(poll(|| n.failure.get().is_none().then_some(()))).await;
+    with_timeout(connected.wait_for(|c| *c)).await.unwrap();
+    with_timeout(poll(|| n.failure.get().is_none().then_some(()))).await;
     assert_eq!(n.to_manager.query("/v1/x").await.unwrap().0, 200);
 }
 
@@ -167,12 +175,12 @@ async fn a_removed_node_says_so() {
     let m = manager().await;
     let n = keeper(&m, "removed").await;
     let mut connected = n.to_manager.connected();
-    soon(connected.wait_for(|c| *c)).await.unwrap();
+    with_timeout(connected.wait_for(|c| *c)).await.unwrap();
     let id = Credentials::load(&n.vault).unwrap().unwrap().node;
-    m.port.change(|i| {
+    m.backend.change(|i| {
         i.nodes.remove(&id);
     });
-    let told = soon(poll(|| n.failure.get())).await.message;
+    let told = with_timeout(poll(|| n.failure.get())).await.message;
     assert!(told.contains("is not in the cluster"), "{told}");
 }
 
@@ -184,9 +192,9 @@ async fn a_certificate_that_cannot_be_stored_is_requested_again_with_pauses() {
     // A folder in the way of the temporary file fails each write.
     std::fs::create_dir(n.dir.join("identity/credentials.json.new")).unwrap();
     let start = std::time::Instant::now();
-    m.port.change(|i| i.nodes.get_mut(&id).unwrap().role = Role::Manager);
+    m.backend.change(|i| i.nodes.get_mut(&id).unwrap().role = Role::Manager);
     for _ in 0..4 {
-        let problem = soon(poll(|| n.failure.get())).await.message;
+        let problem = with_timeout(poll(|| n.failure.get())).await.message;
         // The next failure then shows that another attempt was made.
         n.failure.clear();
         assert!(problem.contains("credentials.json"), "{problem}");
