@@ -7,6 +7,7 @@ mod foreign;
 mod outline;
 mod prepared;
 mod properties;
+mod stub;
 
 use hickory_proto::{
     op::{Edns, Message, MessageType, OpCode, Query, ResponseCode},
