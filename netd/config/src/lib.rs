@@ -2,7 +2,7 @@
 //! Unknown keys are errors.
 //!
 //! [`Config::load`] is the entry point, and [`registry_url`] parses the URLs by which a node finds its managers.
-//! The package also has two helpers for all parts of the daemon: [`write_atomic`] and [`disk_writes`].
+//! The package also has helpers for all parts of the daemon: [`write_atomic`], [`disk_space`] and [`disk_writes`].
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod access;
@@ -320,7 +320,9 @@ impl Config {
         {
             faults.push(ConfigError::Value {
                 key: "node.name",
-                why: format!("is {name:?}, which is not a valid host name: letters, digits, dots and hyphens"),
+                why: format!(
+                    "is {name:?}, which is not a valid host name: letters, digits, dots, hyphens and underscores"
+                ),
                 hint: "name = \"web-1\"",
             });
         }
@@ -359,18 +361,21 @@ impl Config {
     }
 
     fn check_datapath(&self) -> Result<(), ConfigError> {
-        if self.datapath.port == 0 || self.cluster.gossip_port == 0 {
-            return reject("datapath.port / cluster.gossip_port", "is 0", "4789 and 7946");
+        if self.datapath.port == 0 {
+            return reject("datapath.port", "is 0", "port = 4789");
+        }
+        if self.cluster.gossip_port == 0 {
+            return reject("cluster.gossip_port", "is 0", "gossip_port = 7946");
         }
         if let Some(count) = self.datapath.flows.filter(|count| !FLOWS_RANGE.contains(count)) {
             return reject(
                 "datapath.flows",
-                &format!("is {count}, not 8192 to 16777216"),
+                &format!("is {count}, not {} to {}", FLOWS_RANGE.start(), FLOWS_RANGE.end()),
                 "flows = 262144",
             );
         }
         if let Some(count) = self.datapath.lookup_cells.filter(|count| *count > MAX_LOOKUP_CELLS) {
-            let why = format!("is {count}, more than 134217728");
+            let why = format!("is {count}, more than {MAX_LOOKUP_CELLS}");
             return reject("datapath.lookup_cells", &why, "lookup_cells = 4194304");
         }
         Ok(())
@@ -464,7 +469,7 @@ impl Config {
             .find_map(|(key, path)| Some((key, path.filter(|path| hides(path))?)))?;
 
         Some(format!(
-            "= {} hides {key} = {}; the folder above it, {}, is mounted as a bpffs, which takes no files",
+            "= {} hides {key} = {}; its parent directory, {}, is mounted as a bpffs, which takes no files",
             dir.display(),
             path.display(),
             mount.display()

@@ -136,7 +136,11 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
         status,
         omitted_backends,
     } = summary.map_err(|e| names::with_table_age(e, cx.client.target()))?;
-    let has_names = status
+    if matches!(cx.out.format, Format::Json | Format::Name) {
+        return Ok((status, Extras::default()));
+    }
+
+    let has_https_routes = status
         .services
         .iter()
         .any(|view| model::https::has_routes(&view.service.spec));
@@ -145,7 +149,7 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
         omitted_backends,
         addresses: address::fetch_addresses(cx).await?,
         https: match status.converged {
-            Some(_) if has_names => cx.client.get("/v1/https").await.unwrap_or_default(),
+            Some(_) if has_https_routes => cx.client.get("/v1/https").await.unwrap_or_default(),
             _ => Vec::new(),
         },
         upgrade: upgrade::reminder(cx).await?,
@@ -192,7 +196,7 @@ fn render_screen(status: &Status, extras: &Extras, out: Output) -> Result<String
     let mut text = String::new();
     if status.me.is_none() {
         text.push_str("this node is in no cluster\ntry: netctl setup\ntry: netctl cluster join TOKEN ADDR\n");
-        append_problems(&mut text, status, extras, out);
+        append_notes_and_problems(&mut text, status, extras, out);
         return Ok(text);
     }
 
@@ -231,7 +235,7 @@ fn render_screen(status: &Status, extras: &Extras, out: Output) -> Result<String
     }
 
     append_details(&mut text, status, extras, out);
-    append_problems(&mut text, status, extras, out);
+    append_notes_and_problems(&mut text, status, extras, out);
     Ok(text)
 }
 
@@ -275,8 +279,12 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
         .chain(open_paths)
         .chain(open_databases)
     {
-        text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
+        append_warning(text, &warning, out);
     }
+}
+
+fn append_warning(text: &mut String, warning: &str, out: Output) {
+    text.push_str(&format!("\nwarning: {}\n", paint(warning, Tone::Warn, out.color)));
 }
 
 fn node_label(node: &NodeView) -> String {
@@ -378,7 +386,7 @@ fn format_counters(status: &Status, kind: CounterKind) -> String {
     texts.join(", ")
 }
 
-fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Output) {
+fn append_notes_and_problems(text: &mut String, status: &Status, extras: &Extras, out: Output) {
     let backends = status
         .services
         .iter()
@@ -386,10 +394,7 @@ fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Out
         .sum::<usize>()
         + extras.omitted_backends as usize;
     for finding in netd_doctor::size::examine(status.nodes.len(), backends) {
-        text.push_str(&format!(
-            "\nwarning: {}\n",
-            paint(&finding.reason, Tone::Warn, out.color)
-        ));
+        append_warning(text, &finding.reason, out);
     }
     if !extras.left_data.is_empty() {
         text.push_str(&format!("\n{}", extras.left_data));
@@ -425,7 +430,7 @@ fn append_problems(text: &mut String, status: &Status, extras: &Extras, out: Out
         if let Some(warning) =
             netd_swarm::network::unmet_protection(&view.name, &view.annotations, status.encryption.as_ref())
         {
-            text.push_str(&format!("\nwarning: {}\n", paint(&warning, Tone::Warn, out.color)));
+            append_warning(text, &warning, out);
         }
     }
 }
