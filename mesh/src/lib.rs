@@ -20,6 +20,7 @@ mod family;
 pub mod filtered_ports;
 pub mod lower;
 pub mod maglev;
+mod mark;
 pub mod rules;
 pub mod stale;
 

@@ -13,7 +13,7 @@ use std::{
 use ipnet::IpNet;
 use model::Proto;
 
-use crate::{Family, ipvs::Mark};
+use crate::{Family, mark::Mark};
 
 /// A transport protocol with ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

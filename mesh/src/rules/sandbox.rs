@@ -17,7 +17,7 @@ use ipnet::IpNet;
 use super::rule::{
     Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport, ValueKind,
 };
-use crate::{Family, desired::MeshRange, ipvs::Mark};
+use crate::{Family, desired::MeshRange, mark::Mark};
 
 /// The input for a sandbox's rules.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

@@ -1,4 +1,4 @@
-//! Recognises the flows that the kernel still leads to where a port led before a change.
+//! Finds stale flows: those that the kernel still sends to a port's old destination after that has changed.
 //!
 //! The kernel chooses a flow's destination at its first packet. A UDP flow has no end, so a client that keeps its
 //! socket would keep that destination for ever (docs/design/stale-flows.md).

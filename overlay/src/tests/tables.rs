@@ -68,12 +68,7 @@ fn an_endpoint_from_nothing() {
         "[host] set table inet netd: 3 pools, 2 of them reach outside",
     ];
     let mut got = texts(&plan(&wanted_objects(&d, FULL), &k.seen));
-    let mut expected: Vec<String> = expected.iter().map(|e| e.replace("NV", &nv)).collect();
-    // 10.77.0.0/16 and 10.78.0.0/16 touch: one range.
-    expected
-        .last_mut()
-        .unwrap()
-        .replace_range(.., "[host] set table inet netd: 2 pools, 2 of them reach outside");
+    let expected: Vec<String> = expected.iter().map(|e| e.replace("NV", &nv)).collect();
     got.iter_mut().for_each(|g| *g = g.trim().to_owned());
     assert_eq!(got, expected);
 }

@@ -463,10 +463,10 @@ impl LegacyTable {
         };
 
         // For each old offset: the new offset including rules inserted there, and the new offset of the entry itself.
-        let mut offsets_before_insertion = BTreeMap::new();
+        let mut offsets_including_inserted = BTreeMap::new();
         let mut entry_offsets = BTreeMap::new();
         for ((offset, entry), index) in self.entries.iter().zip(0..) {
-            offsets_before_insertion.insert(*offset, replacement.bytes.len());
+            offsets_including_inserted.insert(*offset, replacement.bytes.len());
             if *offset == insert_at {
                 for traffic in wanted {
                     replacement.push(&accept_entry(self.family, traffic), None);
@@ -482,12 +482,12 @@ impl LegacyTable {
         // A chain starts at any rules that were inserted before its first entry, while its policy stays the same
         // entry. A hook that the table does not use has the offset `u32::MAX`.
         for entry in replacement.hook_entry.iter_mut().filter(|entry| **entry != u32::MAX) {
-            *entry = relocate(&offsets_before_insertion, *entry as usize) as u32;
+            *entry = relocate(&offsets_including_inserted, *entry as usize) as u32;
         }
         for entry in replacement.underflow.iter_mut().filter(|entry| **entry != u32::MAX) {
             *entry = relocate(&entry_offsets, *entry as usize) as u32;
         }
-        self.relocate_jumps(&mut replacement.bytes, &offsets_before_insertion, &entry_offsets);
+        self.relocate_jumps(&mut replacement.bytes, &offsets_including_inserted, &entry_offsets);
         replacement
     }
 
@@ -495,7 +495,7 @@ impl LegacyTable {
     fn relocate_jumps(
         &self,
         bytes: &mut [u8],
-        offsets_before_insertion: &BTreeMap<usize, usize>,
+        offsets_including_inserted: &BTreeMap<usize, usize>,
         entry_offsets: &BTreeMap<usize, usize>,
     ) {
         for (old, entry) in &self.entries {
@@ -509,7 +509,7 @@ impl LegacyTable {
             };
             // A rule without a target leads to the next one, which may be ours.
             let map = if to == old + entry.len() {
-                offsets_before_insertion
+                offsets_including_inserted
             } else {
                 entry_offsets
             };

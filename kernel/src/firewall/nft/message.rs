@@ -4,7 +4,7 @@
 
 use super::{
     OwnTable,
-    uapi::{NFTA_SET_ELEM_LIST_SET, NFTA_TABLE_NAME},
+    uapi::{NFPROTO_INET, NFTA_SET_ELEM_LIST_SET, NFTA_TABLE_NAME},
 };
 use crate::netlink::{Answer, Attrs, Request, Writer};
 
@@ -12,8 +12,6 @@ use crate::netlink::{Answer, Attrs, Request, Writer};
 pub(super) const TABLE_COMMENT: &str = "netd";
 /// `NFNL_SUBSYS_NFTABLES`.
 pub(super) const SUBSYSTEM: u16 = 10;
-/// `NFPROTO_INET`, both IP families.
-pub(super) const INET: u8 = 1;
 /// Size of `struct nfgenmsg`, which precedes the attributes.
 const NFGENMSG_LEN: usize = 4;
 /// The type of a comment in user data: `NFTNL_UDATA_TABLE_COMMENT` and `NFTNL_UDATA_RULE_COMMENT`.
@@ -40,7 +38,7 @@ pub(super) mod kind {
 
 /// Builds a request about an object of the family `inet`.
 pub(super) fn request(kind: u16, flags: u16, build: impl FnOnce(&mut Writer)) -> Request {
-    request_of(INET, kind, flags, build)
+    request_of(NFPROTO_INET, kind, flags, build)
 }
 
 /// Builds a request: `struct nfgenmsg` (family, version, resource), then the attributes that `build`

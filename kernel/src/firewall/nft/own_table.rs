@@ -2,10 +2,7 @@
 
 use mesh::Family;
 
-use super::{
-    message::INET,
-    uapi::{NFPROTO_IPV4, NFPROTO_IPV6},
-};
+use super::uapi::{NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6};
 
 /// One of netd's tables. docs/design/packet-rules.md says what each holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,7 +47,7 @@ impl OwnTable {
         match self {
             OwnTable::Detour(Family::V4) => NFPROTO_IPV4,
             OwnTable::Detour(Family::V6) => NFPROTO_IPV6,
-            _ => INET,
+            _ => NFPROTO_INET,
         }
     }
 

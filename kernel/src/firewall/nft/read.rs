@@ -13,7 +13,7 @@ use nix::errno::Errno;
 
 use super::{
     OwnTable,
-    message::{INET, TABLE_COMMENT, attrs, comment_of, kind, request_of},
+    message::{TABLE_COMMENT, attrs, comment_of, kind, request_of},
     uapi::*,
 };
 use crate::{
@@ -286,7 +286,9 @@ impl BaseChain {
     /// Whether the chain looks like one of iptables-nft. That program has a table `filter` for each family, with
     /// chains such as `INPUT`.
     pub(in crate::firewall) fn is_of_iptables(&self) -> bool {
-        self.protocol != INET && self.table == "filter" && self.name.chars().all(|letter| letter.is_ascii_uppercase())
+        self.protocol != NFPROTO_INET
+            && self.table == "filter"
+            && self.name.chars().all(|letter| letter.is_ascii_uppercase())
     }
 }
 
@@ -300,7 +302,7 @@ pub(in crate::firewall) fn base_chains(socket: &mut Socket) -> Result<Vec<BaseCh
 /// Returns `None` for a chain without a hook, or of another family.
 fn parse_base_chain(answer: &Answer) -> Option<BaseChain> {
     let protocol = *answer.body.first()?;
-    if !matches!(protocol, INET | NFPROTO_IPV4 | NFPROTO_IPV6) {
+    if !matches!(protocol, NFPROTO_INET | NFPROTO_IPV4 | NFPROTO_IPV6) {
         return None;
     }
     let chain = attrs(answer);

@@ -12,13 +12,11 @@ use std::{
 use model::Proto;
 
 use super::scheduler::{SchedFlags, Scheduler};
-pub use crate::family::Family;
+pub use crate::{
+    family::Family,
+    mark::{MARK_BASE, Mark},
+};
 
-/// A firewall mark: `MARK_BASE + index`, the index being the log's number for (service, target port, protocol).
-pub type Mark = u32;
-
-/// First mark of services (docs/design/contracts.md, "IPVS numbers").
-pub const MARK_BASE: Mark = 0x6e00_0000;
 /// The number of service marks. Return-path marks start at 0x6f000000.
 pub const MARK_COUNT: u32 = 1 << 24;
 

@@ -15,7 +15,7 @@ use super::{
     EgressRules, ProxyRules, Published, PublishedRange, SubnetRules, TunnelRules, WireguardRules, subnets::POOLS,
 };
 use crate::{
-    ipvs::Mark,
+    mark::Mark,
     rules::{Action, Device, Hook, Match, Rules, TableName},
 };
 

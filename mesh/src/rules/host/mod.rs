@@ -11,6 +11,7 @@ mod mss;
 mod nat64;
 mod ports;
 mod proxy;
+mod published;
 mod ranges;
 mod subnets;
 mod tunnel;
@@ -27,8 +28,8 @@ pub use self::{
     ebpf::EbpfHostRules,
     egress::EgressRules,
     ipvs::{HostNetwork, HostRules},
-    ports::{Allow, Published, PublishedRange},
     proxy::ProxyRules,
+    published::{Allow, Published, PublishedRange},
     subnets::SubnetRules,
     tunnel::TunnelRules,
     wireguard::WireguardRules,

@@ -21,7 +21,7 @@ use super::{
     fingerprint,
     rule::{Action, Device, Hook, List, ListEntry, ListValue, Match, Rule, Rules, TableName, Transport, families_of},
 };
-use crate::{Family, ipvs::MARK_BASE};
+use crate::{Family, mark::MARK_BASE};
 
 pub const CHAIN_PREFIX: &str = "NETD-";
 /// Comment of the rules in the kernel's own chains that lead into ours.
@@ -42,6 +42,10 @@ pub struct Chains {
 }
 
 /// The rules of a namespace, by table and family. Tables without a rule are absent.
+///
+/// # Panics
+///
+/// If a rule has a match that only nf_tables can express, and is not marked with [`Match::Nftables`].
 pub fn build_tables(rules: &Rules) -> BTreeMap<(TableName, Family), Chains> {
     let mut tables: BTreeMap<(TableName, Family), Chains> = BTreeMap::new();
     for ((table, hook), chain) in &rules.chains {
@@ -115,7 +119,8 @@ fn render_rule(rule: &Rule, rules: &Rules, family: Family, lines: &mut Vec<Strin
     if rule.matches.contains(&Match::Nftables) {
         return;
     }
-    debug_assert!(rule.matches.iter().all(can_express), "iptables cannot express {rule:?}");
+    // Leaving a match out would widen the rule.
+    assert!(rule.matches.iter().all(can_express), "iptables cannot express {rule:?}");
 
     for entry in expand_list_match(rule, rules, family) {
         let mut matches = RuleMatches::default();

@@ -1,4 +1,4 @@
-//! Arranges many entries as a tree of chains, so that a packet passes at most [`FANOUT`] rules per level.
+//! Arranges many entries as a tree of chains, with at most [`FANOUT`] branches per level.
 //!
 //! iptables tries the rules of a chain one by one, which is too slow for thousands of services. So the entries are
 //! split by the bits of their address, as in a radix tree, and those with the same address by ranges of ports.
@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::{ListChains, ListEntry, RuleMatches, port_match, prefix_match};
 
-/// Maximum rules in an inner chain, and entries in a leaf chain.
+/// Maximum groups in an inner chain, and entries in a leaf chain.
 const FANOUT: usize = 16;
 /// Address bits per level: 2^4 = [`FANOUT`].
 const BITS_PER_LEVEL: u32 = 4;
@@ -20,6 +20,9 @@ const MAX_INLINE_ENTRIES: usize = 2;
 type Leaf = (ListEntry, String);
 
 /// Adds the chain `root` and those below it to `chains`. All entries must have the same address family.
+///
+/// Their source prefixes must not overlap, and entries with the same address must differ in protocol or port. A goto
+/// never returns to its chain, so it would otherwise capture the packets of a sibling group.
 pub(super) fn build_tree(root: &str, leaves: Vec<Leaf>, chains: &mut ListChains) {
     let mut tree = Tree {
         root,

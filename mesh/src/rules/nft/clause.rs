@@ -3,7 +3,6 @@
 //! A *clause* is a short run of expressions, typically one that loads a field into a register and one that
 //! compares it. All helpers use the first register.
 
-pub use super::lower::compile_match;
 use super::{Comparison, Expression, Header, MetaKey, NftRule};
 use crate::Family;
 

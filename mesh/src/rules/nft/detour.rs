@@ -18,7 +18,8 @@ use ebpf_abi::detour::{MARK_OUTBOUND, MARK_RETURNED};
 
 use super::{
     Comparison, Expression, FlowKey, Header, MetaKey, NftChain, NftRule, NftTable, Verdict,
-    clause::{CONNTRACK_PRIORITY, ORIGINAL_DIRECTION, REPLY_DIRECTION, compile_match, equal, load, meta_is, rule},
+    clause::{CONNTRACK_PRIORITY, ORIGINAL_DIRECTION, REPLY_DIRECTION, equal, load, meta_is, rule},
+    lower::compile_match,
 };
 use crate::{
     Family,

@@ -24,9 +24,9 @@ use super::{
     Comparison, Expression, Field, FlowKey, Header, MetaKey, NftChain, NftSet, NftTable, Register, Verdict,
     clause::{
         CONNTRACK_PRIORITY, DESTINATION_PORT, DESTINATION_V4, DESTINATION_V6, DNAT_PRIORITY, ORIGINAL_DIRECTION,
-        SNAT_PRIORITY, SOURCE_PORT, SOURCE_V4, SOURCE_V6, compile_match, equal, is_family, load, meta_is, rule,
+        SNAT_PRIORITY, SOURCE_PORT, SOURCE_V4, SOURCE_V6, equal, is_family, load, meta_is, rule,
     },
-    lower::octets,
+    lower::{compile_match, octets},
 };
 use crate::{
     Family,

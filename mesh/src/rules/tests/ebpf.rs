@@ -1,6 +1,9 @@
 //! The tables of the eBPF data path. A changed comment in a snapshot makes every node rebuild that table once.
 
+use model::Proto;
+
 use super::*;
+use crate::filtered_ports::FilteredPort;
 
 fn veths() -> Device {
     Device::prefix_except("nv", &["eth0".to_owned(), "nvme0".to_owned()].into())
@@ -55,4 +58,44 @@ fn the_rules_for_egress_addresses() {
     let without_foreign_devices = Device::prefix_except("nv", &["eth0".to_owned()].into());
     let table = nft::build_table(&egress.ebpf_rules(without_foreign_devices));
     insta::assert_snapshot!("egress", table.to_string());
+}
+
+#[test]
+fn the_rules_for_the_detour() {
+    insta::assert_snapshot!("detour", nft::detour_table(Family::V4, false).to_string());
+    insta::assert_snapshot!("detour_with_filter", nft::detour_table(Family::V6, true).to_string());
+}
+
+#[test]
+fn the_rules_for_filtered_ports() {
+    let port = FilteredPort {
+        proto: Proto::Tcp,
+        first: 8080,
+        last: 8080,
+        on: None,
+        to: ip("10.128.0.2"),
+        target: Some(80),
+    };
+    let range = FilteredPort {
+        proto: Proto::Udp,
+        first: 5000,
+        last: 5009,
+        on: Some(ip("fd18::1")),
+        to: ip("fd00:80::2"),
+        target: None,
+    };
+    let options = nft::FilterTableOptions {
+        device: "nvh0",
+        routed_destinations: [ip("240.80.0.1"), ip("100::1")],
+        has_zones: true,
+    };
+    insta::assert_snapshot!("filter", nft::filter_table(&[port, range].into(), options).to_string());
+}
+
+#[test]
+#[should_panic(expected = "iptables cannot express")]
+fn iptables_does_not_widen_a_rule_of_this_data_path() {
+    let mut rules = Rules::default();
+    rules.add(TableName::Filter, Hook::Forward, [Match::In(veths())], Action::Accept);
+    iptables::build_tables(&rules);
 }

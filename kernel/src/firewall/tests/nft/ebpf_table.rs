@@ -107,16 +107,16 @@ fn one_transaction_replaces_the_table_of_an_older_release() {
 
         let text = replaced.concat();
         for rule in [
-            "udp dport 4789 ip saddr 198.18.0.1 notrack accept",
-            "udp dport 4789 ip daddr 198.18.0.1 notrack accept",
-            "ip saddr != @pools4 accept",
-            "ip saddr @claimed4 drop",
-            "ip6 saddr @claimed6 drop",
-            "meta mark 0x66000000 drop",
-            "ct state invalid iifname \"nv*\" drop",
+            "th dport 4789 meta l4proto udp ip saddr 198.18.0.1 notrack",
+            "th dport 4789 meta l4proto udp ip daddr 198.18.0.1 notrack accept",
+            "ip saddr != @pools4 return",
+            "iifname != \"lo\" ip saddr @claimed4 drop",
+            "iifname != \"lo\" ip6 saddr @claimed6 drop",
+            "meta mark 0x66000000 iifname != \"lo\" drop",
+            "iifname \"nv*\" ct state invalid drop",
             "iifname \"nv*\" ip daddr @pools4 drop",
             "iifname \"nv*\" ip6 daddr @pools6 drop",
-            "iifname \"nv*\" udp dport 4789 drop",
+            "iifname \"nv*\" th dport 4789 meta l4proto udp drop",
             "ip saddr @outside4 iifname \"nv*\" masquerade",
             "ip6 saddr @outside6 iifname \"nv*\" masquerade",
         ] {

@@ -4,22 +4,31 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// The address families that a backend has.
+#[derive(Debug, Clone, Copy)]
+enum Families {
+    Both,
+    OnlyV4,
+    OnlyV6,
+}
+
 fn any_backend() -> impl Strategy<Value = (BackendId, Backend)> {
-    (1u8..30, 1u8..4, 0u8..4, any::<bool>(), any::<bool>()).prop_map(|(n, node, family, draining, other)| {
-        let (id, mut b) = backend(n, node);
-        if family == 1 {
-            b.v6 = None;
+    let families = prop_oneof![2 => Just(Families::Both), 1 => Just(Families::OnlyV4), 1 => Just(Families::OnlyV6)];
+    let choices = (1u8..30, 1u8..4, families, any::<bool>(), any::<bool>());
+    choices.prop_map(|(number, node, families, is_draining, is_on_other_network)| {
+        let (id, mut backend) = backend(number, node);
+        match families {
+            Families::Both => {}
+            Families::OnlyV4 => backend.v6 = None,
+            Families::OnlyV6 => backend.v4 = None,
         }
-        if family == 2 {
-            b.v4 = None;
+        if is_draining {
+            backend.state = BackendState::Draining;
         }
-        if draining {
-            b.state = BackendState::Draining;
+        if is_on_other_network && number % 5 == 0 {
+            backend.vni = vni(5000);
         }
-        if other && n % 5 == 0 {
-            b.vni = vni(5000);
-        }
-        (id, b)
+        (id, backend)
     })
 }
 
@@ -31,33 +40,41 @@ fn any_wanted() -> impl Strategy<Value = DesiredMesh> {
         any_traffic(),
     );
     proptest::collection::btree_map(1u32..6, service, 0..5).prop_map(|services| {
-        let services = services.into_iter().map(|(index, (backends, ports, vip, traffic))| {
-            let ports: Vec<String> = ports
-                .iter()
-                .map(|p| {
-                    let on = if p % 3 == 0 { "198.18.0.1:" } else { "" };
-                    let mode = if p % 4 == 0 { ",mode=host" } else { "" };
-                    format!("{on}{p}:{}/{}{mode}", p + 1, if p % 2 == 0 { "udp" } else { "tcp" })
-                })
-                .collect();
-            let mut s = service_of(&ports, backends);
-            s.traffic = traffic;
-            s.vips
-                .values_mut()
-                .for_each(|v| v.v4 = Ipv4Addr::new(10, 77, 0, index as u8));
-            if !vip {
-                s.vips.clear();
-            }
-            (index, s)
-        });
-        let mut w = DesiredMesh {
+        let services = services
+            .into_iter()
+            .map(|(index, (backends, ports, has_vip, traffic))| {
+                let ports: Vec<String> = ports
+                    .iter()
+                    .map(|port| {
+                        let on = if port % 3 == 0 { "198.18.0.1:" } else { "" };
+                        let mode = if port % 4 == 0 { ",mode=host" } else { "" };
+                        format!(
+                            "{on}{port}:{}/{}{mode}",
+                            port + 1,
+                            if port % 2 == 0 { "udp" } else { "tcp" }
+                        )
+                    })
+                    .collect();
+                let mut service = service_of(&ports, backends);
+                service.traffic = traffic;
+                service
+                    .vips
+                    .values_mut()
+                    .for_each(|vip| vip.v4 = Ipv4Addr::new(10, 77, 0, index as u8));
+                if !has_vip {
+                    service.vips.clear();
+                }
+                (index, service)
+            });
+        let mut desired = DesiredMesh {
             services: services.collect(),
             ..nothing()
         };
-        if w.services.contains_key(&3) {
-            w.local.insert(IpAddr::V4(Ipv4Addr::new(172, 17, 0, 1)));
+        // Vary the node's own addresses between the states.
+        if desired.services.contains_key(&3) {
+            desired.local.insert(IpAddr::V4(Ipv4Addr::new(172, 17, 0, 1)));
         }
-        w
+        desired
     })
 }
 
@@ -65,33 +82,53 @@ fn service_of(ports: &[String], backends: Vec<(BackendId, Backend)>) -> MeshServ
     service(&ports.iter().map(String::as_str).collect::<Vec<_>>(), backends)
 }
 
+/// Reaches `desired` as a daemon does that is killed at the step `cut` of its plan, and then plans anew.
+fn apply_with_interruption(observed: &mut ObservedMaps, desired: &DesiredMesh, cut: proptest::sample::Index) {
+    let mut interrupted = plan(desired, observed);
+    interrupted.steps.truncate(cut.index(interrupted.steps.len() + 1));
+    apply(observed, &interrupted);
+
+    let remainder = plan(desired, observed);
+    apply(observed, &remainder);
+}
+
+/// Checks that `observed` sends clients to the same backends as maps written from scratch for `desired`.
+fn assert_same_as_fresh(observed: &ObservedMaps, desired: &DesiredMesh) {
+    let mut fresh = small();
+    for step in plan(desired, &fresh).steps {
+        fresh.apply(&step);
+    }
+
+    assert_eq!(
+        Vec::from_iter(observed.services.keys()),
+        Vec::from_iter(fresh.services.keys())
+    );
+    for key in observed.services.keys() {
+        assert_eq!(leads_to(observed, key), leads_to(&fresh, key));
+    }
+    assert_eq!(observed.targets, fresh.targets);
+    assert_eq!(observed.options, fresh.options);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     /// Each desired state is reached through valid steps, and the next plan is empty.
     #[test]
-    fn any_history_converges(history in proptest::collection::vec(any_wanted(), 1..6), cut in any::<proptest::sample::Index>()) {
-        let mut o = small();
-        for w in &history {
-            let p = plan(w, &o);
-            // Killed somewhere in the middle, the daemon plans anew.
-            let at = cut.index(p.steps.len() + 1);
-            apply(&mut o, &MapPlan { steps: p.steps[..at].to_vec(), problems: vec![] });
-            let p = plan(w, &o);
-            apply(&mut o, &p);
-            prop_assert_eq!(plan(w, &o).steps, vec![]);
-            // Keys lead to the active backends, and to nobody else.
-            let mut fresh = small();
-            for step in plan(w, &fresh).steps { fresh.apply(&step) }
-            prop_assert_eq!(o.services.keys().collect::<Vec<_>>(), fresh.services.keys().collect::<Vec<_>>());
-            for k in o.services.keys() {
-                prop_assert_eq!(leads_to(&o, k), leads_to(&fresh, k));
-            }
-            prop_assert_eq!(&o.targets, &fresh.targets);
-            prop_assert_eq!(&o.options, &fresh.options);
+    fn any_history_converges(
+        history in proptest::collection::vec(any_wanted(), 1..6),
+        cut in any::<proptest::sample::Index>(),
+    ) {
+        let mut observed = small();
+        for desired in &history {
+            apply_with_interruption(&mut observed, desired, cut);
+            prop_assert_eq!(plan(desired, &observed).steps, vec![]);
+            assert_same_as_fresh(&observed, desired);
         }
-        let p = plan(&nothing(), &o);
-        apply(&mut o, &p);
-        prop_assert!(o.services.is_empty() && o.targets.is_empty() && o.backends.iter().all(|b| *b == Cell::default()));
+
+        let removal = plan(&nothing(), &observed);
+        apply(&mut observed, &removal);
+        prop_assert!(observed.services.is_empty() && observed.targets.is_empty());
+        prop_assert!(observed.backends.iter().all(|cell| *cell == Cell::default()));
     }
 }

@@ -107,10 +107,10 @@ fn wanted(services: impl IntoIterator<Item = WantedService>) -> DesiredMesh {
 }
 
 /// All of it as lines; IPVS as `ipvsadm -Ln` shows it.
-fn show(l: &Lowered) -> String {
+fn render_lowered(lowered: &Lowered) -> String {
     let mut out = String::new();
     let mark = |m: &Mark| format!("+{:x}", m - MARK_BASE);
-    for (vni, sandbox) in &l.networks {
+    for (vni, sandbox) in &lowered.networks {
         writeln!(out, "network {vni}").unwrap();
         for (key, s) in &sandbox.table.services {
             let flags = match (s.flags.port, s.flags.fallback) {
@@ -136,7 +136,7 @@ fn show(l: &Lowered) -> String {
             writeln!(out, "  node {address} {port}/{proto} -> {}", mark(m)).unwrap();
         }
     }
-    for (key, entry) in &l.published {
+    for (key, entry) in &lowered.published {
         let on = key.on.iter().flatten().map(|a| format!(" on {a}"));
         let to = [entry.v4.map(IpAddr::V4), entry.v6.map(IpAddr::V6)]
             .into_iter()
@@ -145,18 +145,22 @@ fn show(l: &Lowered) -> String {
         let (on, to): (String, String) = (on.collect(), to.collect());
         writeln!(out, "published {}/{}{on} ->{to}", key.port, key.proto).unwrap();
     }
-    for p in &l.problems {
+    for p in &lowered.problems {
         writeln!(out, "problem {}", p.to_problem(|_| model::problem::Subject::Other)).unwrap();
     }
     out
 }
 
 /// Compares with `text`, ignoring the test's own indentation.
-fn same(l: &Lowered, text: &str) {
-    let lines: Vec<&str> = text.lines().filter(|l| !l.trim().is_empty()).collect();
-    let cut = lines.iter().map(|l| l.len() - l.trim_start().len()).min().unwrap_or(0);
-    let want: String = lines.iter().map(|l| format!("{}\n", &l[cut..])).collect();
-    assert_eq!(show(l), want);
+fn assert_lowered_eq(lowered: &Lowered, text: &str) {
+    let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+    let cut = lines
+        .iter()
+        .map(|line| line.len() - line.trim_start().len())
+        .min()
+        .unwrap_or(0);
+    let want: String = lines.iter().map(|line| format!("{}\n", &line[cut..])).collect();
+    assert_eq!(render_lowered(lowered), want);
 }
 
 #[test]
@@ -166,12 +170,12 @@ fn a_service_with_backends_here_and_there() {
     let mut strong = backend(2, APP, 2);
     strong.1.weight = 3;
     strong.1.endpoint_weight = 2;
-    let l = lower(&wanted([service(
+    let lowered = lower(&wanted([service(
         &[("80:8080", 1), ("53/udp", 4)],
         [backend(1, APP, 1), strong, leaves],
     )]));
-    same(
-        &l,
+    assert_lowered_eq(
+        &lowered,
         "
         network 4096
           fwm +1 v4 mh port,fallback
@@ -216,9 +220,9 @@ fn a_service_with_backends_here_and_there() {
 
 #[test]
 fn a_service_without_backends_refuses_on_ipv4_and_leaves_ipv6_to_the_host() {
-    let l = lower(&wanted([service(&[("80", 1)], [])]));
-    same(
-        &l,
+    let lowered = lower(&wanted([service(&[("80", 1)], [])]));
+    assert_lowered_eq(
+        &lowered,
         "
         network 4096
           fwm +1 v4 mh port,fallback
@@ -246,16 +250,16 @@ fn a_service_on_two_networks_is_balanced_on_each_and_entered_by_the_fuller() {
             backend(2, DB, 2),
         ],
     ));
-    let l = lower(&wanted([two.clone()]));
-    assert_eq!(l.problems, []);
-    let to = |l: &Lowered| {
-        let entry = l.published.values().next().unwrap();
+    let lowered = lower(&wanted([two.clone()]));
+    assert_eq!(lowered.problems, []);
+    let to = |lowered: &Lowered| {
+        let entry = lowered.published.values().next().unwrap();
         (entry.v4.unwrap().to_string(), entry.v6.map(|a| a.to_string()))
     };
     let app = ("10.77.0.2".to_owned(), Some("fd00::2".to_owned()));
-    assert_eq!(to(&l), app, "of two equals the first");
+    assert_eq!(to(&lowered), app, "of two equals the first");
     for (net, first) in [(APP, "10.77.1.1:80"), (DB, "10.78.1.1:80")] {
-        let sandbox = &l.networks[&vni(net)];
+        let sandbox = &lowered.networks[&vni(net)];
         let key = ServiceKey::by_mark(MARK_BASE + 1, Family::V4);
         let dests: Vec<String> = sandbox.table.services[&key]
             .dests
@@ -271,8 +275,8 @@ fn a_service_on_two_networks_is_balanced_on_each_and_entered_by_the_fuller() {
     moved
         .backends
         .retain(|_, b| b.vni == vni(DB) || b.location == BackendLocation::Local { ifindex: 7 });
-    let l = lower(&wanted([moved]));
-    assert_eq!(to(&l), ("10.78.0.9".to_owned(), app.1), "IPv6 where it is");
+    let lowered = lower(&wanted([moved]));
+    assert_eq!(to(&lowered), ("10.78.0.9".to_owned(), app.1), "IPv6 where it is");
 }
 
 #[test]
@@ -301,7 +305,7 @@ fn ports_of_mode_host_lead_to_a_task_of_this_node() {
     );
     // Without a virtual address: dnsrr.
     (s.vips, s.vip_marks) = Default::default();
-    same(
+    assert_lowered_eq(
         &lower(&wanted([s.clone()])),
         "
         network 4096
@@ -326,18 +330,18 @@ fn ports_of_mode_host_lead_to_a_task_of_this_node() {
         "the port is the host's"
     );
     // Two services with one port of mode host, on different nodes.
-    let l = lower(&wanted([elsewhere, s]));
-    assert_eq!((l.published.len(), l.problems.len()), (1, 0));
+    let lowered = lower(&wanted([elsewhere, s]));
+    assert_eq!((lowered.published.len(), lowered.problems.len()), (1, 0));
 }
 
 #[test]
 fn ports_of_one_address_answer_there_alone() {
     let s = service(&[("198.18.0.1:80:81", 5), ("127.0.0.1:80:81", 6)], [backend(1, APP, 2)]);
-    let l = lower(&wanted([s]));
-    let published = l.published.keys().flat_map(|k| k.on.iter().flatten());
+    let lowered = lower(&wanted([s]));
+    let published = lowered.published.keys().flat_map(|k| k.on.iter().flatten());
     let published: Vec<String> = published.map(|a| a.to_string()).collect();
     assert_eq!(published, ["127.0.0.1", "198.18.0.1"]);
-    let sandbox = &l.networks[&vni(APP)];
+    let sandbox = &lowered.networks[&vni(APP)];
     let marks: BTreeSet<&Mark> = sandbox.vips.values().flat_map(|v| v.ports.values()).collect();
     assert_eq!(
         marks,
@@ -359,8 +363,8 @@ fn every_kind_of_balancing() {
     ] {
         let mut s = service(&[("80", 1)], [backend(1, APP, 1)]);
         s.traffic.lb = lb;
-        let l = lower(&wanted([s]));
-        for s in l.networks[&vni(APP)].table.services.values() {
+        let lowered = lower(&wanted([s]));
+        for s in lowered.networks[&vni(APP)].table.services.values() {
             assert_eq!(
                 (s.scheduler, s.flags),
                 (scheduler, SchedFlags { port, fallback }),
@@ -372,7 +376,7 @@ fn every_kind_of_balancing() {
 }
 
 #[test]
-fn who_may_come_and_whom_backends_see_goes_with_each_published_port() {
+fn allow_list_and_masquerade_apply_to_each_published_port() {
     let mut some = service(&[("80", 1), ("81,mode=host", 2)], [backend(1, APP, 1)]);
     some.traffic.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
     some.traffic.source_ip = SourceIp::Masquerade;
@@ -380,19 +384,22 @@ fn who_may_come_and_whom_backends_see_goes_with_each_published_port() {
         vips: [].into(),
         ..service(&[("82,mode=host", 3)], [backend(2, APP, 1)])
     };
-    let l = lower(&wanted([some.clone(), all]));
-    let told: Vec<_> = l
+    let lowered = lower(&wanted([some.clone(), all]));
+    let settings: Vec<_> = lowered
         .published
         .iter()
         .map(|(k, d)| (k.port, &d.allow, d.masquerade))
         .collect();
     let only = Allow::Only(some.traffic.allow_from);
-    assert_eq!(told, [(80, &only, true), (81, &only, true), (82, &Allow::All, false)]);
+    assert_eq!(
+        settings,
+        [(80, &only, true), (81, &only, true), (82, &Allow::All, false)]
+    );
 }
 
 #[test]
 fn the_longest_timeouts_of_a_networks_services_count_there() {
-    let of = |tcp_s, udp_s| {
+    let with_timeouts = |tcp_s, udp_s| {
         let mut s = service(&[], []);
         (s.traffic.timeouts.tcp_s, s.traffic.timeouts.udp_s) = (tcp_s, udp_s);
         s
@@ -401,12 +408,15 @@ fn the_longest_timeouts_of_a_networks_services_count_there() {
         let t = lower(&wanted(services)).networks[&vni(net)].table.timeouts;
         (t.tcp, t.tcp_fin, t.udp)
     };
-    assert_eq!(kept(vec![of(None, None)], APP), (7440, 120, 300));
+    assert_eq!(kept(vec![with_timeouts(None, None)], APP), (7440, 120, 300));
     assert_eq!(
-        kept(vec![of(Some(60), Some(30)), of(Some(90), Some(20))], APP),
+        kept(
+            vec![with_timeouts(Some(60), Some(30)), with_timeouts(Some(90), Some(20))],
+            APP
+        ),
         (90, 120, 30)
     );
-    let both = vec![on_db(of(Some(60), None)), of(Some(8000), Some(9))];
+    let both = vec![on_db(with_timeouts(Some(60), None)), with_timeouts(Some(8000), Some(9))];
     assert_eq!(kept(both.clone(), DB), (60, 120, 300), "of that network alone");
     assert_eq!(kept(both, APP), (8000, 120, 300), "who says nothing keeps the usual");
     // One without a VIP, by its backends.
@@ -416,11 +426,11 @@ fn the_longest_timeouts_of_a_networks_services_count_there() {
     };
     let mut long = host.clone();
     long.traffic.timeouts.tcp_s = Some(9000);
-    assert_eq!(kept(vec![long], APP).0, 9000);
+    assert_eq!(kept(vec![long, host], APP).0, 9000);
 }
 
 #[test]
-fn what_is_left_out_is_said() {
+fn skipped_backends_and_ports_are_reported() {
     let mut bare = backend(1, APP, 2);
     (bare.1.v4, bare.1.v6) = (None, None);
     let mut absent = backend(2, APP, 1);
@@ -439,34 +449,45 @@ fn what_is_left_out_is_said() {
         .into(),
         ..service(&[("81", 3)], [])
     };
-    let l = lower(&wanted([one, far, again]));
-    let count = |f: fn(&MeshProblem) -> bool| l.problems.iter().filter(|p| f(p)).count();
+    let lowered = lower(&wanted([one, far, again]));
+    let count = |f: fn(&MeshProblem) -> bool| lowered.problems.iter().filter(|p| f(p)).count();
     assert_eq!(count(|p| matches!(p, MeshProblem::Unreachable(..))), 2);
-    assert_eq!(count(|p| matches!(p, MeshProblem::NoMark(..))), 2, "{:?}", l.problems);
+    assert_eq!(
+        count(|p| matches!(p, MeshProblem::NoMark(..))),
+        2,
+        "{:?}",
+        lowered.problems
+    );
     assert_eq!(count(|p| matches!(p, MeshProblem::Taken(9, _, 8))), 1);
     assert!(
-        l.problems
+        lowered
+            .problems
             .iter()
             .all(|p| !p.to_problem(|_| model::problem::Subject::Other).remedies.is_empty())
     );
-    let marks: Vec<Mark> = l.networks[&vni(APP)].table.services.keys().map(|k| k.mark).collect();
+    let marks: Vec<Mark> = lowered.networks[&vni(APP)]
+        .table
+        .services
+        .keys()
+        .map(|k| k.mark)
+        .collect();
     assert!(marks.iter().all(|m| (MARK_BASE..MARK_BASE + (1 << 24)).contains(m)));
 }
 
 #[test]
 fn without_a_match_for_sctp_all_else_is_as_it_was() {
     let with = |ports: &[(&str, u32)]| wanted([service(ports, [backend(1, APP, 1), backend(2, APP, 2)])]);
-    let mut w = with(&[("80", 1), ("3868/sctp", 3), ("53/udp", 4), ("3869/sctp,mode=host", 5)]);
-    assert!(lower(&w).published.keys().any(|k| k.proto == Proto::Sctp));
-    let left_out = w.remove_sctp_ports();
+    let mut desired = with(&[("80", 1), ("3868/sctp", 3), ("53/udp", 4), ("3869/sctp,mode=host", 5)]);
+    assert!(lower(&desired).published.keys().any(|k| k.proto == Proto::Sctp));
+    let left_out = desired.remove_sctp_ports();
     assert_eq!(left_out, [3868, 3869].map(|port| MeshProblem::NoSctpMatch(7, port)));
     assert!(
         left_out
             .iter()
             .all(|p| !p.to_problem(|_| model::problem::Subject::Other).remedies.is_empty())
     );
-    assert_eq!(lower(&w), lower(&with(&[("80", 1), ("53/udp", 4)])));
-    assert_eq!(w.remove_sctp_ports(), []);
+    assert_eq!(lower(&desired), lower(&with(&[("80", 1), ("53/udp", 4)])));
+    assert_eq!(desired.remove_sctp_ports(), []);
 }
 
 #[test]
@@ -475,7 +496,7 @@ fn a_backend_that_leaves_is_one_step_a_mark_and_family() {
     let mut after = before.clone();
     let (id, _) = backend(2, APP, 2);
     after.services.get_mut(&7).unwrap().backends.get_mut(&id).unwrap().state = BackendState::Draining;
-    let table = |w: &DesiredMesh| lower(w).networks[&vni(APP)].table.clone();
+    let table = |desired: &DesiredMesh| lower(desired).networks[&vni(APP)].table.clone();
     assert_eq!(plan(&table(&before), &table(&before)), []);
     let steps = plan(&table(&before), &table(&after));
     assert_eq!(steps.len(), 4, "{steps:?}");
@@ -499,9 +520,9 @@ fn backends_that_a_change_has_not_reached_are_sent_to_their_own_ports() {
     let at = port("80:8081", 1);
     s.others = [(backend(1, APP, 1).0, [(at.clone(), 8080)].into())].into();
     s.silent = [(backend(3, APP, 3).0, [at].into())].into();
-    let l = lower(&wanted([s]));
+    let lowered = lower(&wanted([s]));
     let key = ServiceKey::by_mark(MARK_BASE + 1, Family::V4);
-    let table = &l.networks[&vni(APP)].table;
+    let table = &lowered.networks[&vni(APP)].table;
     let dests = |key: &ServiceKey| {
         let all = table.services[key].dests.iter();
         all.map(|(d, v)| format!("{d} {}", v.weight)).collect::<Vec<_>>()
@@ -519,6 +540,21 @@ fn backends_that_a_change_has_not_reached_are_sent_to_their_own_ports() {
     assert!(dests(vip).iter().all(|d| d.ends_with(" 1")), "other ports of the VIP");
 }
 
+/// How the plan for one changed service compares with the plan for all services.
+#[derive(Debug, PartialEq)]
+struct ChangeOfOneService {
+    only_backends_differ: bool,
+    plans_match: bool,
+    step_count: usize,
+}
+
+/// One backend changes, in both families of a VIP and of a published port.
+const ONE_BACKEND_CHANGED: ChangeOfOneService = ChangeOfOneService {
+    only_backends_differ: true,
+    plans_match: true,
+    step_count: 4,
+};
+
 #[test]
 fn a_service_alone_changes_as_it_does_among_all() {
     let other = service(&[("443", 3)], [backend(9, APP, 4)]);
@@ -529,37 +565,54 @@ fn a_service_alone_changes_as_it_does_among_all() {
     };
     let other = before.services.get_mut(&8).unwrap();
     (other.vips, other.vip_marks) = ([(vni(APP), vip)].into(), [(vni(APP), 3)].into());
-    let alone = |w: &DesiredMesh| {
-        let mut w = w.clone();
-        w.services.retain(|index, _| *index == 7);
-        lower(&w)
+    let alone = |desired: &DesiredMesh| {
+        let mut desired = desired.clone();
+        desired.services.retain(|index, _| *index == 7);
+        lower(&desired)
     };
-    let table = |l: &Lowered| l.networks.get(&vni(APP)).map(|s| s.table.clone()).unwrap_or_default();
+    let table = |lowered: &Lowered| {
+        lowered
+            .networks
+            .get(&vni(APP))
+            .map(|s| s.table.clone())
+            .unwrap_or_default()
+    };
     let change = |change: &dyn Fn(&mut WantedService)| {
         let mut after = before.clone();
         change(after.services.get_mut(&7).unwrap());
-        let alone = (alone(&before), alone(&after));
+        let old = alone(&before);
+        let new = alone(&after);
         let all = plan(&table(&lower(&before)), &table(&lower(&after)));
-        let same = plan(&table(&alone.0), &table(&alone.1)) == all;
-        (alone.0.differs_in_backends_alone(&alone.1), same, all.len())
+        ChangeOfOneService {
+            only_backends_differ: old.differs_in_backends_alone(&new),
+            plans_match: plan(&table(&old), &table(&new)) == all,
+            step_count: all.len(),
+        }
     };
-    let of = |n: u8| backend(n, APP, n).0;
-    let drains = |s: &mut WantedService| s.backends.get_mut(&of(2)).unwrap().state = BackendState::Draining;
-    assert_eq!(change(&drains), (true, true, 4));
-    assert_eq!(change(&|s| s.backends.retain(|id, _| *id != of(2))), (true, true, 4));
-    assert_eq!(change(&|s| s.backends.extend([backend(3, APP, 3)])), (true, true, 4));
+    let backend_id = |n: u8| backend(n, APP, n).0;
+    let drains = |s: &mut WantedService| s.backends.get_mut(&backend_id(2)).unwrap().state = BackendState::Draining;
+    assert_eq!(change(&drains), ONE_BACKEND_CHANGED);
+    assert_eq!(
+        change(&|s| s.backends.retain(|id, _| *id != backend_id(2))),
+        ONE_BACKEND_CHANGED
+    );
+    assert_eq!(
+        change(&|s| s.backends.extend([backend(3, APP, 3)])),
+        ONE_BACKEND_CHANGED
+    );
     // A new target port, on the backends that the update has reached.
     let elsewhere = |s: &mut WantedService| {
         s.ports = [port("80:8080", 1)].into();
-        s.others = [(of(1), [(port("80:8080", 1), 80)].into())].into();
+        s.others = [(backend_id(1), [(port("80:8080", 1), 80)].into())].into();
     };
-    assert_eq!(change(&elsewhere), (true, true, 4));
+    assert_eq!(change(&elsewhere), ONE_BACKEND_CHANGED);
     // Changes that affect rules or cause conflicts.
-    assert!(!change(&|s| s.ports = [port("81", 1)].into()).0);
-    assert!(!change(&|s| s.vips.clear()).0);
-    let nowhere =
-        |s: &mut WantedService| s.backends.get_mut(&of(1)).unwrap().location = BackendLocation::Local { ifindex: 0 };
-    assert!(!change(&nowhere).0);
+    assert!(!change(&|s| s.ports = [port("81", 1)].into()).only_backends_differ);
+    assert!(!change(&|s| s.vips.clear()).only_backends_differ);
+    let nowhere = |s: &mut WantedService| {
+        s.backends.get_mut(&backend_id(1)).unwrap().location = BackendLocation::Local { ifindex: 0 }
+    };
+    assert!(!change(&nowhere).only_backends_differ);
 }
 
 fn target(address: &str, port: u16) -> Target {

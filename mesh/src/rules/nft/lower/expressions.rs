@@ -44,12 +44,7 @@ fn match_syn() -> [Expression; 5] {
     [
         Meta(MetaKey::Transport, REG0),
         Compare(REG0, Comparison::Is, vec![Transport::Tcp.number()]),
-        Payload {
-            header: Header::Transport,
-            offset: FLAGS_OFFSET,
-            length: 1,
-            to: REG0,
-        },
+        clause::load(Header::Transport, FLAGS_OFFSET, 1),
         And(REG0, vec![SYN]),
         Compare(REG0, Comparison::IsNot, vec![0]),
     ]
@@ -85,12 +80,15 @@ struct RuleBuilder {
 }
 
 /// Compiles a match that needs neither an address nor a list, for a rule that [`Rule`] cannot describe as a whole.
-pub fn compile_match(condition: &Match) -> Vec<Expression> {
+pub(in crate::rules::nft) fn compile_match(condition: &Match) -> Vec<Expression> {
     let mut builder = RuleBuilder::default();
     builder.add_match(condition, &Rules::default());
     builder.expressions
 }
 
+/// Compiles `rule` for one family, or for both.
+///
+/// `rules` must have each list that the rule uses. A lookup in a missing list is left out, which would widen the rule.
 pub(super) fn build_rule(rule: &Rule, rules: &Rules, family: Option<Family>) -> NftRule {
     let mut builder = RuleBuilder {
         family,
@@ -211,8 +209,10 @@ impl RuleBuilder {
         }
     }
 
-    /// Matches if any of `bits` is set, in host byte order.
-    fn match_any_bit(&mut self, bits: u32) {
+    /// Matches if any of `bits`, in host byte order, is set in a field of conntrack.
+    fn match_conntrack_bits(&mut self, text: &str, key: FlowKey, bits: u32) {
+        self.push_text(text);
+        self.expressions.push(Flow(key, REG0));
         self.expressions.push(And(REG0, bits.to_ne_bytes().to_vec()));
         self.expressions.push(Compare(REG0, Comparison::IsNot, vec![0; 4]));
     }
@@ -237,31 +237,15 @@ impl RuleBuilder {
                 let local = RTN_LOCAL.to_ne_bytes().to_vec();
                 self.expressions.push(Compare(REG0, Comparison::Is, local));
             }
-            Match::New => {
-                self.push_text("ct state new");
-                self.expressions.push(Flow(FlowKey::State, REG0));
-                self.match_any_bit(STATE_NEW);
-            }
-            Match::Established => {
-                self.push_text("ct state established,related");
-                self.expressions.push(Flow(FlowKey::State, REG0));
-                self.match_any_bit(STATE_ESTABLISHED_OR_RELATED);
-            }
-            Match::Assured => {
-                self.push_text("ct status assured");
-                self.expressions.push(Flow(FlowKey::Status, REG0));
-                self.match_any_bit(STATUS_ASSURED);
-            }
-            Match::Invalid => {
-                self.push_text("ct state invalid");
-                self.expressions.push(Flow(FlowKey::State, REG0));
-                self.match_any_bit(STATE_INVALID);
-            }
-            Match::Translated => {
-                self.push_text("ct status dnat");
-                self.expressions.push(Flow(FlowKey::Status, REG0));
-                self.match_any_bit(STATUS_TRANSLATED);
-            }
+            Match::New => self.match_conntrack_bits("ct state new", FlowKey::State, STATE_NEW),
+            Match::Established => self.match_conntrack_bits(
+                "ct state established,related",
+                FlowKey::State,
+                STATE_ESTABLISHED_OR_RELATED,
+            ),
+            Match::Assured => self.match_conntrack_bits("ct status assured", FlowKey::Status, STATUS_ASSURED),
+            Match::Invalid => self.match_conntrack_bits("ct state invalid", FlowKey::State, STATE_INVALID),
+            Match::Translated => self.match_conntrack_bits("ct status dnat", FlowKey::Status, STATUS_TRANSLATED),
             Match::ReplyFrom(address) => {
                 self.check_family();
                 self.push_text("ct direction reply");
@@ -319,25 +303,21 @@ impl RuleBuilder {
     fn match_port(&mut self, transport: Transport, port: u16) {
         self.push_text(format!("th dport {port} meta l4proto {transport}"));
         self.load_port(REG0);
-        self.expressions.extend([
-            Compare(REG0, Comparison::Is, port.to_be_bytes().to_vec()),
-            Meta(MetaKey::Transport, REG0),
-            Compare(REG0, Comparison::Is, vec![transport.number()]),
-        ]);
+        self.expressions.push(clause::equal(&port.to_be_bytes()));
+        self.match_transport(transport);
+    }
+
+    fn match_transport(&mut self, transport: Transport) {
+        self.expressions
+            .extend(clause::meta_is(MetaKey::Transport, &[transport.number()]));
     }
 
     fn match_source_port(&mut self, transport: Transport, port: u16) {
         self.push_text(format!("{transport} sport {port}"));
+        self.match_transport(transport);
         self.expressions.extend([
-            Meta(MetaKey::Transport, REG0),
-            Compare(REG0, Comparison::Is, vec![transport.number()]),
-            Payload {
-                header: Header::Transport,
-                offset: SOURCE_PORT,
-                length: 2,
-                to: REG0,
-            },
-            Compare(REG0, Comparison::Is, port.to_be_bytes().to_vec()),
+            clause::load(Header::Transport, SOURCE_PORT, 2),
+            clause::equal(&port.to_be_bytes()),
         ]);
     }
 
@@ -351,8 +331,7 @@ impl RuleBuilder {
             clause::load(Header::Transport, SOURCE_PORT, 4),
             clause::equal(&[port.to_be_bytes(); 2].concat()),
         ]);
-        self.expressions
-            .extend(clause::meta_is(MetaKey::Transport, &[Transport::Udp.number()]));
+        self.match_transport(Transport::Udp);
 
         if let Some(length) = length {
             self.push_text(format!("udp length {length}"));
@@ -365,10 +344,7 @@ impl RuleBuilder {
 
     fn match_port_range(&mut self, transport: Transport, first: u16, last: u16) {
         self.push_text(format!("{transport} dport {first}-{last}"));
-        self.expressions.extend([
-            Meta(MetaKey::Transport, REG0),
-            Compare(REG0, Comparison::Is, vec![transport.number()]),
-        ]);
+        self.match_transport(transport);
         self.load_port(REG0);
         self.expressions.extend([
             Compare(REG0, Comparison::AtLeast, first.to_be_bytes().to_vec()),
@@ -457,6 +433,7 @@ impl RuleBuilder {
             }
             Action::ReturnUntracked => {
                 self.add_action(&Action::NoTrack, rules);
+                // In a base chain, accept only skips the rest of that chain.
                 self.add_verdict("accept", Verdict::Accept);
             }
             Action::Mark(mark) => {

@@ -5,12 +5,13 @@
 mod expressions;
 mod sets;
 
+pub(super) use self::expressions::compile_match;
 pub(super) use self::sets::octets;
+pub use self::sets::seen_set;
 use self::{
     expressions::build_rule,
     sets::{build_set, set_name},
 };
-pub use self::{expressions::compile_match, sets::seen_set};
 use super::{NftChain, NftRule, NftTable};
 use crate::{
     Family,
