@@ -92,8 +92,8 @@ pub(crate) struct KernelCache<T> {
     expiry: Expiry,
 }
 
-/// The result of the last write. In any state, the cache may also have *expired*: it then keeps its value for
-/// [`KernelCache::last_applied`] and its kin, but no longer vouches for the kernel.
+/// The result of the last write. In any state, the cache may also have *expired*: it then no longer vouches
+/// for the kernel, and only the methods with `last` in their name return its value.
 enum State<T> {
     /// Nothing was written since netd started, or the last write has failed.
     Unknown,

@@ -147,17 +147,8 @@ impl Nat64Rules {
                 self.table.store(wanted, pass.extent);
             }
             // An older table may admit clients that an allow list no longer names.
-            Err(e) if self.may_have_table() => outcome.problems.push(describe_failure(&e)),
+            Err(e) if self.writer.exists().unwrap_or(true) => outcome.problems.push(describe_failure(&e)),
             Err(e) => outcome.lasting_problems.push(describe_failure(&e)),
-        }
-    }
-
-    fn may_have_table(&mut self) -> bool {
-        match self.writer.exists() {
-            Ok(exists) => exists,
-            // A kernel without nf_tables has no table.
-            Err(FirewallError::Missing { .. }) => false,
-            Err(_) => true,
         }
     }
 

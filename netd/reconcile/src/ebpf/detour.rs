@@ -28,8 +28,8 @@ use crate::{
 pub(super) struct DetourRules {
     writers: [(Family, TableWriter); 2],
     tables: KernelCache<TablesInput>,
-    /// The input and the error of the last write, if that has failed.
-    failure: Option<(TablesInput, Problem)>,
+    /// Set if the last write has failed.
+    failure: Option<FailedWrite>,
     /// When that write is repeated. A kernel that lacks a module would refuse it in every pass.
     retry: Expiry,
 }
@@ -39,6 +39,12 @@ struct TablesInput {
     is_wanted: bool,
     /// Whether the rules also serve filtered ports.
     filters_ports: bool,
+}
+
+struct FailedWrite {
+    input: TablesInput,
+    extent: Extent,
+    problem: Problem,
 }
 
 impl DetourRules {
@@ -66,25 +72,36 @@ impl DetourRules {
         };
         match (input.is_wanted, extent) {
             (true, _) => {}
+            // Stop the programs before their rules go.
             (false, Extent::All) => outcome.writes += set_ready(datapath, false)?,
             (false, Extent::Additions) => return Ok(()),
         }
 
+        self.ensure_tables(input, extent, outcome);
+        outcome.writes += set_ready(datapath, input.is_wanted && self.failure.is_none())?;
+        Ok(())
+    }
+
+    /// Writes the tables, unless the kernel has them or has just refused the same write. A failure goes to `outcome`.
+    fn ensure_tables(&mut self, input: TablesInput, extent: Extent, outcome: &mut PassOutcome) {
         let is_retry_due = self.retry.take_due();
-        self.failure.take_if(|(failed, _)| is_retry_due || *failed != input);
+        self.failure
+            .take_if(|failed| is_retry_due || failed.input != input || failed.extent != extent);
+
         if self.failure.is_none() {
             let write = |input: &TablesInput| write_tables(&mut self.writers, *input, extent);
             match self.tables.ensure(input, extent, write) {
                 Ok(writes) => outcome.writes += writes,
-                Err(error) => self.failure = Some((input, describe_failure(&error, input))),
+                Err(error) => {
+                    let problem = describe_failure(&error, input);
+                    self.failure = Some(FailedWrite { input, extent, problem });
+                }
             }
         }
 
-        if let Some((_, problem)) = &self.failure {
-            outcome.lasting_problems.push(problem.clone());
+        if let Some(failed) = &self.failure {
+            outcome.lasting_problems.push(failed.problem.clone());
         }
-        outcome.writes += set_ready(datapath, input.is_wanted && self.failure.is_none())?;
-        Ok(())
     }
 }
 
@@ -122,4 +139,60 @@ fn describe_failure(error: &FirewallError, input: TablesInput) -> Problem {
         "cannot remove the unused tables netd-detour"
     };
     error.explain().context(consequence).into_warning()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        io::{BufRead, BufReader, Write},
+        process::{Command, Stdio},
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_refused_table_is_a_warning_until_a_resync_writes_it() {
+        let test = || {
+            // No other program may change a table with an owner, which lasts as long as that process.
+            let mut nft = Command::new("/usr/sbin/nft");
+            let mut owner = nft
+                .arg("-i")
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap();
+            let commands = b"add table ip netd-detour { flags owner; }\nlist tables\n";
+            owner.stdin.as_mut().unwrap().write_all(commands).unwrap();
+            let mut lines = BufReader::new(owner.stdout.as_mut().unwrap()).lines();
+            assert!(lines.any(|line| line.unwrap().starts_with("table ip netd-detour")));
+
+            let rechecks = Rechecks::default();
+            let mut rules = DetourRules::new(&rechecks);
+            let mut run_pass = || {
+                let input = TablesInput {
+                    is_wanted: true,
+                    filters_ports: false,
+                };
+                let mut outcome = PassOutcome::default();
+                rules.ensure_tables(input, Extent::All, &mut outcome);
+                outcome
+            };
+            let problems = run_pass().lasting_problems;
+            assert!(
+                matches!(&problems[..], [problem] if !problem.is_error()),
+                "{problems:?}"
+            );
+
+            drop(owner.stdin.take());
+            owner.wait().unwrap();
+            assert_eq!(run_pass().lasting_problems, problems, "only a resync tries again");
+
+            rechecks.request(Recheck::Resync);
+            let outcome = run_pass();
+            assert_eq!(outcome.lasting_problems, []);
+            assert!(outcome.writes > 0);
+            assert_eq!(run_pass().writes, 0);
+        };
+        kernel::netns::run_in_new(test).unwrap();
+    }
 }
