@@ -64,8 +64,9 @@ fn a_failed_attach_leaves_a_namespace_that_another_endpoint_uses() {
         n1.netctl("endpoint rm owner")?.ok()?;
 
         // No file can replace a directory, so the next endpoint cannot be saved.
-        n1.sh("cd /var/lib/netd && rm endpoints.json && mkdir endpoints.json")?
-            .ok()?;
+        let table = n1.folder().join("state/endpoints.json");
+        std::fs::remove_file(&table)?;
+        std::fs::create_dir(&table)?;
         attach_owner(500)?;
         n1.run(&["test", "-e", netns])?
             .ok()

@@ -64,10 +64,18 @@ struct PreparedGroup<'a> {
     wanted: &'a [RequestedEndpoint],
     /// One for each of `wanted`.
     addresses: Vec<ChosenAddress>,
-    netns: PathBuf,
-    owns_netns: bool,
+    netns: PreparedNamespace,
     runner: Option<Name>,
     process: Option<EndpointProcess>,
+}
+
+/// The namespace that a request attaches.
+struct PreparedNamespace {
+    path: PathBuf,
+    /// Whether netd owns it, and so deletes it on detach.
+    is_owned: bool,
+    /// Whether it was created for this request.
+    is_new: bool,
 }
 
 impl Agent {
@@ -153,9 +161,9 @@ impl Agent {
             })
             .collect::<Result<Vec<_>, _>>()?;
 
-        let (netns, owns_netns) = self.open_or_create_namespace(&req, &id).await?;
+        let netns = self.open_or_create_namespace(&req, &id).await?;
         if task.is_none() && attachment.is_none() && !req.docker {
-            request::check_single_path(&netns, self.endpoints().all())?;
+            request::check_single_path(&netns.path, self.endpoints().all())?;
         }
 
         let prepared = PreparedGroup {
@@ -165,7 +173,6 @@ impl Agent {
             wanted: &wanted,
             addresses,
             netns,
-            owns_netns,
             runner,
             process,
         };
@@ -213,11 +220,11 @@ impl Agent {
             None => request::chosen_interface(&self.intent(), prepared.req, &part.network),
         }));
         let prefix = if prepared.req.docker { "netd" } else { "eth" };
-        let interfaces = self.free_interface_names(&prepared.netns, prefix, &chosen).await?;
+        let interfaces = self.free_interface_names(&prepared.netns.path, prefix, &chosen).await?;
 
         // netd yields to the routes of a container runtime anyway, and its own namespaces begin empty.
-        let is_made_by_hand = !prepared.owns_netns && !prepared.req.docker && prepared.attachment.is_none();
-        let has_own_default_route = is_made_by_hand && has_foreign_default_route(prepared.netns.clone()).await?;
+        let is_made_by_hand = !prepared.netns.is_owned && !prepared.req.docker && prepared.attachment.is_none();
+        let has_own_default_route = is_made_by_hand && has_foreign_default_route(prepared.netns.path.clone()).await?;
 
         let mut group = BTreeMap::new();
         for ((part, interface), address) in prepared.wanted.iter().zip(interfaces).zip(&prepared.addresses) {
@@ -251,8 +258,8 @@ impl Agent {
         Endpoint {
             vni: part.vni,
             network: part.network.clone(),
-            netns: prepared.netns.clone(),
-            owns_netns: prepared.owns_netns,
+            netns: prepared.netns.path.clone(),
+            owns_netns: prepared.netns.is_owned,
             interface,
             offset: address.offset,
             chosen_at: address.revision,
@@ -299,18 +306,18 @@ impl Agent {
         if let Err(error) = self.remove_endpoint(prepared.id).await {
             tracing::warn!(endpoint = %prepared.id, "undoing an attach: {}", error.message);
         }
-        // The namespace may be older than this attach, and still serve another endpoint.
-        if prepared.owns_netns && !self.is_namespace_in_use(&prepared.netns) {
-            self.remove_namespace(prepared.netns).await;
+        // An older namespace may hold a running task. A new one is still in use if its endpoint could not be removed.
+        if prepared.netns.is_new && !self.is_namespace_in_use(&prepared.netns.path) {
+            self.remove_namespace(prepared.netns.path).await;
         }
     }
 
-    /// Returns the requested namespace or creates one. The flag is `true` if netd owns it.
+    /// Returns the requested namespace or creates one.
     async fn open_or_create_namespace(
         &self,
         req: &EndpointCreate,
         id: &EndpointId,
-    ) -> Result<(PathBuf, bool), ApiError> {
+    ) -> Result<PreparedNamespace, ApiError> {
         let (path, owns_netns) = match (&req.netns, req.pid) {
             (Some(_), Some(_)) => {
                 return Err(ApiError::new(
@@ -333,15 +340,12 @@ impl Agent {
 
         let opened = {
             let path = path.clone();
-            netd_sync::spawn_blocking(move || {
-                if owns_netns {
-                    netns::open_or_create(&path)
-                } else {
-                    Netns::open(&path)
-                }
+            netd_sync::spawn_blocking(move || match Netns::open(&path) {
+                Err(_) if owns_netns => (netns::open_or_create(&path), true),
+                opened => (opened, false),
             })
         };
-        let opened = opened.await.map_err(|e| ApiError::internal("the namespace", e))?;
+        let (opened, is_new) = opened.await.map_err(|e| ApiError::internal("the namespace", e))?;
 
         let host = Netns::current().map_err(|e| ApiError::internal("the host's namespace", e.explain()))?;
         match opened {
@@ -351,8 +355,16 @@ impl Agent {
                 "ip netns add NAME",
             )),
             // An ephemeral endpoint always names a process, so netd never owns its namespace.
-            Ok(ns) if req.ephemeral => Ok((self.task_namespace_path(&ns).unwrap_or(path), false)),
-            Ok(_) => Ok((path, owns_netns)),
+            Ok(ns) if req.ephemeral => Ok(PreparedNamespace {
+                path: self.task_namespace_path(&ns).unwrap_or(path),
+                is_owned: false,
+                is_new,
+            }),
+            Ok(_) => Ok(PreparedNamespace {
+                path,
+                is_owned: owns_netns,
+                is_new,
+            }),
             Err(e) if e.is_absent() => Err(e.explain().into_error(Code::NotFound)),
             Err(e) => Err(ApiError::internal("the namespace", e.explain())),
         }
