@@ -110,8 +110,7 @@ impl Manager {
         let mut presence = BTreeMap::new();
         for &node in intent.nodes.keys() {
             let report = reports.get(&node);
-            let is_present =
-                node == self.node.me || is_living(facts, node, report.is_some_and(|received| received.connected));
+            let is_present = is_living(facts, self.node.me, node, report);
             // Each stream begins with an empty report.
             let applied = report
                 .map(|received| received.report.applied)

@@ -6,7 +6,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     ops::RangeInclusive,
     sync::Arc,
     time::{Duration, Instant},
@@ -488,26 +487,23 @@ fn task_addresses(facts: &Facts, node: NodeId, id: &EndpointId) -> Vec<String> {
         return Vec::new();
     };
     let first = RowKey::Endpoint(id.clone());
-    let further = format!("{id}.");
-    // `/` is the character after the dot.
-    let past_further = format!("{id}/");
-    let of_task = |key: &RowKey| matches!(key, RowKey::Endpoint(e) if e == id || e.as_str().starts_with(&further));
-    // `web.1.app` and `web.1.db` follow `web.1`, but another endpoint such as `web.1-debug` may stand between them.
-    let may_be_of_task = |key: &RowKey| matches!(key, RowKey::Endpoint(e) if e.as_str() < past_further.as_str());
-    let exact = rows.get_key_value(&first);
-    exact
-        .into_iter()
-        .chain(rows.after(Some(first)))
-        .take_while(|(key, _)| may_be_of_task(key))
-        .filter(|(key, _)| of_task(key))
-        .filter_map(|(_, row)| match &row.body {
-            RowBody::Endpoint(e) => Some([e.v4.map(IpAddr::V4), e.v6.map(IpAddr::V6)]),
-            _ => None,
-        })
-        .flatten()
-        .flatten()
-        .map(|a| a.to_string())
-        .collect()
+    let secondary_prefix = format!("{id}.");
+    let from_first = rows.get_key_value(&first).into_iter().chain(rows.after(Some(first)));
+
+    // `web.1.app` and `web.1.db` follow `web.1`, but another endpoint such as `web.1-debug` may sort between them.
+    let mut addresses = Vec::new();
+    for (key, row) in from_first {
+        let (RowKey::Endpoint(other), RowBody::Endpoint(endpoint)) = (key, &row.body) else {
+            break;
+        };
+        if other == id || other.as_str().starts_with(&secondary_prefix) {
+            addresses.extend(endpoint.v4.map(|address| address.to_string()));
+            addresses.extend(endpoint.v6.map(|address| address.to_string()));
+        } else if other.as_str() > secondary_prefix.as_str() {
+            break;
+        }
+    }
+    addresses
 }
 
 #[cfg(test)]

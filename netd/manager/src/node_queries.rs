@@ -1,6 +1,6 @@
 //! Asks the living nodes, and reports how far each has come with the intent.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use cluster::rows::Facts;
 use futures_util::future::join_all;
@@ -13,7 +13,7 @@ use model::{
 };
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
-use crate::Manager;
+use crate::{Manager, ReceivedReport};
 
 /// How long a living node has to answer a question.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,7 +45,7 @@ impl Manager {
                     .extend(seen_as.and_then(|from| cluster::verdict::undeclared_nat(intent, facts, *id, from.ip())));
                 problems.extend_from_slice(&seen_by_leader);
 
-                let living = *id == me || is_living(facts, *id, report.is_some_and(|received| received.connected));
+                let living = is_living(facts, me, *id, report);
                 NodeProgress {
                     id: *id,
                     hostname: node.hostname.clone(),
@@ -78,12 +78,11 @@ impl Manager {
     pub(crate) fn living_nodes(&self) -> Vec<NodeId> {
         let facts = self.node.facts();
         let reports = self.dispatcher.snapshot();
-        let has_stream = |node| reports.get(&node).is_some_and(|received| received.connected);
 
         let intent = self.node.intent();
         let nodes = intent.nodes.keys().copied();
         nodes
-            .filter(|node| *node == self.node.me || is_living(&facts, *node, has_stream(*node)))
+            .filter(|node| is_living(&facts, self.node.me, *node, reports.get(node)))
             .collect()
     }
 
@@ -162,12 +161,15 @@ pub struct HostSubnets {
     pub with_peers: Vec<IpNet>,
 }
 
-/// Whether another node can be expected to apply changes and answer queries, so that callers should wait for it.
-pub(crate) fn is_living(facts: &Facts, node: NodeId, has_stream: bool) -> bool {
+/// Whether `node` can be expected to apply changes and answer queries, so that callers should wait for it.
+pub(crate) fn is_living(facts: &Facts, me: NodeId, node: NodeId, report: Option<&Arc<ReceivedReport>>) -> bool {
+    if node == me {
+        return true;
+    }
     match facts.health.get(&node) {
         Some(NodeHealth::Ready) => !cluster::view::is_stuck(facts, node),
         // While gossip has no opinion on a node, its open stream shows that it lives.
-        Some(NodeHealth::Unknown) | None => has_stream,
+        Some(NodeHealth::Unknown) | None => report.is_some_and(|received| received.connected),
         Some(_) => false,
     }
 }

@@ -114,7 +114,7 @@ impl Manager {
         self.catch_up();
     }
 
-    /// Makes the log's newest intent visible on this node. [`intent_notices`] tells the subscribers later.
+    /// Makes the log's newest intent visible on this node. [`crate::intent_notices`] tells the subscribers later.
     pub(crate) fn catch_up(&self) {
         let newest = self.store.intent().borrow().clone();
         self.known.store_without_notice(&newest);

@@ -57,7 +57,7 @@ async fn create(State(consul): State<SharedMock>, body: Bytes) -> Result<Json<Va
     let asked: Value = serde_json::from_slice(&body).map_err(|_| StatusCode::BAD_REQUEST)?;
     let mut consul = consul.lock().unwrap();
     consul.next += 1;
-    let id = format!("adf4238a-882b-9ddc-4a9d-{:012}", consul.next);
+    let id = session_id(consul.next);
     consul.sessions.insert(id.clone(), asked);
     Ok(Json(json!({ "ID": id })))
 }
@@ -69,6 +69,11 @@ async fn renew(State(consul): State<SharedMock>, Path(id): Path<String>) -> Resu
     }
     let session = consul.sessions.get(&id).ok_or(StatusCode::NOT_FOUND)?;
     Ok(Json(json!([{ "ID": id, "TTL": session["TTL"] }])))
+}
+
+/// The id of the mock's session with this number, counted from 1.
+pub(super) fn session_id(number: u32) -> String {
+    format!("adf4238a-882b-9ddc-4a9d-{number:012}")
 }
 
 pub(super) fn end_session(consul: &mut MockConsul, id: &str) {

@@ -6,7 +6,7 @@ mod resolver;
 use std::sync::Arc;
 
 use axum::{Router, http::StatusCode};
-use mock_consul::{end_session, start_consul};
+use mock_consul::{end_session, session_id, start_consul};
 use serde_json::json;
 
 use super::{
@@ -96,7 +96,7 @@ async fn consul_holds_an_address_as_long_as_its_session() {
     a.announce("198.51.100.1:2377").await.unwrap();
     assert_eq!(mock.lock().unwrap().next, 2);
     // An expired session deletes its key; the next announcement recreates both.
-    end_session(&mut mock.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
+    end_session(&mut mock.lock().unwrap(), &session_id(1));
     assert_eq!(find(&url, &context()).await.unwrap(), both[1..]);
     a.announce("198.51.100.1:2377").await.unwrap();
     assert_eq!(find(&url, &context()).await.unwrap(), both);
@@ -137,6 +137,10 @@ async fn the_error_names_each_host_that_did_not_answer() {
             "{text}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_missing_file_and_a_read_only_registry_are_errors() {
     let e = find("file:///nowhere/managers", &context()).await.unwrap_err();
     assert!(
         e.to_string().contains("file:///nowhere/managers cannot be asked"),
@@ -168,10 +172,10 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
     };
     wait_until_listed(true).await;
     // A lost entry is restored within a third of its TTL.
-    end_session(&mut mock.lock().unwrap(), "adf4238a-882b-9ddc-4a9d-000000000001");
+    end_session(&mut mock.lock().unwrap(), &session_id(1));
     wait_until_listed(true).await;
     let mut problems = netd_problems::current();
-    problems.retain(|problem| problem.message.contains("cannot be announced"));
+    problems.retain(|problem| problem.message.contains(&addr));
     assert_eq!(problems, []);
     a.set_address(None);
     wait_until_listed(false).await;
@@ -179,7 +183,10 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
     wait_until_listed(true).await;
     a.stop().await;
     assert!(mock.lock().unwrap().keys.is_empty());
-    // An unreachable registry is reported as a problem.
+}
+
+#[tokio::test]
+async fn an_announcer_reports_an_unreachable_registry() {
     let (_socket, closed) = closed_port();
     let url = format!("zk://{closed}");
     let a = Announcer::start(&url, &context()).unwrap();
@@ -206,7 +213,7 @@ fn closed_port() -> (tokio::net::TcpSocket, std::net::SocketAddr) {
 }
 
 /// A listener that accepts and says nothing.
-async fn silent() -> (tokio::net::TcpListener, String) {
+async fn start_silent_listener() -> (tokio::net::TcpListener, String) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap().to_string();
     (listener, addr)
@@ -215,8 +222,8 @@ async fn silent() -> (tokio::net::TcpListener, String) {
 #[tokio::test]
 async fn silent_and_broken_hosts_in_front_of_a_list_cost_time_once() {
     let (good, _) = start_consul().await;
-    let (_open, quiet) = silent().await;
-    let (_open_too, quiet_too) = silent().await;
+    let (_open, quiet) = start_silent_listener().await;
+    let (_open_too, quiet_too) = start_silent_listener().await;
     let broken = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let gateway = broken.local_addr().unwrap().to_string();
     let router = Router::new().fallback(|| async { StatusCode::SERVICE_UNAVAILABLE });
@@ -275,7 +282,7 @@ async fn what_a_registry_loses_is_announced_again_at_once() {
 }
 
 #[tokio::test]
-async fn a_dropped_announcer_stops_announcing() {
+async fn announcing_ends_when_the_source_of_the_address_is_dropped() {
     let (announced, mut announcements) = tokio::sync::mpsc::unbounded_channel();
     let registry = Box::new(FlakyRegistry {
         announced,
