@@ -213,7 +213,8 @@ impl Parts {
             DatapathHandles::Ebpf(ebpf) => ebpf.set_concerned_ports(&concerned),
             DatapathHandles::Ipvs(_) if concerned.is_empty() => {}
             DatapathHandles::Ipvs(_) => outcome.lasting_problems.push(Problem::new(
-                "the rules in DOCKER-USER guard no published port on this node, because IPVS needs nf_tables for that",
+                "netd cannot make sure that the rules in DOCKER-USER guard the published ports on this node, because \
+                 IPVS needs nf_tables for that",
                 "netctl service update NAME --allow-from SUBNET",
             )),
         }
