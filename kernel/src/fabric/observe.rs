@@ -96,7 +96,8 @@ fn record_filter(
             observed.filter_present = true;
         }
         Ok(TableState::Different) => observed.filter_present = true,
-        Ok(TableState::Absent) => {}
+        // Nothing in a damaged table is worth keeping, so even a pass that only adds replaces it.
+        Ok(TableState::Absent | TableState::Damaged) => {}
         // A kernel without nf_tables holds no table; the step that makes one says what is missing.
         Err(FirewallError::Missing { .. }) => {}
         Err(e) => return Err(e),

@@ -185,10 +185,22 @@ impl Firewall {
         }
     }
 
+    /// Whether netd's rules exist, and no other program has flushed or disabled a part of them. They may differ from
+    /// `rules`, which only tell the parts to expect.
+    pub fn has_intact_rules(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
+        match &mut self.backend {
+            FirewallBackend::Nft(nft, _) => nft.is_intact(),
+            FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.has_intact_rules(rules))?,
+        }
+    }
+
     /// Whether netd's rules exist, and [`Firewall::apply`] would change them. Writes nothing.
     pub fn has_other_rules_than(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         match &mut self.backend {
-            FirewallBackend::Nft(nft, _) => Ok(nft.compare(&build_table(rules))? == TableState::Different),
+            FirewallBackend::Nft(nft, _) => Ok(matches!(
+                nft.compare(&build_table(rules))?,
+                TableState::Damaged | TableState::Different
+            )),
             FirewallBackend::Iptables(iptables) => netns::run_in(&self.netns, || iptables.has_other_rules_than(rules))?,
         }
     }

@@ -1,6 +1,7 @@
 //! Hosts and tasks talk to machines outside the cluster. The lab's switch, every host's gateway, plays those machines.
 
 mod allocation;
+mod flushed_rules;
 mod foreign_chains;
 mod peer;
 mod segments;

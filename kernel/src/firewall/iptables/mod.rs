@@ -176,6 +176,25 @@ impl Iptables {
         Ok(false)
     }
 
+    pub(super) fn has_intact_rules(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
+        // `iptables -F` and `-X` leave no trace in a table. Most of netd's tables come and go with its services, so
+        // only the lack of the one for filtering IPv4 shows that this has happened.
+        let expects_filter = self
+            .supported_tables(rules)?
+            .contains_key(&(TableName::Filter, Family::V4));
+
+        let mut has_rules = false;
+        for family in supported_families() {
+            let saved = self.programs.save(family)?;
+            let lacks_filter = expects_filter && family == Family::V4 && !saved.has_own_chains_in(TableName::Filter);
+            if lacks_filter || saved.is_damaged() {
+                return Ok(false);
+            }
+            has_rules |= saved.has_ours();
+        }
+        Ok(has_rules)
+    }
+
     pub(super) fn has_other_rules_than(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         let wanted = self.supported_tables(rules)?;
         Ok(self.has_rules()? && !self.plan_restores(&wanted, false)?.is_empty())

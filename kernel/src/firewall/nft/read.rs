@@ -69,13 +69,18 @@ pub(super) fn table(
     let get = request_of(table.protocol(), kind::GET_TABLE, 0, |writer| {
         _ = writer.string(NFTA_TABLE_NAME, table.name())
     });
-    let is_marked = match socket.get(&get) {
-        Ok(answer) => attrs(&answer).get(NFTA_TABLE_USERDATA).and_then(comment_of) == Some(TABLE_COMMENT),
+    let answer = match socket.get(&get) {
+        Ok(answer) => answer,
         Err(e) if e.is(Errno::ENOENT) || e.is(Errno::EAFNOSUPPORT) => return Ok(None),
         Err(e) => return Err(read_error("the table")(e)),
     };
+    let is_marked = attrs(&answer).get(NFTA_TABLE_USERDATA).and_then(comment_of) == Some(TABLE_COMMENT);
+    let flags = attrs(&answer).be32(NFTA_TABLE_FLAGS).unwrap_or(0);
 
-    let mut shape = TableShape::default();
+    let mut shape = TableShape {
+        is_dormant: flags & NFT_TABLE_F_DORMANT != 0,
+        ..TableShape::default()
+    };
     read_chains(socket, table, &mut shape)?;
     if !is_marked && unmarked == Unmarked::Refuse && !is_of_an_older_release(&shape) {
         let chains: Vec<String> = shape.chains.keys().map(|chain| format!("chain {chain}")).collect();

@@ -22,6 +22,7 @@ pub(crate) const NFTA_GEN_ID: u16 = 1;
 pub(crate) const NFTA_TABLE_NAME: u16 = 1;
 pub(crate) const NFTA_TABLE_FLAGS: u16 = 2;
 pub(crate) const NFTA_TABLE_USERDATA: u16 = 6;
+pub(crate) const NFT_TABLE_F_DORMANT: u32 = 1;
 pub(crate) const NFT_TABLE_F_OWNER: u32 = 2;
 
 // Chains.

@@ -33,6 +33,8 @@ struct CachedTable {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TableState {
     Absent,
+    /// Another program has flushed or disabled rules, so the table is no longer one that netd has written.
+    Damaged,
     Different,
     Equal,
 }
@@ -60,9 +62,9 @@ impl TableWriter {
         })
     }
 
-    /// Like [`Self::apply`], but with [`Extent::Additions`] it writes only a table that is missing.
+    /// Like [`Self::apply`], but with [`Extent::Additions`] it writes only a table that is missing or damaged.
     pub fn write(&mut self, wanted: NftTable, extent: Extent) -> Result<bool, FirewallError> {
-        if extent == Extent::Additions && (wanted.chains.is_empty() || self.exists()?) {
+        if extent == Extent::Additions && (wanted.chains.is_empty() || self.is_intact()?) {
             return Ok(false);
         }
         self.apply(wanted)
@@ -141,6 +143,7 @@ impl TableWriter {
     pub fn compare(&mut self, wanted: &NftTable) -> Result<TableState, FirewallError> {
         Ok(match self.observe()? {
             None => TableState::Absent,
+            Some(existing) if existing.shape.is_damaged() => TableState::Damaged,
             Some(existing) if change(Some(&existing), wanted) == Change::None => TableState::Equal,
             Some(_) => TableState::Different,
         })
@@ -148,6 +151,11 @@ impl TableWriter {
 
     pub fn exists(&mut self) -> Result<bool, FirewallError> {
         Ok(self.observe()?.is_some())
+    }
+
+    /// Whether the table exists, and is not [damaged](TableState::Damaged).
+    pub fn is_intact(&mut self) -> Result<bool, FirewallError> {
+        Ok(self.observe()?.is_some_and(|existing| !existing.shape.is_damaged()))
     }
 
     /// Removes the table. Returns `false` if there was none.

@@ -47,6 +47,7 @@ fn it_is_written_once_and_read_back() {
                 // After a restart it is read from the kernel, and nothing is written either.
                 let mut again = firewall(&ns, kind, &folder);
                 assert!(!again.apply(rules).unwrap(), "{kind}: after a restart");
+                assert!(again.has_intact_rules(rules).unwrap(), "{kind}");
             }
             assert!(fw.has_rules().unwrap());
             assert!(fw.remove().unwrap());
@@ -81,6 +82,40 @@ fn an_update_reads_the_rules_only_after_a_change_of_size() {
     iptables(&ns, &folder, "iptables-legacy -R NETD-FORWARD 9 -o nvh100 -j DROP");
     assert!(fw.update(&rules(40)).unwrap());
     assert!(fw.apply(&rules(40)).unwrap());
+}
+
+#[test]
+fn rules_that_were_flushed_or_disabled_are_not_intact_and_are_repaired() {
+    let damages = |kind| match kind {
+        FirewallKind::Nftables => [
+            &["nft flush table inet netd"][..],
+            &["nft flush chain inet netd nat-prerouting"],
+            &["nft add table inet netd { flags dormant ; }"],
+            &["nft delete table inet netd"],
+        ],
+        FirewallKind::Iptables => [
+            &["iptables-legacy -t nat -F"][..],
+            &["iptables-legacy -F FORWARD"],
+            &["ip6tables-legacy -F NETD-FORWARD"],
+            &["iptables-legacy -F", "iptables-legacy -X"],
+        ],
+    };
+    for kind in kinds() {
+        let (folder, ns) = world(&format!("fw-damaged-{kind}"));
+        let mut fw = firewall(&ns, kind, &folder);
+        fw.apply(&everything()).unwrap();
+        for commands in damages(kind) {
+            assert!(
+                fw.has_intact_rules(&host([]).rules()).unwrap(),
+                "{kind}: other rules are intact"
+            );
+            for command in commands {
+                iptables(&ns, &folder, command);
+            }
+            assert!(!fw.has_intact_rules(&everything()).unwrap(), "{commands:?}");
+            assert!(fw.apply(&everything()).unwrap(), "{commands:?}");
+        }
+    }
 }
 
 #[test]

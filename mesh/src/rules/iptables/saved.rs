@@ -3,7 +3,10 @@
 //! netd's chains are named `NETD-*`, and end with a rule whose comment holds a hash of the chain. A *jump* is netd's
 //! rule in a built-in chain that leads to one of them. All other chains and rules are foreign, and stay unchanged.
 
-use std::{collections::BTreeMap, fmt::Write};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+};
 
 use super::{CHAIN_PREFIX, Chains, EARLY_CHAIN, JUMP_COMMENT, jump_rule};
 use crate::{
@@ -97,6 +100,29 @@ impl Saved {
             let mut rules = table.chains.values().flatten();
             table.chains.keys().any(|name| name.starts_with(CHAIN_PREFIX))
                 || rules.any(|rule| own_jump_target(rule).is_some())
+        })
+    }
+
+    pub fn has_own_chains_in(&self, table: TableName) -> bool {
+        self.tables
+            .get(&table)
+            .is_some_and(|table| table.own_chains().next().is_some())
+    }
+
+    /// Whether another program has flushed one of netd's chains, or the chain that led to it.
+    pub fn is_damaged(&self) -> bool {
+        self.tables.values().any(|table| {
+            let targets: BTreeSet<&str> = table
+                .chains
+                .values()
+                .flatten()
+                .filter_map(|rule| parse_target(rule))
+                .collect();
+            table.own_chains().any(|(name, rules)| {
+                // netd itself empties a former chain that a foreign rule keeps it from deleting.
+                let is_flushed = rules.is_empty() && !table.is_used_by_others(name);
+                is_flushed || !targets.contains(name.as_str())
+            })
         })
     }
 
@@ -240,8 +266,12 @@ fn parse_comment(rule: &str) -> Option<&str> {
 }
 
 fn parse_target(rule: &str) -> Option<&str> {
-    let (_, rest) = rule.rsplit_once(" -j ").or_else(|| rule.rsplit_once(" -g "))?;
-    rest.split_whitespace().next()
+    // A rule without matches begins with its target.
+    let after = |flag: &str| match rule.rsplit_once(flag) {
+        Some((_, rest)) => Some(rest),
+        None => rule.strip_prefix(flag.trim_start()),
+    };
+    after(" -j ").or_else(|| after(" -g "))?.split_whitespace().next()
 }
 
 /// The target of a rule in a built-in chain, if it is one of netd's jumps.

@@ -297,6 +297,15 @@ pub struct TableShape {
     /// Each set's key size and value size in bytes, and its flags.
     pub sets: BTreeMap<String, (u32, u32, u32)>,
     pub chains: BTreeMap<String, ChainShape>,
+    /// The kernel runs no chain of a dormant table.
+    pub is_dormant: bool,
+}
+
+impl TableShape {
+    /// Whether another program has flushed or disabled rules. netd writes no empty table, and no empty chain.
+    pub fn is_damaged(&self) -> bool {
+        self.is_dormant || self.chains.is_empty() || self.chains.values().any(|chain| chain.rules.is_empty())
+    }
 }
 
 /// The properties of a chain that netd compares with the kernel's.

@@ -115,7 +115,7 @@ impl FilteredPorts {
         let ports = match self.written.last_stored() {
             Some(written) => Some(written | &self.wanted),
             // A possibly stale view must not replace the rules of an earlier run.
-            None if extent == Extent::Additions && self.writer.exists().unwrap_or(false) => None,
+            None if extent == Extent::Additions && self.writer.is_intact().unwrap_or(false) => None,
             None => Some(self.wanted.clone()),
         };
         if let Some(ports) = ports {

@@ -34,21 +34,23 @@ impl<T: PartialEq> NamespaceFirewall<T> {
         &mut self,
         wanted: T,
         extent: Extent,
-        rules: impl Fn(&T) -> rules::Rules,
+        build_rules: impl Fn(&T) -> rules::Rules,
     ) -> Result<u64, KernelError> {
         if self.installed.holds(&wanted, extent) {
             return Ok(0);
         }
-        // A possibly stale view must not replace existing rules.
-        if extent == Extent::Additions && self.firewall.has_rules()? {
+
+        let rules = build_rules(&wanted);
+        // A possibly stale view must not replace rules that still work.
+        if extent == Extent::Additions && self.firewall.has_intact_rules(&rules)? {
             return Ok(0);
         }
 
         let was_unknown = self.installed.take().is_none();
         let wrote = if was_unknown {
-            self.firewall.apply(&rules(&wanted))?
+            self.firewall.apply(&rules)?
         } else {
-            self.firewall.update(&rules(&wanted))?
+            self.firewall.update(&rules)?
         };
         self.installed.store(wanted, extent);
         self.has_changed |= wrote;

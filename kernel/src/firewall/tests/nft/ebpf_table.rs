@@ -175,6 +175,7 @@ fn it_is_written_once_read_back_and_repaired() {
             "flush chain inet netd spoof",
             "add chain inet netd foreign",
             "add chain inet netd guard { policy drop; }",
+            "add table inet netd { flags dormant; }",
             "delete table inet netd",
         ] {
             nft(damage);
