@@ -1,6 +1,7 @@
 //! Another runner beside netd-run, and endpoints whose health, weight, drain and lifetime an orchestrator controls.
 
 use std::ops::RangeInclusive;
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -51,26 +52,32 @@ fn orchestrators_run_tasks_and_steer_endpoints() {
 }
 
 #[test]
-fn a_failed_attach_leaves_a_namespace_that_another_endpoint_uses() {
+fn a_failed_attach_removes_no_namespace_that_it_has_not_created() {
     tests::in_cluster("failed-attach", 1, |lab| {
         let n1 = lab.host("n1")?;
         create_app_network(n1)?;
-        let attach_owner = |status| ask(n1, "PUT endpoints/owner", r#"{"network": "app"}"#, status);
-        let owner = attach_owner(200)?;
+        let attach = |id, status| ask(n1, &format!("PUT endpoints/{id}"), r#"{"network": "app"}"#, status);
+        let owner = attach("owner", 200)?;
         let netns = owner["netns"].as_str().context("no namespace")?;
         n1.netctl("network create back")?.ok()?;
         n1.netctl(&format!("endpoint add guest --netns {netns} --network back"))?
             .ok()?;
         n1.netctl("endpoint rm owner")?.ok()?;
 
+        // An endpoint that netd has forgotten leaves a namespace that none uses, but that may hold a process.
+        let forgotten = Path::new(netns).with_file_name("forgotten").display().to_string();
+        n1.script("touch $1; unshare --net=$1 true", &[&forgotten])?;
+
         // No file can replace a directory, so the next endpoint cannot be saved.
         let table = n1.folder().join("state/endpoints.json");
         std::fs::remove_file(&table)?;
         std::fs::create_dir(&table)?;
-        attach_owner(500)?;
-        n1.run(&["test", "-e", netns])?
-            .ok()
-            .context("the namespace of guest is gone")?;
+        for (id, path) in [("owner", netns), ("forgotten", &forgotten)] {
+            attach(id, 500)?;
+            n1.run(&["test", "-e", path])?
+                .ok()
+                .with_context(|| format!("the namespace of {id} is gone"))?;
+        }
         Ok(())
     });
 }

@@ -284,13 +284,6 @@ fn create_prepared(path: &Path, prepare: impl FnOnce() -> Result<(), RtnlError> 
     }
 }
 
-pub fn open_or_create(path: &Path) -> Result<Netns, NetnsError> {
-    match Netns::open(path) {
-        Err(e) if e.is_absent() => create(path),
-        other => other,
-    }
-}
-
 /// Unmounts a namespace, which ends once it is unused. A missing path is no error. A non-empty file is foreign and
 /// stays.
 pub fn remove(path: &Path) -> Result<(), NetnsError> {

@@ -39,7 +39,6 @@ fn a_namespace_is_made_recognised_and_removed() {
     assert_ne!(made.id(), Netns::current().unwrap().id());
     assert_eq!(made.id(), Netns::open(&path).unwrap().id());
     assert!(matches!(create(&path), Err(NetnsError::Exists { .. })));
-    assert_eq!(open_or_create(&path).unwrap().id(), made.id());
     let lo = made.rtnl().unwrap().link("lo").unwrap().unwrap();
     assert!(lo.up && lo.loopback && lo.index == 1);
     assert_eq!(run_in(&made, || Netns::current().unwrap().id()).unwrap(), made.id());

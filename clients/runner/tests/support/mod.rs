@@ -416,7 +416,9 @@ async fn attach(
     Json(body): Json<EndpointCreate>,
 ) -> Json<EndpointView> {
     let path = inner.netns(id.as_str());
-    netns::open_or_create(&path).expect("a namespace; these tests need root");
+    if netns::Netns::open(&path).is_err() {
+        netns::create(&path).expect("a namespace; these tests need root");
+    }
     let view = EndpointView {
         id: id.clone(),
         node: NodeId(1),

@@ -341,7 +341,7 @@ impl Agent {
         let opened = {
             let path = path.clone();
             netd_sync::spawn_blocking(move || match Netns::open(&path) {
-                Err(_) if owns_netns => (netns::open_or_create(&path), true),
+                Err(e) if owns_netns && e.is_absent() => (netns::create(&path), true),
                 opened => (opened, false),
             })
         };
