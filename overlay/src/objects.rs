@@ -463,7 +463,7 @@ pub struct ObservedObjects {
     pub tasks: BTreeMap<PathBuf, Option<ObservedNamespace>>,
     /// `None` if the table is absent or differs from the wanted one.
     pub filter: Option<Filter>,
-    /// A table of that name exists, whatever its contents.
+    /// A table of that name exists. One that is wanted counts only if no other program has flushed or disabled it.
     pub filter_present: bool,
 }
 

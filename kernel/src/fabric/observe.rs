@@ -96,7 +96,7 @@ fn record_filter(
             observed.filter_present = true;
         }
         Ok(TableState::Different) => observed.filter_present = true,
-        // Nothing in a damaged table is worth keeping, so even a pass that only adds replaces it.
+        // Even a pass that only adds must replace a damaged table. An unwanted one compares as different.
         Ok(TableState::Absent | TableState::Damaged) => {}
         // A kernel without nf_tables holds no table; the step that makes one says what is missing.
         Err(FirewallError::Missing { .. }) => {}

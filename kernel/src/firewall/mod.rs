@@ -186,7 +186,7 @@ impl Firewall {
     }
 
     /// Whether netd's rules exist, and no other program has flushed or disabled a part of them. They may differ from
-    /// `rules`, which only tell the parts to expect.
+    /// `rules`, which only says which chains of iptables to expect.
     pub fn has_intact_rules(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
         match &mut self.backend {
             FirewallBackend::Nft(nft, _) => nft.is_intact(),

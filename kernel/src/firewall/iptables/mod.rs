@@ -101,11 +101,7 @@ impl Iptables {
     /// Reads and writes until a read finds the `wanted` chains. Returns whether it wrote anything.
     fn converge(&mut self, wanted: Tables) -> Result<bool, FirewallError> {
         self.applied = None;
-        let used: BTreeSet<_> = wanted
-            .keys()
-            .copied()
-            .filter(|(_, family)| supports_family(*family))
-            .collect();
+        let used = used_tables(&wanted);
 
         let mut written = false;
         for _ in 0..ATTEMPTS {
@@ -176,18 +172,18 @@ impl Iptables {
         Ok(false)
     }
 
+    /// Also starts the watch, so that [`Self::changed`] reports later damage.
     pub(super) fn has_intact_rules(&mut self, rules: &Rules) -> Result<bool, FirewallError> {
-        // `iptables -F` and `-X` leave no trace in a table. Most of netd's tables come and go with its services, so
-        // only the lack of the one for filtering IPv4 shows that this has happened.
-        let expects_filter = self
-            .supported_tables(rules)?
-            .contains_key(&(TableName::Filter, Family::V4));
+        let (supported, _) = optional::keep_supported(rules).map_err(FirewallError::ReadTable)?;
+        let wanted = planner::build_tables(&supported);
+        self.applied = None;
+        self.watch = Some(FirewallWatch::poll(&used_tables(&wanted))?);
 
         let mut has_rules = false;
         for family in supported_families() {
             let saved = self.programs.save(family)?;
-            let lacks_filter = expects_filter && family == Family::V4 && !saved.has_own_chains_in(TableName::Filter);
-            if lacks_filter || saved.is_damaged() {
+            let mut of_family = wanted.iter().filter(|((_, table_family), _)| *table_family == family);
+            if of_family.any(|((table, _), chains)| saved.is_damaged(*table, chains)) {
                 return Ok(false);
             }
             has_rules |= saved.has_ours();
@@ -240,6 +236,15 @@ impl Iptables {
             ..Iptables::default()
         }
     }
+}
+
+/// The tables of `wanted` whose family the kernel has.
+fn used_tables(wanted: &Tables) -> BTreeSet<(TableName, Family)> {
+    wanted
+        .keys()
+        .copied()
+        .filter(|(_, family)| supports_family(*family))
+        .collect()
 }
 
 /// The IP families that the kernel has. Any other carries no packets, and so needs no rules.

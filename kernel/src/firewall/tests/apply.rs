@@ -47,7 +47,10 @@ fn it_is_written_once_and_read_back() {
                 // After a restart it is read from the kernel, and nothing is written either.
                 let mut again = firewall(&ns, kind, &folder);
                 assert!(!again.apply(rules).unwrap(), "{kind}: after a restart");
-                assert!(again.has_intact_rules(rules).unwrap(), "{kind}");
+                assert!(
+                    again.has_intact_rules(&first).unwrap(),
+                    "{kind}: other rules are no damage"
+                );
             }
             assert!(fw.has_rules().unwrap());
             assert!(fw.remove().unwrap());
@@ -87,14 +90,17 @@ fn an_update_reads_the_rules_only_after_a_change_of_size() {
 #[test]
 fn rules_that_were_flushed_or_disabled_are_not_intact_and_are_repaired() {
     let damages = |kind| match kind {
-        FirewallKind::Nftables => [
+        FirewallKind::Nftables => vec![
             &["nft flush table inet netd"][..],
             &["nft flush chain inet netd nat-prerouting"],
             &["nft add table inet netd { flags dormant ; }"],
             &["nft delete table inet netd"],
         ],
-        FirewallKind::Iptables => [
+        FirewallKind::Iptables => vec![
             &["iptables-legacy -t nat -F"][..],
+            &["iptables-legacy -t mangle -F"],
+            &["iptables-legacy -t nat -F", "iptables-legacy -t nat -X"],
+            &["ip6tables-legacy -F", "ip6tables-legacy -X"],
             &["iptables-legacy -F FORWARD"],
             &["ip6tables-legacy -F NETD-FORWARD"],
             &["iptables-legacy -F", "iptables-legacy -X"],
@@ -102,16 +108,20 @@ fn rules_that_were_flushed_or_disabled_are_not_intact_and_are_repaired() {
     };
     for kind in kinds() {
         let (folder, ns) = world(&format!("fw-damaged-{kind}"));
-        let mut fw = firewall(&ns, kind, &folder);
-        fw.apply(&everything()).unwrap();
+        firewall(&ns, kind, &folder).apply(&everything()).unwrap();
         for commands in damages(kind) {
-            assert!(
-                fw.has_intact_rules(&host([]).rules()).unwrap(),
-                "{kind}: other rules are intact"
-            );
+            // As after a restart, this firewall has written nothing.
+            let mut fw = firewall(&ns, kind, &folder);
+            let add_foreign_chain = match kind {
+                FirewallKind::Nftables => "nft add chain inet netd foreign",
+                FirewallKind::Iptables => "iptables-legacy -t raw -N NETD-FOREIGN",
+            };
+            iptables(&ns, &folder, add_foreign_chain);
+            assert!(fw.has_intact_rules(&everything()).unwrap(), "{kind}");
             for command in commands {
                 iptables(&ns, &folder, command);
             }
+            assert!(fw.changed().unwrap(), "{commands:?}");
             assert!(!fw.has_intact_rules(&everything()).unwrap(), "{commands:?}");
             assert!(fw.apply(&everything()).unwrap(), "{commands:?}");
         }

@@ -103,26 +103,25 @@ impl Saved {
         })
     }
 
-    pub fn has_own_chains_in(&self, table: TableName) -> bool {
-        self.tables
-            .get(&table)
-            .is_some_and(|table| table.own_chains().next().is_some())
-    }
+    /// Whether another program has flushed or deleted netd's chains in `table`, or the jumps to them. Other rules than
+    /// `wanted` are no damage.
+    pub fn is_damaged(&self, table: TableName, wanted: &Chains) -> bool {
+        let empty_table = SavedTable::default();
+        let observed = self.tables.get(&table).unwrap_or(&empty_table);
+        if observed.own_chains().next().is_none() {
+            // Only the rules in `mangle` come and go with the services.
+            return table != TableName::Mangle;
+        }
 
-    /// Whether another program has flushed one of netd's chains, or the chain that led to it.
-    pub fn is_damaged(&self) -> bool {
-        self.tables.values().any(|table| {
-            let targets: BTreeSet<&str> = table
-                .chains
-                .values()
-                .flatten()
-                .filter_map(|rule| parse_target(rule))
-                .collect();
-            table.own_chains().any(|(name, rules)| {
-                // netd itself empties a former chain that a foreign rule keeps it from deleting.
-                let is_flushed = rules.is_empty() && !table.is_used_by_others(name);
-                is_flushed || !targets.contains(name.as_str())
-            })
+        let own_rules = observed.own_chains().flat_map(|(_, rules)| rules);
+        let mut in_use: BTreeSet<&str> = own_rules.filter_map(|rule| parse_target(rule)).collect();
+        in_use.extend(observed.jumps().map(|(_, to)| to));
+        observed.own_chains().any(|(name, rules)| {
+            if in_use.contains(name.as_str()) {
+                rules.is_empty()
+            } else {
+                wanted.ours.contains_key(name)
+            }
         })
     }
 
@@ -266,12 +265,10 @@ fn parse_comment(rule: &str) -> Option<&str> {
 }
 
 fn parse_target(rule: &str) -> Option<&str> {
-    // A rule without matches begins with its target.
-    let after = |flag: &str| match rule.rsplit_once(flag) {
-        Some((_, rest)) => Some(rest),
-        None => rule.strip_prefix(flag.trim_start()),
-    };
-    after(" -j ").or_else(|| after(" -g "))?.split_whitespace().next()
+    let words = rule.split_whitespace();
+    let pairs = words.clone().zip(words.skip(1));
+    let (_, target) = pairs.filter(|(flag, _)| matches!(*flag, "-j" | "-g")).last()?;
+    Some(target)
 }
 
 /// The target of a rule in a built-in chain, if it is one of netd's jumps.

@@ -304,7 +304,9 @@ pub struct TableShape {
 impl TableShape {
     /// Whether another program has flushed or disabled rules. netd writes no empty table, and no empty chain.
     pub fn is_damaged(&self) -> bool {
-        self.is_dormant || self.chains.is_empty() || self.chains.values().any(|chain| chain.rules.is_empty())
+        // A chain without a type has no hook, and so is not netd's.
+        let is_flushed = |chain: &ChainShape| !chain.kind.is_empty() && chain.rules.is_empty();
+        self.is_dormant || self.chains.is_empty() || self.chains.values().any(is_flushed)
     }
 }
 

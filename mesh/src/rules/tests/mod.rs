@@ -346,6 +346,24 @@ fn a_flush_is_mended_and_others_rules_are_not_in_the_way() {
 }
 
 #[test]
+fn a_rule_without_matches_counts_as_a_jump() {
+    let nat = |rules: &str| Saved::parse(&format!("*nat\n:NETD-OLD - [0:0]\n{rules}COMMIT\n"));
+
+    // iptables refuses to delete a chain that a rule leads to.
+    let saved =
+        nat("-A PREROUTING -j NETD-OLD\n-A NETD-OLD -m comment --comment \"netd:0123456789abcdef\" -j RETURN\n");
+    let removal = iptables::plan_removal(Family::V4, &saved);
+    assert_eq!(removal[0].input, "*nat\n:NETD-OLD - [0:0]\nCOMMIT\n");
+
+    let no_chains = iptables::Chains::default();
+    assert!(
+        !nat("").is_damaged(TableName::Nat, &no_chains),
+        "netd has emptied that chain"
+    );
+    assert!(nat("-A NETD-PREROUTING -j NETD-OLD\n").is_damaged(TableName::Nat, &no_chains));
+}
+
+#[test]
 fn a_spelling_that_netd_does_not_know_is_still_known_by_its_hashes() {
     let rules = host().rules();
     let tables = iptables::build_tables(&rules);

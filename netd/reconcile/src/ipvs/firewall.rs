@@ -41,7 +41,7 @@ impl<T: PartialEq> NamespaceFirewall<T> {
         }
 
         let rules = build_rules(&wanted);
-        // A possibly stale view must not replace rules that still work.
+        // A possibly stale view may replace the rules only after another program has damaged them.
         if extent == Extent::Additions && self.firewall.has_intact_rules(&rules)? {
             return Ok(0);
         }
