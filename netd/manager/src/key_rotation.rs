@@ -274,7 +274,6 @@ impl Manager {
 
     /// Seals or unseals this manager's keys on disk as the log requires. The leader then advances any rotation.
     async fn maintain_keys(&self) -> Result<(), ApiError> {
-        let intent = self.node.intent();
         let mut snapshot = read_secrets(&self.store)?;
         if vault_differs(&self.node.vault, snapshot.secrets.unlock.as_ref()) {
             // A freshly opened log may lack its newest entries. Catch up first, or keys could be unsealed, or sealed
@@ -282,20 +281,22 @@ impl Manager {
             if self.settle().await.is_err() {
                 return Ok(());
             }
-            snapshot = read_secrets(&self.store)?;
-        }
 
-        let unlock = snapshot.secrets.unlock.clone();
-        if vault_differs(&self.node.vault, unlock.as_ref()) {
-            let sealed = unlock.is_some();
-            with_keepalive(self.node.seal(unlock)).await?;
-            tracing::info!(sealed, "applied autolock to this manager's keys on disk");
+            // A request may have stored a key and sealed the disk since the first read, so only a later one counts.
+            snapshot = read_secrets(&self.store)?;
+            let unlock = snapshot.secrets.unlock.clone();
+            if vault_differs(&self.node.vault, unlock.as_ref()) {
+                let sealed = unlock.is_some();
+                with_keepalive(self.node.seal(unlock)).await?;
+                tracing::info!(sealed, "applied autolock to this manager's keys on disk");
+            }
         }
 
         if !self.leads() {
             return Ok(());
         }
-        self.advance_rotation(&intent, &snapshot).await
+        // An intent that is older than the secrets could lack the `autolock` that their unlock key was made for.
+        self.advance_rotation(&self.node.intent(), &snapshot).await
     }
 
     /// Creates or removes the unlock key if `autolock` has changed. Otherwise proposes the rotation step that is due.
