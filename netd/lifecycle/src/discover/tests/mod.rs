@@ -175,7 +175,8 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
     end_session(&mut mock.lock().unwrap(), &session_id(1));
     wait_until_listed(true).await;
     let mut problems = netd_problems::current();
-    problems.retain(|problem| problem.message.contains(&addr));
+    // The tests share the register, and the next one makes ZooKeeper fail.
+    problems.retain(|problem| problem.message.contains("cannot be announced") && !problem.message.contains("zk://"));
     assert_eq!(problems, []);
     a.set_address(None);
     wait_until_listed(false).await;
