@@ -268,11 +268,11 @@ fn a_cluster_without_managers_has_no_stale_node() {
 #[test]
 fn the_number_of_questions_does_not_grow_with_the_cluster() {
     let mut world = World::new(4700);
-    assert_eq!(world.run(18).asked, 10 * judge::BATCH_SIZE);
+    assert_eq!(world.run(18).asked, 10 * schedule::BATCH_SIZE);
     world.probes = (2..=4700).map(|id| (NodeId(id), ProbeOutcome::Lost)).collect();
     world.silent = (2000..4000).map(|id| (NodeId(id), Silence::Refuses)).collect();
     world.asked = 0;
-    assert!(world.run(10).asked <= 45 * judge::BATCH_SIZE);
+    assert!(world.run(10).asked <= 45 * schedule::BATCH_SIZE);
 }
 
 #[test]
