@@ -8,6 +8,7 @@ use serde::Deserialize;
 #[derive(Deserialize)]
 pub(crate) struct Package {
     pub(crate) name: String,
+    pub(crate) manifest_path: PathBuf,
     pub(crate) targets: Vec<Target>,
     pub(crate) dependencies: Vec<Dependency>,
     /// The table `[package.metadata]`.
@@ -26,6 +27,8 @@ pub(crate) struct Dependency {
     pub(crate) rename: Option<String>,
     /// `dev`, `build`, or `None` for an ordinary dependency.
     pub(crate) kind: Option<String>,
+    /// The directory of a package of this repository.
+    pub(crate) path: Option<PathBuf>,
 }
 
 pub(crate) fn repository() -> &'static Path {

@@ -82,6 +82,7 @@ fn every_dependency_of_the_workspace_has_a_user() {
 fn a_planted_dependency_is_found() {
     let mut xtask = packages::all().into_iter().find(|p| p.name == "xtask").unwrap();
     let dependency = |name: &str| Dependency {
+        path: None,
         name: name.to_owned(),
         rename: None,
         kind: None,
