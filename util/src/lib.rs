@@ -1,9 +1,9 @@
-//! Small helpers that the daemon and its clients share. This package has no dependencies.
+//! Small helpers that all other packages may use. This package has no dependencies.
 //!
 //! - [`Backoff`] and [`exponential_delay`] compute the delays between retries.
 //! - [`IgnorePoison`] takes a lock even if an earlier holder panicked.
 //! - [`text`] shortens lists for messages.
-//! - [`escape`] makes foreign text safe for terminals and logs.
+//! - [`escape`] makes foreign text safe for terminals and logs, and [`shell`] for a shell.
 //! - [`clock`] reads the wall clock, and [`atomic_file`] replaces a file. Deterministic packages may use all but these two.
 
 pub mod atomic_file;
@@ -11,6 +11,7 @@ mod backoff;
 pub mod clock;
 pub mod escape;
 mod poison;
+pub mod shell;
 pub mod text;
 
 pub use backoff::{Backoff, exponential_delay};

@@ -9,11 +9,9 @@ use model::{
     hint::is_command,
     reasons::{HintLine, v0_4},
 };
+use netd_util::shell::quote_words;
 
-use crate::{
-    commands::Cli,
-    shell_words::{end_of_options, quoted},
-};
+use crate::{commands::Cli, shell_words::end_of_options};
 
 /// Renders a hint. `typed` holds the arguments after `netctl`.
 pub(crate) fn render(hint: &str, typed: &[String]) -> String {
@@ -33,7 +31,7 @@ pub(crate) fn render(hint: &str, typed: &[String]) -> String {
             _ => None,
         };
         match instead.filter(|words| parses(words)) {
-            Some(words) => text.push_str(&format!("try: netctl {}\n", quoted(&words))),
+            Some(words) => text.push_str(&format!("try: netctl {}\n", quote_words(&words))),
             None if is_command(line) => text.push_str(&format!("try: {line}\n")),
             None => text.push_str(&format!("hint: {line}\n")),
         }
@@ -79,7 +77,7 @@ impl<'a> SuggestedCommand<'a> {
     /// Appends the suggestion to `text`, if it has any flag, and starts again from the typed command.
     fn flush(&mut self, text: &mut String) {
         if !self.flags.is_empty() {
-            text.push_str(&format!("try: netctl {}\n", quoted(&self.words)));
+            text.push_str(&format!("try: netctl {}\n", quote_words(&self.words)));
         }
         *self = SuggestedCommand::new(self.typed);
     }

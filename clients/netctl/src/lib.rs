@@ -38,9 +38,10 @@ use clap::{
     error::{ContextKind, ContextValue},
 };
 use model::{ApiError, Code};
+use netd_util::shell::quote_words;
 
 use commands::{Cli, Noun};
-use shell_words::{quoted, typed_arguments};
+use shell_words::typed_arguments;
 
 /// The outcome of a command. [`main`] prints an error, and derives the exit code from it.
 type CommandResult = Result<(), ApiError>;
@@ -99,7 +100,7 @@ fn translate_rejected(e: &clap::Error) -> Result<Cli, ExitCode> {
         output::stderr(&format_error(&e, &typed));
         ExitCode::from(e.code.exit())
     })?;
-    output::stderr(&format!("note: this is netctl {}\n", quoted(&words)));
+    output::stderr(&format!("note: this is netctl {}\n", quote_words(&words)));
     hint::parse(&words).map_err(|e| print_usage(&e))
 }
 
@@ -129,7 +130,7 @@ fn suggest_correction(e: &clap::Error, words: impl Iterator<Item = String>) -> O
     let mut words: Vec<String> = words.collect();
     let at = words.iter().position(|word| word == wrong)?;
     words.get_mut(at)?.clone_from(&known);
-    hint::parse(&words).is_ok().then(|| quoted(&words))
+    hint::parse(&words).is_ok().then(|| quote_words(&words))
 }
 
 /// Formats an error and its hint. `typed` holds the arguments after `netctl`.

@@ -5,11 +5,9 @@
 
 use clap::error::{ContextKind, ContextValue};
 use model::{ApiError, Code};
+use netd_util::shell::quote_words;
 
-use crate::{
-    hint::parse,
-    shell_words::{end_of_options, quoted},
-};
+use crate::{hint::parse, shell_words::end_of_options};
 
 /// The translation of a rejected command.
 #[derive(Debug, PartialEq, Eq)]
@@ -27,9 +25,11 @@ impl Translation {
     pub(crate) fn into_command(self) -> Result<Vec<String>, ApiError> {
         match self {
             Translation::Same(words) => Ok(words),
-            Translation::Near(words, why) => {
-                Err(ApiError::new(Code::Invalid, why, format!("netctl {}", quoted(&words))))
-            }
+            Translation::Near(words, why) => Err(ApiError::new(
+                Code::Invalid,
+                why,
+                format!("netctl {}", quote_words(&words)),
+            )),
             Translation::Nothing(what, instead) => Err(ApiError::new(Code::Invalid, what, instead)),
         }
     }
@@ -386,8 +386,8 @@ mod tests {
             return "taken".to_owned();
         };
         match translate(&typed, &e) {
-            Some(Translation::Same(words)) => format!("= {}", quoted(&words)),
-            Some(Translation::Near(words, _)) => format!("~ {}", quoted(&words)),
+            Some(Translation::Same(words)) => format!("= {}", quote_words(&words)),
+            Some(Translation::Near(words, _)) => format!("~ {}", quote_words(&words)),
             Some(Translation::Nothing(_, instead)) => format!("- {}", instead.lines().next().unwrap()),
             None => "?".to_owned(),
         }

@@ -14,6 +14,7 @@ use std::{
 
 use model::{ApiError, Code};
 use netd_client::Target;
+use netd_util::shell::quote_words;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, copy_buf},
     process::{Child, ChildStdin, ChildStdout, Command},
@@ -138,10 +139,7 @@ impl Shell {
     /// Runs a script with `arguments` as `$1` and so on, up to its first failure. Returns its stdout and stderr
     /// together.
     pub(crate) async fn run(&mut self, script: &str, arguments: &[&str]) -> Result<String, ApiError> {
-        let quoted = arguments
-            .iter()
-            .map(|word| format!(" '{}'", word.replace('\'', r"'\''")));
-        let command = format!("(set -e; set --{}\n{script}\n) </dev/null", String::from_iter(quoted));
+        let command = format!("(set -e; set -- {}\n{script}\n) </dev/null", quote_words(arguments));
         self.execute(&command).await
     }
 

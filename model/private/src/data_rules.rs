@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
+use netd_util::shell::quote_word;
 use released_model::{
     Intent, Name, Release, ServiceSpec,
     replica_files::{DirectoryId, Expectation, ExpectedFiles},
@@ -201,20 +202,11 @@ pub fn join_clauses(clauses: &[String]) -> String {
 pub fn release_command(service: &Name, target: &str, hostname: &str, source: Option<&str>) -> String {
     let command = format!(
         "netctl volume release {service} {} --node {hostname}",
-        quote_path(target)
+        quote_word(target)
     );
     match source {
-        Some(source) => format!("{command} --source {}", quote_path(source)),
+        Some(source) => format!("{command} --source {}", quote_word(source)),
         None => command,
-    }
-}
-
-/// Makes `path` one word for a shell.
-fn quote_path(path: &str) -> String {
-    if path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
-        path.to_owned()
-    } else {
-        format!("'{}'", path.replace('\'', r"'\''"))
     }
 }
 

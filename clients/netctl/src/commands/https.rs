@@ -15,6 +15,7 @@ use model::{
     spec::AcmeChallenge,
 };
 use netd_util::clock::unix_secs;
+use netd_util::shell::quote_word;
 
 use super::https_logs::{self, AccessLogArgs, format_latency};
 use crate::{
@@ -217,7 +218,7 @@ pub(super) async fn wait_for_labelled_names<'a>(
             } else {
                 stderr(&format!(
                     "warning: the label of https://{name} has no effect; `netctl service publish SERVICE {}` says why\n",
-                    name.shell_word()
+                    quote_word(&format!("https://{name}"))
                 ));
             }
         }

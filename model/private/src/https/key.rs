@@ -55,15 +55,6 @@ impl RouteKey {
         has_name && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// Returns the route's URL for a command in a hint. It is in quotes if a shell would interpret a part of it.
-    pub fn shell_word(&self) -> String {
-        let route = self.to_string();
-        if route.chars().all(|c| c.is_alphanumeric() || "/-._".contains(c)) {
-            return format!("https://{route}");
-        }
-        format!("'https://{}'", route.replace('\'', r"'\''"))
-    }
-
     /// A sort key that puts a route before all less specific ones: wildcards last, and longer paths first.
     pub fn precedence(&self) -> impl Ord + use<> {
         (self.name.starts_with('*'), std::cmp::Reverse(self.path.len()))

@@ -163,12 +163,6 @@ fn a_circle_that_a_removal_has_closed_is_a_problem_of_its_route() {
 }
 
 #[test]
-fn a_hint_quotes_a_route_that_a_shell_would_misread() {
-    let key = model::https::RouteKey::parse("a.test/it's$x").unwrap();
-    assert_eq!(key.shell_word(), r"'https://a.test/it'\''s$x'");
-}
-
-#[test]
 fn a_stacks_secret_is_suggested_under_its_full_name() {
     let secrets = BTreeMap::from([("shop_staff", "ann:pw".to_owned())]);
     let mut spec = spec_with(json!({"a.test": {"port": 80, "password": "staff"}}));

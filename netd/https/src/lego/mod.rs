@@ -14,6 +14,7 @@ use std::cmp::Reverse;
 
 use hyper::Uri;
 use model::{ApiError, Code, Name, ServiceSpec};
+use netd_util::shell::quote_word;
 pub use output::{explain_failure, explain_timeout, read_certificate};
 use serde_json::json;
 
@@ -184,11 +185,11 @@ fn provider_environment(code: &str, variables: &Variables) -> String {
     export_lines(variables) + defaults
 }
 
-/// Returns shell commands that export the variables. Within single quotes, a shell interprets nothing.
+/// Returns shell commands that export the variables.
 fn export_lines(variables: &Variables) -> String {
     variables
         .iter()
-        .map(|(name, value)| format!("export {name}='{}'\n", value.replace('\'', r"'\''")))
+        .map(|(name, value)| format!("export {name}={}\n", quote_word(value)))
         .collect()
 }
 

@@ -7,6 +7,7 @@ use model::{
     problem::{Cause, Problem},
     spec::UpstreamProtocol,
 };
+use netd_util::shell::quote_word;
 
 use super::{
     Counts, FAILURES_FOR_PROBLEM, STATUS_CLASSES, Target, TrafficReport, WINDOW_MS, node::RouteReport, probe::Finding,
@@ -122,7 +123,7 @@ fn upstream_hint(service: &Name, spec: &ServiceSpec, key: &RouteKey, value: &str
     if routes_from_labels(spec).is_ok_and(|routes| routes.contains_key(key)) {
         return format!("give {service} the label {LABEL}.upstream.{key}={value}");
     }
-    let url = key.shell_word();
+    let url = quote_word(&format!("https://{key}"));
     format!("netctl service publish {service} {url} --upstream {value}")
 }
 

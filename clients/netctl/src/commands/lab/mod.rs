@@ -14,6 +14,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use model::{ApiError, Code, Name};
+use netd_util::shell::quote_words;
 use nix::sys::signal::{SigSet, Signal};
 
 use self::folder::Lab;
@@ -22,7 +23,7 @@ use crate::{
     CommandResult,
     context::Context,
     output::{Column, Table, cell, column},
-    shell_words::{quoted, typed_arguments},
+    shell_words::typed_arguments,
 };
 
 #[derive(Debug, Args)]
@@ -61,7 +62,7 @@ enum Verb {
 
 pub(crate) async fn run(cx: &Context, args: LabArgs) -> Result<ExitCode, ApiError> {
     if !nix::unistd::geteuid().is_root() {
-        let hint = format!("sudo netctl {}", quoted(&typed_arguments()));
+        let hint = format!("sudo netctl {}", quote_words(&typed_arguments()));
         return Err(ApiError::new(
             Code::Forbidden,
             "a lab consists of namespaces, which need root",

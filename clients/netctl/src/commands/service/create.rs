@@ -5,6 +5,7 @@
 
 use clap::Args;
 use model::{ApiError, Code, Name, PortSpec, ServiceSpec, api::Preview};
+use netd_util::shell::quote_words;
 
 use super::{dry_run, flags::SpecFlags, publish, push_flags::PushFlags, registry::RegistryFlags, wait_and_report};
 use crate::{
@@ -54,7 +55,7 @@ fn no_command_error(name: &Name, typed: &[String]) -> ApiError {
         format!("no command was given for the tasks of service {name}; put it after --"),
         format!(
             "netctl {}\nleave --replicas out if endpoints are attached by hand or by an orchestrator",
-            shell_words::quoted(&words)
+            quote_words(&words)
         ),
     )
 }

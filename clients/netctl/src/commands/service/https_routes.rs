@@ -12,6 +12,7 @@ use model::{
     spec::HttpsRouteSpec,
 };
 use netd_guards::admission::{self, GUARD_LOST, SideEffects};
+use netd_util::shell::quote_words;
 use serde_json::{Value, json};
 
 use super::{
@@ -255,7 +256,7 @@ fn command_with_port(mut words: Vec<String>, key: &RouteKey, port: u16) -> Strin
     if let Some(url) = words.iter_mut().find(|word| is_route(word)) {
         *url = format!("https://{key}={port}");
     }
-    format!("netctl {}", shell_words::quoted(&words))
+    format!("netctl {}", quote_words(&words))
 }
 
 /// Fails if a label of the service defines the route otherwise than `wanted`, since the label would undo the change.

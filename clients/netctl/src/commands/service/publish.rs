@@ -11,6 +11,7 @@ use model::{
     api::{NodeView, Publish, PublishAnswer, ServiceView},
     spec::PortList,
 };
+use netd_util::shell::quote_words;
 
 use super::{https_routes, list_flags::PortChange, route_flags::RouteFlags, update};
 use crate::{
@@ -92,7 +93,7 @@ impl Ports {
                 Err(ApiError::new(
                     Code::Invalid,
                     format!("{word:?} is not a port, and a public name begins with https://"),
-                    format!("netctl {}", shell_words::quoted(&words)),
+                    format!("netctl {}", quote_words(&words)),
                 ))
             }
             _ => Ok(()),

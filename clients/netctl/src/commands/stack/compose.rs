@@ -13,10 +13,11 @@ use std::{
 use clap::Args;
 use model::{ApiError, Code};
 use netd_compose::{Conversion, Dialect, Project, Variables};
+use netd_util::shell::quote_words;
 use serde_json::{Value, json};
 
 use super::files::{environment_variables, invalid_file_error};
-use crate::{output::stderr, shell_words::quoted};
+use crate::output::stderr;
 
 const DEFAULT_FILES: [&str; 4] = [
     "compose.yaml",
@@ -84,7 +85,7 @@ impl Loaded {
         let mut project = Project::parse(&json).map_err(invalid_file_error)?;
         project.learn_dialect(&plugin.probe_dialect(args, &directory)?);
         Ok(Loaded {
-            command: format!("{} {}", plugin.0.join(" "), quoted(&arguments))
+            command: format!("{} {}", plugin.0.join(" "), quote_words(&arguments))
                 .trim_end()
                 .into(),
             variables: plugin.resolve_variables(&project, args, &directory)?,

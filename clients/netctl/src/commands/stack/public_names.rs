@@ -11,9 +11,10 @@ use model::{
     https::{self, PROXY, RouteKey},
     spec::{HttpsRouteSpec, PortList},
 };
+use netd_util::shell::quote_words;
 use serde_json::json;
 
-use crate::{CommandResult, shell_words};
+use crate::CommandResult;
 
 type NamedSpec<'a> = (&'a Name, &'a ServiceSpec);
 
@@ -191,7 +192,7 @@ fn publish_arguments(key: &RouteKey, route: &HttpsRouteSpec) -> String {
     for (name, value) in &route.headers {
         words.extend(["--header".to_owned(), format!("{name}: {value}")]);
     }
-    shell_words::quoted(&words)
+    quote_words(&words)
 }
 
 #[cfg(test)]

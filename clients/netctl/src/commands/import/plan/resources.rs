@@ -6,15 +6,13 @@
 use std::collections::BTreeMap;
 
 use model::{api::NodeView, intent::Availability};
+use netd_util::shell::quote_words;
 use serde_json::{Value, json};
 
 use super::inputs::{Inputs, hostname};
-use crate::{
-    commands::import::{
-        source::{Original, json_items, json_pairs, json_str},
-        step::Step,
-    },
-    shell_words::quoted,
+use crate::commands::import::{
+    source::{Original, json_items, json_pairs, json_str},
+    step::Step,
 };
 
 /// Returns the labels that the host of `netd_node` has in the swarm.
@@ -153,8 +151,8 @@ pub(super) fn check_secret(inputs: Inputs, spec: &Value) -> Result<Option<Step>,
             .find_map(|service| command_to_read_secret(inputs, service, name))
     };
     Err(match reader {
-        Some(reader) => format!("secret {name} is missing; {reader} | {} -", quoted(&words)),
-        None => format!("secret {name} is missing; try: {} FILE", quoted(&words)),
+        Some(reader) => format!("secret {name} is missing; {reader} | {} -", quote_words(&words)),
+        None => format!("secret {name} is missing; try: {} FILE", quote_words(&words)),
     })
 }
 
@@ -177,6 +175,6 @@ fn command_to_read_secret(inputs: Inputs, service: &Original, secret: &str) -> O
         "on {}: docker exec -u 0 $(docker ps -qf label=com.docker.swarm.service.id={} | head -1) cat {}",
         hostname(node),
         service.id,
-        quoted(&[path.display().to_string()])
+        quote_words(&[path.display().to_string()])
     ))
 }
