@@ -2,28 +2,23 @@
 //!
 //! netctl calls [`Run::prepare`], shows the plan to the user, and then calls [`Run::apply`].
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use model::{
-    ApiError, Code, NodeId,
-    api::{Finding, MemberView},
-    hint::inline,
-};
+use model::ApiError;
 use netd_client::{Client, Target};
-use serde::Serialize;
 
 use crate::{
     apply::Applier,
     cluster::Cluster,
-    destination::Destination,
     host::{Docker, Host},
+    login::log_in,
     options::Options,
+    outcome::Outcome,
     own_files,
     plan::{HostPlan, Plan, Planner, missing_docker_setup, refusal},
     release::Release,
     shell::Shell,
     user::User,
-    verify,
 };
 
 /// A plan, with the open connections to its hosts.
@@ -31,17 +26,8 @@ pub struct Run<'a> {
     client: &'a Client,
     release: Release,
     plan: Plan,
-    /// The shells, by the host's index in the plan. A host that could not be reached has none.
-    shells: BTreeMap<usize, Shell>,
-}
-
-/// The result of applying a plan.
-#[derive(Debug, Default, Serialize)]
-pub struct Outcome {
-    /// The nodes that are ready, and against which no check has failed.
-    pub ready: Vec<MemberView>,
-    pub warnings: Vec<String>,
-    pub errors: Vec<ApiError>,
+    /// The shell of each host in the plan. A host that could not be reached has none.
+    shells: Vec<Option<Shell>>,
 }
 
 impl<'a> Run<'a> {
@@ -52,16 +38,10 @@ impl<'a> Run<'a> {
         options.check()?;
 
         let mut hosts = Vec::new();
-        let mut shells = BTreeMap::new();
+        let mut shells = Vec::new();
         for destination in options.destinations() {
-            user.progress(&format!("{destination}: log in ..."));
-            let observed = match observe_as_root(destination, options, user).await {
-                Ok((shell, host)) => {
-                    shells.insert(hosts.len(), shell);
-                    Ok(host)
-                }
-                Err(e) => Err(inline(&e.message, &e.hint)),
-            };
+            let (shell, observed) = log_in(destination, options, user).await;
+            shells.push(shell);
             hosts.push((destination.to_string(), observed));
         }
 
@@ -77,7 +57,7 @@ impl<'a> Run<'a> {
         match manager {
             Ok(None) => {}
             Ok(Some((shell, host))) => {
-                shells.insert(plan.hosts.len(), shell);
+                shells.push(Some(shell));
                 plan.hosts.push(host);
             }
             Err(e) => plan.notes.push(format!(
@@ -105,10 +85,8 @@ impl<'a> Run<'a> {
 
     /// Applies the plan, unless a host is blocked. A host that fails does not stop the others.
     pub async fn apply(&mut self, timeout: Duration, user: &mut dyn User) -> Outcome {
-        let mut outcome = Outcome::default();
         if let Some(refusal) = self.refusal() {
-            outcome.errors.push(refusal);
-            return outcome;
+            return Outcome::refused(refusal);
         }
 
         let applier = Applier {
@@ -116,66 +94,15 @@ impl<'a> Run<'a> {
             release: self.release,
             timeout,
         };
-        let mut nodes = Vec::new();
-        for (index, mut shell) in std::mem::take(&mut self.shells) {
-            match applier.apply(&self.plan.hosts[index], &mut shell, user).await {
-                Ok(node) => nodes.extend(node),
-                Err(e) => outcome.errors.push(e),
-            }
-        }
+        let hosts = self.plan.hosts.iter().zip(std::mem::take(&mut self.shells));
 
+        let mut outcome = Outcome::default();
+        let nodes = outcome.apply_to_hosts(&applier, hosts, user).await;
         if !nodes.is_empty() {
-            user.progress("check the nodes ...");
-            outcome.verify(self.client, &nodes, timeout).await;
+            outcome.verify(&applier, &nodes, user).await;
         }
         outcome
     }
-}
-
-impl Outcome {
-    /// Waits until the nodes are ready, and records what `netctl doctor` finds on them.
-    pub(crate) async fn verify(&mut self, client: &Client, nodes: &[NodeId], timeout: Duration) {
-        for id in nodes {
-            match verify::wait_until_ready(client, *id, timeout).await {
-                Ok(member) => self.ready.push(member),
-                Err(e) => self.errors.push(e),
-            }
-        }
-
-        match verify::doctor_findings(client, nodes).await {
-            Ok(findings) => findings.iter().for_each(|finding| self.record(finding)),
-            Err(e) => {
-                self.ready.clear();
-                let message = format!("the nodes have joined, but cannot be checked: {}", e.message);
-                self.errors.push(ApiError::new(e.code, message, "netctl doctor"));
-            }
-        }
-    }
-
-    /// Records a finding of `netctl doctor` as an error, which also takes its node out of `ready`, or as a warning.
-    fn record(&mut self, finding: &Finding) {
-        let text = format!("on {}: {}", finding.node, inline(&finding.reason, &finding.fix));
-        let text = text.replace(char::is_control, " ");
-        if verify::is_failure(finding) {
-            self.ready.retain(|member| Some(member.id) != finding.node_id);
-            let message = format!("joined, but the check `{}` fails {text}", finding.check);
-            self.errors
-                .push(ApiError::new(Code::Degraded, message, "netctl doctor"));
-        } else {
-            self.warnings.push(text);
-        }
-    }
-}
-
-pub(crate) async fn observe_as_root(
-    destination: &Destination,
-    options: &Options,
-    user: &mut dyn User,
-) -> Result<(Shell, Host), ApiError> {
-    let mut shell = Shell::over_ssh(destination, &options.ssh_options).await?;
-    shell.become_root(user).await?;
-    let host = Host::observe(&mut shell).await?;
-    Ok((shell, host))
 }
 
 /// Plans the Docker setup of the manager's own host, which was not added by this command and may still lack it.

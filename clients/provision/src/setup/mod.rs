@@ -24,7 +24,7 @@ pub use self::{
     plan::SetupPlan,
 };
 use crate::{
-    apply::Applier, cluster::Cluster, own_files, plan::refusal, release::Release, run::Outcome, shell::Shell,
+    apply::Applier, cluster::Cluster, outcome::Outcome, own_files, plan::refusal, release::Release, shell::Shell,
     user::User, verify,
 };
 
@@ -67,10 +67,8 @@ impl<'a> Setup<'a> {
     ///
     /// A failure on the first host ends the run. One on a further host does not stop the others.
     pub async fn apply(&mut self, timeout: Duration, user: &mut dyn User) -> Outcome {
-        let mut outcome = Outcome::default();
         if let Some(refusal) = self.refusal() {
-            outcome.errors.push(refusal);
-            return outcome;
+            return Outcome::refused(refusal);
         }
 
         let applier = Applier {
@@ -78,29 +76,22 @@ impl<'a> Setup<'a> {
             release: self.release,
             timeout,
         };
-        let mut nodes = Vec::new();
-        let shells = std::mem::take(&mut self.shells);
-        for (index, (host, shell)) in self.plan.hosts.iter().zip(shells).enumerate() {
-            // Only a blocked host has no shell.
-            let Some(mut shell) = shell else { continue };
-            let mut applied = applier.apply(host, &mut shell, user).await.map(|id| nodes.extend(id));
-            if index == 0 && applied.is_ok() {
-                applied = self.prepare_cluster(user).await;
-            }
+        let mut hosts = self.plan.hosts.iter().zip(std::mem::take(&mut self.shells));
 
-            if let Err(e) = applied {
-                outcome.errors.push(e);
-                if index == 0 {
-                    return outcome;
-                }
-            }
+        let mut outcome = Outcome::default();
+        let mut nodes = outcome.apply_to_hosts(&applier, hosts.by_ref().take(1), user).await;
+        if outcome.errors.is_empty() {
+            outcome.errors.extend(self.prepare_cluster(user).await.err());
+        }
+        if !outcome.errors.is_empty() {
+            return outcome;
         }
 
+        nodes.extend(outcome.apply_to_hosts(&applier, hosts, user).await);
         if let Err(e) = self.promote_managers(&applier, user).await {
             outcome.errors.push(e);
         }
-        user.progress("check the nodes ...");
-        outcome.verify(self.client, &nodes, timeout).await;
+        outcome.verify(&applier, &nodes, user).await;
         outcome
     }
 

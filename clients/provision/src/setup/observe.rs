@@ -3,14 +3,12 @@
 use model::{
     ApiError, Code,
     api::{AddressView, DoctorReport},
-    hint::inline,
 };
 use netd_client::Client;
 
 use super::plan::Observation;
 use crate::{
-    cluster::Cluster, host::Host, options::Options, run::observe_as_root, shell::Shell, user::User,
-    verify::REPORT_TIMEOUT,
+    cluster::Cluster, host::Host, login::log_in, options::Options, shell::Shell, user::User, verify::REPORT_TIMEOUT,
 };
 
 /// Returns the state, and a shell for the first host and for each further one. A host that refused the login has none.
@@ -44,13 +42,11 @@ pub(super) async fn observe(
 
     let mut shells = vec![Some(first_shell)];
     for destination in options.destinations() {
-        user.progress(&format!("{destination}: log in ..."));
-        let (shell, host) = match observe_as_root(destination, options, user).await {
-            // Users list all their hosts, including the one that they are on.
-            Ok((_, host)) if host.is_same_as(&observed.first_host) => continue,
-            Ok((shell, host)) => (Some(shell), Ok(host)),
-            Err(e) => (None, Err(inline(&e.message, &e.hint))),
-        };
+        let (shell, host) = log_in(destination, options, user).await;
+        // Users list all their hosts, including the one that they are on.
+        if host.as_ref().is_ok_and(|host| host.is_same_as(&observed.first_host)) {
+            continue;
+        }
         shells.push(shell);
         observed.further_hosts.push((destination.to_string(), host));
     }
