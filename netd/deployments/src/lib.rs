@@ -1,7 +1,8 @@
-//! Decides how the last deployment of a stack is undone (docs/design/deployments.md). This package does no I/O.
+//! Judges the deployment of a stack, and decides how it is undone (docs/design/deployments.md). This package does no I/O.
 //!
-//! Each service has three specifications here: the one `before` the deployment, the `deployed` one, and the `current`
-//! one, which differs from that if the service was changed later.
+//! [`conflicts`] checks the result of a deployment that is yet to come. All else is about the last one. Each service
+//! has three specifications there: the one `before` the deployment, the `deployed` one, and the `current` one, which
+//! differs from that if the service was changed later.
 //!
 //! - [`restored_spec`] combines the three into the specification that a service returns to.
 //! - [`plan_rollback`] does that for a whole stack, hands back the routes, ports and data that have passed between its
@@ -12,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod aliases;
+pub mod conflicts;
 mod entrances;
 mod files;
 mod later_changes;

@@ -89,7 +89,7 @@ pub fn admit_rollback(intent: &Intent, name: &Name, previous: &ServiceSpec) -> V
 /// Refuses a deployment that would lose a guard as a side effect. It stores `written`, and removes `removed`.
 ///
 /// The leader gets a deployment as single requests. It can refuse a renamed service only after the old one is removed.
-/// So a client that knows the whole deployment applies the same rule to all of it, before its first change.
+/// So the preview of a deployment applies the same rule to all of it, before its first change.
 pub fn admit_deployment<'a>(
     intent: &Intent,
     written: &[(&Name, &ServiceSpec)],

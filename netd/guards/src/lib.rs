@@ -6,6 +6,7 @@
 //!
 //! - [`admission`] refuses a request that would lose a guard as a side effect, and warns of those that it removes.
 //! - [`rollback`] computes the specification to which a failed update returns.
+//! - [`effects`] lists what a deployment does to the guards of its services.
 //! - [`absent_nodes`] finds the guards that a node has missed while its netd was away.
 //!
 //! [`labels`] and [`port_addresses`] read the labels that set guards. [`renames`] and [`released`] protect those that
@@ -17,6 +18,7 @@ pub mod absent_nodes;
 pub mod admission;
 mod allow_list;
 mod compare;
+pub mod effects;
 mod guard;
 pub mod labels;
 pub mod port_addresses;

@@ -23,7 +23,7 @@ pub use unreadable::UnreadableRecord;
 use crate::{
     admission, intent_of,
     labels::{ALLOW_FROM, label_value},
-    port_addresses, ports, renames, with_service,
+    port_addresses, ports, renames,
 };
 
 /// The annotation that names the guards which a service has inherited. `docker stack deploy` shows no warning of a new
@@ -253,34 +253,6 @@ pub fn protect_successor(
     let warning = format!("{name} inherits {inherited}");
     spec.annotations.insert(INHERITED_GUARDS.to_owned(), inherited);
     Ok(Some(warning))
-}
-
-/// Fails if [`protect_successor`] would refuse a step of a deployment for a guard that an earlier step releases.
-///
-/// The deployment first removes `removed`, and then stores `written` in that order. A step may lose a guard that the
-/// result has: the successor of `a.test` also serves `a.test/admin` until that path has its own successor.
-pub fn simulate_deployment(
-    mut intent: Intent,
-    removed: &[&Name],
-    written: &[(&Name, &ServiceSpec)],
-) -> Result<(), ApiError> {
-    let request = DeployRequest {
-        now: 0,
-        omits_addresses: false,
-    };
-    let mut records = ReleaseRecords::new();
-    for &name in removed {
-        record_change(&mut records, &intent, name, None, request.now);
-        intent.services.remove(name);
-    }
-
-    for &(name, spec) in written {
-        let mut spec = spec.clone();
-        protect_successor(&intent, records.clone(), name, &mut spec, request)?;
-        record_change(&mut records, &intent, name, Some(&spec), request.now);
-        intent = with_service(&intent, name, &spec);
-    }
-    Ok(())
 }
 
 /// Removes [`INHERITED_GUARDS`] from `spec` if it changes a guard that no label names in `stored`, or labels one.

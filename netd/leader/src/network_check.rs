@@ -31,11 +31,43 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 pub async fn prepare_creation(member: &ClusterMember, name: &Name, mut spec: NetworkSpec) -> Result<Command, ApiError> {
     let requested: Vec<IpNet> = spec.subnets().collect();
     let fields = take_fields(member, name, &mut spec)?;
-    let fields = ObjectPatch::Network(name.clone(), Patch::between(&NetworkFields::default(), &fields));
-
     clear_removed_networks(member, name, &requested, spec.vni).await?;
+    check_creation(member, name, spec, &fields, &requested).await
+}
+
+/// Like [`prepare_creation`], but changes nothing. The commands first delete the removed networks of `intent` that are
+/// in the way.
+pub async fn preview_creation(
+    member: &ClusterMember,
+    intent: &Intent,
+    name: &Name,
+    mut spec: NetworkSpec,
+) -> Result<Vec<Command>, ApiError> {
+    let requested: Vec<IpNet> = spec.subnets().collect();
+    let fields = take_fields(member, name, &mut spec)?;
+
+    let in_the_way = removed_networks_in_the_way(intent, name, &requested, spec.vni);
+    let mut commands = Vec::from_iter(
+        in_the_way
+            .into_iter()
+            .map(|name| Command::RemoveNetwork { name: name.clone() }),
+    );
+    commands.push(check_creation(member, name, spec, &fields, &requested).await?);
+    Ok(commands)
+}
+
+/// Asks the hosts about the `requested` subnets, and returns the command that creates the network.
+async fn check_creation(
+    member: &ClusterMember,
+    name: &Name,
+    spec: NetworkSpec,
+    fields: &NetworkFields,
+    requested: &[IpNet],
+) -> Result<Command, ApiError> {
     let hint = format!("netctl network create {name}\nit takes a free subnet");
-    let avoid = check_hosts(member, &requested, &hint).await?;
+    let avoid = check_hosts(member, requested, &hint).await?;
+
+    let fields = ObjectPatch::Network(name.clone(), Patch::between(&NetworkFields::default(), fields));
     Ok(Command::CreateNetwork {
         name: name.clone(),
         spec,
@@ -142,19 +174,7 @@ pub async fn clear_removed_networks(
 ) -> Result<(), ApiError> {
     let intent = member.intent();
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
-    for (removed, network) in intent
-        .networks
-        .iter()
-        .filter(|(removed, _)| intent.fields.is_removed(removed))
-    {
-        let shares_subnet = network
-            .subnets()
-            .any(|existing| requested.iter().any(|subnet| overlaps(subnet, &existing)));
-        let is_in_the_way = removed == name || shares_subnet || vni == Some(network.vni);
-        if !is_in_the_way {
-            continue;
-        }
-
+    for removed in removed_networks_in_the_way(&intent, name, requested, vni) {
         let mut changes = member.intent_changes();
         if timeout_at(deadline, changes.wait_for(|intent| !intent.fields.is_removed(removed)))
             .await
@@ -171,6 +191,25 @@ pub async fn clear_removed_networks(
         }
     }
     Ok(())
+}
+
+/// Lists the networks that are marked as removed, and hold the name, one of the `requested` subnets or the VNI.
+fn removed_networks_in_the_way<'a>(
+    intent: &'a Intent,
+    name: &Name,
+    requested: &[IpNet],
+    vni: Option<Vni>,
+) -> Vec<&'a Name> {
+    let mut in_the_way = Vec::new();
+    for (other, network) in &intent.networks {
+        let shares_subnet = network
+            .subnets()
+            .any(|existing| requested.iter().any(|subnet| overlaps(subnet, &existing)));
+        if intent.fields.is_removed(other) && (other == name || shares_subnet || vni == Some(network.vni)) {
+            in_the_way.push(other);
+        }
+    }
+    in_the_way
 }
 
 /// Maps each member address known from the log or gossip to its node's name.

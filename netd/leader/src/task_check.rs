@@ -65,6 +65,15 @@ impl CheckQuery {
         }
     }
 
+    /// Returns this query with the parameter `take_routes`.
+    #[must_use]
+    pub fn taking_routes(self, take_routes: bool) -> CheckQuery {
+        CheckQuery {
+            take_routes: Some(take_routes),
+            ..self
+        }
+    }
+
     /// What to do about an HTTPS route that another service has.
     pub fn taken_routes(self) -> TakenRoutes {
         match self.take_routes {

@@ -142,6 +142,8 @@ def run_service():
     before = call("GET /v1/stacks/shop/deployment")["services"]["web"]["before"]
     call("POST /v1/services/web/preflight", before)
     call("POST /v1/services/web/check", before)
+    guarded = {**before, "labels": stack, "allow_from": ["192.0.2.0/24"]}
+    call("POST /v1/stacks/shop/preview", {"steps": [{"store": {"name": "web", "spec": guarded}}]})
     call("POST /v1/services/web/file-waits", before)
     call("POST /v1/stacks/shop/deployment/close")
     call("GET /v1/images/rollbacks")

@@ -6,6 +6,7 @@ pub(crate) mod adapt;
 pub(crate) mod cluster;
 mod life_cycle;
 mod netctl;
+mod preview;
 mod recorder;
 mod releases;
 mod same_requests;
@@ -13,6 +14,11 @@ mod same_requests;
 #[test]
 fn the_reader_sends_and_refuses_as_dockers_client_does() {
     tests::in_lab("stack-bodies", 1, same_requests::story);
+}
+
+#[test]
+fn the_leader_previews_a_whole_stack() {
+    tests::in_lab("stack-preview", 2, preview::story);
 }
 
 #[test]

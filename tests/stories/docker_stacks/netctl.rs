@@ -86,9 +86,9 @@ impl Shop<'_> {
                 "networks: {default: {external: true, name: absent}}",
                 "declared as external",
             ),
-            ("secrets: {key: {external: true}}", "secret not found: key"),
+            ("secrets: {key: {external: true}}", "netctl secret create key FILE"),
             ("configs: {empty: {file: /dev/null}}", "larger than 0"),
-            ("services: {db: {ports: ['8080:80']}}", "already in use"),
+            ("services: {db: {ports: ['8080:80']}}", "is published by the service"),
             (
                 "services: {web: {deploy: {placement: {constraints: [colour == red]}}}}",
                 "colour",

@@ -215,7 +215,10 @@ impl<'a> Shop<'a> {
             "volumes: {rows: {}}",
             "volumes: {rows: {}}\nnetworks: {default: {name: wide, ipam: {config: [{subnet: 10.0.0.0/8}]}}}",
         );
-        fails_with(&self.deploy(&[RENAME, overlap], "--prune")?, "has changed no service")?;
+        fails_with(
+            &self.deploy(&[RENAME, overlap], "--prune")?,
+            "network wide: subnet 10.0.0.0/8",
+        )?;
 
         self.push_damaged_image()?;
         let damaged = ("ports: ['5000:80']", "image: IMAGE:damaged");

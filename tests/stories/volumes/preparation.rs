@@ -47,8 +47,11 @@ fn a_deployment_stops_nothing_without_its_node(lab: &Lab, image: &str) -> Result
     prints_on(n1, "shop_old", "n2", "echo row | tee /mnt/rows", "row")?;
     says(n1, "volume ls", "shop_old")?;
 
-    n1.netctl("node pause n2")?.ok()?;
     let rename = write_stack(lab, image, "new", "move")?;
+    let handover = "data in shop_rows on n2 would pass from shop_old to shop_new";
+    says(n1, &format!("{rename} --dry-run"), handover)?;
+
+    n1.netctl("node pause n2")?.ok()?;
     fails_with(
         n1,
         &format!("{rename} --timeout 100ms"),

@@ -193,6 +193,11 @@ pub async fn apply(netd: &Client, kind: FileKind, body: &Value) -> Result<Outcom
     }
 }
 
+/// Returns the content of the secret or config that `body` describes.
+pub fn content(body: &Value) -> Result<Payload> {
+    Ok(json::from_value::<Spec>(body)?.data)
+}
+
 /// Runs the checks of [`apply`] without changing anything.
 pub async fn dry_run(netd: &Client, kind: FileKind, body: &Value) -> Result<()> {
     let spec: Spec = json::from_value(body)?;

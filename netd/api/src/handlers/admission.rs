@@ -7,36 +7,29 @@ use netd_guards::{
 };
 use netd_https::{check::TakenRoutes, open_paths};
 use netd_leader::task_check::CheckQuery;
-use netd_lifecycle::ClusterMember;
-use netd_manager::Manager;
 
-use super::{egress, https, released_guards};
+use super::{egress, https, leader_state::LeaderState, released_guards};
 use crate::compat::gateway_mark;
 
 /// Applies the labels of `spec`, and checks who may reach the service and what it may reach. Returns warnings.
 ///
 /// The labels that act are those which differ from `base`.
 pub(super) async fn admit(
-    member: &ClusterMember,
+    state: LeaderState<'_>,
     name: &Name,
     spec: &mut ServiceSpec,
     base: &ServiceSpec,
     query: CheckQuery,
 ) -> Result<Vec<String>, ApiError> {
-    let manager = member.manager()?;
-    let (mut warnings, inheritance) = apply_guards(&manager, name, spec, base, query)?;
-    if let Err(mut refusal) = admit_options(member, name, spec).await {
-        // The cause may be a guard that the client has not sent.
-        if let Some(inheritance) = inheritance {
-            refusal.message = format!("{}; {inheritance}, unless a label replaces that", refusal.message);
-        }
-        return Err(refusal);
+    let (mut warnings, inheritance) = apply_guards(state, name, spec, base, query)?;
+    if let Err(refusal) = admit_options(state, name, spec).await {
+        return Err(mention_inheritance(refusal, inheritance.as_deref()));
     }
     warnings.extend(inheritance);
 
-    https::admit(&manager, name, spec, query.taken_routes()).await?;
+    https::admit(state, name, spec, query.taken_routes()).await?;
 
-    let intent = manager.store.intent().borrow().clone();
+    let intent = state.intent();
     let side_effects = if query.lifts_guards() {
         SideEffects::Accept
     } else if query.may_be_of_deployment() {
@@ -50,16 +43,24 @@ pub(super) async fn admit(
             .iter()
             .map(ToString::to_string),
     );
-    warnings.extend(https::password_warnings(&manager, name, spec));
+    warnings.extend(https::password_warnings(state, name, spec));
     warnings.extend(open_paths::warnings_for_change(&intent, name, spec));
     Ok(warnings)
+}
+
+/// Adds what a service inherits to its refusal, since the cause may be a guard that the client has not sent.
+pub(super) fn mention_inheritance(mut refusal: ApiError, inheritance: Option<&str>) -> ApiError {
+    if let Some(inheritance) = inheritance {
+        refusal.message = format!("{}; {inheritance}, unless a label replaces that", refusal.message);
+    }
+    refusal
 }
 
 /// Gives `spec` the guards of its labels and of its predecessors. Returns the labels' warnings, and what it inherits.
 ///
 /// This part of [`admit`] needs all ports and routes of the service, but none of its networks and secrets.
 pub(super) fn apply_guards(
-    manager: &Manager,
+    state: LeaderState<'_>,
     name: &Name,
     spec: &mut ServiceSpec,
     base: &ServiceSpec,
@@ -70,25 +71,25 @@ pub(super) fn apply_guards(
 
     let mut inheritance = None;
     if query.may_be_of_deployment() && !query.lifts_guards() {
-        inheritance = released_guards::protect_successor(manager, name, spec, query)?;
+        inheritance = released_guards::protect_successor(state, name, spec, query)?;
     }
     port_addresses::check_for_mistyped_port(spec, base)?;
     Ok((warnings, inheritance))
 }
 
-/// Like [`admit`], for a preview. A deployment previews a service without the ports and routes that it has yet to
-/// take from another, and before its secrets exist.
-pub(super) async fn preview(member: &ClusterMember, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    let stored = member.intent().services.get(name).map(|stored| stored.spec.clone());
+/// Like [`admit`], for the preview of one service. Its client may have left out the ports and routes that the service
+/// has yet to take from another, and its secrets need not exist.
+pub(super) async fn preview(state: LeaderState<'_>, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    let stored = state.intent().services.get(name).map(|stored| stored.spec.clone());
     labels::apply_narrowing_labels(spec, &stored.unwrap_or_default())?;
-    admit_options(member, name, spec).await?;
-    https::preview(&*member.manager()?, name, spec, TakenRoutes::Refuse).await
+    admit_options(state, name, spec).await?;
+    https::preview(state, name, spec, TakenRoutes::Refuse).await
 }
 
-async fn admit_options(member: &ClusterMember, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    gateway_mark::check(&member.intent(), name, spec)?;
-    egress::admit(member, name, spec).await?;
-    policy::admission::admit_service(&member.intent(), name, spec)?;
+async fn admit_options(state: LeaderState<'_>, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    gateway_mark::check(&state.intent(), name, spec)?;
+    egress::admit(state, name, spec).await?;
+    policy::admission::admit_service(&state.intent(), name, spec)?;
     Ok(())
 }
 

@@ -17,7 +17,7 @@ use netd_manager::Changed;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{admission, https};
+use super::{admission, https, leader_state::LeaderState};
 use crate::{
     ApiState,
     http::{
@@ -78,10 +78,9 @@ pub(crate) async fn list_images(State(daemon): State<ApiState>) -> Result<Answer
     Ok(Answer(deployments::rollback_images(&manager).into_values().collect()))
 }
 
-/// Checks the volumes and the guards of a service that a deployment will store, and writes nothing.
+/// Checks a service that a deployment will store against the nodes' volumes and its present tasks, and writes nothing.
 ///
-/// A preview cannot do that: it asks no node, and gets the service without the ports and routes that it takes over.
-/// Returns the service with the guards that it inherits, which the client then checks against its other steps.
+/// Returns the service with the guards that it inherits, since an inherited gateway must be stored before it.
 pub(crate) async fn preflight_service(
     State(daemon): State<ApiState>,
     path: Path<String>,
@@ -101,7 +100,7 @@ pub(crate) async fn preflight_service(
         checks = checks.lifting_guards();
     }
     admission::apply_guards(
-        &manager,
+        LeaderState::of_log(&manager),
         &name,
         &mut spec,
         &current.cloned().unwrap_or_default(),
@@ -156,7 +155,7 @@ pub(crate) async fn check_service(
 
     if !has_dormant_labels(&spec, &stored) {
         follow_labels(&mut spec, &stored)?;
-        https::check_secrets(&manager, &name, &spec)?;
+        https::check_secrets(LeaderState::of_log(&manager), &name, &spec)?;
     }
     let checks = CheckQuery::resolving_image(query.resolve_image);
     task_check::before_update(&member, &name, &mut spec, &stored, checks).await?;

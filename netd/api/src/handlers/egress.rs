@@ -6,14 +6,14 @@ use model::{
     egress::{gateway_of, resolve_gateway_in_stack},
     spec::Egress,
 };
-use netd_lifecycle::ClusterMember;
 
+use super::leader_state::LeaderState;
 use crate::compat::egress_label;
 
 /// Completes and checks the way out of a new or changed service. An address that is new to it costs a query to each
 /// node.
-pub(crate) async fn admit(member: &ClusterMember, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    let intent = member.intent();
+pub(super) async fn admit(state: LeaderState<'_>, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    let intent = state.intent();
     egress_label::check(&intent, name, spec)?;
 
     let stored = intent.services.get(name);
@@ -31,36 +31,33 @@ pub(crate) async fn admit(member: &ClusterMember, name: &Name, spec: &mut Servic
         return Err(missing_gateway(&intent, name, gateway).into());
     }
 
-    check_new_addresses(member, before, spec).await
+    check_new_addresses(state, before, spec).await
 }
 
 /// Checks that the way out of a service's `previous` specification still exists.
-pub(crate) async fn admit_rollback(
-    member: &ClusterMember,
+pub(super) async fn admit_rollback(
+    state: LeaderState<'_>,
     name: &Name,
     current: &ServiceSpec,
     previous: &ServiceSpec,
 ) -> Result<(), ApiError> {
-    let intent = member.intent();
+    let intent = state.intent();
     if let Some(gateway) = gateway_of(previous)
         && !intent.services.contains_key(gateway)
     {
         return Err(missing_gateway(&intent, name, gateway).into());
     }
-    check_new_addresses(member, current.fields.egress.as_ref(), previous).await
+    check_new_addresses(state, current.fields.egress.as_ref(), previous).await
 }
 
 async fn check_new_addresses(
-    member: &ClusterMember,
+    state: LeaderState<'_>,
     before: Option<&Egress>,
     spec: &ServiceSpec,
 ) -> Result<(), ApiError> {
     let is_new = |address: &_| !before.is_some_and(|before| before.addresses().any(|known| known == *address));
     for address in spec.fields.egress.iter().flat_map(Egress::addresses).filter(is_new) {
-        member
-            .manager()?
-            .check_egress_address(&member.intent(), address)
-            .await?;
+        state.manager.check_egress_address(&state.intent(), address).await?;
     }
     Ok(())
 }

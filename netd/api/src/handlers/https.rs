@@ -24,6 +24,7 @@ use netd_lifecycle::ClusterMember;
 use netd_manager::{Condition, Manager};
 use netd_util::clock::unix_secs;
 
+use super::leader_state::LeaderState;
 use crate::{
     ApiState,
     forward::change::commit,
@@ -99,13 +100,13 @@ pub(crate) fn problems(member: &ClusterMember, manager: &Manager) -> Vec<Problem
 /// Turns the labels of `spec` into routes, and checks them.
 ///
 /// Unlike [`admit`], it does not require the secrets of certificates and passwords, which a deployment may still create.
-pub(crate) async fn preview(
-    manager: &Manager,
+pub(super) async fn preview(
+    state: LeaderState<'_>,
     name: &Name,
     spec: &mut ServiceSpec,
     taken: TakenRoutes,
 ) -> Result<(), ApiError> {
-    let intent = manager.store.intent().borrow().clone();
+    let intent = state.intent();
     let empty_spec = ServiceSpec::default();
     let stored_spec = intent.services.get(name).map_or(&empty_spec, |service| &service.spec);
     let plain_routes_before = spec.fields.https.clone();
@@ -114,16 +115,21 @@ pub(crate) async fn preview(
 
     // Release 0.3 stored HTTPS labels without acting on them. Such dormant labels must not block an update, so
     // they become routes only once those are valid.
-    if has_dormant_labels(spec, stored_spec) && check_routes_and_secrets(manager, name, spec).await.is_err() {
+    if has_dormant_labels(spec, stored_spec) && check_routes_and_secrets(state, name, spec).await.is_err() {
         spec.fields.https = plain_routes_before;
         spec.fields.https_routes = other_routes_before;
     }
     model::https::moves::note_taken_routes(&intent, name, spec);
-    check_routes(manager, name, spec, taken).await
+    check_routes(state, name, spec, taken).await
 }
 
-async fn check_routes(manager: &Manager, name: &Name, spec: &ServiceSpec, taken: TakenRoutes) -> Result<(), ApiError> {
-    let intent = manager.store.intent().borrow().clone();
+async fn check_routes(
+    state: LeaderState<'_>,
+    name: &Name,
+    spec: &ServiceSpec,
+    taken: TakenRoutes,
+) -> Result<(), ApiError> {
+    let intent = state.intent();
     if !has_routes(spec) {
         return check::validate_service(&intent, name, spec, taken);
     }
@@ -138,7 +144,7 @@ async fn check_routes(manager: &Manager, name: &Name, spec: &ServiceSpec, taken:
     // The cluster's first route creates the proxy, whose ports must be free.
     if !netd_https::has_routes(&intent) && proxy::find(&intent).is_none() {
         for port in proxy::initial_spec()?.publish {
-            manager.check_port_free(port).await.map_err(|e| ApiError {
+            state.manager.check_port_free(port).await.map_err(|e| ApiError {
                 message: format!("{PROXY} cannot serve HTTPS: {}", e.message),
                 ..e
             })?;
@@ -148,30 +154,34 @@ async fn check_routes(manager: &Manager, name: &Name, spec: &ServiceSpec, taken:
 }
 
 /// Completes and fully checks the routes of a new or changed service.
-pub(crate) async fn admit(
-    manager: &Manager,
+pub(super) async fn admit(
+    state: LeaderState<'_>,
     name: &Name,
     spec: &mut ServiceSpec,
     taken: TakenRoutes,
 ) -> Result<(), ApiError> {
-    preview(manager, name, spec, taken).await?;
-    check_secrets(manager, name, spec)
+    preview(state, name, spec, taken).await?;
+    check_secrets(state, name, spec)
 }
 
 /// Warns of passwords that are probably not what the user has meant.
-pub(super) fn password_warnings(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Vec<String> {
+pub(super) fn password_warnings(state: LeaderState<'_>, name: &Name, spec: &ServiceSpec) -> Vec<String> {
     if !has_routes(spec) {
         return Vec::new();
     }
-    let stored = Stored::read(manager);
+    let stored = state.with(Stored::of);
     check::password_warnings(&stored.intent, &stored, name, spec)
 }
 
 /// Checks that the routes of a service's previous specification are still valid.
-pub(crate) async fn admit_rollback(manager: &Manager, name: &Name, previous: &ServiceSpec) -> Result<(), ApiError> {
+pub(super) async fn admit_rollback(
+    state: LeaderState<'_>,
+    name: &Name,
+    previous: &ServiceSpec,
+) -> Result<(), ApiError> {
     // The general check does not print an unknown secret's name, since the user may have typed a password there.
     // A name that was stored has been a secret's name, so it is safe to print.
-    let stored = Stored::read(manager);
+    let stored = state.with(Stored::of);
     for (key, route) in routes_of(previous) {
         if let Some(secret) = route.password.filter(|secret| stored.of_users(secret).is_none()) {
             return Err(ApiError::new(
@@ -181,19 +191,19 @@ pub(crate) async fn admit_rollback(manager: &Manager, name: &Name, previous: &Se
             ));
         }
     }
-    check_routes_and_secrets(manager, name, previous).await
+    check_routes_and_secrets(state, name, previous).await
 }
 
-async fn check_routes_and_secrets(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    check_routes(manager, name, spec, TakenRoutes::Refuse).await?;
-    check_secrets(manager, name, spec)
+async fn check_routes_and_secrets(state: LeaderState<'_>, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+    check_routes(state, name, spec, TakenRoutes::Refuse).await?;
+    check_secrets(state, name, spec)
 }
 
-pub(super) fn check_secrets(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+pub(super) fn check_secrets(state: LeaderState<'_>, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     if !has_routes(spec) {
         return Ok(());
     }
-    let stored = Stored::read(manager);
+    let stored = state.with(Stored::of);
     check::validate_secrets(&stored.intent, &stored, name, spec, unix_secs())
 }
 

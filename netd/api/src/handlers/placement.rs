@@ -11,6 +11,7 @@ use model::{
 };
 use netd_leader::task_check;
 
+use super::{admission, leader_state::LeaderState};
 use crate::{
     ApiState,
     forward::change::commit,
@@ -51,10 +52,11 @@ pub(crate) async fn preview(
     Body(req): Body<Preview>,
 ) -> Result<Answer<PlacementView>, Fail> {
     let name: Name = parse_segment(path)?;
+    let manager = daemon.cluster()?.manager()?;
     let proposal = match req {
         Preview::Spec(mut spec) => {
             netd_leader::volumes::stay_all::preview(&daemon.cluster()?.intent(), &name, &mut spec)?;
-            super::admission::preview(&*daemon.cluster()?, &name, &mut spec).await?;
+            admission::preview(LeaderState::of_log(&manager), &name, &mut spec).await?;
             task_check::check_new_host_access(&*daemon.cluster()?, &name, &spec)?;
             Proposal::Spec(spec)
         }
@@ -62,7 +64,6 @@ pub(crate) async fn preview(
         Preview::Rebalance(budget) => Proposal::Rebalance(budget),
     };
 
-    let manager = daemon.cluster()?.manager()?;
     let store = manager.store.clone();
     // Placing up to a million tasks must not block an async thread.
     let preview = netd_sync::spawn_blocking(move || {

@@ -9,11 +9,13 @@ use netd_leader::task_check::CheckQuery;
 use netd_manager::Manager;
 use netd_util::clock::unix_secs;
 
+use super::leader_state::LeaderState;
+
 /// The start of each record's key. The name and the revision of its service follow.
 const KEY_PREFIX: &str = "released-guards.";
 
-fn read_records(manager: &Manager) -> (ReleaseRecords, Vec<UnreadableRecord>) {
-    manager.store.with(|state| decode_records(state.secrets()))
+fn read_records(state: LeaderState<'_>) -> (ReleaseRecords, Vec<UnreadableRecord>) {
+    state.with(|state| decode_records(state.secrets()))
 }
 
 fn decode_records(secrets: &BTreeMap<String, Secret>) -> (ReleaseRecords, Vec<UnreadableRecord>) {
@@ -47,10 +49,10 @@ fn describe_unreadable(key: &str, json: &[u8], error: &serde_json::Error) -> Opt
 }
 
 /// Returns the records, or fails if an unreadable one may have guards for `spec`.
-fn read_records_for(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Result<ReleaseRecords, ApiError> {
-    let intent = manager.store.intent().borrow().clone();
+fn read_records_for(state: LeaderState<'_>, name: &Name, spec: &ServiceSpec) -> Result<ReleaseRecords, ApiError> {
+    let intent = state.intent();
     let stored = intent.services.get(name).map(|service| &service.spec);
-    let (records, unreadable) = read_records(manager);
+    let (records, unreadable) = read_records(state);
     for record in unreadable {
         record.check(name, spec, stored, unix_secs())?;
     }
@@ -60,8 +62,20 @@ fn read_records_for(manager: &Manager, name: &Name, spec: &ServiceSpec) -> Resul
 /// Records the guards that the service `name` releases if it gets the specification `next`, or is removed for `None`.
 /// Outdated records are deleted on that occasion.
 pub(super) async fn record(manager: &Manager, name: &Name, next: Option<&ServiceSpec>) -> Result<(), ApiError> {
-    let intent = manager.store.intent().borrow().clone();
-    let (stored, _) = read_records(manager);
+    if let Some(command) = plan_record(LeaderState::of_log(manager), name, next)? {
+        manager.propose_here(rand::random(), command).await?;
+    }
+    Ok(())
+}
+
+/// Returns the command that [`record`] proposes, or `None` if the records stay as they are.
+pub(super) fn plan_record(
+    state: LeaderState<'_>,
+    name: &Name,
+    next: Option<&ServiceSpec>,
+) -> Result<Option<Command>, ApiError> {
+    let intent = state.intent();
+    let (stored, _) = read_records(state);
     let mut records = stored.clone();
     released::record_change(&mut records, &intent, name, next, unix_secs());
 
@@ -74,23 +88,18 @@ pub(super) async fn record(manager: &Manager, name: &Name, next: Option<&Service
         secrets.insert(format!("{KEY_PREFIX}{key}"), Some(Secret(json)));
     }
 
-    if !secrets.is_empty() {
-        manager
-            .propose_here(rand::random(), Command::SetSecrets(secrets))
-            .await?;
-    }
-    Ok(())
+    Ok((!secrets.is_empty()).then_some(Command::SetSecrets(secrets)))
 }
 
 /// Applies the records to a service that a deployment stores. Returns a warning if it inherits a guard.
 pub(super) fn protect_successor(
-    manager: &Manager,
+    state: LeaderState<'_>,
     name: &Name,
     spec: &mut ServiceSpec,
     query: CheckQuery,
 ) -> Result<Option<String>, ApiError> {
-    let intent = manager.store.intent().borrow().clone();
-    let records = read_records_for(manager, name, spec)?;
+    let intent = state.intent();
+    let records = read_records_for(state, name, spec)?;
     let request = DeployRequest {
         now: unix_secs(),
         omits_addresses: query.omits_addresses(),

@@ -30,7 +30,9 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::{sync::Mutex, time::timeout};
 
-use super::{admission, deployments::retract_if_refused, named_orders, services::unknown_service};
+use super::{
+    admission, deployments::retract_if_refused, leader_state::LeaderState, named_orders, services::unknown_service,
+};
 use crate::{
     ApiState,
     compat::{older_client, route_move},
@@ -198,8 +200,9 @@ async fn prepare_replacement(
     retraction: &mut Retraction,
 ) -> Result<Command, Fail> {
     let member = &daemon.cluster()?;
+    let manager = &*member.manager()?;
     stay_all::complete_policy(&mut spec, Some(&stored.spec));
-    warnings.extend(admission::admit(member, name, &mut spec, &stored.spec, query).await?);
+    warnings.extend(admission::admit(LeaderState::of_log(manager), name, &mut spec, &stored.spec, query).await?);
     warnings.extend(early_entrances::check_change(member, name, &spec)?);
     task_check::before_update(member, name, &mut spec, &stored.spec, query).await?;
 
@@ -207,16 +210,13 @@ async fn prepare_replacement(
         cluster::behaviour::to_store(&spec, Some(&stored.spec), model::format::of(&member.intent()));
     spec.mark(&stored.spec, stored.changed);
 
-    member
-        .manager()?
-        .check_new_ports_free(name, &spec, &stored.spec)
-        .await?;
+    manager.check_new_ports_free(name, &spec, &stored.spec).await?;
     stay_all::prepare_service(daemon, name, stored, &spec).await?;
     find_new_volumes(daemon, name, &spec, Some(&stored.spec)).await?;
     if query.may_be_of_deployment() {
-        super::released_guards::record(&*member.manager()?, name, Some(&spec)).await?;
+        super::released_guards::record(manager, name, Some(&spec)).await?;
     }
-    *retraction = deployments::record(&*member.manager()?, query.deployment, name, ServiceWrite::Store(&spec)).await?;
+    *retraction = deployments::record(manager, query.deployment, name, ServiceWrite::Store(&spec)).await?;
 
     Ok(Command::ReplaceService {
         name: name.clone(),

@@ -40,7 +40,9 @@ use netd_peer::Caller;
 use super::{
     admission,
     deployments::{DeploymentQuery, retract_if_refused},
-    https, named_orders,
+    https,
+    leader_state::LeaderState,
+    named_orders,
 };
 use crate::{
     ApiState,
@@ -283,7 +285,7 @@ pub(crate) async fn create(
         named_orders::record_at_creation(&member.intent(), &json, &mut spec, stored.as_ref());
         stay_all::complete_policy(&mut spec, None);
         let base = admission::base_of_creation(&spec, stored.as_ref());
-        warnings = admission::admit(&member, &name, &mut spec, &base, query).await?;
+        warnings = admission::admit(LeaderState::of_log(&manager), &name, &mut spec, &base, query).await?;
         task_check::before_create(&member, &name, &mut spec, stored.as_ref(), query).await?;
         spec.fields.behaviour =
             cluster::behaviour::to_store(&spec, stored.as_ref(), model::format::of(&member.intent()));
@@ -331,18 +333,17 @@ pub(crate) async fn rollback(
     let mut warnings = Vec::new();
     let mut entrance_warning = None;
     let prepare = async {
-        let intent = member.manager()?.store.intent().borrow().clone();
+        let manager = member.manager()?;
+        let state = LeaderState::of_log(&manager);
+        let intent = state.intent();
         // Without a previous specification there is nothing to check: the state machine refuses the command.
         if let Some(service) = intent.services.get(&name)
             && let Some(previous) = &service.previous
         {
             task_check::check_new_host_access(&member, &name, previous)?;
-            https::admit_rollback(&*member.manager()?, &name, previous).await?;
-            super::egress::admit_rollback(&member, &name, &service.spec, previous).await?;
-            member
-                .manager()?
-                .check_new_ports_free(&name, previous, &service.spec)
-                .await?;
+            https::admit_rollback(state, &name, previous).await?;
+            super::egress::admit_rollback(state, &name, &service.spec, previous).await?;
+            manager.check_new_ports_free(&name, previous, &service.spec).await?;
             entrance_warning = early_entrances::check_change(&member, &name, previous)?;
             stay_all::prepare_service(&daemon, &name, service, previous).await?;
             warnings = netd_guards::admission::admit_rollback(&intent, &name, previous);

@@ -37,8 +37,8 @@ use crate::{
         encryption, endpoints, exec,
         files::{self, Configs, Secrets},
         flows, https, https_traffic, images, internal, networks, node_access, nodes, placement, policy, ports,
-        problems, recovery, service_update, services, settings, status, streams, subnets, task_files, task_ports,
-        tasks, trace,
+        problems, recovery, service_update, services, settings, stack_preview, status, streams, subnets, task_files,
+        task_ports, tasks, trace,
         volumes::{copies, drain, moves, release, search},
         watch,
     },
@@ -74,7 +74,7 @@ const FEATURES: &[&str] = &[
     "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy", "status-summary",
     "stay-all", "gateway", "https-routes", "https-traffic", "site-update-order",
     "egress", "moved-addresses", "forward",
-    "guards", "volume-release", "awaited-nodes", "problem-details",
+    "guards", "volume-release", "awaited-nodes", "problem-details", "stack-preview",
 ];
 
 /// Lists the public routes. The columns are: request, answering node, required role, handler and summary.
@@ -239,6 +239,8 @@ fn socket_routes() -> Vec<Route> {
             "Dead nodes that its tasks wait for"),
         route("GET /v1/services/{name}/ending", View, Read, services::ending, "Tasks that are still stopping"),
         route("POST /v1/services/{name}/logs", Reports, Read, services::logs, "Output of its tasks"),
+        route("POST /v1/stacks/{name}/preview", Leader(Assumed), Operate, stack_preview::preview,
+            "The result of a deployment, without a change").body_limit(model::api::StackChange::MAX_BYTES),
         route("GET /v1/stacks/{name}/deployment", Leader(Assumed), Read, deployments::inspect,
             "What the last deployment has changed"),
         route("POST /v1/stacks/{name}/deployment/close", Leader(Assumed), Operate, deployments::close,

@@ -11,8 +11,8 @@ use model::{
     intent::{Placed, SlotSet},
 };
 
-use super::{Command, CommandRefusal, State, extended_syntax};
-use crate::placement::SlotMove;
+use super::{Applied, Command, CommandRefusal, State, extended_syntax};
+use crate::{addresses::Step, placement::SlotMove};
 
 /// A change to preview.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,6 +76,32 @@ impl State {
                 .get(name)
                 .and_then(|service| service.problem.clone()),
         })
+    }
+
+    /// Applies `command` after the preparations that the leader makes for it, and assumes that the nodes give up the
+    /// addresses that it needs. This changes the state, so call it on a copy.
+    ///
+    /// `unix_ms` is the time of the wall clock.
+    pub fn preview_command(&mut self, command: &Command, unix_ms: u64) -> Result<Applied, CommandRefusal> {
+        // Log time advances only with entries, so it lags in an idle cluster.
+        if let Some(offset) = self.clock_offset {
+            self.now_ms += unix_ms.saturating_sub(self.now_ms.wrapping_add(offset));
+        }
+
+        let index = self.applied + 1;
+        if extended_syntax::needed_by(&self.intent, &self.files, command)?.is_some() {
+            self.intent_mut(index).fields.apply(&extended_syntax::patch());
+        }
+        if let Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } = command {
+            // Each round moves a VIP to an address that the service does not name, so the loop ends.
+            while let Some((vni, Step::Propose(change))) = self.vip_relocation_step(command, unix_ms) {
+                self.change_addresses(index, vni, &change)?;
+            }
+            self.assume_room(index, name, spec);
+        }
+
+        self.applied = index + 1;
+        self.run_and_stamp(self.applied, command)
     }
 
     /// Returns the intent once an update has given all slots of a service the program and the mounts of `spec`.

@@ -12,7 +12,7 @@ use proptest::{
 use super::*;
 use crate::{
     allow_list,
-    released::{INHERITED_GUARDS, drop_outdated_note, simulate_deployment},
+    released::{INHERITED_GUARDS, drop_outdated_note},
     with_service,
 };
 
@@ -104,24 +104,26 @@ fn a_route_moves_without_the_password_of_a_path_that_stays() {
 }
 
 #[test]
-fn a_simulation_refuses_the_step_that_would_open_a_guarded_path() {
-    let mut stack = Stack::default();
-    stack.store("web", &in_stack(routes(&[("a.test", ""), ("a.test/admin", "staff")])));
-    let site = in_stack(routes(&[("a.test", "")]));
-    let guarded = in_stack(routes(&[("a.test/admin", "staff")]));
-    let declining = in_stack(json!({"labels": {"netd.https": "a.test=80", "netd.https.password": "none"}}));
-    let [web, front, office] = ["web", "front", "office"].map(name);
+fn the_step_that_would_open_a_guarded_path_is_refused() {
+    let site = ("front", routes(&[("a.test", "")]));
+    let guarded = ("office", routes(&[("a.test/admin", "staff")]));
+    let declining = (
+        "front",
+        json!({"labels": {"netd.https": "a.test=80", "netd.https.password": "none"}}),
+    );
 
-    for (written, is_allowed) in [
-        ([(&front, &site), (&office, &guarded)], false),
-        ([(&office, &guarded), (&front, &site)], true),
-        ([(&front, &declining), (&office, &guarded)], true),
+    // The result of each deployment has the password.
+    for (steps, is_allowed) in [
+        ([&site, &guarded], false),
+        ([&guarded, &site], true),
+        ([&declining, &guarded], true),
     ] {
-        // The result of each deployment has the password.
-        crate::admission::admit_deployment(&stack.intent, &written, [&web]).unwrap();
+        let mut stack = Stack::default();
+        stack.store("web", &in_stack(routes(&[("a.test", ""), ("a.test/admin", "staff")])));
+        stack.remove("web");
 
-        let result = simulate_deployment(stack.intent.clone(), &[&web], &written);
-        assert_eq!(result.is_ok(), is_allowed, "{written:?}");
+        let mut results = steps.iter().map(|(service, json)| stack.deploy(service, json.clone()));
+        assert_eq!(results.all(|result| result.is_ok()), is_allowed, "{steps:?}");
     }
 }
 

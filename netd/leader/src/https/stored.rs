@@ -5,7 +5,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use cluster::{files::Files, state::Secret};
+use cluster::{
+    files::Files,
+    state::{Secret, State},
+};
 use model::{
     ApiError, EndpointId, Intent,
     api::{FileKind, TaskFiles},
@@ -35,16 +38,19 @@ impl Secrets for Stored {
 impl Stored {
     /// Takes a snapshot of this manager's log.
     pub fn read(manager: &Manager) -> Stored {
-        manager.store.with(|state| {
-            let https_secrets = state.secrets().iter().filter(|(name, _)| name.starts_with("https."));
-            Stored {
-                intent: state.intent(),
-                files: state.files().clone(),
-                secrets: https_secrets
-                    .map(|(name, secret)| (name.clone(), secret.clone()))
-                    .collect(),
-            }
-        })
+        manager.store.with(Stored::of)
+    }
+
+    /// Takes a snapshot of `state`.
+    pub fn of(state: &State) -> Stored {
+        let https_secrets = state.secrets().iter().filter(|(name, _)| name.starts_with("https."));
+        Stored {
+            intent: state.intent(),
+            files: state.files().clone(),
+            secrets: https_secrets
+                .map(|(name, secret)| (name.clone(), secret.clone()))
+                .collect(),
+        }
     }
 
     /// Returns all public names with their services and certificates.

@@ -32,7 +32,7 @@ pub(super) async fn print_warnings_or(
     own_warnings: Vec<String>,
 ) -> ChangeAnswer {
     let may_lack_warnings = answer.warnings.is_empty() && !own_warnings.is_empty();
-    if may_lack_warnings && !has_format(cx, admission::RELEASE).await.unwrap_or(false) {
+    if may_lack_warnings && !has_format(&cx.client, admission::RELEASE).await.unwrap_or(false) {
         answer.warnings = own_warnings;
     }
     print_warnings(answer)

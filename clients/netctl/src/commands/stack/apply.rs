@@ -176,8 +176,7 @@ async fn change_services(
     interrupt::catch();
 
     let netd = &cx.client;
-    let pruned = ways_out::users_first(plan.pruned.iter().copied());
-    let (pruned_last, pruned_first): (Vec<_>, Vec<_>) = pruned.into_iter().partition(|info| is_pruned_last(plan, info));
+    let (pruned_first, pruned_last) = ways_out::split_pruned(plan);
     for info in pruned_first {
         report.add_outcome(
             "service",
@@ -205,11 +204,6 @@ async fn change_services(
         data::note_adopted(info);
     }
     Ok(services)
-}
-
-/// Whether a pruned service is still needed while the others are written.
-pub(super) fn is_pruned_last(plan: &Plan<'_>, pruned: &ServiceInfo) -> bool {
-    route_moves::is_holder(plan, &pruned.name) || ways_out::is_needed_until_last(plan, pruned)
 }
 
 fn pre_start<'a>(cx: &'a Context, args: &'a Deploy) -> PreStart<'a> {

@@ -1,8 +1,8 @@
 //! `netctl stack deploy`: creates or updates the objects that a stack file or a Compose project describes.
 //!
 //! The files are converted to *bodies*, requests in Swarm's JSON. Those are adjusted to the cluster and its
-//! data, and checked as a whole, which gives a plan. Only then does `apply` write networks, secrets, configs
-//! and services.
+//! data, and ordered into a plan, which the leader previews as a whole. Only then does `apply` write networks, secrets,
+//! configs and services.
 
 use model::{ApiError, Code, Release, api::DeploymentRecord};
 use netd_compose::Conversion;
@@ -17,7 +17,7 @@ use super::{
     inventory::Inventory,
     older_release,
     plan::Planner,
-    public_names, record, route_moves,
+    preview, public_names, record, route_moves,
     selection::Selected,
 };
 use crate::{
@@ -64,11 +64,11 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
         .services
         .iter()
         .any(|planned| model::https::has_routes(planned.spec()));
-    if has_routes && has_format(cx, Release(0, 5)).await? {
+    if has_routes && has_format(netd, Release(0, 5)).await? {
         route_moves::arrange(&mut plan);
     }
 
-    if has_format(cx, DeploymentRecord::RELEASE).await? {
+    if has_format(netd, DeploymentRecord::RELEASE).await? {
         plan.id = Some(record::deployment_id(&wanted.requests));
     }
     plan.secret_versions = versions.secrets.clone().into();
@@ -78,16 +78,17 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
         data::describe_partial_deployment(&stack, cluster, &plan, &args.data, &whole_file)?.into()
     };
 
-    let mut plan_notes = data::check_kept_volumes(netd, &stack, cluster, &plan, &whole_file).await?;
-    plan_notes.extend(selected.narrow_plan(&mut plan));
-    // These checks need a cluster with the format of release 0.6, and only there does a plan have an id.
+    let mut plan_notes = selected.narrow_plan(&mut plan);
+    // Some checks need a cluster with the format of release 0.6, and only there does a plan have an id.
+    if plan.id.is_some() {
+        let guarded = host_checks::preflight_services(cx, &plan).await?;
+        planner.adopt_inherited_guards(&mut plan, guarded)?;
+    }
+    let previewed = preview::check(&planner, &plan).await?;
+
+    plan_notes.extend(data::check_kept_volumes(netd, &stack, cluster, &plan, &whole_file).await?);
     if plan.id.is_some() {
         data::check_successors(netd, &plan).await?;
-        let guarded = host_checks::preflight_services(cx, &plan).await?;
-        planner.adopt_inherited_guards(&mut plan, guarded).await?;
-
-        let pruned_first = plan.pruned.iter().filter(|info| !apply::is_pruned_last(&plan, info));
-        planner.check_released_guards(&plan, &Vec::from_iter(pruned_first.map(|info| &info.name)))?;
         data::wait_for_nodes_of_successors(&args.wait, args.dry_run, &planner, &plan).await?;
     }
 
@@ -104,7 +105,7 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     }
 
     if args.dry_run {
-        dry_run::print_changes(cx, &planner, &plan, &notes).await
+        dry_run::print_changes(cx, &planner, &plan, previewed.as_ref(), &notes).await
     } else {
         apply::deploy(cx, args, &stack, cluster, &plan).await
     }

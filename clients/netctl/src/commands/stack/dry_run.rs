@@ -1,14 +1,14 @@
-//! `stack deploy --dry-run`: lists what a plan would create, update, run and remove.
+//! `stack deploy --dry-run`: lists what a plan would create, update, run and remove, and the leader's preview of it.
 
 use std::collections::BTreeSet;
 
-use model::ApiError;
+use model::{ApiError, api::StackPreview};
 use netd_swarm::{file_versions::replace_in_routes, service};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::ended::Ended;
 use super::plan::{Digest, Plan, Planner, force_restart, name_of};
+use super::{effects, ended::Ended};
 use crate::{CommandResult, context::Context, output::stderr};
 
 #[derive(Serialize)]
@@ -44,10 +44,12 @@ impl Change {
     }
 }
 
+/// `preview` is `None` if the leader could not preview the whole stack.
 pub(super) async fn print_changes(
     cx: &Context,
     planner: &Planner<'_>,
     plan: &Plan<'_>,
+    preview: Option<&StackPreview>,
     notes: &[String],
 ) -> CommandResult {
     let mut changes = Vec::new();
@@ -73,8 +75,19 @@ pub(super) async fn print_changes(
         });
     }
 
-    let lines = String::from_iter(changes.iter().map(|change| change.line("would")));
-    let answer = json!({"stack": planner.stack, "objects": changes, "notes": notes});
+    let mut lines = String::from_iter(changes.iter().map(|change| change.line("would")));
+    match preview {
+        Some(preview) => {
+            stderr(&effects::format_warnings(preview));
+            lines.push_str(&effects::format(preview));
+        }
+        None => stderr(
+            "note: routes, guards and data are not listed, since the cluster's upgrade to 0.6 is not finished, or the \
+             stack is too large for one request\n",
+        ),
+    }
+
+    let answer = json!({"stack": planner.stack, "objects": changes, "preview": preview, "notes": notes});
     cx.out
         .print_result(&format!("{lines}nothing was changed"), planner.stack, &answer)
 }

@@ -4,7 +4,7 @@
 //!
 //! 1. read the files and images: `files`, `compose`, `selection`, `built_images`, `pushed_images`;
 //! 2. adjust the requests to the cluster's `inventory`: `data`, `file_versions`, `compose_names`, `older_release`;
-//! 3. check and order them: `plan`, `public_names`, `ways_out`, and `dry_run` to print the result;
+//! 3. order them: `plan`, `public_names`, `ways_out`; the leader checks that in a `preview`, which `dry_run` prints;
 //! 4. `apply` them: `host_checks`, `depends_on`, `pre_start`, `ended`, `scale`, `record`, `report`.
 
 mod apply;
@@ -16,6 +16,7 @@ mod depends_on;
 mod deploy;
 mod deploy_args;
 mod dry_run;
+mod effects;
 mod ended;
 mod file_versions;
 mod files;
@@ -26,6 +27,7 @@ mod list;
 mod older_release;
 mod plan;
 mod pre_start;
+mod preview;
 mod public_names;
 mod pushed_images;
 mod record;

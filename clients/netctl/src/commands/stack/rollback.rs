@@ -48,7 +48,7 @@ pub(crate) struct Rollback {
 
 pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
     let stack = args.stack.as_str();
-    if !has_format(cx, DeploymentRecord::RELEASE).await? {
+    if !has_format(&cx.client, DeploymentRecord::RELEASE).await? {
         let message = format!(
             "deployments are recorded only once the cluster's upgrade to {} is finished",
             DeploymentRecord::RELEASE

@@ -10,12 +10,13 @@ use model::{
     https::LABEL,
     spec::{PortList, Resources},
 };
+use netd_deployments::conflicts::conflicting_proxy_port;
 use serde_json::json;
 
 use super::{
     depends_on,
     plan::{Plan, PlannedService, takes_port_of},
-    public_names::{conflicting_proxy_port, shares_route},
+    public_names::shares_route,
 };
 use crate::{
     CommandResult,

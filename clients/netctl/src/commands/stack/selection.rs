@@ -6,14 +6,14 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
-use model::{ApiError, Code, api::FileKind, https::routes_of};
+use model::{ApiError, Code, api::FileKind};
 use netd_compose::Conversion;
-use netd_swarm::file_versions::replace_in_routes;
 use serde_json::Value;
 
 use super::{
     inventory::Inventory,
     plan::{Plan, name_of},
+    preview::secrets_of_routes,
 };
 use crate::CommandResult;
 
@@ -119,15 +119,11 @@ impl Selected {
             return Vec::new();
         }
 
-        let mut secrets = BTreeSet::new();
+        let mut secrets = secrets_of_routes(plan);
         let mut configs = BTreeSet::new();
         let mut jobs = BTreeSet::new();
         for planned in &plan.services {
-            let mut spec = planned.spec().clone();
-            replace_in_routes(&mut spec, &plan.secret_versions);
-            for route in routes_of(&spec).into_values() {
-                secrets.extend(route.password.into_iter().chain(route.certificate));
-            }
+            let spec = planned.spec();
             secrets.extend(spec.run().secrets.iter().map(|file| file.source.clone()));
             configs.extend(spec.run().configs.iter().map(|file| file.source.clone()));
             jobs.extend(

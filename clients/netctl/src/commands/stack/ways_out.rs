@@ -17,8 +17,14 @@ use super::{
 };
 use crate::CommandResult;
 
+/// Returns the pruned services that go before the first write, and those that are needed until after the last one.
+pub(super) fn split_pruned<'a>(plan: &Plan<'a>) -> (Vec<&'a ServiceInfo>, Vec<&'a ServiceInfo>) {
+    let pruned = users_first(plan.pruned.iter().copied()).into_iter();
+    pruned.partition(|info| !route_moves::is_holder(plan, &info.name) && !is_needed_until_last(plan, info))
+}
+
 /// Whether a pruned service must stay until the others are written, because one that is still there leaves through it.
-pub(super) fn is_needed_until_last(plan: &Plan<'_>, pruned: &ServiceInfo) -> bool {
+fn is_needed_until_last(plan: &Plan<'_>, pruned: &ServiceInfo) -> bool {
     let mut deployed = plan.services.iter().filter_map(|planned| planned.stored);
     let mut others = plan.pruned.iter().filter(|other| is_user_of(other, &pruned.name));
     deployed.any(|user| is_user_of(user, &pruned.name))

@@ -18,6 +18,7 @@ use model::{
     },
 };
 pub(super) use moves::{move_all_from, prepare_drain, warn_of_kept_volumes};
+use netd_client::Client;
 
 use crate::{
     CommandResult,
@@ -100,12 +101,12 @@ fn parse_volume_name(text: &str) -> Result<String, String> {
 
 /// Whether the cluster's format records where volumes are.
 pub(super) async fn has_register(cx: &Context) -> Result<bool, ApiError> {
-    has_format(cx, Release(0, 4)).await
+    has_format(&cx.client, Release(0, 4)).await
 }
 
 /// Whether the cluster has finished its upgrade to `needed`, or to a later release.
-pub(super) async fn has_format(cx: &Context, needed: Release) -> Result<bool, ApiError> {
-    match cx.client.get::<UpgradeView>("/v1/cluster/upgrade").await {
+pub(super) async fn has_format(netd: &Client, needed: Release) -> Result<bool, ApiError> {
+    match netd.get::<UpgradeView>("/v1/cluster/upgrade").await {
         Err(e) if e.code == Code::NotFound => Ok(false),
         view => Ok(Release::read(&view?.format) >= Some(needed)),
     }

@@ -72,7 +72,7 @@ pub(super) async fn run(cx: &Context, args: Move) -> CommandResult {
         return cx.out.print_result(&answer.message, &name, &answer);
     }
 
-    if !has_format(cx, task_data::RELEASE).await? {
+    if !has_format(&cx.client, task_data::RELEASE).await? {
         let source = match &from {
             Some(node) => Some(node_view(cx, node).await?.id),
             None => None,
@@ -252,7 +252,7 @@ async fn copies_on(cx: &Context, node: &str) -> Result<Vec<RecordedCopy>, ApiErr
 
 /// Refuses unless all data of the node's tasks can move. From then on, their unnamed volumes are in the register.
 pub(crate) async fn prepare_drain(cx: &Context, node: &str, ignore_binds: bool) -> CommandResult {
-    let is_upgraded = has_format(cx, task_data::RELEASE).await?;
+    let is_upgraded = has_format(&cx.client, task_data::RELEASE).await?;
     if !is_upgraded {
         older_format::check_drain(cx, &node_view(cx, node).await?, ignore_binds).await?;
     }

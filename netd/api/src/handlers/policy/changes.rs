@@ -3,7 +3,7 @@
 use axum::extract::{Path, State};
 use cluster::state::{Applied, Command};
 use model::{
-    Code, Name,
+    Code, Intent, Name,
     api::{ChangeAnswer, PolicyChange, PolicyModes},
     fields::{ObjectPatch, Patch},
     intent::ObjectKey,
@@ -93,23 +93,7 @@ pub(crate) async fn set_network_modes(
 
     let prepare = async {
         let intent = member.manager()?.store.intent().borrow().clone();
-        find_network(&intent, &name)?;
-
-        // `Off` is stored as the absence of a mode.
-        let before = intent.fields.network(&name);
-        let mut after = before.clone();
-        after.policy_in = modes
-            .policy_in
-            .or(before.policy_in)
-            .filter(|mode| *mode != PolicyMode::Off);
-        after.policy_out = modes
-            .policy_out
-            .or(before.policy_out)
-            .filter(|mode| *mode != PolicyMode::Off);
-        Ok(Command::SetFields {
-            patch: ObjectPatch::Network(name.clone(), Patch::between(&before, &after)),
-            command: None,
-        })
+        command_for_modes(&intent, &name, &modes)
     };
 
     let revision = commit(&member, &condition, prepare).await?.revision;
@@ -117,4 +101,25 @@ pub(crate) async fn set_network_modes(
         revision,
         message: format!("network {name} has {}", given.join(" and ")),
     }))
+}
+
+/// Returns the command that gives the network `name` these modes.
+pub(crate) fn command_for_modes(intent: &Intent, name: &Name, modes: &PolicyModes) -> Result<Command, Fail> {
+    find_network(intent, name)?;
+
+    // `Off` is stored as the absence of a mode.
+    let before = intent.fields.network(name);
+    let mut after = before.clone();
+    after.policy_in = modes
+        .policy_in
+        .or(before.policy_in)
+        .filter(|mode| *mode != PolicyMode::Off);
+    after.policy_out = modes
+        .policy_out
+        .or(before.policy_out)
+        .filter(|mode| *mode != PolicyMode::Off);
+    Ok(Command::SetFields {
+        patch: ObjectPatch::Network(name.clone(), Patch::between(&before, &after)),
+        command: None,
+    })
 }

@@ -31,6 +31,7 @@ use super::{
 };
 use crate::commands::stack::{
     plan::{Digest, Planner, name_of, next_body},
+    preview,
     selection::Selected,
 };
 
@@ -232,7 +233,7 @@ impl<'a> HomePlanner<'a> {
         };
 
         // The obstacle may be an error in the file, which no node would accept. Report that in preference.
-        self.planner.validate().await?;
+        preview::check_file(self.planner).await?;
         let message = format!("the tasks of {services} belong with their data on {home}, but cannot run there: {why}");
         Err(ApiError::new(Code::Conflict, message, hint))
     }
@@ -440,7 +441,7 @@ impl<'a> HomePlanner<'a> {
         }
 
         // The obstacle may be an error in the file, which no node would accept. Report that in preference.
-        self.planner.validate().await?;
+        preview::check_file(self.planner).await?;
         let why = first_obstacle.unwrap_or_default();
         let message = format!(
             "no single node can run {} with all volumes and binds{why}",

@@ -1,57 +1,22 @@
-//! Checks and orders the planned services that have a gateway as their way out (`netd.egress`).
+//! Orders the planned services that have a gateway as their way out (`netd.egress`).
 //!
 //! The leader refuses each single change that would cut a service off from its gateway. So a gateway is written before
 //! its users.
 
-use std::collections::BTreeMap;
-
 use model::{
-    ApiError, Code, Name, ServiceSpec,
+    ApiError, Code, Name,
     api::ServiceInfo,
-    egress::{LABEL, UnfitGateway, check_gateway, check_pair, gateway_of},
+    egress::{check_pair, gateway_of},
 };
 
 use super::{Plan, PlannedService, takes_port_of};
-use crate::{CommandResult, commands::stack::inventory::Inventory};
+use crate::CommandResult;
 
-/// Fails if the plan would leave a service without its gateway, or cannot reach its result step by step.
-///
-/// `kept` has the services that the plan leaves alone.
-pub(super) fn check(plan: &Plan<'_>, kept: &[(&Name, &ServiceSpec)]) -> CommandResult {
-    let mut result = BTreeMap::from_iter(kept.iter().copied());
-    result.extend(plan.services.iter().map(|planned| (&planned.name, planned.spec())));
-
-    let is_planned = |name: &Name| plan.services.iter().any(|planned| planned.name == *name);
-    let is_pruned = |name: &Name| plan.pruned.iter().any(|info| info.name == *name);
-    for (&user, &spec) in &result {
-        let Some(gateway) = gateway_of(spec) else { continue };
-        if !is_planned(user) && !is_planned(gateway) && !is_pruned(gateway) {
-            continue;
-        }
-        if let Err(why) = check_gateway(user, spec, |name| result.get(name).copied()) {
-            return Err(unfit_gateway_error(user, gateway, &why, is_pruned(gateway)));
-        }
-    }
-
-    for user in &plan.services {
-        check_no_step_cuts_off(plan, user)?;
-    }
-    Ok(())
-}
-
-fn unfit_gateway_error(user: &Name, gateway: &Name, why: &UnfitGateway, is_pruned: bool) -> ApiError {
-    if is_pruned {
-        let message = format!("{gateway} is the way out of {user}, so --prune cannot remove it");
-        return ApiError::new(Code::Conflict, message, "keep it in the file, or change the way out");
-    }
-    let hint = match why {
-        UnfitGateway::Missing => "give netd.egress a service of the file, another gateway, or an address",
-        UnfitGateway::NotMarked => "give the gateway the label netd.gateway: \"true\"",
-        UnfitGateway::NoSharedNetwork => "list one network under both services",
-        UnfitGateway::Circle(_) => "give the last gateway an address as its netd.egress, or none",
-    };
-    let message = format!("{gateway} cannot be the way out of {user}, because {why}");
-    ApiError::new(Code::Invalid, message, hint)
+/// Fails if no order of the writes keeps each service's way out.
+pub(super) fn check_order(plan: &Plan<'_>) -> CommandResult {
+    plan.services
+        .iter()
+        .try_for_each(|user| check_no_step_cuts_off(plan, user))
 }
 
 /// Fails if the present gateway of `user` would have to change or go before `user` can be written.
@@ -102,25 +67,4 @@ fn cuts_off(gateway: &PlannedService<'_>, user: &PlannedService<'_>) -> bool {
 
 pub(crate) fn is_user_of(service: &ServiceInfo, gateway: &Name) -> bool {
     gateway_of(&service.service.spec) == Some(gateway)
-}
-
-/// Prepares the preview of a gateway, so that the leader does not refuse it for users that the plan changes first.
-pub(super) fn keep_serving_users(name: &Name, spec: &mut ServiceSpec, cluster: &Inventory) {
-    let is_in_use = cluster.services.iter().any(|user| is_user_of(user, name));
-    let Some(stored) = cluster.service(name).filter(|_| is_in_use) else {
-        return;
-    };
-    spec.fields.gateway = true;
-    for network in &stored.service.spec.networks {
-        if !spec.networks.contains(network) {
-            spec.networks.push(network.clone());
-        }
-    }
-}
-
-/// Prepares the preview of a service whose way out does not exist yet.
-pub(super) fn omit_egress(spec: &mut ServiceSpec) {
-    spec.fields.egress = None;
-    spec.labels.remove(LABEL);
-    spec.run_mut().container_labels.remove(LABEL);
 }

@@ -1,24 +1,26 @@
-//! Checks a whole stack against the cluster and orders its changes, without changing anything.
+//! Lists and orders the changes of a deployment, without making any.
 //!
-//! The [`Planner`] takes *bodies*, the requests in Swarm's JSON that were made from the files. It has the
-//! leader validate each, and itself checks what spans several services, such as a port that passes from one
-//! to another. A *hook* is a step of a service's `pre_start`, which runs as a job before the service
-//! starts.
+//! The [`Planner`] takes *bodies*, the requests in Swarm's JSON that were made from the files. A service comes after
+//! those whose ports or routes it takes, and after its gateway and its dependencies. A *hook* is a step of a service's
+//! `pre_start`, which runs as a job before the service starts.
+//!
+//! The leader judges the plan: see [`super::preview`], or `one_by_one` where it cannot take the whole stack.
 
 pub(super) mod gateways;
-mod inherited_guards;
+mod one_by_one;
 mod order;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use model::{
     ApiError, Code, Name, PortRange, ServiceSpec,
-    api::{FileKind, PlacementView, PolicyModes, PolicyView, Preview, ServiceInfo},
-    egress,
+    api::{FileKind, PolicyModes, PolicyView, ServiceInfo},
     spec::{Mount, PortList},
 };
 use netd_client::Client;
 use netd_compose::{Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_START_LABEL};
+use netd_deployments::conflicts;
+use netd_guards::released::INHERITED_GUARDS;
 use netd_swarm::{file, file_versions::Replacements, network, service};
 use serde_json::Value;
 
@@ -260,7 +262,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Builds the plan, or returns the first conflict. With `prune`, it removes the services that have left the
+    /// Builds the plan, which the leader has yet to check. With `prune`, it removes the services that have left the
     /// file.
     pub(super) async fn plan(&self, prune: bool) -> Result<Plan<'a>, ApiError> {
         self.check_external_networks()?;
@@ -276,56 +278,55 @@ impl<'a> Planner<'a> {
             id: None,
         };
 
-        // Services outside the file are either removed, or keep their ports and public names.
-        let mut ports = Vec::new();
-        let mut specs = Vec::new();
         for info in &self.cluster.services {
-            if plan.services.iter().any(|planned| planned.name == info.name) {
+            let labels = &info.service.spec.labels;
+            if stack_of(labels) != Some(self.stack) || plan.services.iter().any(|planned| planned.name == info.name) {
                 continue;
             }
-            let labels = &info.service.spec.labels;
-            let is_of_stack = stack_of(labels) == Some(self.stack);
-            if is_of_stack && labels.get(Hook::LABEL).is_some_and(|value| value == Hook::JOB) {
+            if labels.get(Hook::LABEL).is_some_and(|value| value == Hook::JOB) {
                 plan.earlier_jobs.push(info);
-            } else if is_of_stack && prune {
+            } else if prune {
                 plan.pruned.push(info);
-            } else {
-                ports.extend(info.service.published().places().map(|port| (&info.name, port)));
-                specs.push((&info.name, &info.service.spec));
             }
         }
 
-        check_ports(&plan.services, ports)?;
-        gateways::check(&plan, &specs)?;
-        let planned_specs = Vec::from_iter(plan.services.iter().map(|planned| (&planned.name, &planned.spec)));
-        if plan
-            .services
-            .iter()
-            .any(|planned| model::https::has_routes(&planned.spec))
-        {
-            public_names::check_conflicts(&specs, &planned_specs)?;
+        if let Err(deadlock) = gateways::check_order(&plan).and_then(|()| sort_for_deployment(&mut plan.services)) {
+            // No order helps if the result has a conflict, such as gateways in a circle. Report that in preference.
+            self.check_result(&plan)?;
+            return Err(deadlock);
         }
-        let deployed = netd_guards::intent_of(
-            self.cluster
-                .services
-                .iter()
-                .map(|info| (&info.name, &info.service.spec)),
-        );
-        netd_guards::admission::admit_deployment(&deployed, &planned_specs, plan.pruned.iter().map(|info| &info.name))?;
-        let created = plan.services.iter().filter(|planned| planned.stored.is_none());
-        let created = Vec::from_iter(created.map(PlannedService::spec));
-        for info in &plan.pruned {
-            netd_guards::renames::check_pruned(&info.name, &info.service.spec, &created)?;
-        }
-
-        sort_for_deployment(&mut plan.services)?;
         Ok(plan)
     }
 
-    /// Fails if the stack cannot be deployed even with `--prune`. Prints the same warnings as [`Self::plan`].
-    pub(super) async fn validate(&self) -> CommandResult {
-        let prune = true;
-        self.plan(prune).await.map(drop)
+    /// Fails if the result of the plan has a conflict. The leader's preview includes this check.
+    fn check_result(&self, plan: &Plan<'_>) -> CommandResult {
+        let deployed = self.cluster.services.iter();
+        let before = netd_guards::intent_of(deployed.map(|info| (&info.name, &info.service.spec)));
+        let written = Vec::from_iter(plan.services.iter().map(|planned| (&planned.name, &planned.spec)));
+        conflicts::check_result(
+            &before,
+            &written,
+            &Vec::from_iter(plan.pruned.iter().map(|info| &info.name)),
+        )
+    }
+
+    /// Gives the plan's new services the guards that they inherit, since an inherited gateway changes the order.
+    ///
+    /// `guarded` has the services as the leader's preflight returns them.
+    pub(super) fn adopt_inherited_guards(
+        &self,
+        plan: &mut Plan<'_>,
+        mut guarded: BTreeMap<Name, ServiceSpec>,
+    ) -> CommandResult {
+        for planned in plan.services.iter_mut().filter(|planned| planned.stored.is_none()) {
+            if let Some(mut spec) = guarded.remove(&planned.name)
+                && spec.annotations.contains_key(INHERITED_GUARDS)
+            {
+                self.complete_spec(&mut spec, None)?;
+                planned.spec = spec;
+            }
+        }
+        sort_for_deployment(&mut plan.services)
     }
 
     fn check_external_networks(&self) -> CommandResult {
@@ -425,7 +426,8 @@ impl<'a> Planner<'a> {
                 .await
                 .map_err(with_object_name("service", name_of(body)))?;
             let stored = self.cluster.service(&name);
-            public_names::add_routes_from_labels(&mut spec, stored).map_err(with_object_name("service", &name))?;
+            self.complete_spec(&mut spec, stored)
+                .map_err(with_object_name("service", &name))?;
             if stored.is_some_and(|info| stack_of(&info.service.spec.labels) != Some(self.stack)) {
                 return Err(self.name_taken_error("service", &name));
             }
@@ -434,15 +436,6 @@ impl<'a> Planner<'a> {
                 return Err(ApiError::new(Code::Invalid, message, "rename one of them"));
             }
 
-            let exists = |secret: &str| {
-                self.cluster.has_file(FileKind::Secret, secret)
-                    || self.requests.secrets.iter().any(|body| name_of(body) == secret)
-            };
-            public_names::check_secrets_exist(self.stack, &spec, exists).map_err(with_object_name("service", &name))?;
-            self.resolve_gateway(&mut spec, stored);
-            self.preview(&name, spec.clone())
-                .await
-                .map_err(with_object_name("service", &name))?;
             services.push(PlannedService {
                 name,
                 body,
@@ -453,7 +446,7 @@ impl<'a> Planner<'a> {
                     .filter(|dependency| dependency.service == name_of(body))
                     .collect(),
                 spec,
-                hooks: self.check_hooks(body).await?,
+                hooks: self.check_hooks(body)?,
                 ended: Ended::None,
                 waits_for_node: false,
                 takes_routes_from: Vec::new(),
@@ -462,13 +455,11 @@ impl<'a> Planner<'a> {
         Ok(services)
     }
 
-    /// Completes the name of a newly chosen gateway, as the leader will once the file's services exist.
-    fn resolve_gateway(&self, spec: &mut ServiceSpec, stored: Option<&ServiceInfo>) {
-        if stored.is_none_or(|info| info.service.spec.fields.egress != spec.fields.egress) {
-            egress::resolve_gateway_in_stack(spec, |name| {
-                self.is_in_file(name) || self.cluster.service(name).is_some()
-            });
-        }
+    /// Adds the routes and the gateway's full name, on which the order of the services depends.
+    fn complete_spec(&self, spec: &mut ServiceSpec, stored: Option<&ServiceInfo>) -> CommandResult {
+        conflicts::complete_spec(spec, stored.map(|info| &info.service.spec), |name| {
+            self.is_in_file(name) || self.cluster.service(name).is_some()
+        })
     }
 
     fn is_in_file(&self, service: &Name) -> bool {
@@ -476,10 +467,10 @@ impl<'a> Planner<'a> {
         bodies.any(|body| name_of(body).eq_ignore_ascii_case(service.as_str()))
     }
 
-    /// Returns a service's hooks, after validating their jobs.
+    /// Returns a service's hooks, after checking the names of their jobs.
     ///
     /// Each job replaces any service of its name, which must therefore be such a job too.
-    async fn check_hooks(&self, body: &Value) -> Result<&'a [Hook], ApiError> {
+    fn check_hooks(&self, body: &Value) -> Result<&'a [Hook], ApiError> {
         let hooks = self.hooks.get(name_of(body)).map_or(&[][..], Vec::as_slice);
         for job in hooks.iter().map(|hook| hook.job(body)) {
             let name = name_of(&job);
@@ -499,101 +490,8 @@ impl<'a> Planner<'a> {
                 );
                 return Err(ApiError::new(Code::Conflict, message, "rename one of the two services"));
             }
-
-            if earlier.is_none() {
-                let (name, spec) = service::dry_run(self.netd, &job)
-                    .await
-                    .map_err(with_object_name("job", name))?;
-                self.preview(&name, spec)
-                    .await
-                    .map_err(with_object_name("job", &name))?;
-            }
         }
         Ok(hooks)
-    }
-
-    /// Returns why some of the service's tasks would have no node, or `None` if all can be placed.
-    pub(super) async fn placement_problem(&self, body: &Value) -> Result<Option<String>, ApiError> {
-        let (name, spec) = service::dry_run(self.netd, body).await?;
-        Ok(self.preview(&name, spec).await?.problem)
-    }
-
-    fn is_published_by_other(&self, port: &PortRange, except: &Name) -> bool {
-        let mut others = self.cluster.services.iter().filter(|info| info.name != *except);
-        others.any(|info| publishes(info, port))
-    }
-
-    /// Lets the leader check a service, less the parts that depend on earlier steps of the plan.
-    ///
-    /// The leader checks against the present cluster, in which those steps have not happened.
-    pub(super) async fn preview(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
-        let is_missing = |network: &Name| self.cluster.network(network).is_none();
-        let way_out_may_appear = spec.networks.iter().any(is_missing) || egress::gateway_of(&spec).is_some();
-        self.omit_missing_networks(&mut spec);
-        gateways::keep_serving_users(name, &mut spec, self.cluster);
-        self.omit_contested_ports(name, &mut spec);
-        public_names::remove_contested_names(name, &mut spec, &self.cluster.services);
-        self.omit_own_files(&mut spec)?;
-
-        let path = format!("/v1/services/{name}/preview");
-        match self.netd.post(&path, &Preview::Spec(Box::new(spec.clone()))).await {
-            // The leader has accepted the option and its addresses. `gateways::check` judges the gateway.
-            Err(error) if way_out_may_appear && error.reason == egress::NO_WAY_OUT => {
-                gateways::omit_egress(&mut spec);
-                self.netd.post(&path, &Preview::Spec(Box::new(spec))).await
-            }
-            result => result,
-        }
-    }
-
-    /// Removes the networks that the plan has yet to create, and the settings that may refer to them.
-    fn omit_missing_networks(&self, spec: &mut ServiceSpec) {
-        if spec
-            .networks
-            .iter()
-            .any(|network| self.cluster.network(network).is_none())
-        {
-            spec.fields.fixed_ips.clear();
-            spec.fields.fixed_vips.clear();
-        }
-        spec.networks.retain(|network| self.cluster.network(network).is_some());
-        spec.aliases.retain(|network, _| spec.networks.contains(network));
-        spec.fields
-            .literal_aliases
-            .retain(|network, _| spec.networks.contains(network));
-        spec.fields
-            .network_options
-            .retain(|network, _| spec.networks.contains(network));
-    }
-
-    /// Removes the ports that another service may give up first. [`check_ports`] finds the real conflicts.
-    fn omit_contested_ports(&self, name: &Name, spec: &mut ServiceSpec) {
-        spec.publish
-            .retain(|port| !self.is_published_by_other(&PortRange::of(port), name));
-        spec.fields
-            .port_ranges
-            .retain(|range| !self.is_published_by_other(range, name));
-    }
-
-    /// Removes the secrets and configs that the stack creates. Fails if one of the others does not exist.
-    fn omit_own_files(&self, spec: &mut ServiceSpec) -> CommandResult {
-        let run = spec.run_mut();
-        for (kind, references, stack_files) in [
-            (FileKind::Secret, &mut run.secrets, &self.requests.secrets),
-            (FileKind::Config, &mut run.configs, &self.requests.configs),
-        ] {
-            references.retain(|reference| stack_files.iter().all(|body| name_of(body) != reference.source));
-            let mut external = references.iter().map(|reference| &reference.source);
-            if let Some(absent) = external.find(|source| !self.cluster.has_file(kind, source)) {
-                let hint = format!("netctl {kind} create {absent} FILE");
-                return Err(ApiError::new(
-                    Code::NotFound,
-                    format!("{kind} not found: {absent}"),
-                    hint,
-                ));
-            }
-        }
-        Ok(())
     }
 }
 
@@ -610,23 +508,4 @@ pub(super) fn takes_port_of(taker: &PlannedService, holder: &ServiceInfo) -> boo
 
 fn publishes(info: &ServiceInfo, port: &PortRange) -> bool {
     info.service.published().places().any(|in_use| in_use.clashes(port))
-}
-
-/// Fails if two services would publish one port. `in_use` has the ports of those that the plan leaves
-/// alone.
-fn check_ports<'a>(services: &'a [PlannedService], mut in_use: Vec<(&'a Name, PortRange)>) -> CommandResult {
-    for PlannedService { name, spec, .. } in services {
-        // 0 stands for a port that netd chooses.
-        for port in PortList::of(spec).places().filter(|port| port.first != 0) {
-            if let Some((holder, other)) = in_use.iter().find(|(_, other)| other.clashes(&port)) {
-                let message = format!(
-                    "service {name}: port '{}' is already in use by service '{holder}'",
-                    port.within(other).first
-                );
-                return Err(ApiError::new(Code::Conflict, message, "publish another port"));
-            }
-            in_use.push((name, port));
-        }
-    }
-    Ok(())
 }

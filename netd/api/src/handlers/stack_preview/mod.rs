@@ -1,0 +1,82 @@
+//! Handles `POST /v1/stacks/NAME/preview` (docs/design/deployments.md).
+//!
+//! `rehearsal` makes the deployment's requests on a copy of the state, and `effects` compares the result with the
+//! present state.
+
+mod effects;
+mod rehearsal;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::extract::{Path, State};
+use model::{
+    ApiError, Code, Intent, Name, STACK_LABEL,
+    api::{StackChange, StackPreview, StackStep},
+};
+use netd_deployments::conflicts;
+
+use self::rehearsal::{Rehearsal, name_refused_object};
+use crate::{
+    ApiState,
+    http::{
+        answer::{Answer, Fail},
+        body::Body,
+    },
+};
+
+/// Describes what a deployment would lead to, or fails where one of its requests would. Nothing is stored.
+pub(crate) async fn preview(
+    State(daemon): State<ApiState>,
+    Path(stack): Path<String>,
+    Body(change): Body<StackChange>,
+) -> Result<Answer<StackPreview>, Fail> {
+    let member = daemon.cluster()?;
+    let mut rehearsal = Rehearsal::begin(&member).await?;
+    let before = rehearsal.intent();
+    cluster::upgrade::require(&before, StackChange::RELEASE, "the preview of a stack")?;
+
+    // This comes first, because its refusals say what to change in the file. Those of a single request may not.
+    check_result(&before, &stack, &change)?;
+    let warnings = rehearsal.run(change).await?;
+
+    Ok(Answer(effects::describe(&before, &rehearsal.intent(), warnings)))
+}
+
+/// Checks that the steps stay within the stack, and that their result has no conflict.
+fn check_result(before: &Intent, stack: &str, change: &StackChange) -> Result<(), ApiError> {
+    let mut written = BTreeMap::new();
+    let mut pruned = Vec::new();
+    for step in &change.steps {
+        match step {
+            StackStep::Store { name, spec, .. } => {
+                written.insert(name.clone(), (**spec).clone());
+            }
+            StackStep::Prune(name) => pruned.push(name),
+            StackStep::RunJob { .. } => {}
+        }
+    }
+    for name in written.keys().chain(pruned.iter().copied()) {
+        check_is_of_stack(before, stack, name)?;
+    }
+
+    let names = BTreeSet::from_iter(written.keys().cloned());
+    for (name, spec) in &mut written {
+        let stored = before.services.get(name).map(|service| &service.spec);
+        conflicts::complete_spec(spec, stored, |other| {
+            names.contains(other) || before.services.contains_key(other)
+        })
+        .map_err(|error| name_refused_object("service", name, error))?;
+    }
+    conflicts::check_result(before, &Vec::from_iter(&written), &pruned)
+}
+
+fn check_is_of_stack(intent: &Intent, stack: &str, name: &Name) -> Result<(), ApiError> {
+    match intent.services.get(name) {
+        Some(service) if service.spec.labels.get(STACK_LABEL).map(String::as_str) != Some(stack) => Err(ApiError::new(
+            Code::Conflict,
+            format!("service {name} already exists, and is not part of stack {stack}"),
+            format!("netctl service inspect {name}"),
+        )),
+        _ => Ok(()),
+    }
+}

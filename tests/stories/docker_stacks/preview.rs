@@ -1,0 +1,195 @@
+//! The leader's preview of a whole stack, as `stack deploy` uses it. The services have no replicas, so no task runs.
+
+use anyhow::{Context, Result, ensure};
+use lab::{Host, Lab, Output};
+use model::api::{GuardEffect, StackPreview};
+use serde_json::{Value, json};
+use tests::containers::form_docker_cluster;
+
+/// Text to replace in [`STACK`], and its replacement.
+type Edit<'a> = (&'a str, &'a str);
+
+const STACK: &str = "
+services:
+  web:
+    image: web:1
+    deploy:
+      replicas: 0
+      labels:
+        netd.https: shop.test=80
+        netd.https.password: shop_staff
+        netd.allow-from: 192.0.2.0/24
+    secrets: [staff]
+  db:
+    image: db:1
+    ports: ['127.0.0.1:5432:5432']
+    volumes: ['rows:/data']
+    deploy: {replicas: 0}
+  # more services
+volumes: {rows: {}, fresh: {}}
+secrets: {staff: {file: /run/staff}}
+networks: {default: {ipam: {config: [{subnet: 172.29.0.0/24}]}}}
+";
+const MORE: &str = "# more services";
+
+pub(super) fn story(lab: &Lab) -> Result<()> {
+    form_docker_cluster(lab, false)?;
+    // The requests pass from this worker to the leader.
+    let host = lab.host("n2")?;
+    let settings = "acme-email=a@shop.test acme-directory=https://127.0.0.1:1/none";
+    lab.host("n1")?.netctl(&format!("cluster update {settings}"))?.ok()?;
+    host.sh("echo anna:secret >/run/staff; echo no-colon >/run/malformed")?
+        .ok()?;
+
+    later_steps_see_earlier_ones(host).context("a new stack")?;
+    the_effects_are_listed(host).context("routes, guards and data")?;
+    a_stack_beyond_one_request_is_still_checked(host).context("a large stack")
+}
+
+/// Each of these faults shows only beside objects that the same deployment creates.
+fn later_steps_see_earlier_ones(host: &Host) -> Result<()> {
+    let service = |keys: &str| format!("more: {{image: more:1, deploy: {{replicas: 0}}, {keys}}}");
+    let labelled = |label: &str| format!("more: {{image: more:1, deploy: {{replicas: 0, labels: {{{label}}}}}}}");
+
+    for (edit, exit_code, words) in [
+        (
+            (MORE, &*service("ports: ['5432:1']")),
+            1,
+            "is published by the service shop_db",
+        ),
+        ((MORE, &service("ports: ['443:1']")), 1, "HTTPS needs port 443"),
+        (
+            (MORE, &service("networks: {default: {ipv4_address: 172.30.0.9}}")),
+            2,
+            "172.30.0.9",
+        ),
+        ((MORE, &labelled("netd.https: shop.test=80")), 1, "leads to the service"),
+        ((MORE, &labelled("netd.egress: db")), 2, "cannot be the way out"),
+        (
+            ("/run/staff", "/run/malformed"),
+            2,
+            "service shop_web: https://shop.test",
+        ),
+    ] {
+        for flags in ["--dry-run", "--detach"] {
+            let output = deploy(host, &[edit], flags)?;
+            ensure!(
+                output.code == exit_code && output.stderr.contains(words),
+                "{edit:?} {flags}: {output:?}"
+            );
+            ensure!(!output.stderr.contains("is created"), "{edit:?} {flags}: {output:?}");
+        }
+    }
+    Ok(())
+}
+
+fn the_effects_are_listed(host: &Host) -> Result<()> {
+    let first = [
+        "route https://shop.test would lead to shop_web",
+        "guard would be set: the binding of shop_db to 127.0.0.1:5432",
+        "guard would be set: the allow list of shop_web (192.0.2.0/24)",
+        "guard would be set: the password of https://shop.test (secret shop_staff)",
+        "data in shop_rows would be written by shop_db",
+    ];
+    expect_effects(host, &[], &first)?;
+    deploy(host, &[], "--detach")?.ok()?;
+    expect_effects(host, &[], &[])?;
+
+    expect_effects(
+        host,
+        &[("db:1", "db:2"), ("rows:/data", "fresh:/data")],
+        &[
+            "guard would be kept: the binding of shop_db to 127.0.0.1:5432",
+            "data in shop_fresh would be written by shop_db",
+            "data in shop_rows would be left by shop_db, and not deleted",
+        ],
+    )?;
+
+    let renames = [("  web:", "  site:"), ("  db:", "  store:")];
+    expect_effects(
+        host,
+        &renames,
+        &[
+            "route https://shop.test would move from shop_web to shop_site",
+            "guard would be set: the allow list of shop_site (192.0.2.0/24)",
+            "guard would be kept: the password of https://shop.test (secret shop_staff)",
+            "guard would be set: the binding of shop_store to 127.0.0.1:5432",
+            "data in shop_rows would pass from shop_db to shop_store",
+        ],
+    )?;
+
+    let opened = ("netd.allow-from: 192.0.2.0/24", "");
+    let output = deploy(host, &[opened], "--dry-run -o json")?.ok()?;
+    let preview: StackPreview =
+        serde_json::from_value(serde_json::from_str::<Value>(&output.stdout)?["preview"].take())?;
+    let lifted = preview
+        .guards
+        .iter()
+        .filter(|guard| guard.effect == GuardEffect::Lifted);
+    let lifted = Vec::from_iter(lifted.map(|guard| guard.guard.as_str()));
+    ensure!(lifted == ["the allow list of shop_web (192.0.2.0/24)"], "{lifted:?}");
+
+    // The preview is true: its warning is that of the deployment.
+    let [warning] = &preview.services[&"shop_web".parse()?].warnings[..] else {
+        anyhow::bail!("one warning is expected: {preview:?}");
+    };
+    let deployed = deploy(host, &[opened], "--detach")?.ok()?;
+    ensure!(deployed.stderr.contains(warning), "{deployed:?}");
+    Ok(())
+}
+
+fn a_stack_beyond_one_request_is_still_checked(host: &Host) -> Result<()> {
+    let mut services = serde_json::Map::new();
+    for number in 0..60 {
+        let service = json!({"image": "big:1", "deploy": {"replicas": 0}, "environment": {"A": "x".repeat(30_000)}});
+        services.insert(format!("s{number}"), service);
+    }
+    let dry_run = |services: &serde_json::Map<_, _>| {
+        let text = json!({"services": services}).to_string();
+        std::fs::write(host.path_from_outside("/run/big.yml"), text)?;
+        host.netctl("stack deploy --resolve-image never --dry-run -c /run/big.yml big")
+    };
+
+    let output = dry_run(&services)?.ok()?;
+    ensure!(output.stderr.contains("too large for one request"), "{}", output.stderr);
+
+    services["s59"]["ports"] = json!(["5432:1"]);
+    let output = dry_run(&services)?;
+    ensure!(
+        !output.success() && output.stderr.contains("shop_db"),
+        "{}",
+        output.stderr
+    );
+    Ok(())
+}
+
+/// Checks that a dry run lists exactly these routes, guards and data, and creates and removes nothing.
+fn expect_effects(host: &Host, edits: &[Edit<'_>], expected: &[&str]) -> Result<()> {
+    let objects = || -> Result<Vec<String>> {
+        let kinds = ["service", "network", "secret"];
+        let listed = kinds.map(|kind| host.sh(&format!("netctl {kind} ls -q | grep shop_ || true")));
+        listed.into_iter().map(|output| Ok(output?.stdout)).collect()
+    };
+
+    let before = objects()?;
+    let output = deploy(host, edits, "--dry-run --prune")?.ok()?;
+    let is_effect = |line: &&str| ["route ", "guard ", "data "].iter().any(|kind| line.starts_with(kind));
+    ensure!(
+        Vec::from_iter(output.stdout.lines().filter(is_effect)) == expected,
+        "{output:?}"
+    );
+    ensure!(objects()? == before);
+    Ok(())
+}
+
+fn deploy(host: &Host, edits: &[Edit<'_>], flags: &str) -> Result<Output> {
+    let mut text = STACK.to_owned();
+    for (old, new) in edits {
+        ensure!(text.contains(old), "the stack has no {old}");
+        text = text.replace(old, new);
+    }
+    std::fs::write(host.path_from_outside("/run/stack.yml"), text)?;
+    host.netctl(&format!(
+        "stack deploy --resolve-image never -c /run/stack.yml {flags} shop"
+    ))
+}
