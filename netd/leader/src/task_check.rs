@@ -144,7 +144,8 @@ pub async fn before_update(
     {
         check_pushed_image(&member.intent(), image)?;
     }
-    check_new_host_access(member, name, spec)?;
+    let manager = member.manager()?;
+    check_new_host_access(&manager.store.intent().borrow(), name, spec)?;
 
     let mut check = build_check(spec);
     if !spec.has_tasks() || check == TaskCheck::default() {
@@ -162,7 +163,6 @@ pub async fn before_update(
         check_run(&extended_syntax::without_templates(spec)).map_err(ApiError::from)?;
     }
 
-    let manager = member.manager()?;
     check.skip_image = query.resolve_image == Some(false);
     let wants_platforms = !check.skip_image && spec.run().image != current.run().image;
     check.wants_platforms = wants_platforms;
@@ -189,8 +189,7 @@ pub async fn before_update(
 }
 
 /// Checks devices and privileges, unless the service has the same already.
-pub fn check_new_host_access(member: &ClusterMember, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let intent = member.manager()?.store.intent().borrow().clone();
+pub fn check_new_host_access(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     let access = &spec.fields.host_access;
     let current = intent
         .services
@@ -199,7 +198,7 @@ pub fn check_new_host_access(member: &ClusterMember, name: &Name, spec: &Service
     if access.is_empty() || current == Some(access) {
         return Ok(());
     }
-    check_host_access(&intent, name, spec)
+    check_host_access(intent, name, spec)
 }
 
 /// Extracts the parts of `spec` that a node checks.

@@ -88,11 +88,7 @@ fn the_real_caddy_follows_a_release_and_its_rollback() {
         ok(n1, "service unpublish shop_blue https://shop.test/passwd")?;
 
         println!("step: a faulty secret changes no service");
-        ensure!(
-            deploy("green", &old, "no colon")?
-                .stderr
-                .contains("has changed no service")
-        );
+        ensure!(deploy("green", &old, "no colon")?.stderr.contains("USER:PASSWORD"));
 
         println!("step: a pruned service keeps its route if the successor does not start");
         let file = lab.folder().join("shop.yml");

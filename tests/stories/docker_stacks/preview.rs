@@ -43,6 +43,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
 
     later_steps_see_earlier_ones(host).context("a new stack")?;
     the_effects_are_listed(host).context("routes, guards and data")?;
+    a_step_must_not_open_a_guarded_path(host).context("a split service")?;
     a_stack_beyond_one_request_is_still_checked(host).context("a large stack")
 }
 
@@ -138,29 +139,62 @@ fn the_effects_are_listed(host: &Host) -> Result<()> {
     Ok(())
 }
 
-fn a_stack_beyond_one_request_is_still_checked(host: &Host) -> Result<()> {
-    let mut services = serde_json::Map::new();
-    for number in 0..60 {
-        let service = json!({"image": "big:1", "deploy": {"replicas": 0}, "environment": {"A": "x".repeat(30_000)}});
-        services.insert(format!("s{number}"), service);
-    }
-    let dry_run = |services: &serde_json::Map<_, _>| {
-        let text = json!({"services": services}).to_string();
-        std::fs::write(host.path_from_outside("/run/big.yml"), text)?;
-        host.netctl("stack deploy --resolve-image never --dry-run -c /run/big.yml big")
-    };
+/// The result has the password of `/admin`. But `front` is stored first, and would serve that path without it.
+fn a_step_must_not_open_a_guarded_path(host: &Host) -> Result<()> {
+    let service = |labels: Value| json!({"image": "web:1", "deploy": {"replicas": 0, "labels": labels}});
+    let mut web = service(json!({"netd.https": "split.test=80"}));
+    // A service with a port is pruned before the first write.
+    web["ports"] = json!(["8080:80"]);
+    deploy_services(host, &json!({"web": web}), "--detach split")?.ok()?;
+    let guarded_path = "https://split.test/admin=80 --password-secret shop_staff";
+    host.netctl(&format!("service publish split_web {guarded_path} --detach"))?
+        .ok()?;
 
-    let output = dry_run(&services)?.ok()?;
+    let small = json!({
+        "front": service(json!({"netd.https": "split.test=80"})),
+        "office": service(json!({"netd.https": "split.test/admin=80", "netd.https.password": "shop_staff"})),
+    });
+    let mut large = small.clone();
+    add_large_services(&mut large);
+
+    for services in [small, large] {
+        let output = deploy_services(host, &services, "--prune --detach split")?;
+        let is_refused = output.stderr.contains("split_front would take over from split_web");
+        ensure!(is_refused && !output.stderr.contains("is removed"), "{}", output.stderr);
+    }
+    Ok(())
+}
+
+fn a_stack_beyond_one_request_is_still_checked(host: &Host) -> Result<()> {
+    let mut services = json!({});
+    add_large_services(&mut services);
+    let output = deploy_services(host, &services, "--dry-run big")?.ok()?;
     ensure!(output.stderr.contains("too large for one request"), "{}", output.stderr);
 
     services["s59"]["ports"] = json!(["5432:1"]);
-    let output = dry_run(&services)?;
+    let output = deploy_services(host, &services, "--dry-run big")?;
     ensure!(
         !output.success() && output.stderr.contains("shop_db"),
         "{}",
         output.stderr
     );
     Ok(())
+}
+
+/// Adds services whose variables alone exceed the limit of a preview.
+fn add_large_services(services: &mut Value) {
+    for number in 0..60 {
+        services[format!("s{number}")] =
+            json!({"image": "big:1", "deploy": {"replicas": 0}, "environment": {"A": "x".repeat(30_000)}});
+    }
+}
+
+fn deploy_services(host: &Host, services: &Value, arguments: &str) -> Result<Output> {
+    let text = json!({"services": services}).to_string();
+    std::fs::write(host.path_from_outside("/run/other.yml"), text)?;
+    host.netctl(&format!(
+        "stack deploy --resolve-image never -c /run/other.yml {arguments}"
+    ))
 }
 
 /// Checks that a dry run lists exactly these routes, guards and data, and creates and removes nothing.

@@ -193,6 +193,9 @@ impl<'a> Shop<'a> {
             self.host.sh("curl -s 127.0.0.1:5999")?.ok().map(drop)
         })?;
 
+        let settings = "acme-email=a@a.test acme-directory=https://127.0.0.1:1/none";
+        self.host.netctl(&format!("cluster update {settings}"))?.ok()?;
+
         let before = cluster::generations_and_containers(self.lab)?;
         for (line, words) in [
             ("image: IMAGE:absent", ":absent"),
@@ -201,7 +204,7 @@ impl<'a> Shop<'a> {
             ("volumes: ['c:/c']", "give the volume a longer name"),
             (
                 "labels: {netd.https: a.test=80, netd.https.password: absent}",
-                "no secret",
+                "existing secret",
             ),
         ] {
             fails_with(

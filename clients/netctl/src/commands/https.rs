@@ -14,8 +14,7 @@ use model::{
     reasons::FailingReason,
     spec::AcmeChallenge,
 };
-use netd_util::clock::unix_secs;
-use netd_util::shell::quote_word;
+use netd_util::{clock::unix_secs, shell::quote_word};
 
 use super::https_logs::{self, AccessLogArgs, format_latency};
 use crate::{

@@ -54,7 +54,7 @@ pub struct NewNetwork {
     pub spec: NetworkSpec,
 }
 
-/// One change of a service.
+/// One step of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
@@ -76,6 +76,8 @@ pub enum StackStep {
         /// Its whole specification.
         spec: Box<ServiceSpec>,
     },
+    /// Waits until all tasks of this service are replaced, which frees the addresses of the former ones.
+    AwaitRollout(Name),
     /// Removes the service of this name.
     Prune(Name),
 }

@@ -57,7 +57,7 @@ async fn check_new_addresses(
 ) -> Result<(), ApiError> {
     let is_new = |address: &_| !before.is_some_and(|before| before.addresses().any(|known| known == *address));
     for address in spec.fields.egress.iter().flat_map(Egress::addresses).filter(is_new) {
-        state.manager.check_egress_address(&state.intent(), address).await?;
+        state.check_egress_address(address).await?;
     }
     Ok(())
 }

@@ -56,8 +56,9 @@ pub(crate) async fn preview(
     let proposal = match req {
         Preview::Spec(mut spec) => {
             netd_leader::volumes::stay_all::preview(&daemon.cluster()?.intent(), &name, &mut spec)?;
-            admission::preview(LeaderState::of_log(&manager), &name, &mut spec).await?;
-            task_check::check_new_host_access(&*daemon.cluster()?, &name, &spec)?;
+            let state = LeaderState::of_log(&manager);
+            admission::preview(state, &name, &mut spec).await?;
+            task_check::check_new_host_access(&state.intent(), &name, &spec)?;
             Proposal::Spec(spec)
         }
         Preview::Replicas(replicas) => Proposal::Replicas(replicas),

@@ -340,7 +340,7 @@ pub(crate) async fn rollback(
         if let Some(service) = intent.services.get(&name)
             && let Some(previous) = &service.previous
         {
-            task_check::check_new_host_access(&member, &name, previous)?;
+            task_check::check_new_host_access(&intent, &name, previous)?;
             https::admit_rollback(state, &name, previous).await?;
             super::egress::admit_rollback(state, &name, &service.spec, previous).await?;
             manager.check_new_ports_free(&name, previous, &service.spec).await?;

@@ -64,13 +64,7 @@ impl PreStart<'_> {
             return Ok(());
         }
 
-        let mut jobs = Vec::from_iter(planned.hooks.iter().map(|hook| hook.job(body)));
-        if let Some(egress) = &spec.fields.egress {
-            // A step must not leave under another address than its service.
-            for job in &mut jobs {
-                job["Labels"][model::egress::LABEL] = egress.to_string().into();
-            }
-        }
+        let jobs = planned.jobs(body, &spec);
         let has_replicas_to_stop = planned.stored.is_some() && spec.job.is_none();
         if has_replicas_to_stop {
             // Find invalid jobs while the old tasks still run.

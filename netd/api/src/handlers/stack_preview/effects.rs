@@ -17,7 +17,7 @@ use model::{
 };
 use netd_deployments::differs;
 
-use super::rehearsal::Warnings;
+use super::dry_run::Warnings;
 
 /// `warnings` has an entry for each service that the deployment stores.
 pub(super) fn describe(before: &Intent, after: &Intent, warnings: Warnings) -> StackPreview {

@@ -1,10 +1,10 @@
 //! Handles `POST /v1/stacks/NAME/preview` (docs/design/deployments.md).
 //!
-//! `rehearsal` makes the deployment's requests on a copy of the state, and `effects` compares the result with the
+//! `dry_run` makes the deployment's requests on a copy of the state, and `effects` compares the result with the
 //! present state.
 
+mod dry_run;
 mod effects;
-mod rehearsal;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use model::{
 };
 use netd_deployments::conflicts;
 
-use self::rehearsal::{Rehearsal, name_refused_object};
+use self::dry_run::{DryRun, name_refused_object};
 use crate::{
     ApiState,
     http::{
@@ -31,19 +31,19 @@ pub(crate) async fn preview(
     Body(change): Body<StackChange>,
 ) -> Result<Answer<StackPreview>, Fail> {
     let member = daemon.cluster()?;
-    let mut rehearsal = Rehearsal::begin(&member).await?;
-    let before = rehearsal.intent();
+    let mut dry_run = DryRun::begin(&member).await?;
+    let before = dry_run.intent();
     cluster::upgrade::require(&before, StackChange::RELEASE, "the preview of a stack")?;
 
     // This comes first, because its refusals say what to change in the file. Those of a single request may not.
-    check_result(&before, &stack, &change)?;
-    let warnings = rehearsal.run(change).await?;
+    check_steps(&before, &stack, &change)?;
+    let warnings = dry_run.run(change).await?;
 
-    Ok(Answer(effects::describe(&before, &rehearsal.intent(), warnings)))
+    Ok(Answer(effects::describe(&before, &dry_run.intent(), warnings)))
 }
 
 /// Checks that the steps stay within the stack, and that their result has no conflict.
-fn check_result(before: &Intent, stack: &str, change: &StackChange) -> Result<(), ApiError> {
+fn check_steps(before: &Intent, stack: &str, change: &StackChange) -> Result<(), ApiError> {
     let mut written = BTreeMap::new();
     let mut pruned = Vec::new();
     for step in &change.steps {
@@ -52,7 +52,7 @@ fn check_result(before: &Intent, stack: &str, change: &StackChange) -> Result<()
                 written.insert(name.clone(), (**spec).clone());
             }
             StackStep::Prune(name) => pruned.push(name),
-            StackStep::RunJob { .. } => {}
+            StackStep::RunJob { .. } | StackStep::AwaitRollout(_) => {}
         }
     }
     for name in written.keys().chain(pruned.iter().copied()) {

@@ -31,7 +31,6 @@ use super::{
 };
 use crate::commands::stack::{
     plan::{Digest, Planner, name_of, next_body},
-    preview,
     selection::Selected,
 };
 
@@ -233,7 +232,7 @@ impl<'a> HomePlanner<'a> {
         };
 
         // The obstacle may be an error in the file, which no node would accept. Report that in preference.
-        preview::check_file(self.planner).await?;
+        self.planner.validate().await?;
         let message = format!("the tasks of {services} belong with their data on {home}, but cannot run there: {why}");
         Err(ApiError::new(Code::Conflict, message, hint))
     }
@@ -441,7 +440,7 @@ impl<'a> HomePlanner<'a> {
         }
 
         // The obstacle may be an error in the file, which no node would accept. Report that in preference.
-        preview::check_file(self.planner).await?;
+        self.planner.validate().await?;
         let why = first_obstacle.unwrap_or_default();
         let message = format!(
             "no single node can run {} with all volumes and binds{why}",

@@ -12,7 +12,7 @@ use model::{
     data_sharing::written_mounts,
     intent::Availability,
     register::CopyState,
-    spec::{Mount, VolumePolicy},
+    spec::{Mount, Resources, VolumePolicy},
 };
 use netd_client::Client;
 
@@ -23,10 +23,7 @@ use super::{
 };
 use crate::{
     CommandResult,
-    commands::stack::{
-        plan::{Plan, PlannedService, Planner},
-        preview,
-    },
+    commands::stack::plan::{Plan, PlannedService, Planner},
     context::WaitArgs,
     interrupt,
     output::stderr,
@@ -128,13 +125,15 @@ async fn find_unplaced_successor(planner: &Planner<'_>, plan: &Plan<'_>) -> Resu
             continue;
         };
 
+        // A preview still counts the reservations of the pruned services, so an open node could look full.
+        let mut spec = planned.spec().clone();
+        spec.placement.reserve = Resources::default();
+        spec.fields.generic_resources.clear();
+
         // Only the leader knows whether the policy and the constraints let the tasks start elsewhere.
         let successor = &planned.name;
-        let previewed = preview::check(planner, plan).await?;
-        let service = previewed
-            .as_ref()
-            .and_then(|previewed| previewed.services.get(successor));
-        if service.is_some_and(|service| service.tasks.is_empty()) {
+        let placement = planner.preview_alone(successor, spec).await?;
+        if placement.nodes.iter().all(|node| node.after.is_empty()) {
             let (cause, remedy) = match outage {
                 Some(outage) => (format!("where {}", outage.cause()), outage.remedy().to_owned()),
                 None => ("which is paused".to_owned(), format!("netctl node activate {host}")),

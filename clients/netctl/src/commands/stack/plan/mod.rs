@@ -18,7 +18,7 @@ use model::{
     spec::{Mount, PortList},
 };
 use netd_client::Client;
-use netd_compose::{Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_START_LABEL};
+use netd_compose::{Condition, Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_START_LABEL};
 use netd_deployments::conflicts;
 use netd_guards::released::INHERITED_GUARDS;
 use netd_swarm::{file, file_versions::Replacements, network, service};
@@ -138,6 +138,24 @@ impl PlannedService<'_> {
     pub(super) fn dependency_on(&self, other: &Name) -> Option<&Dependency> {
         let mut all = self.dependencies.iter().copied();
         all.find(|dependency| dependency.on.eq_ignore_ascii_case(other.as_str()))
+    }
+
+    /// Whether the service is written only once the tasks of `other` are replaced.
+    pub(super) fn awaits_rollout_of(&self, other: &Name) -> bool {
+        let dependency = self.dependency_on(other);
+        !self.waits_for_node && dependency.is_some_and(|dependency| dependency.condition != Condition::Started)
+    }
+
+    /// Returns the bodies of the hooks' jobs. `body` is the service's next one, and `spec` its translation.
+    pub(super) fn jobs(&self, body: &Value, spec: &ServiceSpec) -> Vec<Value> {
+        let mut jobs = Vec::from_iter(self.hooks.iter().map(|hook| hook.job(body)));
+        if let Some(egress) = &spec.fields.egress {
+            // A job must not leave under another address than its service.
+            for job in &mut jobs {
+                job["Labels"][model::egress::LABEL] = egress.to_string().into();
+            }
+        }
+        jobs
     }
 
     pub(super) fn comes_after(&self, other: &PlannedService) -> bool {
@@ -290,16 +308,16 @@ impl<'a> Planner<'a> {
             }
         }
 
-        if let Err(deadlock) = gateways::check_order(&plan).and_then(|()| sort_for_deployment(&mut plan.services)) {
+        if let Err(order_error) = gateways::check_order(&plan).and_then(|()| sort_for_deployment(&mut plan.services)) {
             // No order helps if the result has a conflict, such as gateways in a circle. Report that in preference.
-            self.check_result(&plan)?;
-            return Err(deadlock);
+            self.check_conflicts(&plan)?;
+            return Err(order_error);
         }
         Ok(plan)
     }
 
     /// Fails if the result of the plan has a conflict. The leader's preview includes this check.
-    fn check_result(&self, plan: &Plan<'_>) -> CommandResult {
+    fn check_conflicts(&self, plan: &Plan<'_>) -> CommandResult {
         let deployed = self.cluster.services.iter();
         let before = netd_guards::intent_of(deployed.map(|info| (&info.name, &info.service.spec)));
         let written = Vec::from_iter(plan.services.iter().map(|planned| (&planned.name, &planned.spec)));

@@ -1,6 +1,6 @@
 //! Previews single services against the present cluster.
 //!
-//! That tells whether a service fits on a node, while the nodes for a project's data are still being chosen. It also
+//! That tells cheaply whether a service fits on a node, as when netctl chooses the node for a project's data. It also
 //! checks a plan that the leader cannot preview as a whole: before the upgrade to 0.6 is finished, or if the stack is too
 //! large for one request. The earlier steps of the plan have not happened then, so each service goes without the parts
 //! that depend on them, and this module checks those parts itself.
@@ -22,6 +22,12 @@ use crate::{
 };
 
 impl Planner<'_> {
+    /// Fails if the stack cannot be deployed even with `--prune`. Prints the same warnings as [`Self::plan`].
+    pub(crate) async fn validate(&self) -> CommandResult {
+        let prune = true;
+        self.check_one_by_one(&self.plan(prune).await?).await
+    }
+
     /// Checks each service of the plan, and then the conflicts between them.
     pub(crate) async fn check_one_by_one(&self, plan: &Plan<'_>) -> CommandResult {
         for planned in &plan.services {
@@ -43,7 +49,7 @@ impl Planner<'_> {
             }
         }
         check_ports(&plan.services, kept_ports)?;
-        self.check_result(plan)
+        self.check_conflicts(plan)
     }
 
     async fn check_alone(&self, planned: &PlannedService<'_>) -> CommandResult {
@@ -68,7 +74,7 @@ impl Planner<'_> {
     /// Lets the leader check a service, less the parts that depend on earlier steps of the plan.
     ///
     /// The leader checks against the present cluster, in which those steps have not happened.
-    async fn preview_alone(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
+    pub(crate) async fn preview_alone(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
         let is_missing = |network: &Name| self.cluster.network(network).is_none();
         let way_out_may_appear = spec.networks.iter().any(is_missing) || egress::gateway_of(&spec).is_some();
         self.omit_missing_networks(&mut spec);
@@ -79,7 +85,7 @@ impl Planner<'_> {
 
         let path = format!("/v1/services/{name}/preview");
         match self.netd.post(&path, &Preview::Spec(Box::new(spec.clone()))).await {
-            // The leader has accepted the option and its addresses. `check_result` judges the gateway.
+            // The leader has accepted the option and its addresses. `check_conflicts` judges the gateway.
             Err(error) if way_out_may_appear && error.reason == egress::NO_WAY_OUT => {
                 omit_egress(&mut spec);
                 self.netd.post(&path, &Preview::Spec(Box::new(spec))).await
@@ -163,7 +169,7 @@ fn omit_egress(spec: &mut ServiceSpec) {
 /// Removes the names from a spec that is about to be previewed, if another service still blocks one of
 /// them.
 ///
-/// The leader would judge them by the cluster before the deployment. `check_result` judges them instead.
+/// The leader would judge them by the cluster before the deployment. `check_conflicts` judges them instead.
 fn remove_contested_names(name: &Name, spec: &mut ServiceSpec, services: &[ServiceInfo]) {
     let mut routed = spec.clone();
     // An invalid label is ignored here, since the leader reports it.

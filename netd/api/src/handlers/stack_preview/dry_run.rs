@@ -1,11 +1,12 @@
 //! Makes the requests of a deployment on a copy of the leader's state.
 //!
 //! Each request passes the same admission and the same state machine as a real one, and sees the effects of the earlier
-//! ones. No task runs in the copy, so the checks of images, binds, volumes and the hosts' ports are left out.
+//! ones. The nodes are asked about new subnets, egress addresses and the proxy's ports, but not about images, binds,
+//! volumes and published ports: the routes in `deployments` do that.
 
 use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 
-use cluster::state::{Command, State, check_file, check_gateway_removal};
+use cluster::state::{Command, RolloutEnd, State, check_file, check_gateway_removal};
 use model::{
     ApiError, Code, Intent, Name, ServiceSpec,
     api::{FileKind, FileSpec, NewNetwork, Payload, StackChange, StackStep},
@@ -20,7 +21,12 @@ use netd_lifecycle::ClusterMember;
 use netd_manager::Manager;
 use netd_util::clock::unix_ms;
 
-use crate::handlers::{admission, leader_state::LeaderState, policy::changes::command_for_modes, released_guards};
+use crate::handlers::{
+    admission,
+    leader_state::{LeaderState, StateCopy},
+    policy::changes::command_for_modes,
+    released_guards,
+};
 
 /// Stands for the content of a secret or config that the client has not sent. The log refuses an empty one.
 const PLACEHOLDER: &[u8] = b"-";
@@ -29,26 +35,26 @@ const PLACEHOLDER: &[u8] = b"-";
 pub(super) type Warnings = BTreeMap<Name, Vec<String>>;
 
 /// A copy of the state, with the requests so far.
-pub(super) struct Rehearsal<'a> {
+pub(super) struct DryRun<'a> {
     member: &'a ClusterMember,
     manager: Arc<Manager>,
-    state: State,
+    copy: StateCopy,
 }
 
-impl<'a> Rehearsal<'a> {
+impl<'a> DryRun<'a> {
     pub(super) async fn begin(member: &'a ClusterMember) -> Result<Self, ApiError> {
         let manager = member.manager()?;
         let store = manager.store.clone();
         let copy = netd_sync::spawn_blocking(move || store.with(State::clone)).await;
-        Ok(Rehearsal {
+        Ok(DryRun {
             member,
             manager,
-            state: copy.map_err(|e| ApiError::internal("a preview", e))?,
+            copy: StateCopy::new(copy.map_err(|e| ApiError::internal("a preview", e))?),
         })
     }
 
     pub(super) fn intent(&self) -> Arc<Intent> {
-        self.state.intent()
+        self.copy.state.intent()
     }
 
     /// Makes all requests, up to the first refusal.
@@ -98,6 +104,7 @@ impl<'a> Rehearsal<'a> {
                 stored.map_err(|e| name_refused_object("job", &name, e))?;
                 self.remove_service(&name).await
             }
+            StackStep::AwaitRollout(name) => self.complete_rollout(name).await,
             StackStep::Prune(name) => {
                 let removed = self.remove_service(&name).await;
                 removed.map_err(|e| name_refused_object("service", &name, e))
@@ -114,7 +121,7 @@ impl<'a> Rehearsal<'a> {
 
     async fn create_file(&mut self, kind: FileKind, name: &str, content: Option<&Payload>) -> Result<(), ApiError> {
         // Another deployment of the same file may have created it meanwhile.
-        if self.state.files().of(kind).contains_key(name) {
+        if self.copy.state.files().of(kind).contains_key(name) {
             return Ok(());
         }
 
@@ -141,7 +148,7 @@ impl<'a> Rehearsal<'a> {
         stay_all::complete_policy(&mut spec, current);
         let base = current.cloned().unwrap_or_default();
         let warnings = admission::admit(self.leader_state(), name, &mut spec, &base, query).await?;
-        task_check::check_new_host_access(self.member, name, &spec)?;
+        task_check::check_new_host_access(&intent, name, &spec)?;
         spec.fields.behaviour = cluster::behaviour::to_store(&spec, current, model::format::of(&intent));
 
         let inherited = spec.annotations.get(INHERITED_GUARDS).filter(|_| stored.is_none());
@@ -171,6 +178,20 @@ impl<'a> Rehearsal<'a> {
         }
     }
 
+    /// Ends the service's rollout, if it has one. No task runs in the copy, so none ends by itself.
+    async fn complete_rollout(&mut self, name: Name) -> Result<(), ApiError> {
+        let Some(generation) = self.intent().services.get(&name).map(|service| service.generation) else {
+            return Ok(());
+        };
+        self.apply(Command::EndRollout {
+            service: name,
+            generation,
+            end: RolloutEnd::Completed,
+            message: String::new(),
+        })
+        .await
+    }
+
     /// Removes a service if it exists.
     async fn remove_service(&mut self, name: &Name) -> Result<(), ApiError> {
         if !self.intent().services.contains_key(name) {
@@ -192,19 +213,19 @@ impl<'a> Rehearsal<'a> {
     }
 
     fn leader_state(&self) -> LeaderState<'_> {
-        LeaderState::of_copy(&self.manager, &self.state)
+        LeaderState::of_copy(&self.manager, &self.copy)
     }
 
     async fn apply(&mut self, command: Command) -> Result<(), ApiError> {
         // Placing up to a million tasks must not block an async thread.
-        let mut state = std::mem::take(&mut self.state);
+        let mut state = std::mem::take(&mut self.copy.state);
         let applied = netd_sync::spawn_blocking(move || {
             let result = state.preview_command(&command, unix_ms());
             (state, result)
         });
 
         let (state, result) = applied.await.map_err(|e| ApiError::internal("a preview", e))?;
-        self.state = state;
+        self.copy.state = state;
         result.map(drop).map_err(ApiError::from)
     }
 }
