@@ -21,6 +21,10 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     n1.import_image(&image, &[], &["ENV STORE=db"])?;
     create_on_n1(n1, "db", &format!("--image {image} --with-registry-auth"))?;
 
+    let other_files = "--mount-rm /mnt --mount-add type=volume,source=other,target=/mnt";
+    let early_port = format!("service update db {other_files} --publish-add 5999:80 --dry-run");
+    fails_with(n1, &early_port, "change the mounts first")?;
+
     let before = tests::tasks_of(n1, "db")?[0].pid;
     for line in ["volume move db n2", "node drain n1 --move-volumes"] {
         fails_with(n1, line, "db could not run on n2")?;

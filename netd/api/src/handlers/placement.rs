@@ -9,7 +9,10 @@ use model::{
     ApiError, Name, NodeId,
     api::{AwaitedNodes, NodePlacement, PlacementView, Preview, Rebalance, Rebalanced},
 };
-use netd_leader::task_check;
+use netd_leader::{
+    task_check,
+    volumes::{early_entrances, stay_all},
+};
 
 use super::{admission, leader_state::LeaderState};
 use crate::{
@@ -18,6 +21,7 @@ use crate::{
     http::{
         answer::{Answer, Fail, parse_segment},
         body::Body,
+        parameters::Query,
     },
     pipeline::condition::IfMatch,
 };
@@ -45,20 +49,32 @@ pub(crate) async fn rebalance(
     }
 }
 
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct PreviewQuery {
+    /// Whether to refuse a new port, route or alias that would lead to tasks with other files, as an update does.
+    /// Default: false, since a deployment may end those tasks first.
+    check_entrances: Option<bool>,
+}
+
 /// Computes the placement that a change would produce, on a copy of the state. Nothing is stored.
 pub(crate) async fn preview(
     State(daemon): State<ApiState>,
     path: Path<String>,
+    Query(query): Query<PreviewQuery>,
     Body(req): Body<Preview>,
 ) -> Result<Answer<PlacementView>, Fail> {
     let name: Name = parse_segment(path)?;
     let manager = daemon.cluster()?.manager()?;
     let proposal = match req {
         Preview::Spec(mut spec) => {
-            netd_leader::volumes::stay_all::preview(&daemon.cluster()?.intent(), &name, &mut spec)?;
+            stay_all::preview(&daemon.cluster()?.intent(), &name, &mut spec)?;
             let state = LeaderState::of_log(&manager);
             admission::preview(state, &name, &mut spec).await?;
             task_check::check_new_host_access(&state.intent(), &name, &spec)?;
+            if query.check_entrances == Some(true) {
+                early_entrances::check_change(&*daemon.cluster()?, &name, &spec)?;
+            }
             Proposal::Spec(spec)
         }
         Preview::Replicas(replicas) => Proposal::Replicas(replicas),

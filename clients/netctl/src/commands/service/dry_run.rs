@@ -12,6 +12,7 @@ use model::{
 
 use crate::{
     CommandResult,
+    commands::volume::has_format,
     context::Context,
     output::{Cell, Column, Format, Table, Tone, cell, column, stderr},
 };
@@ -46,7 +47,11 @@ pub(super) async fn check_secrets_of_routes(cx: &Context, before: &ServiceSpec, 
 
 /// Prints the placement that a change would produce.
 pub(super) async fn print_preview(cx: &Context, name: &Name, change: &Preview) -> CommandResult {
-    let view: PlacementView = cx.client.post(&format!("/v1/services/{name}/preview"), change).await?;
+    let mut path = format!("/v1/services/{name}/preview");
+    if matches!(change, Preview::Spec(_)) && has_format(&cx.client, model::data_rules::RELEASE).await? {
+        path.push_str("?check_entrances=true");
+    }
+    let view: PlacementView = cx.client.post(&path, change).await?;
     match cx.out.format {
         Format::Json => return cx.out.print_object(name.as_str(), &view),
         _ => cx.out.print_table(&table(&view), &[])?,
