@@ -1,4 +1,4 @@
-//! The leader's preview of a whole stack, as `stack deploy` uses it. The services have no replicas, so no task runs.
+//! The leader's preview of a whole stack, as `stack deploy` uses it. Its files have no replicas, so no container runs.
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, Output};
@@ -36,13 +36,14 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     form_docker_cluster(lab, false)?;
     // The requests pass from this worker to the leader.
     let host = lab.host("n2")?;
-    let settings = "acme-email=a@shop.test acme-directory=https://127.0.0.1:1/none";
+    let settings = "worker-access=operate acme-email=a@shop.test acme-directory=https://127.0.0.1:1/none";
     lab.host("n1")?.netctl(&format!("cluster update {settings}"))?.ok()?;
-    host.sh("echo anna:secret >/run/staff; echo no-colon >/run/malformed")?
-        .ok()?;
+    std::fs::write(host.path_from_outside("/run/staff"), "anna:secret")?;
+    std::fs::write(host.path_from_outside("/run/malformed"), "no colon")?;
 
     later_steps_see_earlier_ones(host).context("a new stack")?;
     the_effects_are_listed(host).context("routes, guards and data")?;
+    only_a_pruned_service_frees_its_address(host).context("a fixed address")?;
     a_step_must_not_open_a_guarded_path(host).context("a split service")?;
     a_stack_beyond_one_request_is_still_checked(host).context("a large stack")
 }
@@ -59,11 +60,7 @@ fn later_steps_see_earlier_ones(host: &Host) -> Result<()> {
             "is published by the service shop_db",
         ),
         ((MORE, &service("ports: ['443:1']")), 1, "HTTPS needs port 443"),
-        (
-            (MORE, &service("networks: {default: {ipv4_address: 172.30.0.9}}")),
-            2,
-            "172.30.0.9",
-        ),
+        ((MORE, &labelled("netd.vip: 172.30.0.9")), 2, "172.30.0.9"),
         ((MORE, &labelled("netd.https: shop.test=80")), 1, "leads to the service"),
         ((MORE, &labelled("netd.egress: db")), 2, "cannot be the way out"),
         (
@@ -81,13 +78,19 @@ fn later_steps_see_earlier_ones(host: &Host) -> Result<()> {
             ensure!(!output.stderr.contains("is created"), "{edit:?} {flags}: {output:?}");
         }
     }
+
+    // `db` is stored first, and gets the lowest free address as its VIP. The leader moves that out of the way.
+    for host_part in 2..=4 {
+        let named_vip = labelled(&format!("netd.vip: 172.29.0.{host_part}"));
+        deploy(host, &[(MORE, &named_vip)], "--dry-run")?.ok()?;
+    }
     Ok(())
 }
 
 fn the_effects_are_listed(host: &Host) -> Result<()> {
     let first = [
         "route https://shop.test would lead to shop_web",
-        "guard would be set: the binding of shop_db to 127.0.0.1:5432",
+        "guard would be set: the binding of shop_db to 127.0.0.1:5432/tcp",
         "guard would be set: the allow list of shop_web (192.0.2.0/24)",
         "guard would be set: the password of https://shop.test (secret shop_staff)",
         "data in shop_rows would be written by shop_db",
@@ -100,7 +103,7 @@ fn the_effects_are_listed(host: &Host) -> Result<()> {
         host,
         &[("db:1", "db:2"), ("rows:/data", "fresh:/data")],
         &[
-            "guard would be kept: the binding of shop_db to 127.0.0.1:5432",
+            "guard would be kept: the binding of shop_db to 127.0.0.1:5432/tcp",
             "data in shop_fresh would be written by shop_db",
             "data in shop_rows would be left by shop_db, and not deleted",
         ],
@@ -114,7 +117,7 @@ fn the_effects_are_listed(host: &Host) -> Result<()> {
             "route https://shop.test would move from shop_web to shop_site",
             "guard would be set: the allow list of shop_site (192.0.2.0/24)",
             "guard would be kept: the password of https://shop.test (secret shop_staff)",
-            "guard would be set: the binding of shop_store to 127.0.0.1:5432",
+            "guard would be set: the binding of shop_store to 127.0.0.1:5432/tcp",
             "data in shop_rows would pass from shop_db to shop_store",
         ],
     )?;
@@ -137,6 +140,36 @@ fn the_effects_are_listed(host: &Host) -> Result<()> {
     let deployed = deploy(host, &[opened], "--detach")?.ok()?;
     ensure!(deployed.stderr.contains(warning), "{deployed:?}");
     Ok(())
+}
+
+/// The old task of `holder` keeps its address until it ends. The leader waits for that only if the task has lost its slot.
+fn only_a_pruned_service_frees_its_address(host: &Host) -> Result<()> {
+    host.netctl("network create fixed --subnet 172.28.0.0/24")?.ok()?;
+    let flags = "--label com.docker.stack.namespace=fixed --network fixed --ip 172.28.0.10";
+    host.netctl(&format!("service create holder {flags} -- sleep 600"))?
+        .ok()?;
+
+    let spec = json!(tests::inspect_service(host, "holder")?.service.spec);
+    let moved: Value = serde_json::from_str(&spec.to_string().replace("172.28.0.10", "172.28.0.11"))?;
+    let move_holder = json!({"store": {"name": "holder", "spec": moved}});
+    let take_address = json!({"store": {"name": "taker", "spec": spec}});
+
+    let netd = netd_client::Client::new(host.path_from_outside(netd_client::DEFAULT_SOCKET));
+    let runtime = tokio::runtime::Runtime::new()?;
+    for (steps, is_accepted) in [
+        (json!([move_holder, take_address]), false),
+        (json!([{"prune": "holder"}, take_address]), true),
+    ] {
+        let change = json!({"steps": steps});
+        let result: Result<StackPreview, _> = runtime.block_on(netd.post("/v1/stacks/fixed/preview", &change));
+        ensure!(result.is_ok() == is_accepted, "{result:?}");
+    }
+
+    // The real requests agree.
+    host.netctl("service rm holder --detach")?.ok()?;
+    host.netctl(&format!("service create taker {flags} -- sleep 600"))?
+        .ok()
+        .map(drop)
 }
 
 /// The result has the password of `/admin`. But `front` is stored first, and would serve that path without it.

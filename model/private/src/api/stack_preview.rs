@@ -76,8 +76,6 @@ pub enum StackStep {
         /// Its whole specification.
         spec: Box<ServiceSpec>,
     },
-    /// Waits until all tasks of this service are replaced, which frees the addresses of the former ones.
-    AwaitRollout(Name),
     /// Removes the service of this name.
     Prune(Name),
 }

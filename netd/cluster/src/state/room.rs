@@ -13,7 +13,7 @@
 
 use std::borrow::Cow;
 
-use model::{ApiError, Name, Release, STACK_LABEL, ServiceSpec, Vni, intent::ObjectKey};
+use model::{ApiError, Name, Release, STACK_LABEL, ServiceSpec, Vni, intent::ObjectKey, ledger::Owner};
 
 use super::{Command, State};
 use crate::{
@@ -137,7 +137,13 @@ impl State {
 
         // Each round opens a ledger, releases blocks or borrowed addresses, or ends quarantines. The loop ends
         // because a ledger opens once, no round gives anything to a node, and only a release starts a quarantine.
-        while let Some((vni, Step::Propose(change))) = self.step_for_service(name, &spec, &observed) {
+        while let Some((vni, step)) = self.step_for_service(name, &spec, &observed) {
+            let change = match step {
+                Step::Propose(change) => Some(change),
+                Step::Wait => self.return_of_leaving_task(vni),
+                Step::Proceed | Step::Held(_) => None,
+            };
+            let Some(change) = change else { return };
             if self.change_addresses(index, vni, &change).is_err() {
                 return;
             }
@@ -147,6 +153,18 @@ impl State {
                 }
             });
         }
+    }
+
+    /// Returns the request with which a node will give up the address of a task that is no longer placed there.
+    fn return_of_leaving_task(&self, vni: Vni) -> Option<AddressChange> {
+        let mut grants = self.intent.fields.ledgers.get(&vni)?.grants.iter();
+        grants.find_map(|(&offset, grant)| match (&grant.owner, grant.node) {
+            (Owner::Task(service, slot), Some(node)) if !self.intent.holds(service, node, *slot) => {
+                let returned = AddressRequest::Return([(offset, grant.since)].into());
+                Some(AddressChange::Request(node, returned))
+            }
+            _ => None,
+        })
     }
 
     fn step_for_service(&self, name: &Name, spec: &ServiceSpec, observed: &Observed<'_>) -> Option<(Vni, Step)> {

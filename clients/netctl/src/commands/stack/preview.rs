@@ -144,7 +144,7 @@ async fn translate_writes(planner: &Planner<'_>, plan: &Plan<'_>) -> Result<Vec<
     Ok(writes)
 }
 
-/// Puts the jobs and services among `writes` into an order that `apply` may take, and adds its waits and removals.
+/// Puts the jobs and services among `writes` into an order that `apply` may take, and adds its removals.
 fn order_steps(plan: &Plan<'_>, writes: &[StackStep], timing: Timing) -> Vec<StackStep> {
     // Each service follows its own jobs.
     let mut steps_by_service = BTreeMap::new();
@@ -156,7 +156,7 @@ fn order_steps(plan: &Plan<'_>, writes: &[StackStep], timing: Timing) -> Vec<Sta
                 own_steps.push(step.clone());
                 steps_by_service.insert(name, std::mem::take(&mut own_steps));
             }
-            StackStep::AwaitRollout(_) | StackStep::Prune(_) => {}
+            StackStep::Prune(_) => {}
         }
     }
 
@@ -164,11 +164,6 @@ fn order_steps(plan: &Plan<'_>, writes: &[StackStep], timing: Timing) -> Vec<Sta
     let (pruned_first, pruned_last) = ways_out::split_pruned(plan);
     let mut steps = Vec::from_iter(pruned_first.into_iter().map(prune));
     for planned in order_of_writes(plan, timing) {
-        let awaited = plan
-            .services
-            .iter()
-            .filter(|other| planned.awaits_rollout_of(&other.name));
-        steps.extend(awaited.map(|other| StackStep::AwaitRollout(other.name.clone())));
         steps.extend(steps_by_service.remove(&planned.name).unwrap_or_default());
     }
     steps.extend(pruned_last.into_iter().map(prune));

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, fmt::Display, sync::Arc};
 
-use cluster::state::{Command, RolloutEnd, State, check_file, check_gateway_removal};
+use cluster::state::{Command, State, check_file, check_gateway_removal};
 use model::{
     ApiError, Code, Intent, Name, ServiceSpec,
     api::{FileKind, FileSpec, NewNetwork, Payload, StackChange, StackStep},
@@ -104,7 +104,6 @@ impl<'a> DryRun<'a> {
                 stored.map_err(|e| name_refused_object("job", &name, e))?;
                 self.remove_service(&name).await
             }
-            StackStep::AwaitRollout(name) => self.complete_rollout(name).await,
             StackStep::Prune(name) => {
                 let removed = self.remove_service(&name).await;
                 removed.map_err(|e| name_refused_object("service", &name, e))
@@ -176,20 +175,6 @@ impl<'a> DryRun<'a> {
                 inheritance.as_deref(),
             )),
         }
-    }
-
-    /// Ends the service's rollout, if it has one. No task runs in the copy, so none ends by itself.
-    async fn complete_rollout(&mut self, name: Name) -> Result<(), ApiError> {
-        let Some(generation) = self.intent().services.get(&name).map(|service| service.generation) else {
-            return Ok(());
-        };
-        self.apply(Command::EndRollout {
-            service: name,
-            generation,
-            end: RolloutEnd::Completed,
-            message: String::new(),
-        })
-        .await
     }
 
     /// Removes a service if it exists.

@@ -52,7 +52,7 @@ fn check_steps(before: &Intent, stack: &str, change: &StackChange) -> Result<(),
                 written.insert(name.clone(), (**spec).clone());
             }
             StackStep::Prune(name) => pruned.push(name),
-            StackStep::RunJob { .. } | StackStep::AwaitRollout(_) => {}
+            StackStep::RunJob { .. } => {}
         }
     }
     for name in written.keys().chain(pruned.iter().copied()) {

@@ -18,7 +18,7 @@ use model::{
     spec::{Mount, PortList},
 };
 use netd_client::Client;
-use netd_compose::{Condition, Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_START_LABEL};
+use netd_compose::{Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_START_LABEL};
 use netd_deployments::conflicts;
 use netd_guards::released::INHERITED_GUARDS;
 use netd_swarm::{file, file_versions::Replacements, network, service};
@@ -138,12 +138,6 @@ impl PlannedService<'_> {
     pub(super) fn dependency_on(&self, other: &Name) -> Option<&Dependency> {
         let mut all = self.dependencies.iter().copied();
         all.find(|dependency| dependency.on.eq_ignore_ascii_case(other.as_str()))
-    }
-
-    /// Whether the service is written only once the tasks of `other` are replaced.
-    pub(super) fn awaits_rollout_of(&self, other: &Name) -> bool {
-        let dependency = self.dependency_on(other);
-        !self.waits_for_node && dependency.is_some_and(|dependency| dependency.condition != Condition::Started)
     }
 
     /// Returns the bodies of the hooks' jobs. `body` is the service's next one, and `spec` its translation.
