@@ -184,7 +184,7 @@ impl Shop<'_> {
 
     fn prune_frees_a_port(&self) -> Result<()> {
         fs::write(&self.file, FILE.replace("IMAGE", &self.image).replace("web:", "front:"))?;
-        self.refuses_at_once("", "in use by service 'shop_web'")?;
+        self.refuses_at_once("", "is published by the service shop_web")?;
         self.deploy("", "--prune")?.ok()?;
         self.lists("services shop", "shop_db\nshop_front\n")
     }

@@ -142,7 +142,8 @@ fn the_effects_are_listed(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// The old task of `holder` keeps its address until it ends. The leader waits for that only if the task has lost its slot.
+/// The old task of `holder` keeps its address until it ends. If the task has lost its slot, another task may take the
+/// address over, and a VIP gets it once the node has returned it.
 fn only_a_pruned_service_frees_its_address(host: &Host) -> Result<()> {
     host.netctl("network create fixed --subnet 172.28.0.0/24")?.ok()?;
     let flags = "--label com.docker.stack.namespace=fixed --network fixed --ip 172.28.0.10";
@@ -154,20 +155,25 @@ fn only_a_pruned_service_frees_its_address(host: &Host) -> Result<()> {
     let move_holder = json!({"store": {"name": "holder", "spec": moved}});
     let take_address = json!({"store": {"name": "taker", "spec": spec}});
 
+    let as_vip = json!({"networks": ["fixed"], "fixed_vips": ["172.28.0.10"]});
+    let take_as_vip = json!({"store": {"name": "taker", "spec": as_vip}});
+
     let netd = netd_client::Client::new(host.path_from_outside(netd_client::DEFAULT_SOCKET));
     let runtime = tokio::runtime::Runtime::new()?;
-    for (steps, is_accepted) in [
-        (json!([move_holder, take_address]), false),
-        (json!([{"prune": "holder"}, take_address]), true),
+    for (steps, refusal) in [
+        (json!([move_holder, take_address]), Some("in_use")),
+        (json!([{"prune": "holder"}, take_address]), None),
+        (json!([{"prune": "holder"}, take_as_vip]), None),
     ] {
         let change = json!({"steps": steps});
         let result: Result<StackPreview, _> = runtime.block_on(netd.post("/v1/stacks/fixed/preview", &change));
-        ensure!(result.is_ok() == is_accepted, "{result:?}");
+        let reason = result.as_ref().err().map(|error| error.reason.as_str());
+        ensure!(reason == refusal, "{result:?}");
     }
 
     // The real requests agree.
     host.netctl("service rm holder --detach")?.ok()?;
-    host.netctl(&format!("service create taker {flags} -- sleep 600"))?
+    host.netctl("service create taker --network fixed --vip 172.28.0.10 -- sleep 600")?
         .ok()
         .map(drop)
 }
@@ -190,10 +196,14 @@ fn a_step_must_not_open_a_guarded_path(host: &Host) -> Result<()> {
     let mut large = small.clone();
     add_large_services(&mut large);
 
-    for services in [small, large] {
+    for (size, services) in [("small", small), ("large", large)] {
         let output = deploy_services(host, &services, "--prune --detach split")?;
         let is_refused = output.stderr.contains("split_front would take over from split_web");
-        ensure!(is_refused && !output.stderr.contains("is removed"), "{}", output.stderr);
+        ensure!(
+            is_refused && !output.stderr.contains("is removed"),
+            "{size}: {}",
+            output.stderr
+        );
     }
     Ok(())
 }

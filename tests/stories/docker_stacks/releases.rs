@@ -193,6 +193,7 @@ impl<'a> Shop<'a> {
             self.host.sh("curl -s 127.0.0.1:5999")?.ok().map(drop)
         })?;
 
+        // Without these, a route is refused for its certificate before its password is read.
         let settings = "acme-email=a@a.test acme-directory=https://127.0.0.1:1/none";
         self.host.netctl(&format!("cluster update {settings}"))?.ok()?;
 
@@ -220,12 +221,14 @@ impl<'a> Shop<'a> {
         );
         fails_with(
             &self.deploy(&[RENAME, overlap], "--prune")?,
-            "network wide: subnet 10.0.0.0/8",
+            "network wide: the subnet 10.0.0.0/8",
         )?;
 
         self.push_damaged_image()?;
         let damaged = ("ports: ['5000:80']", "image: IMAGE:damaged");
-        fails_with(&self.deploy(&[RENAME, damaged], "--prune")?, "unknown blob")?;
+        let failure = self.deploy(&[RENAME, damaged], "--prune")?;
+        fails_with(&failure, "unknown blob")?;
+        fails_with(&failure, "has changed no service")?;
         ensure!(cluster::generations_and_containers(self.lab)? == before);
         Ok(())
     }

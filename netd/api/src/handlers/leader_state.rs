@@ -61,7 +61,7 @@ impl<'a> LeaderState<'a> {
         }
     }
 
-    /// Fails if no node has the egress address. A preview asks only once about each address.
+    /// Checks an egress address against those of the nodes. A preview asks only once about each address.
     pub(super) async fn check_egress_address(self, address: IpAddr) -> Result<(), ApiError> {
         if let Some(copy) = self.copy
             && !copy.checked_addresses.lock().ignore_poison().insert(address)

@@ -93,8 +93,11 @@ impl State {
             self.intent_mut(index).fields.apply(&extended_syntax::patch());
         }
         if let Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } = command {
-            // Each round moves a VIP to an address that the service does not name, so the loop ends.
-            while let Some((vni, Step::Propose(change))) = self.vip_relocation_step(command, unix_ms) {
+            // Each address that the service names may be the automatic VIP of another.
+            for _ in 0..spec.fields.fixed_ips.len() + spec.fields.fixed_vips.len() {
+                let Some((vni, Step::Propose(change))) = self.vip_relocation_step(command, unix_ms) else {
+                    break;
+                };
                 self.change_addresses(index, vni, &change)?;
             }
             self.assume_room(index, name, spec);

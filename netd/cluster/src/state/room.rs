@@ -156,6 +156,8 @@ impl State {
     }
 
     /// Returns the request with which a node will give up the address of a task that is no longer placed there.
+    ///
+    /// It takes any such task of the network. A caller that awaits a certain address repeats the call.
     fn return_of_leaving_task(&self, vni: Vni) -> Option<AddressChange> {
         let mut grants = self.intent.fields.ledgers.get(&vni)?.grants.iter();
         grants.find_map(|(&offset, grant)| match (&grant.owner, grant.node) {

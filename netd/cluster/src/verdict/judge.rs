@@ -60,7 +60,9 @@ impl Judge {
         }
     }
 
-    /// Returns the verdicts of the nodes that have a problem. That of a dead host applies once the host answers again.
+    /// Returns the verdicts of the nodes that have a problem.
+    ///
+    /// A node whose host is down has one too. It keeps that node down when its host answers again, until its tasks do.
     pub fn verdicts(&self) -> &BTreeMap<NodeId, Verdict> {
         &self.verdicts
     }

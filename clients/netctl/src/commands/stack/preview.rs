@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    ApiError,
+    ApiError, Name,
     api::{FileKind, NewNetwork, ServiceInfo, StackChange, StackPreview, StackStep},
     https::routes_of,
 };
+use netd_guards::admission::GUARD_LOST;
 use netd_swarm::{file, file_versions::replace_in_routes, network, service};
 
 use super::{
@@ -14,7 +15,7 @@ use super::{
     report::with_object_name,
     ways_out,
 };
-use crate::commands::volume::has_format;
+use crate::{commands::volume::has_format, output::stderr};
 
 /// Which of the plan's services is written first if several wait concurrently.
 #[derive(Clone, Copy)]
@@ -23,73 +24,119 @@ enum Timing {
     LaterEndsFirst,
 }
 
-/// Fails if the leader would refuse the plan. Returns its preview, or `None` if it could not get all of the plan.
+/// The requests of a plan, before its services are put into an order.
+struct PlanRequests<'a> {
+    plan: &'a Plan<'a>,
+    /// Those for networks, secrets, configs and earlier jobs. It has no steps.
+    other_requests: StackChange,
+    /// For each service, the jobs of its `pre_start` and then its own write.
+    writes: BTreeMap<Name, Vec<StackStep>>,
+}
+
+/// Fails if the leader would refuse the plan.
+///
+/// Returns its preview, or `None` if the cluster's upgrade is not finished or the plan exceeds one request.
 pub(super) async fn check(planner: &Planner<'_>, plan: &Plan<'_>) -> Result<Option<StackPreview>, ApiError> {
     if !has_format(planner.netd, StackChange::RELEASE).await? {
         planner.check_one_by_one(plan).await?;
         return Ok(None);
     }
 
-    let mut change = build_change(planner, plan).await?;
-    if fits_one_request(&change) {
-        return preview_in_either_order(planner, plan, change).await.map(Some);
+    let mut requests = PlanRequests::translate(planner, plan).await?;
+    if requests.are_within_limit() {
+        return requests.preview(planner).await.map(Some);
     }
 
-    // Only the leader can tell whether one step releases a guard that a later one lacks. That needs no variables.
+    // Only the leader can tell whether one step releases a guard that a later one lacks, and variables do not matter for
+    // that. Any other refusal may be due to their absence, as with a template that reads one.
     planner.check_one_by_one(plan).await?;
-    omit_large_fields(&mut change);
-    if fits_one_request(&change) {
-        preview_in_either_order(planner, plan, change).await?;
+    requests.omit_large_fields();
+    if requests.are_within_limit()
+        && let Err(error) = requests.preview(planner).await
+        && (error.reason == GUARD_LOST || error.retryable)
+    {
+        return Err(error);
     }
     Ok(None)
 }
 
-fn fits_one_request(change: &StackChange) -> bool {
-    serde_json::to_vec(change).is_ok_and(|json| json.len() <= StackChange::MAX_BYTES)
-}
+impl<'a> PlanRequests<'a> {
+    /// Lists the requests that `apply` makes for the plan. Each job of a `pre_start` counts as due.
+    async fn translate(planner: &Planner<'_>, plan: &'a Plan<'a>) -> Result<PlanRequests<'a>, ApiError> {
+        let mut writes = BTreeMap::new();
+        for planned in &plan.services {
+            writes.insert(planned.name.clone(), translate_service(planner, plan, planned).await?);
+        }
+        Ok(PlanRequests {
+            plan,
+            other_requests: translate_other_requests(planner, plan)?,
+            writes,
+        })
+    }
 
-fn omit_large_fields(change: &mut StackChange) {
-    for step in &mut change.steps {
-        if let StackStep::Store { spec, .. } | StackStep::RunJob { spec, .. } = step {
-            spec.env.clear();
-            spec.annotations.clear();
+    /// Asks the leader. If it refuses, tries the opposite order of the services that wait concurrently.
+    ///
+    /// The order can matter: the successor of `a.test` also serves the guarded `a.test/admin` until that path has its
+    /// own successor. Nobody knows how long a hook or a dependency takes, so one good order suffices.
+    async fn preview(&self, planner: &Planner<'_>) -> Result<StackPreview, ApiError> {
+        let path = format!("/v1/stacks/{}/preview", planner.stack);
+        let change = self.in_order(Timing::EarlierEndsFirst);
+        let refusal = match planner.netd.post(&path, &change).await {
+            Err(refusal) if !refusal.retryable => refusal,
+            result => return result,
+        };
+
+        let opposite = self.in_order(Timing::LaterEndsFirst);
+        if opposite == change {
+            return Err(refusal);
+        }
+        match planner.netd.post(&path, &opposite).await {
+            Ok(preview) => {
+                stderr(&format!(
+                    "warning: depending on which service's wait ends first, the deployment may fail halfway: {}; \
+                     a depends_on between the services settles their order\n",
+                    refusal.message
+                ));
+                Ok(preview)
+            }
+            Err(error) if error.retryable => Err(error),
+            Err(_) => Err(refusal),
+        }
+    }
+
+    /// Puts the writes and the removals into an order that `apply` may take.
+    fn in_order(&self, timing: Timing) -> StackChange {
+        let prune = |info: &ServiceInfo| StackStep::Prune(info.name.clone());
+        let (pruned_first, pruned_last) = ways_out::split_pruned(self.plan);
+
+        let mut change = self.other_requests.clone();
+        change.steps.extend(pruned_first.into_iter().map(prune));
+        for planned in order_of_writes(self.plan, timing) {
+            change.steps.extend_from_slice(&self.writes[&planned.name]);
+        }
+        change.steps.extend(pruned_last.into_iter().map(prune));
+        change
+    }
+
+    fn are_within_limit(&self) -> bool {
+        let json = serde_json::to_vec(&self.in_order(Timing::EarlierEndsFirst));
+        json.is_ok_and(|json| json.len() <= StackChange::MAX_BYTES)
+    }
+
+    fn omit_large_fields(&mut self) {
+        for step in self.writes.values_mut().flatten() {
+            if let StackStep::Store { spec, .. } | StackStep::RunJob { spec, .. } = step {
+                spec.env.clear();
+                spec.annotations.clear();
+            }
         }
     }
 }
 
-/// Sends `change`. If the leader refuses it, tries the opposite order of the services that wait concurrently.
-///
-/// The order can matter: the successor of `a.test` also serves the guarded `a.test/admin` until that path has its own
-/// successor. Nobody knows how long a hook or a dependency takes, so the deployment gets the benefit of the doubt.
-async fn preview_in_either_order(
-    planner: &Planner<'_>,
-    plan: &Plan<'_>,
-    change: StackChange,
-) -> Result<StackPreview, ApiError> {
-    let path = format!("/v1/stacks/{}/preview", planner.stack);
-    let refusal = match planner.netd.post(&path, &change).await {
-        Err(refusal) if !refusal.retryable => refusal,
-        result => return result,
-    };
-
-    let opposite = StackChange {
-        steps: order_steps(plan, &change.steps, Timing::LaterEndsFirst),
-        ..change.clone()
-    };
-    if opposite == change {
-        return Err(refusal);
-    }
-    match planner.netd.post(&path, &opposite).await {
-        Err(error) if !error.retryable => Err(refusal),
-        result => result,
-    }
-}
-
-/// Lists the requests that `apply` makes for the plan.
-async fn build_change(planner: &Planner<'_>, plan: &Plan<'_>) -> Result<StackChange, ApiError> {
+/// Returns the requests of the plan that concern no service of the file.
+fn translate_other_requests(planner: &Planner<'_>, plan: &Plan<'_>) -> Result<StackChange, ApiError> {
     let mut change = StackChange {
         earlier_jobs: plan.earlier_jobs.iter().map(|info| info.name.clone()).collect(),
-        steps: order_steps(plan, &translate_writes(planner, plan).await?, Timing::EarlierEndsFirst),
         modes: plan.modes.iter().cloned().collect(),
         ..StackChange::default()
     };
@@ -116,58 +163,34 @@ async fn build_change(planner: &Planner<'_>, plan: &Plan<'_>) -> Result<StackCha
     Ok(change)
 }
 
-/// Returns a step for each service of the plan, and for each job of its `pre_start`, whether that is due or not.
-async fn translate_writes(planner: &Planner<'_>, plan: &Plan<'_>) -> Result<Vec<StackStep>, ApiError> {
-    let mut writes = Vec::new();
-    for planned in &plan.services {
-        let body = planned.next_body(Digest::Keep);
-        let translated = service::dry_run(planner.netd, &body).await;
-        let (name, mut spec) = translated.map_err(with_object_name("service", &planned.name))?;
-        replace_in_routes(&mut spec, &plan.secret_versions);
-        let stored = planned.stored.map(|info| &info.service.spec);
-        plan.deployment.annotate(&name, &mut spec, stored);
+/// Returns a step for each job of the service's `pre_start`, and one for the service.
+async fn translate_service(
+    planner: &Planner<'_>,
+    plan: &Plan<'_>,
+    planned: &PlannedService<'_>,
+) -> Result<Vec<StackStep>, ApiError> {
+    let body = planned.next_body(Digest::Keep);
+    let translated = service::dry_run(planner.netd, &body).await;
+    let (name, mut spec) = translated.map_err(with_object_name("service", &planned.name))?;
+    replace_in_routes(&mut spec, &plan.secret_versions);
+    let stored = planned.stored.map(|info| &info.service.spec);
+    plan.deployment.annotate(&name, &mut spec, stored);
 
-        for job in planned.jobs(&body, &spec) {
-            let translated = service::dry_run(planner.netd, &job).await;
-            let (name, spec) = translated.map_err(with_object_name("job", name_of(&job)))?;
-            writes.push(StackStep::RunJob {
-                name,
-                spec: Box::new(spec),
-            });
-        }
-        writes.push(StackStep::Store {
+    let mut steps = Vec::new();
+    for job in planned.jobs(&body, &spec) {
+        let translated = service::dry_run(planner.netd, &job).await;
+        let (name, spec) = translated.map_err(with_object_name("job", name_of(&job)))?;
+        steps.push(StackStep::RunJob {
             name,
             spec: Box::new(spec),
-            take_routes: !planned.takes_routes_from.is_empty(),
         });
     }
-    Ok(writes)
-}
-
-/// Puts the jobs and services among `writes` into an order that `apply` may take, and adds its removals.
-fn order_steps(plan: &Plan<'_>, writes: &[StackStep], timing: Timing) -> Vec<StackStep> {
-    // Each service follows its own jobs.
-    let mut steps_by_service = BTreeMap::new();
-    let mut own_steps = Vec::new();
-    for step in writes {
-        match step {
-            StackStep::RunJob { .. } => own_steps.push(step.clone()),
-            StackStep::Store { name, .. } => {
-                own_steps.push(step.clone());
-                steps_by_service.insert(name, std::mem::take(&mut own_steps));
-            }
-            StackStep::Prune(_) => {}
-        }
-    }
-
-    let prune = |info: &ServiceInfo| StackStep::Prune(info.name.clone());
-    let (pruned_first, pruned_last) = ways_out::split_pruned(plan);
-    let mut steps = Vec::from_iter(pruned_first.into_iter().map(prune));
-    for planned in order_of_writes(plan, timing) {
-        steps.extend(steps_by_service.remove(&planned.name).unwrap_or_default());
-    }
-    steps.extend(pruned_last.into_iter().map(prune));
-    steps
+    steps.push(StackStep::Store {
+        name,
+        spec: Box::new(spec),
+        take_routes: !planned.takes_routes_from.is_empty(),
+    });
+    Ok(steps)
 }
 
 /// Returns the names of the secrets that hold the passwords and certificates of the plan's routes.

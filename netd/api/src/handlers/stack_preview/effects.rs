@@ -19,7 +19,7 @@ use netd_deployments::differs;
 
 use super::dry_run::Warnings;
 
-/// `warnings` has an entry for each service that the deployment stores.
+/// Builds the answer to a preview. `warnings` has an entry for each service that the deployment stores.
 pub(super) fn describe(before: &Intent, after: &Intent, warnings: Warnings) -> StackPreview {
     let mut changed = BTreeSet::new();
     for (name, old, new) in before.services.diff(&after.services) {

@@ -132,7 +132,7 @@ async fn find_unplaced_successor(planner: &Planner<'_>, plan: &Plan<'_>) -> Resu
 
         // Only the leader knows whether the policy and the constraints let the tasks start elsewhere.
         let successor = &planned.name;
-        let placement = planner.preview_alone(successor, spec).await?;
+        let placement = planner.preview_placement(successor, spec).await?;
         if placement.nodes.iter().all(|node| node.after.is_empty()) {
             let (cause, remedy) = match outage {
                 Some(outage) => (format!("where {}", outage.cause()), outage.remedy().to_owned()),

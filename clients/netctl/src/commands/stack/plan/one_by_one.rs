@@ -5,6 +5,8 @@
 //! large for one request. The earlier steps of the plan have not happened then, so each service goes without the parts
 //! that depend on them, and this module checks those parts itself.
 
+use std::net::IpAddr;
+
 use model::{
     ApiError, Code, Name, PortRange, ServiceSpec,
     api::{FileKind, PlacementView, Preview, ServiceInfo},
@@ -31,10 +33,10 @@ impl Planner<'_> {
     /// Checks each service of the plan, and then the conflicts between them.
     pub(crate) async fn check_one_by_one(&self, plan: &Plan<'_>) -> CommandResult {
         for planned in &plan.services {
-            let checked = self.check_alone(planned).await;
+            let checked = self.check_alone(plan, planned).await;
             checked.map_err(with_object_name("service", &planned.name))?;
 
-            let jobs = planned.hooks.iter().map(|hook| hook.job(planned.body));
+            let jobs = planned.jobs(planned.body, &planned.spec).into_iter();
             for job in jobs.filter(|job| self.cluster.deployed(job).is_none()) {
                 let previewed = self.placement_problem(&job).await;
                 previewed.map_err(with_object_name("job", name_of(&job)))?;
@@ -52,18 +54,36 @@ impl Planner<'_> {
         self.check_conflicts(plan)
     }
 
-    async fn check_alone(&self, planned: &PlannedService<'_>) -> CommandResult {
+    async fn check_alone(&self, plan: &Plan<'_>, planned: &PlannedService<'_>) -> CommandResult {
         check_secrets_exist(self.stack, &planned.spec, |secret| {
             self.cluster.has_file(FileKind::Secret, secret)
                 || self.requests.secrets.iter().any(|body| name_of(body) == secret)
         })?;
-        self.preview_alone(&planned.name, planned.spec.clone()).await.map(drop)
+
+        let mut spec = planned.spec.clone();
+        let wanted = Vec::from_iter(fixed_addresses(&spec));
+        let mut released = plan.pruned.iter().flat_map(|info| fixed_addresses(&info.service.spec));
+        if released.any(|address| wanted.contains(&address)) {
+            omit_fixed_addresses(&mut spec);
+        }
+        self.preview_alone(&planned.name, spec).await.map(drop)
     }
 
     /// Returns why some of the service's tasks would have no node, or `None` if all can be placed.
     pub(crate) async fn placement_problem(&self, body: &Value) -> Result<Option<String>, ApiError> {
         let (name, spec) = service::dry_run(self.netd, body).await?;
-        Ok(self.preview_alone(&name, spec).await?.problem)
+        Ok(self.preview_placement(&name, spec).await?.problem)
+    }
+
+    /// Returns where the tasks of a service would run.
+    pub(crate) async fn preview_placement(
+        &self,
+        name: &Name,
+        mut spec: ServiceSpec,
+    ) -> Result<PlacementView, ApiError> {
+        // A service that the plan prunes may still have them, and they do not decide about a node.
+        omit_fixed_addresses(&mut spec);
+        self.preview_alone(name, spec).await
     }
 
     fn is_published_by_other(&self, port: &PortRange, except: &Name) -> bool {
@@ -74,7 +94,7 @@ impl Planner<'_> {
     /// Lets the leader check a service, less the parts that depend on earlier steps of the plan.
     ///
     /// The leader checks against the present cluster, in which those steps have not happened.
-    pub(crate) async fn preview_alone(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
+    async fn preview_alone(&self, name: &Name, mut spec: ServiceSpec) -> Result<PlacementView, ApiError> {
         let is_missing = |network: &Name| self.cluster.network(network).is_none();
         let way_out_may_appear = spec.networks.iter().any(is_missing) || egress::gateway_of(&spec).is_some();
         self.omit_missing_networks(&mut spec);
@@ -101,8 +121,7 @@ impl Planner<'_> {
             .iter()
             .any(|network| self.cluster.network(network).is_none())
         {
-            spec.fields.fixed_ips.clear();
-            spec.fields.fixed_vips.clear();
+            omit_fixed_addresses(spec);
         }
         spec.networks.retain(|network| self.cluster.network(network).is_some());
         spec.aliases.retain(|network, _| spec.networks.contains(network));
@@ -143,6 +162,15 @@ impl Planner<'_> {
         }
         Ok(())
     }
+}
+
+fn fixed_addresses(spec: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
+    spec.fields.fixed_ips.iter().chain(&spec.fields.fixed_vips).copied()
+}
+
+fn omit_fixed_addresses(spec: &mut ServiceSpec) {
+    spec.fields.fixed_ips.clear();
+    spec.fields.fixed_vips.clear();
 }
 
 /// Prepares the preview of a gateway, so that the leader does not refuse it for users that the plan changes first.
