@@ -17,10 +17,13 @@ pub fn list(before: &Intent, after: &Intent, changed: &BTreeSet<&Name>) -> Vec<G
     let mut previews = Vec::new();
     for loss in lost_guards(before, after) {
         let lifted = GuardPreview {
-            guard: loss.to_string(),
+            guard: match &loss.successor {
+                Some(successor) => format!("{loss}, for the traffic that passes to {successor}"),
+                None => loss.to_string(),
+            },
             effect: GuardEffect::Lifted,
         };
-        if is_setting(&loss.guard) && !loss.is_partial && !previews.contains(&lifted) {
+        if is_listed(&loss.guard) && !loss.is_partial && !previews.contains(&lifted) {
             previews.push(lifted);
         }
     }
@@ -45,14 +48,20 @@ pub fn list(before: &Intent, after: &Intent, changed: &BTreeSet<&Name>) -> Vec<G
     previews
 }
 
-/// Whether the user has set `guard`. The other kinds are absences, such as a port that is not published.
-fn is_setting(guard: &Guard) -> bool {
+/// Whether the guards of the service `name` differ between two states.
+pub fn has_other_guards(before: &Intent, after: &Intent, name: &Name) -> bool {
+    guards_of(before, name) != guards_of(after, name)
+}
+
+/// Whether the loss of `guard` is listed. Absences, such as a port that is not published, are not. Nor is a password
+/// that another one replaces.
+fn is_listed(guard: &Guard) -> bool {
     matches!(
         guard,
         Guard::AllowList(_)
             | Guard::RouteAllowList { .. }
             | Guard::BoundPort { .. }
-            | Guard::Password { .. }
+            | Guard::Password { is_replaced: false, .. }
             | Guard::Mode(..)
             | Guard::Egress(_)
     )

@@ -44,6 +44,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     later_steps_see_earlier_ones(host).context("a new stack")?;
     the_effects_are_listed(host).context("routes, guards and data")?;
     only_a_pruned_service_frees_its_address(host).context("a fixed address")?;
+    a_vip_passes_between_services(host).context("a fixed VIP")?;
     a_step_must_not_open_a_guarded_path(host).context("a split service")?;
     a_stack_beyond_one_request_is_still_checked(host).context("a large stack")
 }
@@ -122,6 +123,36 @@ fn the_effects_are_listed(host: &Host) -> Result<()> {
         ],
     )?;
 
+    let takes_route = "more: {image: more:1, deploy: {replicas: 0, labels: {netd.https: shop.test=80, \
+                       netd.https.password: shop_staff}}}";
+    expect_effects(
+        host,
+        &[
+            ("netd.https: shop.test=80", ""),
+            ("netd.https.password: shop_staff", ""),
+            (MORE, takes_route),
+        ],
+        &[
+            "route https://shop.test would move from shop_web to shop_more",
+            "guard would be lifted: the allow list of shop_web (192.0.2.0/24) at https://shop.test, for the traffic \
+             that passes to shop_more",
+            "guard would be kept: the password of https://shop.test (secret shop_staff)",
+            "guard would be kept: the allow list of shop_web (192.0.2.0/24)",
+        ],
+    )?;
+
+    expect_effects(
+        host,
+        &[("{default: {ipam", "{default: {labels: {netd.policy.in: enforce}, ipam")],
+        &[
+            "guard would be kept: the binding of shop_db to 127.0.0.1:5432/tcp",
+            "guard would be set: the mode --policy-in enforce of shop_db",
+            "guard would be kept: the allow list of shop_web (192.0.2.0/24)",
+            "guard would be kept: the password of https://shop.test (secret shop_staff)",
+            "guard would be set: the mode --policy-in enforce of shop_web",
+        ],
+    )?;
+
     let opened = ("netd.allow-from: 192.0.2.0/24", "");
     let output = deploy(host, &[opened], "--dry-run -o json")?.ok()?;
     let preview: StackPreview =
@@ -176,6 +207,36 @@ fn only_a_pruned_service_frees_its_address(host: &Host) -> Result<()> {
     host.netctl("service create taker --network fixed --vip 172.28.0.10 -- sleep 600")?
         .ok()
         .map(drop)
+}
+
+/// `first` takes the address of `second`, so it must be written last. Then `first` is renamed.
+fn a_vip_passes_between_services(host: &Host) -> Result<()> {
+    let service = |vip: &str| {
+        let deploy = json!({"replicas": 0, "labels": {"netd.vip": vip}});
+        json!({"image": "web:1", "networks": ["fixed"], "deploy": deploy})
+    };
+    for services in [
+        json!({"first": service("172.28.0.50"), "second": service("172.28.0.51")}),
+        json!({"first": service("172.28.0.51"), "second": service("172.28.0.52")}),
+        json!({"third": service("172.28.0.51"), "second": service("172.28.0.52")}),
+    ] {
+        let file = json!({"services": services, "networks": {"fixed": {"external": true}}});
+        deploy_file(host, &file, "--prune --detach vips")?.ok()?;
+    }
+
+    // For a Compose project with a volume, netctl also asks on which node the successor alone would fit.
+    let mut successor = service("172.28.0.51");
+    successor["networks"] = json!({"fixed": null});
+    successor["volumes"] = json!([{"type": "volume", "source": "rows", "target": "/data"}]);
+    let project = json!({
+        "name": "vips",
+        "services": {"fourth": successor},
+        "networks": {"fixed": {"name": "fixed", "external": true}},
+        "volumes": {"rows": {"name": "vips_rows"}},
+    });
+    std::fs::write(host.path_from_outside("/run/project.json"), project.to_string())?;
+    let dry_run = "netctl stack deploy --spec compose --resolve-image never --prune --dry-run -c - </run/project.json";
+    host.script(dry_run, &[])?.ok().map(drop)
 }
 
 /// The result has the password of `/admin`. But `front` is stored first, and would serve that path without it.
@@ -233,8 +294,11 @@ fn add_large_services(services: &mut Value) {
 }
 
 fn deploy_services(host: &Host, services: &Value, arguments: &str) -> Result<Output> {
-    let text = json!({"services": services}).to_string();
-    std::fs::write(host.path_from_outside("/run/other.yml"), text)?;
+    deploy_file(host, &json!({"services": services}), arguments)
+}
+
+fn deploy_file(host: &Host, file: &Value, arguments: &str) -> Result<Output> {
+    std::fs::write(host.path_from_outside("/run/other.yml"), file.to_string())?;
     host.netctl(&format!(
         "stack deploy --resolve-image never -c /run/other.yml {arguments}"
     ))

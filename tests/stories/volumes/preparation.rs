@@ -61,9 +61,12 @@ fn a_deployment_stops_nothing_without_its_node(lab: &Lab, image: &str) -> Result
         &format!("{rename} --timeout 100ms"),
         "n2, which is paused; nothing was changed",
     )?;
-    for node in ["n1", "n2"] {
-        n1.netctl(&format!("node activate {node}"))?.ok()?;
-    }
+
+    // Under `move`, the successor takes any open node.
+    n1.netctl("node activate n1")?.ok()?;
+    let left_behind = "data in shop_rows on n2 would be left behind, since shop_new would run elsewhere";
+    says(n1, &format!("{rename} --dry-run"), left_behind)?;
+    n1.netctl("node activate n2")?.ok()?;
 
     n2.kill_runner()?;
     says(n1, &format!("{rename} --dry-run"), "shop_new would wait for n2")?;

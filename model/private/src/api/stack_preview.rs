@@ -154,4 +154,6 @@ pub struct DataPreview {
     pub before: BTreeSet<Name>,
     /// Its writers after the deployment.
     pub after: BTreeSet<Name>,
+    /// Those of `hosts` whose files would be left behind, because the writers' tasks would all run elsewhere.
+    pub left_on: BTreeSet<String>,
 }

@@ -46,7 +46,10 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
         warnings.push("driver options, the network bridge, CreateMountpoint and ReadOnlyNonRecursive apply only to tasks that are replaced by a later change".to_owned());
     }
 
-    warnings.extend(super::label_warnings(spec));
+    warnings.extend(super::label_warnings_for_change(
+        spec,
+        stored.map(|service| &service.spec),
+    ));
     warnings.extend(prefer::misplaced_label(spec));
     Doubts { serious, warnings }
 }

@@ -39,7 +39,7 @@ mod wire;
 pub use credentials::credentials_of;
 pub use defaults::insert_defaults;
 pub use deployment::confirm_sibling;
-pub use label_warnings::label_warnings;
+pub use label_warnings::{label_warnings, label_warnings_for_change};
 pub use model::handover::Deployment;
 pub use operations::{Options, apply, check_on_hosts, create, dry_run, remove, remove_with_stack, rollback, update};
 pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};

@@ -98,7 +98,8 @@ async fn service_changes(cx: &Context, plan: &Plan<'_>) -> Result<Vec<Change>, A
     // The services so far whose tasks would be replaced. Their dependants may restart with them.
     let mut replaced = Vec::new();
     for planned in &plan.services {
-        for warning in service::label_warnings(planned.spec()) {
+        let stored_spec = planned.stored.map(|info| &info.service.spec);
+        for warning in service::label_warnings_for_change(planned.spec(), stored_spec) {
             stderr(&format!("warning: service {}: {warning}\n", planned.name));
         }
 

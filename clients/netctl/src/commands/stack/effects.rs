@@ -15,13 +15,22 @@ pub(super) fn format(preview: &StackPreview) -> String {
     routes.chain(guards).chain(data).map(|line| line + "\n").collect()
 }
 
-/// Returns the warnings that the deployment would print, and one for each service whose tasks would lack a node.
+/// Returns the warnings that the deployment would print, and those of tasks that would lack a node or their files.
 pub(super) fn format_warnings(preview: &StackPreview) -> String {
     let mut lines = String::new();
     for (name, service) in &preview.services {
         for warning in service.warnings.iter().chain(&service.problem) {
             lines.push_str(&format!("warning: service {name}: {warning}\n"));
         }
+    }
+    for data in preview.data.iter().filter(|data| !data.left_on.is_empty()) {
+        lines.push_str(&format!(
+            "warning: {} would go on without the files in {} on {}; to keep tasks with their files, set the label \
+             netd.volumes=stay\n",
+            list(&data.after),
+            data.source,
+            list(&data.left_on)
+        ));
     }
     lines
 }
@@ -46,17 +55,25 @@ fn describe_guard(GuardPreview { guard, effect }: &GuardPreview) -> String {
 }
 
 fn describe_data(data: &DataPreview) -> String {
+    let source = &data.source;
+    if !data.left_on.is_empty() {
+        return format!(
+            "data in {source} on {} would be left behind, since {} would run elsewhere",
+            list(&data.left_on),
+            list(&data.after)
+        );
+    }
+
     let effect = if data.before == data.after {
         format!("stay with {}", list(&data.after))
     } else if data.after.is_empty() {
         format!("be left by {}, and not deleted", list(&data.before))
-    } else if data.before.is_empty() {
+    } else if data.before.is_subset(&data.after) {
         format!("be written by {}", list(&data.after))
     } else {
         format!("pass from {} to {}", list(&data.before), list(&data.after))
     };
 
-    let source = &data.source;
     if data.hosts.is_empty() {
         format!("data in {source} would {effect}")
     } else {

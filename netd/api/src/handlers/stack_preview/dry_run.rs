@@ -12,6 +12,7 @@ use model::{
     api::{FileKind, FileSpec, NewNetwork, Payload, StackChange, StackStep},
 };
 use netd_guards::released::INHERITED_GUARDS;
+use netd_https::proxy;
 use netd_leader::{
     network_check,
     task_check::{self, CheckQuery},
@@ -171,7 +172,7 @@ impl<'a> DryRun<'a> {
         match self.apply(command).await {
             Ok(()) => Ok(warnings),
             Err(refusal) => Err(admission::mention_inheritance(
-                with_hint_for_stack_file(refusal),
+                with_hint_for_stack_file(&intent, refusal),
                 inheritance.as_deref(),
             )),
         }
@@ -216,9 +217,13 @@ impl<'a> DryRun<'a> {
 }
 
 /// Replaces a hint of the state machine that suits only a command for a single service.
-fn with_hint_for_stack_file(mut refusal: ApiError) -> ApiError {
+fn with_hint_for_stack_file(intent: &Intent, mut refusal: ApiError) -> ApiError {
     let Some(about) = &refusal.about else { return refusal };
+    let is_port_of_proxy = ["80/tcp", "443/tcp"].contains(&about.name.as_str()) && proxy::find(intent).is_some();
     match about.kind.as_str() {
+        "port" if refusal.reason == "port_held" && is_port_of_proxy => {
+            "publish another port, or first remove all HTTPS routes".clone_into(&mut refusal.hint);
+        }
         "port" if refusal.reason == "port_held" => {
             "publish another port, or add --prune if you have renamed the service".clone_into(&mut refusal.hint);
         }

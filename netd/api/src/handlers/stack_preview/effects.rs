@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::volumes;
 use model::{
     Intent, Name,
-    api::{DataPreview, RoutePreview, ServicePreview, StackPreview},
+    api::{DataPreview, RecordedCopy, RoutePreview, ServicePreview, StackPreview},
     data_sharing::written_mounts,
     https::{
         RouteKey,
@@ -16,6 +16,7 @@ use model::{
     spec::MountKind,
 };
 use netd_deployments::differs;
+use netd_guards::effects;
 
 use super::dry_run::Warnings;
 
@@ -28,6 +29,15 @@ pub(super) fn describe(before: &Intent, after: &Intent, warnings: Warnings) -> S
         }
     }
 
+    // A new mode of a network's policy changes the guards of services that stay as they are.
+    let mut guarded = changed.clone();
+    guarded.extend(
+        warnings
+            .keys()
+            .filter(|name| effects::has_other_guards(before, after, name)),
+    );
+    let guards = effects::list(before, after, &guarded);
+
     let mut services = BTreeMap::new();
     for (name, warnings) in warnings {
         let service = describe_service(after, &name, warnings);
@@ -36,23 +46,27 @@ pub(super) fn describe(before: &Intent, after: &Intent, warnings: Warnings) -> S
     StackPreview {
         services,
         routes: describe_routes(before, after, &changed),
-        guards: netd_guards::effects::list(before, after, &changed),
+        guards,
         data: describe_data(before, after, &changed),
     }
 }
 
 fn describe_service(after: &Intent, name: &Name, warnings: Vec<String>) -> ServicePreview {
-    let mut tasks = BTreeMap::new();
-    for (node, slots) in after.placements.get(name).into_iter().flatten() {
-        if let Some(node) = after.nodes.get(node).filter(|_| !slots.is_empty()) {
-            *tasks.entry(node.hostname.clone()).or_default() += slots.len();
-        }
-    }
     ServicePreview {
-        tasks,
+        tasks: count_tasks_by_host(after, name),
         problem: after.services.get(name).and_then(|service| service.problem.clone()),
         warnings,
     }
+}
+
+fn count_tasks_by_host(intent: &Intent, name: &Name) -> BTreeMap<String, u32> {
+    let mut tasks = BTreeMap::new();
+    for (node, slots) in intent.placements.get(name).into_iter().flatten() {
+        if let Some(node) = intent.nodes.get(node).filter(|_| !slots.is_empty()) {
+            *tasks.entry(node.hostname.clone()).or_default() += slots.len();
+        }
+    }
+    tasks
 }
 
 fn describe_routes(before: &Intent, after: &Intent, changed: &BTreeSet<&Name>) -> Vec<RoutePreview> {
@@ -105,14 +119,47 @@ fn describe_data(before: &Intent, after: &Intent, changed: &BTreeSet<&Name>) -> 
         }
     }
 
+    let mut copies_by_source = BTreeMap::<String, Vec<RecordedCopy>>::new();
     for copy in [volumes::recorded_copies(before), volumes::recorded_binds(before)].concat() {
-        if let Some(data) = sources.get_mut(&copy.name).filter(|_| copy.state == CopyState::Current) {
-            data.hosts.insert(copy.hostname);
+        if copy.state == CopyState::Current {
+            copies_by_source.entry(copy.name.clone()).or_default().push(copy);
         }
     }
 
-    let previews = sources.into_iter().map(|(source, data)| DataPreview { source, ..data });
-    previews.collect()
+    let mut previews = Vec::new();
+    for (source, data) in sources {
+        let copies = copies_by_source.remove(&source).unwrap_or_default();
+        previews.push(DataPreview {
+            hosts: copies.iter().map(|copy| copy.hostname.clone()).collect(),
+            left_on: find_hosts_left(after, &data.after, &copies),
+            source,
+            ..data
+        });
+    }
+    previews
+}
+
+/// Returns the hosts of those `copies` of a volume or bind that the tasks of its future `writers` move away from.
+fn find_hosts_left(after: &Intent, writers: &BTreeSet<Name>, copies: &[RecordedCopy]) -> BTreeSet<String> {
+    let task_hosts = BTreeSet::from_iter(
+        writers
+            .iter()
+            .flat_map(|name| count_tasks_by_host(after, name).into_keys()),
+    );
+    // Tasks without a node may be waiting for their files.
+    if task_hosts.is_empty() {
+        return BTreeSet::new();
+    }
+
+    // A copy that no service uses counts only if the tasks get none at all, as after `stack rm`.
+    let finds_a_copy = copies.iter().any(|copy| task_hosts.contains(&copy.hostname));
+    let mut left = BTreeSet::new();
+    for copy in copies.iter().filter(|copy| !task_hosts.contains(&copy.hostname)) {
+        if !copy.services.is_empty() || !finds_a_copy {
+            left.insert(copy.hostname.clone());
+        }
+    }
+    left
 }
 
 /// Returns the volumes and binds that the service `name` writes to.

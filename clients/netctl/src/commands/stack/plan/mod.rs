@@ -1,7 +1,7 @@
 //! Lists and orders the changes of a deployment, without making any.
 //!
 //! The [`Planner`] takes *bodies*, the requests in Swarm's JSON that were made from the files. A service comes after
-//! those whose ports or routes it takes, and after its gateway and its dependencies. A *hook* is a step of a service's
+//! those whose ports, routes or fixed VIP it takes, and after its gateway and its dependencies. A *hook* is a step of a service's
 //! `pre_start`, which runs as a job before the service starts.
 //!
 //! The leader judges the plan: see [`super::preview`], or `one_by_one` where it cannot take the whole stack.
@@ -157,6 +157,7 @@ impl PlannedService<'_> {
             return false;
         }
         takes_port_or_name_of(self, other)
+            || takes_vip_of(self, other)
             || self.dependency_on(&other.name).is_some()
             || other.takes_routes_from.contains(&self.name)
             || gateways::comes_after(self, other)
@@ -512,6 +513,18 @@ fn takes_port_or_name_of(taker: &PlannedService, holder: &PlannedService) -> boo
     let takes =
         |info: &ServiceInfo| takes_port_of(taker, info) || public_names::is_blocked_by(&taker.spec, &info.service.spec);
     taker.name != holder.name && holder.stored.is_some_and(takes)
+}
+
+/// Whether `taker` asks for a fixed virtual address that `holder` gives up.
+fn takes_vip_of(taker: &PlannedService, holder: &PlannedService) -> bool {
+    let Some(stored) = holder.stored else { return false };
+    let mut released = stored
+        .service
+        .spec
+        .fields
+        .fixed_vips
+        .difference(&holder.spec.fields.fixed_vips);
+    released.any(|vip| taker.spec.fields.fixed_vips.contains(vip))
 }
 
 pub(super) fn takes_port_of(taker: &PlannedService, holder: &ServiceInfo) -> bool {

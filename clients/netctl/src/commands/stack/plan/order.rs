@@ -13,12 +13,13 @@ pub(super) fn sort_for_deployment(services: &mut [PlannedService]) -> CommandRes
         let is_unblocked = |planned: &PlannedService| !rest.iter().any(|other| planned.comes_after(other));
         let Some(next) = rest.iter().position(is_unblocked) else {
             let names = Vec::from_iter(rest.iter().map(|planned| planned.name.as_str())).join(", ");
-            let message =
-                format!("the services {names} wait for each other's published ports, public names or gateways");
+            let message = format!(
+                "the services {names} wait for each other, through depends_on, a gateway, or a port, public name or VIP that moves"
+            );
             return Err(ApiError::new(
                 Code::Conflict,
                 message,
-                "deploy once without the ports that move, then with them",
+                "deploy once without the ports, names or VIPs that move, then with them",
             ));
         };
         // Move it to the front, and keep the order of the others.
