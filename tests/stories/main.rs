@@ -62,6 +62,7 @@ mod docker_stacks;
 mod docker_storm;
 mod docker_tools;
 mod docker_under_load;
+mod docker_volumes;
 mod docker_vpn;
 mod egress;
 mod encryption;

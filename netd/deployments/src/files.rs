@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use model::{ServiceSpec, data_sharing, spec::Mount, task_data::is_system_path};
 
-pub(crate) fn written_mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
+/// The mounts through which a service changes data. Paths of the operating system do not count.
+pub fn written_mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
     data_sharing::written_mounts(spec.run()).filter(|mount| !is_system_path(&mount.source))
 }
 

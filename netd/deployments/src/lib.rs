@@ -26,7 +26,7 @@ mod step;
 mod tests;
 
 pub use entrances::{EarlyEntrance, PresentTask};
-pub use files::has_same_files;
+pub use files::{has_same_files, written_mounts};
 pub use plan::{RollbackPlan, plan_rollback};
 pub use restore::{differs, restored_spec};
 pub use stages::{ANNOTATION as FIRST_STAGE_ANNOTATION, end_first_stage, second_stage, warn_of_unfinished_rollback};

@@ -1,11 +1,9 @@
 //! Tasks go to their data, and data moves.
 
-mod image_volumes;
 mod moves;
 mod placement;
-mod preparation;
 mod rules;
-mod scene;
+pub(crate) mod scene;
 mod stay_all;
 
 #[test]
@@ -26,16 +24,4 @@ fn an_interrupted_move_leaves_one_current_copy() {
 #[test]
 fn a_process_stays_with_all_its_data() {
     tests::in_lab("volumes-stay-all", 2, stay_all::story);
-}
-
-#[test]
-#[ignore = "lane docker"]
-fn a_container_stays_with_the_volumes_of_its_image() {
-    tests::in_lab("volumes-of-images", 2, image_volumes::story);
-}
-
-#[test]
-#[ignore = "lane docker"]
-fn a_move_stops_no_task_before_its_target_is_ready() {
-    tests::in_lab("volumes-preparation", 2, preparation::story);
 }

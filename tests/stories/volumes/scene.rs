@@ -10,7 +10,7 @@ pub(super) fn folder(host: &Host, volume: &str) -> String {
     format!("{}/volumes/{volume}", host.folder().display())
 }
 
-pub(super) fn create(manager: &Host, name: &str, flags: &str) -> Result<()> {
+pub(crate) fn create(manager: &Host, name: &str, flags: &str) -> Result<()> {
     let mount = format!("--mount type=volume,source={name},target=/mnt");
     manager
         .netctl(&format!(
@@ -38,7 +38,7 @@ pub(super) fn runs_on(manager: &Host, name: &str, node: &str) -> Result<()> {
     .map(drop)
 }
 
-pub(super) fn says(host: &Host, line: &str, words: &str) -> Result<()> {
+pub(crate) fn says(host: &Host, line: &str, words: &str) -> Result<()> {
     eventually(&format!("{line} to say {words}"), SETTLED, || {
         let said = host.netctl(line)?.all();
         ensure!(
@@ -56,7 +56,7 @@ pub(super) fn refuses(host: &Host, line: &str, words: &str) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn status_passes(host: &Host) -> Result<()> {
+pub(crate) fn status_passes(host: &Host) -> Result<()> {
     eventually("the status to pass", SETTLED, || {
         host.netctl("status")?.ok().map(|_| true)
     })
@@ -64,7 +64,7 @@ pub(super) fn status_passes(host: &Host) -> Result<()> {
 }
 
 /// Waits until the first task of a service runs on `node`, and prints `expected` for `script`.
-pub(super) fn prints_on(manager: &Host, name: &str, node: &str, script: &str, expected: &str) -> Result<()> {
+pub(crate) fn prints_on(manager: &Host, name: &str, node: &str, script: &str, expected: &str) -> Result<()> {
     eventually(&format!("{name} to print {expected:?} on {node}"), SETTLED * 2, || {
         let tasks = tasks_of(manager, name)?;
         let running = tasks
@@ -80,7 +80,7 @@ pub(super) fn prints_on(manager: &Host, name: &str, node: &str, script: &str, ex
 }
 
 /// Makes new tasks start on n2. The caller activates the other nodes afterwards.
-pub(super) fn pause_all_but_n2(lab: &lab::Lab) -> Result<()> {
+pub(crate) fn pause_all_but_n2(lab: &lab::Lab) -> Result<()> {
     for node in lab.nodes().iter().filter(|node| node.name() != "n2") {
         lab.host("n1")?.netctl(&format!("node pause {}", node.name()))?.ok()?;
     }

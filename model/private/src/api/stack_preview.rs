@@ -154,6 +154,19 @@ pub struct DataPreview {
     pub before: BTreeSet<Name>,
     /// Its writers after the deployment.
     pub after: BTreeSet<Name>,
-    /// Those of `hosts` whose files would be left behind, because the writers' tasks would all run elsewhere.
-    pub left_on: BTreeSet<String>,
+    /// The writers whose tasks would change their host, and so leave the files behind. Files that netd knows to be on
+    /// shared storage have none.
+    pub moves: Vec<WriterMove>,
+}
+
+/// A service whose tasks move away from the files that it or its predecessor has written.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct WriterMove {
+    /// Its name after the deployment.
+    pub service: Name,
+    /// The hosts where it would no longer run.
+    pub from: BTreeSet<String>,
+    /// The hosts where those tasks would run instead.
+    pub to: BTreeSet<String>,
 }

@@ -118,7 +118,6 @@ impl State {
 
         let mut index = self.applied + 1;
         self.intent_mut(index).fields.apply(&extended_syntax::patch());
-        let name = name.clone();
         let update = Command::ReplaceService {
             name: name.clone(),
             spec,
@@ -127,14 +126,20 @@ impl State {
         self.run_and_stamp(index, &update)?;
 
         index += 1;
-        let advance = Command::Advance {
-            generation: self.service(&name)?.generation,
-            slots: self.placed_slots(&name),
-            surge: SlotSet::default(),
-            service: name,
-        };
+        let advance = self.command_to_update_all_slots(name)?;
         self.run_and_stamp(index, &advance)?;
         Ok(self.intent())
+    }
+
+    /// Returns the command that gives all slots of a service its newest specification at once, without waiting for
+    /// any task. It has no effect outside a rollout, and is only for previews.
+    pub fn command_to_update_all_slots(&self, name: &Name) -> Result<Command, CommandRefusal> {
+        Ok(Command::Advance {
+            service: name.clone(),
+            generation: self.service(name)?.generation,
+            slots: self.placed_slots(name),
+            surge: SlotSet::default(),
+        })
     }
 
     /// Whether [`State::awaited_nodes`] can find any. This needs no copy of the state.

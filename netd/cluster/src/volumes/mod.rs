@@ -47,7 +47,7 @@ pub(crate) use surge::{has_data_for_surge, must_stop_first};
 pub use swaps::slots_in_circle;
 pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};
 pub(crate) use writers::describe_directory_writer;
-pub use writers::{describe_writer, unguarded_writers};
+pub use writers::{describe_writer, is_on_shared_storage, unguarded_writers};
 
 /// A change of the register. Add variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

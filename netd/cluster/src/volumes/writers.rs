@@ -197,7 +197,7 @@ pub(super) fn compare_names(first: &Mount, second: &Mount) -> Option<Overlap> {
 }
 
 /// Whether other nodes reach the files that `mount` has on `node`, by its options or by the register.
-pub(super) fn is_on_shared_storage(intent: &Intent, mount: &Mount, node: NodeId) -> bool {
+pub fn is_on_shared_storage(intent: &Intent, mount: &Mount, node: NodeId) -> bool {
     match mount.driver_options.get("type").map(String::as_str) {
         Some("nfs" | "nfs4" | "cifs" | "smb3" | "ceph") => return true,
         // The register calls files in memory unbound too.

@@ -1,8 +1,8 @@
-//! Words the leader's preview of a deployment: one line for each route, guard and volume that it concerns.
+//! Words the leader's preview of a deployment: the routes, guards and data that it concerns.
 
 use std::{collections::BTreeSet, fmt::Display};
 
-use model::api::{DataPreview, GuardEffect, GuardPreview, RoutePreview, StackPreview};
+use model::api::{DataPreview, GuardEffect, GuardPreview, RoutePreview, StackPreview, WriterMove};
 use netd_util::text::list_at_most;
 
 /// The most hosts or services that one line names.
@@ -11,7 +11,7 @@ const MAX_NAMES: usize = 8;
 pub(super) fn format(preview: &StackPreview) -> String {
     let routes = preview.routes.iter().map(describe_route);
     let guards = preview.guards.iter().map(describe_guard);
-    let data = preview.data.iter().map(describe_data);
+    let data = preview.data.iter().flat_map(describe_data);
     routes.chain(guards).chain(data).map(|line| line + "\n").collect()
 }
 
@@ -23,13 +23,13 @@ pub(super) fn format_warnings(preview: &StackPreview) -> String {
             lines.push_str(&format!("warning: service {name}: {warning}\n"));
         }
     }
-    for data in preview.data.iter().filter(|data| !data.left_on.is_empty()) {
+
+    let moves = preview.data.iter().flat_map(|data| &data.moves);
+    let movers = BTreeSet::from_iter(moves.map(|moved| &moved.service));
+    if !movers.is_empty() {
         lines.push_str(&format!(
-            "warning: {} would go on without the files in {} on {}; to keep tasks with their files, set the label \
-             netd.volumes=stay\n",
-            list(&data.after),
-            data.source,
-            list(&data.left_on)
+            "warning: {} would leave data behind; the label netd.volumes=stay keeps a replicated service with its data\n",
+            list(&movers)
         ));
     }
     lines
@@ -54,16 +54,38 @@ fn describe_guard(GuardPreview { guard, effect }: &GuardPreview) -> String {
     format!("guard would be {effect}: {guard}")
 }
 
-fn describe_data(data: &DataPreview) -> String {
-    let source = &data.source;
-    if !data.left_on.is_empty() {
-        return format!(
-            "data in {source} on {} would be left behind, since {} would run elsewhere",
-            list(&data.left_on),
-            list(&data.after)
-        );
+fn describe_data(data: &DataPreview) -> Vec<String> {
+    if data.moves.is_empty() {
+        return vec![describe_writers(data)];
     }
 
+    // A writer on another host gets the same name, but not the files. So nothing "stays" or "passes" here.
+    let mut lines = Vec::new();
+    if data.before != data.after {
+        lines.push(format!(
+            "data in {} would be written by {}",
+            data.source,
+            list(&data.after)
+        ));
+    }
+    for WriterMove { service, from, to } in &data.moves {
+        // Without a record, netd has not seen the files.
+        let doubt = if data.hosts.is_empty() {
+            ", unless it is on shared storage"
+        } else {
+            ""
+        };
+        lines.push(format!(
+            "data in {} on {} would be left behind{doubt}: {service} would run on {}",
+            data.source,
+            list(from),
+            list(to)
+        ));
+    }
+    lines
+}
+
+fn describe_writers(data: &DataPreview) -> String {
     let effect = if data.before == data.after {
         format!("stay with {}", list(&data.after))
     } else if data.after.is_empty() {
@@ -74,6 +96,7 @@ fn describe_data(data: &DataPreview) -> String {
         format!("pass from {} to {}", list(&data.before), list(&data.after))
     };
 
+    let source = &data.source;
     if data.hosts.is_empty() {
         format!("data in {source} would {effect}")
     } else {

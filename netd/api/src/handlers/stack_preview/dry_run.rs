@@ -11,6 +11,7 @@ use model::{
     ApiError, Code, Intent, Name, ServiceSpec,
     api::{FileKind, FileSpec, NewNetwork, Payload, StackChange, StackStep},
 };
+use netd_deployments::has_same_files;
 use netd_guards::released::INHERITED_GUARDS;
 use netd_https::proxy;
 use netd_leader::{
@@ -60,6 +61,7 @@ impl<'a> DryRun<'a> {
 
     /// Makes all requests, up to the first refusal.
     pub(super) async fn run(&mut self, change: StackChange) -> Result<Warnings, ApiError> {
+        let before = self.intent();
         for name in &change.earlier_jobs {
             let removed = self.remove_service(name).await;
             removed.map_err(|e| name_refused_object("job", name, e))?;
@@ -76,6 +78,12 @@ impl<'a> DryRun<'a> {
         let mut warnings = Warnings::new();
         for step in change.steps {
             self.run_step(step, &mut warnings).await?;
+        }
+
+        let stored_services = warnings.keys();
+        for name in stored_services {
+            let rolled_out = self.roll_out_new_mounts(&before, name).await;
+            rolled_out.map_err(|e| name_refused_object("service", name, e))?;
         }
 
         for (name, modes) in &change.modes {
@@ -175,6 +183,18 @@ impl<'a> DryRun<'a> {
                 with_hint_for_stack_file(&intent, refusal),
                 inheritance.as_deref(),
             )),
+        }
+    }
+
+    /// Runs the rollout of a service that writes to other files than `before`, because its slots follow them only then.
+    async fn roll_out_new_mounts(&mut self, before: &Intent, name: &Name) -> Result<(), ApiError> {
+        let after = self.intent();
+        match before.services.get(name).zip(after.services.get(name)) {
+            Some((old, new)) if !has_same_files(&old.spec, &new.spec) => {
+                let command = self.copy.state.command_to_update_all_slots(name)?;
+                self.apply(command).await
+            }
+            _ => Ok(()),
         }
     }
 

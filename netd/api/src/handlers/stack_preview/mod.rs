@@ -1,8 +1,9 @@
 //! Handles `POST /v1/stacks/NAME/preview` (docs/design/deployments.md).
 //!
-//! `dry_run` makes the deployment's requests on a copy of the state, and `effects` compares the result with the
-//! present state.
+//! `dry_run` makes the deployment's requests on a copy of the state, and `effects` and `data` compare the result
+//! with the present state.
 
+mod data;
 mod dry_run;
 mod effects;
 

@@ -7,7 +7,7 @@ use tests::{
     managers::SETTLED,
 };
 
-use super::scene::{pause_all_but_n2, prints_on, says, status_passes};
+use crate::volumes::scene::{pause_all_but_n2, prints_on, says, status_passes};
 
 const READ: &str = "cat /data/rows";
 const STACK: &str = "

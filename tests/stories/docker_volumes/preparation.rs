@@ -5,7 +5,7 @@ use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, Output};
 use tests::{containers::form_docker_cluster, managers::SETTLED};
 
-use super::scene::{create, prints_on, says};
+use crate::volumes::scene::{create, prints_on, says};
 
 const READ: &str = "cat /mnt/rows";
 
@@ -39,7 +39,8 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     prints_on(n1, "db", "n2", READ, "row").context("a slow pull")?;
 
     the_first_hint_undoes_a_move(n1, n2).context("a task that fails on the target")?;
-    a_deployment_stops_nothing_without_its_node(lab, &image).context("a node without netd-run")
+    a_deployment_stops_nothing_without_its_node(lab, &image).context("a node without netd-run")?;
+    a_dry_run_follows_a_change_of_mounts(lab, &image).context("a volume for a running service")
 }
 
 fn a_deployment_stops_nothing_without_its_node(lab: &Lab, image: &str) -> Result<()> {
@@ -64,7 +65,7 @@ fn a_deployment_stops_nothing_without_its_node(lab: &Lab, image: &str) -> Result
 
     // Under `move`, the successor takes any open node.
     n1.netctl("node activate n1")?.ok()?;
-    let left_behind = "data in shop_rows on n2 would be left behind, since shop_new would run elsewhere";
+    let left_behind = "data in shop_rows on n2 would be left behind: shop_new would run on n1";
     says(n1, &format!("{rename} --dry-run"), left_behind)?;
     n1.netctl("node activate n2")?.ok()?;
 
@@ -79,6 +80,27 @@ fn a_deployment_stops_nothing_without_its_node(lab: &Lab, image: &str) -> Result
     n2.start_runner()?;
     deployment.wait(SETTLED * 4)?.ok()?;
     prints_on(n1, "shop_new", "n2", READ, "row")
+}
+
+/// `shop_app` runs on n1, and is to take over the volume that `shop_new` has on n2.
+fn a_dry_run_follows_a_change_of_mounts(lab: &Lab, image: &str) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    let path = lab.folder().join("app.yml");
+    let write_app = |keys: &str| {
+        let app = format!("{{image: '{image}', entrypoint: [sleep, '86400'], stop_grace_period: 100ms, {keys}}}");
+        std::fs::write(&path, format!("services: {{app: {app}}}\nvolumes: {{rows: {{}}}}\n"))
+    };
+    let deploy = format!("stack deploy --with-registry-auth -c {} shop", path.display());
+    let dry_run = format!("{deploy} --prune --dry-run");
+    let only_on_n1 = "deploy: {placement: {constraints: [node.hostname==n1]}}";
+    write_app(only_on_n1)?;
+    n1.netctl(&deploy)?.ok()?;
+
+    write_app(&format!("volumes: ['rows:/mnt'], {only_on_n1}"))?;
+    says(n1, &dry_run, "on n2 would be left behind: shop_app would run on n1")?;
+
+    write_app("volumes: ['rows:/mnt'], deploy: {labels: {netd.volumes: stay}}")?;
+    says(n1, &dry_run, "shop_rows on n2 would pass from shop_new to shop_app")
 }
 
 /// Writes a stack file with one service, and returns the arguments that deploy it.
