@@ -23,7 +23,7 @@ pub fn list(before: &Intent, after: &Intent, changed: &BTreeSet<&Name>) -> Vec<G
             },
             effect: GuardEffect::Lifted,
         };
-        if is_listed(&loss.guard) && !loss.is_partial && !previews.contains(&lifted) {
+        if is_listed(&loss.guard, after) && !loss.is_partial && !previews.contains(&lifted) {
             previews.push(lifted);
         }
     }
@@ -53,18 +53,26 @@ pub fn has_other_guards(before: &Intent, after: &Intent, name: &Name) -> bool {
     guards_of(before, name) != guards_of(after, name)
 }
 
-/// Whether the loss of `guard` is listed. Absences, such as a port that is not published, are not. Nor is a password
-/// that another one replaces.
-fn is_listed(guard: &Guard) -> bool {
-    matches!(
-        guard,
-        Guard::AllowList(_)
-            | Guard::RouteAllowList { .. }
-            | Guard::BoundPort { .. }
-            | Guard::Password { is_replaced: false, .. }
-            | Guard::Mode(..)
-            | Guard::Egress(_)
-    )
+/// Whether the loss of `guard` is listed. Absences, such as a port that is not published, are not.
+fn is_listed(guard: &Guard, after: &Intent) -> bool {
+    match guard {
+        // A new password of the same route is listed as set instead.
+        Guard::Password {
+            route,
+            is_replaced: true,
+            ..
+        } => !after
+            .services
+            .values()
+            .any(|service| routes_of(&service.spec).contains_key(route)),
+        Guard::Password { .. }
+        | Guard::AllowList(_)
+        | Guard::RouteAllowList { .. }
+        | Guard::BoundPort { .. }
+        | Guard::Mode(..)
+        | Guard::Egress(_) => true,
+        _ => false,
+    }
 }
 
 /// Returns the guards that are set for the service `name`, including the modes of policy that its networks give it.
