@@ -67,7 +67,7 @@ impl<'a> Step<'a> {
                 wait_for_taker(cx, args, info, &self.planned.name).await?;
             }
 
-            // Without a dependency, only a port or a route passes between the two services.
+            // Without a dependency, only a port, a route or a VIP passes between the two services.
             let Some(dependency) = self.planned.dependency_on(&info.name) else {
                 continue;
             };

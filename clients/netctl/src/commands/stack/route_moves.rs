@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::{
     depends_on,
-    plan::{Plan, PlannedService, takes_port_of},
+    plan::{Plan, PlannedService, takes_port_of, takes_vip_of},
     public_names::shares_route,
 };
 use crate::{
@@ -93,6 +93,7 @@ fn is_move(taker: &PlannedService<'_>, holder: &PlannedService<'_>) -> bool {
     let holder_spec = &stored.service.spec;
     shares_route(taker.spec(), holder_spec)
         && !takes_port_of(taker, stored)
+        && !takes_vip_of(taker, holder)
         && conflicting_proxy_port(holder_spec).is_none()
         && taker.dependency_on(&holder.name).is_none()
 }

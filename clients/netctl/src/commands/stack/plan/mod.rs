@@ -516,14 +516,10 @@ fn takes_port_or_name_of(taker: &PlannedService, holder: &PlannedService) -> boo
 }
 
 /// Whether `taker` asks for a fixed virtual address that `holder` gives up.
-fn takes_vip_of(taker: &PlannedService, holder: &PlannedService) -> bool {
+pub(super) fn takes_vip_of(taker: &PlannedService, holder: &PlannedService) -> bool {
     let Some(stored) = holder.stored else { return false };
-    let mut released = stored
-        .service
-        .spec
-        .fields
-        .fixed_vips
-        .difference(&holder.spec.fields.fixed_vips);
+    let old_vips = &stored.service.spec.fields.fixed_vips;
+    let mut released = old_vips.difference(&holder.spec.fields.fixed_vips);
     released.any(|vip| taker.spec.fields.fixed_vips.contains(vip))
 }
 

@@ -5,7 +5,7 @@
 //! large for one request. The earlier steps of the plan have not happened then, so each service goes without the parts
 //! that depend on them, and this module checks those parts itself.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use model::{
     ApiError, Code, Name, PortRange, ServiceSpec,
@@ -17,7 +17,7 @@ use model::{
 use netd_swarm::service;
 use serde_json::Value;
 
-use super::{Plan, PlannedService, Planner, gateways::is_user_of, name_of, publishes};
+use super::{Plan, PlannedService, Planner, gateways::is_user_of, name_of, publishes, takes_vip_of};
 use crate::{
     CommandResult,
     commands::stack::{inventory::Inventory, public_names::is_blocked_by, report::with_object_name},
@@ -61,11 +61,7 @@ impl Planner<'_> {
         })?;
 
         let mut spec = planned.spec.clone();
-        let wanted = Vec::from_iter(fixed_addresses(&spec));
-        let mut released = plan.pruned.iter().flat_map(|info| fixed_addresses(&info.service.spec));
-        if released.any(|address| wanted.contains(&address)) {
-            omit_fixed_addresses(&mut spec);
-        }
+        omit_released_addresses(plan, planned, &mut spec);
         self.preview_alone(&planned.name, spec).await.map(drop)
     }
 
@@ -81,7 +77,7 @@ impl Planner<'_> {
         name: &Name,
         mut spec: ServiceSpec,
     ) -> Result<PlacementView, ApiError> {
-        // A service that the plan prunes may still have them, and they do not decide about a node.
+        // Fixed addresses do not decide about a node, and a service that the plan prunes may still hold them.
         omit_fixed_addresses(&mut spec);
         self.preview_alone(name, spec).await
     }
@@ -164,8 +160,31 @@ impl Planner<'_> {
     }
 }
 
-fn fixed_addresses(spec: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
-    spec.fields.fixed_ips.iter().chain(&spec.fields.fixed_vips).copied()
+/// Removes the fixed addresses of a service if an earlier step of the plan frees one of them.
+///
+/// A list goes as a whole. The leader refuses fewer addresses than replicas, and an IPv6 address is taken for as long
+/// as its IPv4 twin is.
+fn omit_released_addresses(plan: &Plan<'_>, planned: &PlannedService<'_>, spec: &mut ServiceSpec) {
+    let mut of_pruned = BTreeSet::<&IpAddr>::new();
+    for info in &plan.pruned {
+        let fields = &info.service.spec.fields;
+        of_pruned.extend(fields.fixed_ips.iter().chain(&fields.fixed_vips));
+    }
+
+    if spec.fields.fixed_ips.iter().any(|address| of_pruned.contains(address)) {
+        spec.fields.fixed_ips.clear();
+    }
+
+    // Without another fixed VIP, a holder may keep the old one as its automatic VIP.
+    let mut holders = plan
+        .services
+        .iter()
+        .filter(|holder| !holder.spec.fields.fixed_vips.is_empty());
+    if spec.fields.fixed_vips.iter().any(|vip| of_pruned.contains(vip))
+        || holders.any(|holder| takes_vip_of(planned, holder))
+    {
+        spec.fields.fixed_vips.clear();
+    }
 }
 
 fn omit_fixed_addresses(spec: &mut ServiceSpec) {

@@ -5,8 +5,8 @@ use model::{ApiError, Code};
 use super::PlannedService;
 use crate::CommandResult;
 
-/// Sorts topologically: a service follows its dependencies, and those whose ports it takes. Fails on a
-/// cycle.
+/// Sorts topologically: a service follows its dependencies, and those whose ports, routes or VIP it takes. Fails
+/// on a cycle.
 pub(super) fn sort_for_deployment(services: &mut [PlannedService]) -> CommandResult {
     for sorted in 0..services.len() {
         let rest = &mut services[sorted..];
