@@ -186,7 +186,8 @@ impl<'a> DryRun<'a> {
         }
     }
 
-    /// Runs the rollout of a service that writes to other files than `before`, because its slots follow them only then.
+    /// Runs the rollout of a service that writes to other files than it did `before`. A slot moves to the node of its
+    /// new volume only when the rollout reaches it.
     async fn roll_out_new_mounts(&mut self, before: &Intent, name: &Name) -> Result<(), ApiError> {
         let after = self.intent();
         match before.services.get(name).zip(after.services.get(name)) {

@@ -7,7 +7,7 @@ use model::{
     Intent, Name, NodeId,
     api::{DataPreview, WriterMove},
     intent::{Placed, SlotSet},
-    register::CopyState,
+    register::{CopyState, VolumeCopy},
     spec::{Mount, MountKind},
     task_data::is_system_path,
 };
@@ -18,10 +18,10 @@ type Writers = BTreeMap<Name, Placed>;
 type Nodes = BTreeSet<NodeId>;
 
 /// A volume or bind, with its writers before and after the deployment.
-struct Source {
+struct Source<'a> {
     name: String,
     /// The nodes on which the register has its files.
-    copies: BTreeMap<NodeId, String>,
+    copies: BTreeMap<NodeId, &'a VolumeCopy>,
     before: Writers,
     after: Writers,
 }
@@ -57,7 +57,7 @@ pub(super) fn describe_data(before: &Intent, after: &Intent, changed: &BTreeSet<
             moves: writers
                 .filter_map(|writer| source.describe_move(after, writer))
                 .collect(),
-            hosts: source.copies.into_values().collect(),
+            hosts: source.hostnames(before, source.copies.keys()),
             before: source.before.into_keys().collect(),
             after: source.after.into_keys().collect(),
             source: source.name,
@@ -66,40 +66,11 @@ pub(super) fn describe_data(before: &Intent, after: &Intent, changed: &BTreeSet<
     previews
 }
 
-impl Source {
+impl Source<'_> {
     /// Returns how `writer` moves away from the files, or `None` if it keeps them. `intent` is the state afterwards.
     ///
     /// A move needs a node that is left and one that gains a task. Scaling has only one of the two.
     fn describe_move(&self, intent: &Intent, writer: &Name) -> Option<WriterMove> {
-        let has_tasks_before = self.before.values().any(|placed| !placed.is_empty());
-        let (mut left, gaining) = if has_tasks_before {
-            self.compare_with_tasks(writer)
-        } else {
-            self.compare_with_copies(writer)
-        };
-
-        // If the register has the files elsewhere, a task on this node has written none.
-        left.retain(|node| self.copies.is_empty() || self.copies.contains_key(node));
-        left.retain(|node| !self.is_on_shared_storage(intent, writer, *node));
-        if left.is_empty() || gaining.is_empty() {
-            return None;
-        }
-
-        let hostnames = |nodes: Nodes| {
-            nodes
-                .into_iter()
-                .filter_map(|node| self.hostname(intent, node))
-                .collect()
-        };
-        Some(WriterMove {
-            service: writer.clone(),
-            from: hostnames(left),
-            to: hostnames(gaining),
-        })
-    }
-
-    /// Returns the nodes that `writer` leaves, and those on which it gains tasks.
-    fn compare_with_tasks(&self, writer: &Name) -> (Nodes, Nodes) {
         let placed = &self.after[writer];
         let (old_tasks, new_tasks) = match self.before.get(writer) {
             Some(earlier) => (count_tasks([earlier]), count_tasks([placed])),
@@ -110,20 +81,47 @@ impl Source {
             ),
         };
 
-        let left = old_tasks.keys().filter(|node| !new_tasks.contains_key(node));
-        let gaining = placed.keys().filter(|node| new_tasks.get(node) > old_tasks.get(node));
-        (left.copied().collect(), gaining.copied().collect())
+        let mut gaining = Nodes::from_iter(placed.keys().copied());
+        let mut left;
+        if old_tasks.is_empty() {
+            left = self.find_files_without_tasks(writer);
+            gaining.retain(|node| !left.contains(node));
+        } else {
+            left = old_tasks.keys().copied().collect();
+            gaining.retain(|node| new_tasks[node] > old_tasks.get(node).copied().unwrap_or(0));
+        }
+        left.retain(|node| !new_tasks.contains_key(node) && self.is_on_local_disk(intent, writer, *node));
+
+        // A task that goes from a node without recorded files to one with them returns to its data.
+        if gaining.iter().any(|node| self.copies.contains_key(node)) {
+            left.retain(|node| self.copies.contains_key(node));
+        }
+
+        let is_move = !left.is_empty() && !gaining.is_empty();
+        is_move.then(|| WriterMove {
+            service: writer.clone(),
+            from: self.hostnames(intent, left.iter()),
+            to: self.hostnames(intent, gaining.iter()),
+        })
     }
 
-    /// Like [`Self::compare_with_tasks`], for files that have outlived their tasks, as after `stack rm`.
-    fn compare_with_copies(&self, writer: &Name) -> (Nodes, Nodes) {
-        let new_tasks = count_tasks(self.after.values());
-        let left = self.copies.keys().filter(|node| !new_tasks.contains_key(node));
-        let gaining = self.after[writer].keys().filter(|node| !self.copies.contains_key(node));
-        (left.copied().collect(), gaining.copied().collect())
+    /// Returns the nodes that have the files of a `writer` without tasks, such as one that waits for a dead node or
+    /// returns after `stack rm`.
+    fn find_files_without_tasks(&self, writer: &Name) -> Nodes {
+        let own_copies = self.copies.iter().filter(|(_, copy)| copy.users.contains_key(writer));
+        let own_nodes = Nodes::from_iter(own_copies.map(|(node, _)| *node));
+
+        // If nobody writes to the files, they are probably those of the same service under an earlier name.
+        let is_unused = self.before.values().all(Placed::is_empty);
+        if own_nodes.is_empty() && is_unused {
+            self.copies.keys().copied().collect()
+        } else {
+            own_nodes
+        }
     }
 
-    fn is_on_shared_storage(&self, intent: &Intent, writer: &Name, node: NodeId) -> bool {
+    /// Whether the files that `writer` has on `node` are neither on shared storage nor in memory, as far as netd knows.
+    fn is_on_local_disk(&self, intent: &Intent, writer: &Name, node: NodeId) -> bool {
         let mounts = &intent.services[writer].spec.run().mounts;
         // A volume that is unnamed, or named by a template, matches no mount. Then only the register can tell.
         let mount = mounts.iter().find(|mount| mount.source == self.name).cloned();
@@ -131,13 +129,18 @@ impl Source {
             source: self.name.clone(),
             ..Mount::default()
         });
-        volumes::is_on_shared_storage(intent, &mount, node)
+
+        let is_in_memory = mount.driver_options.get("type").is_some_and(|kind| kind == "tmpfs");
+        !is_in_memory && !volumes::is_on_shared_storage(intent, &mount, node)
     }
 
-    /// Returns the name of a node, from the register if the node has left the cluster.
-    fn hostname(&self, intent: &Intent, node: NodeId) -> Option<String> {
-        let of_member = intent.nodes.get(&node).map(|node| &node.hostname);
-        of_member.or(self.copies.get(&node)).cloned()
+    /// Returns the names of `nodes`. The register still has the name of a node that has left the cluster.
+    fn hostnames<'n>(&self, intent: &Intent, nodes: impl Iterator<Item = &'n NodeId>) -> BTreeSet<String> {
+        let names = nodes.filter_map(|node| match intent.nodes.get(node) {
+            Some(member) => Some(&member.hostname),
+            None => self.copies.get(node).map(|copy| &copy.hostname),
+        });
+        names.cloned().collect()
     }
 }
 
@@ -155,13 +158,13 @@ fn count_tasks<'a>(placements: impl IntoIterator<Item = &'a Placed>) -> BTreeMap
     tasks
 }
 
-/// Returns the nodes that have the files of `source` by the register, with their hostnames.
-fn current_copies(intent: &Intent, source: &str) -> BTreeMap<NodeId, String> {
+/// Returns the register's copies of `source` that tasks may use.
+fn current_copies<'a>(intent: &'a Intent, source: &str) -> BTreeMap<NodeId, &'a VolumeCopy> {
     let record = intent.register().volumes.get(source);
     let copies = record.into_iter().flat_map(|record| &record.copies);
     copies
         .filter(|(_, copy)| copy.state == CopyState::Current)
-        .map(|(node, copy)| (*node, volumes::hostname(intent, *node, copy).to_owned()))
+        .map(|(node, copy)| (*node, copy))
         .collect()
 }
 
@@ -192,7 +195,9 @@ fn slots_by_source(intent: &Intent, service: &Name) -> BTreeMap<String, Placed> 
     let is_tracked = volumes::is_tracked(intent, service, spec) && spec.replicas > 0;
     let mut sources = BTreeMap::new();
     for mount in netd_deployments::written_mounts(spec) {
-        let is_named_by_slots = is_tracked && mount.kind == MountKind::Volume && mount.source.contains("{{");
+        // A name that depends on the node belongs to no slot, so it is listed as its template.
+        let is_template_of_slots = mount.source.contains("{{") && !mount.source.contains(".Node");
+        let is_named_by_slots = is_tracked && mount.kind == MountKind::Volume && is_template_of_slots;
         if !is_named_by_slots {
             sources.insert(mount.source.clone(), placed.clone());
         }
@@ -201,7 +206,7 @@ fn slots_by_source(intent: &Intent, service: &Name) -> BTreeMap<String, Placed> 
         return sources;
     }
 
-    // Add what only some of the slots mount.
+    // Add the volumes that are unnamed, or that a template names for each slot.
     let mut slots_of_sources = BTreeMap::<String, BTreeSet<u32>>::new();
     for slot in list_slots(&placed, spec.replicas) {
         for mount in volumes::slot_mounts(intent, service, spec, slot) {

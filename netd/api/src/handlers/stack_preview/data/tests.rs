@@ -1,7 +1,4 @@
-use model::{
-    intent::Service,
-    register::{VolumeCopy, VolumeRecord},
-};
+use model::{intent::Service, register::VolumeRecord};
 
 use super::*;
 
@@ -121,6 +118,32 @@ fn slots_are_followed_whatever_their_numbers() {
 
     let own = "rows-{{.Task.Slot}}";
     assert_eq!(moves(&with_slot(own, 1, 3), &with_slot(own, 2, 3)), "rows-3 db h1>h2");
+}
+
+#[test]
+fn a_writer_without_tasks_leaves_its_own_copy_behind() {
+    let mut own_copy = VolumeCopy::default();
+    own_copy.users.insert("db".parse().unwrap(), BTreeSet::from([1]));
+    let mut record = VolumeRecord::default();
+    record.copies = [(NodeId(1), own_copy), (NodeId(2), VolumeCopy::default())].into();
+
+    let others: [Layout<'_>; 2] = [&[], &[("app", &[2])]];
+    for other in others {
+        let mut before = state("rows", &[other, &[("db", &[])]].concat());
+        let volumes = &mut before.fields.cluster.register.volumes;
+        volumes.insert("rows".to_owned(), record.clone());
+
+        let after = state("rows", &[other, &[("db", &[2])]].concat());
+        assert_eq!(moves(&before, &after), "rows db h1>h2", "beside {other:?}");
+    }
+}
+
+#[test]
+fn a_volume_that_is_named_after_its_node_is_left_behind() {
+    let volume = "rows-{{.Node.Hostname}}";
+    let before = state(volume, &[("db", &[1])]);
+    let after = state(volume, &[("db", &[2])]);
+    assert_eq!(moves(&before, &after), format!("{volume} db h1>h2"));
 }
 
 #[test]
