@@ -224,6 +224,18 @@ fn a_vip_passes_between_services(host: &Host) -> Result<()> {
         deploy_file(host, &file, "--prune --detach vips")?.ok()?;
     }
 
+    // A large stack is checked one by one. The holder frees its address only if it gets another fixed one.
+    let mut automatic = service("");
+    automatic["deploy"]["labels"] = json!({});
+    for (holder, is_valid) in [(service("172.28.0.53"), true), (automatic, false)] {
+        let mut services = json!({"second": service("172.28.0.51"), "third": holder});
+        add_large_services(&mut services);
+        let file = json!({"services": services, "networks": {"fixed": {"external": true}}});
+        let output = deploy_file(host, &file, "--dry-run vips")?;
+        let is_refused = !output.success() && output.stderr.contains("172.28.0.51");
+        ensure!(if is_valid { output.success() } else { is_refused }, "{output:?}");
+    }
+
     // For a Compose project with a volume, netctl also asks on which node the successor alone would fit.
     let mut successor = service("172.28.0.51");
     successor["networks"] = json!({"fixed": null});

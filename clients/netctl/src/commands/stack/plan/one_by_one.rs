@@ -5,7 +5,7 @@
 //! large for one request. The earlier steps of the plan have not happened then, so each service goes without the parts
 //! that depend on them, and this module checks those parts itself.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::net::IpAddr;
 
 use model::{
     ApiError, Code, Name, PortRange, ServiceSpec,
@@ -165,26 +165,29 @@ impl Planner<'_> {
 /// A list goes as a whole. The leader refuses fewer addresses than replicas, and an IPv6 address is taken for as long
 /// as its IPv4 twin is.
 fn omit_released_addresses(plan: &Plan<'_>, planned: &PlannedService<'_>, spec: &mut ServiceSpec) {
-    let mut of_pruned = BTreeSet::<&IpAddr>::new();
-    for info in &plan.pruned {
-        let fields = &info.service.spec.fields;
-        of_pruned.extend(fields.fixed_ips.iter().chain(&fields.fixed_vips));
+    let wanted = Vec::from_iter(fixed_addresses(spec));
+    let mut of_pruned = plan.pruned.iter().flat_map(|info| fixed_addresses(&info.service.spec));
+    if of_pruned.any(|address| wanted.contains(&address)) {
+        omit_fixed_addresses(spec);
     }
 
-    if spec.fields.fixed_ips.iter().any(|address| of_pruned.contains(address)) {
-        spec.fields.fixed_ips.clear();
-    }
-
-    // Without another fixed VIP, a holder may keep the old one as its automatic VIP.
-    let mut holders = plan
-        .services
-        .iter()
-        .filter(|holder| !holder.spec.fields.fixed_vips.is_empty());
-    if spec.fields.fixed_vips.iter().any(|vip| of_pruned.contains(vip))
-        || holders.any(|holder| takes_vip_of(planned, holder))
-    {
+    // A service that stays frees a VIP only if it gets another fixed one. Otherwise it keeps it as its automatic VIP.
+    let mut holders = plan.services.iter().filter(|holder| takes_vip_of(planned, holder));
+    if holders.any(replaces_fixed_vips) {
         spec.fields.fixed_vips.clear();
     }
+}
+
+/// Whether the service gets a new fixed VIP for each one that it drops.
+fn replaces_fixed_vips(planned: &PlannedService<'_>) -> bool {
+    let new_count = planned.spec.fields.fixed_vips.len();
+    planned
+        .stored
+        .is_some_and(|info| info.service.spec.fields.fixed_vips.len() <= new_count)
+}
+
+fn fixed_addresses(spec: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
+    spec.fields.fixed_ips.iter().chain(&spec.fields.fixed_vips).copied()
 }
 
 fn omit_fixed_addresses(spec: &mut ServiceSpec) {
