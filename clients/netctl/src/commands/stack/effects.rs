@@ -70,7 +70,7 @@ fn describe_data(data: &DataPreview) -> Vec<String> {
     }
     for WriterMove { service, from, to } in &data.moves {
         // Without a record, netd has not seen the files.
-        let doubt = if data.hosts.is_empty() {
+        let doubt = if from.is_disjoint(&data.hosts) {
             ", unless it is on shared storage"
         } else {
             ""

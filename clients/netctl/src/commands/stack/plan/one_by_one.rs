@@ -165,25 +165,19 @@ impl Planner<'_> {
 /// A list goes as a whole. The leader refuses fewer addresses than replicas, and an IPv6 address is taken for as long
 /// as its IPv4 twin is.
 fn omit_released_addresses(plan: &Plan<'_>, planned: &PlannedService<'_>, spec: &mut ServiceSpec) {
+    // The successor of a pruned service may also fix the addresses that netd chose for that one, so both lists go.
     let wanted = Vec::from_iter(fixed_addresses(spec));
     let mut of_pruned = plan.pruned.iter().flat_map(|info| fixed_addresses(&info.service.spec));
     if of_pruned.any(|address| wanted.contains(&address)) {
         omit_fixed_addresses(spec);
     }
 
-    // A service that stays frees a VIP only if it gets another fixed one. Otherwise it keeps it as its automatic VIP.
+    // A service that stays frees a VIP only if it gets another fixed one. Otherwise the old address becomes its
+    // automatic VIP.
     let mut holders = plan.services.iter().filter(|holder| takes_vip_of(planned, holder));
-    if holders.any(replaces_fixed_vips) {
+    if holders.any(|holder| !holder.spec.fields.fixed_vips.is_empty()) {
         spec.fields.fixed_vips.clear();
     }
-}
-
-/// Whether the service gets a new fixed VIP for each one that it drops.
-fn replaces_fixed_vips(planned: &PlannedService<'_>) -> bool {
-    let new_count = planned.spec.fields.fixed_vips.len();
-    planned
-        .stored
-        .is_some_and(|info| info.service.spec.fields.fixed_vips.len() <= new_count)
 }
 
 fn fixed_addresses(spec: &ServiceSpec) -> impl Iterator<Item = IpAddr> {

@@ -82,14 +82,16 @@ impl Source<'_> {
         };
 
         let mut gaining = Nodes::from_iter(placed.keys().copied());
-        let mut left;
-        if old_tasks.is_empty() {
-            left = self.find_files_without_tasks(writer);
-            gaining.retain(|node| !left.contains(node));
+        let old_nodes = if old_tasks.is_empty() {
+            let with_files = self.nodes_with_files_of(writer);
+            gaining.retain(|node| !with_files.contains(node));
+            with_files
         } else {
-            left = old_tasks.keys().copied().collect();
-            gaining.retain(|node| new_tasks[node] > old_tasks.get(node).copied().unwrap_or(0));
-        }
+            gaining.retain(|node| tasks_on(&new_tasks, *node) > tasks_on(&old_tasks, *node));
+            old_tasks.into_keys().collect()
+        };
+
+        let mut left = old_nodes;
         left.retain(|node| !new_tasks.contains_key(node) && self.is_on_local_disk(intent, writer, *node));
 
         // A task that goes from a node without recorded files to one with them returns to its data.
@@ -107,23 +109,25 @@ impl Source<'_> {
 
     /// Returns the nodes that have the files of a `writer` without tasks, such as one that waits for a dead node or
     /// returns after `stack rm`.
-    fn find_files_without_tasks(&self, writer: &Name) -> Nodes {
+    fn nodes_with_files_of(&self, writer: &Name) -> Nodes {
         let own_copies = self.copies.iter().filter(|(_, copy)| copy.users.contains_key(writer));
         let own_nodes = Nodes::from_iter(own_copies.map(|(node, _)| *node));
 
-        // If nobody writes to the files, they are probably those of the same service under an earlier name.
-        let is_unused = self.before.values().all(Placed::is_empty);
-        if own_nodes.is_empty() && is_unused {
-            self.copies.keys().copied().collect()
-        } else {
-            own_nodes
+        let is_in_use = self.before.values().any(|placed| !placed.is_empty());
+        if is_in_use || !own_nodes.is_empty() {
+            return own_nodes;
         }
+
+        // Files whose writers are all gone are probably those of the same service under an earlier name.
+        let is_orphaned = |copy: &VolumeCopy| copy.users.keys().all(|user| !self.after.contains_key(user));
+        let orphans = self.copies.iter().filter(|(_, copy)| is_orphaned(copy));
+        orphans.map(|(node, _)| *node).collect()
     }
 
     /// Whether the files that `writer` has on `node` are neither on shared storage nor in memory, as far as netd knows.
     fn is_on_local_disk(&self, intent: &Intent, writer: &Name, node: NodeId) -> bool {
         let mounts = &intent.services[writer].spec.run().mounts;
-        // A volume that is unnamed, or named by a template, matches no mount. Then only the register can tell.
+        // A volume that is unnamed, or named after a slot, matches no mount. Then only the register can tell.
         let mount = mounts.iter().find(|mount| mount.source == self.name).cloned();
         let mount = mount.unwrap_or_else(|| Mount {
             source: self.name.clone(),
@@ -156,6 +160,10 @@ fn count_tasks<'a>(placements: impl IntoIterator<Item = &'a Placed>) -> BTreeMap
         *tasks.entry(*node).or_default() += slots.len();
     }
     tasks
+}
+
+fn tasks_on(tasks: &BTreeMap<NodeId, u32>, node: NodeId) -> u32 {
+    tasks.get(&node).copied().unwrap_or(0)
 }
 
 /// Returns the register's copies of `source` that tasks may use.
@@ -206,7 +214,7 @@ fn slots_by_source(intent: &Intent, service: &Name) -> BTreeMap<String, Placed> 
         return sources;
     }
 
-    // Add the volumes that are unnamed, or that a template names for each slot.
+    // Add the volumes that are unnamed, or named after a slot.
     let mut slots_of_sources = BTreeMap::<String, BTreeSet<u32>>::new();
     for slot in list_slots(&placed, spec.replicas) {
         for mount in volumes::slot_mounts(intent, service, spec, slot) {

@@ -139,6 +139,17 @@ fn a_writer_without_tasks_leaves_its_own_copy_behind() {
 }
 
 #[test]
+fn a_new_writer_does_not_inherit_the_copy_of_one_that_stays() {
+    let mut before = state_with_copy(CopyState::Current, &[("db", &[])]);
+    let record = before.fields.cluster.register.volumes.get_mut("rows").unwrap();
+    let copy = record.copies.get_mut(&NodeId(1)).unwrap();
+    copy.users.insert("db".parse().unwrap(), BTreeSet::from([1]));
+
+    let after = state("rows", &[("db", &[1]), ("app", &[2])]);
+    assert_eq!(moves(&before, &after), "");
+}
+
+#[test]
 fn a_volume_that_is_named_after_its_node_is_left_behind() {
     let volume = "rows-{{.Node.Hostname}}";
     let before = state(volume, &[("db", &[1])]);
