@@ -165,15 +165,16 @@ impl Planner<'_> {
 /// A list goes as a whole. The leader refuses fewer addresses than replicas, and an IPv6 address is taken for as long
 /// as its IPv4 twin is.
 fn omit_released_addresses(plan: &Plan<'_>, planned: &PlannedService<'_>, spec: &mut ServiceSpec) {
-    // The successor of a pruned service may also fix the addresses that netd chose for that one, so both lists go.
+    // A pruned service also frees the addresses that netd chose for it, and its successor may ask for them. So omit
+    // both `fixed_ips` and `fixed_vips`.
     let wanted = Vec::from_iter(fixed_addresses(spec));
     let mut of_pruned = plan.pruned.iter().flat_map(|info| fixed_addresses(&info.service.spec));
     if of_pruned.any(|address| wanted.contains(&address)) {
         omit_fixed_addresses(spec);
     }
 
-    // A service that stays frees a VIP only if it gets another fixed one. Otherwise the old address becomes its
-    // automatic VIP.
+    // A service that stays frees a VIP only if it gets another fixed one on that network. Otherwise the old address
+    // becomes its automatic VIP. Networks are not compared here: in doubt, the leader decides when it gets the service.
     let mut holders = plan.services.iter().filter(|holder| takes_vip_of(planned, holder));
     if holders.any(|holder| !holder.spec.fields.fixed_vips.is_empty()) {
         spec.fields.fixed_vips.clear();

@@ -83,7 +83,7 @@ impl Source<'_> {
 
         let mut gaining = Nodes::from_iter(placed.keys().copied());
         let old_nodes = if old_tasks.is_empty() {
-            let with_files = self.nodes_with_files_of(writer);
+            let with_files = self.nodes_with_files_of(intent, writer);
             gaining.retain(|node| !with_files.contains(node));
             with_files
         } else {
@@ -109,7 +109,7 @@ impl Source<'_> {
 
     /// Returns the nodes that have the files of a `writer` without tasks, such as one that waits for a dead node or
     /// returns after `stack rm`.
-    fn nodes_with_files_of(&self, writer: &Name) -> Nodes {
+    fn nodes_with_files_of(&self, intent: &Intent, writer: &Name) -> Nodes {
         let own_copies = self.copies.iter().filter(|(_, copy)| copy.users.contains_key(writer));
         let own_nodes = Nodes::from_iter(own_copies.map(|(node, _)| *node));
 
@@ -118,8 +118,9 @@ impl Source<'_> {
             return own_nodes;
         }
 
-        // Files whose writers are all gone are probably those of the same service under an earlier name.
-        let is_orphaned = |copy: &VolumeCopy| copy.users.keys().all(|user| !self.after.contains_key(user));
+        // Files of a service that is gone, or of none, are probably those of `writer` under an earlier name.
+        let is_gone = |user: &Name| !intent.services.contains_key(user);
+        let is_orphaned = |copy: &VolumeCopy| copy.users.is_empty() || copy.users.keys().any(is_gone);
         let orphans = self.copies.iter().filter(|(_, copy)| is_orphaned(copy));
         orphans.map(|(node, _)| *node).collect()
     }
@@ -127,7 +128,8 @@ impl Source<'_> {
     /// Whether the files that `writer` has on `node` are neither on shared storage nor in memory, as far as netd knows.
     fn is_on_local_disk(&self, intent: &Intent, writer: &Name, node: NodeId) -> bool {
         let mounts = &intent.services[writer].spec.run().mounts;
-        // A volume that is unnamed, or named after a slot, matches no mount. Then only the register can tell.
+        // An unnamed volume matches no mount, nor does a name that a slot got from a template. Then only the register
+        // can tell.
         let mount = mounts.iter().find(|mount| mount.source == self.name).cloned();
         let mount = mount.unwrap_or_else(|| Mount {
             source: self.name.clone(),
@@ -214,7 +216,7 @@ fn slots_by_source(intent: &Intent, service: &Name) -> BTreeMap<String, Placed> 
         return sources;
     }
 
-    // Add the volumes that are unnamed, or named after a slot.
+    // Add the volumes that are unnamed, or named by a template that does not depend on the node.
     let mut slots_of_sources = BTreeMap::<String, BTreeSet<u32>>::new();
     for slot in list_slots(&placed, spec.replicas) {
         for mount in volumes::slot_mounts(intent, service, spec, slot) {

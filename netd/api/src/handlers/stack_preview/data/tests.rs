@@ -139,14 +139,19 @@ fn a_writer_without_tasks_leaves_its_own_copy_behind() {
 }
 
 #[test]
-fn a_new_writer_does_not_inherit_the_copy_of_one_that_stays() {
-    let mut before = state_with_copy(CopyState::Current, &[("db", &[])]);
+fn a_new_writer_inherits_only_the_copy_of_a_service_that_is_gone() {
+    let mut before = state_with_copy(CopyState::Current, &[("db", &[]), ("backup", &[])]);
     let record = before.fields.cluster.register.volumes.get_mut("rows").unwrap();
     let copy = record.copies.get_mut(&NodeId(1)).unwrap();
-    copy.users.insert("db".parse().unwrap(), BTreeSet::from([1]));
+    for user in ["db", "backup"] {
+        copy.users.insert(user.parse().unwrap(), BTreeSet::from([1]));
+    }
 
-    let after = state("rows", &[("db", &[1]), ("app", &[2])]);
-    assert_eq!(moves(&before, &after), "");
+    let added = state("rows", &[("db", &[1]), ("backup", &[1]), ("app", &[2])]);
+    assert_eq!(moves(&before, &added), "");
+
+    let renamed = state("rows", &[("pg", &[2]), ("backup", &[1])]);
+    assert_eq!(moves(&before, &renamed), "rows pg h1>h2");
 }
 
 #[test]
