@@ -107,3 +107,27 @@ fn describe_writers(data: &DataPreview) -> String {
 fn list(names: &BTreeSet<impl Display>) -> String {
     list_at_most(names, MAX_NAMES)
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn data_is_surely_left_behind_only_where_it_is_recorded() {
+        let sure = "data in rows on n2 would be left behind: db would run on n3";
+        let unsure = "data in rows on n2 would be left behind, unless it is on shared storage: db would run on n3";
+        for (recorded_on, expected) in [(json!(["n2"]), sure), (json!(["n1"]), unsure), (json!([]), unsure)] {
+            let data = json!({
+                "source": "rows",
+                "hosts": recorded_on,
+                "before": ["db"],
+                "after": ["db"],
+                "moves": [{"service": "db", "from": ["n2"], "to": ["n3"]}],
+            });
+            let lines = describe_data(&serde_json::from_value(data).unwrap());
+            assert_eq!(lines, [expected], "recorded on {recorded_on}");
+        }
+    }
+}

@@ -1,8 +1,8 @@
 //! Lists and orders the changes of a deployment, without making any.
 //!
 //! The [`Planner`] takes *bodies*, the requests in Swarm's JSON that were made from the files. A service comes after
-//! those whose ports, routes or fixed VIP it takes, and after its gateway and its dependencies. A *hook* is a step of a service's
-//! `pre_start`, which runs as a job before the service starts.
+//! those whose ports, routes or fixed VIP it takes, and after its gateway and its dependencies. A *hook* is a step of a
+//! service's `pre_start`, which runs as a job before the service starts.
 //!
 //! The leader judges the plan: see [`super::preview`], or `one_by_one` where it cannot take the whole stack.
 
