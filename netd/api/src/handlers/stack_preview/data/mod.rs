@@ -82,16 +82,19 @@ impl Source<'_> {
         };
 
         let mut gaining = Nodes::from_iter(placed.keys().copied());
-        let old_nodes = if old_tasks.is_empty() {
-            let with_files = self.nodes_with_files_of(intent, writer);
-            gaining.retain(|node| !with_files.contains(node));
-            with_files
+        let mut left = if old_tasks.is_empty() {
+            // The writer waits for a dead node, for example, or returns after `stack rm`.
+            let own = self.nodes_with_copy(|copy| copy.users.contains_key(writer));
+            gaining.retain(|node| !own.contains(node));
+            if own.is_empty() {
+                self.nodes_with_abandoned_copy()
+            } else {
+                own
+            }
         } else {
             gaining.retain(|node| tasks_on(&new_tasks, *node) > tasks_on(&old_tasks, *node));
             old_tasks.into_keys().collect()
         };
-
-        let mut left = old_nodes;
         left.retain(|node| !new_tasks.contains_key(node) && self.is_on_local_disk(intent, writer, *node));
 
         // A task that goes from a node without recorded files to one with them returns to its data.
@@ -107,22 +110,20 @@ impl Source<'_> {
         })
     }
 
-    /// Returns the nodes that have the files of a `writer` without tasks, such as one that waits for a dead node or
-    /// returns after `stack rm`.
-    fn nodes_with_files_of(&self, intent: &Intent, writer: &Name) -> Nodes {
-        let own_copies = self.copies.iter().filter(|(_, copy)| copy.users.contains_key(writer));
-        let own_nodes = Nodes::from_iter(own_copies.map(|(node, _)| *node));
-
-        let is_in_use = self.before.values().any(|placed| !placed.is_empty());
-        if is_in_use || !own_nodes.is_empty() {
-            return own_nodes;
+    /// Returns the nodes whose files are probably those of a new writer under an earlier name.
+    ///
+    /// No task may write to the source now, and the copy must have no user, or one that does not write afterwards.
+    fn nodes_with_abandoned_copy(&self) -> Nodes {
+        if self.before.values().any(|placed| !placed.is_empty()) {
+            return Nodes::new();
         }
+        let has_left = |user: &Name| !self.after.contains_key(user);
+        self.nodes_with_copy(|copy| copy.users.is_empty() || copy.users.keys().any(has_left))
+    }
 
-        // Files of a service that is gone, or of none, are probably those of `writer` under an earlier name.
-        let is_gone = |user: &Name| !intent.services.contains_key(user);
-        let is_orphaned = |copy: &VolumeCopy| copy.users.is_empty() || copy.users.keys().any(is_gone);
-        let orphans = self.copies.iter().filter(|(_, copy)| is_orphaned(copy));
-        orphans.map(|(node, _)| *node).collect()
+    fn nodes_with_copy(&self, is_wanted: impl Fn(&VolumeCopy) -> bool) -> Nodes {
+        let wanted = self.copies.iter().filter(|(_, copy)| is_wanted(copy));
+        wanted.map(|(node, _)| *node).collect()
     }
 
     /// Whether the files that `writer` has on `node` are neither on shared storage nor in memory, as far as netd knows.

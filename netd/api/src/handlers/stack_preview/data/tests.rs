@@ -139,7 +139,7 @@ fn a_writer_without_tasks_leaves_its_own_copy_behind() {
 }
 
 #[test]
-fn a_new_writer_inherits_only_the_copy_of_a_service_that_is_gone() {
+fn a_new_writer_inherits_only_the_copy_of_one_that_leaves() {
     let mut before = state_with_copy(CopyState::Current, &[("db", &[]), ("backup", &[])]);
     let record = before.fields.cluster.register.volumes.get_mut("rows").unwrap();
     let copy = record.copies.get_mut(&NodeId(1)).unwrap();
@@ -152,6 +152,23 @@ fn a_new_writer_inherits_only_the_copy_of_a_service_that_is_gone() {
 
     let renamed = state("rows", &[("pg", &[2]), ("backup", &[1])]);
     assert_eq!(moves(&before, &renamed), "rows pg h1>h2");
+
+    let mut replaced = state("rows", &[("pg", &[2])]);
+    replaced.services.insert("db".parse().unwrap(), Service::default());
+    assert_eq!(
+        moves(&before, &replaced),
+        "rows pg h1>h2",
+        "db stays, without the volume"
+    );
+}
+
+#[test]
+fn an_abandoned_copy_on_the_new_host_hides_no_move() {
+    let mut before = state_with_copy(CopyState::Current, &[]);
+    let record = before.fields.cluster.register.volumes.get_mut("rows").unwrap();
+    record.copies.insert(NodeId(2), VolumeCopy::default());
+
+    assert_eq!(moves(&before, &state("rows", &[("pg", &[2])])), "rows pg h1>h2");
 }
 
 #[test]
