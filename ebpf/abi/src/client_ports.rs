@@ -14,7 +14,7 @@ const MOVED_PRIVILEGED_PORTS: Range<u16> = 512..1024;
 /// Flag of a [`RevVal`](crate::RevVal): the flow goes straight to its task, and only its client port is translated.
 pub const REV_DIRECT: u16 = 0x800;
 
-/// Entries of the flow program's map `destinations`.
+/// The most entries of the flow program's `destination_table`, and of its `node_ranges`.
 pub const MAX_DESTINATIONS: usize = 524_288;
 /// Cells of the flow program's arrays `watched` and `has_moved`.
 pub const ADDRESS_CELLS: usize = 1 << 14;

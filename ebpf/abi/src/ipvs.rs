@@ -11,9 +11,9 @@ use crate::{Addr, Mac, port_ranges::PortBlock};
 /// Part of the names of the maps' pins. Raise it when a map's layout or size changes.
 pub const ABI: u32 = 1;
 
-/// Entries of `targets`, and of `target_ranges`.
+/// The most entries of `target_table`, and of `target_ranges`.
 pub const MAX_TARGETS: usize = 65_536;
-/// Entries of `tasks`, and of `members`.
+/// The most entries of `task_table`, and the cells of `members`.
 pub const MAX_SHORTCUTS: usize = 16_384;
 /// Cells of `crc_factors`: one for each length of a packet, in words.
 pub const CRC_FACTORS: usize = 16_384;
@@ -91,6 +91,37 @@ pub struct FlowKey {
 
 /// Stands for this node as the ingress node. Node ids start at 1.
 pub const HERE: u32 = 0;
+
+/// A table of the flows from outside. Its number is its cell in the array of maps `flow_tables`.
+#[repr(u32)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FlowTable {
+    /// Flows that are not established, or closed. So floods and short connections evict no established flow.
+    Transient,
+    /// Established TCP connections.
+    Streams,
+    /// Established flows of UDP and SCTP. Nothing closes them, so they would evict idle TCP connections.
+    Datagrams,
+}
+
+impl FlowTable {
+    pub const ALL: [Self; 3] = [Self::Transient, Self::Streams, Self::Datagrams];
+    /// Cells of `flow_tables`: one for each table, and one for its predecessor while it grows.
+    pub const CELLS: usize = 2 * Self::ALL.len();
+
+    #[inline(always)]
+    pub const fn cell(self) -> u32 {
+        self as u32
+    }
+
+    /// The table's size on a busy node.
+    pub const fn full_size(self) -> u32 {
+        match self {
+            Self::Streams => 131_072,
+            Self::Transient | Self::Datagrams => 32_768,
+        }
+    }
+}
 
 /// The state of a flow from outside.
 #[repr(C)]
@@ -170,7 +201,7 @@ impl TargetRangeKey {
     }
 }
 
-/// Value of map `tasks`, by an address of a local task.
+/// Value of `task_table`, by an address of a local task.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ShortcutTask {

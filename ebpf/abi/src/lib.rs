@@ -609,24 +609,27 @@ pub const COUNTER_CELLS: u32 = 64;
 
 /// Entries of the maps of an idle node. User space replaces some of them with larger ones.
 pub mod size {
-    pub const SERVICES: u32 = 65_536;
-    pub const BACKENDS: u32 = 65_536;
+    pub const SERVICES: u32 = 8_192;
+    pub const BACKENDS: u32 = 8_192;
     /// Cells hold 4 bytes, but the kernel pads each to 8. User space maps them into memory.
-    pub const LUT: u32 = 1 << 18;
+    pub const LUT: u32 = 1 << 16;
     /// Endpoint maps.
     pub const ENDPOINTS: u32 = 16_384;
     pub const ROUTES: u32 = 131_072;
     pub const MEMBERS: u32 = 16_384;
     pub const POOLS: u32 = 8_192;
     /// `affinity`, `reverse`.
-    pub const FLOWS: u32 = 32_768;
+    pub const FLOWS: u32 = 16_384;
     /// `forward`, `sticky` and `probation` have one entry for so many flows.
     pub const FLOWS_PER_EXTRA: u32 = 4;
     pub const FLOW_EXTRAS: u32 = FLOWS / FLOWS_PER_EXTRA;
     pub const OPTIONS: u32 = 262_144;
     pub const TURNS: u32 = 8_192;
     pub const FRAGMENTS: u32 = 8_192;
-    pub const TARGETS: u32 = 65_536;
+    pub const MOVED_CLIENTS: u32 = 8_192;
+    pub const TARGETS: u32 = 8_192;
+    /// `group_senders`, `group_receivers`.
+    pub const GROUP_MEMBERS: u32 = 4_096;
     /// `bursts`: a cell for each UDP source port of the tunnel.
     pub const BURSTS: u32 = 65_536;
 }

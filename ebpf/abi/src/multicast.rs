@@ -7,8 +7,8 @@
 use crate::{Addr, Mac, V4_MAPPED};
 
 pub const MAX_NETWORKS: usize = 8_192;
-pub const MAX_SENDERS: usize = 65_536;
-pub const MAX_RECEIVERS: usize = 65_536;
+/// Entries of `group_senders`, and of `group_receivers`. The eBPF data path starts with fewer.
+pub const MAX_MEMBERS: usize = 65_536;
 pub const MAX_OWNERS: usize = 262_144;
 /// The copies that one node makes of a packet at most. The verifier needs a bound, and follows each round.
 pub const MAX_COPIES: u32 = 1_000;

@@ -15,7 +15,7 @@ pub const KEEPER_MARK: u32 = 0x6b00_0000 | ABI;
 /// client gets it as its source port.
 pub const LISTENER_PORT: u16 = 60;
 
-/// Entries of the map `names`.
+/// The most entries of `name_table`.
 pub const MAX_NAMES: usize = 262_144;
 /// Entries of the map `views`.
 pub const MAX_VIEWS: usize = 16_384;
@@ -39,7 +39,7 @@ pub const UDP_MAX: u16 = 1232;
 pub const SOA: &[u8] =
     b"\x09localhost\0\x06nobody\x07invalid\0\0\0\0\x01\0\0\x0e\x10\0\0\x04\xb0\0\x09\x3a\x80\0\0\0\x01";
 
-/// Key of the map `names`.
+/// Key of `name_table`.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct NameKey {

@@ -24,18 +24,10 @@ impl PortTable {
     pub const fn cell(self) -> u32 {
         self as u32
     }
-
-    /// The cell that holds the table's smaller predecessor, until netd has copied its entries.
-    #[inline(always)]
-    pub const fn former_cell(self) -> u32 {
-        self as u32 + Self::ALL.len() as u32
-    }
 }
 
-/// Cells of `port_tables`.
+/// Cells of `port_tables`: one for each table, and one for its predecessor while it grows.
 pub const TABLE_CELLS: usize = 2 * PortTable::ALL.len();
-/// The size of each table on an idle node.
-pub const INITIAL_ENTRIES: u32 = 16_384;
 
 /// The state of a TCP handshake, and of each flow of another protocol.
 pub const UNCONFIRMED: u16 = 0;

@@ -76,6 +76,13 @@ pub enum BpfError {
     },
 }
 
+impl BpfError {
+    /// Whether a write has failed because its map has no room.
+    pub fn is_map_full(&self) -> bool {
+        matches!(self, Self::Map { source, .. } if is_map_full(source))
+    }
+}
+
 impl Explain for BpfError {
     fn remedy(&self) -> Option<String> {
         match self {

@@ -27,6 +27,7 @@ use super::{
     BpfError, Lut, bpffs,
     hooks::{self, Hook, HookState},
     map_copy::UntypedMap,
+    multicast,
     object::{self, Build, Shapes, map_pin},
     sys,
 };
@@ -294,6 +295,7 @@ fn sizes_of(found: &Shapes) -> Sizes {
         targets: capacity("targets", defaults.targets),
         options: capacity("options", defaults.options),
         routes: capacity("routes", defaults.routes),
+        group_members: capacity(multicast::RECEIVERS, defaults.group_members),
     }
 }
 
@@ -309,6 +311,7 @@ fn apply_sizes(shapes: &mut Shapes, sizes: Sizes) {
             "targets" => sizes.targets,
             "options" => sizes.options,
             "routes" => sizes.routes,
+            multicast::RECEIVERS | multicast::SENDERS => sizes.group_members,
             _ => shape.entries,
         };
     }

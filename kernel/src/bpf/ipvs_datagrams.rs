@@ -8,14 +8,12 @@ use std::{
 
 use ebpf_abi::{
     Addr,
-    ipvs::{Flow, FlowKey, HERE},
+    ipvs::{Flow, FlowKey, FlowTable, HERE},
 };
 use mesh::rules::Transport;
 
-use super::{BpfError, batch, error::map_error, sys};
+use super::{BpfError, batch, error::map_error, map_copy::UntypedMap, sys, table_array::TableArray};
 
-pub(super) const TRANSIENT: &str = "transient";
-pub(super) const DATAGRAMS: &str = "datagrams";
 pub(super) const GATEWAY_CLIENTS: &str = "gateway_clients";
 
 /// A flow of UDP or SCTP, as its task sees it.
@@ -30,23 +28,38 @@ pub struct DatagramFlow {
 /// The maps in which the flow program records such flows.
 #[derive(Debug)]
 pub struct DatagramFlows {
-    flow_maps: [(&'static str, OwnedFd); 2],
+    tables: TableArray,
     gateway_clients: OwnedFd,
 }
 
 impl DatagramFlows {
-    pub(super) fn open(open_map: impl Fn(&'static str) -> Result<OwnedFd, BpfError>) -> Result<Self, BpfError> {
+    pub(super) fn open(
+        tables: TableArray,
+        open_map: impl Fn(&'static str) -> Result<OwnedFd, BpfError>,
+    ) -> Result<Self, BpfError> {
         Ok(DatagramFlows {
-            flow_maps: [(TRANSIENT, open_map(TRANSIENT)?), (DATAGRAMS, open_map(DATAGRAMS)?)],
+            tables,
             gateway_clients: open_map(GATEWAY_CLIENTS)?,
         })
+    }
+
+    /// Opens every table that may hold such a flow, the predecessors of growing ones included.
+    fn open_tables(&self) -> Result<Vec<UntypedMap>, BpfError> {
+        let open_error = || map_error(self.tables.layout.name, "open");
+        let mut maps = Vec::new();
+        for table in [FlowTable::Transient, FlowTable::Datagrams] {
+            maps.extend(self.tables.open_former(table.cell()).map_err(open_error())?);
+            maps.push(self.tables.open_table(table.cell()).map_err(open_error())?);
+        }
+        Ok(maps)
     }
 
     /// Lists the flows that have come from this node's host, rather than from another node or a gateway.
     pub fn list_from_host(&self) -> Result<Vec<DatagramFlow>, BpfError> {
         let mut flows = Vec::new();
-        for (name, map) in &self.flow_maps {
-            batch::read_all(map.as_fd(), |key: FlowKey, flow: Flow| {
+        let name = self.tables.layout.name;
+        for map in self.open_tables()? {
+            batch::read_all(map.fd.as_fd(), |key: FlowKey, flow: Flow| {
                 let transport = u8::try_from(key.protocol).ok().and_then(Transport::from_number);
                 if let Some(transport @ (Transport::Udp | Transport::Sctp)) = transport
                     && flow.ingress == HERE
@@ -73,8 +86,8 @@ impl DatagramFlows {
 
     /// Removes a flow. The program then takes the task's next packet for the start of a flow of its own.
     pub fn remove(&self, flow: &DatagramFlow) -> Result<(), BpfError> {
-        for (name, map) in &self.flow_maps {
-            sys::delete(map.as_fd(), &flow.key).map_err(map_error(name, "delete"))?;
+        for map in self.open_tables()? {
+            sys::delete(map.fd.as_fd(), &flow.key).map_err(map_error(self.tables.layout.name, "delete"))?;
         }
         Ok(())
     }

@@ -15,9 +15,22 @@ use ebpf_abi::{
 };
 use mesh::ipvs::{DestinationKey, Destinations, Lowered};
 
-use super::{BpfError, MirroredMap, sys::Plain};
+use super::{
+    BpfError, MirroredMap,
+    sys::Plain,
+    table_array::{ArrayLayout, GrowingTable, TableKind},
+};
 
-pub(super) const DESTINATIONS: &str = "destinations";
+pub(super) static DESTINATIONS: ArrayLayout = ArrayLayout {
+    name: "destination_table",
+    kind: TableKind::Hash,
+    key_size: size_of::<TargetKey>(),
+    value_size: size_of::<Destination>(),
+    tables: 1,
+    initial_entries: 2048,
+    released_maps: &["destinations"],
+};
+
 pub(super) const NODE_RANGES: &str = "node_ranges";
 pub(super) const WATCHED: &str = "watched";
 pub(super) const TIMEOUTS: &str = "port_timeouts";
@@ -37,9 +50,12 @@ pub struct DestinationMaps {
 }
 
 impl DestinationMaps {
-    pub(super) fn open(open_map: impl Fn(&str) -> Result<OwnedFd, BpfError>) -> Result<Self, BpfError> {
+    pub(super) fn open(
+        entries: GrowingTable,
+        open_map: impl Fn(&str) -> Result<OwnedFd, BpfError>,
+    ) -> Result<Self, BpfError> {
         Ok(DestinationMaps {
-            entries: MirroredMap::open(DESTINATIONS, open_map(DESTINATIONS)?)?,
+            entries: MirroredMap::open_growing(DESTINATIONS.name, entries)?,
             ranges: MirroredMap::open(NODE_RANGES, open_map(NODE_RANGES)?)?,
             watched_cells: MirroredMap::open_array(WATCHED, open_map(WATCHED)?)?,
             timeouts: MirroredMap::open_array(TIMEOUTS, open_map(TIMEOUTS)?)?,

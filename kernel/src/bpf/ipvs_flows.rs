@@ -16,8 +16,9 @@ use std::{
 use ebpf_abi::{
     Addr, Mac,
     client_checks::CheckKey,
+    client_ports::MAX_DESTINATIONS,
     gateway::{GatewayKey, Place},
-    ipvs::{CRC_FACTORS, ShortcutTask, TargetKey, TargetRangeKey},
+    ipvs::{CRC_FACTORS, MAX_SHORTCUTS, MAX_TARGETS, ShortcutTask, TargetKey, TargetRangeKey},
     port_ranges::PortBlock,
 };
 use mesh::{
@@ -33,40 +34,56 @@ use super::{
     instruction,
     ipvs_datagrams::{self, DatagramFlows},
     ipvs_destinations::{self, DestinationMaps, address_words},
+    lru_tables::{self, LruTables},
     multicast::{self, GroupMaps},
     pinned_program::PinnedProgram,
-    port_tables::{self, PortTables},
     sys::{self, Plain},
+    table_array::{ArrayLayout, TableKind},
 };
 use crate::rtnl::tc::FLOW_PROGRAM;
 
-const TARGETS: &str = "targets";
 const TARGET_RANGES: &str = "target_ranges";
 const CLIENT_CHECKS: &str = "client_checks";
 const GATEWAYS: &str = "gateways";
-const TASKS: &str = "tasks";
 const MEMBERS: &str = "members";
 const PORT_DROPS: &str = "port_drops";
 const FACTORS: &str = "crc_factors";
+
+/// This table and `TASKS` are preallocated, because a batch of writes can outrun the allocator of Linux 6.1.
+static TARGETS: ArrayLayout = ArrayLayout {
+    name: "target_table",
+    kind: TableKind::PreallocatedHash,
+    key_size: size_of::<TargetKey>(),
+    value_size: size_of::<u32>(),
+    tables: 1,
+    initial_entries: 1024,
+    released_maps: &["targets"],
+};
+
+static TASKS: ArrayLayout = ArrayLayout {
+    name: "task_table",
+    kind: TableKind::PreallocatedHash,
+    key_size: size_of::<Addr>(),
+    value_size: size_of::<ShortcutTask>(),
+    tables: 1,
+    initial_entries: 256,
+    released_maps: &["tasks"],
+};
 
 static PINNED: PinnedProgram = PinnedProgram {
     object: aya::include_bytes_aligned!("../../../ebpf/ipvs.bpf.o"),
     hash: env!("NETD_IPVS_OBJECT"),
     program: FLOW_PROGRAM,
     maps: &[
-        TARGETS,
         TARGET_RANGES,
         CLIENT_CHECKS,
         GATEWAYS,
         ipvs_datagrams::GATEWAY_CLIENTS,
-        TASKS,
         MEMBERS,
         FACTORS,
-        ipvs_destinations::DESTINATIONS,
         ipvs_destinations::NODE_RANGES,
         ipvs_destinations::WATCHED,
         ipvs_destinations::TIMEOUTS,
-        port_tables::TABLES,
         PORT_DROPS,
         "has_moved",
         multicast::NETWORKS,
@@ -74,11 +91,15 @@ static PINNED: PinnedProgram = PinnedProgram {
         multicast::OWNERS,
         multicast::SENDERS,
         multicast::COUNTERS,
-        ipvs_datagrams::TRANSIENT,
-        "streams",
-        ipvs_datagrams::DATAGRAMS,
         "rewritten",
         "fragments",
+    ],
+    arrays: &[
+        &TARGETS,
+        &TASKS,
+        &ipvs_destinations::DESTINATIONS,
+        &lru_tables::FLOW_TABLES,
+        &lru_tables::PORT_TABLES,
     ],
     abi: ebpf_abi::ipvs::ABI,
 };
@@ -115,20 +136,24 @@ pub struct FlowProgram {
 impl FlowProgram {
     /// Adopts or creates the pins in `dir`.
     pub fn open(dir: &Path) -> Result<FlowProgram, BpfError> {
-        PINNED.provide_map(dir, port_tables::TABLES, port_tables::create_array)?;
         let program = PINNED.open(dir, || write_factors(dir))?;
+        let flow_tables = PINNED.array(dir, &lru_tables::FLOW_TABLES)?;
+        let targets = PINNED.growing_table(dir, &TARGETS, MAX_TARGETS)?;
+        let tasks = PINNED.growing_table(dir, &TASKS, MAX_SHORTCUTS)?;
+        let destinations = PINNED.growing_table(dir, &ipvs_destinations::DESTINATIONS, MAX_DESTINATIONS)?;
+
         Ok(FlowProgram {
             id: sys::program_id(program.as_fd()).map_err(|e| bpffs::path_error("examine the program in", dir, e))?,
             _program: program,
             groups: GroupMaps::open(|name| PINNED.map(dir, name))?,
-            datagrams: DatagramFlows::open(|name| PINNED.map(dir, name))?,
+            datagrams: DatagramFlows::open(flow_tables, |name| PINNED.map(dir, name))?,
             client_checks: MirroredMap::open(CLIENT_CHECKS, PINNED.map(dir, CLIENT_CHECKS)?)?,
-            targets: MirroredMap::open(TARGETS, PINNED.map(dir, TARGETS)?)?,
+            targets: MirroredMap::open_growing(TARGETS.name, targets)?,
             ranges: MirroredMap::open(TARGET_RANGES, PINNED.map(dir, TARGET_RANGES)?)?,
-            destinations: DestinationMaps::open(|name| PINNED.map(dir, name))?,
+            destinations: DestinationMaps::open(destinations, |name| PINNED.map(dir, name))?,
             port_drops: PINNED.map(dir, PORT_DROPS)?,
             gateways: MirroredMap::open(GATEWAYS, PINNED.map(dir, GATEWAYS)?)?,
-            tasks: MirroredMap::open(TASKS, PINNED.map(dir, TASKS)?)?,
+            tasks: MirroredMap::open_growing(TASKS.name, tasks)?,
             members: MirroredMap::open_array(MEMBERS, PINNED.map(dir, MEMBERS)?)?,
             is_stale: false,
         })
@@ -293,19 +318,22 @@ fn write_factors(dir: &Path) -> Result<(), BpfError> {
     written.map_err(map_error(FACTORS, "write"))
 }
 
-/// Opens the port tables of the flow program in `dir`. Returns `None` if that is not loaded.
-pub fn find_port_tables(dir: &Path) -> Result<Option<PortTables>, BpfError> {
-    let exists = [port_tables::TABLES, ipvs_destinations::TIMEOUTS]
-        .iter()
-        .all(|map| PINNED.map_pin(dir, map).exists());
-    exists.then(|| open_port_tables(dir)).transpose()
-}
+/// Opens the LRU tables of the flow program in `dir`. Returns `None` if that is not loaded.
+pub fn find_lru_tables(dir: &Path) -> Result<Option<LruTables>, BpfError> {
+    let maps = [
+        lru_tables::FLOW_TABLES.name,
+        lru_tables::PORT_TABLES.name,
+        ipvs_destinations::TIMEOUTS,
+    ];
+    if !maps.iter().all(|map| PINNED.map_pin(dir, map).exists()) {
+        return Ok(None);
+    }
 
-fn open_port_tables(dir: &Path) -> Result<PortTables, BpfError> {
-    Ok(PortTables {
-        tables: PINNED.map(dir, port_tables::TABLES)?,
+    Ok(Some(LruTables {
+        flows: PINNED.array(dir, &lru_tables::FLOW_TABLES)?,
+        ports: PINNED.array(dir, &lru_tables::PORT_TABLES)?,
         timeouts: PINNED.map(dir, ipvs_destinations::TIMEOUTS)?,
-    })
+    }))
 }
 
 /// Like [`multicast::read_rate_drops`], for the flow program's pins in `dir`.
@@ -335,4 +363,35 @@ pub(crate) fn empty_program() -> io::Result<OwnedFd> {
         }
     }
     sys::load_classifier(&instructions)
+}
+
+#[cfg(test)]
+mod tests {
+    use ebpf_abi::ipvs::FlowTable;
+    use nix::mount::{MntFlags, umount2};
+
+    use super::*;
+    use crate::{bpf::lru_tables::LruTable, testing::Folder};
+
+    #[test]
+    fn the_flows_of_release_0_5_stay_in_their_maps_and_keep_their_pins() {
+        let folder = Folder::new("released-flows");
+        let bpffs = folder.path().join("bpf");
+        let dir = bpffs.join("pins");
+        bpffs::ensure_dir(&dir).unwrap();
+        let layout = &lru_tables::FLOW_TABLES;
+        for (table, name) in FlowTable::ALL.into_iter().zip(layout.released_maps) {
+            let map = layout.create_table(table.full_size()).unwrap();
+            sys::pin(map.as_fd(), &PINNED.map_pin(&dir, name)).unwrap();
+        }
+
+        FlowProgram::open(&dir).unwrap();
+        let tables = find_lru_tables(&dir).unwrap().unwrap();
+        let sizes = FlowTable::ALL.map(|table| tables.usage(LruTable::Flows(table)).unwrap().size);
+        let has_pins = PINNED.map_pin(&dir, "streams").exists();
+        umount2(&bpffs, MntFlags::MNT_DETACH).unwrap();
+
+        assert_eq!(sizes, FlowTable::ALL.map(FlowTable::full_size));
+        assert!(has_pins, "a downgrade would lose the flows");
+    }
 }

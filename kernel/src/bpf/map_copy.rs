@@ -18,6 +18,7 @@ const BPF_MAP_TYPE_PERCPU_ARRAY: u32 = 6;
 const BPF_NOEXIST: u64 = 1;
 
 /// A map whose layout is known only at run time, because another build of netd may have created it.
+#[derive(Debug)]
 pub(super) struct UntypedMap {
     pub(super) fd: OwnedFd,
     pub(super) shape: Shape,
@@ -30,8 +31,12 @@ impl UntypedMap {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
             fd => fd?,
         };
+        UntypedMap::from_fd(fd).map(Some)
+    }
+
+    pub(super) fn from_fd(fd: OwnedFd) -> io::Result<UntypedMap> {
         let shape = sys::shape(fd.as_fd())?;
-        Ok(Some(UntypedMap { fd, shape }))
+        Ok(UntypedMap { fd, shape })
     }
 
     /// Gives access to the entries as bytes. Returns `None` for a per-CPU map.

@@ -3,15 +3,11 @@
 use std::{
     collections::BTreeMap,
     io,
-    os::fd::{AsFd as _, OwnedFd},
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
 };
 
-use super::{BpfError, batch, sys::Plain};
+use super::{BpfError, batch, sys::Plain, table_array::GrowingTable};
 use crate::Extent;
-
-fn is_full(e: &io::Error) -> bool {
-    matches!(e.raw_os_error(), Some(libc::E2BIG | libc::ENOSPC))
-}
 
 /// How many entries a [`MirroredMap::sync`] has added, changed and removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -31,14 +27,22 @@ impl SyncCount {
     }
 }
 
+/// Where the kernel has the entries of a [`MirroredMap`].
+#[derive(Debug)]
+enum Storage {
+    /// A hash map or a trie.
+    Keyed(OwnedFd),
+    Array(OwnedFd),
+    Growing(GrowingTable),
+}
+
 /// A map that only user space writes, and its last known contents.
 ///
 /// In an array, a cell of zeros counts as absent.
 #[derive(Debug)]
 pub struct MirroredMap<K, V> {
     name: &'static str,
-    fd: OwnedFd,
-    is_array: bool,
+    storage: Storage,
     mirror: BTreeMap<K, V>,
     /// A write failed midway, so the map must be reread before the next diff.
     stale: bool,
@@ -47,24 +51,39 @@ pub struct MirroredMap<K, V> {
 impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
     /// Reads the hash map or trie `fd`. `name` names it in errors and logs.
     pub(super) fn open(name: &'static str, fd: OwnedFd) -> Result<Self, BpfError> {
-        Self::load(name, fd, false)
+        Self::load(name, Storage::Keyed(fd))
     }
 
     /// Like [`MirroredMap::open`], for an array.
     pub(super) fn open_array(name: &'static str, fd: OwnedFd) -> Result<Self, BpfError> {
-        Self::load(name, fd, true)
+        Self::load(name, Storage::Array(fd))
     }
 
-    fn load(name: &'static str, fd: OwnedFd, is_array: bool) -> Result<Self, BpfError> {
+    /// Like [`MirroredMap::open`], for a hash map that grows with its entries.
+    pub(super) fn open_growing(name: &'static str, table: GrowingTable) -> Result<Self, BpfError> {
+        Self::load(name, Storage::Growing(table))
+    }
+
+    fn load(name: &'static str, storage: Storage) -> Result<Self, BpfError> {
         let mut table = MirroredMap {
             name,
-            fd,
-            is_array,
+            storage,
             mirror: BTreeMap::new(),
             stale: true,
         };
         table.refresh()?;
         Ok(table)
+    }
+
+    fn fd(&self) -> BorrowedFd<'_> {
+        match &self.storage {
+            Storage::Keyed(fd) | Storage::Array(fd) => fd.as_fd(),
+            Storage::Growing(table) => table.fd().as_fd(),
+        }
+    }
+
+    fn is_array(&self) -> bool {
+        matches!(self.storage, Storage::Array(_))
     }
 
     /// The contents as last read or written.
@@ -75,7 +94,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
     /// Rereads the map. Returns whether it differed from the mirror.
     pub fn refresh(&mut self) -> Result<bool, BpfError> {
         let mut entries = BTreeMap::new();
-        batch::read_all(self.fd.as_fd(), |key: K, value: V| {
+        batch::read_all(self.fd(), |key: K, value: V| {
             if !self.is_vacant(&value) {
                 entries.insert(key, value);
             }
@@ -90,7 +109,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
 
     /// Rereads the value of one key.
     pub(super) fn refresh_key(&mut self, key: K) -> Result<(), BpfError> {
-        let value = super::sys::lookup(self.fd.as_fd(), &key).map_err(self.error("read"))?;
+        let value = super::sys::lookup(self.fd(), &key).map_err(self.error("read"))?;
         match value.filter(|value| !self.is_vacant(value)) {
             Some(value) => self.mirror.insert(key, value),
             None => self.mirror.remove(&key),
@@ -107,7 +126,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
 
     /// Whether `value` stands for no entry. An array's cells cannot be deleted, so they are zeroed instead.
     fn is_vacant(&self, value: &V) -> bool {
-        self.is_array && *value == V::default()
+        self.is_array() && *value == V::default()
     }
 
     /// Makes the map equal to `wanted`, writing before it deletes. After an error, partial writes stay and the
@@ -141,7 +160,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
 
         match self.write_entries(&keys, &values) {
             // The map is full: delete first to make room.
-            Err(BpfError::Map { source, .. }) if !obsolete.is_empty() && is_full(&source) => {
+            Err(e) if !obsolete.is_empty() && e.is_map_full() => {
                 self.delete_entries(&obsolete)?;
                 self.write_entries(&keys, &values)?;
             }
@@ -205,7 +224,13 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
     }
 
     fn write_entries(&mut self, keys: &[K], values: &[V]) -> Result<(), BpfError> {
-        let (done, outcome) = batch::update_all(self.fd.as_fd(), keys, values);
+        let growth_error = self.error("enlarge the table");
+        if let Storage::Growing(table) = &mut self.storage {
+            let added = keys.iter().filter(|key| !self.mirror.contains_key(key)).count();
+            table.reserve(self.mirror.len() + added).map_err(growth_error)?;
+        }
+
+        let (done, outcome) = batch::update_all(self.fd(), keys, values);
         if done > 0 {
             tracing::debug!(map = self.name, entries = done, "written");
         }
@@ -219,11 +244,11 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
         if !keys.is_empty() {
             tracing::debug!(map = self.name, entries = keys.len(), "deleting");
         }
-        let (done, outcome) = if self.is_array {
+        let (done, outcome) = if self.is_array() {
             let zeros = vec![V::default(); keys.len()];
-            batch::update_all(self.fd.as_fd(), keys, &zeros)
+            batch::update_all(self.fd(), keys, &zeros)
         } else {
-            batch::delete_all(self.fd.as_fd(), keys)
+            batch::delete_all(self.fd(), keys)
         };
 
         for key in keys.iter().take(done) {

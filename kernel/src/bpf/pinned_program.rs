@@ -1,18 +1,23 @@
-//! Loads a BPF object whose maps have fixed sizes, or adopts what an earlier netd has pinned. The DNS,
-//! policy and IPVS flow programs use this.
+//! Loads a BPF object, or adopts what an earlier netd has pinned. The DNS, policy, NAT64 and IPVS flow programs use
+//! this. Their maps have fixed sizes, except for the tables inside [arrays of maps](super::table_array).
 //!
 //! A program's pin is named after the object's hash, and a map's after the version of its layout. So a new
 //! program keeps the existing maps, and no netd opens a map with a layout that it does not know.
 
 use std::{
-    fs, io,
+    fs,
     os::fd::{AsFd as _, OwnedFd},
     path::{Path, PathBuf},
 };
 
 use aya::{EbpfLoader, programs::SchedClassifier};
 
-use super::{BpfError, bpffs, clock, object, sys};
+use super::{
+    BpfError, bpffs, clock,
+    error::map_error,
+    object, sys,
+    table_array::{ArrayLayout, GrowingTable, TableArray},
+};
 
 /// The pin of the second program of [`PinnedProgram::open_pair`].
 const OTHER_PIN: &str = "prog_other";
@@ -24,6 +29,8 @@ pub(super) struct PinnedProgram {
     pub(super) hash: &'static str,
     pub(super) program: &'static str,
     pub(super) maps: &'static [&'static str],
+    /// Further maps, which netd creates in place of the loader.
+    pub(super) arrays: &'static [&'static ArrayLayout],
     /// The version of the maps' layouts.
     pub(super) abi: u32,
 }
@@ -51,13 +58,20 @@ impl PinnedProgram {
     ) -> Result<OwnedFd, BpfError> {
         bpffs::ensure_dir(dir)?;
         let pin = dir.join(format!("prog_{}", self.hash));
-        let maps = Vec::from_iter(self.maps.iter().map(|map| self.map_pin(dir, map)));
+        let mut maps = Vec::from_iter(self.map_names().map(|map| self.map_pin(dir, map)));
 
         let is_fully_pinned =
             pin.exists() && (other.is_none() || dir.join(OTHER_PIN).exists()) && maps.iter().all(|map| map.exists());
         if !is_fully_pinned {
+            // The maps of release 0.5 become tables. They keep their pins, so that a downgrade finds them again.
+            let released = self.arrays.iter().flat_map(|layout| layout.released_maps);
+            maps.extend(released.map(|map| self.map_pin(dir, map)));
             // A running program keeps its maps without their pins, until its filters are replaced.
             unpin_except(dir, &maps)?;
+
+            for layout in self.arrays {
+                self.provide_array(dir, layout)?;
+            }
             let mut loaded = self.create_maps(dir)?;
             fill()?;
             if let Some(other) = other {
@@ -69,24 +83,44 @@ impl PinnedProgram {
         open_pin(&pin)
     }
 
-    /// Pins the result of `create` as `map`, unless that exists. [`PinnedProgram::open`] then adopts it.
-    pub(super) fn provide_map(
-        &self,
-        dir: &Path,
-        map: &str,
-        create: fn() -> io::Result<OwnedFd>,
-    ) -> Result<(), BpfError> {
-        bpffs::ensure_dir(dir)?;
-        let pin = self.map_pin(dir, map);
+    fn map_names(&self) -> impl Iterator<Item = &'static str> {
+        let arrays = self.arrays.iter().map(|layout| layout.name);
+        self.maps.iter().copied().chain(arrays)
+    }
+
+    /// Creates and pins an array of maps, unless it exists. The loader then adopts it.
+    fn provide_array(&self, dir: &Path, layout: &ArrayLayout) -> Result<(), BpfError> {
+        let pin = self.map_pin(dir, layout.name);
         if pin.exists() {
             return Ok(());
         }
 
-        // A pinned program does not know the new map, so it must be loaded again.
-        let maps = Vec::from_iter(self.maps.iter().map(|map| self.map_pin(dir, map)));
-        unpin_except(dir, &maps)?;
-        let created = create().map_err(|e| object::syscall_error("create BPF maps", e, dir))?;
-        sys::pin(created.as_fd(), &pin).map_err(|e| bpffs::path_error("pin a map at", &pin, e))
+        let released = Vec::from_iter(layout.released_maps.iter().map(|map| self.map_pin(dir, map)));
+        let inherited = if released.iter().all(|pin| pin.exists()) {
+            released.iter().map(|pin| open_pin(pin)).collect::<Result<_, _>>()?
+        } else {
+            Vec::new()
+        };
+        let array = layout
+            .create(inherited)
+            .map_err(|e| object::syscall_error("create BPF maps", e, dir))?;
+        sys::pin(array.as_fd(), &pin).map_err(|e| bpffs::path_error("pin a map at", &pin, e))
+    }
+
+    /// Opens one of the pinned arrays of maps.
+    pub(super) fn array(&self, dir: &Path, layout: &'static ArrayLayout) -> Result<TableArray, BpfError> {
+        let fd = self.map(dir, layout.name)?;
+        Ok(TableArray { layout, fd })
+    }
+
+    /// Opens the only table of an array, which may grow to `max_entries`.
+    pub(super) fn growing_table(
+        &self,
+        dir: &Path,
+        layout: &'static ArrayLayout,
+        max_entries: usize,
+    ) -> Result<GrowingTable, BpfError> {
+        GrowingTable::open(self.array(dir, layout)?, max_entries).map_err(map_error(layout.name, "open"))
     }
 
     pub(super) fn map_pin(&self, dir: &Path, map: &str) -> PathBuf {
@@ -100,7 +134,7 @@ impl PinnedProgram {
 
     fn create_maps(&self, dir: &Path) -> Result<aya::Ebpf, BpfError> {
         let mut loader = EbpfLoader::new();
-        for map in self.maps {
+        for map in self.map_names() {
             loader.map_pin_path(map, self.map_pin(dir, map));
         }
         object::create_maps(

@@ -336,9 +336,10 @@ pub(super) fn shape(fd: BorrowedFd<'_>) -> io::Result<Shape> {
     })
 }
 
-pub(super) fn create_map(shape: Shape) -> io::Result<OwnedFd> {
+pub(super) fn create_map(shape: Shape, flags: u32) -> io::Result<OwnedFd> {
+    let mut attr = [shape.kind, shape.key, shape.value, shape.entries, flags];
     // SAFETY: the attributes hold no address. The command returns a new descriptor.
-    unsafe { bpf_open(MAP_CREATE, &mut [shape.kind, shape.key, shape.value, shape.entries]) }
+    unsafe { bpf_open(MAP_CREATE, &mut attr) }
 }
 
 /// Creates an array whose cells take maps with the type, key and value of `template`.

@@ -9,10 +9,7 @@ use kernel::{
     bpf::{BpfError, multicast::GroupMaps},
     fabric,
 };
-use model::{
-    EndpointId, Intent, Map, Vni,
-    problem::{Explain, Problem},
-};
+use model::{EndpointId, Intent, Map, Vni, problem::Problem};
 use netd_agent::endpoints::node_mac;
 use overlay::multicast::{Segment, completed_rows, replace_endpoints, wanted_rows};
 
@@ -83,23 +80,24 @@ impl Multicast {
 
     /// Serves the endpoints in `outcome.attached`. That list may be incomplete if the data path has failed. The
     /// previous one then counts, so that a removed node still stops getting copies.
-    pub(crate) fn pass(&mut self, handles: GroupHandles<'_>, pass: &PassInputs<'_>, outcome: &mut PassOutcome) {
+    pub(crate) fn pass(
+        &mut self,
+        handles: GroupHandles<'_>,
+        pass: &PassInputs<'_>,
+        outcome: &mut PassOutcome,
+    ) -> Result<(), BpfError> {
         if pass.is_datapath_applied {
             self.attached = Some(outcome.attached.clone());
         }
-        let Some(attached) = &self.attached else { return };
+        let Some(attached) = &self.attached else { return Ok(()) };
 
         let mut view = pass.view();
         view.host.ifindex.clone_from(attached);
         let maps_have_carried = handles.maps.counters().is_ok_and(|counters| !counters.is_empty());
-        let result = match pass.extent {
-            Extent::All => self.update(handles, view),
-            Extent::Additions => add_endpoints(handles, &view),
+        outcome.writes += match pass.extent {
+            Extent::All => self.update(handles, view)?,
+            Extent::Additions => add_endpoints(handles, &view)?,
         };
-        match result {
-            Ok(writes) => outcome.writes += writes,
-            Err(e) => outcome.problems.push(e.explain()),
-        }
 
         // A large cluster that uses no multicast has nothing to be warned of.
         if maps_have_carried && let Some(written) = self.written.applied() {
@@ -118,6 +116,7 @@ impl Multicast {
                 ));
             }
         }
+        Ok(())
     }
 
     /// Makes the maps match `view`. Returns the number of writes.

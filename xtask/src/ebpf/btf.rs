@@ -1,7 +1,7 @@
 //! Rewrites rustc's BTF so that the kernel accepts it.
 //!
 //! One name that is no C identifier, such as `Option<u32>`, invalidates the whole BTF (`btf_name_valid_identifier`,
-//! kernel/bpf/btf.c). So invalid characters become `_`.
+//! kernel/bpf/btf.c). So invalid characters become `_`, and the long names of nested generic types are cut.
 //!
 //! Rust reorders struct fields but describes them in source order. The kernel requires them sorted by offset
 //! (`btf_struct_check_meta`).
@@ -9,6 +9,9 @@
 use anyhow::{Context as _, bail, ensure};
 
 use super::elf::{section, u16, u32};
+
+/// `KSYM_NAME_LEN` of Linux 5.15, without the terminating zero.
+const MAX_NAME_LEN: usize = 127;
 
 /// Rewrites the BTF of an ELF object in place: nothing changes its length.
 pub(super) fn fit(elf: &mut [u8]) -> anyhow::Result<()> {
@@ -78,7 +81,9 @@ fn sanitize(btf: &mut [u8], strings: &std::ops::Range<usize>, name: u32) -> anyh
         .get_mut(name as usize..)
         .context("a name lies outside the string table")?;
     for (i, c) in name.iter_mut().take_while(|c| **c != 0).enumerate() {
-        if !(c.is_ascii_alphabetic() || *c == b'_' || i > 0 && c.is_ascii_digit()) {
+        if i == MAX_NAME_LEN {
+            *c = 0;
+        } else if !(c.is_ascii_alphabetic() || *c == b'_' || i > 0 && c.is_ascii_digit()) {
             *c = b'_';
         }
     }

@@ -1,13 +1,13 @@
 //! Tracks the flows from outside: the node at which each one entered, and the client port that the task sees.
 //!
-//! A flow starts in the map `transient`. Once the task has answered and the client goes on, it is
-//! *established*, and moves to `streams` (TCP) or `datagrams`. A closed connection moves back. If a flow
+//! A flow starts in the table `Transient`. Once the task has answered and the client goes on, it is
+//! *established*, and moves to `Streams` (TCP) or `Datagrams`. A closed connection moves back. If a flow
 //! through another *ingress node* has the same addresses and ports, the later one gets another client port,
 //! which `rewritten` remembers.
 
 use aya_ebpf::{bindings::BPF_NOEXIST, btf_maps::lpm_trie::Key};
 use ebpf_abi::{
-    ipvs::{TargetKey, TargetRangeKey},
+    ipvs::{FlowTable, TargetKey, TargetRangeKey},
     multicast::is_ipv4,
     port_ranges::PortBlock,
 };
@@ -19,7 +19,7 @@ use packet::{
 use crate::{
     client_checks,
     clock::now,
-    maps::{DATAGRAMS, Flow, FlowKey, NEW_KEY, REWRITTEN, STREAMS, TARGET_RANGES, TARGETS, TRANSIENT, read_value},
+    maps::{self, Flow, FlowKey, NEW_KEY, REWRITTEN, TARGET_RANGES, flow_table, read_value},
     port_claims,
 };
 
@@ -51,22 +51,24 @@ fn is_tcp(key: &FlowKey) -> bool {
     key.protocol == u32::from(TCP)
 }
 
+/// The table that has the flow once it is established.
 #[inline(always)]
-fn find_established(key: &FlowKey) -> Option<Entry<Flow>> {
+fn established_table(key: &FlowKey) -> FlowTable {
     if is_tcp(key) {
-        STREAMS.entry(key)
+        FlowTable::Streams
     } else {
-        DATAGRAMS.entry(key)
+        FlowTable::Datagrams
     }
 }
 
-#[inline(always)]
-fn remove_established(key: &FlowKey) {
-    let _ = if is_tcp(key) {
-        STREAMS.remove(key)
-    } else {
-        DATAGRAMS.remove(key)
-    };
+#[inline(never)]
+fn find_in(table: FlowTable, key: &FlowKey) -> Option<Entry<Flow>> {
+    flow_table(table).entry(key)
+}
+
+#[inline(never)]
+pub(crate) fn remove_from(table: FlowTable, key: &FlowKey) {
+    flow_table(table).remove(key);
 }
 
 /// The result of a lookup. An `Option` of a pair would leave a register undefined, and the verifier refuses its spill.
@@ -107,13 +109,13 @@ impl Lookup {
 /// Looks a flow up among the established and the transient ones.
 #[inline(always)]
 pub(crate) fn find(key: &FlowKey) -> Lookup {
-    let (flow, established) = if let Some(flow) = find_established(key) {
+    let (flow, established) = if let Some(flow) = find_in(established_table(key), key) {
         (Some(flow), true)
-    } else if let Some(flow) = TRANSIENT.entry(key) {
+    } else if let Some(flow) = find_in(FlowTable::Transient, key) {
         (Some(flow), false)
     } else {
         // Another CPU may have moved the flow between the two lookups.
-        (find_established(key), true)
+        (find_in(established_table(key), key), true)
     };
     Lookup { flow, established }
 }
@@ -186,14 +188,8 @@ pub(crate) fn track_request(key: &mut FlowKey, ingress: u32, tcp_flags: u8) -> A
         close(key, flow, established, tcp_flags);
     } else if !established && flow.get().answered != 0 && flow.get().client_closed & flow.get().task_closed == 0 {
         // The client goes on after an answer, so the flow is established.
-        let flow = flow.get();
-        let moved = if is_tcp(key) {
-            STREAMS.insert(&*key, &flow, 0)
-        } else {
-            DATAGRAMS.insert(&*key, &flow, 0)
-        };
-        if moved.is_ok() {
-            let _ = TRANSIENT.remove(&*key);
+        if flow_table(established_table(key)).insert(key, &flow.get(), 0) {
+            remove_from(FlowTable::Transient, key);
         }
     }
     Admission::Tracked
@@ -209,8 +205,8 @@ pub(crate) fn track_reply(key: &FlowKey, tcp_flags: u8) -> ReturnPath {
     // The task opens a connection of its own, with the ports of a former client. If that client had this node's
     // address, the SYN is for a published port, and as a reply it would miss IPVS.
     if return_path.ingress == HERE && tcp_flags & (SYN | ACK) == SYN {
-        remove_established(key);
-        let _ = TRANSIENT.remove(key);
+        remove_from(established_table(key), key);
+        remove_from(FlowTable::Transient, key);
         return ReturnPath::default();
     }
 
@@ -231,8 +227,9 @@ fn close(key: &FlowKey, flow: Entry<Flow>, established: bool, tcp_flags: u8) {
         field!(flow.task_closed).set(1);
     }
     let copy = flow.get();
-    if established && copy.client_closed & copy.task_closed != 0 && TRANSIENT.insert(key, &copy, 0).is_ok() {
-        let _ = STREAMS.remove(key);
+    let is_closed = copy.client_closed & copy.task_closed != 0;
+    if established && is_closed && flow_table(FlowTable::Transient).insert(key, &copy, 0) {
+        remove_from(FlowTable::Streams, key);
     }
 }
 
@@ -245,7 +242,7 @@ fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
         port: key.task_port,
         protocol: key.protocol as u16,
     };
-    if let Some(seconds) = read_value(TARGETS.get_ptr(&target)) {
+    if let Some(seconds) = maps::target(&target) {
         return Some(seconds);
     }
 
@@ -284,7 +281,7 @@ fn idle_timeout(key: &FlowKey, ingress: u32) -> Option<u32> {
 
     // Until netd has written all targets, every port is admitted.
     target = TargetKey::COMPLETE;
-    TARGETS.get_ptr(&target).is_none().then_some(u32::MAX)
+    maps::target(&target).is_none().then_some(u32::MAX)
 }
 
 /// Enters a new flow under the client's own port, or under another one if that is taken.
@@ -361,12 +358,13 @@ fn try_take_key(key: &FlowKey, new: &Flow, idle_s: u32) -> bool {
             return false;
         }
         if established {
-            remove_established(key);
+            remove_from(established_table(key), key);
         } else {
-            let _ = TRANSIENT.remove(key);
+            remove_from(FlowTable::Transient, key);
         }
     }
 
     // Another CPU may have entered the same flow meanwhile.
-    TRANSIENT.insert(key, new, BPF_NOEXIST.into()).is_ok() || find(key).is_flow_of(new.ingress, new.client_port)
+    flow_table(FlowTable::Transient).insert(key, new, BPF_NOEXIST.into())
+        || find(key).is_flow_of(new.ingress, new.client_port)
 }

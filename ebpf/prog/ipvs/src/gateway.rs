@@ -18,13 +18,14 @@ use ebpf_abi::{
         Frame, GatewayKey, GatewayTable, MAX_CLIENTS, MAX_ENTRIES, Place, client_key, is_next_hop_mac, is_tunnel_mac,
         kind, node_of_mac,
     },
-    ipvs::{FlowKey, mark},
+    ipvs::{FlowKey, FlowTable, mark},
     net_proto,
 };
 use packet::{ACK, Content, DROP, ETH_P_IP, ETH_P_IPV6, ETHERNET, Headers, NEXT, Packet, SYN, TCP};
 
 use crate::{
-    maps::{self, DATAGRAMS, TRANSIENT, read_value},
+    flows,
+    maps::{self, read_value},
     port_claims,
 };
 
@@ -169,8 +170,8 @@ fn forget_balanced_flow(headers: &Headers) {
     let mut key = FlowKey::default();
     headers.key_to_task(&mut key);
     // Usually there is no such flow.
-    let _ = TRANSIENT.remove(&key);
-    let _ = DATAGRAMS.remove(&key);
+    flows::remove_from(FlowTable::Transient, &key);
+    flows::remove_from(FlowTable::Datagrams, &key);
 }
 
 #[inline(always)]

@@ -17,6 +17,7 @@ mod clock;
 mod egress;
 mod flows;
 mod gateway;
+mod lru_table;
 mod maps;
 mod neighbour;
 mod port_claims;

@@ -2,16 +2,20 @@
 //!
 //! All networks of a node share the maps, since their addresses never overlap. A *target* is a task's port to
 //! which a published port leads, and a *member* is a node of the cluster.
+//!
+//! The tables inside arrays of maps are created and enlarged by netd (docs/design/growing-tables.md).
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
-    btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray},
+    btf_maps::{Array, ArrayOfMaps, HashMap, LpmTrie, LruHashMap, PerCpuArray},
     macros::btf_map,
 };
 use ebpf_abi::{
     Mac,
-    ipvs::{CRC_FACTORS, MAX_SHORTCUTS, MAX_TARGETS, ShortcutTask, TargetKey},
+    ipvs::{CRC_FACTORS, FlowTable, MAX_SHORTCUTS, MAX_TARGETS, ShortcutTask, TargetKey},
 };
+
+use crate::lru_table::{LruTable, TableArray};
 
 pub(crate) use ebpf_abi::ipvs::{Flow, FlowKey};
 
@@ -23,21 +27,14 @@ pub(crate) struct FragmentKey {
 }
 
 /// Idle timeout of each target's flows, in seconds.
-#[btf_map(name = "targets")]
-pub(crate) static TARGETS: HashMap<TargetKey, u32, MAX_TARGETS> = HashMap::new();
+#[btf_map(name = "target_table")]
+static TARGETS: ArrayOfMaps<HashMap<TargetKey, u32, 1>, 1> = ArrayOfMaps::new();
 
 /// The same for ranges of ports, for ports in host mode, and for the ports that only the HTTPS proxy may reach.
 #[btf_map(name = "target_ranges")]
 pub(crate) static TARGET_RANGES: LpmTrie<[u32; 5], u32, MAX_TARGETS, { BPF_F_NO_PREALLOC as usize }> = LpmTrie::new();
-/// Flows that are not established, or closed. So floods and short connections evict no established flow.
-#[btf_map(name = "transient")]
-pub(crate) static TRANSIENT: LruHashMap<FlowKey, Flow, 32_768> = LruHashMap::new();
-/// Established TCP connections.
-#[btf_map(name = "streams")]
-pub(crate) static STREAMS: LruHashMap<FlowKey, Flow, 131_072> = LruHashMap::new();
-/// Established flows of UDP and SCTP. Nothing closes them, so they would evict idle TCP connections.
-#[btf_map(name = "datagrams")]
-pub(crate) static DATAGRAMS: LruHashMap<FlowKey, Flow, 32_768> = LruHashMap::new();
+#[btf_map(name = "flow_tables")]
+static FLOW_TABLES: TableArray<Flow, { FlowTable::CELLS }> = TableArray::new();
 /// The port that the task sees, by the client's own port and the ingress node.
 #[btf_map(name = "rewritten")]
 pub(crate) static REWRITTEN: LruHashMap<FlowKey, u32, 16_384> = LruHashMap::new();
@@ -50,18 +47,31 @@ pub(crate) static NEW_KEY: PerCpuArray<FlowKey, 1> = PerCpuArray::new();
 /// Cell n holds x^(32n), modulo the polynomial of CRC32c.
 #[btf_map(name = "crc_factors")]
 pub(crate) static FACTORS: Array<u32, CRC_FACTORS> = Array::new();
-/// Preallocated, because a batch of writes can outrun the allocator of Linux 6.1.
-#[btf_map(name = "tasks")]
-static TASKS: HashMap<[u32; 4], ShortcutTask, MAX_SHORTCUTS> = HashMap::new();
+#[btf_map(name = "task_table")]
+static TASKS: ArrayOfMaps<HashMap<[u32; 4], ShortcutTask, 1>, 1> = ArrayOfMaps::new();
 /// The MAC of each other member, in the cell of its id modulo the size.
 #[btf_map(name = "members")]
 static MEMBERS: Array<Mac, MAX_SHORTCUTS> = Array::new();
+
+#[inline(always)]
+pub(crate) fn flow_table(table: FlowTable) -> LruTable<Flow, { FlowTable::CELLS }> {
+    LruTable {
+        array: &FLOW_TABLES,
+        cell: table.cell(),
+    }
+}
+
+/// Returns the idle timeout of a target's flows, in seconds.
+#[inline(always)]
+pub(crate) fn target(key: &TargetKey) -> Option<u32> {
+    read_value(TARGETS.get(0)?.get_ptr(key))
+}
 
 /// Returns the local task with this address.
 #[inline(always)]
 pub(crate) fn task(address: &[u32; 4]) -> Option<&'static ShortcutTask> {
     // SAFETY: the memory of a map's value stays valid for this run.
-    TASKS.get_ptr(address).map(|task| unsafe { &*task })
+    TASKS.get(0)?.get_ptr(address).map(|task| unsafe { &*task })
 }
 
 /// Returns the MAC of the member `id`, or `None` if its cell is empty or holds another member.

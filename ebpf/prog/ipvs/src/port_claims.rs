@@ -18,7 +18,7 @@ use core::ops::{Deref, DerefMut};
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
-    btf_maps::{Array, HashMap, LpmTrie, PerCpuArray, lpm_trie::Key},
+    btf_maps::{Array, ArrayOfMaps, HashMap, LpmTrie, PerCpuArray, lpm_trie::Key},
     macros::btf_map,
 };
 use ebpf_abi::{
@@ -72,8 +72,8 @@ struct Work {
     must_move: u32,
 }
 
-#[btf_map(name = "destinations")]
-static DESTINATIONS: HashMap<TargetKey, Destination, MAX_DESTINATIONS, { BPF_F_NO_PREALLOC as usize }> = HashMap::new();
+#[btf_map(name = "destination_table")]
+static DESTINATIONS: ArrayOfMaps<HashMap<TargetKey, Destination, 1>, 1> = ArrayOfMaps::new();
 /// The same for the ranges that this node's addresses publish.
 #[btf_map(name = "node_ranges")]
 static NODE_RANGES: LpmTrie<[u32; 5], Destination, MAX_DESTINATIONS, { BPF_F_NO_PREALLOC as usize }> = LpmTrie::new();
@@ -516,10 +516,11 @@ impl Work {
             port: self.key.task_port,
             protocol: u16::from(self.key.protocol as u8),
         };
-        let found = DESTINATIONS.get_ptr(&key).or_else(|| {
+        let destinations = DESTINATIONS.get(0)?;
+        let found = destinations.get_ptr(&key).or_else(|| {
             key.port = 0;
             key.protocol = 0;
-            DESTINATIONS.get_ptr(&key)
+            destinations.get_ptr(&key)
         });
         let destination = match found {
             // SAFETY: the kernel frees a removed entry only after an RCU grace period, so it outlives this run.

@@ -1,35 +1,34 @@
 //! Reads and writes the [`PortTable`]s.
-//!
-//! While netd copies a table into a larger one, an entry may stand in either. The larger one has the newer copy.
 
-use aya_ebpf::{
-    btf_maps::{ArrayOfMaps, LruHashMap},
-    macros::btf_map,
-};
+use aya_ebpf::macros::btf_map;
 use ebpf_abi::{
     ipvs::FlowKey,
     port_tables::{PortEntry, PortTable, TABLE_CELLS},
 };
 use packet::map_entry::{Entries as _, Entry};
 
-/// The inner size is only that of the loader's template. netd creates the tables.
-///
-/// This type's full name has 124 characters. Linux 5.15 accepts at most 128 in BTF (`KSYM_NAME_LEN`).
+use crate::lru_table::{LruTable, TableArray};
+
 #[btf_map(name = "port_tables")]
-static TABLES: ArrayOfMaps<LruHashMap<FlowKey, PortEntry, 1>, TABLE_CELLS> = ArrayOfMaps::new();
+static TABLES: TableArray<PortEntry, TABLE_CELLS> = TableArray::new();
+
+#[inline(always)]
+fn select(table: PortTable) -> LruTable<PortEntry, TABLE_CELLS> {
+    LruTable {
+        array: &TABLES,
+        cell: table.cell(),
+    }
+}
 
 #[inline(never)]
 pub(crate) fn get(table: PortTable, key: &FlowKey) -> Option<Entry<PortEntry>> {
-    TABLES
-        .get(table.cell())?
-        .entry(key)
-        .or_else(|| TABLES.get(table.former_cell())?.entry(key))
+    select(table).entry(key)
 }
 
 /// Overwrites in place if it can, since each insertion into a full map evicts an entry.
 #[inline(always)]
 pub(crate) fn write(table: PortTable, key: &FlowKey, entry: &PortEntry) {
-    let Some(map) = TABLES.get(table.cell()) else { return };
+    let Some(map) = select(table).current() else { return };
     if let Some(present) = map.entry(key) {
         present.set(*entry);
     } else {
@@ -39,10 +38,5 @@ pub(crate) fn write(table: PortTable, key: &FlowKey, entry: &PortEntry) {
 
 #[inline(always)]
 pub(crate) fn remove(table: PortTable, key: &FlowKey) {
-    if let Some(former) = TABLES.get(table.former_cell()) {
-        let _ = former.remove(key);
-    }
-    if let Some(map) = TABLES.get(table.cell()) {
-        let _ = map.remove(key);
-    }
+    select(table).remove(key);
 }

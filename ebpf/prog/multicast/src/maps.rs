@@ -8,8 +8,7 @@ use aya_ebpf::{
 use ebpf_abi::{
     Addr, Mac,
     multicast::{
-        GroupNetwork, MAX_NETWORKS, MAX_OWNERS, MAX_RECEIVERS, MAX_SENDERS, Receiver, ReceiverKey, Sender, counter,
-        resolve_link_local,
+        GroupNetwork, MAX_MEMBERS, MAX_NETWORKS, MAX_OWNERS, Receiver, ReceiverKey, Sender, counter, resolve_link_local,
     },
 };
 use packet::{
@@ -63,14 +62,14 @@ static JOB: PerCpuArray<Job, 1> = PerCpuArray::new();
 pub(crate) static NETWORKS: HashMap<u32, GroupNetwork, MAX_NETWORKS, NO_PREALLOC> = HashMap::new();
 
 #[btf_map(name = "group_receivers")]
-pub(crate) static RECEIVERS: HashMap<ReceiverKey, Receiver, MAX_RECEIVERS, NO_PREALLOC> = HashMap::new();
+pub(crate) static RECEIVERS: HashMap<ReceiverKey, Receiver, MAX_MEMBERS, NO_PREALLOC> = HashMap::new();
 
 /// Who holds each address of those networks. The key needs no VNI, since subnets never overlap.
 #[btf_map(name = "group_owners")]
 static OWNERS: LpmTrie<[u32; 4], ReceiverKey, MAX_OWNERS, NO_PREALLOC> = LpmTrie::new();
 
 #[btf_map(name = "group_senders")]
-pub(crate) static SENDERS: HashMap<ReceiverKey, Sender, MAX_SENDERS, NO_PREALLOC> = HashMap::new();
+pub(crate) static SENDERS: HashMap<ReceiverKey, Sender, MAX_MEMBERS, NO_PREALLOC> = HashMap::new();
 
 #[btf_map(name = "group_counters")]
 static COUNTERS: Array<u64, { counter::NAMES.len() }> = Array::new();

@@ -1,22 +1,23 @@
 //! The BPF maps of the DNS program, and the search for a name.
 //!
-//! `names` holds the addresses of each name by network. A *view* lists the networks that one namespace may
+//! `name_table` holds the addresses of each name by network. A *view* lists the networks that one namespace may
 //! resolve, in search order. netd writes both.
 
 use core::ptr;
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,
-    btf_maps::{Array, HashMap, PerCpuArray},
+    btf_maps::{Array, ArrayOfMaps, HashMap, PerCpuArray},
     helpers::generated::bpf_ktime_get_ns,
     macros::btf_map,
 };
-use ebpf_abi::names::{MAX_NAMES, MAX_VIEWS, NameEntry, NameKey, ViewEntry, rank};
+use ebpf_abi::names::{MAX_VIEWS, NameEntry, NameKey, ViewEntry, rank};
 
 const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
-#[btf_map(name = "names")]
-static NAMES: HashMap<NameKey, NameEntry, MAX_NAMES, NO_PREALLOC> = HashMap::new();
+/// netd creates and enlarges the table inside (docs/design/growing-tables.md).
+#[btf_map(name = "name_table")]
+static NAMES: ArrayOfMaps<HashMap<NameKey, NameEntry, 1>, 1> = ArrayOfMaps::new();
 #[btf_map(name = "views")]
 static VIEWS: HashMap<u32, ViewEntry, MAX_VIEWS, NO_PREALLOC> = HashMap::new();
 #[btf_map(name = "answers")]
@@ -67,6 +68,7 @@ pub(crate) fn view(id: u32) -> Option<&'static mut ViewEntry> {
 /// Copies the entry with the lowest rank among the view's networks. Returns `None` if netd must answer.
 #[inline(always)]
 pub(crate) fn find(view: &ViewEntry, key: &mut NameKey, entry: &mut NameEntry) -> Option<()> {
+    let names = NAMES.get(0)?;
     let mut best = ptr::null::<NameEntry>();
     let mut best_rank = u8::MAX;
     let mut best_network = 0;
@@ -75,7 +77,7 @@ pub(crate) fn find(view: &ViewEntry, key: &mut NameKey, entry: &mut NameEntry) -
             break;
         }
         key.network = network.into();
-        let Some(found) = NAMES.get_ptr(&*key) else { continue };
+        let Some(found) = names.get_ptr(&*key) else { continue };
         // SAFETY: the memory stays valid for this run.
         let rank = unsafe { (*found).rank };
         if rank < best_rank {
@@ -90,7 +92,7 @@ pub(crate) fn find(view: &ViewEntry, key: &mut NameKey, entry: &mut NameEntry) -
 
     // From Linux 6.1, the kernel reuses a replaced element at once. The copy may then hold another name's addresses.
     key.network = best_network.into();
-    let second_lookup = core::hint::black_box(NAMES.get_ptr(&*key)?);
+    let second_lookup = core::hint::black_box(names.get_ptr(&*key)?);
     (second_lookup == best && entry.deferred == 0).then_some(())
 }
 

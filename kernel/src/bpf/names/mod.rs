@@ -1,6 +1,6 @@
 //! User space side of the DNS program (docs/design/names-in-the-kernel.md). It shares nothing with the data paths.
 //!
-//! The program answers tasks' queries from the map `names`, even while netd is down. Each namespace has a
+//! The program answers tasks' queries from `name_table`, even while netd is down. Each namespace has a
 //! *view*, which says where it sends queries and which networks it searches. The agent's DNS server keeps
 //! both maps current through [`NameProgram`].
 
@@ -30,6 +30,7 @@ use super::{
     error::{BpfError, map_error},
     mirrored_map::MirroredMap,
     sys::{self, Plain},
+    table_array::GrowingTable,
 };
 use crate::netns::Netns;
 
@@ -55,7 +56,7 @@ pub struct NamespaceView {
 #[derive(Debug)]
 pub struct NameProgram {
     program: OwnedFd,
-    names: OwnedFd,
+    names: GrowingTable,
     views: MirroredMap<u32, ViewEntry>,
     last_view: OwnedFd,
     answers: OwnedFd,
@@ -66,7 +67,7 @@ pub struct NameProgram {
 impl NameProgram {
     /// Adopts or creates the pins in `dir`. Call [`NameProgram::replace`] before any other write.
     pub fn open(dir: &Path) -> Result<NameProgram, BpfError> {
-        let (program, [names, views, last_view, answers]) = pins::open(dir)?;
+        let (program, names, [views, last_view, answers]) = pins::open(dir)?;
         Ok(NameProgram {
             program,
             names,
@@ -87,18 +88,25 @@ impl NameProgram {
                 wanted.remove(&key);
             }
         };
-        batch::read_all(self.names.as_fd(), compare).map_err(map_error("names", "read"))?;
+        batch::read_all(self.names.fd().as_fd(), compare).map_err(map_error("names", "read"))?;
         self.apply(&wanted)?;
         Ok(wanted.len())
     }
 
     /// Deletes the keys without an entry, which makes room, and writes the others.
     pub fn apply(&mut self, changes: &BTreeMap<NameKey, Option<NameEntry>>) -> Result<(), BpfError> {
-        let map = self.names.as_fd();
         for (key, _) in changes.iter().filter(|(_, entry)| entry.is_none()) {
-            let existed = sys::delete(map, key).map_err(map_error("names", "delete"))?;
+            let existed = sys::delete(self.names.fd().as_fd(), key).map_err(map_error("names", "delete"))?;
             self.len = self.len.saturating_sub(existed.into());
         }
+
+        // A changed entry counts too, which at worst makes the table grow a little early.
+        let writes = changes.values().flatten().count();
+        self.names
+            .reserve(self.len + writes)
+            .map_err(map_error("names", "enlarge the table"))?;
+
+        let map = self.names.fd().as_fd();
         for (key, entry) in changes {
             let Some(entry) = entry else { continue };
             let old: Option<NameEntry> = sys::lookup(map, key).map_err(map_error("names", "read"))?;

@@ -25,6 +25,7 @@ static PINNED: PinnedProgram = PinnedProgram {
     hash: env!("NETD_NAT64_OBJECT"),
     program: "netd_nat64",
     maps: &[],
+    arrays: &[],
     abi: 0,
 };
 

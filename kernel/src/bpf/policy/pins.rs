@@ -30,6 +30,7 @@ pub(super) static PINNED: PinnedProgram = PinnedProgram {
         "hits",
         "misses",
     ],
+    arrays: &[],
     abi: ebpf_abi::policy::ABI,
 };
 

@@ -93,8 +93,8 @@ fn a_second_open_adopts_everything_and_writes_nothing() {
 fn sync_writes_the_difference() {
     isolated(|w| {
         let mut path = open(w);
-        let mut want = services(10_000);
-        assert_eq!(path.services.sync(&want).unwrap().added, 10_000);
+        let mut want = services(5000);
+        assert_eq!(path.services.sync(&want).unwrap().added, 5000);
         let first = *want.keys().next().unwrap();
         want.remove(&first);
         want.values_mut().next().unwrap().lut_len = 11;
@@ -137,7 +137,11 @@ fn arrays_and_tries_are_tables_too() {
             state: BACKEND_ACTIVE,
             ..Backend::default()
         };
-        let want = BTreeMap::from([(3, backend), (65_535, backend), (9, Backend::default())]);
+        let want = BTreeMap::from([
+            (3, backend),
+            (path.sizes().backends - 1, backend),
+            (9, Backend::default()),
+        ]);
         assert_eq!(path.backends.sync(&want).unwrap().added, 2);
         assert_eq!(path.backends.sync(&want).unwrap(), SyncCount::default());
         let fewer = BTreeMap::from([(3, backend)]);
@@ -173,9 +177,10 @@ fn arrays_and_tries_are_tables_too() {
 fn a_full_map_is_said_and_survived() {
     isolated(|w| {
         let mut path = open(w);
-        let fits = services(60_000);
+        let count = u16::try_from(path.sizes().services - 100).unwrap();
+        let fits = services(count);
         let mut too_many = fits.clone();
-        too_many.extend(services(60_000).into_iter().map(|(mut k, v)| {
+        too_many.extend(services(count).into_iter().map(|(mut k, v)| {
             k.vni = 8;
             (k, v)
         }));
@@ -183,7 +188,7 @@ fn a_full_map_is_said_and_survived() {
         assert!(error.to_string().contains("the map is full"), "{error}");
         path.services.sync(&fits).unwrap();
         assert!(!path.services.refresh().unwrap());
-        assert_eq!(path.services.get_all().len(), 60_000);
+        assert_eq!(path.services.get_all().len(), fits.len());
     });
 }
 

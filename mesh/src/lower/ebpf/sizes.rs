@@ -3,7 +3,7 @@
 //! A BPF map cannot be resized, so the reconciler replaces it when [`Sizing`] returns new sizes. `lut` is the lookup
 //! table, in which each service has a *row* of *cells*. See docs/design/ebpf-maps.md, "Sizes".
 
-use ebpf_abi::size;
+use ebpf_abi::{ipvs::FlowTable, size};
 
 use crate::desired::MeshProblem;
 
@@ -19,6 +19,8 @@ const GROWTH_FACTOR: u64 = 4;
 const MAX_SPARE: u64 = 1 << 23;
 /// Cells of `lut` in release 0.1.
 const LUT_OF_0_1: u32 = 1 << 22;
+/// Entries of `services`, `backends` and `targets` in release 0.1, and of multicast's maps in 0.5.
+const RELEASED_ENTRIES: u32 = 1 << 16;
 /// The memory that one cell of `lut` costs.
 const LUT_CELL_BYTES: u64 = 8;
 /// The memory that one entry of any other growing map is assumed to cost.
@@ -45,6 +47,7 @@ enum GrowingMap {
     Targets,
     Options,
     Routes,
+    GroupMembers,
 }
 
 impl GrowingMap {
@@ -57,6 +60,7 @@ impl GrowingMap {
             Self::Targets => "targets",
             Self::Options => "options",
             Self::Routes => "routes",
+            Self::GroupMembers => "group_receivers",
         }
     }
 }
@@ -72,6 +76,8 @@ pub struct Sizes {
     pub targets: u32,
     pub options: u32,
     pub routes: u32,
+    /// The size of the maps of multicast, `group_senders` and `group_receivers`.
+    pub group_members: u32,
 }
 
 impl Default for Sizes {
@@ -84,6 +90,7 @@ impl Default for Sizes {
             targets: size::TARGETS,
             options: size::OPTIONS,
             routes: size::ROUTES,
+            group_members: size::GROUP_MEMBERS,
         }
     }
 }
@@ -155,6 +162,21 @@ impl Sizing {
         current.max(wanted.next_power_of_two().min(limit) as u32)
     }
 
+    /// The size for a table of the flows from outside on IPVS that has `live` entries in use. It grows in one step.
+    pub fn for_flow_table(&self, table: FlowTable, current: u32, live: u32) -> u32 {
+        let wanted = if u64::from(live) >= BUSY_FLOW_ENTRIES {
+            table.full_size()
+        } else {
+            (self.cpus * FLOWS_PER_CPU).next_power_of_two()
+        };
+        current.max(wanted.min(table.full_size()))
+    }
+
+    /// Grows the maps of multicast by one step. Returns `None` if the memory allows no more.
+    pub fn for_full_groups(&self, current: Sizes) -> Option<Sizes> {
+        self.grow_maps(current, |map| u64::from(map == GrowingMap::GroupMembers))
+    }
+
     /// Grows the maps that a plan has found full. Returns `None` if none is full, or the memory allows no more.
     pub fn for_problems(&self, current: Sizes, problems: &[MeshProblem]) -> Option<Sizes> {
         self.grow_maps(current, |map| {
@@ -183,12 +205,17 @@ impl Sizing {
         let lut_limit = self.max_entries(LUT_OF_0_1, LUT_CELL_BYTES);
         let sizes = Sizes {
             flows: current.flows,
-            services: grown_size(current.services, missing(GrowingMap::Services), limit(size::SERVICES)),
-            backends: grown_size(current.backends, missing(GrowingMap::Backends), limit(size::BACKENDS)),
+            services: grown_size(current.services, missing(GrowingMap::Services), limit(RELEASED_ENTRIES)),
+            backends: grown_size(current.backends, missing(GrowingMap::Backends), limit(RELEASED_ENTRIES)),
             lut: grown_size(current.lut, missing(GrowingMap::Lut), lut_limit),
-            targets: grown_size(current.targets, missing(GrowingMap::Targets), limit(size::TARGETS)),
+            targets: grown_size(current.targets, missing(GrowingMap::Targets), limit(RELEASED_ENTRIES)),
             options: grown_size(current.options, missing(GrowingMap::Options), limit(size::OPTIONS)),
             routes: grown_size(current.routes, missing(GrowingMap::Routes), limit(size::ROUTES)),
+            group_members: grown_size(
+                current.group_members,
+                missing(GrowingMap::GroupMembers),
+                limit(RELEASED_ENTRIES),
+            ),
         };
         (sizes != current).then_some(sizes)
     }
@@ -263,6 +290,39 @@ mod tests {
             let sizing = Sizing { flows, ..machine(gib) };
             assert_eq!(sizing.for_port_table(current, live), expected, "{sizing:?}, {live}");
         }
+    }
+
+    #[test]
+    fn a_flow_table_gets_its_full_size_in_one_step() {
+        for (table, cpus, live, expected) in [
+            (FlowTable::Streams, 4, 2047, 1 << 14),
+            (FlowTable::Streams, 4, 2048, 1 << 17),
+            (FlowTable::Transient, 4, 16_000, 1 << 15),
+            (FlowTable::Streams, 96, 0, 1 << 16),
+            (FlowTable::Datagrams, 96, 0, 1 << 15),
+        ] {
+            let sizing = Sizing { cpus, ..machine(4) };
+            assert_eq!(
+                sizing.for_flow_table(table, 1 << 14, live),
+                expected,
+                "{table:?}, {live}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_smallest_machine_may_reach_the_sizes_of_earlier_releases() {
+        let full = ["services", "backends", "targets", "group_receivers"].map(|map| MeshProblem::Full {
+            map,
+            size: 0,
+            what: String::new(),
+        });
+        let grow = |sizes: &Sizes| machine(0).for_problems(*sizes, &full);
+        let last = std::iter::successors(Some(Sizes::default()), grow).last().unwrap();
+        assert_eq!(
+            [last.services, last.backends, last.targets, last.group_members],
+            [1 << 16; 4]
+        );
     }
 
     #[test]
@@ -342,8 +402,8 @@ mod tests {
         let idle = Sizes::default();
         assert_eq!(machine(8).for_problems(idle, &[]), None);
         let both = Sizes {
-            lut: 1 << 20,
-            backends: 1 << 18,
+            lut: 1 << 18,
+            backends: 1 << 15,
             ..idle
         };
         assert_eq!(machine(8).for_problems(idle, &[short(1), full]), Some(both));

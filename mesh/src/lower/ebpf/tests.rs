@@ -146,6 +146,7 @@ fn small() -> ObservedMaps {
             backends: 64,
             lut: 40_000,
             routes: 0,
+            group_members: 0,
             targets: 1000,
             options: 1000,
         },

@@ -163,6 +163,11 @@ impl Ebpf {
         }
     }
 
+    /// Enlarges the maps of multicast. Returns whether they have more room now.
+    pub(crate) fn grow_groups(&mut self, outcome: &mut PassOutcome) -> bool {
+        self.growth.grow_for_groups(&mut self.datapath, outcome)
+    }
+
     /// Counters that are not 0.
     pub(crate) fn counters(&self) -> Result<BTreeMap<String, u64>, KernelError> {
         let non_zero = self.datapath.counters()?.into_iter().filter(|(_, count)| *count > 0);

@@ -35,10 +35,10 @@ use crate::{
     guards::Guards,
     ipvs::Ipvs,
     kernel_cache::{KernelCache, Recheck, Rechecks},
+    lru_table_growth::LruTableGrowth,
     map_growth::MapGrowth,
     multicast::{GroupHandles, Multicast},
     nat64::Nat64Program,
-    port_table_growth::PortTableGrowth,
     released_addresses::ReleasedAddresses,
     reserved_ports::{PublishedPortNumbers, ReservedPorts, TaskReservedPorts},
     stale::ConntrackSweep,
@@ -73,7 +73,7 @@ struct Parts {
     last_datapath: LastDatapath,
     dirs: DatapathDirs,
     datapath: DatapathHandles,
-    port_tables: PortTableGrowth,
+    lru_tables: LruTableGrowth,
     encryption: Encryption,
     stopping: StoppingServices,
     guards: Guards,
@@ -186,7 +186,7 @@ impl KernelHandles {
             last_datapath,
             dirs,
             datapath,
-            port_tables: PortTableGrowth::new(config, &rechecks),
+            lru_tables: LruTableGrowth::new(config, &rechecks),
             encryption: Encryption::open(config, &rechecks),
             stopping: StoppingServices::open(config),
             guards: Guards::new(config, chosen.datapath),
@@ -269,7 +269,7 @@ impl KernelHandles {
         let datapath_changed = match &mut self.parts.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.is_pass_due(),
             DatapathHandles::Ipvs(ipvs) => {
-                let warning_changed = self.parts.port_tables.poll();
+                let warning_changed = self.parts.lru_tables.poll();
                 let rules_changed = ipvs.invalidate_if_changed();
                 if rules_changed {
                     self.parts.egress.distrust_flows();

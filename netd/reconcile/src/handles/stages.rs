@@ -7,7 +7,7 @@ use kernel::firewall::foreign_chains::RequiredTraffic;
 use mesh::Family;
 use model::{
     encryption::EncryptionPhase,
-    problem::{Cause, Problem},
+    problem::{Cause, Explain, Problem},
     row::Datapath,
 };
 use netd_agent::{datapath_choice, endpoints::Endpoint, host};
@@ -267,7 +267,7 @@ impl Parts {
     /// Reports what the sweeps and measurements between passes have found.
     fn warn_of_flow_tables(&mut self, _: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
         outcome.lasting_problems.extend(self.conntrack.warning());
-        outcome.lasting_problems.extend(self.port_tables.warning());
+        outcome.lasting_problems.extend(self.lru_tables.warning());
         Ok(())
     }
 
@@ -283,8 +283,18 @@ impl Parts {
     }
 
     fn serve_multicast(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
-        if let Some(groups) = self.datapath.groups() {
-            self.multicast.pass(groups, pass, outcome);
+        while let Some(groups) = self.datapath.groups() {
+            let Err(error) = self.multicast.pass(groups, pass, outcome) else {
+                break;
+            };
+            let has_more_room = match &mut self.datapath {
+                DatapathHandles::Ebpf(ebpf) => error.is_map_full() && ebpf.grow_groups(outcome),
+                DatapathHandles::Ipvs(_) => false,
+            };
+            if !has_more_room {
+                outcome.problems.push(error.explain());
+                break;
+            }
         }
         Ok(())
     }

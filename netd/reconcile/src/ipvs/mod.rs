@@ -64,7 +64,7 @@ pub(crate) struct Ipvs {
     netns_dir: PathBuf,
     /// Folder of the flow program's pins.
     pin_dir: PathBuf,
-    /// Loaded for the node's first endpoint or published port, since its maps take about 52 MiB.
+    /// Loaded for the node's first endpoint or published port, since its maps take memory.
     flows: Option<FlowProgram>,
     withheld: WithheldRows,
     abilities: Abilities,

@@ -45,16 +45,21 @@ const TRACES: &[&str] = &[
 const OF_DEFAULT_NETWORK: [&str; 2] = ["netd:net:4096", "/net-4096"];
 /// IPVS loads these maps only for the first task, and each keeps one entry: the subnet of `default`, and the sign that
 /// the targets are complete.
-const MAPS_WITH_ONE_ENTRY: [&str; 2] = ["netd-ipvs/map_gateways_", "netd-ipvs/map_targets_"];
+const MAPS_WITH_ONE_ENTRY: [&str; 2] = ["netd-ipvs/map_gateways_", "netd-ipvs/map_target_table_"];
 
-/// Prints the name and the number of entries of each pinned hash map and trie. The other types of maps have a fixed
-/// size, or hold flows that the kernel evicts by itself.
+/// Prints the name and the number of entries of each pinned hash map and trie, or of the first table in an array of
+/// maps. The other types of maps have a fixed size, or hold flows that the kernel evicts by itself.
 const COUNT_MAP_ENTRIES: &str = r#"
 for map in /sys/fs/bpf/netd*/map_*; do
     [ -e "$map" ] || continue
-    description=$(bpftool map show pinned "$map")
-    echo "$description" | grep -Eq '^[0-9]+: (hash|lpm_trie) ' || continue
-    echo "$map" "$(bpftool --json map dump pinned "$map" | grep -o '"key":\[' | wc -l)"
+    table="pinned $map"
+    if bpftool map show $table | grep -Eq '^[0-9]+: array_of_maps '; then
+        # The cell holds the table's id, whose bytes bpftool prints in little-endian order.
+        set -- $(bpftool map lookup $table key 0 0 0 0 | sed 's/.*value: //')
+        table="id $((0x$4$3$2$1))"
+    fi
+    bpftool map show $table | grep -Eq '^[0-9]+: (hash|lpm_trie) ' || continue
+    echo "$map" "$(bpftool --json map dump $table | grep -o '"key":\[' | wc -l)"
 done
 "#;
 

@@ -134,3 +134,19 @@ fn new_maps_replace_the_old_ones_and_removal_ends_the_answers() {
         assert_eq!(ask("few"), None);
     });
 }
+
+#[test]
+fn an_attached_program_answers_from_the_table_that_has_replaced_its_first() {
+    isolated(|mut program, netns| {
+        fill(&mut program);
+        program.attach(netns, &view(&[0])).unwrap();
+
+        let names = Vec::from_iter((0..2000).map(|number| format!("s{number}")));
+        let many = table(names.iter().map(|name| (name.as_str(), service(2, &[0]))), &[]);
+        program.apply(&many.changes_since(&KernelTable::default())).unwrap();
+        assert!(program.name_count() > pins::NAMES.initial_entries as usize);
+        for name in ["tasks.few", "s0", "s1999"] {
+            assert!(matches!(ask(name), Some((0, 1..))), "{name}");
+        }
+    });
+}

@@ -81,6 +81,7 @@ fn full_maps_are_said_and_do_not_stop_the_rest() {
         backends: 3,
         lut: 1100,
         routes: 0,
+        group_members: 0,
         targets: 1,
     };
     let mut w = web(&["80"], [backend(1, 1), backend(2, 2), backend(3, 3)]);

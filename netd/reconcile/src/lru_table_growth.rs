@@ -1,6 +1,7 @@
-//! Lets the tables in which an IPVS node remembers client ports grow with its flows, and warns if they cannot.
+//! Lets the tables in which an IPVS node remembers flows and client ports grow with its traffic, and warns if they
+//! cannot.
 //!
-//! A full table forgets flows, which may then collide. See docs/design/colliding-flows.md, "Sizes".
+//! A full table forgets flows. See docs/design/growing-tables.md.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +12,7 @@ use std::{
 use ebpf_abi::port_tables::PortTable;
 use kernel::bpf::{
     BpfError, ipvs_flows,
-    port_tables::{PortTables, TableUsage},
+    lru_tables::{LruTable, LruTables, TableUsage},
 };
 use mesh::ebpf::Sizing;
 use model::problem::{Explain, Problem};
@@ -22,7 +23,7 @@ use crate::{
     map_growth,
 };
 
-pub(crate) struct PortTableGrowth {
+pub(crate) struct LruTableGrowth {
     pin_dir: PathBuf,
     sizing: Sizing,
     /// The thread that enlarges tables. That may take seconds, which must not delay a pass.
@@ -30,13 +31,13 @@ pub(crate) struct PortTableGrowth {
     /// Why a table did not grow. It holds back further attempts until `retry`.
     failure: Option<Problem>,
     retry: Expiry,
-    /// The sizes of the tables that are nearly full, and at their limit.
+    /// The sizes of the port tables that are nearly full, and at their limit.
     crowded: BTreeMap<PortTable, u32>,
 }
 
-impl PortTableGrowth {
+impl LruTableGrowth {
     pub(crate) fn new(config: &Config, rechecks: &Rechecks) -> Self {
-        PortTableGrowth {
+        LruTableGrowth {
             pin_dir: config.ipvs_pin_dir(),
             sizing: map_growth::read_sizing(config),
             growing: None,
@@ -79,19 +80,25 @@ impl PortTableGrowth {
     }
 
     fn start_due_growth(&mut self) -> Result<(), BpfError> {
-        let Some(tables) = ipvs_flows::find_port_tables(&self.pin_dir)? else {
+        let Some(tables) = ipvs_flows::find_lru_tables(&self.pin_dir)? else {
             self.crowded.clear();
             return Ok(());
         };
 
         let mut due = Vec::new();
-        for table in PortTable::ALL {
+        let crowded_before = std::mem::take(&mut self.crowded);
+        for table in LruTable::all() {
             let usage = tables.usage(table)?;
-            let size = self.sizing.for_port_table(usage.size, usage.live);
-            let was_crowded = self.crowded.remove(&table).is_some();
+            let size = match table {
+                LruTable::Flows(table) => self.sizing.for_flow_table(table, usage.size, usage.live),
+                LruTable::Ports(_) => self.sizing.for_port_table(usage.size, usage.live),
+            };
+
             if size > usage.size || usage.is_growing {
                 due.push((table, size));
-            } else if is_crowded(usage, was_crowded) {
+            } else if let LruTable::Ports(table) = table
+                && is_crowded(usage, crowded_before.contains_key(&table))
+            {
                 self.crowded.insert(table, size);
             }
         }
@@ -107,22 +114,22 @@ impl PortTableGrowth {
     }
 
     fn note_failure(&mut self, error: &impl Explain) {
-        let problem = error.explain().context("the tables of client ports cannot grow");
+        let problem = error.explain().context("the tables of flows cannot grow");
         self.failure = Some(problem.and_remedy("check this host's memory: free -m"));
     }
 }
 
-impl Drop for PortTableGrowth {
+impl Drop for LruTableGrowth {
     /// Waits for the thread, so that two growths never overlap.
     fn drop(&mut self) {
         drop(self.growing.take().map(JoinHandle::join));
     }
 }
 
-fn grow_tables(tables: &PortTables, sizes: &[(PortTable, u32)]) -> Result<(), BpfError> {
+fn grow_tables(tables: &LruTables, sizes: &[(LruTable, u32)]) -> Result<(), BpfError> {
     for &(table, size) in sizes {
         tables.grow(table, size)?;
-        tracing::info!(?table, size, "a table of client ports has grown");
+        tracing::info!(?table, size, "a table of flows has grown");
     }
     Ok(())
 }
