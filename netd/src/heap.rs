@@ -3,18 +3,13 @@
 //! netd allocates many small values, and often frees them in another thread. glibc's allocator took a tenth of a busy
 //! manager's time for that.
 
-use std::time::Duration;
-
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Startup and the loading of eBPF programs need many times the memory of normal operation.
-const TRIM_INTERVAL: Duration = Duration::from_secs(5);
-
-/// Returns free memory to the kernel from time to time. By itself, mimalloc does that only while it is busy.
-pub(crate) async fn keep_trimmed() {
-    loop {
-        tokio::time::sleep(TRIM_INTERVAL).await;
-        mimalloc::collect(true);
-    }
+/// Makes the allocator return each free page to the kernel at once.
+///
+/// Loading an eBPF program briefly needs over 20 MiB. By default, mimalloc keeps free pages for a while, and starts new
+/// size classes in them. A page with a few long-lived values then stays resident as a whole, which doubles the heap.
+pub(crate) fn release_free_pages_at_once() {
+    mimalloc::option_set(mimalloc::sys::mi_option_purge_delay, 0);
 }
