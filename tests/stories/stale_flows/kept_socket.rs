@@ -19,11 +19,11 @@ const INTERVAL: Duration = Duration::from_millis(100);
 const CLOSED_AFTER: usize = 3;
 
 /// Opens a socket on a host, or in one of its named namespaces.
-pub(super) fn open_in<T: Send + 'static>(
+pub(crate) fn open_in<T: Send + 'static>(
     host: &Host,
     netns: Option<&str>,
     address: &str,
-    open: fn(SocketAddr) -> std::io::Result<T>,
+    open: impl FnOnce(SocketAddr) -> std::io::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     let namespace = File::open(match netns {
         Some(name) => format!("/proc/{}/root/run/netns/{name}", host.init_pid()),
@@ -38,7 +38,7 @@ pub(super) fn open_in<T: Send + 'static>(
     Ok(opener.join().map_err(|_| anyhow!("cannot enter the namespace"))??)
 }
 
-pub(super) fn bind_in(host: &Host, netns: Option<&str>, address: &str) -> anyhow::Result<UdpSocket> {
+pub(crate) fn bind_in(host: &Host, netns: Option<&str>, address: &str) -> anyhow::Result<UdpSocket> {
     let socket = open_in(host, netns, address, UdpSocket::bind)?;
     socket.set_read_timeout(Some(LIMIT))?;
     Ok(socket)

@@ -2,7 +2,7 @@
 
 mod bystanders;
 mod draining;
-mod kept_socket;
+pub(crate) mod kept_socket;
 mod sources;
 
 use anyhow::{Context, ensure};
@@ -21,6 +21,7 @@ fn a_udp_client_that_keeps_its_socket_follows_every_change() {
 
         follow_tasks_in_host_mode(lab).context("host mode")?;
         follow_backends(lab).context("backends")?;
+        follow_late_listener(lab).context("a late listener")?;
         draining::finish_with_draining_task(lab).context("a drain")?;
         follow_ports(lab).context("ports")?;
         keep_sticky_ranges_apart(lab).context("sticky ranges")?;
@@ -118,6 +119,23 @@ fn follow_backends(lab: &Lab) -> anyhow::Result<()> {
     n2.netctl("endpoint undrain far")?.ok()?;
     n1.netctl("endpoint update near --healthy false")?.ok()?;
     sticky.reach("far", "the failure of a sticky backend")
+}
+
+/// With IPVS, these flows begin before the VIP has a virtual server for UDP.
+fn follow_late_listener(lab: &Lab) -> anyhow::Result<()> {
+    let n1 = lab.host("n1")?;
+    n1.netctl("service create statsd --network app")?.ok()?;
+    n1.attach("late", "app", Some("statsd"))?;
+    known(lab, "statsd", 1)?;
+    let clients = KeptSockets::default().with(n1, Some("caller"), &vip_ports(n1, "statsd", 8125)?)?;
+    clients.reach_nobody("a backend without a listener")?;
+    serve_as(n1, "late", "late", 8125)?;
+    clients.reach("late", "its listener")?;
+
+    add_backend(n1, "successor", "statsd", &[8125])?;
+    known(lab, "statsd", 2)?;
+    n1.netctl("endpoint update late --healthy false")?.ok()?;
+    clients.follow_in_time(lab, Some("successor"), "a failed health check")
 }
 
 /// Leaves the service `second` with the backend `other` on n1.

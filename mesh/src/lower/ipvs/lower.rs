@@ -115,12 +115,22 @@ pub struct PublishedTarget {
     pub masquerade: bool,
 }
 
-/// Computes the IPVS tables and the input of the packet rules for `wanted`.
+/// The tables that the node's sandboxes have now.
+pub type InstalledTables<'a> = BTreeMap<Vni, &'a IpvsTable>;
+
+/// Like [`lower_after`], for a node that has no IPVS service yet.
 pub fn lower(wanted: &DesiredMesh) -> Lowered {
+    lower_after(wanted, &InstalledTables::new())
+}
+
+/// Computes the IPVS tables and the input of the packet rules for `wanted`.
+///
+/// A VIP keeps a service for UDP that it has in `installed`, even if none of its tasks listens on UDP now.
+pub fn lower_after(wanted: &DesiredMesh, installed: &InstalledTables<'_>) -> Lowered {
     let mut lowering = Lowering::default();
     for (index, service) in &wanted.services {
         let backends = lowering.usable_backends(service);
-        lowering.add_vips(*index, service, &backends);
+        lowering.add_vips(*index, service, &backends, installed);
 
         let by_family = Family::ALL.map(|family| PortTargets::new(service, &backends, family));
         for port in &service.ports {
@@ -250,7 +260,13 @@ impl Lowering {
     }
 
     /// Adds the marks and IPVS services of each VIP: one for each published port, and those for all other ports.
-    fn add_vips(&mut self, index: u32, service: &MeshService, backends: &UsableBackends<'_>) {
+    fn add_vips(
+        &mut self,
+        index: u32,
+        service: &MeshService,
+        backends: &UsableBackends<'_>,
+        installed: &InstalledTables<'_>,
+    ) {
         // If a port is published on several addresses, the first wins. All have the same target.
         let mut ports: BTreeMap<(Proto, u16), &MeshPort> = BTreeMap::new();
         for port in service.ports.iter().filter(|port| !port.host) {
@@ -266,13 +282,21 @@ impl Lowering {
                 self.problems
                     .insert(MeshProblem::NoMark(index, format!("VIP {}", vip.v4), invalid));
             }
-            let other_udp = service.udp_marks.get(&vni).copied().and_then(vip_mark);
+            let udp_mark = service.udp_marks.get(&vni).copied().and_then(vip_mark);
 
             for address in vip_addresses(vip) {
                 let family = Family::of(address);
                 let candidates: Vec<_> = candidates_in(backends, family)
                     .filter(|candidate| candidate.backend.vni == vni)
                     .collect();
+                let other_udp = udp_mark.filter(|mark| {
+                    let key = ServiceKey::by_mark(*mark, family);
+                    let is_installed = installed
+                        .get(&vni)
+                        .is_some_and(|table| table.services.contains_key(&key));
+                    // Otherwise each restart of the only listener would lead its clients back to the shared service.
+                    is_installed || needs_udp_service(service, family)
+                });
                 let mut marks = VipMarks {
                     ports: BTreeMap::new(),
                     other,
@@ -373,6 +397,14 @@ impl Lowering {
         }
         mark_of(port.mark)
     }
+}
+
+/// Whether a VIP's unpublished ports need a second IPVS service, for UDP. That doubles their memory and their writes.
+///
+/// Over IPv6 they always do. Without a backend, only a service that has no destination at all refuses a UDP client.
+fn needs_udp_service(service: &MeshService, family: Family) -> bool {
+    let has_udp_range = service.ranges.iter().any(|range| range.proto == Proto::Udp);
+    family == Family::V6 || service.has_udp_listener || has_udp_range
 }
 
 /// The mark for a VIP's unpublished ports, or `None` if `index` is out of range.

@@ -1,6 +1,6 @@
 //! Plans load balancing with the kernel's IPVS, which runs in a separate namespace for each network.
 //!
-//! [`lower()`] computes the wanted [`IpvsTable`] of each network, and [`plan()`] diffs it against the observed one.
+//! [`lower_after()`] computes the wanted [`IpvsTable`] of each network, and [`plan()`] diffs it against the observed one.
 //! [`crate::rules`] builds the packet rules that give each packet the firewall mark of its service.
 //!
 //! The managers assign the marks, which are equal on all nodes. So a restarted daemon recognises its services, and a
@@ -16,7 +16,10 @@ mod table;
 mod tests;
 
 pub use destinations::{DestinationKey, Destinations};
-pub use lower::{Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower, without_steady_backends};
+pub use lower::{
+    InstalledTables, Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower, lower_after,
+    without_steady_backends,
+};
 pub use plan::{IpvsStep, plan, plan_additions};
 pub use refusal::is_refusing_address;
 pub use scheduler::{SchedFlags, Scheduler};

@@ -11,7 +11,7 @@ use kernel::{
     netns::{self, Netns},
 };
 use mesh::{
-    ipvs::{Destinations, Family, IpvsTable, Lowered, Sandbox, Scheduler, lower},
+    ipvs::{Destinations, Family, InstalledTables, IpvsTable, Lowered, Sandbox, Scheduler, lower_after},
     rules,
 };
 use model::{
@@ -51,7 +51,14 @@ impl Ipvs {
         }
 
         self.reply_networks.note_all(&wanted.services);
-        let mut lowered = lower(&wanted);
+        let mut readable = sandboxes_present.clone();
+        for &vni in sandboxes_present {
+            if let Err(e) = self.read_sandbox(vni) {
+                self.drop_sandbox(vni, &e, outcome);
+                readable.remove(&vni);
+            }
+        }
+        let mut lowered = lower_after(&wanted, &self.installed_tables());
         outcome.record_mesh(&lowered.problems);
         self.apply_targets(&lowered, extent, outcome);
         self.apply_destinations(&wanted, &lowered, extent, outcome);
@@ -65,7 +72,7 @@ impl Ipvs {
             .port_destinations
             .networks_that_lose_clients(&destinations, &lowered);
         let mut sandbox_rules = desired::sandbox_rules(desired, &lowered);
-        sandbox_rules.retain(|vni, _| sandboxes_present.contains(vni));
+        sandbox_rules.retain(|vni, _| readable.contains(vni));
         let barred = match extent {
             Extent::All => self.find_unknown_marks(pass.intent, &sandbox_rules),
             Extent::Additions => Vec::new(),
@@ -104,13 +111,24 @@ impl Ipvs {
         for (vni, rules) in rules {
             let sandbox = lowered.networks.remove(&vni).unwrap_or_default();
             if let Err(e) = self.apply_sandbox(vni, sandbox, rules, extent, outcome) {
-                // The next pass reopens the sandbox, and reads it afresh.
-                self.networks.remove(&vni);
-                outcome
-                    .problems
-                    .push(e.explain().context(format_args!("network {vni}")));
+                self.drop_sandbox(vni, &e, outcome);
             }
         }
+    }
+
+    /// Reports a sandbox's failure. The next pass reopens the sandbox, and reads it afresh.
+    fn drop_sandbox(&mut self, vni: Vni, error: &KernelError, outcome: &mut PassOutcome) {
+        self.networks.remove(&vni);
+        outcome
+            .problems
+            .push(error.explain().context(format_args!("network {vni}")));
+    }
+
+    pub(super) fn installed_tables(&self) -> InstalledTables<'_> {
+        let networks = self.networks.iter();
+        networks
+            .filter_map(|(vni, network)| Some((*vni, network.table.last_applied()?)))
+            .collect()
     }
 
     /// Writes the destinations whose flows can collide to the flow program, if that is loaded.
@@ -183,16 +201,8 @@ impl Ipvs {
         }
     }
 
-    /// Applies one sandbox: virtual servers first, then the rules that mark packets for them.
-    fn apply_sandbox(
-        &mut self,
-        vni: Vni,
-        sandbox: Sandbox,
-        rules: rules::SandboxRules,
-        extent: Extent,
-        outcome: &mut PassOutcome,
-    ) -> Result<(), KernelError> {
-        let network = match self.networks.entry(vni) {
+    fn open_sandbox(&mut self, vni: Vni) -> Result<&mut SandboxHandles, KernelError> {
+        Ok(match self.networks.entry(vni) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(free) => {
                 let netns = Netns::open(&names::sandbox(&self.netns_dir, vni))?;
@@ -205,8 +215,28 @@ impl Ipvs {
                     filter: NamespaceFirewall::open(&netns, &self.rechecks)?,
                 })
             }
-        };
+        })
+    }
 
+    /// Reads a sandbox's IPVS table into its cache, unless that is current.
+    fn read_sandbox(&mut self, vni: Vni) -> Result<(), KernelError> {
+        let network = self.open_sandbox(vni)?;
+        if network.table.applied().is_none() {
+            network.table.store(network.ipvs.observe()?, Extent::All);
+        }
+        Ok(())
+    }
+
+    /// Applies one sandbox: virtual servers first, then the rules that mark packets for them.
+    fn apply_sandbox(
+        &mut self,
+        vni: Vni,
+        sandbox: Sandbox,
+        rules: rules::SandboxRules,
+        extent: Extent,
+        outcome: &mut PassOutcome,
+    ) -> Result<(), KernelError> {
+        let network = self.open_sandbox(vni)?;
         let observed = match network.table.take() {
             Some(observed) => observed,
             None => network.ipvs.observe()?,

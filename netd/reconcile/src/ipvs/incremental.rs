@@ -13,7 +13,7 @@ use cluster::rows::Facts;
 use kernel::{Extent, fabric};
 use mesh::{
     DesiredMesh,
-    ipvs::{Destinations, IpvsTable, Lowered, lower, without_steady_backends},
+    ipvs::{Destinations, IpvsTable, Lowered, lower_after, without_steady_backends},
     rules::SandboxRules,
 };
 use model::{Intent, Vni};
@@ -267,7 +267,8 @@ impl Ipvs {
     }
 
     fn lower_meshes(&mut self, meshes: [DesiredMesh; 2]) -> LoweredChange {
-        let [mut before, mut after] = meshes.each_ref().map(lower);
+        let installed = self.installed_tables();
+        let [mut before, mut after] = meshes.each_ref().map(|mesh| lower_after(mesh, &installed));
         for sandbox in before.networks.values_mut().chain(after.networks.values_mut()) {
             self.adapt_to_kernel(&mut sandbox.table);
         }

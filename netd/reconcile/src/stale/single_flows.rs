@@ -2,8 +2,8 @@
 //!
 //! - When `53:5353/udp` is published, an older flow to port 53 of the VIP still leads to port 53 of its backend.
 //!   Likewise, it still leads to port 5353 when the backend has begun to listen on 53.
-//! - A VIP's *shared* service has TCP connections, and may have UDP flows: those of a sticky service, and those that
-//!   release 0.4 has balanced.
+//! - A VIP's *shared* service has TCP connections, and may have UDP flows: those of a sticky service, those that
+//!   began before a UDP listener was known, and those that release 0.4 has balanced.
 //! - A task's flow to a range at its own node would still lead to its former backend when the range gets another mark.
 //!
 //! The table of flows is slow to read, so only these cases cause a sweep, and a thread reads it.
@@ -114,10 +114,18 @@ impl SingleFlowSweep {
                 .with_udp
                 .retain(|dest| old.is_some_and(|old| old.dests.contains_key(dest)));
 
+            // The rules lead UDP to the shared service until they have changed, which is after this write of the table.
+            let is_installed = |mark| {
+                installed
+                    .services
+                    .contains_key(&ServiceKey::by_mark(mark, Family::of(*vip)))
+            };
+            let gets_udp = marks.other_udp.is_none_or(|mark| old.is_some() && !is_installed(mark));
+
             let has_successor = sandbox.udp_vips.contains(vip) && service.has_active_backend();
             let former = std::mem::take(&mut shared.leaving);
             for (dest, value) in &service.dests {
-                if value.weight > 0 && marks.other_udp.is_none() {
+                if value.weight > 0 && gets_udp {
                     shared.with_udp.insert(*dest);
                 }
 

@@ -729,3 +729,33 @@ fn targets_in_host_mode_are_tracked_but_closed_to_other_nodes() {
         );
     }
 }
+
+#[test]
+fn an_ipv4_vip_gets_its_udp_service_with_the_first_listener_and_keeps_it() {
+    let mesh_with = |has_udp_listener| {
+        wanted([WantedService {
+            udp_marks: [(vni(APP), 9)].into(),
+            has_udp_listener,
+            ..service(&[], [backend(1, APP, 2)])
+        }])
+    };
+    let families_with_udp_service = |lowered: &Lowered| {
+        let keys = lowered.networks[&vni(APP)].udp_services();
+        assert!(
+            keys.iter()
+                .all(|key| lowered.networks[&vni(APP)].table.services.contains_key(key))
+        );
+        Vec::from_iter(keys.iter().map(|key| key.family))
+    };
+
+    let silent = lower(&mesh_with(false));
+    assert_eq!(families_with_udp_service(&silent), [Family::V6]);
+    let listening = lower(&mesh_with(true));
+    assert_eq!(families_with_udp_service(&listening), Family::ALL);
+
+    for before in [silent, listening] {
+        let installed = InstalledTables::from([(vni(APP), &before.networks[&vni(APP)].table)]);
+        let after = lower_after(&mesh_with(false), &installed);
+        assert_eq!(families_with_udp_service(&after), families_with_udp_service(&before));
+    }
+}
