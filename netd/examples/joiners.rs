@@ -19,7 +19,7 @@ use clap::Parser;
 use model::intent::Availability;
 use netd_agent::{
     dispatcher_client::{DispatcherClient, DispatcherClientConfig},
-    join_client::{JoinError, JoinOffer, Joined, join},
+    join_client::{JoinError, JoinOffer, JoinPauses, Joined, join},
 };
 use netd_identity::{JoinToken, NodeKey, Tls};
 use netd_rpc::{IntentWatch, message::NodeReport};
@@ -28,10 +28,12 @@ use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage, setrlimit};
 use nix::sys::time::TimeValLike;
 use tokio::sync::mpsc;
 
+// The allocator of the daemon, whose code this program measures.
+#[path = "../src/heap.rs"]
+mod heap;
+
 /// Placeholder for these nodes' manager address; never dialled.
 const NOWHERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
-/// Retry delay, as with `[cluster] join`.
-const AGAIN: Duration = Duration::from_secs(1);
 
 /// Join many simulated nodes at once and keep their streams open.
 #[derive(Parser)]
@@ -77,6 +79,7 @@ struct Shared {
 }
 
 fn main() -> anyhow::Result<()> {
+    heap::release_free_pages_at_once();
     let args = Args::parse();
     // One or two sockets a node.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).context("reading the limit of open files")?;
@@ -226,6 +229,7 @@ async fn let_in(n: u32, shared: &Shared, at: SocketAddr, key: &NodeKey) -> anyho
         behind_nat: false,
         availability: Availability::Active,
     };
+    let mut pauses = JoinPauses::default();
     loop {
         shared.tries.fetch_add(1, Ordering::Relaxed);
         match join(&shared.args.token, at, key, &offer).await {
@@ -233,6 +237,6 @@ async fn let_in(n: u32, shared: &Shared, at: SocketAddr, key: &NodeKey) -> anyho
             Err(JoinError::Refused(e)) if !e.retryable => bail!("{e}"),
             Err(e) => eprintln!("joiner{n}: {e}"),
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(pauses.next_pause()).await;
     }
 }

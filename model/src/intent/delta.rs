@@ -164,12 +164,21 @@ fn diff<K: Ord + Clone, V: PartialEq + Clone>(
     if old.same(new) {
         return BTreeMap::new();
     }
-    let gone = old.keys().filter(|k| !new.contains_key(k)).map(|k| (k.clone(), None));
-    let changed = new
-        .iter()
-        .filter(|(k, v)| old.get(k) != Some(v))
-        .map(|(k, v)| (k.clone(), Some(v.clone())));
-    gone.chain(changed).collect()
+
+    // Both maps are sorted, so one walk compares them. A leader does this for each node that has missed a broadcast.
+    let mut differences = BTreeMap::new();
+    let mut old = old.iter().peekable();
+    for (key, value) in new {
+        while let Some((removed, _)) = old.next_if(|(old_key, _)| *old_key < key) {
+            differences.insert(removed.clone(), None);
+        }
+        let former = old.next_if(|(old_key, _)| *old_key == key);
+        if former.is_none_or(|(_, former)| former != value) {
+            differences.insert(key.clone(), Some(value.clone()));
+        }
+    }
+    differences.extend(old.map(|(removed, _)| (removed.clone(), None)));
+    differences
 }
 
 fn patch<K: Ord + Clone, V: Clone>(map: &mut Shared<BTreeMap<K, V>>, delta: BTreeMap<K, Option<V>>) {

@@ -20,6 +20,7 @@ use netd_rpc::{
     message::{JoinAnswer, JoinRequest, ListAnswer, Opening, ToManager, ToNode, prefer_address},
 };
 use netd_sync::watch;
+use netd_util::Backoff;
 use rustls::pki_types::pem::PemObject;
 use serde::de::DeserializeOwned;
 use tokio::{net::TcpStream, time::timeout};
@@ -34,6 +35,25 @@ const NO_INSTANCE: u64 = 0;
 
 const UNANSWERED_HINT: &str =
     "repeat the command; if it fails again, check the MTU of the link, and on that manager: netctl status";
+
+/// The pauses between a node's attempts to join.
+///
+/// Nodes that start together also time out together. So each pause is shortened by a random share, and their next
+/// attempts do not overload the manager again.
+#[derive(Debug)]
+pub struct JoinPauses(Backoff);
+
+impl Default for JoinPauses {
+    fn default() -> Self {
+        JoinPauses(Backoff::new(Duration::from_secs(1), Duration::from_secs(30)))
+    }
+}
+
+impl JoinPauses {
+    pub fn next_pause(&mut self) -> Duration {
+        self.0.next_delay().mul_f64(rand::random_range(0.5..1.0))
+    }
+}
 
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {

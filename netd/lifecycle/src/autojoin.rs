@@ -1,9 +1,6 @@
 //! Joins a cluster without a command, if the configuration lists managers under `[cluster] join`.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::sync::{Arc, Weak};
 
 use model::{
     ApiError, Code,
@@ -11,20 +8,18 @@ use model::{
     intent::Availability,
     problem::{Cause, Problem},
 };
+use netd_agent::join_client::JoinPauses;
 use netd_identity::{Credentials, JoinToken, read_token};
-use netd_util::Backoff;
 
 use crate::{Daemon, discover::redact_url};
 
-/// First and longest pause between two rounds over all addresses.
-const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// The setting's name, for problem reports.
 const PROBLEM_KEY: &str = "cluster.join";
 
 /// Retries every address until this node is in a cluster. An existing member stays, and reports a problem if the token
 /// is for another cluster.
 pub(crate) async fn run(weak_daemon: Weak<Daemon>) {
-    let mut backoff = RETRY_BACKOFF;
+    let mut pauses = JoinPauses::default();
     loop {
         let Some(daemon) = weak_daemon.upgrade() else { return };
         if let Some(member) = daemon.cluster_now() {
@@ -60,7 +55,7 @@ pub(crate) async fn run(weak_daemon: Weak<Daemon>) {
         let mut changed = daemon.cluster_changes();
         drop(daemon);
         // Somebody may init or join by hand meanwhile.
-        let _ = tokio::time::timeout(backoff.next_delay(), changed.wait_for(Option::is_some)).await;
+        let _ = tokio::time::timeout(pauses.next_pause(), changed.wait_for(Option::is_some)).await;
     }
 }
 
