@@ -264,6 +264,11 @@ impl Table {
         });
     }
 
+    /// Adds a row to a table that is never printed as JSON or names. That saves serialising an object.
+    pub(crate) fn text_row(&mut self, cells: Vec<Cell>) {
+        self.row("", cells, &());
+    }
+
     /// Formats the rows that match all `filters`. Fails if a filter names an unknown column.
     pub(crate) fn render(&self, out: Output, filters: &[Filter]) -> Result<String, ApiError> {
         let wanted: Vec<(usize, &str)> = filters

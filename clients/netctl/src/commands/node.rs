@@ -177,34 +177,45 @@ pub(super) async fn fetch_outages(cx: &Context) -> Vec<NodeOutage> {
     client.get("/v1/cluster/outages").await.unwrap_or_default()
 }
 
-/// The table of nodes, also on the status screen.
 pub(crate) fn table(nodes: &[NodeView], outages: &[NodeOutage]) -> Table {
     let mut table = Table::new(COLUMNS);
     for node in nodes {
-        let mark = if node.me { "*" } else { "" };
-        let role = match (node.role, node.leader) {
-            (_, true) => "leader",
-            (role, false) => role_word(role),
-        };
-        let outage = outages.iter().find(|outage| outage.node == node.id);
-        let note = outage.map(|outage| format!("no new tasks: {}", outage.cause.cause()));
-        let cells = vec![
-            cell(format!("{}{mark}", node.id)),
-            cell(&node.hostname),
-            cell(role),
-            health_cell(node.health),
-            cell(availability_word(node.availability)),
-            optional_cell(node.addr.as_ref()),
-            cell(node.tasks),
-            optional_cell(node.applied),
-            cell(node.datapath.map_or("", datapath_word)),
-            optional_cell(node.version.as_ref()),
-            Cell::toned(note.unwrap_or_default(), Tone::Warn),
-            Cell::toned(node.problems.join("; "), Tone::Bad),
-        ];
-        table.row(node.id, cells, node);
+        table.row(node.id, node_cells(node, outages), node);
     }
     table
+}
+
+/// Like [`table`], for the status screen.
+pub(super) fn text_table(nodes: &[NodeView], outages: &[NodeOutage]) -> Table {
+    let mut table = Table::new(COLUMNS);
+    for node in nodes {
+        table.text_row(node_cells(node, outages));
+    }
+    table
+}
+
+fn node_cells(node: &NodeView, outages: &[NodeOutage]) -> Vec<Cell> {
+    let mark = if node.me { "*" } else { "" };
+    let role = match (node.role, node.leader) {
+        (_, true) => "leader",
+        (role, false) => role_word(role),
+    };
+    let outage = outages.iter().find(|outage| outage.node == node.id);
+    let note = outage.map(|outage| format!("no new tasks: {}", outage.cause.cause()));
+    vec![
+        cell(format!("{}{mark}", node.id)),
+        cell(&node.hostname),
+        cell(role),
+        health_cell(node.health),
+        cell(availability_word(node.availability)),
+        optional_cell(node.addr.as_ref()),
+        cell(node.tasks),
+        optional_cell(node.applied),
+        cell(node.datapath.map_or("", datapath_word)),
+        optional_cell(node.version.as_ref()),
+        Cell::toned(note.unwrap_or_default(), Tone::Warn),
+        Cell::toned(node.problems.join("; "), Tone::Bad),
+    ]
 }
 
 pub(crate) fn availability_word(availability: Availability) -> &'static str {

@@ -145,22 +145,41 @@ async fn fetch_status(cx: &Context) -> Result<(Status, Extras), ApiError> {
         .iter()
         .any(|view| model::https::has_routes(&view.service.spec));
 
+    let has_leader = status.converged.is_some();
+    let fetch_https = async {
+        if has_leader && has_https_routes {
+            cx.client.get("/v1/https").await.unwrap_or_default()
+        } else {
+            Vec::new()
+        }
+    };
+    // Only the leader knows, and the status says so if that is away.
+    let fetch_bypassed = async {
+        if has_leader {
+            datapath::bypassed_rules(cx).await.unwrap_or_default()
+        } else {
+            Vec::new()
+        }
+    };
+
+    let (addresses, https, upgrade, outages, left_data, collisions, bypassed) = tokio::join!(
+        address::fetch_addresses(cx),
+        fetch_https,
+        upgrade::reminder(cx),
+        node::fetch_outages(cx),
+        super::volume::notes_on_left_data(cx, |_| true),
+        collisions::fetch_warnings(cx, has_leader),
+        fetch_bypassed,
+    );
     let extras = Extras {
         omitted_backends,
-        addresses: address::fetch_addresses(cx).await?,
-        https: match status.converged {
-            Some(_) if has_https_routes => cx.client.get("/v1/https").await.unwrap_or_default(),
-            _ => Vec::new(),
-        },
-        upgrade: upgrade::reminder(cx).await?,
-        outages: node::fetch_outages(cx).await,
-        left_data: super::volume::notes_on_left_data(cx, |_| true).await,
-        collisions: collisions::fetch_warnings(cx, status.converged.is_some()).await,
-        // Only the leader knows, and the status says so if that is away.
-        bypassed: match status.converged {
-            Some(_) => datapath::bypassed_rules(cx).await.unwrap_or_default(),
-            None => Vec::new(),
-        },
+        addresses: addresses?,
+        https,
+        upgrade: upgrade?,
+        outages,
+        bypassed,
+        collisions,
+        left_data,
     };
     Ok((status, extras))
 }
@@ -209,7 +228,12 @@ fn render_screen(status: &Status, extras: &Extras, out: Output) -> Result<String
     let (line, tone) = describe_revision(status);
     text.push_str(&format!("{}\n", paint(&line, tone, out.color)));
 
-    append_section(&mut text, "nodes", &node::table(&status.nodes, &extras.outages), out)?;
+    append_section(
+        &mut text,
+        "nodes",
+        &node::text_table(&status.nodes, &extras.outages),
+        out,
+    )?;
     if !extras.addresses.is_empty() {
         append_section(&mut text, "addresses", &address::table(&extras.addresses), out)?;
     }
@@ -461,9 +485,9 @@ fn services_table(services: &[ServiceView], routes: &[HttpsView]) -> Table {
             cell(""),
             Cell::toned(describe_failing_routes(view, routes), Tone::Bad),
         ];
-        table.row(&view.name, head, view);
+        table.text_row(head);
         for backend in &view.backends {
-            table.row(&backend.endpoint, backend_cells(backend), backend);
+            table.text_row(backend_cells(backend));
         }
     }
     table

@@ -62,6 +62,8 @@ use crate::{
 
 /// The most existing services that the error for an unknown one names.
 const MAX_SUGGESTED_SERVICES: usize = 8;
+/// A summary lists all backends up to this number.
+const MAX_LISTED_BACKENDS: usize = 1000;
 
 /// Asks the leader why rollouts or moves of these services are stalled.
 ///
@@ -198,14 +200,66 @@ pub(crate) async fn views(member: &ClusterMember) -> Vec<ServiceView> {
     views_of(member, &sources, sources.intent.services.keys().collect()).await
 }
 
+/// Like [`views`], but in a large cluster it omits the backends of healthy services. Also returns their number.
+pub(crate) async fn summaries(member: &ClusterMember) -> (Vec<ServiceView>, u64) {
+    let Sources { intent, facts, .. } = &Sources::of(member);
+    let stuck = fetch_stall_reasons(member, intent, intent.services.keys()).await;
+    let (mut views, omitted_backends) = summarise(intent, facts, &stuck, MAX_LISTED_BACKENDS);
+    add_task_failures(member, intent, &mut views).await;
+    (views, omitted_backends)
+}
+
+/// Describes all services. Beyond `max_listed` backends, it only counts those of the services that lack nothing.
+fn summarise(
+    intent: &Intent,
+    facts: &Facts,
+    stuck: &BTreeMap<Name, String>,
+    max_listed: usize,
+) -> (Vec<ServiceView>, u64) {
+    let mut views = Vec::new();
+    let mut omitted_backends = 0;
+    let mut listed = BTreeSet::from_iter(intent.services.keys());
+
+    let counts = view::count_backends(intent, facts);
+    if counts.total > max_listed {
+        for (name, healthy) in counts.healthy {
+            if let Some(mut view) = service_view(intent, facts, name, Vec::new(), stuck)
+                && view.service.spec.job.is_none()
+                && view.wanted as usize == healthy.tasks
+            {
+                view.ready = view.wanted;
+                views.push(view);
+                omitted_backends += healthy.backends as u64;
+                listed.remove(name);
+            }
+        }
+    }
+
+    views.extend(describe_with_backends(intent, facts, listed, stuck));
+    views.sort_by_cached_key(|view| view.name.clone());
+    (views, omitted_backends)
+}
+
 async fn views_of(member: &ClusterMember, sources: &Sources, names: BTreeSet<&Name>) -> Vec<ServiceView> {
     let Sources { intent, facts, .. } = sources;
     let stuck = fetch_stall_reasons(member, intent, names.clone().into_iter()).await;
-    let mut backends = view::backends(intent, facts, |name| names.contains(name));
-    let view = |name| service_view(intent, facts, name, backends.remove(name).unwrap_or_default(), &stuck);
-    let mut all: Vec<ServiceView> = names.into_iter().filter_map(view).collect();
+    let mut all = describe_with_backends(intent, facts, names, &stuck);
     add_task_failures(member, intent, &mut all).await;
     all
+}
+
+fn describe_with_backends(
+    intent: &Intent,
+    facts: &Facts,
+    names: BTreeSet<&Name>,
+    stuck: &BTreeMap<Name, String>,
+) -> Vec<ServiceView> {
+    if names.is_empty() {
+        return Vec::new();
+    }
+    let mut backends = view::backends(intent, facts, |name| names.contains(name));
+    let view = |name| service_view(intent, facts, name, backends.remove(name).unwrap_or_default(), stuck);
+    names.into_iter().filter_map(view).collect()
 }
 
 /// Builds the error for a missing service. It names a few that exist.
@@ -506,4 +560,76 @@ pub(crate) async fn tasks(State(daemon): State<ApiState>, path: Path<String>) ->
         return Err(unknown_service(&member, &name));
     }
     Ok(Answer(member.manager()?.tasks(&name, &member.facts())))
+}
+
+#[cfg(test)]
+mod tests {
+    use model::{EndpointRow, Row, RowBody, RowKey};
+    use serde_json::json;
+
+    use super::*;
+    use crate::handlers::problems::nodes::tests::worker;
+
+    /// Each service wants two tasks, and publishes port 80. `endpoints` has the slot, state and listening port of each
+    /// of its backends.
+    fn cluster_with(services: &[(&str, &[(u32, &str, u16)])]) -> (Intent, Facts) {
+        let mut intent = Intent::default();
+        intent.nodes.insert(NodeId(1), worker("n1"));
+        let mut rows = Vec::new();
+        for (name, endpoints) in services {
+            let mut service = Service::default();
+            service.spec.command = vec!["serve".into()];
+            service.spec.replicas = 2;
+            let spec: model::PortSpec = "80".parse().unwrap();
+            service.ports.insert(
+                spec.key(),
+                model::intent::PublishedPort {
+                    spec,
+                    auto: false,
+                    mark: 1,
+                },
+            );
+            intent.services.insert(name.parse().unwrap(), service);
+
+            for (number, (slot, state, port)) in endpoints.iter().enumerate() {
+                let row = json!({
+                    "vni": 4096, "v4": null, "v6": null, "mac": model::Mac([2; 6]), "service": name, "slot": slot,
+                    "state": state, "listening": [["tcp", port]],
+                });
+                let row: EndpointRow = serde_json::from_value(row).unwrap();
+                let key = RowKey::Endpoint(format!("{name}-{number}").parse().unwrap());
+                let row = Row {
+                    owner: NodeId(1),
+                    key: key.clone(),
+                    version: 1,
+                    body: RowBody::Endpoint(row),
+                };
+                rows.push((key, row.into()));
+            }
+        }
+
+        let facts = Facts {
+            rows: BTreeMap::from([(NodeId(1), cluster::rows::Rows::from_iter(rows))]).into(),
+            ..Facts::default()
+        };
+        (intent, facts)
+    }
+
+    #[test]
+    fn a_summary_of_many_backends_lists_only_those_of_services_in_trouble() {
+        let (intent, facts) = cluster_with(&[
+            ("draining", &[(1, "ready", 80), (2, "draining", 80)]),
+            ("healthy", &[(1, "ready", 80), (1, "ready", 80), (2, "ready", 80)]),
+            ("short", &[(1, "ready", 80), (1, "ready", 80)]),
+            ("silent", &[(1, "ready", 80), (2, "ready", 81)]),
+        ]);
+        let summarise_beyond = |max_listed| {
+            let (views, omitted) = summarise(&intent, &facts, &BTreeMap::new(), max_listed);
+            let ready_and_listed = views.iter().map(|view| (view.ready, view.backends.len()));
+            (Vec::from_iter(ready_and_listed), omitted)
+        };
+
+        assert_eq!(summarise_beyond(9), (vec![(1, 2), (2, 3), (1, 2), (2, 2)], 0));
+        assert_eq!(summarise_beyond(8), (vec![(1, 2), (2, 0), (1, 2), (2, 2)], 3));
+    }
 }

@@ -7,7 +7,7 @@
 use axum::extract::State;
 use model::{
     Code,
-    api::{Convergence, Liveness, ServiceView, Status, StatusSummary},
+    api::{Convergence, Liveness, Status, StatusSummary},
     problem::error_lines,
 };
 use netd_lifecycle::Daemon;
@@ -22,8 +22,13 @@ use crate::{
     },
 };
 
-/// A summary lists all backends up to this number.
-const MAX_LISTED_BACKENDS: usize = 1000;
+/// Which backends a status lists.
+#[derive(Clone, Copy)]
+enum Backends {
+    All,
+    /// In a large cluster, only those of the services that lack something.
+    Summarised,
+}
 
 pub(crate) async fn healthz() -> Answer<Liveness> {
     Answer(Liveness {
@@ -47,20 +52,45 @@ pub(crate) async fn readyz(State(daemon): State<ApiState>) -> Result<Answer<Live
 }
 
 pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Status>, Fail> {
+    Ok(Answer(collect_status(&daemon, Backends::All).await?.status))
+}
+
+/// Returns the status. In a large cluster, it omits the backends of healthy services.
+pub(crate) async fn summary(State(daemon): State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {
+    collect_status(&daemon, Backends::Summarised).await.map(Answer)
+}
+
+async fn collect_status(daemon: &ApiState, backends: Backends) -> Result<StatusSummary, Fail> {
     let member = match daemon.cluster() {
         Ok(member) => member,
         Err(e) if e.code == Code::Locked => return Err(e.into()),
-        Err(_) => return Ok(Answer(standalone_status(&daemon))),
+        Err(_) => {
+            return Ok(StatusSummary {
+                status: standalone_status(daemon),
+                omitted_backends: 0,
+            });
+        }
     };
     let intent = member.intent();
     let reconciled = member.reconciled();
-    let progress = nodes::fetch_progress(&member, intent.revision).await;
-    // This also refreshes the problems about colliding addresses.
-    let counters = member.datapath().read_counters().await;
-    let services = services::views(&member).await;
-    let problems = problems::collect(&daemon, &member, progress.as_ref(), &services).await;
+    let describe_services = async {
+        match backends {
+            Backends::All => (services::views(&member).await, 0),
+            Backends::Summarised => services::summaries(&member).await,
+        }
+    };
 
-    Ok(Answer(Status {
+    // The leader and the reconciler work on their parts while this task describes the services.
+    let (progress, counters, (services, omitted_backends)) = tokio::join!(
+        biased;
+        nodes::fetch_progress(&member, intent.revision),
+        // This also refreshes the problems about colliding addresses.
+        member.datapath().read_counters(),
+        describe_services,
+    );
+    let problems = problems::collect(daemon, &member, progress.as_ref(), &services).await;
+
+    let status = Status {
         me: Some(member.me),
         cluster: intent.cluster.clone(),
         revision: intent.revision,
@@ -77,7 +107,11 @@ pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Stat
         encryption: member.encryption(),
         problems: problems.lines,
         problem_details: Some(problems.details),
-    }))
+    };
+    Ok(StatusSummary {
+        status,
+        omitted_backends,
+    })
 }
 
 /// Returns the status of a node that is in no cluster.
@@ -103,38 +137,6 @@ fn standalone_status(daemon: &Daemon) -> Status {
     }
 }
 
-/// Returns the status. In a large cluster, it omits the backends of healthy services.
-pub(crate) async fn summary(daemon: State<ApiState>) -> Result<Answer<StatusSummary>, Fail> {
-    let Answer(mut status) = status(daemon).await?;
-    let omitted_backends = omit_backends(&mut status.services);
-    Ok(Answer(StatusSummary {
-        status,
-        omitted_backends,
-    }))
-}
-
-/// Removes the backends of healthy services, if the cluster has many. Returns how many it removed.
-fn omit_backends(services: &mut [ServiceView]) -> u64 {
-    if services.iter().map(|view| view.backends.len()).sum::<usize>() <= MAX_LISTED_BACKENDS {
-        return 0;
-    }
-
-    let mut omitted = 0;
-    for view in services.iter_mut().filter(|view| is_healthy(view)) {
-        omitted += std::mem::take(&mut view.backends).len() as u64;
-    }
-    omitted
-}
-
-fn is_healthy(view: &ServiceView) -> bool {
-    view.service.spec.job.is_none()
-        && view.ready == view.wanted
-        && view
-            .backends
-            .iter()
-            .all(|backend| backend.in_use && backend.silent.is_empty())
-}
-
 pub(crate) async fn convergence(
     State(daemon): State<ApiState>,
     Query(query): Query<ConvergenceQuery>,
@@ -146,39 +148,4 @@ pub(crate) async fn convergence(
         &member.facts(),
         member.me,
     )))
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn serving(count: usize) -> ServiceView {
-        let backend = json!({
-            "endpoint": "web.1", "node": 1, "hostname": "n1", "vni": 4097,
-            "state": "ready", "in_use": true, "listening": [],
-        });
-        let view = json!({
-            "name": "web", "index": 1, "spec": {}, "vips": {}, "ports": {}, "generation": 1,
-            "wanted": count, "ready": count, "backends": vec![backend; count],
-        });
-        serde_json::from_value(view).unwrap()
-    }
-
-    #[test]
-    fn a_summary_omits_backends_only_past_a_thousand() {
-        assert_eq!(omit_backends(&mut [serving(999), serving(1)]), 0);
-        assert_eq!(omit_backends(&mut [serving(999), serving(2)]), 1001);
-    }
-
-    #[test]
-    fn a_summary_keeps_the_backends_of_a_service_in_trouble() {
-        let mut services = [serving(1000), serving(2), serving(2), serving(2)];
-        services[1].wanted = 3;
-        services[2].backends[0].in_use = false;
-        services[3].backends[1].silent.insert((model::Proto::Tcp, 80));
-        assert_eq!(omit_backends(&mut services), 1000);
-        assert_eq!(services.map(|view| view.backends.len()), [0, 2, 2, 2]);
-    }
 }

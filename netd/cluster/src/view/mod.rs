@@ -4,6 +4,7 @@
 //! their health, and this node's [verdicts](crate::verdict) from probing them. DNS, load balancing and status all use
 //! these functions, so they agree.
 
+mod backend_counts;
 mod changes;
 pub mod egress;
 pub mod gateways;
@@ -31,6 +32,7 @@ use model::{
 
 use crate::rows::Facts;
 
+pub use backend_counts::{BackendCounts, HealthyBackends, count_backends};
 pub use changes::{
     EndpointChange, EndpointIndex, ServiceSelection, changed_endpoints, changed_node_rows, changed_nodes,
     differ_in_remote_endpoints_alone, each_difference, for_each_changed_row, service_of,

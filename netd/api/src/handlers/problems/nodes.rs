@@ -141,7 +141,7 @@ pub(super) fn list_others(
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(in crate::handlers) mod tests {
     use model::{
         intent::Node,
         verdict::{Condition, Verdict},
@@ -149,7 +149,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub(in crate::handlers::problems) fn worker(hostname: &str) -> Node {
+    pub(in crate::handlers) fn worker(hostname: &str) -> Node {
         let node = serde_json::json!({
             "hostname": hostname, "role": "worker", "availability": "active", "key": [], "down": false,
         });
