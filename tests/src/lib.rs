@@ -4,6 +4,7 @@
 
 pub mod behaviours;
 pub mod containers;
+pub mod costs;
 mod dns;
 pub mod docker_api;
 pub mod encryption;

@@ -55,6 +55,8 @@ pub enum Name {
     Dense,
     /// A real worker on each data path among 4,700 simulated nodes with 100,000 endpoints.
     Scale,
+    /// The instructions of both data paths and the size of their idle maps. Fails if one differs from its record by 2 %.
+    Costs,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
@@ -108,6 +110,9 @@ pub struct Args {
     /// mesh: compare two copies of the direct path, to show this machine's noise. ipvs: run only the contenders.
     #[arg(long)]
     pub baseline: bool,
+    /// Measure the programs of a release, whose build takes several times as long.
+    #[arg(long)]
+    pub optimised: bool,
     #[command(flatten)]
     pub extra: Extra,
     #[command(flatten)]
@@ -187,9 +192,12 @@ pub struct Extra {
     /// idle: measure only the 2,000 services and Traefik's poll.
     #[arg(long)]
     pub poll: bool,
-    /// raft, joins: build this git revision, and measure it in turns with today's programs.
+    /// raft, joins, placement: build this git revision, and measure it in turns with today's programs.
     #[arg(long, value_name = "REV")]
     pub old_release: Option<String>,
+    /// costs: store the new figures in tests/costs.json, instead of comparing them.
+    #[arg(long)]
+    pub record: bool,
     /// ipvs, --lane: this is the guest.
     #[arg(long, hide = true)]
     pub inside: bool,
@@ -204,8 +212,16 @@ impl Extra {
 
 pub fn run(args: &Args) -> anyhow::Result<()> {
     ensure!(
-        args.extra.old_release.is_none() || matches!(args.name, Name::Raft | Name::Joins),
-        "only the benches raft and joins take --old-release"
+        args.extra.old_release.is_none() || matches!(args.name, Name::Raft | Name::Joins | Name::Placement),
+        "only the benches raft, joins and placement take --old-release"
+    );
+    ensure!(
+        args.name == Name::Costs || !args.extra.record,
+        "only the bench costs takes --record"
+    );
+    ensure!(
+        args.name != Name::Costs || !args.optimised,
+        "the recorded costs include the load generator of the profile dist; leave out --optimised"
     );
     ensure!(
         args.extra.lane.is_none() || matches!(args.name, Name::Mesh | Name::Raft | Name::Dense | Name::Scale),
@@ -238,7 +254,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     // The benchmark measures the programs of the packages, and finds them beside itself. Its own tools are part of the
     // same build, so that they reuse the libraries which `cargo xtask package` has compiled.
     let programs = [programs, build::LAB, tools].concat();
-    let folder = shipped::programs_and_examples(&programs, examples, Arch::of_this_machine()?)?;
+    let profile = shipped::choose_profile(args.optimised);
+    let folder = shipped::programs_and_examples(&programs, examples, Arch::of_this_machine()?, profile)?;
 
     // The first two words are this program and the verb.
     let flags = std::env::args_os().skip(2);

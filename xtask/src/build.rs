@@ -39,6 +39,8 @@ pub enum Profile {
     Release,
     /// Like `Release`, with the hot libraries optimised for speed. For packages and benchmarks.
     Dist,
+    /// The fastest programs, for releases.
+    Optimised,
 }
 
 impl Profile {
@@ -48,6 +50,7 @@ impl Profile {
             Profile::Debug => "dev",
             Profile::Release => "release",
             Profile::Dist => "dist",
+            Profile::Optimised => "optimised",
         }
     }
 
@@ -63,7 +66,7 @@ impl Profile {
     pub(crate) fn target_dir(self) -> anyhow::Result<PathBuf> {
         match self {
             // `target/dist` is the folder of the packages.
-            Profile::Dist => Ok(target_dir()?.join("shipped")),
+            Profile::Dist | Profile::Optimised => Ok(target_dir()?.join("shipped")),
             _ => target_dir(),
         }
     }

@@ -11,6 +11,8 @@ use crate::suite::{self, Suite};
 use crate::test_kernels::ipvs;
 
 const STORY: &str = "two_releases";
+/// cargo's arguments for the programs of a node.
+pub const PROGRAMS: &[&str] = &["--bin", "netd", "--bin", "netctl", "--bin", "netd-run"];
 
 pub(crate) fn test(revision: &str, filter: Option<&str>) -> anyhow::Result<()> {
     let story = matching(&suite::stories()?, filter)?;
@@ -38,6 +40,11 @@ fn matching(stories: &[Suite], filter: Option<&str>) -> anyhow::Result<Suite> {
 
 /// Returns the folder of the programs. The sources and the build stay in `<target>/releases/<commit>` for the next run.
 pub fn build_revision(revision: &str, profile: Profile) -> anyhow::Result<PathBuf> {
+    build_targets(revision, profile, PROGRAMS)
+}
+
+/// Like [`build_revision`]. `targets` are cargo's arguments that select what to build.
+pub fn build_targets(revision: &str, profile: Profile, targets: &[&str]) -> anyhow::Result<PathBuf> {
     let folder = unpack(&commit_of(revision)?)?;
     // Releases up to 0.2 have no profile `dist`, and were packaged from `release`.
     let manifest = std::fs::read_to_string(folder.join("Cargo.toml")).context("reading the revision's Cargo.toml")?;
@@ -49,7 +56,7 @@ pub fn build_revision(revision: &str, profile: Profile) -> anyhow::Result<PathBu
         build::cargo()
             .args(["build", "--locked", "--target-dir", "target"])
             .args(["--profile", profile.name()])
-            .args(["--bin", "netd", "--bin", "netctl", "--bin", "netd-run"])
+            .args(targets)
             .current_dir(&folder),
     )?;
     Ok(folder.join("target").join(profile.folder()))

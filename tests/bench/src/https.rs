@@ -14,8 +14,17 @@ use xtask::engines;
 use crate::Effort;
 use crate::figure::Figure;
 
-/// netd reads the access log four times a second. Each round prints how long it has really taken.
+/// netd reads the access log four times a second.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The turns that each proxy takes in a round. Short ones meet the same noise of the machine.
+const TURNS: u32 = 8;
+/// wrk runs for whole seconds.
+const TURN_SECONDS: u32 = 1;
+const HANDSHAKES_PER_TURN: u64 = 500;
+
+/// Loads a port for one turn.
+type Measure = fn(&Host, u16) -> anyhow::Result<Load>;
 
 struct Load {
     requests: u64,
@@ -31,27 +40,34 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
     set_names(client, &format!("{} shop.test", n1.v4()))?;
     start_proxies(n1)?;
     let mut figures = Vec::new();
-    for (metric, measure) in [
-        ("requests", requests as fn(&Host, u16, u64) -> _),
-        ("handshakes", handshakes),
-    ] {
-        let (mut rounds, seconds) = (Vec::new(), (2.0 * effort.seconds) as u64);
+    let turns = if effort.quick { TURNS / 4 } else { TURNS };
+    for (metric, measure) in [("requests", requests as Measure), ("handshakes", handshakes)] {
+        let mut rounds = Vec::new();
         for round in 1..=effort.rounds {
-            let counted_before = counted_requests(n1)?;
-            let own = measure(client, 443, seconds)?;
-            // A rate counts only if netd has kept up. The wait also keeps netd's work out of the other's round.
-            let lag = eventually("netd's count of all requests", COUNT_TIMEOUT, || {
-                Ok(counted_requests(n1)? >= counted_before + own.requests)
-            })?;
-            let other = measure(client, 444, seconds)?;
-
-            let (own, other) = (own.per_second, other.per_second);
-            eprintln!("{metric}, round {round}: netd {own:.0}/s, by hand {other:.0}/s; counted after {lag:.1?}");
+            let (own, other) = measure_in_turns(n1, client, measure, turns)?;
+            eprintln!("{metric}, round {round}: netd {own:.0}/s, by hand {other:.0}/s");
             rounds.push((own, other));
         }
         figures.extend(Figure::from_rounds("https", metric, "caddy", "1/s", &rounds));
     }
     Ok(figures)
+}
+
+/// Returns the mean rates of netd's proxy and of the one by hand.
+fn measure_in_turns(node: &Host, client: &Host, measure: Measure, turns: u32) -> anyhow::Result<(f64, f64)> {
+    let mut own_sum = 0.0;
+    let mut other_sum = 0.0;
+    for _ in 0..turns {
+        let counted_before = counted_requests(node)?;
+        let own = measure(client, 443)?;
+        // A rate counts only if netd has kept up. The wait also keeps netd's work out of the other's turn.
+        eventually("netd's count of all requests", COUNT_TIMEOUT, || {
+            Ok(counted_requests(node)? >= counted_before + own.requests)
+        })?;
+        own_sum += own.per_second;
+        other_sum += measure(client, 444)?.per_second;
+    }
+    Ok((own_sum / f64::from(turns), other_sum / f64::from(turns)))
 }
 
 fn start_proxies(n1: &Host) -> anyhow::Result<()> {
@@ -107,9 +123,9 @@ fn counted_requests(node: &Host) -> anyhow::Result<u64> {
 }
 
 /// On 64 connections that stay open.
-fn requests(client: &Host, port: u16, seconds: u64) -> anyhow::Result<Load> {
+fn requests(client: &Host, port: u16) -> anyhow::Result<Load> {
     let report = client
-        .sh(&format!("wrk -t1 -c64 -d{seconds} https://shop.test:{port}/"))?
+        .sh(&format!("wrk -t1 -c64 -d{TURN_SECONDS} https://shop.test:{port}/"))?
         .ok()?
         .stdout;
     ensure!(
@@ -125,8 +141,9 @@ fn requests(client: &Host, port: u16, seconds: u64) -> anyhow::Result<Load> {
 }
 
 /// Each request has a new connection, and resumes no session. 64 run at a time.
-fn handshakes(client: &Host, port: u16, seconds: u64) -> anyhow::Result<Load> {
-    let (count, began) = (500 * seconds, std::time::Instant::now());
+fn handshakes(client: &Host, port: u16) -> anyhow::Result<Load> {
+    let count = HANDSHAKES_PER_TURN;
+    let began = std::time::Instant::now();
     let flags = "--http1.1 --no-sessionid -H Connection:close --parallel --parallel-immediate --parallel-max 64";
     let output = client.sh(&format!(
         "curl -fsSk --no-progress-meter {flags} https://shop.test:{port}/[1-{count}]"

@@ -4,6 +4,7 @@
 
 mod cni;
 mod containers;
+mod costs;
 mod delivery;
 mod dense;
 mod direct;
@@ -58,10 +59,14 @@ struct OldRelease {
 }
 
 impl OldRelease {
-    fn build(revision: &str) -> anyhow::Result<OldRelease> {
+    fn build(revision: &str, bench: Name) -> anyhow::Result<OldRelease> {
+        let targets: &[&str] = match bench {
+            Name::Placement => &["--example", placement::LOAD],
+            _ => old_release::PROGRAMS,
+        };
         Ok(OldRelease {
             revision: revision.to_owned(),
-            programs: old_release::build_revision(revision, Profile::Dist)?,
+            programs: old_release::build_targets(revision, Profile::Dist, targets)?,
         })
     }
 }
@@ -96,7 +101,7 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> anyhow::Result<()> {
     let old = args.extra.old_release.as_deref();
-    let old = old.map(OldRelease::build).transpose()?;
+    let old = old.map(|revision| OldRelease::build(revision, args.name)).transpose()?;
     let part = match (args.baseline, args.extra.programming, args.extra.restart) {
         (true, ..) => ipvs::Part::Others,
         (_, true, _) => ipvs::Part::Programming,
@@ -120,7 +125,11 @@ fn run(args: &Args) -> anyhow::Result<()> {
         }
     };
     let figures = match args.name {
-        Name::Mesh if args.extra.inside => instructions::inside(&programs, effort, &args.extra)?,
+        Name::Mesh if args.extra.inside => {
+            instructions::inside(&programs, effort, &args.extra, &args.extra.contenders)?
+        }
+        Name::Costs if args.extra.inside => costs::inside(&programs, effort, &args.extra)?,
+        Name::Costs => costs::run(&this, &programs, args)?,
         _ if args.extra.lane.is_some() && !args.extra.inside => instructions::run(&this, args)?,
         Name::Raft if args.extra.inside => raft::count(&programs, effort)?,
         Name::Mesh => {
@@ -140,7 +149,7 @@ fn run(args: &Args) -> anyhow::Result<()> {
         Name::Dns => pin().and_then(|_| dns::run(&programs, effort))?,
         Name::Maps => maps::run(&programs, effort)?,
         Name::Raft => raft::run(&programs, effort, old.as_ref())?,
-        Name::Placement => placement::run(&programs, effort)?,
+        Name::Placement => placement::run(&programs, effort, old.as_ref())?,
         Name::Services if args.extra.create => growth::run(&programs, effort)?,
         Name::Services => {
             let mut figures = services::run(&programs, effort)?;

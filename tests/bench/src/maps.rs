@@ -1,12 +1,11 @@
 //! `cargo xtask bench maps`: the memory of the eBPF maps and programs, and packets lost while they are replaced.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use lab::{Host, Lab, Options};
-use serde_json::Value;
+use tests::costs::bpf_memory;
 use tests::load::{Datagrams, Load};
 use tests::{QueryLoad, create_app_network, create_web, map_size, restart_with_data_path_settings};
 
@@ -91,29 +90,6 @@ fn many_services(programs: &Path, services: &str, lb: &str) -> anyhow::Result<Fi
     memory(host, &format!("{services}_services_{lb}_mib"))
 }
 
-/// The kernel's own count for all pinned programs and their maps. Before Linux 6.4 it is only an estimate.
-pub(super) fn memory(host: &Host, metric: &str) -> anyhow::Result<Figure> {
-    let show = |words: &str| host.sh(&format!("bpftool --json {words}"))?.json::<Value>();
-    let bytes = |object: &Value| {
-        object["bytes_memlock"]
-            .as_u64()
-            .with_context(|| format!("no size in {object}"))
-    };
-    let (mut sum, mut maps) = (0, BTreeSet::new());
-    for pin in host.sh("find /sys/fs/bpf -name prog_*")?.ok()?.stdout.lines() {
-        let program = show(&format!("prog show pinned {pin}"))?;
-        sum += bytes(&program)?;
-        maps.extend(
-            program["map_ids"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(Value::as_u64),
-        );
-    }
-    ensure!(!maps.is_empty(), "{} has no pinned program", host.name());
-    for id in maps {
-        sum += bytes(&show(&format!("map show id {id}"))?)?;
-    }
-    Ok(Figure::own("maps", metric.to_owned(), "MiB", &[mib(sum)]))
+fn memory(host: &Host, metric: &str) -> anyhow::Result<Figure> {
+    Ok(Figure::own("maps", metric.to_owned(), "MiB", &[mib(bpf_memory(host)?)]))
 }

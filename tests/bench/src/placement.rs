@@ -11,11 +11,11 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 
 use super::figure::Figure;
-use super::{Effort, delivery};
+use super::{Effort, OldRelease, delivery};
 use xtask::build;
 
 /// The example of netd that runs a round.
-const LOAD: &str = "placement";
+pub(super) const LOAD: &str = "placement";
 
 /// Tasks per second in SwarmKit's own benchmark.
 const SWARMKIT: f64 = 4300.0;
@@ -80,13 +80,19 @@ struct Round {
     node_lost_s: f64,
 }
 
-pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>> {
+pub(super) fn run(programs: &Path, effort: Effort, old: Option<&OldRelease>) -> anyhow::Result<Vec<Figure>> {
     let program = programs.join("examples").join(LOAD);
     let disk = build::target_dir()?.join(format!("bench-placement-{}", std::process::id()));
     let mut figures = Vec::new();
     for size in SIZES {
         let mut rounds = Vec::new();
+        let mut old_seconds = Vec::new();
         for _ in 0..effort.rounds {
+            if let Some(old) = old {
+                let seconds = round(&old.programs.join("examples").join(LOAD), &disk, size)?.placed_s;
+                eprintln!("    {} takes {seconds:.3} s", old.revision);
+                old_seconds.push(seconds);
+            }
             let round = round(&program, &disk, size)?;
             eprintln!(
                 "    {} tasks of {} services on {} nodes: {:.3} s, log {:.0} KiB, {:.0} MiB in all three, a dead node {:.3} s",
@@ -113,6 +119,15 @@ pub(super) fn run(programs: &Path, effort: Effort) -> anyhow::Result<Vec<Figure>
                 size.placed,
                 "swarmkit (recorded)",
                 "tasks/s",
+                &pairs,
+            ));
+        } else if let Some(old) = old {
+            let pairs = Vec::from_iter(each(|r| r.placed_s).into_iter().zip(old_seconds));
+            figures.extend(Figure::of_costs(
+                "placement",
+                size.placed,
+                old.revision.clone(),
+                "s",
                 &pairs,
             ));
         } else {

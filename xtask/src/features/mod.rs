@@ -84,6 +84,10 @@ pub(crate) const RELEASED_CLIENTS: Feature = Feature {
     name: "the clients of older releases, which no lane builds",
     tests: &["released_clients::"],
 };
+pub(crate) const COMPARABLE_MAPS: Feature = Feature {
+    name: "an exact count of BPF maps' memory (Linux 6.4), and at most 16 CPUs, beyond which maps start larger",
+    tests: &["costs::idle_maps_have_their_recorded_size"],
+};
 const SCTP: Feature = Feature {
     name: "SCTP in the kernel",
     tests: &["bpf::tests::sctp::", "policy::the_rules_hold_for_sctp"],

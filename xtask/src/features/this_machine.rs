@@ -8,8 +8,8 @@ use lab::{Engine, EngineForm};
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
 use super::{
-    ALL_CAPABILITIES, CDI, EBPF_NODES, FIXTURE_REQUEST, Feature, IPVS_NODES, KERNEL_WITHOUT_IPVS, SCTP,
-    STACKED_DEVICES, Sieve,
+    ALL_CAPABILITIES, CDI, COMPARABLE_MAPS, EBPF_NODES, FIXTURE_REQUEST, Feature, IPVS_NODES, KERNEL_WITHOUT_IPVS,
+    SCTP, STACKED_DEVICES, Sieve,
 };
 use crate::suite::Suite;
 
@@ -38,6 +38,9 @@ fn lacking_on_machine() -> Vec<Feature> {
     if has_ipvs() {
         lacking.push(KERNEL_WITHOUT_IPVS);
     }
+    if !has_comparable_maps() {
+        lacking.push(COMPARABLE_MAPS);
+    }
     if !has_sctp() {
         lacking.push(SCTP);
     }
@@ -58,6 +61,14 @@ fn lacking_on_docker_20() -> Vec<Feature> {
 fn has_ipvs() -> bool {
     let has_module = Command::new("modprobe").args(["-n", "ip_vs"]).output();
     Path::new("/proc/net/ip_vs").exists() || has_module.is_ok_and(|output| output.status.success())
+}
+
+fn has_comparable_maps() -> bool {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let numbers = release.split(|c: char| !c.is_ascii_digit()).take(2);
+    let version: Vec<u32> = numbers.filter_map(|number| number.parse().ok()).collect();
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    version >= vec![6, 4] && cpus <= 16
 }
 
 fn has_sctp() -> bool {

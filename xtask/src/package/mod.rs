@@ -25,6 +25,9 @@ pub struct Args {
     /// Compress less.
     #[arg(long)]
     fast: bool,
+    /// Build the fastest programs, as for a release. That takes several times as long.
+    #[arg(long, conflicts_with = "programs")]
+    optimised: bool,
 }
 
 /// Packs the programs of a folder with little compression.
@@ -34,6 +37,7 @@ pub(crate) fn pack_quickly(programs: PathBuf, out: &Path) -> anyhow::Result<()> 
         programs: Some(programs),
         out: Some(out.to_owned()),
         fast: true,
+        optimised: false,
     })
 }
 
@@ -44,6 +48,7 @@ pub(crate) fn build_quickly(arch: Arch, out: &Path) -> anyhow::Result<()> {
         programs: None,
         out: Some(out.to_owned()),
         fast: true,
+        optimised: false,
     })
 }
 
@@ -54,7 +59,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let cargo_deb = build::tool("cargo-deb", "3.8.0")?;
     let programs = match &args.programs {
         Some(folder) => folder.clone(),
-        None => crate::shipped::programs(&tree::PROGRAMS, arch)?,
+        None => crate::shipped::programs(&tree::PROGRAMS, arch, crate::shipped::choose_profile(args.optimised))?,
     };
     let out = absolute(args.out.clone().unwrap_or(build::target_dir()?.join("dist")))?;
     let scratch = out.join(".netd-scratch");

@@ -31,7 +31,7 @@ pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let packed = given.as_deref().unwrap_or(&inputs);
     report.check("architecture of the packages", || check_architecture(packed));
     report.prepare("guest", || {
-        let tool = crate::shipped::programs(&["lab-tool"], Arch::Arm64)?.join("lab-tool");
+        let tool = crate::shipped::programs(&["lab-tool"], Arch::Arm64, crate::build::Profile::Dist)?.join("lab-tool");
         let tarball = packed.join(format!("netd-{VERSION}-aarch64-linux.tar.gz"));
         test_kernels::arm64::write_guest(&inputs, &[("lab-tool", tool), ("netd.tar.gz", tarball)])
     })?;

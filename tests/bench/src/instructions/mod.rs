@@ -52,11 +52,16 @@ pub(super) fn run(bench: &Path, args: &Args) -> anyhow::Result<Vec<Figure>> {
 }
 
 /// The guest's part.
-pub(super) fn inside(programs: &Path, effort: Effort, extra: &Extra) -> anyhow::Result<Vec<Figure>> {
+pub(super) fn inside(
+    programs: &Path,
+    effort: Effort,
+    extra: &Extra,
+    contenders: &[Contender],
+) -> anyhow::Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for &tunnel in &extra.tunnels {
         let mut all = Vec::new();
-        for &contender in &extra.contenders {
+        for &contender in contenders {
             all.push(ui::during(&format!("{}{}", prefix(tunnel), name(contender)), || {
                 let side = set_up(programs, contender, tunnel)?;
                 let plain = count(&side, contender, tunnel, effort, &extra.profile)

@@ -12,7 +12,7 @@ use super::backends::Backends;
 use super::crowd::{self, Crowd, PATIENCE};
 use crate::figure::Figure;
 use crate::process::cpu_seconds;
-use crate::{Effort, maps, mib};
+use crate::{Effort, mib};
 
 const CHANGES_PER_SECOND: u32 = 100;
 /// Endpoints whose changes are timed.
@@ -192,12 +192,13 @@ impl Worker<'_> {
         // IPVS loads its programs for the first endpoint.
         let has_maps = self.datapath == "ebpf" || stage.is_empty();
         let mut kernel = if has_maps {
-            maps::memory(self.host, "maps")?.value
+            mib(tests::costs::bpf_memory(self.host)?)
         } else {
             0.0
         };
         if self.datapath == "ipvs" {
             kernel += mib(proc_bytes("meminfo", "SUnreclaim:")?.saturating_sub(self.slab));
+            print_largest_slab_caches();
         }
         self.note(&format!("{stage}kernel_mib"), "MiB", &[kernel]);
         self.note(&format!("{stage}peak_with_kernel_mib"), "MiB", &[peak + kernel]);
@@ -241,6 +242,26 @@ impl Worker<'_> {
             .for_each(|problem| eprintln!("    {problem}"));
         self.note("problems", "in status", &[status.problems.len() as f64]);
         Ok(())
+    }
+}
+
+/// Shows where the kernel's memory is, if the kernel has `/proc/slabinfo`.
+fn print_largest_slab_caches() {
+    const SHOWN: usize = 8;
+
+    let text = std::fs::read_to_string("/proc/slabinfo").unwrap_or_default();
+    // A line begins with the name, the objects in use, all objects, and the size of one.
+    let parse_cache = |line: &str| {
+        let mut words = line.split_whitespace();
+        let name = words.next()?.to_owned();
+        let objects: u64 = words.nth(1)?.parse().ok()?;
+        let size: u64 = words.next()?.parse().ok()?;
+        Some((objects * size, objects, name))
+    };
+    let mut caches = Vec::from_iter(text.lines().filter_map(parse_cache));
+    caches.sort_unstable();
+    for (bytes, objects, name) in caches.iter().rev().take(SHOWN) {
+        eprintln!("    {name}: {objects} objects, {:.0} MiB", mib(*bytes));
     }
 }
 

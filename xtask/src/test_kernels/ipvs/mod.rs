@@ -47,6 +47,7 @@ const KERNEL: [(&str, &str); 5] = [
 const LACKING: &[Feature] = &[
     features::NF_TABLES,
     features::UNALIGNED_PACKET_ACCESS,
+    features::COMPARABLE_MAPS,
     features::EBPF_NODES,
     features::KERNEL_WITHOUT_IPVS,
     features::RELEASED_CLIENTS,

@@ -55,7 +55,11 @@ pub(super) const KERNEL510: Stock = Stock {
         features::NETNS_COOKIES,
     ],
 };
-const LACKING_IN_ALL: &[Feature] = &[features::KERNEL_WITHOUT_IPVS, features::RELEASED_CLIENTS];
+const LACKING_IN_ALL: &[Feature] = &[
+    features::COMPARABLE_MAPS,
+    features::KERNEL_WITHOUT_IPVS,
+    features::RELEASED_CLIENTS,
+];
 /// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guest.
 const KERNEL: [(&str, &str, &str); 5] = [
     ("bpf", "bpf::", ""),
