@@ -3,6 +3,8 @@
 use std::{
     net::{SocketAddr, UdpSocket},
     ops::Range,
+    sync::atomic::{AtomicBool, Ordering},
+    thread,
     time::Duration,
 };
 
@@ -15,6 +17,9 @@ use crate::stale_flows::kept_socket::{bind_in, open_in};
 const LIMIT: Duration = Duration::from_secs(120);
 /// The clients that stay silent after their first datagrams. A table that is too small would evict them first.
 const QUIET_PORTS: Range<u16> = 10_000..10_050;
+/// The clients that get datagrams throughout the growth.
+const ACTIVE_PORTS: Range<u16> = 10_100..10_110;
+const PUSH_INTERVAL: Duration = Duration::from_millis(2);
 /// Enough flows to make the tables grow, and too few to fill them.
 const FIRST_PORTS: Range<u16> = 11_000..15_000;
 /// More flows than a table of an idle node holds.
@@ -33,32 +38,59 @@ fn replies_find_their_clients_while_the_tables_grow() {
         wait_until_published(client, published, &server)?;
 
         let idle_memory = bpf_memory(backend)?;
-        let mut quiet = Vec::new();
-        for port in QUIET_PORTS {
-            let socket = bind_in(client, None, &format!("0.0.0.0:{port}"))?;
-            let seen = open_flow(&socket, published, &server)?;
-            quiet.push((socket, seen));
-        }
-        let push_to_quiet_clients = || {
-            for (socket, seen) in &quiet {
-                server.send_to(b"news", seen)?;
-                let (_, from) = socket.recv_from(&mut [0; 8]).context("a reply is lost")?;
-                ensure!(from == published, "a reply comes from {from}");
-            }
-            Ok(())
-        };
+        let quiet = Subscribers::open(client, QUIET_PORTS, published, &server)?;
+        let active = Subscribers::open(client, ACTIVE_PORTS, published, &server)?;
 
-        open_flows(client, FIRST_PORTS, published, &server)?;
-        let began = std::time::Instant::now();
-        while bpf_memory(backend)? < idle_memory + (1 << 20) {
-            ensure!(began.elapsed() < LIMIT, "the tables do not grow");
-            push_to_quiet_clients()?;
-        }
+        let has_grown = AtomicBool::new(false);
+        thread::scope(|scope| {
+            let pusher = scope.spawn(|| {
+                while !has_grown.load(Ordering::Relaxed) {
+                    active.push_news(&server)?;
+                    thread::sleep(PUSH_INTERVAL);
+                }
+                anyhow::Ok(())
+            });
+            let growth = open_flows(client, FIRST_PORTS, published, &server).and_then(|()| {
+                eventually("the tables to grow", LIMIT, || {
+                    Ok(bpf_memory(backend)? > idle_memory + (1 << 20))
+                })
+            });
+            has_grown.store(true, Ordering::Relaxed);
+            pusher.join().expect("the pusher does not panic").and(growth)
+        })?;
 
         open_flows(client, LATER_PORTS, published, &server)?;
-        push_to_quiet_clients()?;
+        quiet.push_news(&server).context("the quiet clients")?;
         no_problems(backend, LIMIT)
     });
+}
+
+/// Clients to which the server sends unasked. Only their flows' entries lead those datagrams back.
+struct Subscribers {
+    /// Each client's socket, and its address as the server sees it.
+    clients: Vec<(UdpSocket, SocketAddr)>,
+    published: SocketAddr,
+}
+
+impl Subscribers {
+    fn open(host: &Host, ports: Range<u16>, published: SocketAddr, server: &UdpSocket) -> anyhow::Result<Self> {
+        let mut clients = Vec::new();
+        for port in ports {
+            let socket = bind_in(host, None, &format!("0.0.0.0:{port}"))?;
+            let seen = open_flow(&socket, published, server)?;
+            clients.push((socket, seen));
+        }
+        Ok(Subscribers { clients, published })
+    }
+
+    fn push_news(&self, server: &UdpSocket) -> anyhow::Result<()> {
+        for (socket, seen) in &self.clients {
+            server.send_to(b"news", seen)?;
+            let (_, from) = socket.recv_from(&mut [0; 8]).context("a datagram is lost")?;
+            ensure!(from == self.published, "a datagram comes from {from}");
+        }
+        Ok(())
+    }
 }
 
 fn wait_until_published(client: &Host, published: SocketAddr, server: &UdpSocket) -> anyhow::Result<()> {

@@ -19,7 +19,7 @@ pub const MAX_DESTINATIONS: usize = 524_288;
 /// Cells of the flow program's arrays `watched` and `has_moved`.
 pub const ADDRESS_CELLS: usize = 1 << 14;
 
-/// Value of the map `destinations`: where the flows to an address, or to one of its ports, can end.
+/// Value of `destination_table`: where the flows to an address, or to one of its ports, can end.
 ///
 /// The key is a [`TargetKey`](crate::ipvs::TargetKey). Port and protocol 0 stand for all other ports.
 #[repr(C)]

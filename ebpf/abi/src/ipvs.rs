@@ -8,7 +8,7 @@
 
 use crate::{Addr, Mac, port_ranges::PortBlock};
 
-/// Part of the names of the maps' pins. Raise it when a map's layout or size changes.
+/// Part of the names of the maps' pins. Raise it when a map's layout changes, or the size of one that cannot grow.
 pub const ABI: u32 = 1;
 
 /// The most entries of `target_table`, and of `target_ranges`.

@@ -612,7 +612,7 @@ pub mod size {
     pub const SERVICES: u32 = 8_192;
     pub const BACKENDS: u32 = 8_192;
     /// Cells hold 4 bytes, but the kernel pads each to 8. User space maps them into memory.
-    pub const LUT: u32 = 1 << 16;
+    pub const LUT: u32 = 1 << 18;
     /// Endpoint maps.
     pub const ENDPOINTS: u32 = 16_384;
     pub const ROUTES: u32 = 131_072;
@@ -624,9 +624,11 @@ pub mod size {
     pub const FLOWS_PER_EXTRA: u32 = 4;
     pub const FLOW_EXTRAS: u32 = FLOWS / FLOWS_PER_EXTRA;
     pub const OPTIONS: u32 = 262_144;
-    pub const TURNS: u32 = 8_192;
-    pub const FRAGMENTS: u32 = 8_192;
-    pub const MOVED_CLIENTS: u32 = 8_192;
+    /// `turns`, `fragments` and `moved_clients` have [`FLOW_EXTRAS`] entries, and grow with the flows up to this.
+    pub const MAX_SMALL_EXTRAS: u32 = 8_192;
+    pub const DETOURS: u32 = 8_192;
+    /// `port_loads` has an entry for each flow, up to this or the size of `backends`.
+    pub const MAX_PORT_LOADS: u32 = 65_536;
     pub const TARGETS: u32 = 8_192;
     /// `group_senders`, `group_receivers`.
     pub const GROUP_MEMBERS: u32 = 4_096;

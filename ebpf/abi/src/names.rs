@@ -2,7 +2,7 @@
 //!
 //! All are `repr(C)` without padding. Names and addresses are as on the wire, other numbers in host byte order.
 //!
-//! The program answers queries for service names inside the kernel. The map `names` holds each network's
+//! The program answers queries for service names inside the kernel. `name_table` holds each network's
 //! names, and a *view* lists the networks that one namespace may resolve.
 
 /// Version of the layouts and sizes. It is part of the pins' names, so each version has its own maps.
@@ -69,7 +69,7 @@ pub mod rank {
     pub const QUALIFIED_ALIAS: u8 = 2;
 }
 
-/// Value of the map `names`: the addresses of one name on one network.
+/// Value of `name_table`: the addresses of one name on one network.
 #[repr(C, align(8))]
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct NameEntry {

@@ -77,9 +77,12 @@ pub enum BpfError {
 }
 
 impl BpfError {
-    /// Whether a write has failed because its map has no room.
-    pub fn is_map_full(&self) -> bool {
-        matches!(self, Self::Map { source, .. } if is_map_full(source))
+    /// The name of the map, if a write has failed because that has no room.
+    pub fn full_map(&self) -> Option<&'static str> {
+        match self {
+            Self::Map { map, source, .. } if is_map_full(source) => Some(map),
+            _ => None,
+        }
     }
 }
 

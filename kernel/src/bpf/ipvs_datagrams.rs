@@ -12,7 +12,9 @@ use ebpf_abi::{
 };
 use mesh::rules::Transport;
 
-use super::{BpfError, batch, error::map_error, map_copy::UntypedMap, sys, table_array::TableArray};
+use super::{
+    BpfError, batch, error::map_error, lru_tables::lock_flow_tables, map_copy::UntypedMap, sys, table_array::TableArray,
+};
 
 pub(super) const GATEWAY_CLIENTS: &str = "gateway_clients";
 
@@ -43,7 +45,7 @@ impl DatagramFlows {
         })
     }
 
-    /// Opens every table that may hold such a flow, the predecessors of growing ones included.
+    /// Opens every table that may hold such a flow, including a predecessor that an interrupted growth has left.
     fn open_tables(&self) -> Result<Vec<UntypedMap>, BpfError> {
         let open_error = || map_error(self.tables.layout.name, "open");
         let mut maps = Vec::new();
@@ -56,6 +58,7 @@ impl DatagramFlows {
 
     /// Lists the flows that have come from this node's host, rather than from another node or a gateway.
     pub fn list_from_host(&self) -> Result<Vec<DatagramFlow>, BpfError> {
+        let _lock = lock_flow_tables();
         let mut flows = Vec::new();
         let name = self.tables.layout.name;
         for map in self.open_tables()? {
@@ -86,6 +89,7 @@ impl DatagramFlows {
 
     /// Removes a flow. The program then takes the task's next packet for the start of a flow of its own.
     pub fn remove(&self, flow: &DatagramFlow) -> Result<(), BpfError> {
+        let _lock = lock_flow_tables();
         for map in self.open_tables()? {
             sys::delete(map.fd.as_fd(), &flow.key).map_err(map_error(self.tables.layout.name, "delete"))?;
         }

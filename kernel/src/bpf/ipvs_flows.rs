@@ -367,7 +367,7 @@ pub(crate) fn empty_program() -> io::Result<OwnedFd> {
 
 #[cfg(test)]
 mod tests {
-    use ebpf_abi::ipvs::FlowTable;
+    use ebpf_abi::ipvs::{Flow, FlowKey, FlowTable};
     use nix::mount::{MntFlags, umount2};
 
     use super::*;
@@ -382,16 +382,24 @@ mod tests {
         let layout = &lru_tables::FLOW_TABLES;
         for (table, name) in FlowTable::ALL.into_iter().zip(layout.released_maps) {
             let map = layout.create_table(table.full_size()).unwrap();
+            sys::update(map.as_fd(), &FlowKey::default(), &Flow::default()).unwrap();
             sys::pin(map.as_fd(), &PINNED.map_pin(&dir, name)).unwrap();
         }
 
         FlowProgram::open(&dir).unwrap();
         let tables = find_lru_tables(&dir).unwrap().unwrap();
         let sizes = FlowTable::ALL.map(|table| tables.usage(LruTable::Flows(table)).unwrap().size);
+        let has_flow = FlowTable::ALL.map(|table| {
+            let map = tables.flows.open_table(table.cell()).unwrap();
+            sys::lookup::<_, Flow>(map.fd.as_fd(), &FlowKey::default())
+                .unwrap()
+                .is_some()
+        });
         let has_pins = PINNED.map_pin(&dir, "streams").exists();
         umount2(&bpffs, MntFlags::MNT_DETACH).unwrap();
 
         assert_eq!(sizes, FlowTable::ALL.map(FlowTable::full_size));
+        assert_eq!(has_flow, [true; 3]);
         assert!(has_pins, "a downgrade would lose the flows");
     }
 }

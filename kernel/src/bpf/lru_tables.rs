@@ -3,12 +3,15 @@
 use std::{
     io,
     os::fd::{AsFd as _, OwnedFd},
+    sync::{Mutex, MutexGuard},
 };
 
 use ebpf_abi::{
     ipvs::{Flow, FlowKey, FlowTable},
     port_tables::{CLOSED_TCP_CELL, ESTABLISHED, IDLE_UDP_CELL, PortEntry, PortTable, idle_lifetime},
 };
+
+use netd_util::IgnorePoison;
 
 use super::{
     BpfError, batch, clock,
@@ -41,6 +44,13 @@ pub(super) static PORT_TABLES: ArrayLayout = ArrayLayout {
 const SAMPLED_BUCKETS: u32 = 1024;
 /// A connection whose client has vanished stays established. After this silence it no longer makes a table grow.
 const ABANDONED_S: u32 = 24 * 3600;
+
+/// Keeps the flow tables from growing. Otherwise a listing could miss the entries that are being copied, and the copy
+/// could bring back a removed one.
+pub(super) fn lock_flow_tables() -> MutexGuard<'static, ()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock().ignore_poison()
+}
 
 /// One of the tables.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,6 +97,7 @@ impl LruTables {
     /// Takes a system call for each entry. If it is interrupted, the next call completes its work.
     pub fn grow(&self, table: LruTable, size: u32) -> Result<(), BpfError> {
         let (array, cell) = self.locate(table);
+        let _lock = matches!(table, LruTable::Flows(_)).then(lock_flow_tables);
         array
             .grow_lru(cell, size)
             .map_err(map_error(array.layout.name, "enlarge a table"))

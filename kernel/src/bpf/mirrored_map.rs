@@ -160,7 +160,7 @@ impl<K: Plain + Ord + Default, V: Plain + Eq + Default> MirroredMap<K, V> {
 
         match self.write_entries(&keys, &values) {
             // The map is full: delete first to make room.
-            Err(e) if !obsolete.is_empty() && e.is_map_full() => {
+            Err(e) if !obsolete.is_empty() && e.full_map().is_some() => {
                 self.delete_entries(&obsolete)?;
                 self.write_entries(&keys, &values)?;
             }

@@ -148,12 +148,6 @@ impl MapGrowth {
         sizes.is_some_and(|sizes| self.grow_to(datapath, sizes, outcome))
     }
 
-    /// Makes room for more senders and receivers of multicast. Returns whether there is more now.
-    pub(crate) fn grow_for_groups(&mut self, datapath: &mut DataPath, outcome: &mut PassOutcome) -> bool {
-        let sizes = self.sizing.for_full_groups(datapath.sizes());
-        sizes.is_some_and(|sizes| self.grow_to(datapath, sizes, outcome))
-    }
-
     /// Resizes all maps but those of flows. Returns whether that succeeded.
     fn grow_to(&mut self, datapath: &mut DataPath, sizes: Sizes, outcome: &mut PassOutcome) -> bool {
         self.finish(datapath, outcome);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 use lab::{Lab, Options};
 use tests::costs::{self, Costs};
 use xtask::bench::{Args, Contender, Extra};
@@ -30,6 +30,11 @@ pub(super) fn run(bench: &Path, programs: &Path, args: &Args) -> anyhow::Result<
     if args.extra.record {
         costs::record(&measured)?;
     } else {
+        if let Some(name) = recorded.keys().find(|name| !measured.contains_key(*name)) {
+            bail!(
+                "{name} is recorded but was not measured; if that is intended, try: cargo xtask bench costs --record"
+            );
+        }
         costs::compare(&measured, &recorded)?;
     }
     Ok(describe(&measured, &recorded))

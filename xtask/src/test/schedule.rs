@@ -33,6 +33,7 @@ const ON_IPVS: &[&str] = &[
     "behaviours",
     "colliding_flows",
     "egress",
+    "flow_tables",
     "forward",
     "gateways",
     "host_traffic",

@@ -12,12 +12,12 @@ use packet::map_entry::{Entries as _, Entry};
 pub(crate) type TableArray<V, const CELLS: usize> = ArrayOfMaps<LruHashMap<FlowKey, V, 1>, CELLS>;
 
 /// One table of a [`TableArray`].
-pub(crate) struct LruTable<V: 'static, const CELLS: usize> {
+pub(crate) struct TableHandle<V: 'static, const CELLS: usize> {
     pub(crate) array: &'static TableArray<V, CELLS>,
     pub(crate) cell: u32,
 }
 
-impl<V, const CELLS: usize> LruTable<V, CELLS> {
+impl<V, const CELLS: usize> TableHandle<V, CELLS> {
     #[inline(always)]
     pub(crate) fn current(&self) -> Option<&'static LruHashMap<FlowKey, V, 1>> {
         self.array.get(self.cell)

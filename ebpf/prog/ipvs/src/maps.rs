@@ -15,7 +15,7 @@ use ebpf_abi::{
     ipvs::{CRC_FACTORS, FlowTable, MAX_SHORTCUTS, MAX_TARGETS, ShortcutTask, TargetKey},
 };
 
-use crate::lru_table::{LruTable, TableArray};
+use crate::lru_table::{TableArray, TableHandle};
 
 pub(crate) use ebpf_abi::ipvs::{Flow, FlowKey};
 
@@ -54,8 +54,8 @@ static TASKS: ArrayOfMaps<HashMap<[u32; 4], ShortcutTask, 1>, 1> = ArrayOfMaps::
 static MEMBERS: Array<Mac, MAX_SHORTCUTS> = Array::new();
 
 #[inline(always)]
-pub(crate) fn flow_table(table: FlowTable) -> LruTable<Flow, { FlowTable::CELLS }> {
-    LruTable {
+pub(crate) fn flow_table(table: FlowTable) -> TableHandle<Flow, { FlowTable::CELLS }> {
+    TableHandle {
         array: &FLOW_TABLES,
         cell: table.cell(),
     }

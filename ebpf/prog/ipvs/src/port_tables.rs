@@ -7,14 +7,14 @@ use ebpf_abi::{
 };
 use packet::map_entry::{Entries as _, Entry};
 
-use crate::lru_table::{LruTable, TableArray};
+use crate::lru_table::{TableArray, TableHandle};
 
 #[btf_map(name = "port_tables")]
 static TABLES: TableArray<PortEntry, TABLE_CELLS> = TableArray::new();
 
 #[inline(always)]
-fn select(table: PortTable) -> LruTable<PortEntry, TABLE_CELLS> {
-    LruTable {
+fn select(table: PortTable) -> TableHandle<PortEntry, TABLE_CELLS> {
+    TableHandle {
         array: &TABLES,
         cell: table.cell(),
     }

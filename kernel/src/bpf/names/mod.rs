@@ -60,7 +60,7 @@ pub struct NameProgram {
     views: MirroredMap<u32, ViewEntry>,
     last_view: OwnedFd,
     answers: OwnedFd,
-    /// The number of entries in `names`.
+    /// The number of entries in `name_table`.
     len: usize,
 }
 

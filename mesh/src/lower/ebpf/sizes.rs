@@ -51,16 +51,16 @@ enum GrowingMap {
 }
 
 impl GrowingMap {
-    /// The map's name in the eBPF object, by which [`MeshProblem::Full`] identifies it.
-    fn name(self) -> &'static str {
+    /// The names in the eBPF object of the maps that have this size. [`MeshProblem::Full`] has one of them.
+    fn names(self) -> &'static [&'static str] {
         match self {
-            Self::Services => "services",
-            Self::Backends => "backends",
-            Self::Lut => "lut",
-            Self::Targets => "targets",
-            Self::Options => "options",
-            Self::Routes => "routes",
-            Self::GroupMembers => "group_receivers",
+            Self::Services => &["services"],
+            Self::Backends => &["backends"],
+            Self::Lut => &["lut"],
+            Self::Targets => &["targets"],
+            Self::Options => &["options"],
+            Self::Routes => &["routes"],
+            Self::GroupMembers => &["group_receivers", "group_senders"],
         }
     }
 }
@@ -172,11 +172,6 @@ impl Sizing {
         current.max(wanted.min(table.full_size()))
     }
 
-    /// Grows the maps of multicast by one step. Returns `None` if the memory allows no more.
-    pub fn for_full_groups(&self, current: Sizes) -> Option<Sizes> {
-        self.grow_maps(current, |map| u64::from(map == GrowingMap::GroupMembers))
-    }
-
     /// Grows the maps that a plan has found full. Returns `None` if none is full, or the memory allows no more.
     pub fn for_problems(&self, current: Sizes, problems: &[MeshProblem]) -> Option<Sizes> {
         self.grow_maps(current, |map| {
@@ -245,7 +240,7 @@ impl Sizing {
 /// The number of entries that `map` lacks according to `problem`.
 fn missing_entries(problem: &MeshProblem, map: GrowingMap) -> u64 {
     match problem {
-        MeshProblem::Full { map: name, .. } if *name == map.name() => 1,
+        MeshProblem::Full { map: name, .. } if map.names().contains(name) => 1,
         MeshProblem::ShortRow { wanted, got, .. } if map == GrowingMap::Lut => u64::from(wanted - got),
         _ => 0,
     }
@@ -326,6 +321,23 @@ mod tests {
     }
 
     #[test]
+    fn only_a_full_map_of_members_makes_those_of_multicast_grow() {
+        for (map, expected) in [
+            ("group_senders", Some(4 * size::GROUP_MEMBERS)),
+            ("group_receivers", Some(4 * size::GROUP_MEMBERS)),
+            ("group_owners", None),
+        ] {
+            let full = MeshProblem::Full {
+                map,
+                size: 0,
+                what: String::new(),
+            };
+            let grown = machine(8).for_problems(Sizes::default(), &[full]);
+            assert_eq!(grown.map(|sizes| sizes.group_members), expected, "{map}");
+        }
+    }
+
+    #[test]
     fn traffic_gives_the_flows_a_size_that_follows_the_memory() {
         let idle = Sizes::default();
         for (gib, flows) in [
@@ -402,7 +414,7 @@ mod tests {
         let idle = Sizes::default();
         assert_eq!(machine(8).for_problems(idle, &[]), None);
         let both = Sizes {
-            lut: 1 << 18,
+            lut: 1 << 20,
             backends: 1 << 15,
             ..idle
         };

@@ -163,9 +163,14 @@ impl Ebpf {
         }
     }
 
-    /// Enlarges the maps of multicast. Returns whether they have more room now.
-    pub(crate) fn grow_groups(&mut self, outcome: &mut PassOutcome) -> bool {
-        self.growth.grow_for_groups(&mut self.datapath, outcome)
+    /// Enlarges a full map of multicast, if it is one that grows. Returns whether it has more room now.
+    pub(crate) fn grow_groups(&mut self, map: &'static str, outcome: &mut PassOutcome) -> bool {
+        let full = mesh::MeshProblem::Full {
+            map,
+            size: self.datapath.sizes().group_members,
+            what: "a member of multicast".into(),
+        };
+        self.growth.grow_for_services(&mut self.datapath, &[full], outcome)
     }
 
     /// Counters that are not 0.

@@ -288,7 +288,7 @@ impl Parts {
                 break;
             };
             let has_more_room = match &mut self.datapath {
-                DatapathHandles::Ebpf(ebpf) => error.is_map_full() && ebpf.grow_groups(outcome),
+                DatapathHandles::Ebpf(ebpf) => error.full_map().is_some_and(|map| ebpf.grow_groups(map, outcome)),
                 DatapathHandles::Ipvs(_) => false,
             };
             if !has_more_room {

@@ -120,7 +120,8 @@ impl SingleFlowSweep {
                     .services
                     .contains_key(&ServiceKey::by_mark(mark, Family::of(*vip)))
             };
-            let gets_udp = marks.other_udp.is_none_or(|mark| old.is_some() && !is_installed(mark));
+            let is_getting_udp_service = old.is_some() && marks.other_udp.is_some_and(|mark| !is_installed(mark));
+            let gets_udp = marks.other_udp.is_none() || is_getting_udp_service;
 
             let has_successor = sandbox.udp_vips.contains(vip) && service.has_active_backend();
             let former = std::mem::take(&mut shared.leaving);
