@@ -22,7 +22,9 @@ const ACTIVE_PORTS: Range<u16> = 10_100..10_110;
 const PUSH_INTERVAL: Duration = Duration::from_millis(2);
 /// Enough flows to make the tables grow, and too few to fill them.
 const FIRST_PORTS: Range<u16> = 11_000..15_000;
-/// More flows than a table of an idle node holds.
+/// Less than one table gains, also by the low estimate of kernels before 6.4.
+const LEAST_GROWTH_BYTES: u64 = 512 << 10;
+/// More flows than the table of an idle node holds on IPVS.
 const LATER_PORTS: Range<u16> = 15_000..32_000;
 
 #[test]
@@ -52,7 +54,7 @@ fn replies_find_their_clients_while_the_tables_grow() {
             });
             let growth = open_flows(client, FIRST_PORTS, published, &server).and_then(|()| {
                 eventually("the tables to grow", LIMIT, || {
-                    Ok(bpf_memory(backend)? > idle_memory + (1 << 20))
+                    Ok(bpf_memory(backend)? > idle_memory + LEAST_GROWTH_BYTES)
                 })
             });
             has_grown.store(true, Ordering::Relaxed);

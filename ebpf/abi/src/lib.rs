@@ -619,13 +619,16 @@ pub mod size {
     pub const MEMBERS: u32 = 16_384;
     pub const POOLS: u32 = 8_192;
     /// `affinity`, `reverse`.
-    pub const FLOWS: u32 = 16_384;
+    ///
+    /// The defence against floods recycles entries beyond a share of this. With fewer, a burst of 12,000 connections
+    /// would lose some before the maps have grown.
+    pub const FLOWS: u32 = 32_768;
     /// `forward`, `sticky` and `probation` have one entry for so many flows.
     pub const FLOWS_PER_EXTRA: u32 = 4;
     pub const FLOW_EXTRAS: u32 = FLOWS / FLOWS_PER_EXTRA;
     pub const OPTIONS: u32 = 262_144;
-    /// `turns`, `fragments` and `moved_clients` have [`FLOW_EXTRAS`] entries, and grow with the flows up to this.
-    pub const MAX_SMALL_EXTRAS: u32 = 8_192;
+    /// `turns`, `fragments`, `moved_clients`. They double when the maps of flows grow.
+    pub const SMALL_EXTRAS: u32 = 4_096;
     pub const DETOURS: u32 = 8_192;
     /// `port_loads` has an entry for each flow, up to this or the size of `backends`.
     pub const MAX_PORT_LOADS: u32 = 65_536;

@@ -19,7 +19,7 @@ use aya::programs::SchedClassifier;
 use ebpf_abi::{
     ABI, NodeCfg,
     migration::{FLOW_MAPS, LoadSettings},
-    size::{FLOW_EXTRAS, FLOWS_PER_EXTRA, MAX_PORT_LOADS, MAX_SMALL_EXTRAS},
+    size::{FLOWS, FLOWS_PER_EXTRA, MAX_PORT_LOADS, SMALL_EXTRAS},
 };
 use mesh::ebpf::Sizes;
 
@@ -306,9 +306,7 @@ fn apply_sizes(shapes: &mut Shapes, sizes: Sizes) {
             "affinity" | "reverse" => sizes.flows,
             "forward" | "sticky" | "probation" | "direct_open" | "direct_recent" => sizes.flows / FLOWS_PER_EXTRA,
             "services" => sizes.services,
-            "turns" | "fragments" | "moved_clients" => {
-                (sizes.flows / FLOWS_PER_EXTRA).clamp(FLOW_EXTRAS, MAX_SMALL_EXTRAS)
-            }
+            "turns" | "fragments" | "moved_clients" if sizes.flows > FLOWS => 2 * SMALL_EXTRAS,
             "backends" => sizes.backends,
             "port_loads" => sizes.flows.min(MAX_PORT_LOADS).max(sizes.backends),
             "lut" => sizes.lut,

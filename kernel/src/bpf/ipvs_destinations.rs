@@ -26,8 +26,7 @@ pub(super) static DESTINATIONS: ArrayLayout = ArrayLayout {
     kind: TableKind::Hash,
     key_size: size_of::<TargetKey>(),
     value_size: size_of::<Destination>(),
-    tables: 1,
-    initial_entries: 2048,
+    initial_entries: &[2048],
     released_maps: &["destinations"],
 };
 

@@ -55,8 +55,7 @@ static TARGETS: ArrayLayout = ArrayLayout {
     kind: TableKind::PreallocatedHash,
     key_size: size_of::<TargetKey>(),
     value_size: size_of::<u32>(),
-    tables: 1,
-    initial_entries: 1024,
+    initial_entries: &[1024],
     released_maps: &["targets"],
 };
 
@@ -65,8 +64,7 @@ static TASKS: ArrayLayout = ArrayLayout {
     kind: TableKind::PreallocatedHash,
     key_size: size_of::<Addr>(),
     value_size: size_of::<ShortcutTask>(),
-    tables: 1,
-    initial_entries: 256,
+    initial_entries: &[256],
     released_maps: &["tasks"],
 };
 
@@ -401,5 +399,31 @@ mod tests {
         assert_eq!(sizes, FlowTable::ALL.map(FlowTable::full_size));
         assert_eq!(has_flow, [true; 3]);
         assert!(has_pins, "a downgrade would lose the flows");
+    }
+
+    #[test]
+    fn release_0_5_finds_the_present_table_of_connections_under_its_own_pin() {
+        let folder = Folder::new("downgraded-flows");
+        let bpffs = folder.path().join("bpf");
+        let dir = bpffs.join("pins");
+        FlowProgram::open(&dir).unwrap();
+        let tables = find_lru_tables(&dir).unwrap().unwrap();
+        let streams = FlowTable::Streams;
+
+        let mut found = Vec::new();
+        for (client_port, size) in [(1, 0), (2, streams.full_size())] {
+            tables.grow(LruTable::Flows(streams), size).unwrap();
+            let key = FlowKey {
+                client_port,
+                ..FlowKey::default()
+            };
+            let table = tables.flows.open_table(streams.cell()).unwrap();
+            sys::update(table.fd.as_fd(), &key, &Flow::default()).unwrap();
+
+            let released = PINNED.map(&dir, "streams").unwrap();
+            found.push(sys::lookup::<_, Flow>(released.as_fd(), &key).unwrap().is_some());
+        }
+        umount2(&bpffs, MntFlags::MNT_DETACH).unwrap();
+        assert_eq!(found, [true, true]);
     }
 }

@@ -25,8 +25,8 @@ pub(super) static FLOW_TABLES: ArrayLayout = ArrayLayout {
     kind: TableKind::Lru,
     key_size: size_of::<FlowKey>(),
     value_size: size_of::<Flow>(),
-    tables: FlowTable::ALL.len() as u32,
-    initial_entries: 16_384,
+    // An evicted connection is reset if its task speaks first, so the table of those starts largest.
+    initial_entries: &[16_384, 32_768, 16_384],
     released_maps: &["transient", "streams", "datagrams"],
 };
 
@@ -35,8 +35,7 @@ pub(super) static PORT_TABLES: ArrayLayout = ArrayLayout {
     kind: TableKind::Lru,
     key_size: size_of::<FlowKey>(),
     value_size: size_of::<PortEntry>(),
-    tables: PortTable::ALL.len() as u32,
-    initial_entries: 8192,
+    initial_entries: &[8192; PortTable::ALL.len()],
     released_maps: &[],
 };
 
@@ -172,6 +171,7 @@ mod tests {
         let create_array = |layout: &'static ArrayLayout| TableArray {
             layout,
             fd: layout.create(Vec::new()).unwrap(),
+            released_pins: Vec::new(),
         };
         LruTables {
             flows: create_array(&FLOW_TABLES),

@@ -64,8 +64,7 @@ impl PinnedProgram {
             pin.exists() && (other.is_none() || dir.join(OTHER_PIN).exists()) && maps.iter().all(|map| map.exists());
         if !is_fully_pinned {
             // The maps of release 0.5 become tables. They keep their pins, so that a downgrade finds them again.
-            let released = self.arrays.iter().flat_map(|layout| layout.released_maps);
-            maps.extend(released.map(|map| self.map_pin(dir, map)));
+            maps.extend(self.arrays.iter().flat_map(|layout| self.released_pins(dir, layout)));
             // A running program keeps its maps without their pins, until its filters are replaced.
             unpin_except(dir, &maps)?;
 
@@ -89,28 +88,47 @@ impl PinnedProgram {
     }
 
     /// Creates and pins an array of maps, unless it exists. The loader then adopts it.
-    fn provide_array(&self, dir: &Path, layout: &ArrayLayout) -> Result<(), BpfError> {
+    fn provide_array(&self, dir: &Path, layout: &'static ArrayLayout) -> Result<(), BpfError> {
         let pin = self.map_pin(dir, layout.name);
         if pin.exists() {
             return Ok(());
         }
 
-        let released = Vec::from_iter(layout.released_maps.iter().map(|map| self.map_pin(dir, map)));
-        let inherited = if released.iter().all(|pin| pin.exists()) {
-            released.iter().map(|pin| open_pin(pin)).collect::<Result<_, _>>()?
+        let released_pins = self.released_pins(dir, layout);
+        let inherited = if released_pins.iter().all(|pin| pin.exists()) {
+            released_pins
+                .iter()
+                .map(|pin| open_pin(pin))
+                .collect::<Result<_, _>>()?
         } else {
             Vec::new()
         };
-        let array = layout
+        let fd = layout
             .create(inherited)
             .map_err(|e| object::syscall_error("create BPF maps", e, dir))?;
-        sys::pin(array.as_fd(), &pin).map_err(|e| bpffs::path_error("pin a map at", &pin, e))
+
+        let array = TableArray {
+            layout,
+            fd,
+            released_pins,
+        };
+        array
+            .pin_for_downgrade()
+            .and_then(|()| sys::pin(array.fd.as_fd(), &pin))
+            .map_err(|e| bpffs::path_error("pin a map at", &pin, e))
+    }
+
+    fn released_pins(&self, dir: &Path, layout: &ArrayLayout) -> Vec<PathBuf> {
+        layout.released_maps.iter().map(|map| self.map_pin(dir, map)).collect()
     }
 
     /// Opens one of the pinned arrays of maps.
     pub(super) fn array(&self, dir: &Path, layout: &'static ArrayLayout) -> Result<TableArray, BpfError> {
-        let fd = self.map(dir, layout.name)?;
-        Ok(TableArray { layout, fd })
+        Ok(TableArray {
+            layout,
+            fd: self.map(dir, layout.name)?,
+            released_pins: self.released_pins(dir, layout),
+        })
     }
 
     /// Opens the only table of an array, which may grow to `max_entries`.

@@ -4,11 +4,13 @@
 //! start small. See docs/design/growing-tables.md.
 
 use std::{
-    io,
+    fs, io,
     os::fd::{AsFd as _, OwnedFd},
+    path::PathBuf,
 };
 
 use super::{
+    bpffs,
     map_copy::UntypedMap,
     sys::{self, Shape},
 };
@@ -39,10 +41,8 @@ pub(super) struct ArrayLayout {
     pub(super) kind: TableKind,
     pub(super) key_size: usize,
     pub(super) value_size: usize,
-    /// The number of tables.
-    pub(super) tables: u32,
-    /// The capacity of each table on an idle node.
-    pub(super) initial_entries: u32,
+    /// The capacity of each table on an idle node, in the order of the cells.
+    pub(super) initial_entries: &'static [u32],
     /// The plain maps that release 0.5 has in place of the tables, in the order of the cells.
     pub(super) released_maps: &'static [&'static str],
 }
@@ -52,25 +52,30 @@ impl ArrayLayout {
     ///
     /// netd does this in place of the loader, which would give its template BTF. Linux 6.1 then refuses each table
     /// without BTF, since their `timer_off` differs (`bpf_map_meta_equal`, kernel/bpf/map_in_map.c). For the same reason
-    /// an inherited map, which has BTF, cannot be replaced. It need not be, since it has its full size.
+    /// a map that release 0.5 has created, with BTF, cannot be replaced. It need not be, since it has its full size.
     pub(super) fn create(&self, inherited: Vec<OwnedFd>) -> io::Result<OwnedFd> {
         let mut tables = inherited;
         if tables.is_empty() {
-            for _ in 0..self.tables {
-                tables.push(self.create_table(self.initial_entries)?);
+            for &entries in self.initial_entries {
+                tables.push(self.create_table(entries)?);
             }
         }
 
         let cells = match self.kind {
-            TableKind::Lru => 2 * self.tables,
-            TableKind::PreallocatedHash | TableKind::Hash => self.tables,
+            TableKind::Lru => 2 * self.table_count(),
+            TableKind::PreallocatedHash | TableKind::Hash => self.table_count(),
         };
         let template = tables.first().ok_or(io::ErrorKind::InvalidInput)?;
         let array = sys::create_array_of_maps(cells, template.as_fd())?;
         let descriptors = Vec::from_iter(tables.iter().map(|table| sys::raw(table.as_fd())));
         // Each write waits for an RCU grace period, but a batch does so only once.
-        let (_, outcome) = super::batch::update_all(array.as_fd(), &Vec::from_iter(0..self.tables), &descriptors);
+        let (_, outcome) =
+            super::batch::update_all(array.as_fd(), &Vec::from_iter(0..self.table_count()), &descriptors);
         outcome.map(|()| array)
+    }
+
+    fn table_count(&self) -> u32 {
+        self.initial_entries.len() as u32
     }
 
     pub(super) fn create_table(&self, entries: u32) -> io::Result<OwnedFd> {
@@ -94,9 +99,29 @@ impl ArrayLayout {
 pub(super) struct TableArray {
     pub(super) layout: &'static ArrayLayout,
     pub(super) fd: OwnedFd,
+    /// The pins of [`ArrayLayout::released_maps`].
+    pub(super) released_pins: Vec<PathBuf>,
 }
 
 impl TableArray {
+    /// Pins the LRU tables where release 0.5 looks for its maps, so that a downgrade keeps the flows.
+    ///
+    /// That release fills its other maps anew. It must not get those tables, since it could not enlarge them.
+    pub(super) fn pin_for_downgrade(&self) -> io::Result<()> {
+        if self.layout.kind != TableKind::Lru {
+            return Ok(());
+        }
+
+        for (cell, pin) in (0..).zip(&self.released_pins) {
+            // A pin cannot be overwritten, but a rename replaces it atomically.
+            let temporary = pin.with_file_name("map_being_pinned");
+            bpffs::unpin(&temporary).map_err(io::Error::other)?;
+            sys::pin(self.open_table(cell)?.fd.as_fd(), &temporary)?;
+            fs::rename(&temporary, pin)?;
+        }
+        Ok(())
+    }
+
     /// Opens the table that the program writes to.
     pub(super) fn open_table(&self, cell: u32) -> io::Result<UntypedMap> {
         self.open_cell(cell)?.ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -134,11 +159,13 @@ impl TableArray {
             return Ok(());
         };
         former.merge_into(&self.open_table(cell)?)?;
+        // This comes first, so that the next call repeats it after an interruption.
+        self.pin_for_downgrade()?;
         sys::delete(self.fd.as_fd(), &self.former_cell(cell)).map(drop)
     }
 
     fn former_cell(&self, cell: u32) -> u32 {
-        cell + self.layout.tables
+        cell + self.layout.table_count()
     }
 
     fn open_cell(&self, cell: u32) -> io::Result<Option<UntypedMap>> {
@@ -208,8 +235,7 @@ mod tests {
         kind: TableKind::Hash,
         key_size: 4,
         value_size: 4,
-        tables: 1,
-        initial_entries: 4,
+        initial_entries: &[4],
         released_maps: &[],
     };
 
@@ -217,6 +243,7 @@ mod tests {
         let array = TableArray {
             layout: &NUMBERS,
             fd: NUMBERS.create(inherited).unwrap(),
+            released_pins: Vec::new(),
         };
         GrowingTable::open(array, 100).unwrap()
     }

@@ -197,7 +197,7 @@ impl<'a> Node<'a> {
 
 /// Gives the eBPF maps of flows their full size. Otherwise a check's own traffic may make them grow during a restart.
 pub(super) fn grow_maps(storm: &Storm) -> Result<()> {
-    const IDLE_FLOWS: u64 = 16_384;
+    const IDLE_FLOWS: u64 = 32_768;
     if by_ipvs() {
         return Ok(());
     }

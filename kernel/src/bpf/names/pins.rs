@@ -20,8 +20,7 @@ pub(super) static NAMES: ArrayLayout = ArrayLayout {
     kind: TableKind::Hash,
     key_size: size_of::<NameKey>(),
     value_size: size_of::<NameEntry>(),
-    tables: 1,
-    initial_entries: 1024,
+    initial_entries: &[1024],
     released_maps: &["names"],
 };
 

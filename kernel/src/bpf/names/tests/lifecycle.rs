@@ -144,7 +144,7 @@ fn an_attached_program_answers_from_the_table_that_has_replaced_its_first() {
         let names = Vec::from_iter((0..2000).map(|number| format!("s{number}")));
         let many = table(names.iter().map(|name| (name.as_str(), service(2, &[0]))), &[]);
         program.apply(&many.changes_since(&KernelTable::default())).unwrap();
-        assert!(program.name_count() > pins::NAMES.initial_entries as usize);
+        assert!(program.name_count() > pins::NAMES.initial_entries[0] as usize);
         for name in ["tasks.few", "s0", "s1999"] {
             assert!(matches!(ask(name), Some((0, 1..))), "{name}");
         }
