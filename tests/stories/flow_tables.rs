@@ -1,4 +1,4 @@
-//! A node that was idle comes to remember more flows than its first tables hold, and loses no packet meanwhile.
+//! The tables of flows on a node that was idle grow under load, and no packet is lost meanwhile.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 const QUIET_PORTS: Range<u16> = 10_000..10_050;
 /// The clients that get datagrams throughout the growth.
 const ACTIVE_PORTS: Range<u16> = 10_100..10_110;
-const PUSH_INTERVAL: Duration = Duration::from_millis(2);
+const PUSH_INTERVAL: Duration = Duration::from_millis(10);
 /// Enough flows to make the tables grow, and too few to fill them.
 const FIRST_PORTS: Range<u16> = 11_000..15_000;
 /// Less than one table gains, also by the low estimate of kernels before 6.4.
@@ -43,25 +43,27 @@ fn replies_find_their_clients_while_the_tables_grow() {
         let quiet = Subscribers::open(client, QUIET_PORTS, published, &server)?;
         let active = Subscribers::open(client, ACTIVE_PORTS, published, &server)?;
 
-        let has_grown = AtomicBool::new(false);
+        let open_all_flows = || {
+            open_flows(client, FIRST_PORTS, published, &server)?;
+            eventually("the tables to grow", LIMIT, || {
+                Ok(bpf_memory(backend)? > idle_memory + LEAST_GROWTH_BYTES)
+            })?;
+            open_flows(client, LATER_PORTS, published, &server)
+        };
+        let is_done = AtomicBool::new(false);
         thread::scope(|scope| {
             let pusher = scope.spawn(|| {
-                while !has_grown.load(Ordering::Relaxed) {
+                while !is_done.load(Ordering::Relaxed) {
                     active.push_news(&server)?;
                     thread::sleep(PUSH_INTERVAL);
                 }
                 anyhow::Ok(())
             });
-            let growth = open_flows(client, FIRST_PORTS, published, &server).and_then(|()| {
-                eventually("the tables to grow", LIMIT, || {
-                    Ok(bpf_memory(backend)? > idle_memory + LEAST_GROWTH_BYTES)
-                })
-            });
-            has_grown.store(true, Ordering::Relaxed);
-            pusher.join().expect("the pusher does not panic").and(growth)
+            let opened = open_all_flows();
+            is_done.store(true, Ordering::Relaxed);
+            pusher.join().expect("the pusher does not panic").and(opened)
         })?;
 
-        open_flows(client, LATER_PORTS, published, &server)?;
         quiet.push_news(&server).context("the quiet clients")?;
         no_problems(backend, LIMIT)
     });

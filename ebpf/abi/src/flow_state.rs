@@ -11,7 +11,7 @@ use crate::{AffVal, Flow, RevVal};
 pub const NEW: u32 = 1;
 /// The connection has seen a FIN or a reset.
 pub const CLOSED: u32 = 2;
-/// The flow counts in `port_loads`.
+/// The flow counts in `backend_loads`.
 pub const COUNTED: u32 = 4;
 /// The flow holds a part of its network's budget for established flows.
 pub const KEPT: u32 = 8;
@@ -85,7 +85,7 @@ pub const fn load(proto: u32, state: u32) -> u64 {
     }
 }
 
-/// Key of map `port_loads`. As in IPVS, each port, protocol and family has its own load, and all unpublished ports of a
+/// Key of map `backend_loads`. As in IPVS, each port, protocol and family has its own load, and all unpublished ports of a
 /// VIP share one. Value: `u64`.
 #[repr(C)]
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]

@@ -627,11 +627,10 @@ pub mod size {
     pub const FLOWS_PER_EXTRA: u32 = 4;
     pub const FLOW_EXTRAS: u32 = FLOWS / FLOWS_PER_EXTRA;
     pub const OPTIONS: u32 = 262_144;
-    /// `turns`, `fragments`, `moved_clients`. They double when the maps of flows grow.
-    pub const SMALL_EXTRAS: u32 = 4_096;
-    pub const DETOURS: u32 = 8_192;
-    /// `port_loads` has an entry for each flow, up to this or the size of `backends`.
-    pub const MAX_PORT_LOADS: u32 = 65_536;
+    pub const TURNS: u32 = 8_192;
+    pub const FRAGMENTS: u32 = 8_192;
+    /// `backend_loads` has a key for each backend, port, protocol and family. It grows if `backends` outgrows it.
+    pub const LOADS: u32 = 65_536;
     pub const TARGETS: u32 = 8_192;
     /// `group_senders`, `group_receivers`.
     pub const GROUP_MEMBERS: u32 = 4_096;

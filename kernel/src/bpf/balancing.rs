@@ -34,7 +34,7 @@ impl Balancing {
         Ok(Balancing {
             options: MirroredMap::open("options", open_map("options")?)?,
             timeouts: MirroredMap::open("timeouts", open_map("timeouts")?)?,
-            loads: open_map("port_loads")?,
+            loads: open_map("backend_loads")?,
             affinity: open_map("affinity")?,
         })
     }
@@ -63,12 +63,12 @@ impl Balancing {
         })
         .map_err(map_error("affinity", "read"))?;
 
-        batch::purge(&self.loads, "port_loads", |key: &LoadKey, _: &u64| {
+        batch::purge(&self.loads, "backend_loads", |key: &LoadKey, _: &u64| {
             !sums.contains_key(key)
         })?;
         let (keys, sums): (Vec<LoadKey>, Vec<u64>) = sums.into_iter().unzip();
         let (_, outcome) = batch::update_all(self.loads.as_fd(), &keys, &sums);
-        outcome.map_err(map_error("port_loads", "write"))?;
+        outcome.map_err(map_error("backend_loads", "write"))?;
 
         self.remove_unchanged(&expired).map_err(map_error("affinity", "delete"))
     }
@@ -85,7 +85,7 @@ impl Balancing {
 
     /// Deletes the loads of the backends at these indices of the `backends` array.
     pub(super) fn clear_loads(&self, cells: &BTreeSet<u32>) -> Result<(), BpfError> {
-        batch::purge(&self.loads, "port_loads", |key: &LoadKey, _: &u64| {
+        batch::purge(&self.loads, "backend_loads", |key: &LoadKey, _: &u64| {
             cells.contains(&key.backend)
         })
         .map(drop)

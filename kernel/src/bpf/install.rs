@@ -19,7 +19,7 @@ use aya::programs::SchedClassifier;
 use ebpf_abi::{
     ABI, NodeCfg,
     migration::{FLOW_MAPS, LoadSettings},
-    size::{FLOWS, FLOWS_PER_EXTRA, MAX_PORT_LOADS, SMALL_EXTRAS},
+    size::{FLOWS_PER_EXTRA, LOADS},
 };
 use mesh::ebpf::Sizes;
 
@@ -306,9 +306,9 @@ fn apply_sizes(shapes: &mut Shapes, sizes: Sizes) {
             "affinity" | "reverse" => sizes.flows,
             "forward" | "sticky" | "probation" | "direct_open" | "direct_recent" => sizes.flows / FLOWS_PER_EXTRA,
             "services" => sizes.services,
-            "turns" | "fragments" | "moved_clients" if sizes.flows > FLOWS => 2 * SMALL_EXTRAS,
             "backends" => sizes.backends,
-            "port_loads" => sizes.flows.min(MAX_PORT_LOADS).max(sizes.backends),
+            // Release 0.5 calls it `port_loads`. Under that name it would shrink the map to `backends`, and fail if it is fuller.
+            "backend_loads" => sizes.backends.max(LOADS),
             "lut" => sizes.lut,
             "targets" => sizes.targets,
             "options" => sizes.options,

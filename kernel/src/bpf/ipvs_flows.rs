@@ -402,28 +402,43 @@ mod tests {
     }
 
     #[test]
-    fn release_0_5_finds_the_present_table_of_connections_under_its_own_pin() {
+    fn flows_outlast_a_downgrade_an_upgrade_and_a_growth() {
         let folder = Folder::new("downgraded-flows");
         let bpffs = folder.path().join("bpf");
         let dir = bpffs.join("pins");
+        let layout = &lru_tables::FLOW_TABLES;
+        let key = FlowKey::default();
+        // The capacity of each map that release 0.5 would find, and whether it has the flow.
+        let read_released_maps = || {
+            Vec::from_iter(layout.released_maps.iter().map(|name| {
+                let map = PINNED.map(&dir, name).unwrap();
+                let flow = sys::lookup::<_, Flow>(map.as_fd(), &key).unwrap();
+                (sys::shape(map.as_fd()).unwrap().entries, flow.is_some())
+            }))
+        };
+
+        FlowProgram::open(&dir).unwrap();
+        let array = PINNED.array(&dir, layout).unwrap();
+        for table in FlowTable::ALL {
+            let map = array.open_table(table.cell()).unwrap();
+            sys::update(map.fd.as_fd(), &key, &Flow::default()).unwrap();
+        }
+        let at_downgrade = read_released_maps();
+
+        // Release 0.5 removes the pins that it does not know.
+        bpffs::unpin(&PINNED.map_pin(&dir, layout.name)).unwrap();
         FlowProgram::open(&dir).unwrap();
         let tables = find_lru_tables(&dir).unwrap().unwrap();
-        let streams = FlowTable::Streams;
-
-        let mut found = Vec::new();
-        for (client_port, size) in [(1, 0), (2, streams.full_size())] {
-            tables.grow(LruTable::Flows(streams), size).unwrap();
-            let key = FlowKey {
-                client_port,
-                ..FlowKey::default()
-            };
-            let table = tables.flows.open_table(streams.cell()).unwrap();
-            sys::update(table.fd.as_fd(), &key, &Flow::default()).unwrap();
-
-            let released = PINNED.map(&dir, "streams").unwrap();
-            found.push(sys::lookup::<_, Flow>(released.as_fd(), &key).unwrap().is_some());
+        for table in FlowTable::ALL {
+            tables.grow(LruTable::Flows(table), table.full_size()).unwrap();
         }
+        let after_growth = read_released_maps();
         umount2(&bpffs, MntFlags::MNT_DETACH).unwrap();
-        assert_eq!(found, [true, true]);
+
+        assert_eq!(
+            at_downgrade,
+            Vec::from_iter(layout.initial_entries.iter().map(|size| (*size, true)))
+        );
+        assert_eq!(after_growth, FlowTable::ALL.map(|table| (table.full_size(), true)));
     }
 }

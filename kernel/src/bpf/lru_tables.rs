@@ -44,8 +44,8 @@ const SAMPLED_BUCKETS: u32 = 1024;
 /// A connection whose client has vanished stays established. After this silence it no longer makes a table grow.
 const ABANDONED_S: u32 = 24 * 3600;
 
-/// Keeps the flow tables from growing. Otherwise a listing could miss the entries that are being copied, and the copy
-/// could bring back a removed one.
+/// Keeps the tables with flows of UDP and SCTP from growing while the guard lives. Otherwise a listing could miss the
+/// entries that are being copied, and the copy could bring back a removed one.
 pub(super) fn lock_flow_tables() -> MutexGuard<'static, ()> {
     static LOCK: Mutex<()> = Mutex::new(());
     LOCK.lock().ignore_poison()
@@ -96,7 +96,8 @@ impl LruTables {
     /// Takes a system call for each entry. If it is interrupted, the next call completes its work.
     pub fn grow(&self, table: LruTable, size: u32) -> Result<(), BpfError> {
         let (array, cell) = self.locate(table);
-        let _lock = matches!(table, LruTable::Flows(_)).then(lock_flow_tables);
+        let has_datagram_flows = matches!(table, LruTable::Flows(FlowTable::Transient | FlowTable::Datagrams));
+        let _lock = has_datagram_flows.then(lock_flow_tables);
         array
             .grow_lru(cell, size)
             .map_err(map_error(array.layout.name, "enlarge a table"))

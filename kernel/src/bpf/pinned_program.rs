@@ -5,7 +5,7 @@
 //! program keeps the existing maps, and no netd opens a map with a layout that it does not know.
 
 use std::{
-    fs,
+    fs, io,
     os::fd::{AsFd as _, OwnedFd},
     path::{Path, PathBuf},
 };
@@ -103,9 +103,18 @@ impl PinnedProgram {
         } else {
             Vec::new()
         };
-        let fd = layout
-            .create(inherited)
-            .map_err(|e| object::syscall_error("create BPF maps", e, dir))?;
+        let created = match layout.create(inherited) {
+            // A downgrade after an interrupted first start can leave maps of both releases, which do not fit one array.
+            Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
+                tracing::warn!(
+                    map = layout.name,
+                    "the pinned maps cannot be inherited, so the tables start empty: {e}"
+                );
+                layout.create(Vec::new())
+            }
+            created => created,
+        };
+        let fd = created.map_err(|e| object::syscall_error("create BPF maps", e, dir))?;
 
         let array = TableArray {
             layout,
@@ -114,8 +123,8 @@ impl PinnedProgram {
         };
         array
             .pin_for_downgrade()
-            .and_then(|()| sys::pin(array.fd.as_fd(), &pin))
-            .map_err(|e| bpffs::path_error("pin a map at", &pin, e))
+            .map_err(|e| bpffs::path_error("pin tables in", dir, e))?;
+        sys::pin(array.fd.as_fd(), &pin).map_err(|e| bpffs::path_error("pin a map at", &pin, e))
     }
 
     fn released_pins(&self, dir: &Path, layout: &ArrayLayout) -> Vec<PathBuf> {

@@ -106,7 +106,7 @@ pub(super) struct TableArray {
 impl TableArray {
     /// Pins the LRU tables where release 0.5 looks for its maps, so that a downgrade keeps the flows.
     ///
-    /// That release fills its other maps anew. It must not get those tables, since it could not enlarge them.
+    /// The tables that netd writes get no such pin, because 0.5 could not enlarge them. It creates and fills its own.
     pub(super) fn pin_for_downgrade(&self) -> io::Result<()> {
         if self.layout.kind != TableKind::Lru {
             return Ok(());
@@ -159,7 +159,7 @@ impl TableArray {
             return Ok(());
         };
         former.merge_into(&self.open_table(cell)?)?;
-        // This comes first, so that the next call repeats it after an interruption.
+        // Pin before dropping the predecessor, so that the next call repeats this after an interruption.
         self.pin_for_downgrade()?;
         sys::delete(self.fd.as_fd(), &self.former_cell(cell)).map(drop)
     }

@@ -27,6 +27,7 @@ pub(crate) struct LruTableGrowth {
     pin_dir: PathBuf,
     sizing: Sizing,
     /// The thread that enlarges tables. That may take seconds, which must not delay a pass.
+    /// Only a sweep of datagram flows waits for it, while one of their two small tables grows.
     growing: Option<JoinHandle<Result<(), BpfError>>>,
     /// Why a table did not grow. It holds back further attempts until `retry`.
     failure: Option<Problem>,

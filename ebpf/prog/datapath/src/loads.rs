@@ -15,8 +15,8 @@ use packet::map_entry::{Entries as _, add_atomically};
 
 use crate::maps::NO_PREALLOC;
 
-#[btf_map(name = "port_loads")]
-static LOADS: HashMap<LoadKey, u64, { size::FLOWS as usize }, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "backend_loads")]
+static LOADS: HashMap<LoadKey, u64, { size::LOADS as usize }, NO_PREALLOC> = HashMap::new();
 
 /// The bits of a flow's state that say whether, and where, it counts in the loads.
 #[inline(always)]

@@ -58,7 +58,7 @@ pub(crate) static TARGETS: HashMap<TargetKey, TargetVal, { size::TARGETS as usiz
 flow_map!(AFFINITY: Flow => AffVal, size::FLOWS, 0, "affinity", "former_affinity");
 flow_map!(REVERSE: Flow => RevVal, size::FLOWS, 1, "reverse", "former_reverse");
 flow_map!(FORWARD: FwdKey => FwdVal, size::FLOW_EXTRAS, 2, "forward", "former_forward");
-flow_map!(FRAGMENTS: FragKey => FragVal, size::SMALL_EXTRAS, 3, "fragments", "former_fragments");
+flow_map!(FRAGMENTS: FragKey => FragVal, size::FRAGMENTS, 3, "fragments", "former_fragments");
 flow_map!(STICKY: Flow => AffVal, size::FLOW_EXTRAS, 4, "sticky", "former_sticky");
 
 #[btf_map(name = "bursts")]

@@ -33,7 +33,7 @@ const _: () = assert!(WINDOW.is_multiple_of(STEP));
 
 /// New flows so far, by service, and by port, protocol and address family.
 #[btf_map(name = "turns")]
-static TURNS: LruHashMap<[u32; 2], u32, { size::SMALL_EXTRAS as usize }> = LruHashMap::new();
+static TURNS: LruHashMap<[u32; 2], u32, { size::TURNS as usize }> = LruHashMap::new();
 
 /// The backend in `cell`, if it has an address of the family.
 #[inline(always)]

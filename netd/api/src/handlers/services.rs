@@ -227,7 +227,7 @@ fn summarise(
                 && view.service.spec.job.is_none()
                 && view.wanted as usize == healthy.tasks
             {
-                // `service_view` has counted the ready tasks among no backends.
+                // `service_view` got no backends, so it counted no ready task.
                 view.ready = view.wanted;
                 views.push(view);
                 omitted_backends += healthy.backends as u64;

@@ -163,7 +163,9 @@ impl Ebpf {
         }
     }
 
-    /// Enlarges a full map of multicast, if it is one that grows. Returns whether it has more room now.
+    /// Enlarges a full map of multicast. Returns whether it has more room now.
+    ///
+    /// Only the maps of senders and receivers grow. Any other name changes nothing.
     pub(crate) fn grow_groups(&mut self, map: &'static str, outcome: &mut PassOutcome) -> bool {
         let full = mesh::MeshProblem::Full {
             map,
