@@ -28,9 +28,9 @@ use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage, setrlimit};
 use nix::sys::time::TimeValLike;
 use tokio::sync::mpsc;
 
-// The allocator of the daemon, whose code this program measures.
-#[path = "../src/heap.rs"]
-mod heap;
+/// The allocator of the daemon, whose code this program measures.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Placeholder for these nodes' manager address; never dialled.
 const NOWHERE: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
@@ -79,7 +79,6 @@ struct Shared {
 }
 
 fn main() -> anyhow::Result<()> {
-    heap::release_free_pages_at_once();
     let args = Args::parse();
     // One or two sockets a node.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE).context("reading the limit of open files")?;

@@ -23,9 +23,9 @@ use netd_manager::store::{ProposeError, RaftSender, Store};
 use netd_raft::peer::Message;
 use tokio::task::JoinSet;
 
-// The allocator of the daemon, whose code this program measures.
-#[path = "../src/heap.rs"]
-mod heap;
+/// The allocator of the daemon, whose code this program measures.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -281,7 +281,6 @@ async fn run(dir: PathBuf, nodes: u64, tasks: u32, services: u32) -> Result<Stri
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    heap::release_free_pages_at_once();
     // Log leader changes, because they affect the measured time.
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let args: Vec<String> = std::env::args().skip(1).collect();

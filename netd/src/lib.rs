@@ -41,7 +41,6 @@ struct Args {
 
 /// Runs the program with the arguments and the environment of this process.
 pub fn main() -> ExitCode {
-    heap::release_free_pages_at_once();
     kernel::nss::avoid_modules_if_static();
     netd_startup::man::write_if_requested::<Args>("8");
     // A task's query must not be able to end the daemon. netd reopens the socket whose handler has panicked.
@@ -93,6 +92,8 @@ fn run(args: Args) -> anyhow::Result<()> {
         .thread_name("netd")
         .build()
         .context("the async runtime cannot start")?;
+    heap::release_loaders_memory_at_once();
+    runtime.spawn(heap::keep_trimmed());
     runtime.block_on(serve(config))?;
     // Abandon blocking kernel calls that are still running. The next start reconciles what they left.
     runtime.shutdown_timeout(std::time::Duration::from_millis(500));

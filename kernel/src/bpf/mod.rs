@@ -15,6 +15,7 @@ mod bpffs;
 mod clock;
 mod error;
 mod flow_counters;
+pub mod heap_burst;
 mod hooks;
 mod install;
 mod instruction;

@@ -19,7 +19,7 @@ use aya::{
 use aya_obj::Object;
 use ebpf_abi::migration::LoadSettings;
 
-use super::{BpfError, bpffs, clock, hooks::Hook, sys};
+use super::{BpfError, bpffs, clock, heap_burst::HeapBurst, hooks::Hook, sys};
 
 /// The programs as committed (`cargo xtask ebpf`).
 pub(super) static THIS_BUILD: Build<'static> = Build {
@@ -83,6 +83,7 @@ impl Build<'_> {
         pins: &BTreeMap<String, PathBuf>,
         settings: &LoadSettings,
     ) -> Result<aya::Ebpf, BpfError> {
+        let _burst = HeapBurst::begin();
         let mut loader = EbpfLoader::new();
         for (name, pin) in pins {
             loader.map_pin_path(name, pin);

@@ -15,6 +15,7 @@ use aya::{EbpfLoader, programs::SchedClassifier};
 use super::{
     BpfError, bpffs, clock,
     error::map_error,
+    heap_burst::HeapBurst,
     object, sys,
     table_array::{ArrayLayout, GrowingTable, TableArray},
 };
@@ -160,6 +161,7 @@ impl PinnedProgram {
     }
 
     fn create_maps(&self, dir: &Path) -> Result<aya::Ebpf, BpfError> {
+        let _burst = HeapBurst::begin();
         let mut loader = EbpfLoader::new();
         for map in self.map_names() {
             loader.map_pin_path(map, self.map_pin(dir, map));

@@ -122,6 +122,7 @@ fn decode(event: u64) -> (NetnsCookie, Proto) {
 
 /// Loads the programs without attaching them. `cgroup` appears only in errors.
 fn load(cgroup: &Path) -> Result<aya::Ebpf, BpfError> {
+    let _burst = super::heap_burst::HeapBurst::begin();
     let mut loaded = object::create_maps(EbpfLoader::new(), OBJECT, cgroup)?;
     for (name, program) in loaded.programs_mut() {
         let verified = object::retry_interrupted_load(|| match program {
