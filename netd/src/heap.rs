@@ -10,7 +10,7 @@ use mimalloc::sys::mi_option_purge_delay;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Startup and the loading of eBPF programs need many times the memory of normal operation.
+/// Soon enough after a burst of work, and too rare to cost an idle daemon anything.
 const TRIM_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Makes the allocator return each free page to the kernel at once while an eBPF object is being loaded.

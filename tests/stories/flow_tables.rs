@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 const QUIET_PORTS: Range<u16> = 10_000..10_050;
 /// The clients that get datagrams throughout the growth.
 const ACTIVE_PORTS: Range<u16> = 10_100..10_110;
-const PUSH_INTERVAL: Duration = Duration::from_millis(10);
+const PUSH_INTERVAL: Duration = Duration::from_millis(2);
 /// Enough flows to make the tables grow, and too few to fill them.
 const FIRST_PORTS: Range<u16> = 11_000..15_000;
 /// Less than one table gains, also by the low estimate of kernels before 6.4.

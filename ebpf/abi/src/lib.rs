@@ -629,6 +629,8 @@ pub mod size {
     pub const OPTIONS: u32 = 262_144;
     pub const TURNS: u32 = 8_192;
     pub const FRAGMENTS: u32 = 8_192;
+    pub const DETOURS: u32 = 8_192;
+    pub const MOVED_CLIENTS: u32 = 8_192;
     /// `backend_loads` has a key for each backend, port, protocol and family. It grows if `backends` outgrows it.
     pub const LOADS: u32 = 65_536;
     pub const TARGETS: u32 = 8_192;

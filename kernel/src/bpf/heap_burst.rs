@@ -1,4 +1,4 @@
-//! Tells the program while an eBPF object is being loaded, so that it can adjust its allocator.
+//! Notifies the daemon when the load of an eBPF object begins and ends, so that it can adjust its allocator.
 //!
 //! The loader parses the kernel's BTF each time. That briefly takes over 20 MiB, several times the heap of an idle netd.
 
@@ -8,11 +8,11 @@ use netd_util::IgnorePoison;
 
 static OBSERVER: OnceLock<fn(bool)> = OnceLock::new();
 /// The number of threads that are loading an object.
-static LOADS: Mutex<usize> = Mutex::new(0);
+static LOADING_THREADS: Mutex<usize> = Mutex::new(0);
 
 /// Calls `observer` with `true` before the first of any concurrent loads, and with `false` after the last.
 ///
-/// A program has one observer. Later calls change nothing.
+/// A process has one observer. Later calls change nothing.
 pub fn observe(observer: fn(bool)) {
     OBSERVER.get_or_init(|| observer);
 }
@@ -22,7 +22,7 @@ pub(super) struct HeapBurst(());
 
 impl HeapBurst {
     pub(super) fn begin() -> HeapBurst {
-        let mut loads = LOADS.lock().ignore_poison();
+        let mut loads = LOADING_THREADS.lock().ignore_poison();
         *loads += 1;
         if *loads == 1 {
             notify(true);
@@ -33,7 +33,7 @@ impl HeapBurst {
 
 impl Drop for HeapBurst {
     fn drop(&mut self) {
-        let mut loads = LOADS.lock().ignore_poison();
+        let mut loads = LOADING_THREADS.lock().ignore_poison();
         *loads -= 1;
         if *loads == 0 {
             notify(false);

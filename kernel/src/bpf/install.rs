@@ -307,7 +307,8 @@ fn apply_sizes(shapes: &mut Shapes, sizes: Sizes) {
             "forward" | "sticky" | "probation" | "direct_open" | "direct_recent" => sizes.flows / FLOWS_PER_EXTRA,
             "services" => sizes.services,
             "backends" => sizes.backends,
-            // Release 0.5 calls it `port_loads`. Under that name it would shrink the map to `backends`, and fail if it is fuller.
+            // Release 0.5 resizes its `port_loads` to `backends`, and fails if the entries do not fit. So this map has
+            // another name.
             "backend_loads" => sizes.backends.max(LOADS),
             "lut" => sizes.lut,
             "targets" => sizes.targets,

@@ -441,4 +441,25 @@ mod tests {
         );
         assert_eq!(after_growth, FlowTable::ALL.map(|table| (table.full_size(), true)));
     }
+
+    #[test]
+    fn pinned_maps_that_do_not_fit_one_array_are_replaced() {
+        let folder = Folder::new("unlike-flows");
+        let bpffs = folder.path().join("bpf");
+        let dir = bpffs.join("pins");
+        bpffs::ensure_dir(&dir).unwrap();
+        let layout = &lru_tables::FLOW_TABLES;
+        for (name, like) in layout
+            .released_maps
+            .iter()
+            .zip([layout, &lru_tables::PORT_TABLES, layout])
+        {
+            sys::pin(like.create_table(1024).unwrap().as_fd(), &PINNED.map_pin(&dir, name)).unwrap();
+        }
+
+        FlowProgram::open(&dir).unwrap();
+        let streams = sys::shape(PINNED.map(&dir, "streams").unwrap().as_fd()).unwrap();
+        umount2(&bpffs, MntFlags::MNT_DETACH).unwrap();
+        assert_eq!(streams.value as usize, size_of::<Flow>());
+    }
 }

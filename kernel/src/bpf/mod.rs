@@ -375,6 +375,15 @@ impl DataPath {
         })
     }
 
+    /// Computes the backends' loads anew from the flows, if a service balances by load.
+    pub fn recount_loads(&mut self) -> Result<(), BpfError> {
+        let mut services = self.services.get_all().values();
+        if services.any(|service| service.flags & ebpf_abi::options::SVC_LEAST_LOADED != 0) {
+            self.balancing.recount_loads(self.backends.get_all())?;
+        }
+        Ok(())
+    }
+
     /// Returns the lookup table from which the programs pick backends.
     pub fn lut(&mut self) -> &mut Lut {
         &mut self.lut

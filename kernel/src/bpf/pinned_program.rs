@@ -96,7 +96,7 @@ impl PinnedProgram {
         }
 
         let released_pins = self.released_pins(dir, layout);
-        let inherited = if released_pins.iter().all(|pin| pin.exists()) {
+        let inherited: Vec<OwnedFd> = if released_pins.iter().all(|pin| pin.exists()) {
             released_pins
                 .iter()
                 .map(|pin| open_pin(pin))
@@ -104,9 +104,10 @@ impl PinnedProgram {
         } else {
             Vec::new()
         };
+        let has_inherited = !inherited.is_empty();
         let created = match layout.create(inherited) {
             // A downgrade after an interrupted first start can leave maps of both releases, which do not fit one array.
-            Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
+            Err(e) if has_inherited && e.kind() == io::ErrorKind::InvalidInput => {
                 tracing::warn!(
                     map = layout.name,
                     "the pinned maps cannot be inherited, so the tables start empty: {e}"

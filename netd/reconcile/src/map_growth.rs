@@ -39,7 +39,15 @@ impl MapGrowth {
 
     /// Opens the data path with the sizes that the settings ask for.
     pub(crate) fn open(&self, bpffs: &Path) -> Result<DataPath, BpfError> {
-        let (datapath, report) = DataPath::open_sized(bpffs, |found| self.sizing.at_start(found))?;
+        let (mut datapath, report) = DataPath::open_sized(bpffs, |found| self.sizing.at_start(found))?;
+        // After an upgrade from 0.5, the map of loads is new, and knows none of the flows. If this fails, the
+        // periodic recount repeats it and reports the error.
+        if !report.adopted_maps
+            && let Err(e) = datapath.recount_loads()
+        {
+            tracing::warn!("cannot count the loads of the backends: {e}");
+        }
+
         tracing::info!(
             adopted = report.adopted_maps,
             replaced = report.replaced_programs,

@@ -34,7 +34,7 @@ const DISGUISED_PROTOCOL: u8 = 253;
 
 /// Where the packets on a detour came from, by the source and the destination that the host sees.
 #[btf_map(name = "detours")]
-static ORIGINS: LruHashMap<[Addr; 2], Origin, { size::FRAGMENTS as usize }> = LruHashMap::new();
+static ORIGINS: LruHashMap<[Addr; 2], Origin, { size::DETOURS as usize }> = LruHashMap::new();
 
 /// Whether the packet is on its way to netd's rules, or back from them.
 #[inline(always)]

@@ -41,7 +41,7 @@ static PEERS: Array<u32, { 1 << PEER_BITS }> = Array::new();
 ///
 /// The former backend may go on sending, and is then masqueraded as the published port. It must not get the client back.
 #[btf_map(name = "moved_clients")]
-static MOVED_CLIENTS: LruHashMap<Flow, u32, { size::FLOW_EXTRAS as usize }> = LruHashMap::new();
+static MOVED_CLIENTS: LruHashMap<Flow, u32, { size::MOVED_CLIENTS as usize }> = LruHashMap::new();
 
 /// Notes the destination of a packet that goes on to the host, which may masquerade it.
 #[inline(always)]

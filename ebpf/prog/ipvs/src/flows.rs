@@ -19,7 +19,7 @@ use packet::{
 use crate::{
     client_checks,
     clock::now,
-    maps::{self, Flow, FlowKey, NEW_KEY, REWRITTEN, TARGET_RANGES, flow_table, read_value},
+    maps::{self, Flow, FlowKey, NEW_KEY, REWRITTEN, TARGET_RANGES, flow_table, read_value, remove_from},
     port_claims,
 };
 
@@ -64,11 +64,6 @@ fn established_table(key: &FlowKey) -> FlowTable {
 #[inline(never)]
 fn find_in(table: FlowTable, key: &FlowKey) -> Option<Entry<Flow>> {
     flow_table(table).entry(key)
-}
-
-#[inline(never)]
-pub(crate) fn remove_from(table: FlowTable, key: &FlowKey) {
-    flow_table(table).remove(key);
 }
 
 /// The result of a lookup. An `Option` of a pair would leave a register undefined, and the verifier refuses its spill.

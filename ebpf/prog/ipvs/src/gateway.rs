@@ -24,7 +24,6 @@ use ebpf_abi::{
 use packet::{ACK, Content, DROP, ETH_P_IP, ETH_P_IPV6, ETHERNET, Headers, NEXT, Packet, SYN, TCP};
 
 use crate::{
-    flows,
     maps::{self, read_value},
     port_claims,
 };
@@ -170,8 +169,8 @@ fn forget_balanced_flow(headers: &Headers) {
     let mut key = FlowKey::default();
     headers.key_to_task(&mut key);
     // Usually there is no such flow.
-    flows::remove_from(FlowTable::Transient, &key);
-    flows::remove_from(FlowTable::Datagrams, &key);
+    maps::remove_from(FlowTable::Transient, &key);
+    maps::remove_from(FlowTable::Datagrams, &key);
 }
 
 #[inline(always)]

@@ -61,6 +61,11 @@ pub(crate) fn flow_table(table: FlowTable) -> TableHandle<Flow, { FlowTable::CEL
     }
 }
 
+#[inline(never)]
+pub(crate) fn remove_from(table: FlowTable, key: &FlowKey) {
+    flow_table(table).remove(key);
+}
+
 /// Returns the idle timeout of a target's flows, in seconds.
 #[inline(always)]
 pub(crate) fn target(key: &TargetKey) -> Option<u32> {

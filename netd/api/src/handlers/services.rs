@@ -571,9 +571,11 @@ mod tests {
     use super::*;
     use crate::handlers::problems::nodes::tests::worker;
 
-    /// Each service wants two tasks, and publishes port 80. `endpoints` has the slot, state and listening port of each
-    /// of its backends.
-    fn cluster_with(services: &[(&str, &[(u32, &str, u16)])]) -> (Intent, Facts) {
+    /// The slot, state and listening port of a backend.
+    type Backend = (u32, &'static str, u16);
+
+    /// Each service wants two tasks, and publishes port 80.
+    fn cluster_with(services: &[(&str, &[Backend])]) -> (Intent, Facts) {
         let mut intent = Intent::default();
         intent.nodes.insert(NodeId(1), worker("n1"));
         let mut rows = Vec::new();

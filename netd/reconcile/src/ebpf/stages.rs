@@ -1,6 +1,5 @@
 //! The stages of a pass on the eBPF data path, in their order.
 
-use ebpf_abi::options::SVC_LEAST_LOADED;
 use kernel::{
     Extent,
     bpf::{BpfError, DataPath},
@@ -209,13 +208,6 @@ fn reread_maps(datapath: &mut DataPath) -> Result<bool, BpfError> {
     ];
 
     datapath.sweep_flow_counters()?;
-    if datapath
-        .services
-        .get_all()
-        .values()
-        .any(|service| service.flags & SVC_LEAST_LOADED != 0)
-    {
-        datapath.balancing.recount_loads(datapath.backends.get_all())?;
-    }
+    datapath.recount_loads()?;
     Ok(differed.contains(&true))
 }
