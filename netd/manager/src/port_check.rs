@@ -5,7 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use cluster::state::{Command, own_ports::own_port_held};
+use cluster::state::{
+    Command,
+    own_ports::{own_port_held, own_port_holder},
+};
 use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, ServiceSpec, reasons::v0_4};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
@@ -82,8 +85,9 @@ impl Manager {
     /// Refuses a command that would move a tunnel to a port in use. A node that cannot say reports the conflict later.
     pub(crate) async fn check_tunnel_ports_free(&self, command: &Command) -> Result<(), ApiError> {
         for (setting, range) in self.store.with(|state| state.gained_ports(command))? {
-            // netd's own WireGuard process may still hold the port from an earlier setting.
-            let except = vec!["wireguard-go".to_owned()];
+            // An earlier value of this setting may still hold the port: through netd's WireGuard process, or on a node
+            // that has not heard of the last change.
+            let except = vec!["wireguard-go".to_owned(), own_port_holder(setting)];
             for (node, answer) in self.ask_all(NodeQuery::RangeFree { range, except }).await {
                 if let Ok(NodeAnswer::Taken { owner, .. }) = answer {
                     let hostname = hostname_of(&self.node, node);

@@ -29,6 +29,11 @@ pub fn own_ports(intent: &Intent) -> Vec<(&'static str, PortRange)> {
     ports
 }
 
+/// How messages and queries name netd as the holder of the port of `setting`.
+pub fn own_port_holder(setting: &str) -> String {
+    format!("netd ({setting})")
+}
+
 /// Whether a command can change the tunnels' ports. This spares most commands the trial run, whose copy of the state
 /// takes longer than a write.
 fn may_change_ports(command: &Command) -> bool {
