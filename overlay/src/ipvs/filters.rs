@@ -115,13 +115,18 @@ pub(super) fn tunnel_filters(desired: &DesiredOverlay, vni: Vni, network: &Overl
             match_source(Some(remote.mac), None),
             FilterAction::SetMark(marks::entered_via_node(*id)),
         ));
-        filters.push(Classifier::egress(
-            TO_MEMBER,
-            Match::Mark(marks::exactly(marks::reply_via_node(*id))),
-            FilterAction::SetDestination(remote.mac),
-        ));
     }
     filters
+}
+
+/// The filters of a VXLAN device that address a task's marked replies to their ingress nodes.
+///
+/// Only the filters at a task's veth set those marks, so a sandbox without a task needs none.
+pub(super) fn tunnel_reply_filters(desired: &DesiredOverlay) -> impl Iterator<Item = Classifier> {
+    desired.remotes.iter().map(|(id, remote)| {
+        let reply = Match::Mark(marks::exactly(marks::reply_via_node(*id)));
+        Classifier::egress(TO_MEMBER, reply, FilterAction::SetDestination(remote.mac))
+    })
 }
 
 /// The name of each receiving VXLAN device, and the filter that runs the shortcut and takes multicast there.

@@ -25,6 +25,7 @@ mod shortcut;
 mod vpn_stamp;
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, Ipv6Addr},
     path::Path,
 };
@@ -102,6 +103,7 @@ pub fn wanted_objects(desired: &DesiredOverlay, options: &RoutedOptions<'_>) -> 
         vpn_stamp::add_filters(&mut objects, &desired.protection, program);
     }
 
+    let mut networks_with_tasks = BTreeSet::new();
     common::add_endpoints(
         &mut objects,
         desired,
@@ -117,6 +119,9 @@ pub fn wanted_objects(desired: &DesiredOverlay, options: &RoutedOptions<'_>) -> 
                 // A sandbox without tasks needs no such rules: it marks only packets to VIPs, which are local anyway.
                 rules::route_service_marks(space, network);
                 add_endpoint_filters(space, node, id, endpoint, network, desired, options);
+                if networks_with_tasks.insert(endpoint.vni) && options.classifiers {
+                    add_tunnel_reply_filters(space, desired, endpoint.vni);
+                }
             }
         },
     );
@@ -196,6 +201,14 @@ fn add_endpoint_filters(
     fail_closed(space, protection, id, endpoint.vni, network);
     if is_restricted {
         close_veth(space, id);
+    }
+}
+
+fn add_tunnel_reply_filters(space: &mut WantedNamespace, desired: &DesiredOverlay, vni: Vni) {
+    for kind in desired.protection.receiving() {
+        let device = kind.network_device(vni);
+        let filters = filters::tunnel_reply_filters(desired);
+        space.classifiers.extend(filters.map(|filter| (device.clone(), filter)));
     }
 }
 

@@ -144,6 +144,23 @@ fn marked_packets_have_a_way_of_their_own_where_tasks_are() {
     assert_eq!(rules(&d), [4, 0]);
 }
 
+/// In a large cluster, these filters take megabytes in each sandbox.
+#[test]
+fn only_a_sandbox_with_a_task_addresses_replies_to_members() {
+    let mut desired = cluster();
+    desired.endpoints.insert(id("web.1"), endpoint(4096, 5, "/t", "eth0"));
+    let wanted = wanted_objects(&desired, &setting());
+
+    let counts = [4096, 4097].map(|number| {
+        let sandbox = &wanted.sandboxes[&names::sandbox(Path::new("/n"), vni(number))];
+        let filters = sandbox.space.classifiers.iter();
+        filters
+            .filter(|(_, filter)| matches!(filter.verdict, FilterAction::SetDestination(_)))
+            .count()
+    });
+    assert_eq!(counts, [desired.remotes.len(), 0]);
+}
+
 #[test]
 fn a_node_that_moves_costs_one_entry_and_one_that_leaves_takes_its_own_along() {
     let mut d = cluster();

@@ -12,7 +12,8 @@ use crate::{
     step::OverlayStep,
 };
 
-/// Plans the steps from `before` to `after`. The kernel must hold the objects of `before`.
+/// Plans the steps from `before` to `after`. The kernel must hold the objects of `before`, without a refused
+/// endpoint.
 ///
 /// Returns `None` unless `after` only adds entries to sandboxes, and routes that lead there. The caller then needs a
 /// full plan.
@@ -45,7 +46,7 @@ pub fn plan_growth(
 /// That does not affect the remaining entries, because no entry depends on more than one node or VIP.
 fn differing_part(overlay: &DesiredOverlay, other: &DesiredOverlay) -> DesiredOverlay {
     let mut part = overlay.clone();
-    // One endpoint of each network shows whether the objects of endpoints change.
+    // One endpoint of each network shows whether the objects of endpoints change, and which sandboxes have a task.
     let mut networks = BTreeSet::new();
     part.endpoints
         .retain(|id, endpoint| networks.insert((endpoint.vni, endpoint.via_host, overlay.gateways.local.contains(id))));

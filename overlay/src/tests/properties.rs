@@ -329,8 +329,10 @@ proptest! {
 
 proptest! {
     #[test]
-    fn growth_leaves_nothing_for_a_plan(before in view(), changes in prop::collection::vec((0u8..6, 2u8..5), 1..4)) {
+    fn growth_leaves_nothing_for_a_plan(mut before in view(), changes in prop::collection::vec((0u8..6, 2u8..5), 1..4)) {
         let want = |d: &DesiredOverlay| wish(d, true, Abilities { ipv6: true, force_forwarding: false });
+        let refused = want(&before).refused;
+        before.endpoints.retain(|id, _| !refused.contains_key(id));
         let mut now = before.clone();
         changes.iter().for_each(|(kind, n)| change_remote(&mut now, *kind, *n));
         let Some(growth) = plan_growth(&before, &now, want) else {
