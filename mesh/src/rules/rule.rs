@@ -367,6 +367,8 @@ pub enum ValueKind {
 pub struct List {
     pub key: ListKey,
     pub value_kind: ValueKind,
+    /// Whether a source may be a prefix. Without prefixes, nf_tables hashes the keys and changes them one by one.
+    pub has_prefixes: bool,
     pub entries: BTreeMap<ListEntry, ListValue>,
 }
 
@@ -375,6 +377,8 @@ impl List {
         List {
             key,
             value_kind,
+            // nf_tables stores the ranges of a single field as pairs of bounds, which netd writes without values.
+            has_prefixes: key.from && value_kind != ValueKind::Sources,
             entries: BTreeMap::new(),
         }
     }

@@ -71,6 +71,14 @@ fn source_list(sources: Vec<IpNet>) -> List {
     list
 }
 
+/// Like [`source_list`], for single addresses.
+fn source_address_list(addresses: impl Iterator<Item = IpAddr>) -> List {
+    List {
+        has_prefixes: false,
+        ..source_list(addresses.map(IpNet::from).collect())
+    }
+}
+
 /// A list that matches packets to any of `addresses`.
 fn destination_list(addresses: &BTreeSet<IpAddr>) -> List {
     let mut list = List::new(DESTINATION, ValueKind::Nothing);

@@ -5,9 +5,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use ipnet::IpNet;
-
-use super::source_list;
+use super::source_address_list;
 use crate::{
     Family,
     rules::{Action, Device, Hook, Hook::*, Match, Match::*, Rules, TableName, TableName::*, Transport},
@@ -60,8 +58,7 @@ impl TunnelRules {
     pub(super) fn admit_members(&self, rules: &mut Rules, members: &BTreeSet<IpAddr>) {
         let family = Family::of(self.address);
         let members = members.iter().filter(|member| Family::of(**member) == family);
-        let sources = members.copied().map(IpNet::from).collect();
-        rules.lists.insert(MEMBERS, source_list(sources));
+        rules.lists.insert(MEMBERS, source_address_list(members.copied()));
 
         let to_node = To(self.address.into());
         let accept_untracked = Action::AcceptUntrackedBy(MEMBERS);

@@ -53,8 +53,7 @@ pub(super) fn build_set(list: &List, family: Family) -> NftSet {
     NftSet {
         key: key_fields(list.key, family),
         value,
-        // The kernel stores the ranges of a single field as pairs of bounds, which netd writes without values.
-        ranges: list.key.from && list.value_kind != ValueKind::Sources,
+        ranges: list.has_prefixes,
         dynamic: false,
         elements: list
             .of(family)
