@@ -73,11 +73,9 @@ impl PortRegister {
         }
     }
 
-    /// Like [`Self::check_port`] for a range, but ignores the programs and registered holders in `except`. Blocking.
+    /// Like [`Self::check_port`] for a range, but ignores the sockets of the programs in `except`. Blocking.
     pub(crate) fn check_range(&self, range: &PortRange, except: &[String]) -> NodeAnswer {
         match self.holder(range) {
-            // A socket on that port is the holder's own.
-            Some(owner) if except.contains(&owner) => NodeAnswer::Free,
             Some(owner) => NodeAnswer::Taken {
                 owner,
                 program: None,
@@ -98,25 +96,4 @@ pub(crate) fn port_in_use_error(port: &str, holder: &str) -> ApiError {
     ApiError::new(Code::Conflict, message, "another port of the host")
         .because(ErrorReason::PortHeld.as_str())
         .about("port", port)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_tunnel_port_is_free_only_for_its_own_setting() {
-        let intent = Intent::default();
-        let register = PortRegister::new(&intent, std::iter::empty());
-        let (setting, port) = own_ports(&intent)[0];
-
-        for (except, is_free) in [
-            (vec![own_port_holder(setting)], true),
-            (vec![own_port_holder("encryption-port")], false),
-            (vec![], false),
-        ] {
-            let answer = register.check_range(&port, &except);
-            assert_eq!(answer == NodeAnswer::Free, is_free, "{except:?}: {answer:?}");
-        }
-    }
 }

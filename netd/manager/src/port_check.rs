@@ -85,11 +85,10 @@ impl Manager {
     /// Refuses a command that would move a tunnel to a port in use. A node that cannot say reports the conflict later.
     pub(crate) async fn check_tunnel_ports_free(&self, command: &Command) -> Result<(), ApiError> {
         for (setting, range) in self.store.with(|state| state.gained_ports(command))? {
-            // An earlier value of this setting may still hold the port: through netd's WireGuard process, or on a node
-            // that has not heard of the last change.
-            let except = vec!["wireguard-go".to_owned(), own_port_holder(setting)];
+            // netd's own WireGuard process may still hold the port from an earlier setting.
+            let except = vec!["wireguard-go".to_owned()];
             for (node, answer) in self.ask_all(NodeQuery::RangeFree { range, except }).await {
-                if let Ok(NodeAnswer::Taken { owner, .. }) = answer {
+                if let Some(owner) = answer.ok().and_then(|answer| other_holder(answer, setting)) {
                     let hostname = hostname_of(&self.node, node);
                     return Err(own_port_held(
                         setting,
@@ -189,6 +188,16 @@ impl Manager {
     }
 }
 
+/// Returns what holds the port that `setting` is to get, according to a node's answer.
+///
+/// The setting itself does not count. A node that has not heard of its last change still reserves the former port.
+fn other_holder(answer: NodeAnswer, setting: &str) -> Option<String> {
+    match answer {
+        NodeAnswer::Taken { owner, .. } if owner != own_port_holder(setting) => Some(owner),
+        _ => None,
+    }
+}
+
 /// Whether the holder of a port is one of the `tolerated` programs.
 fn is_tolerated(owner: &str, program: Option<&str>, tolerated: &[&str]) -> bool {
     // A node of release 0.4 names the program only within the description `owner`.
@@ -238,4 +247,30 @@ fn hostname_of(own_node: &OwnNode, id: NodeId) -> String {
         .get(&id)
         .map(|node| node.hostname.clone())
         .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_setting_may_take_only_its_own_former_port() {
+        // These are the names that release 0.5 sends too.
+        for (owner, is_conflict) in [
+            ("netd (encryption-port)", false),
+            ("netd (data-path-port)", true),
+            ("the endpoint vpn", true),
+        ] {
+            let answer = NodeAnswer::Taken {
+                owner: owner.to_owned(),
+                program: None,
+                by_neighbour: None,
+            };
+            assert_eq!(
+                other_holder(answer, "encryption-port").is_some(),
+                is_conflict,
+                "{owner}"
+            );
+        }
+    }
 }

@@ -283,8 +283,7 @@ pub enum ToNode {
 pub enum NodeQuery {
     /// Whether a port can be published on the node. For an automatic port, only whether the node has its address.
     PortFree(PortSpec),
-    /// The same for a range, which the programs in `except` may hold. A tunnel of netd is named there like
-    /// `netd (data-path-port)`.
+    /// The same for a range, which the programs in `except` may hold.
     RangeFree {
         range: model::PortRange,
         except: Vec<String>,

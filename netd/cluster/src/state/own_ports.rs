@@ -29,7 +29,7 @@ pub fn own_ports(intent: &Intent) -> Vec<(&'static str, PortRange)> {
     ports
 }
 
-/// How messages and queries name netd as the holder of the port of `setting`.
+/// How a node names netd as the holder of the port of `setting`. The leader recognises this name, also from release 0.5.
 pub fn own_port_holder(setting: &str) -> String {
     format!("netd ({setting})")
 }
