@@ -367,7 +367,7 @@ pub enum ValueKind {
 pub struct List {
     pub key: ListKey,
     pub value_kind: ValueKind,
-    /// Whether a source may be a prefix. Without prefixes, nf_tables hashes the keys and changes them one by one.
+    /// If `false`, each source must be a single address. nf_tables then hashes the keys, and changes them one by one.
     pub has_prefixes: bool,
     pub entries: BTreeMap<ListEntry, ListValue>,
 }

@@ -22,6 +22,7 @@ fn a_udp_client_that_keeps_its_socket_follows_every_change() {
         follow_tasks_in_host_mode(lab).context("host mode")?;
         follow_backends(lab).context("backends")?;
         follow_late_listener(lab).context("a late listener")?;
+        follow_hidden_listeners(lab).context("hidden listeners")?;
         draining::finish_with_draining_task(lab).context("a drain")?;
         follow_ports(lab).context("ports")?;
         keep_sticky_ranges_apart(lab).context("sticky ranges")?;
@@ -136,6 +137,32 @@ fn follow_late_listener(lab: &Lab) -> anyhow::Result<()> {
     known(lab, "statsd", 2)?;
     n1.netctl("endpoint update late --healthy false")?.ok()?;
     clients.follow_in_time(lab, Some("successor"), "a failed health check")
+}
+
+/// netd does not count a listener on loopback, to which these tasks translate their datagrams.
+fn follow_hidden_listeners(lab: &Lab) -> anyhow::Result<()> {
+    const TO_LOOPBACK: &str = "echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet; nft 'add table ip hide; \
+        add chain ip hide input { type nat hook prerouting priority -100; }; \
+        add rule ip hide input udp dport 514 dnat to 127.0.0.1'";
+
+    let n1 = lab.host("n1")?;
+    let add_hidden_backend = |name: &str| {
+        n1.attach(name, "app", Some("syslog"))?;
+        n1.in_netns(name, &["sh", "-ec", TO_LOOPBACK])?.ok()?;
+        let serve = format!("lab-tool serve --task {name} --port 514 --address 127.0.0.1");
+        n1.serve_in_netns(name, name, &Vec::from_iter(serve.split(' ')))
+    };
+
+    n1.netctl("service create syslog --network app")?.ok()?;
+    add_hidden_backend("hidden")?;
+    let [ipv4_port, _] = vip_ports(n1, "syslog", 514)?;
+    let client = KeptSockets::default().with(n1, Some("caller"), &[ipv4_port])?;
+    client.reach("hidden", "the first backend")?;
+
+    add_hidden_backend("hidden-too")?;
+    known(lab, "syslog", 2)?;
+    n1.netctl("endpoint update hidden --healthy false")?.ok()?;
+    client.follow_in_time(lab, Some("hidden-too"), "a failed health check")
 }
 
 /// Leaves the service `second` with the backend `other` on n1.

@@ -119,7 +119,8 @@ pub struct PublishedTarget {
 pub type InstalledTables<'a> = BTreeMap<Vni, &'a IpvsTable>;
 
 /// Like [`lower_after`], for a node that has no IPVS service yet.
-pub fn lower(wanted: &DesiredMesh) -> Lowered {
+#[cfg(test)]
+pub(crate) fn lower(wanted: &DesiredMesh) -> Lowered {
     lower_after(wanted, &InstalledTables::new())
 }
 
@@ -334,13 +335,19 @@ impl Lowering {
         }
     }
 
-    /// Fills in [`Sandbox::udp_vips`] and [`Sandbox::keeps_udp_flows`].
+    /// Fills in [`Sandbox::udp_vips`], [`Sandbox::unhealthy`] and [`Sandbox::keeps_udp_flows`].
     fn note_udp_listeners(&mut self, service: &MeshService) {
         for (vni, vip) in &service.vips {
             if service.has_udp_listener
                 && let Some(sandbox) = self.networks.get_mut(vni)
             {
                 sandbox.udp_vips.extend(vip_addresses(vip));
+            }
+        }
+
+        for backend in service.unhealthy.iter().filter_map(|id| service.backends.get(id)) {
+            if let Some(sandbox) = self.networks.get_mut(&backend.vni) {
+                sandbox.unhealthy.extend(backend.addresses());
             }
         }
 

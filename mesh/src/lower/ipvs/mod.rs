@@ -16,8 +16,10 @@ mod table;
 mod tests;
 
 pub use destinations::{DestinationKey, Destinations};
+#[cfg(test)]
+pub(crate) use lower::lower;
 pub use lower::{
-    InstalledTables, Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower, lower_after,
+    InstalledTables, Lowered, PublishedKey, PublishedTarget, Sandbox, VIP_MARKS, VipMarks, lower_after,
     without_steady_backends,
 };
 pub use plan::{IpvsStep, plan, plan_additions};
