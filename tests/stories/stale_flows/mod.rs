@@ -141,9 +141,10 @@ fn follow_late_listener(lab: &Lab) -> anyhow::Result<()> {
 
 /// netd does not count a listener on loopback, to which these tasks translate their datagrams.
 fn follow_hidden_listeners(lab: &Lab) -> anyhow::Result<()> {
-    const TO_LOOPBACK: &str = "echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet; nft 'add table ip hide; \
-        add chain ip hide input { type nat hook prerouting priority -100; }; \
-        add rule ip hide input udp dport 514 dnat to 127.0.0.1'";
+    // User-Mode Linux has no nf_tables.
+    const TO_LOOPBACK: &str = "echo 1 >/proc/sys/net/ipv4/conf/all/route_localnet
+        rule='-w -t nat -A PREROUTING -p udp --dport 514 -j DNAT --to 127.0.0.1'
+        iptables-nft $rule || iptables-legacy $rule";
 
     let n1 = lab.host("n1")?;
     let add_hidden_backend = |name: &str| {
