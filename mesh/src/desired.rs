@@ -127,10 +127,6 @@ pub struct MeshService {
     pub keeps_udp_flows: BTreeSet<BackendId>,
     /// Whether some backend may listen on a UDP port.
     pub has_udp_listener: bool,
-    /// The local backends that are paused, or do not pass their health check. They lose their UDP flows even without
-    /// `has_udp_listener`, because netd sees no raw socket, and none in a nested namespace. Other nodes leave such a
-    /// task out of `backends`.
-    pub unhealthy: BTreeSet<BackendId>,
     /// No task that may still have connections is missing from `backends`. So without an active backend, IPVS may
     /// reset the connections that it does not know.
     pub may_reset: bool,

@@ -56,7 +56,6 @@ fn has_same_definition(old: &MeshService, new: &MeshService) -> bool {
         silent: _,
         keeps_udp_flows: _,
         has_udp_listener: _,
-        unhealthy: _,
         may_reset: _,
         distances: _,
         nat64: _,

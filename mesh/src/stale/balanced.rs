@@ -30,24 +30,12 @@ pub fn may_strand_udp_flows(before: Option<&MeshService>, after: &MeshService) -
     let families_changed =
         udp_ports(after).next().is_some() && before.is_some_and(|before| before.nat64 != after.nat64);
     let had_listener = before.is_some_and(|before| before.has_udp_listener);
-    let listeners_changed = (had_listener || after.has_udp_listener)
+    let backends_changed = (had_listener || after.has_udp_listener)
         && (has_draining || has_silent)
         && (!had_listener || !changed_udp_backends(before, after).is_empty());
-    let backends_changed = listeners_changed || has_withdrawn_unhealthy_backend(before, after);
     let may_reply_elsewhere =
         after.reply_networks.len() > 1 && before.is_none_or(|before| before.reply_networks != after.reply_networks);
     !same_ports || may_reply_elsewhere || families_changed || !same_ranges || has_moved || backends_changed
-}
-
-/// Whether an unhealthy backend has ceased to take new flows. One that has not passed its first check never took any.
-fn has_withdrawn_unhealthy_backend(before: Option<&MeshService>, after: &MeshService) -> bool {
-    after.unhealthy.iter().any(|id| {
-        let is_active = |service: &MeshService| {
-            let backend = service.backends.get(id);
-            backend.is_some_and(|backend| backend.state == BackendState::Active)
-        };
-        before.is_none_or(is_active) && !is_active(after)
-    })
 }
 
 /// The backends that have begun or ceased to take or to keep UDP flows. Without `before`, that may be all.
@@ -328,23 +316,6 @@ mod tests {
         ] {
             let found = UdpServices::new([service]).serves_on_other_network(client.into(), current.into());
             assert_eq!(found, moves, "{client:?} at {current:?}");
-        }
-    }
-
-    #[test]
-    fn without_a_listener_only_a_backend_that_turns_unhealthy_costs_a_sweep() {
-        for (before, after, is_due) in [
-            (&[Active, Active][..], [Active, Draining], true),
-            (&[Active, Active], [Active, Active], false),
-            (&[Active, Draining], [Active, Draining], false),
-            (&[Active], [Active, Draining], false),
-        ] {
-            let [old, mut new] = [before, &after[..]].map(|states| MeshService {
-                has_udp_listener: false,
-                ..dns_service(states)
-            });
-            new.unhealthy.extend(new.backends.keys().last().cloned());
-            assert_eq!(may_strand_udp_flows(Some(&old), &new), is_due, "{before:?} {after:?}");
         }
     }
 

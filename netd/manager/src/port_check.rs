@@ -191,6 +191,7 @@ impl Manager {
 /// Returns what holds the port that `setting` is to get, according to a node's answer.
 ///
 /// The setting itself does not count. A node that has not heard of its last change still reserves the former port.
+/// It then does not look at its sockets, and reports a program that holds the port only later, as a problem.
 fn other_holder(answer: NodeAnswer, setting: &str) -> Option<String> {
     match answer {
         NodeAnswer::Taken { owner, .. } if owner != own_port_holder(setting) => Some(owner),

@@ -119,7 +119,9 @@ pub fn wanted_objects(desired: &DesiredOverlay, options: &RoutedOptions<'_>) -> 
                 // A sandbox without tasks needs no such rules: it marks only packets to VIPs, which are local anyway.
                 rules::route_service_marks(space, network);
                 add_endpoint_filters(space, node, id, endpoint, network, desired, options);
-                if networks_with_tasks.insert(endpoint.vni) && options.classifiers {
+
+                let is_first_task = networks_with_tasks.insert(endpoint.vni);
+                if is_first_task && options.classifiers {
                     add_tunnel_reply_filters(space, desired, endpoint.vni);
                 }
             }
@@ -204,6 +206,7 @@ fn add_endpoint_filters(
     }
 }
 
+/// Adds [`filters::tunnel_reply_filters`] to each VXLAN device of a sandbox.
 fn add_tunnel_reply_filters(space: &mut WantedNamespace, desired: &DesiredOverlay, vni: Vni) {
     for kind in desired.protection.receiving() {
         let device = kind.network_device(vni);

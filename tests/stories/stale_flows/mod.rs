@@ -7,7 +7,7 @@ mod sources;
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually, until};
-use tests::{create_app_network, in_cluster, known, no_problems, vip_of};
+use tests::{by_ipvs, create_app_network, in_cluster, known, no_problems, vip_of};
 
 use crate::cni::plugin::{Container, LIMIT};
 use kept_socket::{KeptSockets, bind_in};
@@ -22,7 +22,9 @@ fn a_udp_client_that_keeps_its_socket_follows_every_change() {
         follow_tasks_in_host_mode(lab).context("host mode")?;
         follow_backends(lab).context("backends")?;
         follow_late_listener(lab).context("a late listener")?;
-        follow_hidden_listeners(lab).context("hidden listeners")?;
+        if by_ipvs() {
+            follow_hidden_listeners(lab).context("hidden listeners")?;
+        }
         draining::finish_with_draining_task(lab).context("a drain")?;
         follow_ports(lab).context("ports")?;
         keep_sticky_ranges_apart(lab).context("sticky ranges")?;
@@ -122,21 +124,29 @@ fn follow_backends(lab: &Lab) -> anyhow::Result<()> {
     sticky.reach("far", "the failure of a sticky backend")
 }
 
-/// With IPVS, these flows begin before the VIP has a virtual server for UDP.
+/// With IPVS, these flows begin before the VIP has a virtual server for UDP on the client's node.
 fn follow_late_listener(lab: &Lab) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
+    let n2 = lab.host("n2")?;
     n1.netctl("service create statsd --network app")?.ok()?;
-    n1.attach("late", "app", Some("statsd"))?;
+    eventually("n2 to know the service", LIMIT, || {
+        Ok(n2.netctl("service inspect statsd")?.success())
+    })?;
+    n2.attach("late", "app", Some("statsd"))?;
     known(lab, "statsd", 1)?;
     let clients = KeptSockets::default().with(n1, Some("caller"), &vip_ports(n1, "statsd", 8125)?)?;
     clients.reach_nobody("a backend without a listener")?;
-    serve_as(n1, "late", "late", 8125)?;
+    serve_as(n2, "late", "late", 8125)?;
     clients.reach("late", "its listener")?;
 
     add_backend(n1, "successor", "statsd", &[8125])?;
     known(lab, "statsd", 2)?;
-    n1.netctl("endpoint update late --healthy false")?.ok()?;
-    clients.follow_in_time(lab, Some("successor"), "a failed health check")
+    // The task takes no new flows now, but stays a destination. Without a listener it must lose the old ones.
+    n2.netctl("endpoint update late --weight 0")?.ok()?;
+    for server in n2.processes("late")? {
+        n2.kill_process(server)?;
+    }
+    clients.follow_in_time(lab, Some("successor"), "the end of the listener")
 }
 
 /// netd does not count a listener on loopback, to which these tasks translate their datagrams.

@@ -335,19 +335,13 @@ impl Lowering {
         }
     }
 
-    /// Fills in [`Sandbox::udp_vips`], [`Sandbox::unhealthy`] and [`Sandbox::keeps_udp_flows`].
+    /// Fills in [`Sandbox::udp_vips`] and [`Sandbox::keeps_udp_flows`].
     fn note_udp_listeners(&mut self, service: &MeshService) {
         for (vni, vip) in &service.vips {
             if service.has_udp_listener
                 && let Some(sandbox) = self.networks.get_mut(vni)
             {
                 sandbox.udp_vips.extend(vip_addresses(vip));
-            }
-        }
-
-        for backend in service.unhealthy.iter().filter_map(|id| service.backends.get(id)) {
-            if let Some(sandbox) = self.networks.get_mut(&backend.vni) {
-                sandbox.unhealthy.extend(backend.addresses());
             }
         }
 
@@ -409,9 +403,15 @@ impl Lowering {
 /// Whether a VIP's unpublished ports need a second IPVS service, for UDP. That doubles their memory and their writes.
 ///
 /// Over IPv6 they always do. Without a backend, only a service that has no destination at all refuses a UDP client.
+///
+/// They also do if a task runs on this node, because it may have a listener that netd does not see, such as a raw
+/// socket. If that task is paused or unhealthy, it stays a destination here for its TCP connections, and would keep its
+/// UDP flows too. Other nodes remove its destination, and the flows with it.
 fn needs_udp_service(service: &MeshService, family: Family) -> bool {
     let has_udp_range = service.ranges.iter().any(|range| range.proto == Proto::Udp);
-    family == Family::V6 || service.has_udp_listener || has_udp_range
+    let mut backends = service.backends.values();
+    let runs_here = backends.any(|backend| matches!(backend.location, BackendLocation::Local { .. }));
+    family == Family::V6 || service.has_udp_listener || has_udp_range || runs_here
 }
 
 /// The mark for a VIP's unpublished ports, or `None` if `index` is out of range.

@@ -123,7 +123,7 @@ impl SingleFlowSweep {
             let is_getting_udp_service = old.is_some() && marks.other_udp.is_some_and(|mark| !is_installed(mark));
             let gets_udp = marks.other_udp.is_none() || is_getting_udp_service;
 
-            let has_successor = service.has_active_backend();
+            let has_successor = sandbox.udp_vips.contains(vip) && service.has_active_backend();
             let former = std::mem::take(&mut shared.leaving);
             for (dest, value) in &service.dests {
                 if value.weight > 0 && gets_udp {
@@ -131,8 +131,7 @@ impl SingleFlowSweep {
                 }
 
                 let keeps_flows = value.weight > 0 || sandbox.keeps_udp_flows.contains(dest);
-                let may_listen = sandbox.udp_vips.contains(vip) || sandbox.unhealthy.contains(&dest.address);
-                if has_successor && may_listen && !keeps_flows && shared.with_udp.contains(dest) {
+                if has_successor && !keeps_flows && shared.with_udp.contains(dest) {
                     let due = former.get(dest).copied().unwrap_or(now + REPLY_GRACE);
                     shared.leaving.insert(*dest, due);
                     if due > now {

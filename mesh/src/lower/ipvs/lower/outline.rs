@@ -96,7 +96,6 @@ impl Sandbox {
             sctp_vips: self.sctp_vips.clone(),
             keeps_udp_flows: BTreeSet::new(),
             udp_vips: BTreeSet::new(),
-            unhealthy: BTreeSet::new(),
             backend_services: BTreeSet::new(),
         }
     }

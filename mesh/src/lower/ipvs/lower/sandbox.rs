@@ -29,8 +29,6 @@ pub struct Sandbox {
     pub keeps_udp_flows: BTreeSet<DestKey>,
     /// The VIPs of the services that may listen on UDP.
     pub udp_vips: BTreeSet<IpAddr>,
-    /// The addresses of the backends in [`crate::MeshService::unhealthy`].
-    pub unhealthy: BTreeSet<IpAddr>,
 }
 
 impl Sandbox {

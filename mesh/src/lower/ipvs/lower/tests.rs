@@ -731,7 +731,7 @@ fn targets_in_host_mode_are_tracked_but_closed_to_other_nodes() {
 }
 
 #[test]
-fn an_ipv4_vip_gets_its_udp_service_with_the_first_listener_and_keeps_it() {
+fn an_ipv4_vip_gets_its_udp_service_with_the_first_listener_or_local_task_and_keeps_it() {
     let mesh_with = |has_udp_listener| {
         wanted([WantedService {
             udp_marks: [(vni(APP), 9)].into(),
@@ -752,8 +752,13 @@ fn an_ipv4_vip_gets_its_udp_service_with_the_first_listener_and_keeps_it() {
     assert_eq!(families_with_udp_service(&silent), [Family::V6]);
     let listening = lower(&mesh_with(true));
     assert_eq!(families_with_udp_service(&listening), Family::ALL);
+    let with_local_task = lower(&wanted([WantedService {
+        udp_marks: [(vni(APP), 9)].into(),
+        ..service(&[], [backend(1, APP, 1), backend(2, APP, 2)])
+    }]));
+    assert_eq!(families_with_udp_service(&with_local_task), Family::ALL);
 
-    for before in [silent, listening] {
+    for before in [silent, listening, with_local_task] {
         let installed = InstalledTables::from([(vni(APP), &before.networks[&vni(APP)].table)]);
         let after = lower_after(&mesh_with(false), &installed);
         assert_eq!(families_with_udp_service(&after), families_with_udp_service(&before));

@@ -96,7 +96,6 @@ pub(super) struct DraftEntry {
     kept_ports: Option<BTreeSet<(Proto, u16)>>,
     ipv4_ports: Option<Ipv4Ports>,
     keeps_udp_flows: bool,
-    unhealthy: bool,
     not_listening: bool,
     listening_on_udp: bool,
     bound_to_address: bool,
@@ -117,7 +116,6 @@ impl Draft {
             kept_ports: service.kept_ports.get(id).cloned(),
             ipv4_ports: nat64.and_then(|nat64| nat64.ipv4_ports.get(id)).cloned(),
             keeps_udp_flows: service.keeps_udp_flows.contains(id),
-            unhealthy: service.unhealthy.contains(id),
             not_listening: self.not_listening.contains(id),
             listening_on_udp: self.listening_on_udp.contains(id),
             bound_to_address: self.bound_to_address.contains(id),
@@ -148,7 +146,6 @@ impl Draft {
 
         for (set, is_member) in [
             (&mut service.keeps_udp_flows, entry.keeps_udp_flows),
-            (&mut service.unhealthy, entry.unhealthy),
             (&mut self.not_listening, entry.not_listening),
             (&mut self.listening_on_udp, entry.listening_on_udp),
             (&mut self.bound_to_address, entry.bound_to_address),
@@ -178,7 +175,6 @@ impl Draft {
         self.binding_unknown.remove(id);
         self.frozen_routes.remove(id);
         self.service.keeps_udp_flows.remove(id);
-        self.service.unhealthy.remove(id);
         self.sticky_over_tcp.remove(id);
     }
 
@@ -445,9 +441,6 @@ impl<'a> MeshInputs<'a> {
         }
         if endpoint.listening.is_empty() {
             draft.not_listening.insert(key.clone());
-        }
-        if endpoint.health() == Some(false) {
-            draft.service.unhealthy.insert(key.clone());
         }
 
         draft.service.backends.entry(key).or_insert_with(|| Backend {
