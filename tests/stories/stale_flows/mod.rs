@@ -143,7 +143,7 @@ fn follow_late_listener(lab: &Lab) -> anyhow::Result<()> {
     known(lab, "statsd", 2)?;
     // The task takes no new flows now, but stays a destination. Without a listener it must lose the old ones.
     n2.netctl("endpoint update late --weight 0")?.ok()?;
-    for server in n2.processes("late")? {
+    for server in n2.processes("--task late")? {
         n2.kill_process(server)?;
     }
     clients.follow_in_time(lab, Some("successor"), "the end of the listener")
