@@ -14,6 +14,18 @@ fn value(host: &Host, key: &str) -> anyhow::Result<String> {
 }
 
 #[test]
+fn a_tunnel_returns_at_once_to_its_former_port() {
+    tests::in_cluster("former-port", 2, |lab| {
+        let n1 = lab.host("n1")?;
+        tests::create_app_network(n1)?;
+        n1.netctl("cluster update data-path-port=4790 --detach")?.ok()?;
+        n1.netctl("cluster update data-path-port=4789")?.ok()?;
+        ensure!(value(n1, "data-path-port")? == "4789");
+        Ok(())
+    });
+}
+
+#[test]
 fn settings_are_changed_live_on_all_nodes() {
     in_lab("settings", 3, |lab| {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);

@@ -3,7 +3,10 @@
 //! The state machine knows only the ports that netd has published. Whether another program on some host listens on a
 //! port, only that node can say.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use cluster::state::{
     Command,
@@ -13,6 +16,11 @@ use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, S
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::{Manager, own_node::OwnNode};
+
+/// How long the leader waits for a tunnel's new port to become free. After a change of the setting, each node keeps
+/// the former port until its next pass has removed the device, and the kernel names no owner for a device's socket.
+const TUNNEL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const TUNNEL_RELEASE_POLL: Duration = Duration::from_millis(200);
 
 /// What a user wants to publish.
 #[derive(Clone, Copy)]
@@ -85,20 +93,26 @@ impl Manager {
     /// Refuses a command that would move a tunnel to a port in use. A node that cannot say reports the conflict later.
     pub(crate) async fn check_tunnel_ports_free(&self, command: &Command) -> Result<(), ApiError> {
         for (setting, range) in self.store.with(|state| state.gained_ports(command))? {
-            // netd's own WireGuard process may still hold the port from an earlier setting.
-            let except = vec!["wireguard-go".to_owned()];
-            for (node, answer) in self.ask_all(NodeQuery::RangeFree { range, except }).await {
-                if let Some(owner) = answer.ok().and_then(|answer| other_holder(answer, setting)) {
-                    let hostname = hostname_of(&self.node, node);
-                    return Err(own_port_held(
-                        setting,
-                        &range,
-                        &format!("{owner} on node {node} ({hostname})"),
-                    ));
+            let deadline = Instant::now() + TUNNEL_RELEASE_TIMEOUT;
+            while let Some(holder) = self.find_tunnel_port_holder(setting, range).await {
+                if Instant::now() >= deadline {
+                    return Err(own_port_held(setting, &range, &holder));
                 }
+                tokio::time::sleep(TUNNEL_RELEASE_POLL).await;
             }
         }
         Ok(())
+    }
+
+    /// Describes what holds the port that `setting` is to get, on the first node where something does.
+    async fn find_tunnel_port_holder(&self, setting: &str, range: PortRange) -> Option<String> {
+        // netd's own WireGuard process may still hold the port from an earlier setting.
+        let except = vec!["wireguard-go".to_owned()];
+        let answers = self.ask_all(NodeQuery::RangeFree { range, except }).await;
+        answers.into_iter().find_map(|(node, answer)| {
+            let owner = other_holder(answer.ok()?, setting)?;
+            Some(format!("{owner} on node {node} ({})", hostname_of(&self.node, node)))
+        })
     }
 
     /// Asks all living nodes about `requested`, which only the `tolerated` programs may hold.
