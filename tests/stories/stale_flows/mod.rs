@@ -128,21 +128,18 @@ fn follow_backends(lab: &Lab) -> anyhow::Result<()> {
 fn follow_late_listener(lab: &Lab) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     let n2 = lab.host("n2")?;
-    n1.netctl("service create statsd --network app")?.ok()?;
-    eventually("n2 to know the service", LIMIT, || {
-        Ok(n2.netctl("service inspect statsd")?.success())
-    })?;
-    n2.attach("late", "app", Some("statsd"))?;
+    n1.netctl("service create statsd --network app --constraint node.hostname==n2 -- sleep 1000")?
+        .ok()?;
     known(lab, "statsd", 1)?;
     let clients = KeptSockets::default().with(n1, Some("caller"), &vip_ports(n1, "statsd", 8125)?)?;
     clients.reach_nobody("a backend without a listener")?;
-    serve_as(n2, "late", "late", 8125)?;
+    serve_as(n2, "/run/netd/netns/statsd.1", "late", 8125)?;
     clients.reach("late", "its listener")?;
 
     add_backend(n1, "successor", "statsd", &[8125])?;
     known(lab, "statsd", 2)?;
     // The task takes no new flows now, but stays a destination. Without a listener it must lose the old ones.
-    n2.netctl("endpoint update late --weight 0")?.ok()?;
+    n2.netctl("endpoint update statsd.1 --weight 0")?.ok()?;
     for server in n2.processes("--task late")? {
         n2.kill_process(server)?;
     }

@@ -404,14 +404,17 @@ impl Lowering {
 ///
 /// Over IPv6 they always do. Without a backend, only a service that has no destination at all refuses a UDP client.
 ///
-/// They also do if a task runs on this node, because it may have a listener that netd does not see, such as a raw
-/// socket. If that task is paused or unhealthy, it stays a destination here for its TCP connections, and would keep its
-/// UDP flows too. Other nodes remove its destination, and the flows with it.
+/// A backend may also have a listener that netd does not see, such as a raw socket. It loses its UDP flows when its
+/// destination is removed, which suffices for the tasks of other nodes. But two kinds of backends can stay destinations
+/// long after their server has stopped: a local one that is not ready, and a drained one that was attached manually.
 fn needs_udp_service(service: &MeshService, family: Family) -> bool {
     let has_udp_range = service.ranges.iter().any(|range| range.proto == Proto::Udp);
-    let mut backends = service.backends.values();
-    let runs_here = backends.any(|backend| matches!(backend.location, BackendLocation::Local { .. }));
-    family == Family::V6 || service.has_udp_listener || has_udp_range || runs_here
+    let may_outlast_its_server =
+        |backend: &Backend| backend.slot.is_none() || matches!(backend.location, BackendLocation::Local { .. });
+    family == Family::V6
+        || service.has_udp_listener
+        || has_udp_range
+        || service.backends.values().any(may_outlast_its_server)
 }
 
 /// The mark for a VIP's unpublished ports, or `None` if `index` is out of range.

@@ -731,7 +731,7 @@ fn targets_in_host_mode_are_tracked_but_closed_to_other_nodes() {
 }
 
 #[test]
-fn an_ipv4_vip_gets_its_udp_service_with_the_first_listener_or_local_task_and_keeps_it() {
+fn an_ipv4_vip_gets_its_udp_service_when_it_may_need_one_and_keeps_it() {
     let mesh_with = |has_udp_listener| {
         wanted([WantedService {
             udp_marks: [(vni(APP), 9)].into(),
@@ -757,6 +757,12 @@ fn an_ipv4_vip_gets_its_udp_service_with_the_first_listener_or_local_task_and_ke
         ..service(&[], [backend(1, APP, 1), backend(2, APP, 2)])
     }]));
     assert_eq!(families_with_udp_service(&with_local_task), Family::ALL);
+    let (id, task) = backend(1, APP, 2);
+    let with_manual_endpoint = lower(&wanted([WantedService {
+        udp_marks: [(vni(APP), 9)].into(),
+        ..service(&[], [(id, Backend { slot: None, ..task })])
+    }]));
+    assert_eq!(families_with_udp_service(&with_manual_endpoint), Family::ALL);
 
     for before in [silent, listening, with_local_task] {
         let installed = InstalledTables::from([(vni(APP), &before.networks[&vni(APP)].table)]);
