@@ -288,7 +288,7 @@ impl Load {
                     v6: None,
                     mac: self.mac(offset),
                     service: Some(Self::service(service)?),
-                    slot: None,
+                    slot: Some(backend + 1),
                     state: EndpointState::Ready,
                     listening: vec![(Proto::Tcp, 80)],
                     ipv4_only: false,

@@ -39,7 +39,7 @@ pub enum Profile {
     Release,
     /// Like `Release`, with the hot libraries optimised for speed. For packages and benchmarks.
     Dist,
-    /// The fastest programs, for releases.
+    /// Like `Dist`, with link-time optimisation. For releases.
     Optimised,
 }
 

@@ -94,8 +94,13 @@ impl Manager {
     pub(crate) async fn check_tunnel_ports_free(&self, command: &Command) -> Result<(), ApiError> {
         for (setting, range) in self.store.with(|state| state.gained_ports(command))? {
             let deadline = Instant::now() + TUNNEL_RELEASE_TIMEOUT;
-            while let Some(holder) = self.find_tunnel_port_holder(setting, range).await {
-                if Instant::now() >= deadline {
+            loop {
+                // A silent node can delay a round beyond the deadline, while the other answers in it are older.
+                let is_last_round = Instant::now() >= deadline;
+                let Some(holder) = self.find_tunnel_port_holder(setting, range).await else {
+                    break;
+                };
+                if is_last_round {
                     return Err(own_port_held(setting, &range, &holder));
                 }
                 tokio::time::sleep(TUNNEL_RELEASE_POLL).await;
@@ -205,7 +210,7 @@ impl Manager {
 /// Returns what holds the port that `setting` is to get, according to a node's answer.
 ///
 /// The setting itself does not count. A node that has not heard of its last change still reserves the former port.
-/// It then does not look at its sockets, and reports a program that holds the port only later, as a problem.
+/// That node does not look at its sockets, and reports a program that holds the port only later, as a problem.
 fn other_holder(answer: NodeAnswer, setting: &str) -> Option<String> {
     match answer {
         NodeAnswer::Taken { owner, .. } if owner != own_port_holder(setting) => Some(owner),

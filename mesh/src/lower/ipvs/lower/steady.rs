@@ -3,6 +3,8 @@
 //! A backend is *steady* if the change leaves it alone, and it takes new flows on every port. Its destinations are then
 //! the same before and after. The other destinations depend only on whether such backends exist: for example, a service
 //! without any gets a refusing destination. So one steady backend can stand for all that have the same address families.
+//!
+//! An omitted backend may be the reason why a VIP has a service for UDP. That service is installed then, and so stays.
 
 use std::collections::BTreeSet;
 
