@@ -110,7 +110,7 @@ pub struct Args {
     /// mesh: compare two copies of the direct path, to show this machine's noise. ipvs: run only the contenders.
     #[arg(long)]
     pub baseline: bool,
-    /// Measure the programs of a release, whose build takes several times as long.
+    /// Measure the programs of a release, whose build takes nearly twice as long.
     #[arg(long)]
     pub optimised: bool,
     #[command(flatten)]

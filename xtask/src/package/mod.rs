@@ -25,7 +25,7 @@ pub struct Args {
     /// Compress less.
     #[arg(long)]
     fast: bool,
-    /// Build the fastest programs, as for a release. That takes several times as long.
+    /// Build with link-time optimisation, as for a release. That takes nearly twice as long.
     #[arg(long, conflicts_with = "programs")]
     optimised: bool,
 }
