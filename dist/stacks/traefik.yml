@@ -2,7 +2,7 @@
 #
 #     netctl stack deploy -c /usr/share/netd/stacks/traefik.yml proxy
 #
-# The managers must run netd-docker-api. The manual: /usr/share/doc/netd/docs/guides/traefik.md
+# The managers must run netd-docker-api. The manual: /usr/share/doc/netd/docs/guides/https.md
 services:
   traefik:
     image: ${TRAEFIK_IMAGE:-traefik:v3.7}
