@@ -1,4 +1,7 @@
 //! `bench cni`: ADD and DEL of netd-cni, beside the reference plug-ins `bridge` and `host-local`.
+//!
+//! It adds 20 containers one after another over IPv4, and then deletes them. Each time includes the start of the
+//! plug-in.
 
 use std::path::Path;
 

@@ -1,6 +1,8 @@
 //! `bench containers`: the time from a command to the first instruction of its containers, and memory per task.
 //!
 //! Swarm gets a lab of its own, because it uses the same ports as netd.
+//!
+//! `NETD_LAB_DOCKER=28` chooses the engine. The memory per task includes the one-time costs of each node's first task.
 
 use std::fs;
 use std::path::{Path, PathBuf};

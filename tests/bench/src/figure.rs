@@ -1,4 +1,13 @@
 //! Benchmark results and their statistics.
+//!
+//! With `--json`, each figure is one line:
+//!
+//! ```text
+//! {"bench":"mesh","metric":"short","contender":"direct","ratio":1.11,"value":7421.0,"unit":"conn/s","n":5,...}
+//! ```
+//!
+//! `ratio` says how many times better netd is than the contender. For a cost it is the contender's divided by netd's,
+//! so more is always better. `value` is netd's own median, and can be compared only within one machine.
 
 use std::borrow::Cow;
 

@@ -2,6 +2,8 @@
 //!
 //! Two labs differ by more than the counters cost. So one lab serves both sides, and the ingress node's netd restarts
 //! with the other setting. That keeps the programs and maps in place. The backend's node counts nothing on this path.
+//!
+//! Single rounds differ by a factor of two, so the medians show only that the counters have no large cost.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

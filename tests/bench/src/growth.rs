@@ -1,5 +1,9 @@
 //! Measures the cost of one more service among 100 and among 4,000. Reports the time until every node has it, and CPU
 //! time on the leader, a follower and a worker.
+//!
+//! It adds 200 published services at each size, one after the other. Waiting times are medians, and CPU times means.
+//! The cost grows because each node merges the claimed addresses anew, and searches for rare kinds of services. A node
+//! with IPVS also compares its packet rules in memory, which this benchmark does not measure.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -2,6 +2,9 @@
 //!
 //! Both log each request and count it. The Caddy by hand logs to a file in memory, which is its cheapest output. netd
 //! does a part of that work in its daemon, which competes for the same cores.
+//!
+//! The two take eight turns in each round, with 64 open connections or a full handshake for each request. The client,
+//! the proxy and three tasks share the cores, which probably hides a part of any difference.
 
 use std::{path::Path, time::Duration};
 

@@ -1,4 +1,6 @@
 //! `cargo xtask bench idle`: the CPU time of a lone manager whose tasks only listen, and of Traefik's poll.
+//!
+//! `--quick` watches for a minute at most, and so can miss the jobs that run every five minutes.
 
 use std::path::{Path, PathBuf};
 use std::thread::sleep;

@@ -3,6 +3,8 @@
 //! The managers are real daemons, in a new cluster each round. To fit on one machine, the nodes share one process
 //! (`netd/examples/joiners.rs`). Each has its own key, certificate and connections, and runs the daemon's code. All
 //! connect to the leader, which is its worst case.
+//!
+//! The simulated nodes share the cores with the managers, and take about two thirds of the CPU time.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};

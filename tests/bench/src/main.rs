@@ -1,5 +1,9 @@
 //! The program of `cargo xtask bench`. It measures the binaries that lie beside it. Figures are ratios to something else
 //! that was measured in the same run, in turns.
+//!
+//! The binaries are the static programs that `cargo xtask package` packs, or with `--optimised` those of a release. For
+//! `dense`, `idle` and `scale`, `NETD_BIN_DIR` may name a directory with other programs. If a contender cannot run on
+//! this machine, the benchmark says so and continues.
 #![allow(clippy::disallowed_methods, reason = "tooling around the daemon: it measures time")]
 
 mod cni;

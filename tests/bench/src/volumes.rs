@@ -1,4 +1,7 @@
 //! `netctl volume move` between two workers, beside tar through a plain TCP connection. Both end with the files on disk.
+//!
+//! It moves one file of 1 GiB, and 100,000 files of 2 KiB, on unlimited links and at 1 Gbit/s. Unlike netd, the
+//! contender encrypts and verifies nothing.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,10 @@
 //! `cargo xtask bench dense`: what a task costs netd and netd-run on an empty node and on a full one, and a reboot.
+//!
+//! Each figure is the median of five samples. `--quick` takes two, and stops at 200 tasks. The reboot clears processes,
+//! `/run` and the kernel's objects. Its clock stops when all backends are in use, and each must then answer.
+//!
+//! On a full node, no single cause dominates the cost. The kernel walks the entries of all namespaces to announce a
+//! change over netlink, to list sockets and to find a sysctl. Some of netd's own lists grow with the node too.
 
 mod backends;
 

@@ -2,6 +2,31 @@
 //!
 //! The count covers the whole guest: client, switch, both nodes with their daemons, and server. It does not drift, so
 //! the contenders take no turns. Each has the guest to itself, and pays for nobody else's daemons or hooks.
+//!
+//! The metrics of netd on IPVS have no prefix. The others begin with `ebpf_`, `swarm_` or `direct_`.
+//!
+//! # Method
+//!
+//! - QEMU runs Debian's Linux 6.1 on one CPU with `-icount shift=0`, so each instruction takes a nanosecond of the
+//!   guest's clock. The kernel does not zero new memory, and copies without string instructions.
+//! - netd and netd-run keep running. At rest they take under 1 % of the instructions of a load.
+//! - Idle time would count too. So a first round of each load must keep the CPU busy, or the benchmark fails.
+//! - A figure is the median of five more rounds. A round has 40 million instructions, or a whole download of 64 MiB (24
+//!   MiB if encrypted). Two runs agree within 2 %.
+//! - TCP's receive buffer is fixed at 512 KiB, and its bursts at full size. The eBPF maps keep their first size.
+//! - `direct` has no conntrack and no rules. `swarm` uses iptables-legacy. Encrypted, both use a WireGuard made by
+//!   hand.
+//! - The node that the client connects to runs no task of the network. If it ran one, replies on IPVS would pass one
+//!   more chain and the flow program there, for an estimated 2 % of a request.
+//!
+//! # Where the instructions go
+//!
+//! `--profile` counts them by kernel function. On IPVS, a request passes nine chains of `nf_tables`, most of which
+//! check senders and sources. The replica of Swarm's rules checks neither, but spends three times as much in conntrack
+//! and NAT.
+//!
+//! Encrypted, eBPF loses its shortcut to the wire. It then costs more than `direct` because of the balancing, and
+//! because each packet meets the rule that exempts WireGuard from conntrack, on its way out and on its way in.
 
 pub(super) mod clock;
 mod profile;

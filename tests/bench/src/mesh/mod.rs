@@ -1,5 +1,12 @@
 //! `cargo xtask bench mesh`: a client outside through a published port of n1 to a backend on n2, and a task of n1 to
 //! that backend and to VIPs.
+//!
+//! The loads are `short` (a new connection for each request), `requests` (on an open connection) and `bulk` (one
+//! stream). Metrics without a prefix are those of the published port. `pair_` is from task to task, and `vip_local_`
+//! and `vip_remote_` are to a VIP with its backend on the same node or on another.
+//!
+//! Everything runs on one CPU, because two would hide half of a path's cost. The contenders take ten turns in each
+//! round. Most rounds then lie within 10 % of their median.
 
 mod bridges;
 mod nftables;

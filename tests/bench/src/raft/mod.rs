@@ -2,6 +2,9 @@
 //!
 //! Real daemons on hosts of a lab, logs in real directories of one disk, clients on connections that stay open, spread
 //! over the three servers. netd is asked in HTTP and JSON on its socket, etcd in its own gRPC.
+//!
+//! Raft's messages have a thread of their own, which keeps a large cluster's leader in place. With all three managers
+//! on two cores, that thread costs up to a fifth of the writes.
 
 mod counted;
 mod etcd;

@@ -1,4 +1,24 @@
 //! `cargo xtask bench scale`: real managers and workers among the simulated nodes of `tests/crowd`.
+//!
+//! Each simulated node joins with its own key, keeps a stream to the leader, and signs the rows of the tasks that the
+//! leader places on it. All tasks share one IPv4 network without encryption. Every twentieth service publishes a port.
+//!
+//! - A change drains an endpoint, or makes it ready again. The worker gets each row six times, as from real peers.
+//! - The time of a change includes one hop of gossip. A real cluster of this size needs several.
+//! - The benchmark reads the backends from the worker's kernel, and compares them with the rows.
+//! - Lasting streams open after the services exist. Simulated nodes share one copy of the intent and acknowledge no
+//!   drains, so a real cluster gives its leader more work.
+//! - On a kernel without IPVS, that worker runs in User-Mode Linux on the same switch, and its metrics begin with
+//!   `uml_`. System calls are slow there, and CPU times include waiting for the machine. Its Linux 6.1 only estimates
+//!   the memory of BPF maps: it counts empty tries as full, and the table of names twice.
+//! - With a million endpoints, the map `lut` has no room for full Maglev rows, so netd shortens them and warns.
+//!
+//! To count the instructions of a change on IPVS, give the emulated guest a small cluster:
+//!
+//! ```text
+//! cargo xtask bench scale --lane kernel61 --quick --datapaths ipvs \
+//!     --managers 1 --simulated 100 --endpoints 2000 --services 40
+//! ```
 
 mod backends;
 mod cluster;
