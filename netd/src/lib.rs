@@ -243,3 +243,14 @@ fn init_logging(level: &str, format: LogFormat) -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    #[test]
+    fn generated_reference_is_current() {
+        let text = manual_blocks::describe_program(super::Args::command());
+        manual_blocks::check("commands.md", "netd", &text);
+    }
+}

@@ -97,7 +97,7 @@ struct Cli {
         value_name = "PATH"
     )]
     docker_socket: PathBuf,
-    /// Give up the pull of an image after this long without progress.
+    /// Give up the pull of an image after this long without progress in any of netd-run's pulls.
     #[arg(long, env = "NETD_RUN_PULL_TIMEOUT", default_value = "2m", value_parser = parse_duration, value_name = "TIME")]
     pull_timeout: Duration,
     /// Remove a pushed image when no service has named it for this long.
@@ -224,4 +224,15 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     }
     vitals.stop().await;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    #[test]
+    fn generated_reference_is_current() {
+        let text = manual_blocks::describe_program(super::Cli::command());
+        manual_blocks::check("commands.md", "netd-run", &text);
+    }
 }

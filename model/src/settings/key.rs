@@ -69,21 +69,29 @@ impl Key {
     /// Description in one line.
     pub const fn help(self) -> &'static str {
         match self {
-            Key::CertExpiry => "life of a node's certificate, renewed at 50-80 % of it",
-            Key::DispatcherHeartbeat => "between two signs of life on a node's stream",
+            Key::CertExpiry => "lifetime of a node's certificate; netd renews it at 50-80 % of that",
+            Key::DispatcherHeartbeat => {
+                "interval of the heartbeats on a node's stream to the managers; four missed ones close the stream"
+            }
             Key::SnapshotInterval => "log entries between two snapshots",
             Key::LogRetention => "log entries kept behind a snapshot, for managers that lag",
-            Key::TaskHistoryLimit => "states kept of a slot, the present one among them",
-            Key::Autolock => "managers' keys at rest are sealed with a key that you keep",
-            Key::NodeGrace => "from a node's confirmed death to its slots being placed elsewhere",
-            Key::DaemonGrace => "the same when only its daemon is silent",
-            Key::DrainAckTimeout => "longest wait for all living nodes to acknowledge a drain",
-            Key::GossipKeyRotation => "between two rotations of the gossip keys",
-            Key::ExternalCa => "who signs certificates instead of the managers",
-            Key::DefaultAddrPool => "pool that later networks without --subnet are cut from",
-            Key::DefaultAddrPoolMaskLength => "prefix length of what is cut from it",
-            Key::DefaultAddrPool6 => "the same for IPv6, cut in /64s",
-            Key::DataPathPort => "UDP port of VXLAN; a change cuts the data path for a moment",
+            Key::TaskHistoryLimit => "states kept for a slot, the present one included",
+            Key::Autolock => "whether the managers' keys on disk are sealed with a key that you keep",
+            Key::NodeGrace => "time from a node's confirmed death until its tasks are placed elsewhere",
+            Key::DaemonGrace => {
+                "time until a node's tasks are placed elsewhere if they still answer, but its netd does not"
+            }
+            Key::DrainAckTimeout => "longest wait until all living nodes have stopped using a backend that leaves",
+            Key::GossipKeyRotation => "interval between two changes of the gossip keys",
+            Key::ExternalCa => {
+                "up to 4 signers outside the cluster, which sign the nodes' certificates instead of the managers"
+            }
+            Key::DefaultAddrPool => {
+                "pools for new networks without --subnet, with commas; netd uses the first that has a free subnet"
+            }
+            Key::DefaultAddrPoolMaskLength => "prefix length of the subnets that netd takes from default-addr-pool",
+            Key::DefaultAddrPool6 => "pool for the IPv6 subnets of new networks; each gets a /64",
+            Key::DataPathPort => "UDP port of the VXLAN tunnel; a change interrupts the data path for a moment",
         }
     }
 

@@ -1,5 +1,3 @@
-use std::collections::BTreeSet;
-
 use super::*;
 
 fn load(text: &str, env: &[(&str, &str)]) -> Result<Config, ConfigError> {
@@ -212,25 +210,12 @@ fn links_lead_to_what_is_hidden() {
 }
 
 #[test]
-fn the_packaged_file_has_each_key_of_the_manual() {
+fn the_packaged_file_is_valid_with_all_lines_enabled() {
     let packaged = include_str!("../../../dist/config.toml");
     let enabled: String = (packaged.lines().filter(|line| !line.starts_with("# ")))
         .flat_map(|line| [line.trim_start_matches('#'), "\n"])
         .collect();
     load(&enabled, &[]).unwrap();
-    let sections: toml::Table = enabled.parse().unwrap();
-    let in_file: BTreeSet<String> = sections
-        .iter()
-        .flat_map(|(name, keys)| keys.as_table().unwrap().keys().map(move |key| format!("{name}.{key}")))
-        .collect();
-
-    let manual = include_str!("../../../docs/reference/configuration.md");
-    let table = manual.lines().skip_while(|line| !line.starts_with("| key |"));
-    let in_manual: BTreeSet<String> = table
-        .map_while(|row| row.split('|').nth(1))
-        .flat_map(|cell| cell.split('`').skip(1).step_by(2).map(str::to_owned))
-        .collect();
-    assert_eq!(in_file, in_manual);
 }
 
 #[test]

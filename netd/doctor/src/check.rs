@@ -15,60 +15,97 @@ use model::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Check(&'static str);
 
+/// Declares the checks. Each needs a doc comment, which becomes its row in the manual.
+macro_rules! checks {
+    ($($(#[doc = $description:literal])+ $constant:ident = $name:literal;)+) => {
+        impl Check {
+            $($(#[doc = $description])+ pub const $constant: Check = Check($name);)+
+
+            /// The order of a report.
+            const ORDER: &[Check] = &[$(Check::$constant),+];
+        }
+
+        #[cfg(test)]
+        const DESCRIPTIONS: &[(Check, &str)] = &[$((Check::$constant, concat!($($description),+))),+];
+    };
+}
+
+// A report lists the checks in this order, in which causes come before their usual effects.
+checks! {
+    /// Fails if a node's netd or host does not answer, or if netd is locked.
+    NETD = "netd";
+    /// Fails if the data path lacks a feature or module, or if the host is a container that may not use the kernel.
+    /// `cluster init`, `join` and `restore` then refuse too. Warns if the kernel lacks a scheduler of IPVS, or a
+    /// feature that only some tasks need.
+    KERNEL = "kernel";
+    /// Fails if two nodes have one address, if another machine on the link answers for a node's address, if the host
+    /// has lost its address, or if a floating address has no holder. With eBPF before Linux 6.0, it also fails if the
+    /// route to a peer has another source than the data-path address. Warns if a floating address has no standby.
+    ADDRESS = "address";
+    /// Fails if a chain drops by default and lacks rules for netd, and netd cannot add them. Warns if an input chain
+    /// drops by default on a host that is in no cluster yet. With eBPF, it also warns if a service without
+    /// `--allow-from` bypasses a forwarding rule of the host.
+    FIREWALL = "firewall";
+    /// Fails if the port of the tunnel, of gossip or of a manager is closed in one direction, or if NAT changes the
+    /// tunnel's source.
+    PORTS = "ports";
+    /// Fails if the largest tunnel packet is lost. Warns if it arrives only in fragments. The reported MTU is the
+    /// largest of 20 usual sizes that passes.
+    MTU = "mtu";
+    /// Fails if encryption is on and WireGuard is missing, or a living node does not answer through it. Warns if two
+    /// nodes are behind different NATs.
+    ENCRYPTION = "encryption";
+    /// Fails if another program listens on a port of netd, or on a published port.
+    LISTENERS = "listeners";
+    /// Warns if an upgraded cluster has not chosen the setting `nat64`, and lists the ports that it would open to IPv6
+    /// clients.
+    NAT64 = "nat64";
+    /// Fails if a node's clock differs from the majority's by a minute. Warns if it differs by a second.
+    CLOCK = "clock";
+    /// Fails if the kernel's table of neighbours is 95 % full. Warns if it is 80 % full, if its limit is too low for
+    /// the cluster's size, or if it has reached a low limit before. `--fix` raises `gc_thresh3` to at least 16,384, and
+    /// `gc_thresh2` to half of that.
+    NEIGHBOURS = "neighbours";
+    /// Fails if the kernel's table of connections is 95 % full. Warns if it is 80 % full. `--fix` doubles
+    /// `nf_conntrack_max`.
+    CONNTRACK = "conntrack";
+    /// Fails if a network has no free address. Warns if 90 % of its addresses are in use.
+    NETWORKS = "networks";
+    /// Warns if the cluster is beyond the tested size.
+    SIZE = "size";
+    /// Fails if the state or the log has less than 32 MiB free, if a write fails or stalls, or if every user can write
+    /// the state directory. Warns below 256 MiB, or if a sync takes 50 ms. `--fix` gives such a state directory the
+    /// mode 700.
+    DISK = "disk";
+    /// Fails if no resolver of the host answers, if a task has no DNS server, or if the kernel refuses netd's DNS
+    /// program. Warns if one resolver is dead or refuses queries.
+    NAMES = "names";
+    /// Warns if a node lacks a label by which a service prefers near tasks.
+    PREFER = "prefer";
+    /// Fails if a runner that tasks need has been missing for 10 s, or reports a problem. Warns if an active node has
+    /// no runner, or if its Docker does not reach netd's runtime.
+    RUNNER = "runner";
+    /// Warns if `worker-access` leaves workers unconfined. It also warns if `--egress` treats a confined worker's
+    /// data-path address as outside, or if strict protection leaves that address out of the rules for `nodes`.
+    WORKERS = "workers";
+    /// Warns if the cluster or a node lacks one of the choices of `netctl setup`, and gives the command that makes it.
+    /// It asks for encryption from two nodes on, for live-restore only outside a swarm, and for `nat64` only until that
+    /// has a value. It also says what `protection=strict` would change, and names second writers of a service's data
+    /// that no rule holds back.
+    SAFETY = "safety";
+    /// Warns if a database's port is published to everybody.
+    DATABASES = "databases";
+    /// Fails if a pushed image is lost or cannot be copied, or if a service's tasks run different images under one tag.
+    IMAGES = "images";
+    /// Fails if an order of a certificate has failed, a certificate is near its end, a route answers only 502, or the
+    /// proxy cannot be set up.
+    HTTPS = "https";
+    /// Fails if this node's netd has any other problem, such as failed background work or an endpoint without its
+    /// namespace.
+    STATUS = "status";
+}
+
 impl Check {
-    pub const NETD: Check = Check("netd");
-    pub const KERNEL: Check = Check("kernel");
-    pub const ADDRESS: Check = Check("address");
-    pub const FIREWALL: Check = Check("firewall");
-    pub const PORTS: Check = Check("ports");
-    pub const MTU: Check = Check("mtu");
-    pub const ENCRYPTION: Check = Check("encryption");
-    pub const LISTENERS: Check = Check("listeners");
-    pub const NAT64: Check = Check("nat64");
-    pub const CLOCK: Check = Check("clock");
-    pub const NEIGHBOURS: Check = Check("neighbours");
-    pub const CONNTRACK: Check = Check("conntrack");
-    pub const NETWORKS: Check = Check("networks");
-    pub const SIZE: Check = Check("size");
-    pub const DISK: Check = Check("disk");
-    pub const NAMES: Check = Check("names");
-    pub const PREFER: Check = Check("prefer");
-    pub const RUNNER: Check = Check("runner");
-    pub const WORKERS: Check = Check("workers");
-    pub const SAFETY: Check = Check("safety");
-    pub const DATABASES: Check = Check("databases");
-    pub const IMAGES: Check = Check("images");
-    pub const HTTPS: Check = Check("https");
-    pub const STATUS: Check = Check("status");
-
-    /// The order of a report, in which causes come before their usual effects.
-    const ORDER: [Check; 24] = [
-        Check::NETD,
-        Check::KERNEL,
-        Check::ADDRESS,
-        Check::FIREWALL,
-        Check::PORTS,
-        Check::MTU,
-        Check::ENCRYPTION,
-        Check::LISTENERS,
-        Check::NAT64,
-        Check::CLOCK,
-        Check::NEIGHBOURS,
-        Check::CONNTRACK,
-        Check::NETWORKS,
-        Check::SIZE,
-        Check::DISK,
-        Check::NAMES,
-        Check::PREFER,
-        Check::RUNNER,
-        Check::WORKERS,
-        Check::SAFETY,
-        Check::DATABASES,
-        Check::IMAGES,
-        Check::HTTPS,
-        Check::STATUS,
-    ];
-
     /// The name, as a [`Finding`] has it.
     pub fn name(self) -> &'static str {
         self.0
@@ -149,4 +186,18 @@ pub fn report(mut findings: Vec<Finding>) -> DoctorReport {
         same_subject && next.verdict == DoctorVerdict::Ok && first.verdict != DoctorVerdict::Ok
     });
     DoctorReport { findings }
+}
+
+#[cfg(test)]
+mod tests {
+    use manual_blocks::{Table, code};
+
+    #[test]
+    fn generated_reference_is_current() {
+        let mut table = Table::new(["check", "result"]);
+        for (check, description) in super::DESCRIPTIONS {
+            table.add_row([&code([check.name()]), description]);
+        }
+        manual_blocks::check("doctor.md", "checks", &table.to_string());
+    }
 }

@@ -1,6 +1,5 @@
 """Calls every route of two fresh nodes, and checks requests and answers against /v1/openapi.json.
 
-Prints the table of routes for docs/reference/api.md.
 Arguments: the socket and the address of the first node, the socket of the second.
 """
 
@@ -278,16 +277,6 @@ def malformed_requests():
         assert status != 405 or "GET" in response.headers["allow"]
 
 
-def type_name(part):
-    for media_type, content in part.get("content", {}).items():
-        schema = content["schema"] if isinstance(content["schema"], dict) else {}
-        item = schema.get("items", schema)
-        unnamed = "string" if schema.get("items", {}).get("type") == "string" else "object"
-        name = item.get("$ref", unnamed).rpartition("/")[2]
-        return ("list of " if "items" in schema else "lines of " if "ndjson" in media_type else "") + name
-    return ""
-
-
 def main():
     for schema in DOCUMENT["components"]["schemas"].values():
         Draft202012Validator.check_schema(schema)
@@ -298,9 +287,6 @@ def main():
     move_volume()
     administer(token)
     assert OPERATIONS.keys() - answered == REFUSED_ONLY, f"never answered: {OPERATIONS.keys() - answered}"
-    for (method, path), op in OPERATIONS.items():
-        types = f"{type_name(op.get('requestBody', {}))} | {type_name(op['responses'].get('200', {}))}"
-        print(f"| `{method} {path}` | {op['summary']} | {types} | {op['x-role']} | {op['x-answered-by']} |")
 
 
 main()

@@ -1,18 +1,17 @@
-//! The OpenAPI description, docs/reference/api.md and `examples/`, held against real nodes.
+//! The OpenAPI description, docs/guides/api.md and `examples/`, held against real nodes.
 
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, Lab, eventually};
-use model::api::{ChangeAnswer, ServiceInfo, Version, WatchLine};
+use model::api::{ChangeAnswer, ServiceInfo, WatchLine};
 use netd_client::{Client, WatchEvent};
 use serde_json::json;
 use tests::load::{Load, command, releases};
 use tests::managers::fresh;
 use tests::{SERVICE, in_cluster, in_lab, known, running};
 
-const MANUAL: &str = include_str!("../../../docs/reference/api.md");
 const GUIDE: &str = include_str!("../../../docs/guides/api.md");
 const SOON: Duration = Duration::from_secs(30);
 
@@ -30,13 +29,6 @@ fn every_route_answers_as_described() {
             node.start_runner()?;
         }
         n1.make_netns("box")?;
-        let version: Version = serde_json::from_str(&fresh(n1, "/v1/version")?)?;
-        for feature in version.features {
-            ensure!(
-                MANUAL.contains(&format!("`{feature}`")),
-                "docs/reference/api.md lacks {feature}"
-            );
-        }
         // Only the system's Python has Debian's jsonschema.
         let checked = Command::new("/usr/bin/python3")
             .arg(in_repository("tests/stories/api_reference/check_answers.py"))
@@ -45,11 +37,6 @@ fn every_route_answers_as_described() {
             .arg(n2.socket())
             .output()?;
         ensure!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
-        let table = String::from_utf8(checked.stdout)?;
-        ensure!(
-            MANUAL.contains(&format!("---|\n{table}\n")),
-            "the routes in docs/reference/api.md must be:\n{table}"
-        );
         Ok(())
     });
 }

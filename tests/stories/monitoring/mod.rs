@@ -197,13 +197,6 @@ fn metrics_are_served_and_listed(n1: &Host) -> anyhow::Result<()> {
         .stdout;
     ensure!(text.contains(CONNECTIONS), "{text}");
     ensure!(text.contains("# TYPE netd_node_finding "), "{text}");
-    for name in text
-        .lines()
-        .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
-    {
-        let manual = include_str!("../../../docs/reference/monitoring.md");
-        ensure!(manual.contains(&format!("`{name}`")), "the manual lacks {name}");
-    }
     let api = n1.sh(&format!("curl -si http://{LISTEN}/v1/status"))?.stdout;
     ensure!(api.starts_with("HTTP/1.1 404"), "{api}");
     let check = n1.sh("env NETD_METRICS__LISTEN=0.0.0.0:0 netd --check")?.all();

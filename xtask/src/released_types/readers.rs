@@ -2,25 +2,30 @@
 
 use std::path::Path;
 
+use anyhow::{Context, ensure};
+
 use super::read;
 use crate::build;
 
 /// The part that all releases share.
 const SOURCE: &str = "tests/stories/released_clients/reader.rs";
+/// The page with the table of routes: from release 0.6 on, in 0.5, and up to 0.4.
+const PAGES_OF_ROUTES: [&str; 3] = ["reference/routes.md", "reference/api.md", "api.md"];
 /// The ends of the routes that read a service or its logs, although they take `POST`.
 const POSTED_QUERIES: [&str; 2] = ["/logs", "}/preview"];
 
 /// The routes and their types come from the release's manual, which its own tests held against its daemon.
 pub(super) fn source(release_sources: &Path) -> anyhow::Result<String> {
-    // Releases up to 0.4 keep all pages in one directory.
-    let docs = release_sources.join("docs");
-    let page = if docs.join("reference").is_dir() {
-        "reference/api.md"
-    } else {
-        "api.md"
-    };
-    let manual = read(&docs.join(page))?;
+    let mut pages = PAGES_OF_ROUTES
+        .iter()
+        .map(|page| release_sources.join("docs").join(page));
+    let page = pages
+        .find(|page| page.is_file())
+        .context("the release's manual has no page of routes")?;
+    let manual = read(&page)?;
     let routes: String = manual.lines().filter_map(route).collect();
+    ensure!(!routes.is_empty(), "{} has no table of routes", page.display());
+
     Ok(format!(
         "{}\nroutes! {{\n{routes}}}\n",
         read(&build::root().join(SOURCE))?
@@ -43,4 +48,15 @@ fn route(row: &str) -> Option<String> {
         None => format!("get::<{answer}>"),
     };
     Some(format!("    {route:?} => {function},\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_routes_of_the_present_manual_are_found() {
+        let source = source(&build::root()).unwrap();
+        assert!(source.contains(r#""GET /v1/nodes" => get::<Vec<NodeView>>,"#));
+    }
 }

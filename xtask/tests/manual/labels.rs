@@ -1,4 +1,6 @@
 //! Compares the page of labels with the string literals of the product's code that begin with `netd.`.
+//!
+//! The page is generated from [`TABLE`], so this finds a label that the code uses without a row in that table.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,6 +9,7 @@ use std::path::Path;
 use crate::{has_extension, read_text_files, repository};
 
 const PAGE: &str = "docs/reference/labels.md";
+const TABLE: &str = "clients/docker/swarm/src/known_labels/table.rs";
 
 /// Literals that only look like labels: names of files, and prefixes by which policy recognises a misspelt label.
 const NOT_LABELS: [&str; 6] = [
@@ -18,12 +21,15 @@ const NOT_LABELS: [&str; 6] = [
     "netd.allow-to",
 ];
 
+/// Labels that the code names only by a prefix, since they end in a variable part.
+const PREFIXED_LABELS: [&str; 1] = ["netd.tmpfs-owner"];
+
 fn is_product_code(path: &Path) -> bool {
     let is_test = path
         .with_extension("")
         .iter()
         .any(|part| part.to_string_lossy().ends_with("tests"));
-    has_extension(path, "rs") && !is_test && !path.starts_with("xtask")
+    has_extension(path, "rs") && !is_test && !path.starts_with("xtask") && path != Path::new(TABLE)
 }
 
 /// Returns the labels that stand between two `quote` characters, without a final placeholder such as `.NAME`.
@@ -41,7 +47,7 @@ fn quoted_labels(text: &str, quote: char) -> Vec<String> {
 }
 
 fn labels_in_code() -> BTreeSet<String> {
-    let mut labels = BTreeSet::new();
+    let mut labels = BTreeSet::from(PREFIXED_LABELS.map(str::to_owned));
     for (path, text) in read_text_files() {
         if is_product_code(&path) {
             // Inline tests end their file, and contain labels that are misspelt on purpose.
@@ -69,7 +75,7 @@ fn the_page_lists_exactly_the_labels_of_the_code() {
     let undocumented = Vec::from_iter(in_code.difference(&on_page));
     assert!(
         undocumented.is_empty(),
-        "add {undocumented:?} to {PAGE}, or to NOT_LABELS"
+        "add {undocumented:?} to {TABLE}, or to NOT_LABELS"
     );
 
     let unknown = Vec::from_iter(on_page.difference(&in_code));

@@ -166,3 +166,14 @@ async fn serve_netavark(command: Cli) -> Result<Value, ApiError> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    #[test]
+    fn generated_reference_is_current() {
+        let text = manual_blocks::describe_program(super::Cli::command());
+        manual_blocks::check("commands.md", "netd-cni", &text);
+    }
+}

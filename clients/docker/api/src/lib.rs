@@ -68,16 +68,16 @@ struct Cli {
     /// dockerd's socket
     #[arg(long, default_value = "/run/docker.sock")]
     docker_socket: PathBuf,
-    /// The socket for Docker's clients
+    /// The socket for Docker's clients. If you change it, change it in netd-docker-api.socket too
     #[arg(long, default_value = "/run/netd/docker.sock")]
     listen: PathBuf,
-    /// A group that may use that socket. Its members are root on this node
+    /// A group that may use the socket of --listen; default: only root. Its members are root on this node
     #[arg(long, value_parser = access::parse_group)]
     group: Option<u32>,
-    /// The socket with the containers of all nodes
+    /// The socket with the containers of all nodes. If you change it, change it in netd-docker-api.socket too
     #[arg(long, default_value = "/run/netd/docker-all.sock")]
     listen_all: PathBuf,
-    /// A group that may use that socket. Its members are root on all nodes
+    /// A group that may use the socket of --listen-all; default: only root. Its members are root on all nodes
     #[arg(long, value_parser = access::parse_group)]
     all_group: Option<u32>,
 }
@@ -136,4 +136,15 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         local.serve_nodes(from_nodes),
     );
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    #[test]
+    fn generated_reference_is_current() {
+        let text = manual_blocks::describe_program(super::Cli::command());
+        manual_blocks::check("commands.md", "netd-docker-api", &text);
+    }
 }

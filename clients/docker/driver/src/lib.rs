@@ -86,3 +86,14 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     }
     UnixListener::bind(path)
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    #[test]
+    fn generated_reference_is_current() {
+        let text = manual_blocks::describe_program(super::Cli::command());
+        manual_blocks::check("commands.md", "netd-docker-driver", &text);
+    }
+}

@@ -188,6 +188,7 @@ pub(crate) struct AddressArgs {
     #[arg(long, value_name = "PORT")]
     gossip_port: Option<u16>,
     /// Announce this node in a registry while it is a manager: etcd://, consul:// or zk://, optionally with ?ttl=30s.
+    /// An entry lasts that long without renewal: 3s to 24h, by default 180s.
     #[arg(long, value_name = "URL")]
     announce: Option<String>,
 }

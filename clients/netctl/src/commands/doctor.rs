@@ -35,12 +35,13 @@ Examples:
   netctl doctor --node n2 -o wide
   netctl doctor --fix
 
-Exit codes: 0 no check failed, 4 netd cannot be reached, 5 a check failed.")]
+The exit status is 0 if no check has failed, 4 if netd cannot be reached, and 5 if a check has failed.")]
 pub(crate) struct DoctorArgs {
     /// Examine only this node, the local one, and the network between them; may be repeated.
     #[arg(long, value_name = "NODE", value_parser = parse_node_name)]
     node: Vec<String>,
-    /// Apply the safe fixes: raise the kernel's limits of neighbours and connections, and protect the state folder.
+    /// Apply the safe fixes: raise the kernel's limits of neighbours and connections, and protect the state folder. It
+    /// opens no port, changes no device or clock, starts nothing and deletes nothing.
     #[arg(long)]
     fix: bool,
     /// netd's configuration, read only while netd is down. Default: /etc/netd/config.toml, if it exists.

@@ -25,7 +25,9 @@ Examples:
   netctl exec -it web -- sh
   netctl exec -i -u postgres db.1 -- psql < dump.sql
 
-The exit code is the command's: 126 if it cannot be run, 127 if it is not found.";
+The exit status is the command's, or 128 plus the number of the signal that killed it. It is 126 if the program
+cannot be run or the user or directory does not exist, and 127 if the program is not found. If netctl cannot
+reach the task, it prints an error and exits with 1, 2 or 4.";
 
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
@@ -33,7 +35,7 @@ pub(crate) struct ExecArgs {
     /// Pass standard input to the command.
     #[arg(short, long)]
     interactive: bool,
-    /// Give the command a terminal.
+    /// Give the command a terminal, which merges its two outputs.
     #[arg(short, long)]
     tty: bool,
     /// User to run as, by name or number; default: the task's.

@@ -34,12 +34,25 @@ const DNS_CHALLENGE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Verb {
     /// List the routes with their services, their certificates, and their requests of the last 5 minutes.
-    #[command(visible_alias = "list", after_help = "Example:\n  netctl https ls")]
+    #[command(
+        visible_alias = "list",
+        after_help = "\
+Example:
+  netctl https ls
+
+The figures cover all nodes. A client that has left counts as 4xx. Percentiles are estimates, and leave out
+WebSockets. -o wide adds 3XX, P50 and P99."
+    )]
     Ls(ListArgs),
     /// Show the requests that the proxy has answered, from all its nodes.
-    #[command(
-        after_help = "Examples:\n  netctl https logs -f\n  netctl https logs shop.example.com --errors --tail 20"
-    )]
+    #[command(after_help = "\
+Examples:
+  netctl https logs -f
+  netctl https logs shop.example.com --errors --tail 20
+
+-o wide adds the version of HTTP, the route and the user agent. -o json prints an object for each request, with
+at_ms, hostname, route, client, protocol, method, host, path, status, bytes_in, bytes_out, duration_us,
+user_agent and error.")]
     Logs(AccessLogArgs),
     /// Replace the key of the account at the CA, and order all certificates anew, after a leak or a revocation.
     #[command(after_help = "Example:\n  netctl https rotate")]

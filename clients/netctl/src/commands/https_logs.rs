@@ -16,7 +16,8 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct AccessLogArgs {
-    /// Show only the requests for this name, or for NAME/PATH and the paths below it.
+    /// Show only the requests for this name, or for NAME/PATH and the paths below it. *.example.com selects every name
+    /// that this wildcard covers.
     name: Option<String>,
     /// Keep printing new requests.
     #[arg(short, long)]

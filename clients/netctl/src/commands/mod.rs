@@ -62,16 +62,31 @@ Examples:
   netctl network create app
   netctl service create web --network app --replicas 2 -- nginx -g 'daemon off;'
   netctl service publish 80                            :80 on every node
-  netctl status --watch
+  netctl status --watch";
 
-Exit codes: 0 done, 1 error, 2 usage, 3 not applied on all nodes in time, 4 netd cannot be reached, 5 degraded.";
+/// Each status that [`model::Code::exit`] can return, with all its causes. Scripts rely on them.
+const EXIT_STATUSES: &str = "\
+Exit status:
+  0  The command has succeeded.
+  1  The command has failed.
+  2  The usage or a value is wrong, or a name matches several objects.
+  3  The result is incomplete, and netd may still be working on it. For example, a change has not taken effect
+     in time, an update has paused or rolled back, a job or a dependency has failed, a node whose netd is
+     stopped still serves what the change closes, or a node has not answered for a list of volumes.
+  4  netd cannot be reached.
+  5  The command has worked, but found a problem, such as a published port without a listener.";
 
 /// Networks, names, virtual addresses and published ports over many Linux hosts.
 ///
 /// Commands that change something wait until every live node has applied the change, unless you pass --detach. Tables
 /// go to standard output, progress and errors to standard error.
 #[derive(Debug, Parser)]
-#[command(name = "netctl", version, after_help = EXAMPLES, arg_required_else_help = true)]
+#[command(
+    name = "netctl",
+    version,
+    after_help = format!("{EXAMPLES}\n\n{EXIT_STATUSES}"),
+    arg_required_else_help = true
+)]
 pub(crate) struct Cli {
     #[command(flatten)]
     pub(crate) common: Common,
@@ -202,4 +217,21 @@ pub(crate) async fn run(cli: Cli) -> Result<ExitCode, ApiError> {
         Noun::Completion { shell } => completion::print_script(shell),
     };
     result.map(|()| ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn generated_reference_is_current() {
+        // The page has a section of its own for the exit statuses.
+        let statuses = EXIT_STATUSES.trim_start_matches("Exit status:\n");
+        manual_blocks::check("commands.md", "exit statuses", &format!("```\n{statuses}\n```"));
+
+        let text = manual_blocks::describe_program(Cli::command().after_help(EXAMPLES));
+        manual_blocks::check("commands.md", "netctl", &text);
+    }
 }

@@ -28,9 +28,17 @@ pub(crate) enum Verb {
     )]
     Ls(ListArgs),
     /// Install netd on hosts over ssh, set up their Docker, and join them to this cluster.
-    #[command(
-        after_help = "Examples:\n  netctl node add --manager root@n2 root@n3\n  netctl node add me@198.51.100.4:2222 --dry-run\n  netctl node add pi@n5 --package netd_0.4.0-1_arm64.deb\n\nIt restarts no Docker. After a failure, repeat it."
-    )]
+    #[command(after_help = "\
+Examples:
+  netctl node add --manager root@n2 root@n3
+  netctl node add me@198.51.100.4:2222 --dry-run
+  netctl node add pi@n5 --package netd_0.6.0-1_arm64.deb
+
+It restarts no Docker. After a failure, repeat it.
+
+--manager also promotes the hosts that are workers already; the command never demotes one. For several hosts,
+give --advertise-addr and --data-path-addr a device.
+-o json prints the plan and the outcome as one object, and -q only the ids of the ready nodes.")]
     Add(node_add::AddArgs),
     /// Show the details of a node as JSON, with the verdict on it and its evidence.
     #[command(after_help = "Examples:\n  netctl node inspect n2\n  netctl node inspect n2 --from n3")]

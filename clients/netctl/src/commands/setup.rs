@@ -23,17 +23,20 @@ Examples:
   netctl setup --email me@example.com root@n2 root@n3     three managers, ready for HTTPS
   netctl setup root@n4                                    a further host
 
-Repeat the command after a failure: it plans only what is missing, and keeps what you have changed since.")]
+Repeat the command after a failure: it plans only what is missing, and keeps what you have changed since.
+-o json prints the plan and the outcome as one object, and -q only the ids of the ready nodes.")]
 pub(crate) struct SetupArgs {
     #[command(flatten)]
     options: SetupOptions,
     /// Floating address for the cluster, which must be free in the hosts' subnet; may be repeated.
     #[arg(long = "address", value_name = "ADDRESS", value_parser = address::parse_address)]
     addresses: Vec<IpAddr>,
-    /// Setting of a new cluster, as for netctl cluster update; may be repeated. It overrides setup's own choice.
+    /// Setting of a new cluster, as for netctl cluster update; may be repeated. It overrides setup's own choice. Turn
+    /// autolock on afterwards, so that you see its key.
     #[arg(long, value_name = "KEY=VALUE", value_parser = settings::parse_setting)]
     set: Vec<(String, String)>,
-    /// Apply the plan without asking. A new cluster then gets protection=strict only with --set.
+    /// Apply the plan without asking. A new cluster then gets protection=strict only with --set. Without a terminal, a
+    /// plan that changes something needs this flag.
     #[arg(short, long)]
     yes: bool,
     /// Only show the plan.

@@ -30,10 +30,12 @@ pub(crate) struct UiArgs {
     /// Address to serve on; port 0 takes a free one. Any address but loopback needs --token-file.
     #[arg(long, default_value = "127.0.0.1:0", value_name = "IP:PORT")]
     listen: SocketAddr,
-    /// File with a lasting token, in place of one-time links.
+    /// File with a lasting token, in place of one-time links. The token has 24 to 512 characters, and the file must not
+    /// be open to all users. After a change, restart the command, which signs out every tab.
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// DNS name that browsers may use, besides localhost and IP addresses; may be repeated.
+    /// DNS name that browsers may use, besides localhost and IP addresses; may be repeated. Other names get the status
+    /// 421, as a guard against DNS rebinding.
     #[arg(long, value_name = "NAME", value_parser = parse_host_name)]
     host: Vec<String>,
 }

@@ -5,7 +5,7 @@ use netd_leader::https::Stored;
 use netd_lifecycle::ClusterMember;
 use netd_util::clock::unix_secs;
 
-use super::exposition::Exposition;
+use super::{catalog, exposition::Exposition};
 
 /// Writes one series for each name. Does nothing on a worker, since the certificates are in the managers' log.
 pub(super) fn write(out: &mut Exposition, member: &ClusterMember) {
@@ -14,22 +14,13 @@ pub(super) fn write(out: &mut Exposition, member: &ClusterMember) {
     // The routes of one name share its certificate. The first has the shortest path.
     views.dedup_by(|route, first| route.name == first.name);
 
-    out.gauge(
-        "netd_https_issue_timestamp_seconds",
-        "Start of a public name's certificate.",
-    );
+    out.family(&catalog::HTTPS_ISSUE_TIMESTAMP_SECONDS);
     write_samples(out, &views, |view| view.issued_at);
 
-    out.gauge(
-        "netd_https_expiry_timestamp_seconds",
-        "End of a public name's certificate.",
-    );
+    out.family(&catalog::HTTPS_EXPIRY_TIMESTAMP_SECONDS);
     write_samples(out, &views, |view| view.expires_at);
 
-    out.gauge(
-        "netd_https_order_failed",
-        "Whether the last order for a name has failed.",
-    );
+    out.family(&catalog::HTTPS_ORDER_FAILED);
     write_samples(out, &views, |view| Some(view.order_failed.into()));
 }
 

@@ -9,7 +9,7 @@ use std::{
 use netd_lifecycle::{ClusterMember, MemberLocal};
 use netd_util::IgnorePoison;
 
-use super::exposition::Exposition;
+use super::{catalog, exposition::Exposition};
 
 /// Upper bounds of the buckets, in seconds.
 const BOUNDS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0];
@@ -58,8 +58,7 @@ impl ConvergenceTimes {
 
     pub(super) fn write(&self, out: &mut Exposition) {
         let histogram = self.0.lock().ignore_poison();
-        let help = "Time from the arrival of a revision until this node's kernel holds it.";
-        out.family("netd_convergence_seconds", "histogram", help);
+        out.family(&catalog::CONVERGENCE_SECONDS);
         for (bucket, bound) in histogram.buckets.iter().zip(BOUNDS) {
             out.suffixed("_bucket", &[("le", &bound.to_string())], bucket);
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use netd_lifecycle::ClusterMember;
 
-use super::exposition::Exposition;
+use super::{catalog, exposition::Exposition};
 
 /// The most edges that are exported, so that a port scan cannot flood Prometheus with series.
 const MAX_EDGES: usize = 200;
@@ -31,7 +31,7 @@ pub(super) async fn write(out: &mut Exposition, member: &ClusterMember) {
         }
     }
 
-    out.counter("netd_policy_denied_total", "Packets that no rule allowed.");
+    out.family(&catalog::POLICY_DENIED_TOTAL);
     for (labels, packets) in series {
         out.sample(&labels, packets);
     }

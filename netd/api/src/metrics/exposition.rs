@@ -8,30 +8,22 @@ use axum::{
 };
 use schemars::SchemaGenerator;
 
+use super::catalog::Family;
 use crate::http::signature::{Signature, SignaturePart};
 
-/// Builds the body of a scrape. Start a metric family with [`Self::gauge`] or [`Self::counter`], then add its
-/// samples.
+/// Builds the body of a scrape. Start a metric family with [`Self::family`], then add its samples.
 #[derive(Default)]
 pub(crate) struct Exposition {
     text: String,
     /// The family that samples are added to.
-    family: &'static str,
+    family: Option<&'static Family>,
 }
 
 impl Exposition {
-    pub(super) fn gauge(&mut self, name: &'static str, help: &str) -> &mut Self {
-        self.family(name, "gauge", help)
-    }
-
-    pub(super) fn counter(&mut self, name: &'static str, help: &str) -> &mut Self {
-        self.family(name, "counter", help)
-    }
-
-    /// Starts a family of the Prometheus type `kind`. The following samples belong to it.
-    pub(super) fn family(&mut self, name: &'static str, kind: &str, help: &str) -> &mut Self {
-        self.family = name;
-        self.text += &format!("# HELP {name} {help}\n# TYPE {name} {kind}\n");
+    /// Starts a family. The following samples belong to it.
+    pub(super) fn family(&mut self, family: &'static Family) -> &mut Self {
+        self.family = Some(family);
+        self.text += &family.header();
         self
     }
 
@@ -52,6 +44,12 @@ impl Exposition {
     /// Adds a sample whose name has a suffix, such as `_bucket`. Omits empty labels, which Prometheus treats as
     /// absent.
     pub(super) fn suffixed(&mut self, suffix: &str, labels: &[(&str, &str)], value: impl Display) {
+        debug_assert!(
+            self.family
+                .is_some_and(|family| labels.iter().all(|(name, _)| family.has_label(name))),
+            "the catalog lacks one of the labels {labels:?}"
+        );
+
         let escape = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
         let present = labels.iter().filter(|(_, text)| !text.is_empty());
         let pairs: Vec<String> = present
@@ -63,7 +61,8 @@ impl Exposition {
             format!("{{{}}}", pairs.join(","))
         };
 
-        self.text += &format!("{}{suffix}{labels} {value}\n", self.family);
+        let name = self.family.map_or("", Family::name);
+        self.text += &format!("{name}{suffix}{labels} {value}\n");
     }
 }
 

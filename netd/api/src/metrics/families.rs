@@ -1,6 +1,6 @@
 //! The metrics that netd reads from its own memory.
 //!
-//! Each function writes the metric families of one subsystem. docs/reference/monitoring.md lists them all.
+//! Each function writes the metric families of one subsystem.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +13,19 @@ use model::{
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_util::clock::since_epoch;
 
-use super::exposition::Exposition;
+use super::{catalog, exposition::Exposition};
 use crate::handlers::{cluster::quorum_of, problems, services};
 
 /// Writes the metrics that exist even outside a cluster.
 pub(super) fn write_daemon(out: &mut Exposition, daemon: &Daemon) {
-    out.gauge("netd_build_info", "Release of netd.")
+    out.family(&catalog::BUILD_INFO)
         .sample(&[("version", env!("CARGO_PKG_VERSION"))], 1);
 
     let member = daemon.cluster_now();
-    out.gauge("netd_cluster_joined", "Whether this node is in a cluster and unlocked.")
-        .flag(member.is_some());
+    out.family(&catalog::CLUSTER_JOINED).flag(member.is_some());
 
     let problems = member.map_or_else(|| daemon.problems(), |member| problems::of_this_node(daemon, &member));
-    out.gauge("netd_problems", "Problems of this node that `netctl status` lists.")
+    out.family(&catalog::PROBLEMS)
         .value(problems.iter().filter(|problem| problem.is_error()).count());
 }
 
@@ -48,23 +47,15 @@ fn write_node(out: &mut Exposition, member: &ClusterMember) {
         Datapath::Ebpf => "ebpf",
         Datapath::Ipvs => "ipvs",
     };
-    out.gauge("netd_node_info", "Name and data path of this node.")
+    out.family(&catalog::NODE_INFO)
         .sample(&[("node", &member.hostname), ("datapath", datapath)], 1);
-    out.gauge("netd_manager_connected", "Whether this node has a stream to a manager.")
+    out.family(&catalog::MANAGER_CONNECTED)
         .flag(*member.to_manager.connected().borrow());
 
     let (issued, expiry) = member.credentials().tls().validity();
     let [issued, expiry] = [issued, expiry].map(|time| since_epoch(time).as_secs());
-    out.gauge(
-        "netd_certificate_issue_timestamp_seconds",
-        "Start of this node's certificate.",
-    )
-    .value(issued);
-    out.gauge(
-        "netd_certificate_expiry_timestamp_seconds",
-        "End of this node's certificate.",
-    )
-    .value(expiry);
+    out.family(&catalog::CERTIFICATE_ISSUE_TIMESTAMP_SECONDS).value(issued);
+    out.family(&catalog::CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS).value(expiry);
 }
 
 /// Writes how this node judges the cluster's nodes: each fault that it has found, and the totals by health.
@@ -73,7 +64,7 @@ fn write_peer_health(out: &mut Exposition, member: &ClusterMember) {
     let facts = member.facts();
     let health = |id| view::shown_health(&facts, member.me, id);
 
-    out.gauge("netd_node_finding", "A finding of this node's verdict on a member.");
+    out.family(&catalog::NODE_FINDING);
     let unreached = facts
         .unreached
         .iter()
@@ -87,7 +78,7 @@ fn write_peer_health(out: &mut Exposition, member: &ClusterMember) {
         out.sample(&[("peer", peer), ("peer_id", &id.to_string()), ("finding", finding)], 1);
     }
 
-    out.gauge("netd_members", "Nodes of the cluster, as this node sees them.");
+    out.family(&catalog::MEMBERS);
     for (state, wanted) in [
         ("ready", NodeHealth::Ready),
         ("daemon_down", NodeHealth::DaemonDown),
@@ -101,10 +92,7 @@ fn write_peer_health(out: &mut Exposition, member: &ClusterMember) {
 
 fn write_floating_addresses(out: &mut Exposition, member: &ClusterMember) {
     let views = floating::views(&member.intent(), &member.facts());
-    out.gauge(
-        "netd_address_held",
-        "Whether this node holds an address of the cluster.",
-    );
+    out.family(&catalog::ADDRESS_HELD);
     for view in &views {
         out.sample(
             &[("address", &view.address.to_string())],
@@ -112,10 +100,7 @@ fn write_floating_addresses(out: &mut Exposition, member: &ClusterMember) {
         );
     }
 
-    out.gauge(
-        "netd_address_nodes",
-        "Nodes that hold an address of the cluster, or could take it.",
-    );
+    out.family(&catalog::ADDRESS_NODES);
     for view in &views {
         for (state, count) in [
             ("holding", view.holder.iter().count()),
@@ -127,34 +112,28 @@ fn write_floating_addresses(out: &mut Exposition, member: &ClusterMember) {
 }
 
 fn write_raft(out: &mut Exposition, member: &ClusterMember) {
-    out.gauge("netd_raft_is_leader", "Whether this node leads the managers.")
-        .flag(member.leading().is_some());
+    out.family(&catalog::RAFT_IS_LEADER).flag(member.leading().is_some());
 
     let Some(manager) = member.manager_now() else { return };
     let quorum = quorum_of(member, &manager);
-    out.gauge("netd_raft_term", "Raft term; each election raises it.")
-        .value(quorum.term);
-    out.gauge("netd_raft_voters", "Managers that vote.")
-        .value(quorum.voters);
-    out.gauge("netd_raft_reachable_voters", "Voters that this manager reaches.")
-        .value(quorum.reachable);
+    out.family(&catalog::RAFT_TERM).value(quorum.term);
+    out.family(&catalog::RAFT_VOTERS).value(quorum.voters);
+    out.family(&catalog::RAFT_REACHABLE_VOTERS).value(quorum.reachable);
 }
 
 fn write_reconciler(out: &mut Exposition, member: &ClusterMember) {
     let reconciled = member.reconciled();
-    out.gauge("netd_intent_revision", "Newest revision that this node knows.")
-        .value(member.intent().revision);
-    out.gauge("netd_reconcile_revision", "Newest revision that its kernel holds.")
-        .value(reconciled.applied);
-    out.counter("netd_reconcile_passes_total", "Passes of the reconciler.")
+    out.family(&catalog::INTENT_REVISION).value(member.intent().revision);
+    out.family(&catalog::RECONCILE_REVISION).value(reconciled.applied);
+    out.family(&catalog::RECONCILE_PASSES_TOTAL)
         .value(reconciled.writes.runs);
-    out.counter("netd_reconcile_writes_total", "Writes to the kernel.")
+    out.family(&catalog::RECONCILE_WRITES_TOTAL)
         .value(reconciled.writes.total);
 }
 
 fn write_address_usage(out: &mut Exposition, member: &ClusterMember) {
     let intent = member.intent();
-    out.gauge("netd_network_addresses", "Used and free addresses of a network.");
+    out.family(&catalog::NETWORK_ADDRESSES);
     for (name, usage) in cluster::addresses::usage(&intent, &member.facts(), |name| !intent.fields.is_removed(name)) {
         for (state, count) in [("used", usage.used), ("free", usage.capacity - usage.used)] {
             out.sample(&[("network", name.as_str()), ("state", state)], count);
@@ -164,20 +143,17 @@ fn write_address_usage(out: &mut Exposition, member: &ClusterMember) {
 
 fn write_encryption(out: &mut Exposition, member: &ClusterMember) {
     let view = member.encryption().unwrap_or_default();
-    out.gauge("netd_encryption_on", "Whether this node has only the encrypted tunnel.")
+    out.family(&catalog::ENCRYPTION_ON)
         .flag(view.phase == EncryptionPhase::On);
 
     // Host names may repeat, so each series also has the node's id.
     let peers = Vec::from_iter(view.peers.iter().map(|peer| (peer.node.to_string(), peer)));
-    out.gauge("netd_encryption_peer_up", "Whether a node answers through WireGuard.");
+    out.family(&catalog::ENCRYPTION_PEER_UP);
     for (id, peer) in &peers {
         out.sample(&[("peer", &peer.hostname), ("peer_id", id)], u8::from(peer.reached));
     }
 
-    out.gauge(
-        "netd_encryption_handshake_age_seconds",
-        "Time since the last handshake with a node.",
-    );
+    out.family(&catalog::ENCRYPTION_HANDSHAKE_AGE_SECONDS);
     for (id, peer) in &peers {
         if let Some(age) = peer.handshake_age_s {
             out.sample(&[("peer", &peer.hostname), ("peer_id", id)], age);
@@ -200,7 +176,7 @@ fn write_backends(out: &mut Exposition, member: &ClusterMember) {
     };
     let service_views: Vec<ServiceView> = intent.services.keys().filter_map(view).collect();
 
-    out.gauge("netd_vip_backends", "Endpoints of a service, as this node sees them.");
+    out.family(&catalog::VIP_BACKENDS);
     for service in &service_views {
         for state in ["ready", "starting", "draining", "down"] {
             let backends = service
@@ -214,10 +190,7 @@ fn write_backends(out: &mut Exposition, member: &ClusterMember) {
         }
     }
 
-    out.gauge(
-        "netd_service_tasks",
-        "Desired and ready tasks of a service that is no job.",
-    );
+    out.family(&catalog::SERVICE_TASKS);
     for service in service_views.iter().filter(|view| view.service.spec.job.is_none()) {
         for (state, count) in [("desired", service.wanted), ("ready", service.ready)] {
             out.sample(&[("service", service.name.as_str()), ("state", state)], count);
@@ -241,13 +214,9 @@ fn write_dns(out: &mut Exposition, member: &ClusterMember) {
         stats.replies.entry(usual).or_default();
     }
 
-    out.counter("netd_dns_requests_total", "Answered queries of this node's tasks.");
+    out.family(&catalog::DNS_REQUESTS_TOTAL);
     for (rcode, count) in stats.replies {
         out.sample(&[("rcode", rcode)], count);
     }
-    out.counter(
-        "netd_dns_upstream_failures_total",
-        "Queries for foreign names that no resolver answered.",
-    )
-    .value(stats.failed);
+    out.family(&catalog::DNS_UPSTREAM_FAILURES_TOTAL).value(stats.failed);
 }

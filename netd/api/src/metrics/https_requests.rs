@@ -2,7 +2,7 @@
 
 use netd_https::traffic::{Counts, LATENCY_BOUNDS_US, STATUS_CLASSES};
 
-use super::exposition::Exposition;
+use super::{catalog, exposition::Exposition};
 use crate::https_traffic::LocalTraffic;
 
 const MICROSECONDS_PER_SECOND: f64 = 1e6;
@@ -14,7 +14,7 @@ pub(super) fn write(out: &mut Exposition, traffic: &LocalTraffic) {
         return;
     }
 
-    out.counter("netd_https_requests_total", "Requests for a route, by status class.");
+    out.family(&catalog::HTTPS_REQUESTS_TOTAL);
     for (route, target, counts) in counters.totals() {
         let service = target.service.as_str();
         for (class, count) in STATUS_CLASSES.into_iter().zip(counts.statuses) {
@@ -22,13 +22,12 @@ pub(super) fn write(out: &mut Exposition, traffic: &LocalTraffic) {
         }
     }
 
-    let help = "Time from the start of a request to the end of its response, without WebSockets.";
-    out.family("netd_https_request_duration_seconds", "histogram", help);
+    out.family(&catalog::HTTPS_REQUEST_DURATION_SECONDS);
     for (route, target, counts) in counters.totals() {
         write_histogram(out, [("route", route), ("service", target.service.as_str())], counts);
     }
 
-    out.counter("netd_https_unrouted_requests_total", "Requests that matched no route.")
+    out.family(&catalog::HTTPS_UNROUTED_REQUESTS_TOTAL)
         .value(counters.unrouted());
 }
 

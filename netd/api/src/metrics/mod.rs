@@ -1,9 +1,10 @@
 //! Prometheus metrics. A node answers from its own view and kernel, so a scrape never waits for another node.
 //!
 //! They are served in three places: `/v1/metrics` on the socket, a TCP port (`listener`), and the loopback
-//! interface of monitoring tasks (`in_tasks`). `exposition` writes the text format, and the other modules
-//! supply the values.
+//! interface of monitoring tasks (`in_tasks`). `catalog` declares the metrics, `exposition` writes the text format,
+//! and the other modules supply the values.
 
+mod catalog;
 mod certificates;
 mod convergence;
 mod denials;

@@ -12,7 +12,7 @@ use model::{
 use netd_lifecycle::{ClusterMember, MemberLocal};
 use tokio::sync::Mutex;
 
-use super::exposition::Exposition;
+use super::{catalog, exposition::Exposition};
 use crate::handlers::flows::reading;
 
 #[derive(Clone, Default)]
@@ -80,11 +80,7 @@ impl TrafficTotals {
 
     pub(super) async fn write(&self, out: &mut Exposition, member: &Arc<ClusterMember>) {
         let readable = self.update(member).await;
-        out.gauge(
-            "netd_traffic_readable",
-            "Whether this scrape could read the traffic counters.",
-        )
-        .flag(readable);
+        out.family(&catalog::TRAFFIC_READABLE).flag(readable);
         write_totals(out, &self.0.lock().await.totals);
     }
 }
@@ -96,35 +92,29 @@ fn write_totals(out: &mut Exposition, totals: &BTreeMap<Option<Name>, Totals>) {
             .filter_map(|(name, counts)| Some((("service", name.as_ref()?.as_str()), counts)))
     };
 
-    out.counter("netd_service_connections_total", "Connections that this node balanced.");
+    out.family(&catalog::SERVICE_CONNECTIONS_TOTAL);
     for (service, counts) in services() {
         out.sample(&[service], counts.flows.connections);
     }
 
-    out.counter("netd_service_bytes_total", "Bytes from clients (in) and to them (out).");
+    out.family(&catalog::SERVICE_BYTES_TOTAL);
     for (service, counts) in services() {
         out.sample(&[service, ("direction", "in")], counts.flows.bytes_in);
         out.sample(&[service, ("direction", "out")], counts.flows.bytes_out);
     }
 
-    out.counter(
-        "netd_service_retransmissions_total",
-        "Clients' repeated SYNs, and TCP segments that local backends sent again.",
-    );
+    out.family(&catalog::SERVICE_RETRANSMISSIONS_TOTAL);
     for (service, counts) in services() {
         out.sample(&[service], counts.flows.retransmissions);
     }
 
-    out.counter(
-        "netd_task_bytes_total",
-        "All bytes that local backends received (in) and sent (out).",
-    );
+    out.family(&catalog::TASK_BYTES_TOTAL);
     for (service, counts) in services() {
         out.sample(&[service, ("direction", "in")], counts.task_bytes_in);
         out.sample(&[service, ("direction", "out")], counts.task_bytes_out);
     }
 
-    out.counter("netd_drops_total", "Dropped or refused packets.");
+    out.family(&catalog::DROPS_TOTAL);
     for (name, counts) in totals {
         for (reason, packets) in &counts.flows.drops {
             out.sample(

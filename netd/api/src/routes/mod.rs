@@ -4,6 +4,8 @@
 //! whether the leader first confirms its lead; see [`Leadership`](crate::forward::change::Leadership).
 
 mod openapi;
+#[cfg(test)]
+mod reference;
 mod route;
 
 use std::sync::Arc;
@@ -54,27 +56,34 @@ use crate::{
     },
 };
 
-/// What `/v1/version` announces. docs/reference/api.md lists each. Never remove one.
+/// The features that `/v1/version` announces, after the version of the API and the release that brought them. Never
+/// remove one.
 #[rustfmt::skip]
-const FEATURES: &[&str] = &[
-    "openapi", "roles", "audit-log", "worker-forwarding", "if-match", "request-ids", "patch", "reasons", "paging",
-    "watches", "events", "runners", "runner-status", "containers", "task-history", "exec", "trace", "streams",
-    "node-header", "doctor", "proxies", "endpoint-health", "endpoint-weights", "sticky", "endpoint-aliases",
-    "reservations", "docker-endpoints", "ephemeral-endpoints", "undrain", "take-ports", "secrets", "configs",
-    "jobs", "flows", "metrics", "meta", "annotations", "network-labels", "service-aliases", "file-watches",
-    "watch-revisions",
-    "advertise", "addresses", "docker-networks", "ca-key",
-    "endpoint-dns", "literal-aliases",
-    "further-subnets", "prefer",
-    "port-ranges", "attachments", "devices",
-    "node-access",
-    "fixed-addresses", "small-subnets",
-    "encryption", "behind-nat",
-    "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
-    "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy", "status-summary",
-    "stay-all", "gateway", "https-routes", "https-traffic", "site-update-order",
-    "egress", "moved-addresses", "forward",
-    "guards", "volume-release", "awaited-nodes", "problem-details", "stack-preview",
+const FEATURES: &[(&str, &str, &[&str])] = &[
+    ("1.1", "0.2", &[
+        "openapi", "roles", "audit-log", "worker-forwarding", "if-match", "request-ids", "patch", "reasons", "paging",
+        "watches", "events", "runners", "runner-status", "containers", "task-history", "exec", "trace", "streams",
+        "node-header", "doctor", "proxies", "endpoint-health", "endpoint-weights", "sticky", "endpoint-aliases",
+        "reservations", "docker-endpoints", "ephemeral-endpoints", "undrain", "take-ports", "secrets", "configs",
+        "jobs", "flows", "metrics", "meta", "annotations", "network-labels", "service-aliases", "file-watches",
+        "watch-revisions",
+    ]),
+    ("1.2", "0.3", &[
+        "advertise", "addresses", "docker-networks", "ca-key", "endpoint-dns", "literal-aliases", "further-subnets",
+        "prefer", "port-ranges", "attachments", "devices", "node-access", "fixed-addresses", "small-subnets",
+        "encryption", "behind-nat",
+    ]),
+    ("1.3", "0.4", &[
+        "upgrade", "behaviour", "volumes", "volume-moves", "cut-off", "recovery", "verdicts", "log-level", "datapath",
+        "drain-delay", "read-metrics", "task-bytes", "https", "images", "policy", "status-summary",
+    ]),
+    ("1.4", "0.5", &[
+        "stay-all", "gateway", "https-routes", "https-traffic", "site-update-order", "egress", "moved-addresses",
+        "forward",
+    ]),
+    ("1.5", "0.6", &[
+        "guards", "volume-release", "awaited-nodes", "problem-details", "stack-preview",
+    ]),
 ];
 
 /// Lists the public routes. The columns are: request, answering node, required role, handler and summary.
@@ -84,17 +93,17 @@ fn socket_routes() -> Vec<Route> {
         route("GET /v1/version", Here, Read, versions, "Versions and features"),
         route("GET /v1/openapi.json", Here, Read, description, "The OpenAPI description"),
         route("GET /v1/healthz", Here, Read, status::healthz, "Whether netd is alive"),
-        route("GET /v1/readyz", Here, Read, status::readyz, "Whether its first plan is applied"),
+        route("GET /v1/readyz", Here, Read, status::readyz, "Whether netd has applied its first plan"),
         route("GET /v1/status", Here, Read, status::status, "Everything that this node knows").on_any_node(),
         route("GET /v1/status/summary", Here, Read, status::summary,
-            "The same without a large cluster's healthy backends"),
+            "The status without a large cluster's healthy backends"),
         route("GET /v1/convergence", Reports, Read, status::convergence, "The nodes that have a revision"),
         route("GET /v1/metrics", Here, Read, metrics::scrape, "This node's metrics, for Prometheus").on_any_node(),
         route("GET /v1/flows", Here, Read, flows::all, "Traffic counters of all nodes"),
         route("GET /v1/flows/local", Here, Read, flows::local, "Traffic counters of this node").on_any_node(),
         route("POST /v1/audit", Here, Administer, audit::record, "Add a line to the audit log, as root"),
         route("GET /v1/log-level", Here, Read, diagnosis::log_level, "The level of this node's log").on_any_node(),
-        route("PUT /v1/log-level", Here, Administer, diagnosis::set_log_level, "Change it").on_any_node(),
+        route("PUT /v1/log-level", Here, Administer, diagnosis::set_log_level, "Change the log level").on_any_node(),
         route("GET /v1/datapath", Here, Read, datapath::choice, "This node's data path, and why").on_any_node(),
         route("GET /v1/cluster/outages", Here, Read, diagnosis::outages, "Nodes that lack netd or netd-run"),
         route("GET /v1/cluster/bypassed-rules", Reports, Read, datapath::bypassed, "Hosts' rules that eBPF bypasses"),
@@ -141,11 +150,12 @@ fn socket_routes() -> Vec<Route> {
         route("DELETE /v1/nodes/{id}", Leader(Assumed), Administer, nodes::remove, "Remove a node"),
         route("POST /v1/nodes/{id}/role", Leader(Assumed), Administer, nodes::set_role, "Promote or demote"),
         route("POST /v1/nodes/{id}/rekey", Leader(Confirmed), Administer, encryption::rekey,
-            "Replace its WireGuard key"),
+            "Replace a node's WireGuard key"),
         route("GET /v1/nodes/{id}/access", View, Read, node_access::get, "What root on a node may do"),
         route("PUT /v1/nodes/{id}/access", Leader(Assumed), Administer, node_access::set,
             "Give a worker its own access"),
-        route("GET /v1/nodes/{id}/verdict", Here, Read, diagnosis::verdict, "Whether it serves, and why").on_any_node(),
+        route("GET /v1/nodes/{id}/verdict", Here, Read, diagnosis::verdict, "Whether a node serves, and why")
+            .on_any_node(),
         route("GET /v1/nodes/{id}/tasks", Reports, Read, tasks::list_on_node, "Tasks of a node"),
         route("POST /v1/nodes/{id}/stream", Here, Operate, streams::open, "Connect to a program on a node"),
         route("GET /v1/addresses", Here, Read, addresses::list, "List the cluster's addresses"),
@@ -164,14 +174,14 @@ fn socket_routes() -> Vec<Route> {
         route("POST /v1/policy/check", Here, Read, policy::views::check, "Whether a connection would pass"),
         route("GET /v1/policy/local", Here, Read, policy::views::local, "The traffic of this node").on_any_node(),
         route("POST /v1/policy/reset", Here, Operate, policy::views::reset, "Forget the counted traffic"),
-        route("POST /v1/policy/reset/local", Here, Operate, policy::views::reset_here, "The same on this node")
+        route("POST /v1/policy/reset/local", Here, Operate, policy::views::reset_here, "Forget this node's traffic")
             .on_any_node(),
         route("POST /v1/policy/rules", Leader(Confirmed), Operate, policy::changes::change_rules,
             "Add and remove rules"),
         route("GET /v1/volumes", Here, Read, search::list, "Volumes of all nodes"),
         route("GET /v1/volumes/local", Here, Read, search::list_here, "Volumes of this node").on_any_node(),
         route("POST /v1/volumes/search", Here, Operate, search::search, "Find volumes and paths on all nodes"),
-        route("POST /v1/volumes/search/local", Here, Operate, search::search_here, "The same on this node")
+        route("POST /v1/volumes/search/local", Here, Operate, search::search_here, "Search only this node")
             .on_any_node(),
         route("POST /v1/volumes/declared", Here, Operate, search::declared, "The volumes that an image declares"),
         route("GET /v1/volumes/register", Reports, Read, copies::register, "The copies that the log has recorded"),
@@ -182,14 +192,15 @@ fn socket_routes() -> Vec<Route> {
         route("POST /v1/volumes/{name}/move", Leader(Assumed), Operate, moves::begin, "Begin a move"),
         route("GET /v1/volumes/{name}/move", Leader(Assumed), Read, moves::show, "Progress of a move"),
         route("DELETE /v1/volumes/{name}/move", Leader(Assumed), Operate, moves::cancel, "Cancel a move"),
-        route("POST /v1/volumes/{name}/use", Leader(Assumed), Operate, copies::choose, "Send its tasks to one copy"),
+        route("POST /v1/volumes/{name}/use", Leader(Assumed), Operate, copies::choose,
+            "Send a volume's tasks to one copy"),
         route("POST /v1/volumes/{name}/remove", Leader(Assumed), Operate, copies::remove, "Delete one copy"),
         route("GET /v1/images", Here, Read, images::list, "Pushed images of all nodes"),
         route("GET /v1/images/local", Here, Read, images::list_here, "Pushed images of this node").on_any_node(),
         route("GET /v1/images/rollbacks", Leader(Assumed), Read, deployments::list_images,
-            "Those that rollbacks of stacks need"),
+            "The images that rollbacks of stacks need"),
         route("POST /v1/images/upload", Here, Operate, images::upload, "Send an image to one node"),
-        route("POST /v1/images/copies", Leader(Assumed), Operate, images::copy, "Copy it to further nodes"),
+        route("POST /v1/images/copies", Leader(Assumed), Operate, images::copy, "Copy an image to more nodes"),
 
         route("GET /v1/https", Reports, Read, https::list, "Public names and their certificates"),
         route("GET /v1/https/proxy", Reports, Read, https::proxy, "The revision that the proxy has loaded"),
@@ -221,7 +232,7 @@ fn socket_routes() -> Vec<Route> {
         route("POST /v1/services/{name}/update", Leader(Assumed), Operate, service_update::replace,
             "Replace the specification"),
         route("POST /v1/services/{name}/rollback", Leader(Assumed), Operate, services::rollback,
-            "Restore the previous one"),
+            "Restore the previous specification"),
         route("POST /v1/services/{name}/rebalance", Leader(Assumed), Operate, placement::rebalance,
             "Spread tasks anew"),
         route("POST /v1/services/{name}/preview", Leader(Assumed), Operate, placement::preview,
@@ -244,7 +255,7 @@ fn socket_routes() -> Vec<Route> {
         route("GET /v1/stacks/{name}/deployment", Leader(Assumed), Read, deployments::inspect,
             "What the last deployment has changed"),
         route("POST /v1/stacks/{name}/deployment/close", Leader(Assumed), Operate, deployments::close,
-            "End that deployment"),
+            "End the last deployment"),
         route("POST /v1/publish", Leader(Assumed), Operate, ports::publish, "Publish a port"),
         route("POST /v1/unpublish", Leader(Assumed), Operate, ports::unpublish, "Withdraw a port"),
         route("GET /v1/watch", Here, Read, watch::watch, "Follow changes"),
@@ -271,7 +282,7 @@ fn socket_routes() -> Vec<Route> {
         route("GET /v1/endpoints", Here, Read, endpoints::list, "List this node's endpoints"),
         route("PUT /v1/endpoints/{id}", Here, Operate, endpoints::attach, "Attach a namespace"),
         route("GET /v1/endpoints/{id}", Here, Read, endpoints::inspect, "One endpoint"),
-        route("DELETE /v1/endpoints/{id}", Here, Operate, endpoints::detach, "Detach it"),
+        route("DELETE /v1/endpoints/{id}", Here, Operate, endpoints::detach, "Detach a namespace"),
         route("POST /v1/endpoints/{id}/drain", Here, Operate, endpoints::drain, "Stop new flows, await the rest"),
         route("DELETE /v1/endpoints/{id}/drain", Here, Operate, endpoints::undrain, "Take a drain back"),
         route("PUT /v1/endpoints/{id}/health", Here, Operate, endpoints::set_health, "Report its health"),
@@ -287,7 +298,8 @@ fn socket_routes() -> Vec<Route> {
 }
 
 async fn versions(State(daemon): State<ApiState>) -> Answer<Version> {
-    version::version(&daemon, FEATURES)
+    let features = Vec::from_iter(FEATURES.iter().flat_map(|(_, _, names)| names.iter().copied()));
+    version::version(&daemon, &features)
 }
 
 async fn description() -> Answer<serde_json::Value> {

@@ -58,7 +58,7 @@ pub(super) const TABLE: &[Setting] = &[
         range: "1024 to 65535",
         default: "7947",
         example: "7947",
-        help: "UDP port of WireGuard",
+        help: "UDP port of WireGuard; a change interrupts an encrypted data path for a moment",
         set: |fields, value| {
             let port = value.parse().ok().filter(|port| *port >= FIRST_UNPRIVILEGED_PORT)?;
             fields.encryption_port = (port != DEFAULT_PORT).then_some(port);
@@ -145,7 +145,7 @@ pub(super) const TABLE: &[Setting] = &[
         range: "start-first or stop-first",
         default: "stop-first",
         example: "start-first",
-        help: "order of updates for services with an HTTPS route and without data, unless they name one",
+        help: "order of updates for services with an HTTPS route and without writable data, unless they name one",
         set: |fields, value| {
             fields.sites_start_first = match value.to_ascii_lowercase().as_str() {
                 "start-first" => true,
@@ -210,7 +210,7 @@ pub(super) const TABLE: &[Setting] = &[
         range: "PEM with certificates and no key, or system",
         default: "system",
         example: "system",
-        help: "the roots that netd trusts when it connects to acme-directory",
+        help: "the root certificates that netd trusts when it connects to acme-directory; netctl takes a file's path",
         set: |fields, value| {
             // Every node gets the settings, so they must not contain a private key.
             let is_public_pem = value.contains("-----BEGIN CERTIFICATE-----") && !value.contains("PRIVATE KEY");

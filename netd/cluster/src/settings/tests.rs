@@ -93,3 +93,29 @@ fn a_value_must_fit_the_cluster() {
         );
     }
 }
+
+#[test]
+fn generated_reference_is_current() {
+    use manual_blocks::{Table, code, escape};
+
+    // A node omits `worker-access` unless it knows the value.
+    let mut settings = views(&Intent::default(), Some(worker_access::DEFAULT));
+    assert_eq!(settings.len(), Key::ALL.len() + TABLE.len());
+    settings.sort_by(|a, b| a.key.cmp(&b.key));
+
+    let mut table = Table::new(["key", "default", "values", "meaning"]);
+    for setting in settings {
+        let default = match setting.default.as_str() {
+            "" => "none".to_owned(),
+            words if words.contains(' ') => words.to_owned(),
+            value => code([value]),
+        };
+        table.add_row([
+            &code([setting.key]),
+            &default,
+            &escape(&setting.range),
+            &escape(&setting.help),
+        ]);
+    }
+    manual_blocks::check("configuration.md", "cluster settings", &table.to_string());
+}

@@ -38,12 +38,14 @@ Examples:
   netctl forward 15432:db:5432 8080:web:80
   netctl forward --socket ssh://root@n1 db.2:5432
 
-The service needs no published port. Every user of this machine can connect to the local port.";
+The service needs no published port. Every user of this machine can connect to the local port.
+If a task uses the host's or another service's network, only the listeners of its own processes are reached.";
 
 #[derive(Debug, Args)]
 #[command(after_help = HELP)]
 pub(crate) struct ForwardArgs {
-    /// Service or task, and its TCP port. LOCAL is the port on this machine; default: PORT; 0 takes a free one.
+    /// Service or task, and its TCP port. LOCAL is the port on this machine; default: PORT; 0 takes a free one. netctl
+    /// listens on 127.0.0.1 and ::1. PORT is the port on which the task listens, not a published one.
     #[arg(required = true, value_name = "[LOCAL:]SERVICE:PORT")]
     mappings: Vec<Mapping>,
 }

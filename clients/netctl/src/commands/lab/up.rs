@@ -32,7 +32,7 @@ const QUOTED_LOG_LINES: usize = 5;
 
 #[derive(Debug, Args)]
 pub(super) struct UpArgs {
-    /// Number of nodes.
+    /// Number of nodes, at most 64.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=i64::from(MAX_NODES)))]
     nodes: u8,
     /// How many of the nodes are managers.

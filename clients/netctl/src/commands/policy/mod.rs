@@ -37,7 +37,12 @@ pub(crate) enum Verb {
     #[command(visible_alias = "remove", after_help = "Example:\n  netctl policy rm web db:5432")]
     Rm(RuleArgs),
     /// Say whether a connection would pass, without sending anything.
-    #[command(after_help = "Example:\n  netctl policy check web db:5432")]
+    #[command(after_help = "\
+Example:
+  netctl policy check web db:5432
+
+The check follows a VIP, a published port at nodes:PORT, the client's --egress, and a gateway on the way. It
+assumes that the gateway does not masquerade into the network. A trace sees that too.")]
     Check {
         /// A service, an address, nodes or outside.
         from: String,

@@ -44,7 +44,7 @@ pub(super) struct ListFlags {
     /// Remove a published port, a range, or a part of one.
     #[arg(long, value_name = "PORT[/PROTO]")]
     publish_rm: Vec<Ports>,
-    /// Set a label.
+    /// Set a label. As with --label, one that begins with netd. can publish a site, set policy or narrow access.
     #[arg(long, value_name = "NAME=VALUE")]
     label_add: Vec<Pair>,
     /// Remove a label.

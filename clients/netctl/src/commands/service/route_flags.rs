@@ -11,16 +11,18 @@ use model::{
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Options of https://NAME")]
 pub(crate) struct RouteFlags {
-    /// The secret that holds your own chain and key as PEM; "" lets netd order a certificate.
+    /// The secret that holds your own chain and key as PEM; "" lets netd order a certificate. It holds for all routes
+    /// of the name.
     #[arg(long, value_name = "SECRET")]
     certificate: Option<String>,
     /// How netd proves control of the name. Default: dns for a wildcard, else http.
     #[arg(long, value_name = "http|dns")]
     challenge: Option<String>,
-    /// Redirect to this URL, followed by the rest of the path; "" leads to the tasks again.
+    /// Redirect to this URL, followed by the rest of the path; "" leads to the tasks again. The status is 308.
     #[arg(long, value_name = "URL")]
     redirect: Option<String>,
-    /// Remove the route's path from each request, so that the tasks see /api/users as /users.
+    /// Remove the route's path from each request, so that the tasks see /api/users as /users. The header
+    /// X-Forwarded-Prefix names the path.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     strip_prefix: Option<bool>,
     /// Ask for a password. The secret has a line USER:PASSWORD for each user; none lets everybody pass.
@@ -32,7 +34,8 @@ pub(crate) struct RouteFlags {
     /// Leave this header to the application again. May be repeated.
     #[arg(long, value_name = "NAME")]
     header_rm: Vec<String>,
-    /// What the tasks speak: HTTP/1.1 (default), HTTP/2 without TLS as for gRPC, or TLS.
+    /// What the tasks speak: HTTP/1.1 (default), HTTP/2 without TLS as for gRPC, or TLS. With tls, the proxy accepts
+    /// any certificate.
     #[arg(long, value_name = "http|h2c|tls")]
     upstream: Option<String>,
     /// Take the route from the service that has it, with its options, and without losing a request.

@@ -33,7 +33,8 @@ pub(crate) struct Deploy {
     /// Give the nodes the credentials of `docker login` for each image's registry.
     #[arg(long)]
     pub(super) with_registry_auth: bool,
-    /// When to check an image and pin its tag to a digest.
+    /// When to check an image and pin its tag to a digest. With changed, that happens only if the file names another
+    /// image than before.
     #[arg(long, value_enum, default_value = "always", value_name = "WHEN")]
     pub(super) resolve_image: Resolve,
     #[command(flatten)]

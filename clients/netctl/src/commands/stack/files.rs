@@ -16,7 +16,8 @@ use crate::{
 
 #[derive(Debug, Args)]
 pub(crate) struct Files {
-    /// Compose file, or - for standard input; may be repeated, and later files override earlier ones.
+    /// Compose file, or - for standard input; may be repeated, and later files override earlier ones. With --spec
+    /// compose, the default is compose.yaml with compose.override.yaml.
     #[arg(short, long, value_name = "FILE", value_delimiter = ',')]
     pub(super) compose_file: Vec<PathBuf>,
 }

@@ -30,7 +30,10 @@ Examples:
   netctl top web --sort drops
   netctl top -n 1 -o json
 
-Keys: q quits, s changes the order, b hides or shows backends, p pauses; arrows, Page Up and Page Down scroll.";
+Keys: q quits, s changes the order, b hides or shows backends, p pauses; arrows, Page Up and Page Down scroll.
+
+In a pipe or with -n, each line has the time, service, backend, node, five rates and a note. A dash as the
+backend marks the service's total.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

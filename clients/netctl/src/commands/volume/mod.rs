@@ -36,7 +36,13 @@ pub(crate) enum Verb {
     /// List each node's volumes, with their sizes and users.
     #[command(
         visible_alias = "list",
-        after_help = "Examples:\n  netctl volume ls\n  netctl volume ls --filter state=left-behind"
+        after_help = "\
+Examples:
+  netctl volume ls
+  netctl volume ls --filter state=left-behind
+
+KIND is docker, or process for a volume of tasks without an image. SIZE is missing for a volume of a server or a
+device, and if the node could not count the files within 5 s."
     )]
     Ls(ListArgs),
     /// Show each copy of a volume as JSON.
@@ -47,7 +53,13 @@ pub(crate) enum Verb {
         name: String,
     },
     /// Stop a volume's tasks, copy it to another node, and start them there. The source is kept.
-    #[command(after_help = "Examples:\n  netctl volume move shop_data n3\n  netctl volume move shop_data --cancel")]
+    #[command(after_help = "\
+Examples:
+  netctl volume move shop_data n3
+  netctl volume move shop_data --cancel
+
+--timeout limits neither the pull of the image nor the copy. The target gets the service's registry credentials,
+even if the move then fails.")]
     Move(moves::Move),
     /// Send a volume's tasks to the copy that a node has already. No file is copied or deleted.
     #[command(after_help = "Example:\n  netctl volume use shop_data n2")]

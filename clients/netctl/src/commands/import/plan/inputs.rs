@@ -21,10 +21,12 @@ pub(crate) struct Choices {
     /// Also take the published ports, and stop the services in the swarm. No other flag changes the swarm.
     #[arg(long)]
     pub(crate) hand_over: bool,
-    /// How long the swarm keeps its open connections after netd has taken the ports.
+    /// How long the swarm keeps its open connections after netd has taken the ports. Connections that last longer end
+    /// with the swarm's tasks.
     #[arg(long, default_value = "30s", value_parser = parse_duration, value_name = "TIME", requires = "hand_over")]
     pub(crate) drain: Duration,
-    /// Never run this service in both clusters at once; may be repeated. Default: those that write to a volume.
+    /// Never run this service in both clusters at once; may be repeated. Default: those that write to a volume. Use it
+    /// for schedulers, and for consumers of outside queues.
     #[arg(long, value_name = "NAME")]
     pub(crate) stop_first: Vec<String>,
     /// Run this service in both clusters although it writes to a volume; may be repeated.

@@ -11,10 +11,15 @@ use model::{ApiError, ServiceSpec};
 #[command(next_help_heading = "Fixed addresses")]
 pub(super) struct AddressFlags {
     /// VIP of the service, at most one for each network; default: auto, a free one.
+    ///
+    /// A change takes effect at once, and restarts no task.
     #[arg(long, value_name = "ADDRESS|auto")]
     vip: Vec<String>,
     /// Addresses that follow the slots, one for each replica, with commas; keep lets netd choose them; default: auto,
     /// any free address for each new task.
+    ///
+    /// The slots first get the addresses in the order of the list. A change replaces the tasks whose addresses have
+    /// left the list. With keep, a slot retains its address even while the service is scaled down.
     #[arg(long, value_name = "ADDRESSES|keep|auto")]
     ip: Vec<String>,
 }

@@ -7,16 +7,25 @@ use model::{ApiError, Code, spec::HostAccess};
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Devices and privileges of containers")]
 pub(super) struct HostAccessFlags {
-    /// Device of the host, e.g. /dev/sdb:/dev/xvda:r, or a CDI name; may be repeated; replaces the former ones; "" removes all.
+    /// Device of the host, e.g. /dev/sdb:/dev/xvda:r, or a CDI name; may be repeated; replaces the former ones; ""
+    /// removes all.
+    ///
+    /// The form is SOURCE[:TARGET][:rwm], where the source is a device below /dev, a link to one, or a directory of
+    /// them. A name of the Container Device Interface (CDI) has the form VENDOR/CLASS=NAME.
     #[arg(long, value_name = "DEVICE")]
     device: Vec<String>,
     /// A number reserves GPUs for each task; all and device=0,1 share them; 0: none.
+    ///
+    /// With a number, each task gets that many GPUs that no other task has reserved. all gives it every GPU of its
+    /// node. device= names GPUs by index, by UUID, or by the start of a UUID.
     #[arg(long, value_name = "REQUEST")]
     gpus: Vec<String>,
     /// Give the containers all capabilities and devices: they are root on their hosts.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     privileged: Option<bool>,
     /// Size of /dev/shm, e.g. 1G; 0 restores the engine's.
+    ///
+    /// As in Docker, --ipc host and --ipc none override it.
     #[arg(long, value_name = "SIZE")]
     shm_size: Option<String>,
     /// PID namespace: host or private.

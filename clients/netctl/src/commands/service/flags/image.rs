@@ -25,6 +25,8 @@ pub(super) struct ImageFlags {
     #[arg(long, value_name = "NAME")]
     container_label_rm: Vec<String>,
     /// Docker's logging driver, e.g. journald; drops the former options; "" restores the engine's.
+    ///
+    /// With the driver none or the option cache-disabled, `netctl service logs` shows no output.
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
     /// Option of the logging driver; may be repeated.
@@ -37,9 +39,13 @@ pub(super) struct ImageFlags {
     #[arg(long, allow_negative_numbers = true, value_name = "SCORE")]
     oom_score_adj: Option<i32>,
     /// Security option of Docker, e.g. seccomp=unconfined; may be repeated; replaces the former ones; "" removes all.
+    ///
+    /// The options are seccomp=, apparmor= and label=. Give a seccomp profile as its JSON text.
     #[arg(long, value_name = "OPTION")]
     security_opt: Vec<String>,
     /// Run the containers in their host's network namespace.
+    ///
+    /// The service then has no published ports and no other networks. Reach it by its host's address, not by its name.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     host_network: Option<bool>,
     /// Variable of the image that the containers do not get; may be repeated; replaces the former ones; "" removes all.

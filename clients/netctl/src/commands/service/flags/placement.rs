@@ -39,15 +39,21 @@ pub(super) struct PlacementFlags {
     #[arg(long, value_name = "N")]
     max_per_node: Option<u32>,
     /// CPUs to reserve for each task during placement, e.g. 0.5; 0: none.
+    ///
+    /// A reservation does not limit the task; --limit-cpu does.
     #[arg(long, value_name = "CPUS", value_parser = parse_cpus)]
     reserve_cpu: Option<u64>,
     /// Memory to reserve for each task during placement, e.g. 512M or 2G; 0: none.
+    ///
+    /// A reservation does not limit the task; --limit-memory does.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     reserve_memory: Option<u64>,
     /// Amount of the engine's node-generic-resources to reserve for each container, e.g. gpu=1; may be repeated; 0: none.
     #[arg(long, alias = "generic-resource-add", value_name = "KIND=N", value_parser = parse_generic_resource)]
     generic_resource: Vec<(String, u64)>,
     /// Place tasks as Swarm does: values of constraints match in any case, and limits exclude no small machine.
+    ///
+    /// Services of stacks and of Docker's API have this setting.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     swarm_placement: Option<bool>,
 }

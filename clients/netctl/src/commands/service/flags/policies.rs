@@ -20,9 +20,15 @@ pub(super) struct PolicyFlags {
     #[arg(long, alias = "behavior", value_name = "RULES")]
     behaviour: Option<BehaviourArg>,
     /// What follows --restart-max-attempts: node moves the slot to another node, slot leaves it down; default: node.
+    ///
+    /// After such a move, the slot avoids its former node for ten minutes. Only slot allows more than 1,000 attempts,
+    /// or a delay or window of more than a day.
     #[arg(long, value_name = "SCOPE")]
     restart_scope: Option<ScopeArg>,
     /// Whether the restart delay doubles up to 30s while tasks keep exiting early; default: double.
+    ///
+    /// A task exits early if it ends within 10s of its start. With constant, the delay of such a task is at least
+    /// 100ms.
     #[arg(long, value_name = "HOW")]
     restart_backoff: Option<BackoffArg>,
     /// Whether a task that moves to another node ends before its successor starts; default: start-first, but as

@@ -22,10 +22,14 @@ pub(super) struct RollingFlags {
     /// Order of replacement: stop-first drains and stops a task before starting the new one; start-first keeps the
     /// requested number of tasks ready; default: stop-first, but the cluster's site-update-order for a service with an
     /// HTTPS route and without data.
+    ///
+    /// If no node has room for an additional task, netd uses stop-first. The value default unsets the flag.
     #[arg(long, value_name = "ORDER")]
     update_order: Option<OrderArg>,
     /// How long to watch new tasks for failure once they are ready; default: 5s, but 1s between batches after the
     /// first.
+    ///
+    /// Without this flag, netd also watches all tasks for 5s before the update ends.
     #[arg(long, env = "NETD_UPDATE_MONITOR", value_parser = parse_duration, value_name = "TIME")]
     update_monitor: Option<Duration>,
     /// Fraction of tasks that may fail during an update, 0.0 to 1.0; default: 0.

@@ -36,9 +36,14 @@ pub(super) struct RunFlags {
     #[arg(long, value_name = "N")]
     limit_pids: Option<u64>,
     /// Bind mount, volume or tmpfs, e.g. type=bind,source=/srv,target=/data,readonly; may be repeated.
+    ///
+    /// Some options are only for containers. volume-subpath=PATH mounts one directory of a volume, and needs Docker
+    /// Engine 26. bind-nonrecursive leaves out the mounts below a bind's source. tmpfs-exec lets programs run from a
+    /// tmpfs. bind-propagation=shared and rshared, volume-nocopy, volume-driver, volume-opt and volume-label need an
+    /// image too.
     #[arg(long, value_name = "MOUNT", value_parser = run_values::parse_mount)]
     mount: Vec<Mount>,
-    /// Forbid writes outside of the mounts.
+    /// Forbid writes outside of the mounts, /dev and /proc.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     read_only: Option<bool>,
     /// Capability to add, e.g. NET_ADMIN, or ALL; may be repeated; RESET clears the list.
@@ -54,24 +59,31 @@ pub(super) struct RunFlags {
     #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = run_values::parse_ulimit)]
     ulimit: Vec<(String, Ulimit)>,
     /// Kernel parameter of the task's namespaces, e.g. net.core.somaxconn=1024; may be repeated.
+    ///
+    /// The keys net.*, fs.mqueue.*, kernel.msg*, kernel.sem, kernel.shm* and kernel.domainname are allowed.
     #[arg(long, value_name = "KEY=VALUE")]
     sysctl: Vec<Pair>,
     /// Signal that asks a task to stop; default: the image's, else SIGTERM.
     #[arg(long, value_name = "SIGNAL")]
     stop_signal: Option<String>,
     /// Run the command below an init process that forwards signals and reaps orphans.
+    ///
+    /// If the signal N kills the command, the task's exit status is 128 + N.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     init: Option<bool>,
-    /// Give each task a terminal.
+    /// Give each task a terminal, whose output goes to the task's log.
     #[arg(short, long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     tty: Option<bool>,
     /// Entry for the tasks' /etc/hosts; the address host-gateway stands for their host; may be repeated.
+    ///
+    /// In a container, host-gateway is Docker's host-gateway-ip or the address of its bridge. For a process it is the
+    /// node's address.
     #[arg(long = "host", value_name = "NAME:ADDRESS", value_parser = run_values::parse_host)]
     hosts: Vec<HostEntry>,
     /// DNS server for names outside the cluster; may be repeated; default: the host's.
     #[arg(long, value_name = "ADDRESS")]
     dns: Vec<IpAddr>,
-    /// DNS search domain; may be repeated; default: the host's.
+    /// DNS search domain, or . for none; may be repeated; default: the host's.
     #[arg(long, value_name = "DOMAIN")]
     dns_search: Vec<String>,
     /// Option for the tasks' /etc/resolv.conf, e.g. ndots:2; may be repeated.

@@ -33,9 +33,15 @@ pub(super) struct TaskFlags {
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
     /// Host name inside the tasks; may use templates, e.g. '{{.Service}}-{{.Slot}}'; "" uses the node's host name.
+    ///
+    /// By default a container is named SERVICE-SLOT, and a process has its node's host name.
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
-    /// Label to set on the service, for reference and filtering; may be repeated.
+    /// Label to set on the service; may be repeated. Some labels that begin with netd. take effect: they publish a
+    /// site, set policy or narrow access.
+    ///
+    /// For example, netd.https=shop.example.com=80 serves the service at that name. The manual's page labels.md lists
+    /// them.
     #[arg(long = "label", value_name = "NAME=VALUE")]
     labels: Vec<Pair>,
     /// Health check that decides when a task gets new connections and when it has failed: http:PORT/PATH, tcp:PORT or
@@ -46,12 +52,17 @@ pub(super) struct TaskFlags {
     #[arg(long, help_heading = LIFECYCLE)]
     no_health: bool,
     /// When to restart a task that has exited; default: any.
+    ///
+    /// any restarts it after every exit, on-failure only after a failure, and none never. A command that is meant to
+    /// end needs one of the last two, and is complete afterwards.
     #[arg(long, value_enum, value_name = "WHEN", help_heading = LIFECYCLE)]
     restart_condition: Option<ConditionArg>,
     /// Delay before a restart, see --restart-backoff; default: 100ms.
     #[arg(long, value_parser = parse_duration, value_name = "TIME", help_heading = LIFECYCLE)]
     restart_delay: Option<Duration>,
     /// Most restarts of a task, see --restart-scope; default: 0 (no limit).
+    ///
+    /// The count begins anew after a move or a reboot.
     #[arg(long, value_name = "N", help_heading = LIFECYCLE)]
     restart_max_attempts: Option<u32>,
     /// Time window in which restarts are counted; default: 0s (unlimited).
@@ -61,9 +72,13 @@ pub(super) struct TaskFlags {
     #[arg(long, value_parser = parse_duration, value_name = "TIME", help_heading = LIFECYCLE)]
     stop_grace: Option<Duration>,
     /// How long established connections may continue before a task is stopped; default: 10s.
+    ///
+    /// netd waits only for TCP connections, because a UDP flow has no visible end.
     #[arg(long, value_parser = parse_duration, value_name = "TIME", help_heading = LIFECYCLE)]
     drain_timeout: Option<Duration>,
     /// How long a task that leaves keeps serving proxies that poll for its address; up to 10m; default: 0s.
+    ///
+    /// The drain timeout begins afterwards. The task needs a network namespace of its own.
     #[arg(long, value_parser = parse_duration, value_name = "TIME", help_heading = LIFECYCLE)]
     drain_delay: Option<Duration>,
 }

@@ -30,6 +30,8 @@ pub(super) struct TrafficFlags {
     source_ip: Option<SourceIp>,
     /// Allow only clients from this subnet or address to reach the published ports; may be repeated; default: all.
     /// Checked when a connection starts. A node's connections to itself and tasks on the service's networks are exempt.
+    ///
+    /// You can also separate several subnets with commas.
     #[arg(long, value_name = "CIDR|all", value_delimiter = ',')]
     allow_from: Vec<Source>,
     /// Let the tasks reach this address in 169.254.0.0/16, such as a cloud's service for credentials, or this IPv6
@@ -38,6 +40,8 @@ pub(super) struct TrafficFlags {
     allow_link_local: Vec<String>,
     /// Let other tasks route through these tasks or their VIP, and let these send from addresses outside the cluster,
     /// as a VPN or a router does.
+    ///
+    /// With =false, the nodes stop carrying forwarded packets, but forwarding stays on inside running tasks.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     gateway: Option<bool>,
     /// Let the connections to the outside leave from a floating address or from one node's own, or send them to a

@@ -2,6 +2,10 @@
 //!
 //! A mistyped label is stored like any other, and the protection that it should have given is silently missing.
 
+mod table;
+
+use table::{OF_NETWORKS, OF_NODES, OF_SERVICES, OTHER_SPELLINGS, SET_BY_NETD};
+
 /// The kind of object that has a label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Labelled {
@@ -11,73 +15,18 @@ pub enum Labelled {
     Node,
 }
 
-/// The labels that users give to services. docs/reference/labels.md describes each.
-const OF_SERVICES: &[&str] = &[
-    "netd.allow-from",
-    "netd.allow-link-local",
-    "netd.allow.from",
-    "netd.allow.to",
-    "netd.devices",
-    "netd.drain-delay",
-    "netd.drain-timeout",
-    "netd.egress",
-    "netd.gateway",
-    "netd.gpus",
-    "netd.https",
-    "netd.https.certificate",
-    "netd.https.challenge",
-    "netd.https.headers",
-    "netd.https.password",
-    "netd.https.redirect",
-    "netd.https.strip-prefix",
-    "netd.https.upstream",
-    "netd.ip",
-    "netd.ipc",
-    "netd.network",
-    "netd.pid",
-    "netd.policy.in",
-    "netd.policy.out",
-    "netd.prefer",
-    "netd.privileged",
-    "netd.publish.address",
-    "netd.read-metrics",
-    "netd.runtime",
-    "netd.share-data",
-    "netd.shm-size",
-    "netd.slow-start",
-    "netd.stack.home",
-    "netd.stop-when-cut-off",
-    "netd.tmpfs-owner.TARGET",
-    "netd.vip",
-    "netd.volumes",
-];
-const OF_NETWORKS: &[&str] = &[
-    "netd.aux-address",
-    "netd.gateway",
-    "netd.ip-range",
-    "netd.policy.in",
-    "netd.policy.out",
-];
-const OF_NODES: &[&str] = &["netd.weight"];
-
-/// Further spellings of labels of services, and the labels that netd's own programs set. No warning suggests them.
-const UNLISTED: &[&str] = &[
-    "netd.device",
-    "netd.shm_size",
-    "netd.proxy",
-    "netd.pushed-from",
-    "netd.stack.pre-start",
-];
 /// The prefixes of labels whose key ends in a variable part, such as a mount's target.
 const FAMILIES: &[&str] = &["netd.import.", "netd.tmpfs-owner."];
 
 impl Labelled {
-    fn known(self) -> &'static [&'static str] {
-        match self {
+    /// Returns the keys of the labels that users give to this kind of object.
+    fn known(self) -> impl Iterator<Item = &'static str> {
+        let labels = match self {
             Labelled::Service => OF_SERVICES,
             Labelled::Network => OF_NETWORKS,
             Labelled::Node => OF_NODES,
-        }
+        };
+        labels.iter().map(|label| label.key)
     }
 
     fn noun(self) -> &'static str {
@@ -104,7 +53,7 @@ impl Labelled {
         }
 
         let all = [Labelled::Service, Labelled::Network, Labelled::Node];
-        if let Some(owner) = all.into_iter().find(|kind| kind.known().contains(&key)) {
+        if let Some(owner) = all.into_iter().find(|kind| kind.known().any(|known| known == key)) {
             return Some(format!(
                 "the label {key} has no effect on a {}, only on a {}",
                 self.noun(),
@@ -116,7 +65,6 @@ impl Labelled {
         let typed: String = lower_case.chars().take(80).collect();
         let nearest = self
             .known()
-            .iter()
             .min_by_key(|known| strsim::damerau_levenshtein(known, &typed))?;
         Some(format!(
             "the label {:.80} has no effect on a {}; the nearest known one is {nearest}",
@@ -131,8 +79,9 @@ impl Labelled {
         let is_https =
             lower_case == model::https::LABEL || https_options.any(|option| option.route_of(lower_case).is_some());
 
-        self.known().contains(&key)
-            || UNLISTED.contains(&key)
+        self.known().any(|known| known == key)
+            || OTHER_SPELLINGS.iter().any(|(spelling, _)| *spelling == key)
+            || SET_BY_NETD.iter().any(|own| own.is_accepted && own.key == key)
             || FAMILIES.iter().any(|start| key.starts_with(start))
             || (is_https && self == Labelled::Service)
     }
@@ -140,7 +89,7 @@ impl Labelled {
 
 #[cfg(test)]
 mod tests {
-    use super::{Labelled::*, *};
+    use super::Labelled::*;
 
     #[test]
     fn an_unknown_label_is_answered_with_the_nearest_known_one() {
@@ -164,14 +113,6 @@ mod tests {
             let warning = object.warning(key);
             let suggested = warning.as_ref().and_then(|text| text.rsplit(' ').next());
             assert_eq!(suggested, nearest, "{key}");
-        }
-    }
-
-    #[test]
-    fn the_manual_lists_each_label() {
-        let page = include_str!("../../../../docs/reference/labels.md");
-        for label in [OF_SERVICES, OF_NETWORKS, OF_NODES].concat() {
-            assert!(page.contains(&format!("`{label}`")), "{label}");
         }
     }
 }
