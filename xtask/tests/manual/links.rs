@@ -6,7 +6,7 @@ use std::path::Path;
 use crate::{has_extension, read_text_files, repository};
 
 /// Returns the lines of a Markdown page that are outside its fenced code blocks.
-fn prose_lines(page: &str) -> Vec<&str> {
+pub(crate) fn prose_lines(page: &str) -> Vec<&str> {
     let mut lines = Vec::new();
     let mut in_fence = false;
     for line in page.lines() {

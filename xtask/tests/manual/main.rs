@@ -1,6 +1,8 @@
-//! Checks the manual against the repository: its links resolve, and its index and its page of labels are complete.
+//! Checks the manual against the repository: its links resolve, its index and its page of labels are complete, and it
+//! keeps its budget of words.
 #![cfg(test)]
 
+mod budget;
 mod labels;
 mod links;
 
