@@ -18,7 +18,7 @@ use lab::Engine;
 
 use crate::build::{self, Profile};
 use crate::suite::{self, Suite, Sums};
-use crate::test_kernels::Lane::{Ipvs, Kernel61, Kernel510};
+use crate::test_kernels::Lane::{Ipvs, Kernel61, Kernel510, Newest};
 use crate::test_kernels::{self, DEFAULT_DATAPATH, Part};
 use crate::{engines, old_release, packages, sim};
 use report::Report;
@@ -42,6 +42,7 @@ impl ValueEnum for Lane {
         &[
             Lane::Kernel(Kernel61),
             Lane::Kernel(Kernel510),
+            Lane::Kernel(Newest),
             Lane::Kernel(Ipvs),
             Lane::Arm64,
             Lane::Distributions,

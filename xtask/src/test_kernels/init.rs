@@ -29,7 +29,6 @@ pub(super) struct Guest<'a> {
 
 /// Modules for both data paths and the tests, loaded with their dependencies. The kernel loads others on demand.
 pub(super) const MODULES: &[&str] = &[
-    "ipv6",
     "veth",
     "bridge",
     "tun",

@@ -21,6 +21,8 @@ pub enum Lane {
     Kernel61,
     /// The same on Linux 5.10 of the Debian release before: no kernel that netd supports is older.
     Kernel510,
+    /// The same on the newest kernel: that of Debian unstable, Linux 7.2 or later.
+    Newest,
     /// The IPVS tests, and the end-to-end ones over IPVS, in User-Mode Linux.
     Ipvs,
 }
@@ -38,6 +40,7 @@ pub(crate) fn run(lane: Lane, part: Part, filter: Option<&str>, guests: Option<u
     match lane {
         Lane::Kernel61 => stock::run(&stock::KERNEL61, part, filter),
         Lane::Kernel510 => stock::run(&stock::KERNEL510, part, filter),
+        Lane::Newest => stock::run(&stock::NEWEST, part, filter),
         Lane::Ipvs => ipvs::run(part, filter, guests.unwrap_or_else(cpus)),
     }
 }

@@ -51,12 +51,7 @@ pub(crate) fn write_guest(inputs: &Path, more: &[(&str, PathBuf)]) -> anyhow::Re
 
 fn unpack(root: &Path) -> anyhow::Result<()> {
     let apt = Apt::bare(&["trixie"], Arch::Arm64, &root.join("apt"))?;
-    let depends = output(
-        Command::new("apt-cache")
-            .args(apt.options())
-            .args(["depends", META])
-            .env("LC_ALL", "C"),
-    )?;
+    let depends = linux::depends(&apt, META)?;
     let kernel = linux::dependency(&depends).with_context(|| format!("{META} names no kernel"))?;
     apt.unpack(&[&kernel, "busybox-static"], root)?;
     let linux = linux::find(root)?;

@@ -8,6 +8,7 @@ use anyhow::{Context, bail};
 
 use super::Stock;
 use crate::packages::{self, Apt};
+use crate::process::output;
 use crate::ui::during;
 
 /// The package that depends on the stock kernel of the Debian release.
@@ -82,46 +83,49 @@ fn remove(dir: &Path) -> anyhow::Result<()> {
 
 /// Unpacks the kernel into a new folder.
 fn fetch(new: &Path, stock: &Stock) -> anyhow::Result<()> {
-    let download = new.join("download");
-    fs::create_dir_all(&download).with_context(|| format!("making {}", download.display()))?;
     let apt = match stock.suite {
         None => Apt::default(),
         Some(suite) => Apt::of(suite, &new.join("apt"))?,
     };
-    let package = package(&apt, stock)?;
-    during(&format!("fetching {package}"), || apt.download(&[&package], &download))?;
-    during(&format!("unpacking {package}"), || {
-        let deb = one(&download, |_| true)?;
-        let out = Command::new("dpkg-deb")
-            .arg("-x")
-            .arg(&deb)
-            .arg(new)
-            .output()
-            .context("running dpkg-deb")?;
-        if !out.status.success() {
-            bail!("dpkg-deb -x: {}", String::from_utf8_lossy(&out.stderr).trim_end());
-        }
-        remove(&new.join("apt"))?;
-        remove(&download)
+    let image = package(&apt, stock)?;
+    let dependencies = depends(&apt, &image)?;
+    let mut names = parts(&dependencies);
+    names.push(&image);
+    during(&format!("fetching {image}"), || apt.unpack(&names, new))?;
+    remove(&new.join("apt"))?;
+
+    // The initramfs needs plain modules, and an emulated CPU would be slow to decompress the others.
+    during("decompressing its modules", || {
+        let decompress = ["-name", "*.ko.xz", "-exec", "xz", "--decompress", "{}", "+"];
+        output(Command::new("find").arg(new).args(decompress)).map(drop)
     })
+}
+
+/// What `apt-cache depends` says of a package.
+pub(super) fn depends(apt: &Apt, package: &str) -> anyhow::Result<String> {
+    output(
+        Command::new("apt-cache")
+            .args(apt.options())
+            .args(["depends", package])
+            .env("LC_ALL", "C"),
+    )
+}
+
+/// The packages with the files of a kernel whose own package has none, as is the case after Debian 13.
+fn parts(dependencies: &str) -> Vec<&str> {
+    let names = dependencies
+        .lines()
+        .filter_map(|line| line.trim().strip_prefix("Depends: "));
+    names
+        .filter(|name| name.starts_with("linux-binary-") || name.starts_with("linux-modules-"))
+        .collect()
 }
 
 /// Name of the package that holds the kernel itself.
 fn package(apt: &Apt, stock: &Stock) -> anyhow::Result<String> {
-    let ask = || {
-        let out = Command::new("apt-cache")
-            .args(apt.options())
-            .args(["depends", META])
-            .env("LC_ALL", "C")
-            .output()
-            .context("running apt-cache\n  try: the lane on Debian bookworm, whose stock kernel it is")?;
-        anyhow::Ok(dependency(&String::from_utf8_lossy(&out.stdout)))
-    };
-    let mut found = ask()?;
-    if found.is_none() {
-        apt.update()?;
-        found = ask()?;
-    }
+    // A fresh machine has no lists.
+    let listed = depends(apt, META).or_else(|_| apt.update().and_then(|()| depends(apt, META)));
+    let found = dependency(&listed.context("finding the kernel\n  try: the lane on Debian bookworm, amd64")?);
     match found {
         Some(name) if name.starts_with(&format!("linux-image-{}", stock.series)) => Ok(name),
         Some(name) => bail!(
@@ -186,5 +190,12 @@ mod tests {
         assert_eq!(dependency(text).as_deref(), Some("linux-image-6.1.0-56-amd64"));
         assert_eq!(dependency("linux-image-amd64\n  Suggests: linux-image-x\n"), None);
         assert_eq!(dependency(""), None);
+    }
+
+    #[test]
+    fn a_split_kernel_needs_its_binary_and_its_modules() {
+        let text = "linux-image-7\n |Depends: dracut\n  Depends: linux-binary-7\n  Depends: linux-modules-7\n";
+        assert_eq!(parts(text), ["linux-binary-7", "linux-modules-7"]);
+        assert!(parts("linux-image-6\n  Depends: kmod\n").is_empty());
     }
 }

@@ -55,6 +55,13 @@ pub(super) const KERNEL510: Stock = Stock {
         features::NETNS_COOKIES,
     ],
 };
+/// Debian unstable's, whichever series that has reached. Remove `target/lanes/newest` to fetch a later one.
+pub(super) const NEWEST: Stock = Stock {
+    lane: "newest",
+    series: "",
+    suite: Some("sid"),
+    lacking: &[],
+};
 const LACKING_IN_ALL: &[Feature] = &[
     features::COMPARABLE_MAPS,
     features::KERNEL_WITHOUT_IPVS,

@@ -83,7 +83,8 @@ pub(super) fn boot(
     let package = Package::get()?;
     let guest = Guest {
         lane: "ipvs",
-        preloaded: init::MODULES,
+        // Debian's stock kernels have IPv6 built in.
+        preloaded: &[&["ipv6"], init::MODULES].concat(),
         terminal: "/dev/tty1",
         modules: &package.modules,
         visible,
