@@ -4,6 +4,9 @@ trap 'echo "failed at ${BASH_SOURCE##*/}:$LINENO, called from lines ${BASH_LINEN
 trap 'status=$?; touch stop-requests; ((status == 0)) || evidence; exit $status' EXIT
 
 N1=198.18.0.11 N2=198.18.0.12 CLIENT=198.18.0.101
+REPOSITORY=${BASH_SOURCE%/*}/../..
+# The address that make-release gives to the release.
+SITE=http://$CLIENT:8000
 
 # Runs a script on a guest, where `docker` uses netd's socket and `engine` dockerd's. It fails at its first failure.
 guest() {
@@ -117,6 +120,14 @@ install_netd() {
     "$1" 'cat >netd.deb' <"$INPUTS/netd.deb"
     "$1" 'apt-get install -qq -y ./netd.deb >/dev/null'
 }
+
+# Puts the genuine release into the folder `site`, which the story serves.
+serve_release() {
+    rm -rf site
+    cp -r "$INPUTS/release" site
+}
+
+tamper() { "$REPOSITORY/tests/host/tamper" "$@"; }
 
 # `netctl node add` with the arguments $2 fails on n1, and prints the pattern $1.
 add_fails() {

@@ -28,6 +28,7 @@ pub mod swarm;
 mod trace;
 mod traffic;
 pub mod vpn;
+pub mod web_server;
 
 pub use dns::*;
 pub use flows::*;

@@ -1,6 +1,7 @@
 //! Two emulated hosts as users have them: Debian's kernel, systemd, cgroup v2 and Docker. One form adds AppArmor
 //! and ufw, another SELinux, firewalld and NetworkManager. In two more, one guest installs the other, with
-//! `netctl node add` or `netctl setup`. The last has no netd: it records what Swarm does with IPVS and on overlays with IPv6.
+//! `netctl node add` or `netctl setup`. In one, both install from a served release. The last has no netd: it records
+//! what Swarm does with IPVS and on overlays with IPv6.
 //!
 //! The steps are the numbered scripts in `tests/host`. They run on the lab's client, and reach the guests by ssh.
 
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, until};
+use tests::web_server::serve_site;
 use tests::{in_lab, start_resolver};
 
 /// `cargo xtask test --lane host` puts `qemu`, `image` and the packages into each form's folder here.
@@ -105,6 +107,23 @@ fn setup_keeps_a_database_through_a_reboot() {
     in_lab("setup-host", 0, |lab| {
         start_resolver(lab)?;
         boot_guests(lab, &form)?;
+        run_steps(lab, &form)
+    });
+}
+
+#[test]
+#[ignore = "lane host"]
+fn a_served_release_upgrades_one_host_and_installs_another() {
+    let form = Form {
+        name: "release",
+        steps: "release",
+        memory_mib: ["2048", "2048"],
+        kernel_options: "",
+    };
+    in_lab("release", 0, |lab| {
+        start_resolver(lab)?;
+        boot_guests(lab, &form)?;
+        serve_site(lab.client()?)?;
         run_steps(lab, &form)
     });
 }

@@ -11,8 +11,10 @@ pub(crate) enum Arch {
 }
 
 impl Arch {
+    pub(crate) const ALL: [Arch; 2] = [Arch::Amd64, Arch::Arm64];
+
     pub(crate) fn of_this_machine() -> anyhow::Result<Arch> {
-        let found = [Arch::Amd64, Arch::Arm64].into_iter().find(|arch| arch.is_native());
+        let found = Arch::ALL.into_iter().find(|arch| arch.is_native());
         found.with_context(|| {
             format!(
                 "this needs x86-64 or arm64, and this machine is {}",

@@ -83,6 +83,13 @@ pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."))
 }
 
+/// git, in the workspace.
+pub(crate) fn git() -> Command {
+    let mut git = Command::new("git");
+    git.current_dir(root());
+    git
+}
+
 /// The path of this program, to run it again. cargo may have rebuilt it meanwhile from the same sources.
 pub fn this() -> anyhow::Result<PathBuf> {
     let file = std::env::current_exe().context("asking for this program's path")?;

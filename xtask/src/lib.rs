@@ -22,6 +22,7 @@ pub mod packages;
 mod process;
 pub mod python;
 mod qemu;
+pub mod release;
 pub mod released_types;
 mod shipped;
 pub mod sim;

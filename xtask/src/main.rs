@@ -4,7 +4,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use xtask::{
-    bench, demo, deny, ebpf, engines, fuzz, model, package, packages, python, released_types, sim, storm, test, ui,
+    bench, demo, deny, ebpf, engines, fuzz, model, package, packages, python, release, released_types, sim, storm,
+    test, ui,
 };
 
 #[derive(Parser)]
@@ -36,14 +37,16 @@ enum Verb {
         #[arg(long)]
         check: bool,
     },
-    /// Check the licences and bans of the dependencies.
-    Deny,
+    /// Check the dependencies' licences and bans, and their security advisories.
+    Deny(deny::Args),
     /// Lint the Python of the tests and examples, and check its types.
     Python,
     /// Check that Rust programs of each release still compile.
     ReleasedTypes(released_types::Args),
     /// Build the .deb, the .rpm and the tarball.
     Package(package::Args),
+    /// Build a folder for a web server: signed apt and rpm repositories, tarballs, an image of netctl, and install.sh.
+    Release(release::Args),
     /// Install the Debian packages that the demo and the tests need.
     Packages {
         /// Also unpack both Docker engines for the lab's hosts.
@@ -62,10 +65,11 @@ fn main() -> ExitCode {
         Verb::Storm(args) => storm::run(&args),
         Verb::Fuzz(args) => fuzz::run(&args),
         Verb::Ebpf { check } => ebpf::run(check),
-        Verb::Deny => deny::run(),
+        Verb::Deny(args) => deny::run(&args),
         Verb::Python => python::run(),
         Verb::ReleasedTypes(args) => released_types::run(&args),
         Verb::Package(args) => package::run(&args),
+        Verb::Release(args) => release::run(&args),
         Verb::Packages { docker } => install(docker),
     };
     ui::exit_code(done)

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
 
-use crate::build::{self, Profile};
+use crate::build::{self, Profile, git};
 use crate::process;
 use crate::suite::{self, Suite};
 use crate::test_kernels::ipvs;
@@ -62,6 +62,23 @@ pub fn build_targets(revision: &str, profile: Profile, targets: &[&str]) -> anyh
     Ok(folder.join("target").join(profile.folder()))
 }
 
+/// Builds the packages of a revision with its own xtask, unless they exist. Returns their folder.
+pub(crate) fn build_packages(revision: &str) -> anyhow::Result<PathBuf> {
+    let folder = unpack(&commit_of(revision)?)?;
+    let packages = folder.join("packages");
+    if !packages.is_dir() {
+        let unfinished = folder.join("target/dist");
+        process::succeed(
+            build::cargo()
+                .args(["xtask", "package", "--fast"])
+                .env("CARGO_TARGET_DIR", folder.join("target"))
+                .current_dir(&folder),
+        )?;
+        std::fs::rename(unfinished, &packages).with_context(|| format!("making {}", packages.display()))?;
+    }
+    Ok(packages)
+}
+
 /// Returns the folder of the commit's sources.
 pub(crate) fn unpack(commit: &str) -> anyhow::Result<PathBuf> {
     let folder = build::target_dir()?.join("releases").join(commit);
@@ -90,10 +107,4 @@ pub(crate) fn commit_of(revision: &str) -> anyhow::Result<String> {
         "git knows no revision {revision}; in a shallow clone, try: git fetch --unshallow"
     );
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-fn git() -> Command {
-    let mut git = Command::new("git");
-    git.current_dir(build::root());
-    git
 }

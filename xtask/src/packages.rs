@@ -200,6 +200,30 @@ pub const PACKAGING: &[Package] = &[
     },
 ];
 
+/// Extra packages for `cargo xtask release`.
+pub const RELEASE: &[Package] = &[
+    Package {
+        name: "apt-utils",
+        program: "apt-ftparchive",
+        purpose: "the index of the apt repository",
+    },
+    Package {
+        name: "createrepo-c",
+        program: "createrepo_c",
+        purpose: "the index of the rpm repository",
+    },
+    Package {
+        name: "gpg",
+        program: "gpg",
+        purpose: "signing a release",
+    },
+    Package {
+        name: "gpg-agent",
+        program: "gpg-agent",
+        purpose: "the secret key",
+    },
+];
+
 /// Packages for `cargo xtask python`.
 pub const PYTHON_CHECKS: &[Package] = &[
     Package {

@@ -14,7 +14,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 /// Makes a root of this machine's release once, and prints its path. Another checkout may be making it too.
 const BOOTSTRAP: &str = r#"
 . /etc/os-release
-wanted=systemd,systemd-sysv,dbus,man-db,bash-completion,libnss-systemd,iproute2,rpm,passwd,apt,zsh,dnf,createrepo-c
+wanted=systemd,systemd-sysv,dbus,man-db,bash-completion,libnss-systemd,iproute2,rpm,passwd,apt,zsh,dnf,createrepo-c,curl
 cache=${NETD_LAB_CACHE:-/var/cache/netd-lab}/debian
 root=$cache/$VERSION_CODENAME-$(echo $wanted | cksum | cut -d' ' -f1)
 mkdir -p "$cache"
@@ -50,23 +50,29 @@ rm -r older
 
 static ROOT: LazyLock<anyhow::Result<String>> = LazyLock::new(|| on_machine(BOOTSTRAP, &[]));
 static PACKAGES: LazyLock<anyhow::Result<String>> = LazyLock::new(|| {
+    let (xtask, programs) = xtask_and_programs()?;
+    let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages");
+    on_machine(PACK, &[&out, &xtask, &programs]).context("try: cargo build -p xtask")?;
+    Ok(out.display().to_string())
+});
+
+/// Returns the path of xtask, and the folder of the programs to pack.
+pub(super) fn xtask_and_programs() -> anyhow::Result<(PathBuf, PathBuf)> {
     let this = std::env::current_exe()?;
     let debug = this
         .ancestors()
         .nth(2)
         .context("the test is not in target/debug/deps")?;
     let programs = std::env::var_os("NETD_BIN_DIR").map_or(debug.into(), PathBuf::from);
-    let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join("packages");
-    on_machine(PACK, &[&out, &debug.join("xtask"), &programs]).context("try: cargo build -p xtask")?;
-    Ok(out.display().to_string())
-});
+    Ok((debug.join("xtask"), programs))
+}
 
 /// Returns the path of the Debian root, which nobody may write to.
 pub(crate) fn root() -> anyhow::Result<&'static str> {
     ROOT.as_deref().map_err(|e| anyhow!("{e:#}"))
 }
 
-fn on_machine(script: &str, arguments: &[&Path]) -> anyhow::Result<String> {
+pub(super) fn on_machine(script: &str, arguments: &[&Path]) -> anyhow::Result<String> {
     let done = Command::new("sh")
         .args(["-ec", script, "sh"])
         .args(arguments)

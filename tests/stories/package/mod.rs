@@ -4,6 +4,7 @@
 
 mod debian;
 mod life_cycle;
+mod release;
 mod rpm_host;
 mod units;
 

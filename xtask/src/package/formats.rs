@@ -4,32 +4,51 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::tree;
+use super::{Contact, Publisher, VERSION, tree};
 use crate::arch::Arch;
 use crate::build;
 use crate::process::output;
 
-const VERSION: &str = env!("CARGO_PKG_VERSION");
-
-pub(super) struct Packer<'a> {
-    pub(super) arch: Arch,
-    pub(super) programs: &'a Path,
-    pub(super) scratch: &'a Path,
-    pub(super) out: &'a Path,
-    pub(super) fast: bool,
+/// What to pack, and how.
+pub(crate) struct Packing<'a> {
+    pub(crate) arch: Arch,
+    pub(crate) programs: &'a Path,
+    /// The absolute path of the folder for the packages.
+    pub(crate) out: &'a Path,
+    /// Whether to compress less.
+    pub(crate) fast: bool,
+    /// The packages of a release name their address and contact.
+    pub(crate) publisher: Option<&'a Publisher>,
 }
 
-impl Packer<'_> {
-    pub(super) fn pack_all(&self, cargo_deb: &Path) -> anyhow::Result<[PathBuf; 3]> {
+/// The paths of the packages.
+pub(crate) struct Packed {
+    pub(crate) deb: PathBuf,
+    pub(crate) rpm: PathBuf,
+    pub(crate) tarball: PathBuf,
+}
+
+impl Packing<'_> {
+    pub(super) fn pack_all(&self, scratch: &Path, cargo_deb: &Path) -> anyhow::Result<Packed> {
         let name = format!("netd-{VERSION}-{}-linux", self.arch.machine());
-        let (prefix, root) = (self.scratch.join(&name), self.scratch.join("root"));
+        let prefix = scratch.join(&name);
         tree::fill(&prefix, self.programs, self.arch)?;
-        let tarball = self.tarball(&name)?;
+        if let Some(Publisher { url, contact }) = self.publisher {
+            let origin = format!("Address: {url}\nSecurity reports: {}\n", contact.as_uri());
+            fs::write(prefix.join("share/doc/netd/ORIGIN"), origin)?;
+        }
+        let tarball = self.tarball(scratch, &name)?;
+
+        let root = scratch.join("root");
         tree::move_to_usr(&prefix, &root)?;
-        Ok([self.deb(&root, cargo_deb)?, self.rpm(&root)?, tarball])
+        Ok(Packed {
+            deb: self.deb(scratch, &root, cargo_deb)?,
+            rpm: self.rpm(scratch, &root)?,
+            tarball,
+        })
     }
 
-    fn tarball(&self, name: &str) -> anyhow::Result<PathBuf> {
+    fn tarball(&self, scratch: &Path, name: &str) -> anyhow::Result<PathBuf> {
         let file = self.out.join(format!("{name}.tar.gz"));
         output(
             Command::new("tar")
@@ -38,12 +57,12 @@ impl Packer<'_> {
                 .arg("-cf")
                 .arg(&file)
                 .arg(name)
-                .current_dir(self.scratch),
+                .current_dir(scratch),
         )?;
         Ok(file)
     }
 
-    fn deb(&self, root: &Path, cargo_deb: &Path) -> anyhow::Result<PathBuf> {
+    fn deb(&self, scratch: &Path, root: &Path, cargo_deb: &Path) -> anyhow::Result<PathBuf> {
         let mut assets = Vec::new();
         for file in tree::files(root)? {
             let to = file.strip_prefix(root)?.display().to_string();
@@ -54,11 +73,17 @@ impl Packer<'_> {
             ]);
         }
         let sources = build::root().join("dist/deb");
-        tree::copy(&sources, &self.scratch.join("scripts"))?;
+        tree::copy(&sources, &scratch.join("scripts"))?;
+        // Debian requires a mail address in this field.
+        let maintainer = match self.publisher.map(|publisher| &publisher.contact) {
+            Some(Contact::Mail(address)) => address,
+            _ => "netd@localhost",
+        };
         let manifest = fs::read_to_string(sources.join("manifest.toml"))?
             .replace("@VERSION@", VERSION)
+            .replace("@MAINTAINER@", maintainer)
             .replace("@ASSETS@", &serde_json::to_string(&assets)?);
-        fs::write(self.scratch.join("Cargo.toml"), manifest)?;
+        fs::write(scratch.join("Cargo.toml"), manifest)?;
         let file = output(
             Command::new(cargo_deb)
                 .args(["--no-build", "--no-strip", "--compress-system", "--compress-type"])
@@ -66,18 +91,18 @@ impl Packer<'_> {
                 .args(["--target", &self.arch.rust_target()])
                 .arg("--output")
                 .arg(self.out.join(""))
-                .current_dir(self.scratch),
+                .current_dir(scratch),
         )?;
         Ok(file.trim().into())
     }
 
-    fn rpm(&self, root: &Path) -> anyhow::Result<PathBuf> {
+    fn rpm(&self, scratch: &Path, root: &Path) -> anyhow::Result<PathBuf> {
         let name = format!("netd-{VERSION}-1.{}.rpm", self.arch.machine());
         let macros = [
             format!("netd_version {VERSION}"),
             format!("netd_tree {}", root.display()),
-            format!("_topdir {}/rpm", self.scratch.display()),
-            format!("_dbpath {}/rpmdb", self.scratch.display()),
+            format!("_topdir {}/rpm", scratch.display()),
+            format!("_dbpath {}/rpmdb", scratch.display()),
             format!("_rpmdir {}", self.out.display()),
             format!("_rpmfilename {name}"),
             format!("_binary_payload {}", if self.fast { "w1.zstdio" } else { "w6.xzdio" }),

@@ -1,6 +1,7 @@
 //! `cargo xtask package`: builds static programs, and packs them as a .deb, an .rpm and a tarball.
 
 mod formats;
+mod publisher;
 mod tree;
 
 use std::fs;
@@ -9,7 +10,12 @@ use std::path::{Path, PathBuf, absolute};
 use nix::sys::stat::{Mode, umask};
 
 use crate::arch::Arch;
-use crate::{build, cross, packages};
+use crate::{build, cross, packages, shipped};
+pub(crate) use formats::{Packed, Packing};
+pub(crate) use publisher::{Contact, Publisher, Url};
+pub(crate) use tree::{PROGRAMS, files};
+
+pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -55,26 +61,38 @@ pub(crate) fn build_quickly(arch: Arch, out: &Path) -> anyhow::Result<()> {
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let arch = args.arch.map_or_else(Arch::of_this_machine, Ok)?;
     packages::ensure(packages::PACKAGING)?;
-    cross::ensure_binutils(arch)?;
-    let cargo_deb = build::tool("cargo-deb", "3.8.0")?;
     let programs = match &args.programs {
         Some(folder) => folder.clone(),
-        None => crate::shipped::programs(&tree::PROGRAMS, arch, crate::shipped::choose_profile(args.optimised))?,
+        None => shipped::programs(&PROGRAMS, arch, shipped::choose_profile(args.optimised))?,
     };
-    let out = absolute(args.out.clone().unwrap_or(build::target_dir()?.join("dist")))?;
-    let scratch = out.join(".netd-scratch");
-    let _ = fs::remove_dir_all(&scratch);
-    // The packages take their modes from the files.
-    umask(Mode::S_IWGRP | Mode::S_IWOTH);
-    let packer = formats::Packer {
+
+    let packed = pack(&Packing {
         arch,
         programs: &programs,
-        scratch: &scratch,
-        out: &out,
+        out: &absolute(args.out.clone().unwrap_or(build::target_dir()?.join("dist")))?,
         fast: args.fast,
-    };
-    for file in packer.pack_all(&cargo_deb)? {
+        publisher: None,
+    })?;
+    for file in [packed.deb, packed.rpm, packed.tarball] {
         println!("{} ({} MiB)", file.display(), fs::metadata(&file)?.len() >> 20);
     }
-    Ok(fs::remove_dir_all(&scratch)?)
+    Ok(())
+}
+
+/// Packs programs that are built already. [`packages::PACKAGING`] must be installed.
+pub(crate) fn pack(packing: &Packing<'_>) -> anyhow::Result<Packed> {
+    cross::ensure_binutils(packing.arch)?;
+    let cargo_deb = build::tool("cargo-deb", "3.8.0")?;
+    let scratch = packing.out.join(".netd-scratch");
+    let _ = fs::remove_dir_all(&scratch);
+    set_umask();
+
+    let packed = packing.pack_all(&scratch, &cargo_deb)?;
+    fs::remove_dir_all(&scratch)?;
+    Ok(packed)
+}
+
+/// Lets everybody read the files that this process writes. Packages take their modes from those files.
+pub(crate) fn set_umask() {
+    umask(Mode::S_IWGRP | Mode::S_IWOTH);
 }

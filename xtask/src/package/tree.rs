@@ -11,7 +11,7 @@ use crate::arch::Arch;
 use crate::process::output;
 use crate::{build, cross};
 
-pub(super) const PROGRAMS: [&str; 7] = [
+pub(crate) const PROGRAMS: [&str; 7] = [
     "netd",
     "netctl",
     "netd-run",
@@ -39,6 +39,8 @@ const COPIES: &[(&str, &str)] = &[
     ("docs", "share/doc/netd/docs"),
     ("README.md", "share/doc/netd/README.md"),
     ("ARCHITECTURE.md", "share/doc/netd/ARCHITECTURE.md"),
+    ("CHANGELOG.md", "share/doc/netd/CHANGELOG.md"),
+    ("SECURITY.md", "share/doc/netd/SECURITY.md"),
     ("CONTRIBUTING.md", "share/doc/netd/CONTRIBUTING.md"),
     ("LICENSE-APACHE", "share/doc/netd/LICENSE-APACHE"),
     ("LICENSE-MIT", "share/doc/netd/LICENSE-MIT"),
@@ -102,7 +104,7 @@ pub(super) fn move_to_usr(prefix: &Path, root: &Path) -> anyhow::Result<()> {
 }
 
 /// All files below a folder, sorted.
-pub(super) fn files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn files(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(folder).with_context(|| format!("listing {}", folder.display()))? {
         let path = entry?.path();

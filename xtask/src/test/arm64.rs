@@ -10,11 +10,10 @@ use super::host::PACKAGE_DIR;
 use super::report::Report;
 use crate::arch::Arch;
 use crate::build::{self, Profile};
+use crate::package::VERSION;
 use crate::process::output;
 use crate::qemu::Qemu;
 use crate::{package, packages, suite, test_kernels};
-
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let inputs = build::target_dir()?.join("tmp/arm64");

@@ -8,20 +8,23 @@ use anyhow::{Context, bail, ensure};
 
 use super::report::Report;
 use crate::build::{self, Profile};
-use crate::process::output;
+use crate::process::{output, succeed};
 use crate::qemu::Qemu;
-use crate::{package, packages, suite};
+use crate::{old_release, package, packages, suite};
 
 /// Names a folder with the output of `cargo xtask package`, to use instead of release programs.
 pub(super) const PACKAGE_DIR: &str = "NETD_PACKAGE_DIR";
 
+/// The commit of release 0.5, from which the form `release` upgrades.
+const PREVIOUS_RELEASE: &str = "cbc2dacd";
+
 pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let form = match filter {
         None => "apparmor",
-        Some(form @ ("apparmor" | "selinux" | "setup" | "ssh" | "swarm")) => form,
+        Some(form @ ("apparmor" | "release" | "selinux" | "setup" | "ssh" | "swarm")) => form,
         Some(other) => {
             bail!(
-                "the lane host has no form `{other}`; try: apparmor, which is the default, selinux, setup, ssh or swarm"
+                "the lane host has no form `{other}`; try: apparmor, which is the default, release, selinux, setup, ssh or swarm"
             )
         }
     };
@@ -49,6 +52,13 @@ pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     if form != "swarm" {
         report.prepare("package", || copy_packages(&inputs))?;
     }
+    if form == "release" {
+        report.prepare("release", || make_release(&inputs))?;
+        report.prepare("package of the previous release", || {
+            let packages = old_release::build_packages(PREVIOUS_RELEASE)?;
+            copy_package(&packages, "_amd64.deb", &inputs.join("previous.deb"))
+        })?;
+    }
     let mut story = suite::named("stock_host", &report.prepare("build", suite::stories)?)?;
     story.tests.retain(|test| test.name.contains(form));
     story.include_ignored = true;
@@ -74,13 +84,34 @@ fn copy_packages(inputs: &Path) -> anyhow::Result<()> {
     }
     let folder = given.unwrap_or(out);
     // The folder may also hold the packages for arm64.
-    for (ending, name) in [("_amd64.deb", "netd.deb"), ("-x86_64-linux.tar.gz", "netd.tar.gz")] {
-        let entries = fs::read_dir(&folder).with_context(|| format!("listing {}", folder.display()))?;
-        let mut files = entries.flatten().map(|entry| entry.path());
-        let file = files
-            .find(|file| file.to_string_lossy().ends_with(ending))
-            .with_context(|| format!("{} has no *{ending}; try: cargo xtask package", folder.display()))?;
-        fs::copy(&file, inputs.join(name)).with_context(|| format!("copying {}", file.display()))?;
-    }
+    copy_package(&folder, "_amd64.deb", &inputs.join("netd.deb"))?;
+    copy_package(&folder, "-x86_64-linux.tar.gz", &inputs.join("netd.tar.gz"))
+}
+
+fn copy_package(folder: &Path, ending: &str, to: &Path) -> anyhow::Result<()> {
+    let entries = fs::read_dir(folder).with_context(|| format!("listing {}", folder.display()))?;
+    let mut files = entries.flatten().map(|entry| entry.path());
+    let file = files
+        .find(|file| file.to_string_lossy().ends_with(ending))
+        .with_context(|| format!("{} has no *{ending}; try: cargo xtask package", folder.display()))?;
+    fs::copy(&file, to).with_context(|| format!("copying {}", file.display()))?;
     Ok(())
+}
+
+/// Makes a release of the programs in the lane's tarball.
+fn make_release(inputs: &Path) -> anyhow::Result<()> {
+    packages::ensure(packages::RELEASE)?;
+    let unpack = [
+        "-xf",
+        "netd.tar.gz",
+        "--strip-components=1",
+        "--wildcards",
+        "*-linux/bin",
+    ];
+    output(Command::new("tar").args(unpack).current_dir(inputs))?;
+    succeed(
+        Command::new(build::root().join("tests/host/make-release"))
+            .arg(build::this()?)
+            .args([inputs.join("bin"), inputs.join("release")]),
+    )
 }

@@ -15,7 +15,7 @@ pub(super) struct LongLane {
     with_release: &'static [&'static str],
     /// A module among the unit tests of `kernel`.
     kernel_tests: Option<&'static str>,
-    packages: &'static [Package],
+    packages: &'static [&'static [Package]],
 }
 
 pub(super) const OPERATIONS: LongLane = LongLane {
@@ -30,7 +30,7 @@ pub(super) const OPERATIONS: LongLane = LongLane {
     ],
     with_release: &["page"],
     kernel_tests: None,
-    packages: packages::OPERATIONS,
+    packages: &[packages::OPERATIONS, packages::RELEASE],
 };
 
 pub(super) const PACKETS: LongLane = LongLane {
@@ -47,12 +47,12 @@ pub(super) const PACKETS: LongLane = LongLane {
     ],
     with_release: &[],
     kernel_tests: Some("floods"),
-    packages: &[packages::REDIS],
+    packages: &[&[packages::REDIS]],
 };
 
 impl LongLane {
     pub(super) fn run(&self, filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
-        let not_run = report.prepare("install", || install(self.packages))?;
+        let not_run = report.prepare("install", || install(&self.packages.concat()))?;
         let all = report.prepare("build", suite::everything)?;
         let mut chosen = whole(&all, filter);
         let kernel = self.kernel_tests.and_then(|module| {

@@ -1,0 +1,196 @@
+//! `cargo xtask release`: builds a folder that any web server can serve. docs/design/releases.md describes its layout.
+//!
+//! The files of each version lie in a directory of their own, and are never changed. Both repositories index the
+//! packages of all versions that the folder holds, so that a host can go back to an older one.
+
+mod bill_of_materials;
+mod image;
+mod repositories;
+mod signing;
+
+use std::fs;
+use std::path::{Path, PathBuf, absolute};
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+
+use crate::arch::Arch;
+use crate::build::{self, Profile};
+use crate::package::{self, Contact, Packing, Publisher, Url, VERSION};
+use crate::process::output;
+use crate::ui::during;
+use crate::{packages, shipped};
+use signing::Key;
+
+/// The directory that has a subdirectory for each version.
+const RELEASES: &str = "releases";
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// The address at which the folder will be served.
+    #[arg(long)]
+    url: Url,
+    /// The fingerprint or user id of the signing key, in gpg's keyring.
+    #[arg(long)]
+    key: String,
+    /// The e-mail address or https:// page that takes security reports.
+    #[arg(long)]
+    contact: Contact,
+    /// The folder. Keep the earlier releases in it [default: target/site]
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
+    /// For tests: release the programs in this folder, for this machine's architecture alone, and compress less.
+    #[arg(long, value_name = "DIR")]
+    programs: Option<PathBuf>,
+    /// Build no package. Only write the indexes, their signatures, install.sh and security.txt again.
+    #[arg(long, conflicts_with = "programs")]
+    reindex: bool,
+}
+
+pub fn run(args: &Args) -> anyhow::Result<()> {
+    packages::ensure(&[packages::PACKAGING, packages::RELEASE].concat())?;
+    let site = absolute(args.out.clone().unwrap_or(build::target_dir()?.join("site")))?;
+    let version_dir = site.join(RELEASES).join(VERSION);
+    if args.reindex {
+        ensure!(
+            version_dir.is_dir(),
+            "{} does not exist\n  try: the same command without --reindex",
+            version_dir.display()
+        );
+    } else {
+        ensure!(
+            !version_dir.exists(),
+            "{} exists, and hosts may have installed its packages\n  \
+             try: raise the version in Cargo.toml, or add --reindex, or remove that directory if it was never served",
+            version_dir.display()
+        );
+    }
+
+    // A key that cannot sign must stop us now, and not after the builds.
+    let key = Key::find(&args.key)?;
+    let publisher = Publisher {
+        url: args.url.clone(),
+        contact: args.contact.clone(),
+    };
+
+    package::set_umask();
+    let scratch = site.join(".scratch");
+    let _ = fs::remove_dir_all(&scratch);
+    fs::create_dir_all(&scratch).with_context(|| format!("making {}", scratch.display()))?;
+
+    if !args.reindex {
+        let staged = scratch.join(VERSION);
+        for (arch, programs) in collect_programs(args.programs.as_deref())? {
+            let packing = Packing {
+                arch,
+                programs: &programs,
+                out: &staged,
+                fast: args.programs.is_some(),
+                publisher: Some(&publisher),
+            };
+            write_files_of_arch(&packing, &key, &scratch)?;
+        }
+        write_checksums(&staged, &key)?;
+        fs::create_dir_all(site.join(RELEASES))?;
+        fs::rename(&staged, &version_dir).with_context(|| format!("making {}", version_dir.display()))?;
+    }
+
+    during("indexing the repositories", || {
+        repositories::write(&site, &key, &scratch)?;
+        write_entry_points(&site, &publisher, &key)
+    })?;
+    fs::remove_dir_all(&scratch)?;
+
+    println!("{} holds netd {VERSION}; serve it at {}", site.display(), args.url);
+    println!("signed by the key {}", key.fingerprint());
+    if !args.url.is_encrypted() {
+        eprintln!("warning: without https://, anybody on the way can replace install.sh and the key in it");
+    }
+    Ok(())
+}
+
+/// Builds the programs of both architectures, unless a folder is given. Returns their directories.
+fn collect_programs(given: Option<&Path>) -> anyhow::Result<Vec<(Arch, PathBuf)>> {
+    if let Some(folder) = given {
+        return Ok(vec![(Arch::of_this_machine()?, absolute(folder)?)]);
+    }
+
+    let changes = output(build::git().args(["status", "--short"]))?;
+    ensure!(
+        changes.is_empty(),
+        "a release names its commit, and these changes are in none:\n{changes}  try: commit or remove them"
+    );
+    ensure!(
+        Arch::Amd64.is_native(),
+        "the packages for x86-64 are built on x86-64 alone"
+    );
+
+    let mut built = Vec::new();
+    for arch in Arch::ALL {
+        built.push((arch, shipped::programs(&package::PROGRAMS, arch, Profile::Optimised)?));
+    }
+    Ok(built)
+}
+
+/// Writes the packages, the image of netctl and the bill of materials.
+fn write_files_of_arch(packing: &Packing<'_>, key: &Key, scratch: &Path) -> anyhow::Result<()> {
+    let Packing { arch, out, .. } = *packing;
+    let machine = arch.machine();
+
+    let packed = during(&format!("packing for {machine}"), || package::pack(packing))?;
+    key.sign_rpm(&packed.rpm)?;
+
+    let debian_packages = during(&format!("making the image of netctl for {machine}"), || {
+        let file = out.join(format!("netctl-{VERSION}-{machine}-image.tar.gz"));
+        image::write(&file, packing, &scratch.join(machine))
+    })?;
+
+    let bill = bill_of_materials::describe(arch, packing.programs, &debian_packages)?;
+    let file = out.join(format!("netd-{VERSION}-{machine}.cdx.json"));
+    fs::write(&file, format!("{bill:#}\n")).with_context(|| format!("writing {}", file.display()))
+}
+
+/// Writes and signs `SHA256SUMS`, for all files of `directory`.
+fn write_checksums(directory: &Path, key: &Key) -> anyhow::Result<()> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        names.push(entry?.file_name());
+    }
+    names.sort();
+
+    let file = directory.join("SHA256SUMS");
+    fs::write(
+        &file,
+        output(Command::new("sha256sum").args(names).current_dir(directory))?,
+    )?;
+    key.sign_detached(&file, &directory.join("SHA256SUMS.asc"))
+}
+
+/// Writes the files that users fetch first: the public key, and the templates of `dist/release`.
+fn write_entry_points(site: &Path, publisher: &Publisher, key: &Key) -> anyhow::Result<()> {
+    fs::write(site.join("netd.asc"), key.public_key())?;
+
+    // RFC 9116 requires an end date for security.txt, and recommends less than a year.
+    let expires = output(Command::new("date").args(["--utc", "--date=364 days", "+%FT00:00:00Z"]))?;
+    let templates = build::root().join("dist/release");
+    let read = |name: &str| fs::read_to_string(templates.join(name)).with_context(|| format!("reading {name}"));
+    // The first two have placeholders of their own.
+    let values = [
+        ("@netd.sources@", read("netd.sources")?.trim().to_owned()),
+        ("@netd.repo@", read("netd.repo")?.trim().to_owned()),
+        ("@URL@", publisher.url.to_string()),
+        ("@VERSION@", VERSION.to_owned()),
+        ("@CONTACT@", publisher.contact.as_uri()),
+        ("@EXPIRES@", expires.trim().to_owned()),
+        ("@FINGERPRINT@", key.fingerprint().to_owned()),
+        ("@KEY@", key.public_key().trim().to_owned()),
+    ];
+    for name in ["install.sh", "netd.sources", "netd.repo", "security.txt"] {
+        let mut text = read(name)?;
+        for (placeholder, value) in &values {
+            text = text.replace(placeholder, value);
+        }
+        fs::write(site.join(name), text).with_context(|| format!("writing {name} in {}", site.display()))?;
+    }
+    Ok(())
+}
