@@ -1,6 +1,11 @@
 //! Compares what the data paths cost with the figures in `tests/costs.json`, so that a regression shows by itself.
 //!
 //! `cargo xtask bench costs` compares all figures, and the story `costs` those of memory. See docs/design/testing.md.
+//!
+//! A figure that falls fails too, since its record would hide a later rise. An instruction count is the lowest of five
+//! rounds, because the daemons' periodic work adds to some. It includes the guest's kernel and the load generator, so
+//! record it again when Debian's kernel or the Rust toolchain has moved it. The memory is the kernel's own count, which
+//! needs Linux 6.4.
 
 use std::{collections::BTreeMap, time::Duration};
 

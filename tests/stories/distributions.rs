@@ -1,4 +1,7 @@
 //! netd's main job on a kernel without the modules that another system lacks. `lab::Distribution` has the table.
+//!
+//! The lane deletes those modules from Debian's Linux 6.1, and boots that with the debug programs. So it imitates
+//! neither the other system's kernel version nor its user space.
 
 use std::time::Duration;
 

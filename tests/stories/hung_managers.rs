@@ -1,4 +1,7 @@
 //! A manager that cannot serve does not lead, and one that is only slow or paused is left alone.
+//!
+//! netd has no switch that makes it hang. These tests stop its threads with ptrace(2), or delay their system calls with
+//! strace.
 
 use std::time::{Duration, Instant};
 

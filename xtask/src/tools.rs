@@ -1,4 +1,8 @@
 //! Unpacks the tools of the stories into the lab's cache, and installs none.
+//!
+//! The lane `docker` leaves out a test whose tool it cannot fetch, and prints `NOT RUN` with the reason. Other runs
+//! fetch only the tools of their own stories, and fail without one. Several tools come from conda-forge, and so need
+//! micromamba.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

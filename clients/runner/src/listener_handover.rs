@@ -1,4 +1,5 @@
-//! Lets a task reload without losing a connection, as the HTTPS proxy must (docs/design/https.md).
+//! Lets a task reload without losing a connection, as the HTTPS proxy must. `caddy::reload` in `netd-https` lists all
+//! steps of such a reload.
 //!
 //! netd asks for this before it makes the task reload. The task then opens new listening sockets beside its old ones,
 //! and the runner closes the old ones.

@@ -1,6 +1,9 @@
 //! The terms of the rules for two writers: which mounts hold data, what a program is, and who may share files.
 //!
-//! [`crate::handover`] and [`crate::rivalry`] build on these. docs/design/data-guard.md has the whole design.
+//! [`crate::handover`] and [`crate::rivalry`] build on these. netd-run's module `data_guard` enforces the rules.
+//!
+//! `task_data` has another list of the host's paths, and the two differ on purpose. Placement must not pin a service by
+//! a path below `/run` or `/var/log`, but two copies of a program can well destroy each other's files there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

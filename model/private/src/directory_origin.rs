@@ -3,6 +3,17 @@
 //! Rule 2 of [`crate::data_rules`] holds an update until the new directory has files. Other tasks may write there first,
 //! and whether they do depends on the order of a client's calls. So when a task starts on an empty directory, its node
 //! keeps an [`Origin`] for that directory. A directory without one got its files from outside netd, as a restored backup does.
+//!
+//! The leader could not keep this record: it hears of a start only after the task has written, and it records no files
+//! of jobs. Origins are kept only with `protection=strict`. The files in a directory end a hold in these cases:
+//!
+//! - The directory has no origin, or only that of an earlier directory with its name.
+//! - The task's own service has written to it at the same path. That is a return to earlier files.
+//! - A service with the same program and variables has written to it at the same path, and so hands its data over. The
+//!   same program is enough for a predecessor's files, and if that service has given the directory up or was removed.
+//!
+//! Files that only other services or jobs have written do not end it, since even a job that copies the data may not
+//! have finished. A tree of directories without any file counts as empty.
 
 use released_model::{
     Name,

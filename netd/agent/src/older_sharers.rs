@@ -3,6 +3,10 @@
 //! Since 0.5, netd-run keeps two copies of one program off the same files. Pairs that existed before must keep
 //! starting. Their specifications do not tell them from newer pairs, so each node lists them at its first start with
 //! 0.5. A node that joins after the upgrade is finished takes the list from the cluster's field `older_sharers`.
+//!
+//! The list comes from the node's stored intent, so it also covers a node that was drained or rebooted for the upgrade.
+//! It is kept in `older-sharers.json`. A node that is upgraded late also lists pairs that 0.5 has made, so a listed
+//! pair is not exempt if one of its services replaces the other.
 
 use std::{
     collections::BTreeMap,

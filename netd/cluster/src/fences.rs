@@ -4,6 +4,11 @@
 //! must have recently confirmed that its view is current. When the Raft log takes the slot away, it sets a *fence*,
 //! and no other node starts the slot until the old node reports the task's end, or its lease must have run out.
 //! See docs/design/volumes.md#fences.
+//!
+//! A new task also waits for fenced slots that the service no longer has, since it may be their successor under another
+//! number. A change of the lease's length or of the stop grace replaces the tasks, and fences use the longer time until
+//! that update is complete. A task from before the service had a lease runs without one. Global services have leases
+//! but no fences, because their slots never change nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

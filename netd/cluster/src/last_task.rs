@@ -4,6 +4,9 @@
 //! that only refuses clients, for as long as the oldest connection lasts. So the *last task* of a service serves
 //! until its older connections have ended. Only then does it turn clients away, for a short time, so that no request
 //! is under way when it gets its signal. See docs/design/contracts.md, "Draining".
+//!
+//! A task whose siblings go away while it waits for its connections becomes ready again in the same way. Its node
+//! decides all this alone, so nodes of older releases need not know the rule.
 
 use std::time::Duration;
 

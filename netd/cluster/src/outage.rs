@@ -3,6 +3,14 @@
 //! netd may be stopped, or *locked*, which means that it waits for the key to decrypt its state.
 //!
 //! Such a node keeps its tasks and their traffic. `node_monitor::OutageTimers` decides when it gets no new ones.
+//!
+//! 1. After 2 s the leader records the outage in the node's field `outage`. Placement then gives the node no new slots,
+//!    and moves none. A missing netd-run is reported only after 10 s, and is then recorded at once.
+//! 2. After 10 s the leader takes back the slots that have no endpoint there. A slot whose task must not run twice goes
+//!    only if it was assigned after the node's stream had ended.
+//! 3. The leader clears the field when the node has a stream again, and lacks nothing.
+//!
+//! A cluster with a format before 0.5 has only the second step.
 
 use model::{
     EndpointRow, Intent, NodeId, Outage, ServiceSpec,

@@ -1,8 +1,27 @@
-//! Reconciles a surviving node with a Raft log that was restored from a backup (docs/design/restore.md).
+//! Reconciles a surviving node with a Raft log that was restored from a backup.
 //!
 //! The node's `local` intent, its copy of the desired state, may be newer than the backup. It reports the
 //! difference to the leader as a [`Survivor`]. The log takes over its address blocks, volumes and encryption, and
 //! lists the other changes for the operator as lost. Until then the node keeps running on its own intent.
+//!
+//! # The steps of a restore
+//!
+//! 1. The restoring node listens on the managers' port for a few seconds, and reads the revisions of the nodes that
+//!    dial. The log goes on at the next multiple of 2^40 above all of them, its *epoch*. So it also outranks an earlier
+//!    restore.
+//! 2. The log marks each other node as *unmet*, and drops the open moves of volumes. It fences all slots that have a
+//!    lease, since the lost log may have placed them anywhere. Only time lifts these fences.
+//! 3. A node that is offered a later epoch keeps its own intent, and sends the difference with each heartbeat.
+//! 4. The command `Meet` takes over the node's address blocks, its tunnel and its newer records of volumes.
+//! 5. The leader waits until all nodes have reported, but at most 12 s. Until then no address is given out, no task
+//!    starts, and changes wait.
+//! 6. A node takes the restored intent once it is met and that wait is over.
+//!
+//! A confined worker is believed only about its own slots, and about a volume only if the log has that volume on no
+//! other node. Otherwise its claim stops the slot until the operator decides.
+//!
+//! Specifications are not taken over: a restore may be meant to undo them, and workers lack the secrets that they name.
+//! A log in the format of 0.3 has none of these marks, and a node then reports only to keep its encrypted tunnel.
 
 use std::collections::{BTreeMap, BTreeSet};
 

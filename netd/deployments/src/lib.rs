@@ -1,4 +1,4 @@
-//! Judges the deployment of a stack, and decides how it is undone (docs/design/deployments.md). This package does no I/O.
+//! Judges the deployment of a stack, and decides how it is undone. This package does no I/O.
 //!
 //! [`conflicts`] checks the result of a deployment that is yet to come. All else is about the last one. Each service
 //! has three specifications there: the one `before` the deployment, the `deployed` one, and the `current` one, which
@@ -9,6 +9,10 @@
 //!   services, and orders the changes.
 //! - [`Step::first_stage`] and [`second_stage`] give a service its former files before its former ports and routes.
 //!   [`EarlyEntrance`] finds any other change that lacks this order.
+//!
+//! A rollback leaves the recorded specifications alone, so repeating an interrupted one computes the remaining steps.
+//! The plan compares the guards of the whole cluster before and after. netctl then sends `lift_guards=true` with each
+//! step, because the leader sees only one step at a time.
 
 #![forbid(unsafe_code)]
 

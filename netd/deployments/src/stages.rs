@@ -3,6 +3,9 @@
 //! The first stage has only those former [entrances](crate::entrances) that the service has already, and keeps their
 //! allow list and passwords. It records the rest in an annotation. Without that, a repeated rollback would assume that
 //! the user has closed them.
+//!
+//! The second stage adds the entrances once the tasks on the living nodes are replaced and ready. The first stage
+//! pauses after a failure, because its own rollback would drop the annotation.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,9 @@
 //!
 //! A manager delivers the archive to the task as a secret. A [`Bundle`] also remembers what it contains, so
 //! that the leader can tell whether the task is up to date.
+//!
+//! So a new certificate changes no specification. The task unpacks the archive into a tmpfs. After a change, the leader
+//! has netd-run rewrite the secret before the reload, so a task that restarts without a leader has the newest files.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Publishes services under public host names, with HTTPS (docs/design/https.md).
+//! Publishes services under public host names, with HTTPS.
 //!
 //! A *route* leads from a host name, or a path below it, to a service. An unmodified Caddy, the *proxy*, serves all
 //! routes, and the cluster's leader orders their certificates.
@@ -10,6 +10,22 @@
 //! - [`traffic`] counts the requests of each route, from the proxy's access log.
 //!
 //! Only [`acme`] does I/O. The loop that drives all this is `https` in `netd-leader`.
+//!
+//! # Why the leader orders
+//!
+//! Replicated proxies cannot order for themselves, because the CA's challenge may reach another replica. Here every
+//! replica answers any token with `TOKEN.THUMBPRINT`. The thumbprint is public, and the account's key stays with the
+//! managers, in secrets that no task can mount:
+//!
+//! - `https.account` holds the account's key, as PKCS #8.
+//! - `https.name.NAME` holds JSON: the certificate with its key, the open order with its key, and the times of the
+//!   attempts.
+//! - `https.placeholder` holds the self-signed certificate for names that have no other.
+//!
+//! # Why the proxy dials the VIP
+//!
+//! The proxy's upstream is the service's VIP, so netd's health checks, drains and preferences apply, also while netd is
+//! down. A service without a VIP gets a new connection for each request, by its name.
 
 pub mod acme;
 mod archive;

@@ -2,6 +2,9 @@
 //!
 //! The CA suggests a window. It moves that window forward if it must revoke the certificate. Times are in seconds
 //! since 1970.
+//!
+//! The name's record holds the window, the moment chosen within it, and the time of the next request. So a new leader
+//! neither draws again nor asks early. The moment is drawn again only when the window changes.
 
 use serde::{Deserialize, Serialize};
 

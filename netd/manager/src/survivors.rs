@@ -1,4 +1,4 @@
-//! Merges what the nodes know into a log that was restored from a backup (docs/design/restore.md).
+//! Merges what the nodes know into a log that was restored from a backup. `cluster::recovery` explains the steps.
 //!
 //! *Survivors* are the nodes that kept running while the managers were lost. They may use addresses and run tasks that
 //! the backup does not know. So a restored leader holds changes back until all have reported, or a timeout passes.

@@ -6,7 +6,12 @@
 //! - Work that is repeated until it succeeds owns a [`Reporter`]. Its problems last until it clears them or ends.
 //! - Work that may never be tried again calls [`record_result`]. Its failure expires.
 //!
-//! A problem that can be read from the program's state at any time needs no entry. See `docs/design/problems.md`.
+//! A problem that can be read from the program's state at any time needs no entry. docs/design/api.md lists the ways to
+//! report one.
+//!
+//! netd-run sends its register to netd, and each netd sends its problems to the leader. The problems of a pass of the
+//! reconciler stay with that pass's result, because a report must have them together with the revision that they hold
+//! back.
 
 #[cfg(test)]
 mod tests;

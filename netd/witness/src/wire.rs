@@ -7,6 +7,8 @@
 //!
 //! netd-run has no key to sign with. An answer is trusted because it echoes the random nonce, which was sent only to
 //! that node. A question must name the cluster, so that strangers get no answer.
+//!
+//! A machine on the path could forge an answer, just as it could drop the node's packets.
 
 use model::{EndpointId, NodeId};
 

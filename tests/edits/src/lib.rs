@@ -1,7 +1,7 @@
 //! Random stack files, and the edits that users make to them.
 //!
 //! A [`Project`] holds the files, and an [`Edit`] changes one of them. The caller deploys the result, to simulated
-//! nodes or to a real cluster, and judges what happens to the data. See docs/design/data-histories.md.
+//! nodes or to a real cluster, and judges what happens to the data. `tests/histories` is such a caller.
 
 mod edit;
 mod file;

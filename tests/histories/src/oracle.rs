@@ -2,6 +2,23 @@
 //!
 //! Every process writes one row when it starts. The oracle remembers the last row of each replica, and what the user
 //! has done since. It reads nothing that netd has recorded about files.
+//!
+//! It excuses these cases, which the rules do not cover:
+//!
+//! - A pasted database runs beside its original, and differs from it in a variable or its repository.
+//! - A fault or a change comes within 2 s of a replica's first start on its image's `VOLUME`, before the leader knows
+//!   that volume.
+//! - An update that no rule holds has taken the files from their replica.
+//! - The old database of a major upgrade is scaled during an update, so that the upgrade loses the replica that was to
+//!   get the files.
+//! - Path and source change together, or the new source has files already. With `protection=strict`, those must be a
+//!   database's.
+//! - Another database of the stack is about to start on the files, at their path.
+//! - A service is created after another stack has taken over the files of its removed predecessor.
+//! - A global service becomes a replicated one, and a row's node goes to another slot.
+//! - A sidecar of a global database waits until the user chooses its node.
+//! - The files were deleted, and then their service was removed or their directory got other files. Without
+//!   `protection=strict`, it is enough that they went to another service.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +41,7 @@ type Nodes = BTreeMap<NodeId, Node>;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// Its number in docs/design/data-histories.md.
+    /// Its number in the list at the top of `lib.rs`.
     pub invariant: u8,
     pub description: String,
 }

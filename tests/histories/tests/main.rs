@@ -1,5 +1,78 @@
 //! Runs the histories. `NETD_HISTORIES=5000..9000` chooses other seeds, and `NETD_HISTORIES=17` a single one, whose
 //! failure then lists every event.
+//!
+//! # Known failures
+//!
+//! About one seed in 2,000 still fails, and one in 500 of those with shared sources. None of the known ones deletes a
+//! file. Compare a new failure with these cases and their seeds:
+//!
+//! - Within seconds of a replica's start on another node, it goes back to its data (`move`): 7341, 322285, 1070760.
+//! - No note names the files of a replica that scaling has removed (`stay`, `stay-all`): 422317, 1073757.
+//! - A database returns to a bind that another stack has taken meanwhile, and both write to it (`stay-all`): 325008.
+//! - A disk is wiped, or an update comes, before the leader can hear of a replica's first start (even with strict
+//!   protection): 400841, 1045273, 1071879.
+//! - A global service becomes a replicated one, and a slot gets another copy than the oracle expects, even a wiped one
+//!   (`stay-all`): 1000651, 1023583, 1071717.
+//! - Rule 2 has lapsed, since a twin, a successor or a sidecar gets the files at the same path (strict protection):
+//!   407460, 1020768, 1025152, 1061047.
+//! - A major upgrade comes before a replica's first start on its files, and then waits (strict protection):
+//!   521327, 528745.
+//! - A sidecar waits for its twin in another stack, or for the files of a removed sidecar (strict protection):
+//!   1009776, 1037356.
+//! - The clients' timing decides which task waits, or where a second stack goes. An updated replica may stop and wait
+//!   for its pasted twin, if that shares its files already (even with strict protection): 311845, 429181, 620135.
+//!
+//! # What the seeds guard
+//!
+//! Taking out the code in the second column makes the seed fail. After a change of the generator, find such seeds
+//! again, and update `RARE_SEEDS`.
+//!
+//! | seed | taken out |
+//! |--:|---|
+//! | 1 | `must_find` |
+//! | 7 | `abandoned_files` |
+//! | 10 | `no_empty_start` |
+//! | 41 | the other handovers, and `find_ending_writer` |
+//! | 58 | the comparison of stacks for twins |
+//! | 69 | `follow_predecessor`, `check_volume_is_unambiguous`, the slot numbers in `narrow_adoptable` |
+//! | 106 | handovers from services that have left the file |
+//! | 113 | `must_stop_first` |
+//! | 528 | `nodes_of_other_stacks` |
+//! | 3733 | the slot's template in `moves_without_data_loss` |
+//! | 4991 | the source in a release |
+//! | 5222 | `awaits_update_on_files` |
+//! | 12298 | `covered_volumes` |
+//! | 12873 | placed sharers in `has_given_up` |
+//! | 200197 | `is_superseded` |
+//! | 301055 | left files in `add_numbered` |
+//! | 306660 | `is_before_first_start` |
+//! | 306707 | the slot numbers in `is_superseded` |
+//! | 313362 | the record in `numbers_of_users` |
+//! | 314662 | `keeps_source` |
+//! | 318975 | `pending_slots_awaiting_data` |
+//! | 320450 | `handed_over_since_removal` |
+//! | 320451 | `awaits_data_to_start` in `release_commands` |
+//! | 322061 | `is_kept_for_global_task` |
+//! | 322081 | `record_kept_files` |
+//! | 400011 | departed services in `is_taken_over` |
+//! | 402860 | the record among the shunned copies of `narrow_adoptable` |
+//! | 403279 | kept volumes in `is_superseded` |
+//! | 407370 | left files in `is_abandoned` |
+//! | 419194 | `is_taking_over` |
+//! | 425718 | the predecessor before a dropped source in `place_by_record` |
+//! | 428940 | the end of avoidance in `record_kept_files` |
+//! | 513559 | `find_preceding_update` |
+//! | 514011 | the other users of a copy in `is_abandoned` |
+//! | 520156 | the modes in `is_taking_over` and `apply_outcome` |
+//! | 607520 | the waiting task in `must_hold` |
+//! | 610799 | `outlasts_dropped_files` |
+//! | 706907 | the named mounts in `is_of_image` |
+//! | 1000512 | `has_shared_with` for removed services |
+//! | 1000817 | `list_handed_over` |
+//! | 1001270 | the writers in `describe_directory` |
+//! | 1006993 | `has_current_files_in` |
+//! | 1008078 | the other slots in `narrow_adoptable` |
+//! | 1074468 | `is_waiting_sidecar` |
 
 mod held_updates;
 mod old_logs;

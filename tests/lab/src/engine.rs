@@ -1,4 +1,10 @@
 //! The releases of Docker that a lab host can run, and where `cargo xtask` unpacks them.
+//!
+//! They come from Debian 12 and Debian unstable, so "28" is the release that unstable has on that day. Before a plain
+//! `cargo test`, run `cargo xtask packages --docker`.
+//!
+//! Each lab host runs its own dockerd and containerd, with Docker's firewall rules. These hosts have no systemd,
+//! AppArmor or SELinux, and their engines have run only on cgroup v1. The lane `host` covers those.
 
 use std::path::PathBuf;
 

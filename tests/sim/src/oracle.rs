@@ -1,4 +1,31 @@
-//! The oracle: a reference copy of the log, and the invariants of docs/design/testing.md.
+//! The oracle: a reference copy of the log, and the simulator's invariants. `world` checks some of them.
+//!
+//! | number | invariant |
+//! |--:|---|
+//! | 0 | The simulator's own expectations hold. |
+//! | 1 | Each term has one leader. |
+//! | 2 | The logs and states of all managers agree. |
+//! | 3 | A committed entry never changes. |
+//! | 4 | An acknowledged write is never lost. |
+//! | 5 | Reads are linearizable. |
+//! | 6 | Term, vote, commit index, log time and ids in Raft never go back. |
+//! | 7 | A VIP, VNI, index or mark has one owner, and is quarantined after use. |
+//! | 8 | The same holds for address blocks. |
+//! | 9 | A network keeps its VNI, and a service its VIP. |
+//! | 10 | Each slot is placed once, and not on a drained or dead node. |
+//! | 12 | A deleted row never returns. |
+//! | 13 | Only its owner changes a row. |
+//! | 14 | 20 s after the last fault, the cluster has settled. |
+//! | 17 | A removed node is accepted nowhere, and roles agree. |
+//! | 18 | Queues stay within their limits. |
+//! | 19 | The leader marks a node down only after its grace, or if it has no runner. |
+//! | 20 | No step of a key rotation locks out a living node before the deadline of its phase. |
+//! | 21 | No address in a network has two accepted holders. The log takes one in use only from a dead node. |
+//! | 22 | No node takes a floating address from a holder within its reach. Of two that meet, one lets go. |
+//! | 23 | No slot with `--stop-when-cut-off` runs on two hosts, not even during the grace of a stop. |
+//!
+//! A cluster has *settled* when all nodes are up and have the same rows, rotations have ended, no fence is left, and no
+//! removed node knows a gossip key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +44,7 @@ use netd_raft::peer::{Entry, EntryBody, Message, MessageKind};
 
 use crate::rng::mix;
 
-/// A broken invariant, numbered as in docs/design/testing.md.
+/// A broken invariant, numbered as at the top of `oracle.rs`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     /// Number; 0: the simulator's own expectation.

@@ -1,4 +1,8 @@
 //! The packaged programs on arm64 with pages of 16 KiB, in one cluster with a node of this machine.
+//!
+//! The guest is an emulated Cortex-A76 with 1 GB, busybox and Debian 13's kernel. It has no systemd and no Docker, so
+//! its tasks are processes. It founds a cluster once on each data path. The lane builds the packages, unless
+//! `NETD_PACKAGE_DIR` names a directory that has them.
 
 mod guest;
 

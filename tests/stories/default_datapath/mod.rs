@@ -2,6 +2,10 @@
 //!
 //! `cargo xtask test --e2e default_datapath` boots Debian's kernel for it. All steps share one cluster, because the
 //! boot and the cluster cost more than a step.
+//!
+//! While the guest works, its clock counts instructions. So a busy machine makes the run longer, but the daemons and
+//! the story keep their timeouts. To add a step, write a function of the `Scene` and list it in `STEPS`. Keep the whole
+//! run below five minutes.
 
 pub(crate) mod balancing;
 mod https_proxy;

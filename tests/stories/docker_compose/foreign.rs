@@ -1,4 +1,13 @@
 //! Deploys anybody's projects. None of their commands runs, and they see nothing outside the lab.
+//!
+//! ```text
+//! NETD_LAB_PROJECTS=/path/to/folder cargo xtask test --lane docker foreign_projects
+//! ```
+//!
+//! The folder holds outputs of `docker compose config --format json`. A small web server replaces each image, empty
+//! directories replace the sources of binds, and a fixed text replaces secrets and configs. Keys such as `build`,
+//! `privileged` and `logging` are removed. The test deploys each project on three nodes, and checks that each service
+//! reaches its peers by name, alias and fixed address.
 
 use std::collections::BTreeSet;
 use std::fs;

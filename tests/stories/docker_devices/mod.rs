@@ -1,4 +1,7 @@
 //! Devices and privileges of container tasks. Each host has a `/dev` of its own, with real device nodes.
+//!
+//! No real GPU takes part. Files stand in for NVIDIA's list of GPUs, and a script for its hook. For AMD, a CDI file
+//! whose devices only set variables stands in.
 
 mod gpus;
 mod nodes;

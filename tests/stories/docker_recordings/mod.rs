@@ -3,6 +3,9 @@
 //! A command is the same if it has the recorded exit code, and netd's answers have the recorded statuses and fields.
 //! The hosts always run the recorded engine, so `NETD_LAB_DOCKER` chooses the client here.
 //! `NETD_RECORDINGS=nodes,stacks` chooses recordings. `script.rs` describes their format.
+//!
+//! Values are not compared. Each difference must stand with its reason in `recordings`, and an unlisted or outdated one
+//! fails the test.
 
 mod fields;
 mod replay;

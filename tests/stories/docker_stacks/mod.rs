@@ -1,6 +1,14 @@
 //! Stack files, with the `docker` command and with `netctl stack`.
 //!
 //! `NETD_LAB_STACKS=FOLDER` replaces the files in `stacks`.
+//!
+//! For each file, the story compares netctl's requests with those of Docker's client. It then deploys, scales, updates
+//! and removes the stack on three hosts with a small image, and prints a row. To try your own files, run this as root:
+//!
+//! ```text
+//! cargo xtask packages --docker
+//! NETD_LAB_STACKS=/path/to/folder cargo test -p tests docker_stacks:: -- --include-ignored --nocapture
+//! ```
 
 pub(crate) mod adapt;
 pub(crate) mod cluster;

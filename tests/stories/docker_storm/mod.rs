@@ -1,4 +1,36 @@
 //! Five nodes with containers under a seeded schedule of faults. `cargo xtask storm` sets its length and seed.
+//!
+//! Three managers and two workers run containers, while services change and clients send requests under enforced
+//! policy. Requests may fail during faults, and the summary counts them. The long run has one minute of seed 1.
+//!
+//! # Faults
+//!
+//! Each minute has each of these faults once, for 1 to 14 s, and they overlap:
+//!
+//! - netd, netd-run, dockerd or a node's containers are killed, netd is stopped, or all threads of a manager except
+//!   Raft's are frozen.
+//! - A host freezes or reboots, or its address flaps. A reboot keeps unsynced data; only the simulator loses it.
+//! - A disk is full, or its syncs hang.
+//! - Nodes or pairs are cut off, a port is blocked, the MTU is small, or 30 % of the packets are lost.
+//!
+//! Before these, each minute has one *lasting* fault of 37 s by itself: a half-alive node, a step of the clock, a
+//! locked manager or a copied disk. Five successive seeds of three minutes have them all. Each minute also switches
+//! encryption off and on, and rotates keys. Once in each storm the leader hangs, and both daemons of a worker stop for
+//! 20 s.
+//!
+//! # Checks
+//!
+//! - Throughout, no acknowledged write is lost, no address has two holders, no completed task runs again, nothing plain
+//!   crosses an encrypted wire, no packet leaves past its egress address, and no daemon ends by itself.
+//! - 15 s into a lasting fault, `status` names the node if any request fails. After 30 s, requests through healthy
+//!   nodes succeed.
+//! - Within two minutes of the last fault, tasks, names and forwarding equal the intent, no node has a problem, and a
+//!   restarted netd writes nothing to the kernel.
+//! - After the services' removal, the daemons of two nodes have returned to within 8 MiB of their memory, and to within
+//!   four open files. Debug programs use megabytes more for their stacks, so run long storms with release programs.
+//!
+//! A failure leaves a directory in `target/tmp` with all logs, each node's `state.txt`, and the last recording of the
+//! wire.
 
 mod calm;
 mod evidence;

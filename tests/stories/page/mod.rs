@@ -1,4 +1,6 @@
 //! `netctl ui` and `netctl top` on real clusters: by curl and a pipe, in tmux, and in Chromium.
+//!
+//! One lab has 50 nodes, which two cores can run only with release programs. `PAGE_NODES=10` makes it smaller.
 
 mod chromium;
 mod clusters;

@@ -1,6 +1,15 @@
 //! Programs built with each release's own client and types read and change a cluster that uses every feature.
 //!
 //! `cargo xtask test` builds them from `reader.rs`.
+//!
+//! xtask unpacks each release's commit for these readers, so the story fails if the clone lacks one. The routes and
+//! their types come from that release's reference of the API. Each reader must decode every read route and every watch,
+//! find the objects that its release can name, and replace each such service without changing the fields that it cannot
+//! see.
+//!
+//! The story fails until `every_feature.rs` uses each field of `ServiceFields` and `NetworkFields`. It does not notice
+//! a new value of an enum by itself, so use that there too. Release 0.1 had no `netd-client`; the unit tests of
+//! `older_client` cover the responses for its netctl.
 
 pub(crate) mod every_feature;
 

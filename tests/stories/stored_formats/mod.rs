@@ -1,5 +1,29 @@
 //! State written by older releases must open without loss. `tests/formats` holds each release's files and netctl's
 //! output for them.
+//!
+//! # What release 0.1 ignores
+//!
+//! Later releases add these parts to format 1, and 0.1 can still read it:
+//!
+//! - `intent-changes.json`, and `records` in `intent.json`;
+//! - `extras`, `runner`, `process`, `docker`, `dns` and `reserved` in `endpoints.json`;
+//! - `endpoint-extras`, whose lines count only for the `epoch` in `endpoints.json`;
+//! - the managers' secrets `wall-clock` and `worker-access`;
+//! - the snapshot's extensions `refusal-causes`, `request-notes`, `newer-commands`, `clock` and `records`;
+//! - spare bits in the BPF maps `affinity`, `reverse` and `forward`. Entries of 0.1 count as established.
+//!
+//! # What makes format 2
+//!
+//! Release 0.1 cannot read these parts, each of which is written from its first use:
+//!
+//! - services with a variant of `Further`, and names with `_`;
+//! - commands for secrets, configs, jobs and `If-Match`, and `Command::Annotated`;
+//! - the required extensions `files` and `jobs`, and `records` once it holds labels or annotations;
+//! - `jobs` in `intent.json`, `ended-jobs.json`, and `run` and `ids` in netd-run's record of a container;
+//! - rows with tagged extras in `gossip/view`.
+//!
+//! Format 3 holds `worker-access` as a secret of the managers, and the value `read` also as the annotation
+//! `netd.confines-workers`. The later field `worker_access` overrides both.
 
 pub(crate) mod fields;
 pub(crate) mod fixture;

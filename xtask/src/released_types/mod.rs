@@ -1,6 +1,18 @@
 //! `cargo xtask released-types`: holds `netd-client` and `netd-model` to the interface of each release.
 //!
 //! docs/design/released-types.md has the rules.
+//!
+//! Cargo searches a git repository for a package with the version that a dependency names. So `clients/rust/releases`
+//! has both packages for each older release, outside the workspace. Their dependencies on each other name a version
+//! too, because cargo ignores `path` inside a git repository. From 0.3 on they re-export the current packages. The
+//! model of 0.2 has its own source of the types that 0.3 changed, and its client compiles the current source so that
+//! its `User-Agent` says 0.2.
+//!
+//! Each release's directory has a generated program, `interface.rs`. It imports every public path, matches every struct
+//! and enum completely, calls every function, and requires every trait implementation. The check commits the working
+//! tree's packages to a repository in `target/released-types`, and compiles each program with a git dependency on that
+//! repository. It needs no git history, and only the stable compiler. Freezing a release reads rustdoc's unstable JSON,
+//! as Rust 1.95 writes it.
 
 mod freeze;
 mod interface;

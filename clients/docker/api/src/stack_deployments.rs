@@ -8,6 +8,9 @@
 //!
 //! With `--prune`, the command first lists the services and removes some, and then lists them again. `docker stack rm`
 //! begins alike, but lists the stack's secrets before it removes anything.
+//!
+//! A wrong guess can only delay a start, and never allows one. It lasts until the next deployment if several clients
+//! share one process, as behind a proxy, and another one lists the stack meanwhile.
 
 use std::{
     collections::{BTreeSet, VecDeque},

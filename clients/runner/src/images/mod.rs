@@ -1,7 +1,7 @@
 //! Lists, sends, receives and removes the *pushed* images in this node's Docker.
 //!
-//! netctl uploads such an image to the cluster without a registry, and the leader has it copied between nodes.
-//! Its name contains its digest. docs/design/images.md has the design.
+//! netctl uploads such an image to the cluster without a registry, and the leader has it copied between nodes. Its name
+//! contains its digest. The package `netd-images` explains the design.
 
 mod inventory;
 mod pins;

@@ -1,6 +1,9 @@
 //! Keeps `docker image prune -a` from deleting pushed images, which no registry could supply again.
 //!
 //! Docker spares an image that has a container. So each needed image gets a *pin*: a container that never starts.
+//!
+//! A pin does not protect against `docker system prune`, which spares only running containers. A running pin would cost
+//! a process for each image, and would need a program that runs in any image.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,9 @@
 //! The sender first sends the image's config. This node responds with the number of leading layers that it has,
 //! and gets only the rest. The image is loaded under a temporary tag, and gets its name only after Docker has
 //! created a container of it. Docker has two image stores, the *classic* one and containerd's.
+//!
+//! The temporary tag is needed because containerd's store keeps the tag of an image that it could not unpack. That
+//! store also needs the files of the layers that it has already, which come from a local `docker save`.
 
 use std::{
     hash::{BuildHasher, RandomState},

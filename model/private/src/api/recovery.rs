@@ -1,4 +1,4 @@
-//! API responses about disaster recovery (docs/design/restore.md).
+//! API responses about disaster recovery, which the module `cluster::recovery` explains.
 //!
 //! [`BackupView`] previews a backup before it is restored. Nodes that survived may know of changes that the backup
 //! lacks, so the restored manager waits for their reports. [`RecoveryView`] shows that progress.

@@ -6,6 +6,18 @@
 //!
 //! What remains belongs to a sibling that has left the file, or that has given the files up. It stays recorded, since a
 //! rollback can lead that sibling back to them.
+//!
+//! Two services are rivals wherever an unconfirmed source leads them to the same files. For example:
+//!
+//! - If a sidecar is added to the file, everything is confirmed.
+//! - If `db` is renamed to `pg`, the sources of both stay unconfirmed, since `db` has left the file.
+//! - If `db` gets a new volume and `old` gets the former one, that volume stays unconfirmed on the side of `db`. So
+//!   `old` waits for the old task of `db`, and a rollback of `db` waits for `old`.
+//!
+//! The handovers are stored in the annotation `netd.stack.takes-over`. Jobs take no part in them. Without
+//! `protection=strict`, the annotation `netd.stack.replaces` decides instead. It lists the departed siblings that the
+//! service resembles. A wider rule would stop deployments that work, and a narrower one would drop protection that they
+//! have.
 
 #[cfg(test)]
 mod tests;

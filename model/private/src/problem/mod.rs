@@ -1,7 +1,11 @@
 //! A [`Problem`] is something that is wrong, as a value: what it concerns, why, how much it matters and what helps.
 //!
-//! Code creates a problem where it finds the fault, and decides by its fields. Only the edges make text of it:
-//! netctl, the page, the log, and the released fields of the API that hold a line. See `docs/design/problems.md`.
+//! Code creates a problem where it finds the fault, and decides by its fields. Only the edges make text of it: netctl,
+//! the page, the log, and the released fields of the API that hold a line. docs/design/api.md says how to report one.
+//!
+//! Release 0.5 knows a problem as one line: `MESSAGE; try: COMMAND` or `MESSAGE; hint: ADVICE`. `Display` writes that
+//! form, and only `reasons::v0_5` reads it. A status or a node's report has the errors as lines in the released field,
+//! and all values beside them. A reader uses the lines only if the values are missing.
 
 mod groups;
 #[cfg(test)]

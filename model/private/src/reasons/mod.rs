@@ -1,7 +1,15 @@
 //! Typed reasons, which let code decide without reading a message that was written for users.
 //!
-//! A reason travels beside its message. Release 0.4 sends only the message, so a missing reason is derived
-//! from the text by [`v0_4`]. See `docs/design/reasons.md`.
+//! A reason travels beside its message. Release 0.4 sends only the message, so a missing reason is derived from the
+//! text by [`v0_4`]. Release 0.4 has no words for a new reason, so its arm in that module is `false`.
+//!
+//! Released readers refuse unknown keys in a `TaskStatus`, so a task's reason is never part of that JSON. It travels in
+//! these places instead:
+//!
+//! - from a runner to netd, in the header `netd-task-reason`;
+//! - from a node to the leader, in `NodeReport.reasons`;
+//! - to clients, in `TaskView.reason` and `TaskHistory.reasons`;
+//! - on disk, under the top-level key `reasons` of netd's files, and as `done_reason` in netd-run's records.
 
 #[cfg(test)]
 mod tests;

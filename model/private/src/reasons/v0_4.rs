@@ -5,6 +5,14 @@
 //! takes the words from here, and no other module searches for them.
 //!
 //! This module also owns the encodings of texts that have no room for a reason beside them, such as gossip rows.
+//!
+//! Programs of this release read those texts too, and tests pin them:
+//!
+//! - The obstacle in a floating address's row. Release 0.4 refuses a row with trailing bytes or an unknown variant, and
+//!   with it the whole batch. A row is signed, so no relay can shorten it for an older peer.
+//! - `--flag VALUE` and `NEW instead of OLD` in the hint of an `ApiError`, since that type is frozen.
+//! - Output that passes through another program, such as a task's exit status in a journal, or netd-runc's refusal in
+//!   an error of dockerd.
 
 use std::{collections::BTreeSet, fmt::Display};
 

@@ -2,6 +2,10 @@
 //!
 //! The *view* holds the members and the *rows* that they have published, so that a restarted netd withdraws
 //! nothing from the kernel. The counters number this node's restarts and the versions of its own rows.
+//!
+//! The view ends with a checksum of its rows. If that matches, a restarted netd verifies only one signature for each
+//! owner, and otherwise all. The view may lack the last second, so a restarted netd also asks its peers, for at most
+//! 1.5 s, before it changes the kernel.
 
 use std::{
     fs,

@@ -6,8 +6,6 @@
 //! - A *probe* asks a peer's netd for its state, and tests the VXLAN path from that peer.
 //! - An *inquiry* concerns a peer whose netd is silent. It asks the *witness*, that peer's netd-run, and *knocks*
 //!   at the peer's tasks by opening TCP connections.
-//!
-//! See `docs/design/verdicts.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

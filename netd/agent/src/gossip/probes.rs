@@ -7,7 +7,7 @@
 //! - If a peer's netd is silent, its *witness* answers: netd-run, which has no key. These messages are unsealed.
 //! - A *lock question*, unsealed too, asks a silent manager whether it is waiting to be unlocked.
 //!
-//! See `docs/design/verdicts.md`.
+//! [`cluster::verdict`] explains the method.
 
 use std::{
     collections::BTreeMap,

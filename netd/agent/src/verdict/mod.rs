@@ -1,8 +1,8 @@
 //! Gathers the evidence on which [`cluster::verdict`] judges this node and the others.
 //!
-//! A *verdict* says whether a node still serves traffic, when it is neither plainly healthy nor dead: its tunnel
-//! may be cut, or its netd may hang. The *judge* decides, and returns questions that gossip answers over the
-//! network. `own_host` observes this node, and `knock` tests remote tasks. See `docs/design/verdicts.md`.
+//! A *verdict* says whether a node still serves traffic, when it is neither plainly healthy nor dead: its tunnel may be
+//! cut, or its netd may hang. The *judge* decides, and returns questions that gossip answers over the network.
+//! `own_host` observes this node, and `knock` tests remote tasks.
 
 mod knock;
 mod own_host;

@@ -1,8 +1,8 @@
 //! Observes this node's own health: its task runner netd-run, its Docker engine and its disk.
 //!
-//! netd and netd-run each rewrite a heartbeat file, their *pulse*, every second, and read the other's. If netd's
-//! stops, netd-run acts as its *witness*, and tells other nodes which tasks still run. The faults found here are
-//! *conditions*, which this node reports to the peers that probe it. See `docs/design/verdicts.md`.
+//! netd and netd-run each rewrite a heartbeat file, their *pulse*, every second, and read the other's. If netd's stops,
+//! netd-run acts as its *witness*, and tells other nodes which tasks still run. The faults found here are *conditions*,
+//! which this node reports to the peers that probe it.
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Instant};
 

@@ -1,4 +1,4 @@
-//! Handles the queries around restoring a cluster from a backup. See docs/design/restore.md.
+//! Handles the queries around restoring a cluster from a backup. `cluster::recovery` explains the steps.
 
 use axum::extract::State;
 use cluster::recovery::EPOCH;

@@ -1,8 +1,17 @@
-//! Follows the access log of this node's HTTPS proxy (docs/design/https-traffic.md).
+//! Follows the access log of this node's HTTPS proxy.
 //!
 //! `caddy_log` reads the lines that Caddy writes inside its container. Each is counted, and appended to the node's
 //! own `access_log`, which outlives the container. `probe` examines the routes that answer 502. The decisions are in
 //! `netd_https::traffic`.
+//!
+//! Caddy writes to files, so it never waits for netd. With its writer for sockets, a hung netd would block the sites
+//! over TCP, and a restart would lose lines over UDP. On standard output, dockerd and netd-run would each copy every
+//! line, and requests would push Caddy's own messages out of the task's log.
+//!
+//! netd reads the files through `/proc/PID/root`, and holds their directory open, so it gets a task's last lines after
+//! the container has gone. After a restart it reads them from their start, and skips the lines up to the newest
+//! millisecond in its own log. With `https-access-log=off`, the time of an empty file serves as that limit. Caddy then
+//! still writes lines, without their personal fields, because the counters come from them.
 
 mod access_log;
 mod caddy_log;

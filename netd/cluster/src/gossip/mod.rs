@@ -1,4 +1,4 @@
-//! One node's side of the gossip protocol, as a state machine without I/O (docs/design/gossip.md).
+//! One node's side of the gossip protocol, as a state machine without I/O.
 //!
 //! Nodes tell each other who is alive, by SWIM ([`crate::membership`]), and exchange *rows*: signed facts that one
 //! node owns, such as an endpoint ([`crate::rows`]). Changed rows travel in datagrams, and periodic *comparisons*
@@ -7,6 +7,13 @@
 //!
 //! The daemon and the simulator both drive [`GossipNode`]. Most events only change its state. The next
 //! [`GossipEvent::Tick`] sends and publishes the result, so a burst of changes shares its datagrams.
+//!
+//! With up to 32 members, the owner sends a changed row to all of them. In a larger cluster it sends the row to 8
+//! members, and each node that gets it for the first time passes it to 6 more. A node that receives many new rows at
+//! once is catching up: it compares again at once, and passes none of them on.
+//!
+//! foca's own broadcasts do not carry the rows. In a trial with 10,000 waiting rows they cost 0.6 ms for each packet,
+//! and could miss a node for 30 s. docs/design/contracts.md says when a row counts.
 
 mod comparison;
 mod counters;

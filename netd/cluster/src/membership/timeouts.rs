@@ -1,8 +1,19 @@
 //! Lengthens the failure detector's timeouts for distant members, and while this node is overloaded.
 //!
-//! Two measurements go in: a member's *distance*, from the round trips of SWIM's probes, and this node's
-//! *lateness*, from how late it runs its own timers. On a LAN and with enough CPU, both are zero and every timeout
-//! keeps its base value. docs/design/contracts.md, "Death", tabulates the factors.
+//! Two measurements go in: a member's *distance*, from the round trips of SWIM's probes, and this node's *lateness*,
+//! from how late it runs its own timers. On a LAN and with enough CPU, both are zero and every timeout keeps its base
+//! value.
+//!
+//! The distance D is the member's round trip, less 50 ms. The lateness L sums up how much later than 50 ms this node
+//! has run its timers. It is at most 10 s, and shrinks by one second in five.
+//!
+//! | time | base | added for distance | added for lateness |
+//! |---|---|---|---|
+//! | probe of one member | 300 ms | 4 D, until it answers | L / 8, likewise |
+//! | direct answer, before others probe | 100 ms | 1.25 D | |
+//! | suspicion | 1.5 s | 6 D | L |
+//! | direct ping | 2 attempts of 450 ms | D, and 4 attempts if D exceeds 50 ms | L / 4 |
+//! | the daemon's answer to that ping | 1 s | 8 D | L |
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -2,6 +2,13 @@
 //!
 //! The original state has a positional encoding that cannot grow. So properties that were added later are *named
 //! fields* (`model::fields`), which are stored as JSON. See "Adding a stored field" in docs/design/state.md.
+//!
+//! A manager stops at a command with an unknown field, and refuses such a snapshot. A worker skips the increment and
+//! keeps its last view.
+//!
+//! The cluster's fields `register`, `unnamed_volumes` and `replica_files` are exceptions, because they are large and
+//! change often. Only the state machine writes them, increments carry only their changed entries, and they count for
+//! neither the entity tag nor the limit of size.
 
 use std::sync::Arc;
 

@@ -4,6 +4,9 @@
 //! leader writes its wall clock to the log now and then, and later times are derived from the entries' log time.
 //!
 //! A manager that ran release 0.1 may lack these stamps, so no outcome of a command may depend on them.
+//!
+//! That is why the leader turns a version in `If-Match` into an entity tag before it proposes the command. Objects from
+//! format 1 have no time of creation, nor has a node that a restore adds.
 
 use std::sync::Arc;
 

@@ -3,7 +3,6 @@
 //! A log that is restored from a backup, or from one remaining manager, lacks the latest changes, and continues in a
 //! new *epoch* of revisions. The other nodes are marked as *unmet*. Each then reports its address blocks and volumes,
 //! so that running tasks keep their addresses and their data. A volume's *homes* are the nodes whose copy is in use.
-//! See docs/design/restore.md.
 
 use model::{
     Name, NodeId, Vni,

@@ -4,6 +4,10 @@
 //! name. To keep a task with such data (`--volumes stay-all`), the leader writes the node's *inventory* to the log.
 //! From then on the volume counts as a named one of that slot. A copy is *unbound* if it is on a server or in memory,
 //! and so ties no task to its node. See "Unnamed volumes" in docs/design/volumes.md.
+//!
+//! Only a random or derived name that no other service uses is accepted, and an entry is never replaced. An entry goes
+//! with the volume's last copy, or when a service of that name is created without `stay-all`. That policy is stored as
+//! `volumes: stay` with the field `stay_all`, because a released field can gain no new value.
 
 use std::collections::BTreeSet;
 

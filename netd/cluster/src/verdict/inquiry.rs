@@ -2,7 +2,17 @@
 //!
 //! Such a node's kernel keeps forwarding, so its tasks keep their traffic until there is evidence against them. Each
 //! *round* asks the node's task runner, netd-run, which acts as a *witness*. If that is silent too, the round also
-//! *knocks*: it opens a TCP connection to some tasks, and sees whether they react. See docs/design/verdicts.md.
+//! *knocks*: it opens a TCP connection to some tasks, and sees whether they react.
+//!
+//! The silence of the witness counts only if the node's vitals had promised one. A netd or netd-run that is told to
+//! stop takes that promise back. Without any vitals of the peer, the promise is assumed if its netd hangs and netd-run
+//! has tasks there.
+//!
+//! A node whose knock is answered vouches for the peer in its own vitals, which serves the nodes that do not knock. A
+//! confined worker's word counts only for a node that cannot knock itself. A knock that cannot pass network policy is
+//! no evidence, and the silence of a promised witness then counts only against a node that hangs.
+//!
+//! A node that was down stays down until its netd, its witness or one of its tasks answers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

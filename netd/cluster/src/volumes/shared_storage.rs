@@ -5,6 +5,12 @@
 //!
 //! Of two rivals, the newer service waits while the older one has a slot or an endpoint. The older one waits only for
 //! endpoints. A task that waits here gets no endpoint, so two never wait for each other.
+//!
+//! A fence counts as an endpoint. The log forgets the mounts of a removed service, so a new writer waits for any
+//! removed service that has an endpoint on a node with shared storage.
+//!
+//! One gap remains: an older service that gains a slot can miss a newer one whose endpoint gossip has not delivered
+//! yet.
 
 use std::collections::BTreeSet;
 

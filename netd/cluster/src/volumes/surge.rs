@@ -1,4 +1,7 @@
 //! Decides whether a start-first update may have its additional task, the *surge* slot, beside a service's data.
+//!
+//! If it may not, the update goes on stop-first. A task that waits to start gets no additional task under any policy,
+//! since that one would serve without the files.
 
 use model::{
     Intent, Name, NodeId,

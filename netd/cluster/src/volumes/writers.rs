@@ -1,7 +1,7 @@
 //! Describes the tasks that write to volumes and binds, and finds those that break a rule which does not hold.
 //!
 //! netd-run decides from such a description whether a task may start. This module sees only the intent, so it takes
-//! files for the same if their names say so. See docs/design/data-guard.md.
+//! files for the same if their names say so. netd-run's module `data_guard` explains that decision.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

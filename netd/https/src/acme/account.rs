@@ -4,6 +4,8 @@
 //! key that the user has copied from the CA's web site. instant-acme sends a binding only with an account key that it
 //! generates itself. netd's key exists earlier, because the proxy answers challenges with its thumbprint. So this
 //! module builds that one request.
+//!
+//! netd looks for an existing account first, because some CAs accept a binding only once.
 
 use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
 use hyper::{Request, header::CONTENT_TYPE};

@@ -1,5 +1,8 @@
 //! Classifies the failures of requests to the CA: which ones to repeat at once, which end an order, and what to tell
 //! the user.
+//!
+//! A signed request cannot be sent twice, since its nonce is used up. netd repeats the whole step instead, which starts
+//! by reading the order's state.
 
 use std::{
     fmt,

@@ -8,6 +8,10 @@
 //!
 //! Caddy replaces `{placeholders}` in most strings, and one of them reads files. So each text of a user passes
 //! [`literal`], unless its parser admits no braces.
+//!
+//! A configuration that Caddy refuses would freeze all sites. So the leader checks each route again when it reads it,
+//! and writes a faulty one as a 503. A faulty certificate cannot fail the configuration, since Caddy fetches it only
+//! for a handshake.
 
 mod front_proxy;
 mod password;

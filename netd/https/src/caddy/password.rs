@@ -1,4 +1,7 @@
 //! The handlers that ask for a password, with HTTP's Basic scheme (RFC 7617).
+//!
+//! A request with an unknown user is answered sooner than one with a wrong password, so a stranger can tell whether a
+//! user exists.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,18 @@
-//! Makes a reload of Caddy lose no request (docs/design/https.md#reloads).
+//! Makes a reload of Caddy lose no request.
 //!
 //! When Go's HTTP server stops, it drops the connections that have not sent their request yet, and closes the idle ones
 //! under their clients' next requests. So the old server gets a pause before it stops. netd-run closes its listening
 //! sockets at the start of that pause, and its responses tell the clients to connect again.
+//!
+//! 1. The leader asks netd-run for `HandOverListeners`, and executes `caddy reload` in the task.
+//! 2. Caddy starts the new servers, with sockets of their own on the same ports (`SO_REUSEPORT`). The old servers pause
+//!    before they stop (`shutdown_delay`).
+//! 3. netd-run sees the new sockets, and closes the old ones (`SOCK_DESTROY`). Their queues pass to the new sockets
+//!    (`tcp_migrate_req`).
+//! 4. During the pause, the old servers finish their handshakes, and send `Connection: close` with each response.
+//!
+//! Caddy itself cannot stop accepting before it stops serving, and a second proxy in front of it would double the cost
+//! of each request.
 
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};

@@ -3,6 +3,8 @@
 //! Caddy's own retries cannot do that. One limit covers both the failed dials, which must go on while no task is ready,
 //! and the requests that have reached a task, of which each may kill it. So Caddy repeats only dials, and an error
 //! route has a second `reverse_proxy`. The guards, rewrites and log fields before it run only once.
+//!
+//! Below Caddy, Go also repeats such a request if a reused connection breaks. That ends with the first new connection.
 
 use serde_json::{Value, json};
 

@@ -4,7 +4,34 @@
 //! certificate signing request (CSR) and the user's variables. The certificate's key stays with the managers. The job
 //! prints the chain on its standard output, and lego's messages on its standard error.
 //!
-//! The command line and the layout of the files are those of lego 4. See docs/design/certificates.md.
+//! The command line and the layout of the files are those of lego 4.
+//!
+//! # An order
+//!
+//! netd has no client for any DNS provider, and lego has no command that only creates a record. So lego places the
+//! whole order:
+//!
+//! 1. The leader writes the attempt and a new private key into the name's record.
+//! 2. It signs in to the CA, which creates the account if needed.
+//! 3. It starts a job whose name is derived from the key.
+//! 4. It reads the chain from the job's output, checks it against the key and the name, and writes it into the record.
+//! 5. It removes the job.
+//!
+//! A new leader finds the key in the record and the job under that name, and goes on with the fourth step. The deadline
+//! counts from an annotation of the job, so an election does not extend it. Jobs run one at a time, because
+//! `example.com` and `*.example.com` use the same TXT record, and some providers can only replace a whole zone.
+//!
+//! # The job's input
+//!
+//! - lego gets the cluster's account, because an account for each job would exhaust the CA's limit on new accounts,
+//!   could not name a replaced certificate, and would need an external binding each time. It never gets the binding's
+//!   key.
+//! - For a renewal it gets the old chain, from which `lego renew` tells the CA which certificate is replaced.
+//! - It gets the user's variables in its environment. Some providers use their cloud's SDK, which does not read lego's
+//!   `_FILE` variables.
+//!
+//! The job's log is as readable as any other, and some providers put a token into a URL that lego prints. So `awk`
+//! masks the values inside the container, before Docker sees the line.
 
 mod output;
 #[cfg(test)]

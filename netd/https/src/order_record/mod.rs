@@ -3,6 +3,10 @@
 //! The leader calls [`OrderRecord::begin`] and [`OrderRecord::end`] around each attempt, and replicates the
 //! record to all managers. So a new leader resumes an interrupted attempt, and elections cannot exhaust the
 //! CA's rate limits. Times are in seconds since 1970.
+//!
+//! After a success, a record allows no order for a third of the certificate's life, which keeps a wrong clock from
+//! causing a loop. A renewal window of the CA may shorten that pause, because a revocation cannot wait. The shortened
+//! pause grows with each early renewal in a row.
 
 use std::time::Duration;
 

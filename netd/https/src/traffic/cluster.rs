@@ -1,4 +1,7 @@
 //! Adds up the reports of the proxy's nodes, and decides which routes answer only 502.
+//!
+//! A node reports the ages of a route's last three responses with 502, and the age of its last other response. Ages
+//! need no common clock. The leader counts the 502s that are younger than the youngest other response of any node.
 
 use model::{
     Name, ServiceSpec,

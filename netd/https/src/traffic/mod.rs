@@ -1,4 +1,4 @@
-//! Counts the requests of each route, from the proxy's access log (docs/design/https-traffic.md).
+//! Counts the requests of each route, from the proxy's access log.
 //!
 //! Caddy's own metrics cannot tell two routes of one name apart, and start from zero at each reload. So netd reads
 //! the access log on each node of the proxy:
@@ -9,6 +9,9 @@
 //! 4. On the leader, [`ClusterTraffic`] adds up the nodes' [`TrafficReport`]s, and words the problems.
 //!
 //! [`AccessFilter`] selects the requests for `netctl https logs`. Nothing here does I/O or reads a clock.
+//!
+//! Each route starts with a `log_append` handler that names it, so netd never repeats Caddy's matching. Only a
+//! configured route has counters. Caddy's `per_host` metrics would make a series for every `Host` that a client sends.
 
 mod cluster;
 mod counts;

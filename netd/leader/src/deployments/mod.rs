@@ -1,6 +1,20 @@
-//! Records the last deployment of each stack (docs/design/deployments.md).
+//! Records the last deployment of each stack, for `netctl stack rollback`.
 //!
 //! The records are among the managers' secrets, since no other node needs them. `records` decides what to store.
+//!
+//! A service's `previous` specification could not serve that command. Scaling replaces it, `docker stack deploy`
+//! replaces it for unchanged services too, and it ends with a pruned service.
+//!
+//! A client gives all requests of a deployment the parameter `deployment=NUMBER`. The first request with a new number
+//! that changes something replaces the stack's record, so two deployments of one stack at the same time replace each
+//! other's. netctl uses a hash of the services, so that a repeat continues a failed attempt. It closes the record after
+//! a success, since the same file may next bring a moved tag. netd-docker-api draws a random number when a process
+//! lists the stack's services.
+//!
+//! The leader stores a change before the service's own command, and takes it back if the log refuses that command. If
+//! the leader dies in between, the record names a change that never happened, and the rollback has no step for it. If a
+//! service's two specifications exceed 768 KiB, only its name is recorded, and the rollback is refused. The record ends
+//! with the stack's last service.
 
 mod records;
 

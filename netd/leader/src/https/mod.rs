@@ -1,4 +1,4 @@
-//! Serves public names over HTTPS through the service `netd-proxy`, which runs Caddy (docs/design/https.md).
+//! Serves public names over HTTPS through the service `netd-proxy`, which runs Caddy.
 //!
 //! [`controller`] has the loops, and `plan` their decisions. They act through `proxy_service` (the service in the
 //! log), `proxy_tasks` (its running tasks) and `order_scheduler` with [`orders`] (the CA). [`stored`] reads the log.

@@ -1,5 +1,4 @@
-//! Distributes *pushed images*: those that a client has uploaded to a node instead of a registry
-//! (docs/design/images.md).
+//! Distributes *pushed images*: those that a client has uploaded to a node instead of a registry.
 //!
 //! [`controller`] has the loop that copies them, and `plan` derives from the log where they are needed.
 //! `mixed_tags` warns of services whose tasks run different images under one tag.

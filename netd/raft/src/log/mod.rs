@@ -6,6 +6,11 @@
 //!
 //! A write is durable when [`Log::append`] returns. After a disk error the log refuses all calls, and the manager must
 //! exit (P11 in docs/design/testing.md).
+//!
+//! A full disk is the exception: it stops writes, and the manager continues when there is room.
+//!
+//! The last two snapshots are kept. If the newest one is damaged, the log starts from the one before it, provided that
+//! it has every entry between the two. Any other damage is refused with an error that names the place.
 
 mod disk;
 mod fold;

@@ -1,5 +1,14 @@
 //! Keeps Raft's membership equal to the roles in the log. A new manager joins as a learner, then votes; a demoted
 //! one is removed. The leader derives each step from the current state, so a change of leader loses nothing.
+//!
+//! A demoted manager first leaves Raft and then loses its role, so no worker ever takes part in Raft.
+//!
+//! Ids in Raft are not node ids. A manager without a log asks the leader for an id. It gets its own if that has never
+//! taken part, and otherwise a new one. So a manager that has lost its disk cannot break a promise that its lost log
+//! has made.
+//!
+//! Managers find each other by their rows in gossip, and not only by the addresses in the log. A manager that has moved
+//! must be heard before it can change the log.
 
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,17 @@
 //! ```text
 //! handle(Propose) -> process_ready: Send(Append), write + fsync .. handle(Message) -> committed -> apply -> Answer
 //! ```
+//!
+//! # Rules beside the library
+//!
+//! This module and `peer` add these rules to `raft` 0.7:
+//!
+//! - The commit index is part of each record, and is durable when the members change. Otherwise a restarted founder
+//!   could lead alone, or a power cut could bring removed voters back.
+//! - A leader that is no longer a voter steps down at once, where the library would panic.
+//! - Any leader ends a joint configuration, and not only the one that has entered it.
+//! - A request to stand for election waits for the entries before it.
+//! - A change of members that the library would silently drop is refused with an error.
 
 mod members;
 mod pace;

@@ -1,4 +1,9 @@
-//! Has the leader preview a plan: it makes all requests on a copy of its state (docs/design/deployments.md).
+//! Has the leader preview a plan: it makes all requests on a copy of its state.
+//!
+//! Services that wait for dependencies or for `pre_start` may finish in any order. So if the leader refuses the first
+//! order, as when a step would lose a guard, netctl tries the opposite one, and gives up only if both fail. If just one
+//! fails, the leader can still refuse a service after `--prune`, and netctl warns if it has seen that. A `depends_on`
+//! between the two services settles their order.
 
 use std::collections::{BTreeMap, BTreeSet};
 

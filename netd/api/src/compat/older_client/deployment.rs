@@ -3,6 +3,9 @@
 //! Since 0.4, netctl gives names to unnamed volumes and to those of the image, and pins their service to one node.
 //! An older netctl builds the specification from the file alone, and so drops both. It can see these parts, unlike
 //! the fields that [`super::keep_unseen`] restores.
+//!
+//! The leader recognises such a deployment by the client's release and by the parameter `resolve_image`, which
+//! `service update` sends only with `--no-resolve-image`.
 
 use model::{
     ApiError, Code, Name, STACK_LABEL, ServiceSpec,

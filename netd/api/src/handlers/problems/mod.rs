@@ -1,7 +1,21 @@
 //! Collects the problems that `netctl status` shows: those of this node, of the cluster, of other nodes and of services.
 //!
-//! Whatever follows from an unavailable node gets the cause `NodeUnavailable`, so that clients can tell that
-//! cause once. See `docs/design/problems.md`.
+//! Whatever follows from an unavailable node gets the cause `NodeUnavailable`, so that clients can tell that cause
+//! once.
+//!
+//! A node is *unavailable* if it is down, is unfit, or lacks netd or netd-run. The responding node finds that by its
+//! own probes, so it needs no leader. Clients list these consequences beneath that one problem:
+//!
+//! - missing or failing tasks on the node, and updates and routes that wait for it;
+//! - slots without a node, if a preview on a copy of the state shows that the node's return would place them;
+//! - policy that is frozen there, what the node has reported last, and the verdicts about it.
+//!
+//! A guard that the node lacks stays a problem of its own, because it exposes a service. So does a task that has moved
+//! on without its data. A consequence keeps its own remedies, in case the node never returns. Some of those give data
+//! up, so only `netctl status -o wide` and the JSON show them.
+//!
+//! Overloads of DNS and bypassed rate limits appear only in their own node's status. The figures of the former change
+//! all the time, and the latter are costly to find.
 
 mod cluster;
 pub(crate) mod leader;

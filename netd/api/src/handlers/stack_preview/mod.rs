@@ -1,7 +1,27 @@
-//! Handles `POST /v1/stacks/NAME/preview` (docs/design/deployments.md).
+//! Handles `POST /v1/stacks/NAME/preview`.
 //!
 //! `dry_run` makes the deployment's requests on a copy of the state, and `effects` and `data` compare the result
 //! with the present state.
+//!
+//! # Where a check belongs
+//!
+//! A check that can refuse the creation or update of a service must also run before a deployment's first change.
+//! Otherwise it would refuse only after `--prune` has removed something. A check that needs only the log belongs in the
+//! state machine or in `admission`, and the preview then has it too. A check that asks the nodes belongs in one of
+//! these routes below `POST /v1/services/NAME/`:
+//!
+//! - `preflight` gets the whole service before any write. It checks volumes, the nodes that `stay-all` needs, and that
+//!   no port opens before its files. It also returns the guards that the service inherits.
+//! - `check` gets the service once its networks and secrets exist, and so not in a dry run. It checks images, binds,
+//!   the hosts' ports and the routes' secrets.
+//! - `file-waits` gets a service that `pre_start` would stop, and tells whether a rule for data would hold its update.
+//!
+//! # What a preview cannot see
+//!
+//! The request has the content only of those secrets that routes read, so a fault in a new template shows only when
+//! netctl creates its secret or config, or stores its service. No task runs in the copy, and no rollout ends there. So
+//! a service that stays cannot pass a fixed address of its tasks to another service in one deployment. The real request
+//! would race with the node that returns the address.
 
 mod data;
 mod dry_run;

@@ -1,9 +1,37 @@
 //! Places slots (replicas) on the nodes that have their data, before ordinary placement fills in the others.
 //!
-//! The *register* in the Raft log lists the *copies* of each volume, one for each node, and the slots that use them.
-//! A slot goes to the copy that lists it. A slot without one may adopt a copy that something else has made, such as
-//! the same service under an earlier name. If that node cannot run the slot, the policies `stay` and `stay-all` make
-//! it wait, and `move` lets it start without its data. docs/design/volumes.md#placement has all cases.
+//! The *register* in the Raft log lists the *copies* of each volume, one for each node, and the slots that use them. A
+//! slot goes to the copy that lists it. A slot without one may adopt a copy that something else has made, such as the
+//! same service under an earlier name. If that node cannot run the slot, the policies `stay` and `stay-all` make it
+//! wait, and `move` lets it start without its data.
+//!
+//! A slot's *data location* is the node whose copy lists it as a user.
+//!
+//! | the slot has | `move` | `stay`, `stay-all` |
+//! |---|---|---|
+//! | a data location that can run it | goes there | goes there |
+//! | a data location that cannot | goes elsewhere, and the service names the copy | waits, and says why |
+//! | the same, during a move or with an `outdated` copy | waits | waits |
+//! | a data location that lacks a volume which another node has unused | goes there | waits |
+//! | no data location, but another service or a container has made a copy | goes there | goes there |
+//! | no data location, and more unused copies than slots | takes one | waits for `netctl volume use` |
+//! | no data location, and only an `unconfirmed` copy | ignores it | waits for `netctl volume use` |
+//!
+//! An `unconfirmed` copy does count if the service's constraints allow no other node, since a confined worker then
+//! gains no task by its claim. A copy attracts one new slot of a service. Further replicas spread, and each gets its
+//! node's volume of that name. A rebalance never moves a slot away from its recorded data.
+//!
+//! The copy of a bind attracts a new slot only with `stay-all`. The node with most of the slot's mounts then comes
+//! first, and next a copy of a service that may be this one under an earlier name. If that leaves the choice open, the
+//! slot waits until the user adds a constraint.
+//!
+//! The submodules refine these rules from format 6 on. With `stay`, a slot that no copy lists goes to its own recorded
+//! files, or else to those of its predecessor, and avoids the nodes on which another stack writes to its sources. Of
+//! several predecessors, the one with most of the slot's sources counts, and then one with its program or paths.
+//!
+//! Changes that the user has not aimed at a service, such as a node's new role or outage, or a node's report about
+//! files, do not place that service again if a replica would be driven off its files. A task that still waits to start
+//! leaves a drained node at once, so that the end of its wait does not start the slot on two nodes.
 
 mod new_volumes;
 mod recorded;

@@ -1,4 +1,7 @@
 //! Lists the files that a task must not start without. netd-run judges them by [`model::data_rules::check_files`].
+//!
+//! The files that a replica or its predecessor had at a path stop being expected once another service is newly placed
+//! on them at that path, as the old database is during a major upgrade.
 
 use std::{collections::BTreeSet, path::Path};
 

@@ -10,6 +10,21 @@
 //! - `successors` finds the services that wait for a removed one's files.
 //! - `relocation` checks a move, a release, or the choice of another copy.
 //! - `abandoned` names the files that replicas go on without.
+//!
+//! The record covers every policy, and global services too. The state of an entry says what its files are to the
+//! replica:
+//!
+//! - `placed`: the replica was sent there, and its task may have written. With `stay`, it waits if that node dies.
+//! - `current`: the node has reported the task's start, so these files are the replica's data.
+//! - `orphaned`: the service was removed. A new service of the stack may succeed it.
+//! - `left`: the replica has gone on without them. Such an entry holds no task, but may lead a new service there.
+//! - `released`: the user has given them up. This lasts until the replica's next update, its start on a new directory,
+//!   or the start of its successor.
+//! - `shared`: they are not on the node's disk.
+//!
+//! A predecessor that is created again stays a predecessor until a file with both services is deployed. Finishing the
+//! upgrade to format 6 fills the record from the placements and the register, so services that were removed before then
+//! have no entry.
 
 mod abandoned;
 mod expected;

@@ -3,6 +3,13 @@
 //! Such an update is *held* if its task would start empty, or if a *rival* has its new files: a twin, or the other side
 //! of a handover. Until the update has passed, the replica has a [`MountChange`], and the service's rollout keeps the
 //! *former template*, by which the replica's node can start the old task again.
+//!
+//! A record of the old task on its node would not do, since only the log entitles a task to its secrets. An old task
+//! that starts again gets the DNS servers, interface names and fixed addresses of the new template. It also gets the
+//! new networks if the update adds one, since the service's names have moved there.
+//!
+//! The hold ends when the replica has neither a rival nor current files that it no longer mounts, when the rollout
+//! completes without a failure, or when the replica is scaled away.
 
 mod rivals;
 
