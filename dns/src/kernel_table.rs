@@ -1,4 +1,4 @@
-//! Computes the map from which netd's eBPF program answers DNS queries (docs/design/names-in-the-kernel.md).
+//! Computes the map from which netd's eBPF program answers DNS queries (`kernel/src/bpf/names/mod.rs`).
 //!
 //! An entry is the result of netd's own lookup of one name on one network, so both give the same answer. The program
 //! searches the client's networks, its *view*, and takes the entry with the best *rank*. A name without an entry is

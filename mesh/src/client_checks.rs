@@ -1,6 +1,26 @@
 //! Fills the trie by which a backend's node applies allow lists in place of a stopped ingress node.
 //!
-//! Both data paths use it. See docs/design/allow-lists.md.
+//! Both data paths use it.
+//!
+//! Normally the node at which a connection enters applies `--allow-from`. A node whose netd is stopped keeps its last
+//! lists, and may admit clients that a later list excludes. So the backend's node checks each new flow that such a node
+//! brings. It refuses the flow if the backend's service has a list, and the source is neither on it nor exempt. While
+//! no node is stopped, the trie is empty, and one lookup is the whole cost.
+//!
+//! A source is exempt if it may stand for an admitted client:
+//!
+//! | source | may stand for |
+//! |---|---|
+//! | an address of a stopped node, or a floating one | the node's own call, or a masqueraded client |
+//! | an address of a network | a task on that network, or the HTTPS proxy |
+//! | 240.0.0.0/4, 100::/64 | a translated client, or a host that lacks a family |
+//! | any, if IPVS takes part and the sender has a gateway on the network | a call of the VIP from behind that gateway |
+//!
+//! For the first case, every node's row lists its host's addresses. A node whose row has no room for all of them is not
+//! checked. A stopped node's call from an address that it has got since the stop counts as an outside client's.
+//!
+//! Flows through a running node are not checked again. Otherwise a backend's node whose own netd is stopped would
+//! refuse the clients that a later list admits.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,45 @@
 //! Selects the published ports whose clients the eBPF data path leads through the host's forwarding rules.
 //!
 //! A port number is *concerned* if one of those rules may apply to it. A published port with such a number is
-//! *filtered*. See docs/design/filtered-ports.md.
+//! *filtered*.
+//!
+//! The programs normally take a client's packet before netfilter sees it. Under `protection=strict`, they leave the
+//! packets of a filtered port to the host, and take them back once the host has accepted them. `concerned_ports` in
+//! `kernel/src/firewall/foreign_chains` reads the host's rules, and `mesh/src/rules/nft/filtered_ports.rs` has netd's.
+//!
+//! # Path of a packet
+//!
+//! 1. `from_netdev` finds the port's bit in the map `filtered_ports`, and leaves the packet to the host.
+//! 2. DNAT leads it to the VIP, as with IPVS.
+//! 3. A rule replaces the destination by 240.80.0.1 while the route is looked up. So one route in the table `local`
+//!    serves all services, and no policy rule slows other lookups down.
+//! 4. The forward hook, with `DOCKER-USER`, sees the VIP as the destination.
+//! 5. A rule restores the original destination from conntrack, and marks the packet, which enters the veth `nvh0`.
+//! 6. At the peer `nvhp`, `from_netdev` handles it like any client's packet.
+//!
+//! The programs see the same flow with and without this loop. So allow lists, policy and masquerading are unaffected,
+//! and connections survive when a port's first rule comes or its last one goes. There are two exceptions. Conntrack
+//! adopts an older connection only at a segment with data or a plain acknowledgement, so a FIN or a reset that comes
+//! first is dropped. And if a client uses one source port towards two addresses of the node, conntrack changes that
+//! port for the second flow, which then ends with the rules.
+//!
+//! Replies leave directly. Conntrack must see them too, or the client's next packets would be invalid. So the program
+//! sends a marked copy of their headers to `lo`, which a rule drops behind conntrack.
+//!
+//! An ICMP error that the program sends in step 6 crosses the veth backwards. A client's error goes straight to the
+//! backend. With `br_netfilter`, a bridge translates that error before the program sees it, so a rule in `netd-detour`
+//! first copies it to `lo`.
+//!
+//! `cargo xtask bench mesh --lane kernel61 --contenders ebpf --strict` counts what all this costs.
+//!
+//! # Rejected alternatives
+//!
+//! - Compiling the host's rules to maps would have to repeat every match of iptables, and ipsets raise no events.
+//! - The detour for fragments and masqueraded flows never reaches the forward hook.
+//! - With an address for each port, as the NAT64 translator has, open connections would have to be cut or exempted at
+//!   fail2ban's first ban. Rules for private destinations would not match either.
+//! - Replies cannot pass the forward hook, since an older connection has no entry in conntrack until its client sends
+//!   again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! Encryption between nodes: its phases, and what the log holds of each node (docs/design/encryption.md).
+//! Encryption between nodes: its phases, and what the log holds of each node (`netd/cluster/src/encryption/mod.rs`).
 
 use std::{fmt, str::FromStr};
 

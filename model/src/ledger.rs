@@ -1,4 +1,4 @@
-//! Single addresses that the log has granted beside blocks. docs/design/addresses.md explains them.
+//! Single addresses that the log has granted beside blocks. `netd/cluster/src/addresses/mod.rs` explains them.
 
 use std::collections::BTreeMap;
 

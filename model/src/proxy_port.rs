@@ -1,4 +1,5 @@
-//! The stored record of the ports to which the HTTPS proxy connects. docs/design/proxy-reach.md explains its use.
+//! The stored record of the ports to which the HTTPS proxy connects. `model/private/src/proxy_reach.rs` explains its
+//! use.
 
 use std::net::Ipv4Addr;
 

@@ -1,7 +1,24 @@
-//! The addresses that netd takes away from the host (docs/design/host-traffic.md).
+//! The addresses that netd takes away from the host.
 //!
 //! A machine outside the cluster may have an address in a network's subnet. So the host treats an address as netd's
 //! only if the log has given it out: as a service's virtual address, in a node's block, or singly.
+//!
+//! | packet | claimed address | another address of the subnet |
+//! |---|---|---|
+//! | from outside, to or through the host | dropped as forged | passes |
+//! | from outside, to a published port | dropped | dropped, since the task would take the client for a neighbour |
+//! | from the host's programs | routed into the overlay (with eBPF, only to local tasks) | follows the host's routes |
+//! | from a task | stays in the overlay | never leaves the node |
+//!
+//! A block counts as a whole, also while some of its addresses are unused, for three reasons:
+//!
+//! - Its node attaches endpoints without telling anybody first. A list of endpoints would lag behind, and let a new
+//!   task's address be forged.
+//! - Each endpoint would cost every node a route and a change of its packet filter.
+//! - The node's next tasks take the unused addresses, so the outside machine would gain little time.
+//!
+//! `cluster::outside_peers` keeps netd from giving out the address of such a machine, and
+//! `netd/reconcile/src/collisions.rs` reports the machines that remain.
 
 use ipnet::IpNet;
 use model::Vni;

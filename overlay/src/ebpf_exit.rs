@@ -1,5 +1,5 @@
-//! The host's objects for the *exit* of the eBPF data path: the veth by which other nodes' tasks reach an egress address
-//! of this node. See docs/design/egress.md.
+//! The host's objects for the *exit* of the eBPF data path: the veth by which other nodes' tasks reach an egress
+//! address of this node. See `overlay/src/egress.rs`.
 
 use model::Mac;
 

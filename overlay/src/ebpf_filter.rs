@@ -1,6 +1,6 @@
 //! The veth by which the clients of filtered ports return from the host to the eBPF programs.
 //!
-//! Both ends are in the host. See docs/design/filtered-ports.md.
+//! Both ends are in the host. See `mesh/src/filtered_ports.rs`.
 
 use std::net::{IpAddr, Ipv4Addr};
 

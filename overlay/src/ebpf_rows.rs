@@ -2,7 +2,7 @@
 //!
 //! A *row* is one map entry, in the layout of `ebpf-abi`; the `kernel` crate writes the rows. A *VTEP* is a node's
 //! VXLAN address. The maps have 32 bits for it, so an IPv6 VTEP is replaced by a *handle* made from the node's id.
-//! docs/design/ebpf-maps.md describes each map.
+//! `ebpf_abi` describes each map.
 
 use std::{
     collections::BTreeMap,

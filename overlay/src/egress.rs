@@ -1,7 +1,35 @@
 //! The ways out of the services with `--egress`, as one node needs them.
 //!
 //! A *client* is an address of a task of such a service. The *holder* is the node that has the service's egress
-//! address. Its *exit* is the device by which other nodes' clients reach its host. See docs/design/egress.md.
+//! address. Its *exit* is the device by which other nodes' clients reach its host.
+//!
+//! The feature extends gateways (`overlay/src/gateway_rows.rs`), and uses the same trie and the same frames in the
+//! tunnel. `cluster::view::egress` finds the holder, `ebpf_abi::egress` decides for each packet, and
+//! `netd/reconcile/src/egress.rs` orders the writes.
+//!
+//! # Path of a packet
+//!
+//! 1. The client's node handles the replies of published ports and the traffic within the network, as for every task.
+//! 2. It looks up any other packet to an address outside the cluster by its source, and refuses it if there is no row.
+//! 3. The row leads to a gateway, to the holder, or to the node's own host.
+//! 4. The holder admits a client only from the client's node, and only towards the outside. The packet enters the
+//!    holder's host at the exit.
+//! 5. The host translates the source, ahead of other programs' rules. Conntrack translates the replies back.
+//! 6. The host routes the replies into the exit, where a program sends them to the client's node. That node accepts
+//!    them only from the client's holder.
+//!
+//! The host's end of a client's veth has another MAC than the task's gateway. So if the program is missing, the host
+//! drops the task's frames instead of routing them under its own address. An attach returns only after every living
+//! node has applied the endpoint's row, so the holder knows a client before its first packet.
+//!
+//! # Trust
+//!
+//! - The endpoint of a confined worker is a client only while the log places its slot on that worker.
+//! - A confined worker's further addresses do not count as inside the cluster. Those of its tunnel and its gossip count
+//!   only if its stream to the leader comes from there (`cluster::address_claims`).
+//! - A confined worker holds an address that is not floating only if no other node names that address.
+//! - The holder can send a client packets from any outside source, as a gateway can. It cannot send them to other
+//!   tasks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,34 @@
-//! Computes the trie by which both data paths carry packets to and from gateways (docs/design/gateways.md).
+//! Computes the trie by which both data paths carry packets to and from gateways.
 //!
 //! A *gateway* is an endpoint that forwards for others. [`ebpf_abi::gateway`] has the layouts and reads them.
 //! The trie also holds the ways out of the services with `--egress`, for [`ebpf_abi::egress`].
+//!
+//! # The next hop
+//!
+//! A node answers ARP and neighbour discovery for every address of an overlay, with a MAC that follows from the
+//! address. A cached answer is therefore never wrong, whichever endpoint becomes a gateway. The programs read the next
+//! hop only if a packet leaves the network and is no reply of a service, so plain traffic does not pay for it. They
+//! redirect such packets without keeping state. `overlay/src/on_link.rs` has the routes that let a task name a next
+//! hop.
+//!
+//! # Trust
+//!
+//! Whether a service is a gateway stands in the log. The endpoint of a confined worker counts only while the log places
+//! its slot on that worker. The sending node checks a packet's source. The receiving node checks it again, and accepts
+//! an external source only from a node that runs a gateway of that network.
+//!
+//! A gateway must not send from a node's address. So each node's row lists the addresses of its devices, and all nodes
+//! bar them. A row has room for 153 IPv4 or 45 IPv6 addresses, and public ones come first. Other nodes do not know the
+//! addresses beyond these, nor those that a host has only by a `local` route.
+//!
+//! # From a gateway to a VIP
+//!
+//! The gateway's node balances the flow like an outside client's, so the replies return to that node. There the LRU map
+//! `gateway_clients` names the gateway. If a flow's entry has been evicted, the entry of its client's address serves. A
+//! flow straight to a task leaves no record. To keep the two kinds apart, a flow to a VIP always moves to another
+//! client port, unless its own is below 1024.
+//!
+//! A change of a gateway's service or endpoint causes a full pass on each node.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

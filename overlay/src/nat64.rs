@@ -1,6 +1,35 @@
-//! The veth and the routes that lead packets through the translator between IPv6 and IPv4 (docs/design/nat64.md).
+//! The veth and the routes that lead packets through the translator between IPv6 and IPv4.
 //!
 //! Both ends are in the host. The reconciler attaches the program to the peer, from where it sends each packet back.
+//!
+//! The node at which an IPv6 client enters translates in front of its IPv4 path. So the tunnel, encryption, policy and
+//! the backend's node see an ordinary IPv4 client. Conntrack holds all state, and the program `ebpf/prog/nat64` has no
+//! map. `mesh/src/desired/nat64.rs` decides which ports are translated.
+//!
+//! # Path of a packet
+//!
+//! `P` is the prefix 64:ff9b:1:6e64:0:919a::/96. Its words add up to zero, so the checksums of TCP and UDP hold in both
+//! families. The *target* is the VIP with IPVS, or in host mode the task. With eBPF it is an address that stands for
+//! the port.
+//!
+//! 1. The host reassembles fragments, and applies the allow list.
+//! 2. DNAT changes the destination to `P` + target, and the packet passes the forwarding rules.
+//! 3. SNAT, ahead of other programs' rules, changes the source to `P` + an address in 240.64.0.0/12. It is
+//!    `persistent`, so that address follows from a hash of the client's. If two flows collide, SNAT changes the port.
+//! 4. The packet leaves by the veth `nv64`. At the peer `nv46`, the program swaps the IP header and sends it back.
+//! 5. The packet enters the IPv4 path at `nv64`.
+//!
+//! Replies follow the route for 240.64.0.0/12 into `nv64`, and conntrack restores both addresses.
+//!
+//! Only the translator can reach the target. With IPVS, the host forwards to it only from `nv64` or after DNAT. With
+//! eBPF, its entry has the flag `SVC_NAT64`, which demands the translator's mark.
+//!
+//! # Rejected alternatives
+//!
+//! - With a proxy, as Docker has, the connections would end with its process, and all clients would get one private
+//!   address.
+//! - A stateful program at each uplink would cost plain packets too, bypass the firewall on IPVS, and repeat
+//!   conntrack's work.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -1,9 +1,26 @@
 //! A task's routes to the subnets of its own networks, and the rules that let it route via their addresses.
 //!
 //! The kernel accepts `ip route add ... via ADDRESS` only if an on-link route covers that address, and programs find
-//! their subnet by such a route. But packets that follow it need a neighbour entry for each peer, and all namespaces
-//! of a host share one limit, by default 1,024. So the on-link route exists, and other routes take its packets to the
-//! node. The kernel ignores those when it checks a next hop. docs/design/gateways.md lists the rules in their order.
+//! their subnet by such a route. But packets that follow it need a neighbour entry for each peer, and all namespaces of
+//! a host share one limit, by default 1,024. So the on-link route exists, and other routes take its packets to the
+//! node. The kernel ignores those when it checks a next hop. For example:
+//!
+//! ```text
+//! 10.77.0.0/16 dev eth0 scope link
+//! 10.77.0.0/17 via 169.254.1.1 dev eth0
+//! 10.77.128.0/17 via 169.254.1.1 dev eth0
+//! ```
+//!
+//! IPv6 would not ignore the two halves, and uses policy rules instead. A task with several interfaces needs further
+//! rules, so that its source rules do not hide its own routes. This is their order:
+//!
+//! | priority | rule | lets win |
+//! |---|---|---|
+//! | 32760 | `from ADDRESS lookup NETWORK suppress_prefixlength 0` | the source's interface, for other networks |
+//! | 32761 | IPv6: `iif lo lookup main suppress_prefixlength LENGTH` | the task's routes within a subnet |
+//! | 32762 | IPv6: `iif lo lookup 0x6e000000` | the routes to the subnets via the node |
+//! | 32763 | `from ADDRESS lookup main suppress_ifgroup default` | the task's routes on a further or shared interface |
+//! | 32763 | `from ADDRESS lookup main suppress_ifgroup 110` | `main`, unless it leads out of such an interface |
 
 use std::net::IpAddr;
 

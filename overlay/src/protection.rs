@@ -1,7 +1,30 @@
-//! Describes how the VXLAN tunnel between nodes is protected (docs/design/encryption.md).
+//! Describes how the VXLAN tunnel between nodes is protected.
 //!
 //! netd either encrypts it with its own WireGuard device, or confines it to a device that the user names, such as
 //! a VPN's. Encryption is switched in phases, so a node can have plain and encrypted VXLAN devices at once.
+//!
+//! # Why no plain packet can escape
+//!
+//! A device's UDP socket stays in the namespace in which the device was created. netd uses that twice:
+//!
+//! | device | created in | lives in |
+//! |---|---|---|
+//! | WireGuard's `nw0` | the host | the namespace `/run/netd/tunnel`, which has no other way out |
+//! | VXLAN's `nxe0` (eBPF) | that namespace | the host |
+//! | VXLAN's `nxe<vni>` (IPVS) | that namespace | the network's sandbox |
+//!
+//! So VXLAN can leave only by `nw0`, and in the phase `on` the host has no socket for plain VXLAN. That depends on no
+//! rule or mark, and gives the other nodes no path to the host's ports. A node's address inside WireGuard is 10.0.0.0
+//! plus its id. Each peer is allowed that one address, so tasks never change WireGuard's configuration.
+//!
+//! The outer end of each task's veth gets another MAC than the task's gateway. If netd's program or filters are
+//! missing, the kernel therefore drops the task's frames instead of routing them.
+//!
+//! The eBPF programs give up their direct tunnel (`CFG_DIRECT`), which would use the host's routes and devices. They
+//! recognise `nxe0` by its fixed ifindex. Their maps name the nodes as before, so flows survive a switch.
+//!
+//! Encryption holds for the whole cluster. A choice for each network would keep two tunnels in use for ever, and the
+//! replies of published ports cross networks.
 
 use std::{
     collections::BTreeSet,

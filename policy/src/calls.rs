@@ -5,6 +5,12 @@
 //! the networks that it shares with the server. A task that shares none is a client from outside.
 //!
 //! The *sides* of a task are its [`Party`]s, one for each of its networks.
+//!
+//! The caller's guard runs before any translation, so neither data path takes part. It drops a packet to a node whose
+//! port it cannot read, such as a tiny first fragment.
+//!
+//! The nodes apply a new port at the same time, but in no order. So a call may pass until the caller's node has applied
+//! the port too, which cuts that connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

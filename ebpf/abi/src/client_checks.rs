@@ -1,6 +1,6 @@
 //! The trie `client_checks`, by which a backend's node applies allow lists in place of a stopped ingress node.
 //!
-//! Both data paths have it. It is empty while netd runs on all nodes. See docs/design/allow-lists.md.
+//! Both data paths have it. It is empty while netd runs on all nodes. See `mesh/src/client_checks.rs`.
 
 use crate::Addr;
 

@@ -1,7 +1,7 @@
 //! Layouts and numbers for flows whose client port is *moved*, that is, replaced on the way to the task.
 //!
-//! docs/design/colliding-flows.md explains when that happens. Addresses and ports are in network byte order, unless
-//! an item says otherwise.
+//! docs/design/datapaths.md, "Colliding flows", explains when that happens. Addresses and ports are in network byte
+//! order, unless an item says otherwise.
 
 use core::ops::Range;
 

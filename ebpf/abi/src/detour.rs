@@ -1,4 +1,5 @@
-//! The marks with which a packet leaves the programs for the host's netfilter, and returns (docs/design/detour.md).
+//! The marks with which a packet leaves the programs for the host's netfilter, and returns
+//! (`netd/reconcile/src/ebpf/detour.rs`).
 
 /// Asks netd's rules to send the packet back, unless it is the reply of a masqueraded flow.
 pub const MARK_OUTBOUND: u32 = 0x6300_0000;

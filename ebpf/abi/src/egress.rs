@@ -2,7 +2,7 @@
 //!
 //! A *client* is an address of a task of such a service. The *holder* is the node that has the service's egress
 //! address. Its host translates the clients' packets, and its *exit* is the device at which those of other nodes enter
-//! that host. See docs/design/egress.md.
+//! that host. See `overlay/src/egress.rs`.
 //!
 //! The tables are part of the trie of [`crate::gateway`]. A missing row always means that the packet does not pass.
 

@@ -1,4 +1,4 @@
-//! The published ports whose clients pass the host's forwarding rules (docs/design/filtered-ports.md).
+//! The published ports whose clients pass the host's forwarding rules (`mesh/src/filtered_ports.rs`).
 
 /// Marks the copy of a reply. The host shows it to conntrack, and then drops it.
 pub const MARK_REPLY_COPY: u32 = 0x6300_0002;

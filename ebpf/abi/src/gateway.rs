@@ -1,7 +1,7 @@
 //! Decides where packets to and from gateways go. The programs of both data paths run this code.
 //!
-//! A *gateway* is an endpoint that forwards between its network and addresses outside the cluster. A task names
-//! its next hop by the frame's destination MAC, as on an Ethernet. See docs/design/gateways.md.
+//! A *gateway* is an endpoint that forwards between its network and addresses outside the cluster. A task names its
+//! next hop by the frame's destination MAC, as on an Ethernet. See `overlay/src/gateway_rows.rs`.
 //!
 //! One trie, `gateways`, holds four tables, and three more of [`crate::egress`]. Each has a constructor of
 //! [`GatewayKey`].

@@ -1,4 +1,4 @@
-//! Layouts and numbers for multicast and broadcast, which both data paths share (docs/design/multicast.md).
+//! Layouts and numbers for multicast and broadcast, which both data paths share (`overlay/src/multicast/mod.rs`).
 //!
 //! A *group* is a multicast or broadcast address. A *receiver* gets one copy of each packet to a group in its
 //! network. It is either an endpoint of this node, or another node that has an endpoint in that network.

@@ -1,4 +1,4 @@
-//! The addresses and marks with which IPv6 clients reach tasks that have only IPv4 (docs/design/nat64.md).
+//! The addresses and marks with which IPv6 clients reach tasks that have only IPv4 (`overlay/src/nat64.rs`).
 //!
 //! The IPv4 addresses are from the reserved range of RFC 1112 4, so they are neither public nor in a private range
 //! that a program may trust. They stay clear of the start of 240.0.0.0/8, which stands for nodes without IPv4.

@@ -1,7 +1,7 @@
 //! Layouts of the *port tables*, in which the flow program of IPVS remembers client ports.
 //!
 //! They are LRU maps inside the array of maps `port_tables`, so netd can replace one by a larger one while the program
-//! runs. See docs/design/colliding-flows.md.
+//! runs. See docs/design/datapaths.md, "Colliding flows".
 
 /// A port table. Its number is its cell in `port_tables`.
 #[repr(u32)]

@@ -1,4 +1,4 @@
-//! The cookie by which a guard recognises a probe from another node's netd (docs/design/policy.md, "Probes").
+//! The cookie by which a guard recognises a probe from another node's netd (`kernel/src/bpf/policy/probes.rs`).
 //!
 //! The cookie is the sequence number of the probe's SYN: the lower half of SipHash-2-4 (Aumasson and Bernstein,
 //! 2012) over the connection's addresses and ports. Nodes of different releases compute it for each other, so it

@@ -1,4 +1,5 @@
-//! Fills the maps by which the flow program recognises flows that can collide (docs/design/colliding-flows.md).
+//! Fills the maps by which the flow program recognises flows that can collide (docs/design/datapaths.md,
+//! "Colliding flows").
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,6 @@
 //! Looks up single entries in the pinned maps, with the keys that the programs use. Writes nothing.
 //!
-//! `netctl trace` uses this to explain what the eBPF data path does with a packet. docs/design/ebpf-maps.md
-//! describes the maps.
+//! `netctl trace` uses this to explain what the eBPF data path does with a packet. `ebpf_abi` describes the maps.
 
 use std::{
     io,

@@ -1,4 +1,4 @@
-//! Measures and enlarges the LRU tables of the IPVS data path's flow program (docs/design/growing-tables.md).
+//! Measures and enlarges the LRU tables of the IPVS data path's flow program (`kernel/src/bpf/table_array.rs`).
 
 use std::{
     io,

@@ -1,7 +1,30 @@
 //! Arrays of maps, in which netd replaces a table by a larger one while the program runs.
 //!
 //! A BPF map cannot be resized, but a cell of an array of maps can be given another map atomically. So a table can
-//! start small. See docs/design/growing-tables.md.
+//! start small.
+//!
+//! The large tables of the IPVS flow program and of the DNS program grow this way, which neither loads a program nor
+//! changes a filter. They never shrink before a reboot. The eBPF data path replaces its programs instead.
+//!
+//! A table that only netd writes is copied into a larger one, and the two are exchanged atomically. An LRU table, which
+//! the program writes, takes three steps:
+//!
+//! 1. netd puts the table into a second cell, as the *predecessor*, and a larger one in its place.
+//! 2. The program writes to the larger table, looks in both, and removes from both.
+//! 3. netd copies the entries that the larger table lacks, and drops the predecessor.
+//!
+//! The copy can bring back an entry that the program has just removed, or miss its last change. Such an entry only
+//! holds its client port for longer.
+//!
+//! # The maps of release 0.5
+//!
+//! Release 0.5 has plain maps of the full size. If netd finds their pins, it makes them the tables. So the old and the
+//! new program share them during an upgrade, and a downgrade finds them again. Their memory is freed at the next
+//! reboot.
+//!
+//! If netd was killed during a growth, a downgrade lacks the flows that began after that growth started. A downgrade
+//! after an interrupted first start can leave pinned maps with and without BTF, which cannot share an array. The next
+//! upgrade then starts with empty tables, and logs that.
 
 use std::{
     fs, io,

@@ -3,6 +3,8 @@
 //! The rules keep no state. They change a query last and a reply first, so conntrack, the task's own rules and the
 //! DNS program see only port 53. They outlive netd, and then yield to whoever binds exactly the server's address and
 //! port 53, as older releases do.
+//!
+//! The table has no owner, because the kernel would take an RCU grace period for each namespace when netd ends.
 
 use std::{io, net::Ipv4Addr, os::fd::AsFd};
 

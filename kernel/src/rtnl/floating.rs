@@ -1,5 +1,8 @@
-//! Adds and removes *floating addresses*: addresses of the cluster that one node holds at a time, and that
-//! move to another node if it fails (docs/design/floating-addresses.md).
+//! Adds and removes *floating addresses*: addresses of the cluster that one node holds at a time, and that move to
+//! another node if it fails (`netd/cluster/src/floating/mod.rs`).
+//!
+//! Such an address bears a metric as netd's mark. `Rtnl::addresses` omits it, so that no choice of the node's own
+//! address sees it.
 
 use std::net::IpAddr;
 

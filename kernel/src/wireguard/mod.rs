@@ -1,4 +1,4 @@
-//! Manages the WireGuard device that encrypts traffic between nodes (docs/design/encryption.md).
+//! Manages the WireGuard device that encrypts traffic between nodes (`overlay/src/protection.rs`).
 //!
 //! The device lives in a [`TunnelNamespace`], which has no other way out. It is the kernel's (`genl`), or
 //! that of a `wireguard-go nw0` that the operator has started ([`uapi`]). `sender_filter` keeps one node

@@ -1,7 +1,14 @@
-//! Decides which published ports translate their IPv6 clients to IPv4 (docs/design/nat64.md).
+//! Decides which published ports translate their IPv6 clients to IPv4 (`overlay/src/nat64.rs`).
 //!
 //! Translation hides the client's address, so it is the last resort: while any backend takes IPv6 on a port, IPv6
 //! clients go to such backends alone.
+//!
+//! An endpoint's row names the targets on which it listens for IPv4 alone. It keeps them when their listeners close, so
+//! that a task which shuts down keeps its connections.
+//!
+//! The choice can change during a rolling update. On IPVS, conntrack keeps each connection on its way. On eBPF, a port
+//! has an IPv6 entry while a backend listens on IPv6. While another backend does not, that entry has `SVC_NAT64`. It
+//! then leaves to the host the TCP segments of unknown flows, and all new flows if it has no active backend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,5 +1,4 @@
-//! The packet rules of both data paths as data, and their lowering to nf_tables and iptables
-//! (docs/design/packet-rules.md).
+//! The packet rules of both data paths as data, and their lowering to nf_tables and iptables.
 //!
 //! [`HostRules`] and [`SandboxRules`] produce the [`Rules`] of the host's namespace and of a network's on the IPVS data
 //! path, and [`EbpfHostRules`] those of the host with eBPF. With nf_tables, everything that grows with services is in
@@ -7,6 +6,27 @@
 //!
 //! Each lowering has a `change` function that diffs observed against wanted state. `tests/snapshots` shows both forms
 //! in full.
+//!
+//! On the eBPF data path, the rules that change with services and tasks stand in side tables, so that their changes
+//! leave the table `inet netd` alone. `OwnTable` in `kernel` lists them.
+//!
+//! # Restarts and upgrades
+//!
+//! netd compares chains, rule comments and set elements before it writes, so a restart writes nothing. If only elements
+//! differ, it changes those. Otherwise it replaces the table in one transaction, and connections keep their entries in
+//! conntrack. So if a comment, a chain or a set's type changes in the snapshots, each node replaces that table once, at
+//! its upgrade.
+//!
+//! Keep the names of tables, chains and sets. Operators' scripts and the previous release look for them.
+//!
+//! # Adding a rule
+//!
+//! 1. Write it in the module of its topic in `host`, as matches and an action.
+//! 2. Call it from `host/ipvs.rs`, from `host/ebpf.rs`, or from both. These two files put the rules in order.
+//! 3. If it needs a new match or action, give that an arm in `nft/lower/expressions.rs` and in `iptables/mod.rs`.
+//!    iptables has no `ToListed`, `NotListed` or `Device::PrefixExcept`, so on IPVS a rule with one of them needs the
+//!    match `Nftables`.
+//! 4. Review the changed snapshots.
 
 mod host;
 pub mod iptables;

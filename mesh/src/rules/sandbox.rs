@@ -1,4 +1,4 @@
-//! The packet rules of a *sandbox*, a network's own namespace (docs/design/packet-rules.md).
+//! The packet rules of a *sandbox*, a network's own namespace (`mesh/src/rules/mod.rs`).
 //!
 //! They give each packet to a service the firewall mark by which IPVS finds that service, and drop tasks' IPv6
 //! packets with a forged source.

@@ -1,8 +1,40 @@
-//! Decides which ports the HTTPS proxy may reach on networks that it has not joined (docs/design/proxy-reach.md).
+//! Decides which ports the HTTPS proxy may reach on networks that it has not joined.
 //!
 //! The proxy connects to a service's virtual address (VIP). A *proxy port* is such an address with one routed TCP
 //! port. Each node opens it to the proxy's tasks, and to nobody else. The data paths, policy, the tools that explain
 //! them and the proxy's own configuration all ask this module, so that they agree.
+//!
+//! The proxy is on one network, `netd-proxy`, so a new stack or route replaces none of its tasks. Each node treats a
+//! proxy port like a published port. Health, drains, weights and `--prefer` therefore apply as for any client, and the
+//! way stays while netd is down. The task sees the proxy's own address. `--source-ip` does not apply, and the proxy
+//! checks `--allow-from` against its own client.
+//!
+//! The proxy reaches no other port of the VIP, and no task's own address. A routed task can send the proxy only
+//! replies. For everybody else, the networks stay as isolated as without the route.
+//!
+//! # The two checks
+//!
+//! The proxy's node decides which endpoint is the proxy. The backend's node admits the routed port only from addresses
+//! of an overlay. That second check matters because a host with IPVS also routes its own programs' packets into the
+//! overlay. In the tunnel, the packets travel in the backend's network, like those of a published port. So encryption
+//! applies, and the two nodes may have different data paths.
+//!
+//! # Updates
+//!
+//! While an update changes a service's network, the proxy dials the VIPs on both networks, and each leads to the tasks
+//! on both. While it changes a route's port, the proxy dials the new port and the old one. A task that does not listen
+//! on the dialed port refuses, and Caddy tries again. `netd/leader/src/https/proxy_ports.rs` keeps a port open beyond
+//! its route.
+//!
+//! # Rejected alternatives
+//!
+//! - If netd attached networks to the running proxy, the proxy would reach every task there, and each task the proxy.
+//!   Each stack would also cost each proxy an interface and a block of addresses.
+//! - If the routed tasks joined a shared network, a first route would replace them, and they would reach each other.
+//! - A published port with an allow list would admit the hosts' programs, which always pass such a list. Each route
+//!   would also take a port number from every host.
+//! - A link-local address for each service would need an allocator, and would have to reach the log before the route
+//!   works.
 
 use std::collections::BTreeSet;
 

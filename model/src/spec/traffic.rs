@@ -87,7 +87,7 @@ impl FromStr for SourceIp {
         match s {
             "preserve" => Ok(SourceIp::Preserve),
             "masquerade" => Ok(SourceIp::Masquerade),
-            // See docs/design/datapaths.md, Limits.
+            // See docs/design/datapaths.md, "Rejected alternatives".
             "direct" => bad(
                 "is not supported: a task's node would answer with the address of the node that was asked, which networks with \
                  reverse path filters, clouds and address translators drop, and nothing finds out yet whether this \

@@ -1,7 +1,7 @@
 //! Reports the state of the WireGuard encryption between nodes, and holds back endpoints that need it.
 //!
-//! A *switch* turns encryption on or off. The leader moves the cluster through its phases, and waits for the
-//! nodes in each. The tunnels themselves are the reconciler's work. See `docs/design/encryption.md`.
+//! A *switch* turns encryption on or off. The leader moves the cluster through its phases, and waits for the nodes in
+//! each. The tunnels themselves are the reconciler's work. See `netd/cluster/src/encryption/mod.rs`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

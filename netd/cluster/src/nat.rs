@@ -1,7 +1,26 @@
-//! Addressing and admission rules for nodes behind NAT (docs/design/nat.md).
+//! Addressing and admission rules for nodes behind NAT.
 //!
 //! Only the WireGuard tunnel reaches such a node. It must therefore be a worker, and the cluster must stay
 //! encrypted. Its private address may not be unique, so other nodes refer to it by a placeholder address.
+//!
+//! # Gossip and streams
+//!
+//! While the cluster has a node behind NAT, every netd also listens for gossip in WireGuard's namespace. A pair of
+//! nodes uses that way if either of them is behind NAT. The stream to the managers stays outside, so that keys arrive
+//! without a tunnel. The kernel refuses connections in that namespace while netd is down, so a dead daemon still
+//! differs from a dead host.
+//!
+//! The node behind NAT begins each session, and keeps it alive. Its peers learn its address from its packets. Two nodes
+//! behind NAT try each other's private addresses, in case they share a network.
+//!
+//! # Unreached pairs
+//!
+//! The reconciler's pings through WireGuard become `Facts.unreached`, which balancing and names follow. Routes stay,
+//! because the two nodes do not change their verdicts at the same moment.
+//!
+//! Gossip's datagrams for an unreached peer pass a random member with open ports. SWIM's own indirect probes would
+//! mostly choose helpers behind other NATs. No ping can confirm a death behind another NAT, so such a node shows as
+//! `unknown` there until the log marks it down.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! Tells from the gossiped rows which published ports IPv6 clients reach only by translation (docs/design/nat64.md).
+//! Tells from the gossiped rows which published ports IPv6 clients reach only by translation (`overlay/src/nat64.rs`).
 //!
 //! `doctor` and `trace` ask here. The data path decides by the same rules in `mesh`, from its own backends.
 

@@ -1,6 +1,20 @@
 //! Decides about machines outside the cluster whose addresses lie in a network, or in a pool for new networks.
 //!
-//! A *peer* is an address with which a node's host is talking. docs/design/host-traffic.md has the whole design.
+//! A *peer* is an address with which a node's host is talking.
+//!
+//! Behind a default gateway, no route of the host reveals such a machine. So netd looks at the host's sockets,
+//! conntrack table, neighbours, gateways and resolvers. `overlay/src/claimed.rs` says what happens to the machine's
+//! packets.
+//!
+//! - `cluster init`, and a network without `--subnet`, skip the subnets that contain a peer.
+//! - `cluster join` refuses if a peer has an address that the log has given out, and warns of other peers in a subnet.
+//!   Conntrack and learned neighbours do not count there, since they outlast their traffic.
+//! - Within a subnet, a block with a peer is not assigned. If no other block is left, nodes borrow single addresses. A
+//!   peer's own address is given out only when no other one is free, so forged sources cannot exhaust a network.
+//!
+//! A sender fails the node's status only if it was confirmed while its address was free, and that address has been
+//! given out since. All other senders are warnings. That includes a machine which first speaks from an address that is
+//! given out: it completes no handshake, so nothing tells it from a forgery.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,8 @@
 //! Keeps the kernel's DNS program in step with the name table and the served namespaces. All methods block.
 //!
-//! The eBPF program answers queries inside each task's network namespace, from a copy of the name table in a
-//! BPF map. So names keep resolving while netd is down. Wherever the program is missing, user space answers.
-//! If the map cannot hold all names, it gets only those of services. See `docs/design/names-in-the-kernel.md`.
+//! The eBPF program answers queries inside each task's network namespace, from a copy of the name table in a BPF map.
+//! So names keep resolving while netd is down. Wherever the program is missing, user space answers. If the map cannot
+//! hold all names, it gets only those of services. See `kernel/src/bpf/names/mod.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

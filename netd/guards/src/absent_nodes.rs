@@ -6,6 +6,10 @@
 //!
 //! Only the leader gets the nodes' reports. The other managers assume that a node has every state which is older than
 //! [`DETECTION_TIME`]. So after a change of the leader, a guard may be named that the node got just before it stopped.
+//!
+//! A restart loses the remembered states, so the manager saves the missing guards in `missing-guards.json`. It then
+//! names them until the node is back, even if a later change has lifted them. A manager that was promoted after a
+//! change knows nothing of that change's guards.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

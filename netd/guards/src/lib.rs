@@ -1,4 +1,4 @@
-//! Keeps closed what a user has closed (docs/design/guards.md). This package does no I/O.
+//! Keeps closed what a user has closed. This package does no I/O.
 //!
 //! A *guard* is whatever narrows access: an allow list, a bound address, a password, a mode of policy. [`lost_guards`]
 //! compares two states of the cluster, and names each guard of the first that the second lacks. The other modules
@@ -11,6 +11,14 @@
 //!
 //! [`labels`] and [`port_addresses`] read the labels that set guards. [`renames`] and [`released`] protect those that
 //! no label has set.
+//!
+//! # Adding a guard
+//!
+//! 1. Add its variant to `Guard`, and its comparison to `compare`.
+//! 2. Keep it in `rollback`, and say in `absent_nodes` which nodes take part in it.
+//! 3. Add a row to the tables in `tests.rs`. If the guard depends on other services or on labels, add it to the random
+//!    histories in `tests/histories` too.
+//! 4. Add it to the model of the network (docs/design/network-model.md, "Adding a feature").
 
 #![forbid(unsafe_code)]
 

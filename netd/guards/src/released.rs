@@ -5,6 +5,9 @@
 //! its guarded ports and routes, and gives the successor the guards that the stack's file does not have.
 //!
 //! A port or a route has the guards of its last holder. So it leaves the record when another service holds it.
+//!
+//! The record is JSON in the managers' secret `released-guards.SERVICE.REVISION`, which release 0.5 keeps without
+//! reading it. It applies for a week.
 
 mod unreadable;
 

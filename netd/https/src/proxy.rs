@@ -2,7 +2,7 @@
 //!
 //! The leader creates it, and keeps its specification equal to [`desired_spec`]. The proxy reaches the *routed*
 //! services, to which routes lead, from its own network. Only in an older cluster must it join theirs
-//! (docs/design/proxy-reach.md).
+//! (`model/private/src/proxy_reach.rs`).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Moves the floating addresses that have a job (docs/design/moved-addresses.md).
+//! Moves the floating addresses that have a job.
 //!
 //! [`cluster::floating::moved`] decides. This controller writes its choices to the log, and starts and removes the
 //! *runs*, which are copies of the user's job.

@@ -1,5 +1,5 @@
 //! Copies the outside machines that nodes report into the log, so that every manager's allocator skips the same
-//! addresses (docs/design/host-traffic.md).
+//! addresses (`netd/cluster/src/outside_peers.rs`).
 //!
 //! The leader does so only before a command that allocates. Outside packets alone therefore never write to the log.
 

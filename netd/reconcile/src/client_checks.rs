@@ -1,4 +1,4 @@
-//! Applies allow lists in place of the nodes whose netd is stopped (docs/design/allow-lists.md).
+//! Applies allow lists in place of the nodes whose netd is stopped (`mesh/src/client_checks.rs`).
 //!
 //! Such a node goes on forwarding by the lists that it last knew. So this node judges the clients that it brings to local
 //! backends.

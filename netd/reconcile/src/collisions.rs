@@ -1,6 +1,12 @@
-//! Finds outside machines whose addresses lie in a network's subnet (docs/design/host-traffic.md).
+//! Finds outside machines whose addresses lie in a network's subnet (`netd/cluster/src/outside_peers.rs`).
 //!
 //! The host's packet filter records the sources of their packets. That record changes no forwarding.
+//!
+//! With eBPF, `from_netdev` would drop such a client of a published port before the filter sees it. So the program only
+//! marks the packet, and the filter drops it. Nodes also drop those packets of their tasks that masquerading would
+//! miss, such as a late reset, because another node would report them as a collision.
+//!
+//! A restart of netd forgets which of the addresses that are given out had a confirmed peer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! Orders the writes for `--egress` so that no packet leaves under another address (docs/design/egress.md).
+//! Orders the writes for `--egress` so that no packet leaves under another address (`overlay/src/egress.rs`).
 //!
 //! The data path's programs decide which tasks' packets reach the host, and the host's rules give them their source.
 //! A packet that met no such rule, or an older entry of conntrack, would be masqueraded as the node. So a pass
@@ -7,6 +7,16 @@
 //! 2. writes the rules, which with eBPF are [`EgressTable`];
 //! 3. deletes the entries of conntrack that contradict them: [`EgressState::delete_stale_flows`];
 //! 4. writes the withheld rows.
+//!
+//! If a step fails, the new clients stay refused.
+//!
+//! On IPVS, the flow program passes a task's packet to the host if it looks like the reply of a published port. That is
+//! also true of a flow that the task has opened from that port, as SIP and WireGuard do. So the host drops the new
+//! flows of local clients that must leave elsewhere, and step 3 also removes such flows from the program.
+//!
+//! While a service has the option, each pass computes the plan. For that, the holder and the nodes with clients of a
+//! gateway read all endpoints of the cluster. A changed plan costs a full comparison of the node's network objects, so
+//! a new client costs one on its own node and one on the holder.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 

@@ -1,7 +1,15 @@
 //! Lets the tables in which an IPVS node remembers flows and client ports grow with its traffic, and warns if they
 //! cannot.
 //!
-//! A full table forgets flows. See docs/design/growing-tables.md.
+//! A full table forgets flows. See `kernel/src/bpf/table_array.rs`.
+//!
+//! Only netd enlarges a table. While netd is stopped, a node that was idle has room for 32,768 connections from
+//! outside. Beyond that, the kernel evicts the longest idle one. The client's next packet restores it, but the
+//! connection is reset if the task sends first.
+//!
+//! A port table may grow to about 1/32 of the memory. An entry has 128 bytes, and a flow takes two. With 4 GiB and the
+//! default timeouts, the warning therefore comes at about 393,000 open connections, or at 2,700 new TCP flows or 1,100
+//! new UDP flows a second. These figures are computed, and grow in proportion to the memory.
 
 use std::{
     collections::BTreeMap,

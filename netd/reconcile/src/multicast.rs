@@ -1,4 +1,4 @@
-//! Keeps the maps for multicast and broadcast up to date, on either data path (docs/design/multicast.md).
+//! Keeps the maps for multicast and broadcast up to date, on either data path (`overlay/src/multicast/mod.rs`).
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,4 +1,4 @@
-//! Keeps the translator between IPv6 and IPv4 running (docs/design/nat64.md).
+//! Keeps the translator between IPv6 and IPv4 running (`overlay/src/nat64.rs`).
 //!
 //! Its veth and routes belong to the overlay, and on IPVS its rules are among the host's. This module has the rest.
 //! A failure is only a warning, so that it holds up no change for IPv4 clients, unless outdated rules stay in force.

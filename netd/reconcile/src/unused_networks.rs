@@ -1,5 +1,12 @@
 //! Finds the networks whose virtual addresses no client on this node can reach, so that their backends stay out of
 //! the kernel.
+//!
+//! Only a network's endpoints and the HTTPS proxy reach its VIPs. So in a large cluster, a node balances only the
+//! services that publish a port or have a route, and those on the networks of its own endpoints. A network's first
+//! endpoint waits until its backends are in the kernel.
+//!
+//! Every node still keeps every row and name, because workers answer the API from them even without a manager, and
+//! gossip compares whole tables.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! The routes, filters and forwarding entries that the IPVS data path needs for `--egress` (docs/design/egress.md).
+//! The routes, filters and forwarding entries that the IPVS data path needs for `--egress` (`overlay/src/egress.rs`).
 //!
 //! The holder's exit for a network is the veth between the host and that network's *sandbox*, its own namespace.
 

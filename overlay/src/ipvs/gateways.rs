@@ -1,7 +1,7 @@
 //! The filters and forwarding entries that gateways need in a *sandbox*, a network's namespace.
 //!
 //! A *gateway* is an endpoint that forwards for others. The flow program carries its packets
-//! (docs/design/gateways.md). A network without gateways gets none of these objects.
+//! (`overlay/src/gateway_rows.rs`). A network without gateways gets none of these objects.
 
 use std::path::Path;
 

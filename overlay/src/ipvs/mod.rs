@@ -15,6 +15,12 @@
 //!
 //! The packet filter in `mesh` sets service marks. This module routes marked packets, checks tunnel senders, and
 //! returns replies to the ingress node.
+//!
+//! The VXLAN device has `learning` on, because it then drops a member's MAC that comes from another address than that
+//! of its permanent entry. No route leads to a learned MAC.
+//!
+//! The sandbox needs no conntrack hooks, which would cost every packet. It has policy rules only while tasks run there,
+//! because with any such rule the kernel consults two tables for each packet.
 
 mod egress;
 mod filters;

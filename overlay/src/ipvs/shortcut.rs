@@ -1,8 +1,12 @@
 //! Computes the map entries for the *shortcut*, the fast path of the IPVS data path's eBPF program.
 //!
-//! The shortcut redirects packets straight between a network's VXLAN device and a task's veth
-//! (docs/design/datapaths.md, "The shortcut"). Other packets take the tc filters and routes of the *sandbox*, the
-//! network's own namespace. An address without a shortcut gets an entry too, by which the program knows its owner.
+//! The shortcut redirects packets straight between a network's VXLAN device and a task's veth. Other packets take the
+//! tc filters and routes of the *sandbox*, the network's own namespace. An address without a shortcut gets an entry
+//! too, by which the program knows its owner.
+//!
+//! A missing shortcut costs only speed, because the filters share its table of flows. Fragments and ICMP never take it.
+//! `tcpdump` sees a packet that it has delivered on `nx<vni>` and in the task, but not at the sandbox's end of the
+//! veth.
 
 use std::{collections::BTreeMap, net::IpAddr, path::Path};
 

@@ -1,7 +1,28 @@
-//! Computes the map entries for multicast and broadcast, which both data paths share (docs/design/multicast.md).
+//! Computes the map entries for multicast and broadcast, which both data paths share.
 //!
 //! A *group* is a multicast or broadcast address. A network's *receivers* get a copy of each packet to a group: its
 //! endpoints on this node, and the other nodes with an endpoint in it.
+//!
+//! # Path of a packet
+//!
+//! The library `ebpf/prog/multicast` runs at a task's veth, behind the policy program, and at the exit of the tunnel.
+//! It checks that the source belongs to the veth or to the sending node, charges the packet to that sender's rate
+//! limit, and sends a copy to each receiver. A packet from the tunnel goes only to local endpoints, so it cannot loop.
+//! In the tunnel a copy has the receiving node's MAC, so it passes the same checks and the same encryption as unicast.
+//!
+//! netd does not track who has joined a group, because delivery would then depend on a running netd. A task's kernel
+//! discards the copies that it does not want.
+//!
+//! A network's receivers form a sorted, linked list. So a new receiver changes only one other entry, and nobody gets a
+//! packet twice meanwhile. The maps cover only the networks with a local endpoint.
+//!
+//! # Link-local addresses
+//!
+//! A packet to ff02::/16 has a link-local source, to which its answer goes. An endpoint's link-local address comes from
+//! its MAC, which ends with its IPv4 address. So the library finds the owner by that IPv4 address, and sends it one
+//! copy, without a rate limit. For the same reason each IPv4 subnet corresponds to a prefix in fe80::/64, which a task
+//! routes through its gateway. Neighbour discovery never passes between tasks, and no client of a published port may
+//! have a link-local source.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

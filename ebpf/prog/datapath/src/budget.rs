@@ -1,8 +1,8 @@
 //! Token buckets that limit how fast each network may add lasting entries to the flow maps.
 //!
 //! All networks share the LRU maps `affinity` and `reverse`, so one flood could evict everybody's flows.
-//! [`crate::probation`] spends a token for each entry that may stay, and recycles the others. The figures are
-//! in docs/design/ebpf-maps.md, "Floods".
+//! [`crate::probation`] spends a token for each entry that may stay, and recycles the others. See
+//! docs/design/ebpf-maps.md, "Floods".
 
 use aya_ebpf::{btf_maps::Array, macros::btf_map};
 use ebpf_abi::flow_state::{KEPT, ticks_since};

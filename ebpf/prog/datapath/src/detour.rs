@@ -2,7 +2,7 @@
 //!
 //! On the way, the kernel puts fragments in order, and conntrack keeps the replies of [`crate::masqueraded`] flows.
 //! netd's rules copy all else to the loopback, where [`return_to_origin`] gets it. The hook then handles the packet
-//! from the start, with all its checks. See docs/design/detour.md.
+//! from the start, with all its checks. See `netd/reconcile/src/ebpf/detour.rs`.
 //!
 //! A packet from the wire goes unchanged. A fragment from a task or the tunnel is *disguised*: it gets loopback
 //! addresses and an unused protocol. So the host neither forwards nor delivers it, even without the rules.

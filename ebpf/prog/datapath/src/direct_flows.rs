@@ -1,8 +1,8 @@
 //! Remembers the *direct* flows, which go straight to a task's address.
 //!
 //! At the task, such a flow can have the same addresses and ports as one through a service. The later of the two is
-//! *moved* to another client port (docs/design/colliding-flows.md). The maps here have the keys of `reverse`: the
-//! flow of the task's replies, with the client's own port.
+//! *moved* to another client port (docs/design/datapaths.md, "Colliding flows"). The maps here have the keys of
+//! `reverse`: the flow of the task's replies, with the client's own port.
 
 use aya_ebpf::{btf_maps::LruHashMap, macros::btf_map};
 use ebpf_abi::{

@@ -1,4 +1,4 @@
-//! Leaves the clients of some published ports to the host's forwarding rules (docs/design/filtered-ports.md).
+//! Leaves the clients of some published ports to the host's forwarding rules (`mesh/src/filtered_ports.rs`).
 //!
 //! The host returns the packets that it accepts through a veth, with their original addresses. So a flow has the same
 //! entries whether or not its port is filtered, and survives a change.

@@ -1,7 +1,7 @@
 //! Declares the BPF maps that several modules share.
 //!
 //! Names, keys and values are the contract with user space: `ebpf_abi` documents the layouts, and
-//! docs/design/ebpf-maps.md the contents. The sizes here are defaults, which the loader may replace.
+//! docs/design/ebpf-maps.md how they may change. The sizes here are defaults, which the loader may replace.
 
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},

@@ -1,9 +1,9 @@
 //! Creates reverse entries, which say how to translate a flow's replies back and where to send them.
 //!
-//! [`crate::deliver`] calls [`track_request`] for each request that this node translates. The entry's key in the
-//! map `reverse` is the flow of the backend's replies. Two flows can collide on that key, for example if one
-//! client port connects through two nodes. The later flow then gets another client port, as every masqueraded
-//! flow does, and the map `forward` remembers that port. See docs/design/colliding-flows.md.
+//! [`crate::deliver`] calls [`track_request`] for each request that this node translates. The entry's key in the map
+//! `reverse` is the flow of the backend's replies. Two flows can collide on that key, for example if one client port
+//! connects through two nodes. The later flow then gets another client port, as every masqueraded flow does, and the
+//! map `forward` remembers that port. See docs/design/datapaths.md, "Colliding flows".
 //!
 //! A *vtep* is a node's tunnel address. The steps pass their data in the per-CPU [`Scratch`].
 

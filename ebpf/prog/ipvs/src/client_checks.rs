@@ -1,4 +1,4 @@
-//! Refuses the clients that a stopped node has admitted by an outdated allow list (docs/design/allow-lists.md).
+//! Refuses the clients that a stopped node has admitted by an outdated allow list (`mesh/src/client_checks.rs`).
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,

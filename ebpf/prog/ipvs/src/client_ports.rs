@@ -1,8 +1,8 @@
 //! Moves a flow to another client port before IPVS sees it, and restores the port in its replies.
 //!
 //! IPVS finds a reply's flow by the addresses and ports of backend and client. Two flows that agree in these would be
-//! one to IPVS and to the backend. This module picks the packets and rewrites them, and [`port_claims`] decides.
-//! See docs/design/colliding-flows.md.
+//! one to IPVS and to the backend. This module picks the packets and rewrites them, and [`port_claims`] decides. See
+//! docs/design/datapaths.md, "Colliding flows".
 //!
 //! The *client* is whoever is behind the device at which the program runs: a task behind its veth, or the host and
 //! the outside behind `nvup`. Its *peer* is the other end as the client addresses it.

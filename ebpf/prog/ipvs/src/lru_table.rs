@@ -1,4 +1,4 @@
-//! Reads and writes an LRU table that netd enlarges while the program runs (docs/design/growing-tables.md).
+//! Reads and writes an LRU table that netd enlarges while the program runs (`kernel/src/bpf/table_array.rs`).
 //!
 //! While netd copies a table into a larger one, an entry may stand in either. The larger one has the newer copy.
 

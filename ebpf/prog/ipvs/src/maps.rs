@@ -3,7 +3,7 @@
 //! All networks of a node share the maps, since their addresses never overlap. A *target* is a task's port to
 //! which a published port leads, and a *member* is a node of the cluster.
 //!
-//! The tables inside arrays of maps are created and enlarged by netd (docs/design/growing-tables.md).
+//! The tables inside arrays of maps are created and enlarged by netd (`kernel/src/bpf/table_array.rs`).
 
 use aya_ebpf::{
     bindings::BPF_F_NO_PREALLOC,

@@ -1,8 +1,8 @@
 //! Carries multicast, broadcast and IPv6 link-local traffic within a network, for both data paths.
 //!
-//! The sender's node copies a packet to the network's other local endpoints, and to each node with an endpoint.
-//! Such a node copies it to its own endpoints. Only the MACs change. [`ebpf_abi::multicast`] defines the terms, and
-//! docs/design/multicast.md has the design.
+//! The sender's node copies a packet to the network's other local endpoints, and to each node with an endpoint. Such a
+//! node copies it to its own endpoints. Only the MACs change. [`ebpf_abi::multicast`] defines the terms, and
+//! `overlay/src/multicast/mod.rs` has the design.
 //!
 //! A hook asks [`may_concern`], then [`admit`], and returns the verdict of [`send`]. A packet that is not admitted
 //! stays with the hook, which forwards nothing to a group or to a link-local address.

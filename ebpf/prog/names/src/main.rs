@@ -2,9 +2,9 @@
 //!
 //! `dns::answer` is the reference: a test in `kernel` compares the replies of both.
 //!
-//! The program turns a DNS query into its reply, so names resolve even while netd is down. [`packet`] reads
-//! the headers, [`query`] the question, [`maps`] finds the name among the networks that this namespace sees
-//! (its *view*), and [`reply`] writes the answer. See docs/design/names-in-the-kernel.md.
+//! The program turns a DNS query into its reply, so names resolve even while netd is down. [`packet`] reads the
+//! headers, [`query`] the question, [`maps`] finds the name among the networks that this namespace sees (its *view*),
+//! and [`reply`] writes the answer. See `kernel/src/bpf/names/mod.rs`.
 #![no_std]
 #![no_main]
 #![allow(unreachable_pub, reason = "the macro makes entry points of its own")]

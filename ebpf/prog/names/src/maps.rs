@@ -15,7 +15,7 @@ use ebpf_abi::names::{MAX_VIEWS, NameEntry, NameKey, ViewEntry, rank};
 
 const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
-/// netd creates and enlarges the table inside (docs/design/growing-tables.md).
+/// netd creates and enlarges the table inside (`kernel/src/bpf/table_array.rs`).
 #[btf_map(name = "name_table")]
 static NAMES: ArrayOfMaps<HashMap<NameKey, NameEntry, 1>, 1> = ArrayOfMaps::new();
 #[btf_map(name = "views")]

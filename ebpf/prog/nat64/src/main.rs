@@ -2,7 +2,7 @@
 //!
 //! It runs at the far end of a veth, and returns each packet to the host in the other family. The host's NAT has
 //! already put both IPv6 addresses into [`ebpf_abi::nat64::PREFIX`], and conntrack remembers the real ones. See
-//! docs/design/nat64.md.
+//! `overlay/src/nat64.rs`.
 //!
 //! [`header`] reads and builds IP headers, [`icmp`] maps errors, and [`checksum`] fills in the few checksums that
 //! change.

@@ -1,8 +1,8 @@
 //! The policy program: a stateful firewall at the interface of a task (a container or process).
 //!
-//! It judges each packet as the task sees it: outgoing ones before any translation, incoming ones after it.
-//! So it knows nothing of the data paths. It runs only at endpoints that audit or enforce policy, and the
-//! configuration for one of them is its *guard*. See docs/design/policy.md.
+//! It judges each packet as the task sees it: outgoing ones before any translation, incoming ones after it. So it knows
+//! nothing of the data paths. It runs only at endpoints that audit or enforce policy, and the configuration for one of
+//! them is its *guard*. See `policy/src/lib.rs`.
 //!
 //! This module classifies the packet. [`flows`] tracks connections in the [`maps`], [`rules`] checks new
 //! ones, [`calls`] those to published ports, [`probes`] exempts netd's own, [`groups`] handles multicast, and

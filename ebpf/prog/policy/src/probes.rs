@@ -1,4 +1,4 @@
-//! Lets netd's own probes pass without a rule, and without counting them (docs/design/policy.md, "Probes").
+//! Lets netd's own probes pass without a rule, and without counting them (`kernel/src/bpf/policy/probes.rs`).
 //!
 //! A probe is a TCP connection over IPv4 whose client sends no data.
 

@@ -1,8 +1,35 @@
-//! User space side of the DNS program (docs/design/names-in-the-kernel.md). It shares nothing with the data paths.
+//! User space side of the DNS program. It shares nothing with the data paths.
 //!
 //! The program answers tasks' queries from `name_table`, even while netd is down. Each namespace has a
 //! *view*, which says where it sends queries and which networks it searches. The agent's DNS server keeps
 //! both maps current through [`NameProgram`].
+//!
+//! The table holds only the networks that a namespace of this node sees. It has no negative entries, so only netd
+//! decides whether an unknown name is forwarded. For an alias with a dot, which may be a public domain, the program
+//! answers only A, AAAA and MX.
+//!
+//! The reply enters `lo` anew, so that conntrack and NAT in the task treat it as a reply. For that, netd sets
+//! `route_localnet` and `accept_local` of the task's `lo`. These settings and the empty qdisc stay when netd removes
+//! the filter.
+//!
+//! # Stale names
+//!
+//! A table that nobody updates must not answer beside another server. So for each query, the program looks up the
+//! socket on the server's address, first on netd's port 60 and then on port 53. A socket on 0.0.0.0 is the task's own
+//! server, and counts as none.
+//!
+//! - If the socket has the mark of netd or its stand-in, 0x6b000000 + `ABI`, the program answers from the table, and
+//!   passes other queries on.
+//! - If there is no socket, it answers from the table too. It swallows other queries for 15 s, so that clients try
+//!   again, and then gives them SERVFAIL.
+//! - At any other socket, such as that of a netd with another `ABI`, it *retires* the view: it stays silent in this
+//!   namespace until a netd attaches it again.
+//!
+//! # Upgrades
+//!
+//! With the same `ABI`, the old program answers until netd has exchanged its filter atomically. With another `ABI`, it
+//! retires when the new netd listens, and netd answers until it has attached its own program. If netd dies in between,
+//! names pause.
 
 mod filter;
 mod pins;

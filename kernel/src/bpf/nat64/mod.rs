@@ -1,4 +1,4 @@
-//! Loads and attaches the program that translates between IPv6 and IPv4 (docs/design/nat64.md).
+//! Loads and attaches the program that translates between IPv6 and IPv4 (`overlay/src/nat64.rs`).
 //!
 //! It has no maps. Its pin only lets a restarted netd see that the filter runs the current program.
 

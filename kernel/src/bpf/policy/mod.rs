@@ -1,9 +1,9 @@
 //! User space side of the policy program (`ebpf/prog/policy`). All of it keeps working without netd.
 //!
-//! The program enforces network policy at the veth of each endpoint that has a *guard*: an entry in the
-//! `guards` array, with the endpoint's identity and a *mode* (off, audit or enforce) for each direction. A
-//! *cell* is an index of that array, and a *stream* an established TCP connection. The reconciler drives
-//! [`PolicyProgram`]. See docs/design/policy.md.
+//! The program enforces network policy at the veth of each endpoint that has a *guard*: an entry in the `guards` array,
+//! with the endpoint's identity and a *mode* (off, audit or enforce) for each direction. A *cell* is an index of that
+//! array, and a *stream* an established TCP connection. The reconciler drives [`PolicyProgram`]. See
+//! `policy/src/lib.rs`.
 
 mod attachment;
 mod counters;

@@ -1,7 +1,22 @@
-//! Takes netd's own probes past the guards at both ends (docs/design/policy.md, "Probes").
+//! Takes netd's own probes past the guards at both ends.
 //!
 //! A *guard* is the policy program's entry for an endpoint. It recognizes a probe by the SYN's sequence
 //! number, which is a keyed hash of the addresses and ports.
+//!
+//! A probe borrows the address of a local task, so it meets that task's guard and the guard of its target. Both let it
+//! pass without a rule, and count nothing. Health checks need no such help, since netd-run connects inside the task's
+//! namespace.
+//!
+//! - The sender's guard finds the flow and its sequence number in the map `transient`, where netd has just written
+//!   them. A task cannot write there.
+//! - The target's netd is silent, so its guard verifies the sequence number with the key of its own node. Each node
+//!   derives that key from its private key, and publishes it in the rows of its endpoints that have an inward mode.
+//!   Rows travel sealed, and no API shows the key.
+//!
+//! A task with a packet socket can watch a probe that borrows its address, and repeat it. That gains it nothing: the
+//! number fits only those addresses and ports, and both guards drop every segment of the client that has data.
+//!
+//! A guarded endpoint without a key in its row belongs to release 0.4, and gets no probe.
 
 use std::{
     net::SocketAddrV4,

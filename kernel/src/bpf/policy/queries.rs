@@ -1,4 +1,8 @@
-//! Takes the DNS queries that netd sends for a task past that task's own policy (docs/design/policy.md, "Queries").
+//! Takes the DNS queries that netd sends for a task past that task's own policy.
+//!
+//! netd asks a service's `--dns` servers from inside the task. It first writes the query's flow into the map
+//! `transient`, so the task's guard lets that flow pass in both directions, and counts nothing. The task's other
+//! packets to the server need a rule, and so does a server with `--policy-in`.
 
 use std::{net::SocketAddr, os::fd::AsFd as _, path::Path};
 

@@ -4,7 +4,7 @@ use mesh::Family;
 
 use super::uapi::{NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6};
 
-/// One of netd's tables. docs/design/packet-rules.md says what each holds.
+/// One of netd's tables. `mesh::rules` builds those of the host and the sandboxes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnTable {
     /// The table of the host on both data paths, and of each sandbox with IPVS.

@@ -1,7 +1,11 @@
 //! Orders the writes of a plan that changes an allow list.
 //!
 //! All ports of a service share one list, and an update may change both. While old and new ports exist side by side,
-//! the list therefore holds only the clients that both versions admit. See docs/design/allow-lists.md.
+//! the list therefore holds only the clients that both versions admit.
+//!
+//! The list shrinks to that intersection, then the ports change, and then the list grows. So wherever the two versions
+//! agree about a client and a port, the kernel agrees with them after every write, even if netd dies in between.
+//! Property tests check that here and for iptables. nf_tables needs no such order, since it changes in one transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,14 @@
-//! Lists the destinations whose flows can meet at one task (docs/design/colliding-flows.md).
+//! Lists the destinations whose flows can meet at one task.
 //!
 //! The flow program reads the list before IPVS has chosen a backend. It gives a flow another client port if that
 //! port is in use towards another destination with the same service and target port.
+//!
+//! The port must differ that early because IPVS finds a reply's flow by backend and client alone, also for two minutes
+//! after a connection has closed. So the program decides on the client's node: at a task's veth, and at `nvup` for the
+//! host and the outside. A TCP connection moves only at its SYN. If no port is free, the flow keeps its own, and is
+//! dropped and counted as `no_free_client_port` if an established connection claims that.
+//!
+//! docs/design/datapaths.md, "Colliding flows", has the rule for both data paths, and the flows that can still collide.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},

@@ -5,6 +5,16 @@
 //!
 //! The managers assign the marks, which are equal on all nodes. So a restarted daemon recognises its services, and a
 //! second plan is empty.
+//!
+//! A mark belongs to a published port, wherever that port leads. So a changed target changes only the destinations, and
+//! established connections stay.
+//!
+//! `--sticky` is the persistence of IPVS. A persistent service that is found by its mark cannot change the port. So a
+//! sticky port with another target also gets a service for each VIP and node address. These stay until the port is
+//! unpublished, since removing them would end their connections.
+//!
+//! The scheduler `mh` builds its table anew at each change, so `--lb rr` is far cheaper if thousands of services change
+//! often. The table also depends slightly on the order in which a node has learned of the backends.
 
 mod destinations;
 mod lower;

@@ -3,6 +3,9 @@
 //! IPVS itself answers with an ICMP error. But the kernel cannot send one from the node's address, which the sandbox
 //! does not have. And an IPv6 client on the same node heeds one only after a retransmission, a second later. So such a
 //! service gets an address of the sandbox itself as its destination, where nothing listens.
+//!
+//! That destination is left out while a task is only withheld, for its own health or its node's. The sandbox would
+//! otherwise reset connections that can still go on.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,4 @@
-//! Gives the tasks of services with `--egress` their source address, on the node that has it (docs/design/egress.md).
+//! Gives the tasks of services with `--egress` their source address, on the node that has it (`overlay/src/egress.rs`).
 //!
 //! The eBPF data path has the same rules, in a table of their own.
 

@@ -1,4 +1,4 @@
-//! The packet rules of the host's namespace (docs/design/packet-rules.md).
+//! The packet rules of the host's namespace (`mesh/src/rules/mod.rs`).
 //!
 //! Each topic has a module, which adds its rules to a [`Rules`](super::Rules) for whichever data path calls it.
 //! [`ipvs`] and [`ebpf`] choose the topics of their data path, and put them in order.

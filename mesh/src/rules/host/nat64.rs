@@ -1,4 +1,4 @@
-//! The host's rules around the translator between IPv6 and IPv4 (docs/design/nat64.md).
+//! The host's rules around the translator between IPv6 and IPv4 (`overlay/src/nat64.rs`).
 //!
 //! A translated port is an ordinary published port whose IPv6 destination lies behind the translator's device. So
 //! allow lists and DNAT need no rules here, and the eBPF data path can borrow them.

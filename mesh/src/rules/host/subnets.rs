@@ -1,8 +1,8 @@
 //! The rules between the networks' subnets and the outside.
 //!
-//! The host may share a subnet with machines outside the cluster (docs/design/host-traffic.md). It talks to such a
-//! machine unless netd has *claimed* its address by giving it out. For tasks the whole subnet belongs to the network,
-//! so nothing passes between them and that machine.
+//! The host may share a subnet with machines outside the cluster (`overlay/src/claimed.rs`). It talks to such a machine
+//! unless netd has *claimed* its address by giving it out. For tasks the whole subnet belongs to the network, so
+//! nothing passes between them and that machine.
 
 use ipnet::IpNet;
 

@@ -1,6 +1,6 @@
 //! The rules that return a packet to the eBPF programs, once the kernel has reassembled it and conntrack has seen it.
 //!
-//! See docs/design/detour.md. `dup` does not exist in the family `inet`, so each IP version has a table:
+//! See `netd/reconcile/src/ebpf/detour.rs`. `dup` does not exist in the family `inet`, so each IP version has a table:
 //!
 //! ```text
 //! table ip netd-detour {
@@ -39,7 +39,7 @@ const ICMPV6_ECHO_REQUEST: u8 = 128;
 
 /// Builds the table of one family.
 ///
-/// With `filters_ports`, it also returns the ICMP errors about filtered ports (docs/design/filtered-ports.md).
+/// With `filters_ports`, it also returns the ICMP errors about filtered ports (`mesh/src/filtered_ports.rs`).
 pub fn detour_table(family: Family, filters_ports: bool) -> NftTable {
     let mut table = NftTable::default();
     // With br_netfilter, a bridge runs the prerouting hooks before the programs see its packets, and never again.

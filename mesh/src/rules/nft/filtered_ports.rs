@@ -1,6 +1,6 @@
 //! The rules that lead the clients of filtered ports through the host's forward hook, and back to the eBPF programs.
 //!
-//! See docs/design/filtered-ports.md. For the port 8080 of a service with the address VIP, they amount to:
+//! See `mesh/src/filtered_ports.rs`. For the port 8080 of a service with the address VIP, they amount to:
 //!
 //! ```text
 //! table inet netd-filter {

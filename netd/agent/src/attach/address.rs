@@ -1,8 +1,8 @@
 //! Chooses and reserves the addresses of new endpoints, and asks a manager if this node has none.
 //!
-//! An address is an *offset* into its network's subnets. Managers grant offsets to a node in *blocks*, or
-//! singly once the network has a *ledger*. A grant takes effect when it arrives in the *intent*, the cluster
-//! state that the managers replicate. See `docs/design/addresses.md`.
+//! An address is an *offset* into its network's subnets. Managers grant offsets to a node in *blocks*, or singly once
+//! the network has a *ledger*. A grant takes effect when it arrives in the *intent*, the cluster state that the
+//! managers replicate. See `netd/cluster/src/addresses/mod.rs`.
 
 use std::{
     net::{IpAddr, Ipv4Addr},

@@ -1,9 +1,9 @@
 //! Uses the addresses that the managers have granted to this node singly, and gives them up again.
 //!
-//! Nodes normally get addresses in *blocks*. A network that runs short, or has fixed addresses, also has a
-//! *ledger* of single grants. The leader may then *recall* a block, and the node *splits* it: it keeps the
-//! addresses in use as single grants, and returns the rest. An address is an *offset* into its network.
-//! See `docs/design/addresses.md`.
+//! Nodes normally get addresses in *blocks*. A network that runs short, or has fixed addresses, also has a *ledger* of
+//! single grants. The leader may then *recall* a block, and the node *splits* it: it keeps the addresses in use as
+//! single grants, and returns the rest. An address is an *offset* into its network. See
+//! `netd/cluster/src/addresses/mod.rs`.
 
 use std::time::Duration;
 

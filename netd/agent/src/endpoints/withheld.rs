@@ -2,8 +2,11 @@
 //!
 //! Such a node knows this node's endpoints as they were when its netd stopped. So when the verdict comes, this node
 //! notes the addresses that are in use or in quarantine, and gives none of them out again. Addresses that it uses later
-//! are unknown there, so a task that keeps failing does not use up the network.
-//! See "Addresses that a stopped node trusts" in docs/design/addresses.md.
+//! are unknown there, so a task that keeps failing does not use up the network. `cluster::addresses::pause` does the
+//! same for the addresses that the log gives out.
+//!
+//! The notes are saved in `endpoints.json`. A restarted netd has no verdicts yet, so it keeps its notes for a minute,
+//! and begins its quarantines on these networks anew.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

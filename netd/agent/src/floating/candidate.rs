@@ -1,9 +1,9 @@
 //! Does the I/O for this node's part in the election of one floating address.
 //!
-//! A *floating address* is held by one node at a time, and the other nodes on its link are *standbys*. They
-//! elect the holder with ARP or neighbour discovery, and gossip their states as *rows*. A *penalty* is a fault
-//! that makes a node a worse holder. [`Election`] decides, and [`Candidate`] feeds it with packets and performs
-//! its actions. See `docs/design/floating-addresses.md`.
+//! A *floating address* is held by one node at a time, and the other nodes on its link are *standbys*. They elect the
+//! holder with ARP or neighbour discovery, and gossip their states as *rows*. A *penalty* is a fault that makes a node
+//! a worse holder. [`Election`] decides, and [`Candidate`] feeds it with packets and performs its actions. See
+//! `netd/cluster/src/floating/mod.rs`.
 
 use std::{
     cell::RefCell,

@@ -1,7 +1,7 @@
 //! Does the I/O for this node's part in one floating address that a job moves.
 //!
 //! The leader chooses the holder of such an address. This node adds the address while the log names it, and gossips
-//! whether it serves it or could. See `docs/design/moved-addresses.md`.
+//! whether it serves it or could. See `netd/cluster/src/floating/moved/mod.rs`.
 
 use std::{
     net::{IpAddr, Ipv4Addr},

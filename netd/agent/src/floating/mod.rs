@@ -1,9 +1,9 @@
 //! This node's part in the cluster's floating addresses.
 //!
 //! A *floating address* is held by one node at a time. The other nodes on its link are *standbys*, and elect a
-//! successor if the holder fails. [`cluster::floating`] makes the decisions. Here, `controller` runs a
-//! `candidate` for each address, which does the I/O. See `docs/design/floating-addresses.md`. An address that a job
-//! moves has no election: `follower` gives it to the node that the log names.
+//! successor if the holder fails. [`cluster::floating`] makes the decisions. Here, `controller` runs a `candidate` for
+//! each address, which does the I/O. An address that a job moves has no election: `follower` gives it to the node that
+//! the log names.
 //!
 //! This module adds the addresses to the kernel itself, because a takeover cannot wait for a long pass of the
 //! reconciler.

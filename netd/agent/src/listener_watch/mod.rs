@@ -1,9 +1,17 @@
 //! Keeps the endpoints' listening ports current: by the kernel's events, or by polling where it has none.
 //!
 //! The ports decide when a task gets traffic. They are read per network namespace, at the times that `schedule`
-//! chooses. Each reading *arms* eBPF hooks, which then report the namespace's next socket change under its
-//! *cookie*, the kernel's id for a namespace. `row_publisher` drives the [`ListenerWatch`].
-//! See `docs/design/listening-ports.md`.
+//! chooses. Each reading *arms* eBPF hooks, which then report the namespace's next socket change under its *cookie*,
+//! the kernel's id for a namespace. `row_publisher` drives the [`ListenerWatch`].
+//!
+//! The first endpoint attaches the hooks to the topmost mounted cgroup of version 2 above netd, which on a host is the
+//! root. They end with netd. Polling costs CPU time for each task, and remains in these cases:
+//!
+//! - For all namespaces, if no such cgroup is mounted, as in `netctl lab`, or the kernel lacks `CONFIG_CGROUP_BPF`. The
+//!   log then says `netd polls the listening ports`, and why.
+//! - For the namespaces beyond the first 4,096 of a node.
+//! - For a namespace whose starting endpoint waits for a listener, which uses SCTP, or whose process is outside the
+//!   cgroup.
 
 mod schedule;
 

@@ -5,7 +5,7 @@
 //!
 //! The host has no address on an overlay network, so a knock comes from the namespace of a local task. It is not that
 //! task's traffic, so it passes the *guards*, the eBPF programs that enforce network policy at both ends
-//! (docs/design/policy.md, "Probes").
+//! (`kernel/src/bpf/policy/probes.rs`).
 
 use std::{
     collections::BTreeMap,
@@ -35,8 +35,9 @@ use tokio::{
 
 use crate::Agent;
 
-/// Ports above Linux's ephemeral range. On a port that the task has lately used for the target's service, a knock
-/// would be moved to another one, and the target's guard would not recognise it (docs/design/colliding-flows.md).
+/// Ports above Linux's ephemeral range. On a port that the task has lately used for the target's service, a knock would
+/// be moved to another one, and the target's guard would not recognise it (docs/design/datapaths.md,
+/// "Colliding flows").
 const SOURCE_PORTS: RangeInclusive<u16> = 61_000..=u16::MAX;
 /// After so many taken ports, the kernel chooses one.
 const BIND_ATTEMPTS: usize = 8;

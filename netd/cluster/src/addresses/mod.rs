@@ -1,4 +1,4 @@
-//! Allocation of single addresses: VIPs, fixed addresses, and those that nodes borrow (docs/design/addresses.md).
+//! Allocation of single addresses: VIPs, fixed addresses, and those that nodes borrow.
 //!
 //! Most networks begin with a range for VIPs, and with *blocks* of addresses that each node manages by itself. When
 //! these run out, or a user asks for a specific address, the network gets a *ledger*. It records the owner of each
@@ -9,6 +9,28 @@
 //! - `pressure` tells the leader how to make room, and `local` tells a node what to use and what to return.
 //! - `pause` keeps quarantines from ending while a node without netd trusts their addresses.
 //! - `usage` and `refusals` build the figures and the errors that users see.
+//!
+//! # The ledger
+//!
+//! The change to a ledger is permanent, and changes no address. Only commands and fields that release 0.3 has added
+//! open a ledger, so older logs replay as before.
+//!
+//! Each offset is in one node's block, in the ledger, or free. Blocks have no holes, so routes and filters need no
+//! exceptions. When a single address inside a block is needed, its node must first split the whole block. A node that
+//! asks for an address gets a block while more than three are free, and otherwise borrows a single address.
+//!
+//! # One holder for each address
+//!
+//! `Intent::address_holder` names the one node whose rows and packets count for an address. The simulator checks that
+//! no address has two holders. Four rules ensure it:
+//!
+//! - A node may restart with an old view. So it notes on disk what it gives up, and at which revision, before it tells
+//!   a manager.
+//! - A request may arrive late or twice. So it names the revision of the grant or recall that it answers.
+//! - A slot's new node may ask early for the slot's fixed address. The log refuses until the old node has returned the
+//!   address, or is down.
+//! - A node that was declared dead may still live. Its next view shows that it has lost the address, so it removes the
+//!   endpoint from the kernel and stops the task.
 
 mod allocator;
 mod change;

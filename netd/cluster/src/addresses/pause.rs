@@ -2,7 +2,15 @@
 //!
 //! Such a node knows tasks and services by their addresses, and learns of no change. It would give an address's next
 //! holder the rights of the last one. The leader records these nodes in the log, and the clock of the network's
-//! quarantines then stands still. See "Addresses that a stopped node trusts" in docs/design/addresses.md.
+//! quarantines then stands still.
+//!
+//! During a pause no quarantine ends: not by time, not to make room, and not for a user who asks for the address. The
+//! pause lasts until the node has applied the log, is dead, or is removed. It covers VIPs, single addresses and
+//! returned blocks. Each node withholds the addresses of its own blocks by itself, in
+//! `netd/agent/src/endpoints/withheld.rs`.
+//!
+//! The ordinary quarantine covers the seconds between the stop of that netd and the verdict on it. The leader cannot
+//! end a quarantine early then, because the node still counts as living, and has not applied the quarantine's start.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,8 @@
 //! The leader's steps to free an address that a command needs.
 //!
-//! A network can lack a free address although few are in use: the others are in quarantine, in blocks that nodes
-//! hold, or with dead nodes. Before the leader proposes such a command, it carries out [`next_step`] until that says
-//! to proceed. To *recall* a block is to ask its node to *split* it: the node keeps only the addresses in use.
-//! See "Making room" in docs/design/addresses.md.
+//! A network can lack a free address although few are in use: the others are in quarantine, in blocks that nodes hold,
+//! or with dead nodes. Before the leader proposes such a command, it carries out [`next_step`] until that says to
+//! proceed. To *recall* a block is to ask its node to *split* it: the node keeps only the addresses in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 

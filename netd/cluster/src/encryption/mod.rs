@@ -1,8 +1,11 @@
-//! The leader's decisions about encryption between nodes (docs/design/encryption.md).
+//! The leader's decisions about encryption between nodes.
 //!
 //! Turning WireGuard on or off goes through several [`EncryptionPhase`]s, of which neighbouring ones interoperate.
 //! The leader advances by one phase when every node has reported the current one, so no two nodes are further than
 //! one apart. It also records each node's public key in the Raft log.
+//!
+//! Public keys are in the log and not in gossip, so that they depend on no tunnel. To change its key, a node reports a
+//! second one and keeps using the first. The node and its peers switch at the revision that records the second.
 
 #[cfg(test)]
 mod tests;

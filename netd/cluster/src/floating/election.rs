@@ -1,10 +1,10 @@
 //! One node's state machine for one floating address, a virtual IP that one node holds at a time.
 //!
-//! Gossip says when the *holder* may be gone, but ARP or neighbour discovery on the address's link decides, because
-//! the holder's kernel answers there even without its netd. A *standby* first sends *queries* for the address, then
-//! *claims* (the probes of RFC 5227), and takes it if nobody answers. The holder announces the address, and releases
-//! it if it is cut off, hears a second holder (a *rival*), or hands over to a better standby.
-//! docs/design/floating-addresses.md has the whole protocol.
+//! Gossip says when the *holder* may be gone, but ARP or neighbour discovery on the address's link decides, because the
+//! holder's kernel answers there even without its netd. A *standby* first sends *queries* for the address, then
+//! *claims* (the probes of RFC 5227), and takes it if nobody answers. The holder announces the address, and releases it
+//! if it is cut off, hears a second holder (a *rival*), or hands over to a better standby. The parent module has the
+//! whole protocol.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 

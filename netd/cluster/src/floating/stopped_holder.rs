@@ -3,6 +3,10 @@
 //! The holder's kernel keeps serving the address, and a move would break its connections. So the standbys leave it
 //! alone until they have evidence that its clients fail: a change that [its tables](super::frozen_tables) lack, or
 //! connections of their own that get no answer.
+//!
+//! A standby then treats the holder like a dead one, and ignores its answers. That needs no majority, but the standby
+//! must have no penalty that the holder lacked. A standby that started after the stop does not know the holder's
+//! tables, so for the changes before its start it has only its own connections as evidence.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 

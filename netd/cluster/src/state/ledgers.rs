@@ -2,8 +2,8 @@
 //!
 //! A network allocates addresses in one of two ways. It has *pools* of VIPs and of nodes' blocks, as in release 0.2,
 //! until it needs single addresses. Then it changes to a *ledger* for good. A small network, or one with ranges or
-//! reserved addresses, has a ledger from the start. An [`Allocator`] works on a copy of that
-//! ledger, which is stored only if the command succeeds. See docs/design/addresses.md.
+//! reserved addresses, has a ledger from the start. An [`Allocator`] works on a copy of that ledger, which is stored
+//! only if the command succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 //! An unused address may still be unavailable. It may be in *quarantine*, the wait between its release and its reuse.
 //! Or it may lie in a *block*, a range that one node manages by itself until the leader *recalls* it (asks for it
 //! back). A network with only pools of virtual addresses (VIPs) and blocks first has to *open* a *ledger*, which
-//! records the owner of each single address. See "Making room" in docs/design/addresses.md.
+//! records the owner of each single address. `addresses::pressure` chooses the steps.
 //!
 //! A [`Want`] is what a node requests for one endpoint, and a [`Demand`] is what a service requires on one network.
 //! Both are reduced to [`Need`]s: addresses that must be free. The leader calls [`State::address_step`] repeatedly, and

@@ -1,4 +1,4 @@
-//! Derives this node's part in the ways out of the services with `--egress` (docs/design/egress.md).
+//! Derives this node's part in the ways out of the services with `--egress` (`overlay/src/egress.rs`).
 //!
 //! A *client* is an address of a task of such a service.
 

@@ -1,4 +1,4 @@
-//! Derives the inputs of the translation between IPv6 and IPv4 (docs/design/nat64.md).
+//! Derives the inputs of the translation between IPv6 and IPv4 (`overlay/src/nat64.rs`).
 
 use mesh::{BackendId, MeshService, Nat64, rules::HostRules};
 use model::{Intent, Name, row::Ipv4Ports, spec::PolicyMode};

@@ -1,4 +1,4 @@
-//! Derives what the HTTPS proxy may reach on other networks, for both data paths (docs/design/proxy-reach.md).
+//! Derives what the HTTPS proxy may reach on other networks, for both data paths (`model/private/src/proxy_reach.rs`).
 
 use std::{collections::BTreeSet, net::SocketAddrV4};
 

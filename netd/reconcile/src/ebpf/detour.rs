@@ -1,9 +1,47 @@
-//! Keeps the host's rules for the detour (docs/design/detour.md), and tells the programs whether they may use it.
+//! Keeps the host's rules for the detour, and tells the programs whether they may use it.
 //!
 //! The programs can neither reassemble fragments nor ask conntrack. They leave a packet that needs either to the host,
 //! and these rules send it back to them.
 //!
 //! A failure is only a warning. The programs then start no detour, and all other traffic is unaffected.
+//!
+//! # Path of a packet
+//!
+//! Two kinds of packets take the *detour*: the fragments of a datagram whose first fragment did not arrive first, and a
+//! packet at a published port that may be the reply to a flow which the host has masqueraded.
+//!
+//! 1. The program records the packet's device and MACs in the map `detours`, marks it, and leaves it to the host.
+//! 2. The kernel reassembles a fragmented datagram. The table `netd-detour` sees the packet right behind conntrack, and
+//!    leaves it with the host if it is the reply to a flow with SNAT.
+//! 3. The table copies any other packet to `lo`, and drops the original. The copy passes the host's output chains, and
+//!    its TTL is one lower. A datagram is split again, in order, into fragments that are no larger than before.
+//! 4. `from_host` restores the packet, and redirects it to the ingress of its device. That hook handles it from the
+//!    start, so allow lists, source checks and policy apply as to any packet.
+//!
+//! A reply makes no entry in `affinity`, so each one takes the detour, whereas a client's flow takes it once. The rules
+//! stand at prerouting and again at input, because with `br_netfilter` a bridge's packets have passed prerouting before
+//! the program sees them.
+//!
+//! # What the detour does not cover
+//!
+//! - While a client's flow has an entry, a masqueraded flow with the same addresses and ports loses its replies to the
+//!   service.
+//! - The programs see a container's outgoing datagrams only if these enter the host by a device with an address, such
+//!   as a bridge. Otherwise they do not expect the replies.
+//! - A firewall that drops a packet in the table `raw`, or on its way out through `lo`, also drops it on the detour.
+//! - If another program deletes the tables while netd is down, the packets on a detour go to the host.
+//! - An IPv6 fragment from a task or the tunnel must have its fragment header first.
+//! - Outgoing policy drops a task's fragments that come before their first one. Linux sends none in that order.
+//!
+//! # Rejected alternatives
+//!
+//! - `bpf_skb_ct_lookup` needs Linux 5.18, and the BTF of a module.
+//! - A program at each device's egress could record the outgoing flows. But every packet would pay for it, and it would
+//!   repeat conntrack's work.
+//! - Applying the allow list before the detour would drop the replies of every server that is not on the list.
+//! - Noting the peers of TCP in `datagram_peers` too would cost every outgoing segment, and would miss the idle
+//!   connections that are older than the programs.
+//! - Holding fragments in maps would repeat the kernel's limits on memory, time and overlaps.
 
 use std::collections::BTreeMap;
 

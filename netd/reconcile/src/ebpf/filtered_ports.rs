@@ -1,7 +1,10 @@
-//! Keeps the rules and the bitmap that lead clients through the host's firewall (docs/design/filtered-ports.md).
+//! Keeps the rules and the bitmap that lead clients through the host's firewall (`mesh/src/filtered_ports.rs`).
 //!
 //! A port is filtered before the programs serve it, and for as long as they do. So the caller announces the services,
 //! calls [`FilteredPorts::add_new_ports`], writes the balancing maps, and calls [`FilteredPorts::remove_old_ports`].
+//!
+//! A port thus gets its rules, then its bit, then its entry in `services`, and loses them in the opposite order. If the
+//! rules are missing, the bit leaves the packets to the host itself, which refuses them.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,15 @@
-//! This node's part in encryption between nodes (docs/design/encryption.md).
+//! This node's part in encryption between nodes.
 //!
 //! The leader turns encryption on and off in phases. Each node sets up its WireGuard [`device`], checks with [`probes`]
 //! that its peers answer, and reports the result, on which the leader bases the next [`phase`].
 //!
 //! The phase alone decides which tunnel the data path uses. A failure here loses packets, and never makes them plain.
+//!
+//! `overlay/src/protection.rs` explains the devices, and `cluster::encryption` the phases and keys. netd has no
+//! WireGuard of its own, because traffic must outlive netd.
+//!
+//! Gossip stays outside WireGuard, since one lost handshake costs 5 s, which is longer than the detection of a death.
+//! Nodes behind NAT are the exception (`cluster::nat`).
 
 mod device;
 mod phase;

@@ -4,6 +4,9 @@
 //!
 //! A probe is a ping of full size. A small *trial probe* can go with it, which the host does not track;
 //! [`super::tracking`] explains why.
+//!
+//! Peers ignore the handshakes of a node whose clock has gone back, but their own pings start a new session. They
+//! cannot ping a node behind NAT, so they add a lost peer to the device anew, which makes WireGuard forget its time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,9 +1,12 @@
-//! Decides whether WireGuard's own packets may skip connection tracking (docs/design/encryption.md).
+//! Decides whether WireGuard's own packets may skip connection tracking.
 //!
 //! Tracking them costs about a twentieth of an encrypted stream's CPU time. But some hosts need it: a firewall may admit
 //! these packets only as replies, or translate their addresses. netd does not try to read that from other programs' rules.
 //! It exempts the packets of one length, which only its *trial probes* have. If every living peer answers those, it
 //! exempts all packets. The trial probes go on, and tracking returns when they fail.
+//!
+//! A host that needs tracking drops its peers' trial probes too, so they also keep tracking. A node behind NAT exempts
+//! nothing. It gossips through the tunnel, so its peers count its failed trials even while it seems dead.
 
 use std::{fs, io, path::PathBuf};
 

@@ -3,6 +3,16 @@
 //! They build on what the last clean pass wrote, and read little or nothing from the kernel. Each `follow_` method
 //! gives up if the change is too broad or a write fails. The caller then does a full pass, which repeats the write
 //! and reports the error. A sandbox is the namespace that holds one network's IPVS table and rules.
+//!
+//! For one changed backend, netd normally plans only that backend. It plans more where things depend on each other:
+//!
+//! - It plans all backends of a service that is sticky, prefers near nodes, has a port in host mode, or has VIPs on
+//!   several networks or on none.
+//! - It plans all backends of any changed service while a local container is a backend of two services, as with port
+//!   mappings of its own. A change of one of those two services plans all services.
+//! - It plans all services while any service has a conflict.
+//! - While any service sets timeouts, it plans all services for a change of the rules, or of a local task with
+//!   published ports. A change of the rules for a service that publishes SCTP does the same.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,4 +1,4 @@
-//! Makes the kernel forget the flows that a change has left with a wrong destination (docs/design/stale-flows.md).
+//! Makes the kernel forget the flows that a change has left with a wrong destination (`mesh/src/stale/mod.rs`).
 //!
 //! Each module serves one table of the kernel. A pass only notes that work is due, and the reconciler's poll does it.
 //! So a burst of changes costs one walk of a table, and a pass waits only if a fixed address has a new holder.

@@ -7,6 +7,8 @@
 //! - A task's flow to a range at its own node would still lead to its former backend when the range gets another mark.
 //!
 //! The table of flows is slow to read, so only these cases cause a sweep, and a thread reads it.
+//!
+//! An older kernel can take a minute to list 140,000 connections, and these flows then move that much later.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

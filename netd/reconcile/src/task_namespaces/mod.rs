@@ -1,4 +1,4 @@
-//! Follows each task's network namespace from its first endpoint to its last (docs/design/task-namespaces.md).
+//! Follows each task's network namespace from its first endpoint to its last (`overlay/src/plan/handover/mod.rs`).
 //!
 //! A *round* reads, plans and writes the network objects. Before one, [`TaskNamespaces::release`] cleans the
 //! namespaces that are no longer wanted, and [`TaskNamespaces::add_handovers`] tells the plan which of the others

@@ -7,6 +7,20 @@
 //! No policy rule can depend on a route's absence from `main`, or on its next hop. So wherever a table's default
 //! route is needed only for replies, it leads to the *reply hop*: a next hop that is no gateway. The data paths return
 //! the replies of services before they look at the next hop, and drop the rest. That holds while netd is stopped.
+//!
+//! | `main` leads the outside | the default route in an interface's table |
+//! |---|---|
+//! | through that interface | leads to the reply hop, or is absent so that `main` decides |
+//! | to a gateway on another interface | leads to the reply hop |
+//! | through another interface otherwise | leads to the node, since a program may bind to this interface's address |
+//! | into a tunnel, or nowhere | is absent |
+//!
+//! Only the third case needs a reaction of netd when the task closes its way out. So does the first case beside a
+//! container runtime's device, whose subnet the table reaches through the node.
+//!
+//! netd's source rules come last before `main`. So `ip rule add` without a priority, as wg-quick uses it, puts a rule
+//! ahead of them. For a socket that is bound to a device and has no route, Linux takes every IPv4 address to be on the
+//! link. The node does not answer that ARP request.
 
 use std::{
     collections::BTreeSet,

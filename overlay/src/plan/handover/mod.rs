@@ -1,12 +1,22 @@
 //! Keeps a plan from undoing the changes that a task has made to its own network namespace.
 //!
-//! The kernel does not show whether a missing route was never written, or was deleted as a kill switch. So netd
-//! keeps a [`Handover`] for each namespace that its task may change: the record of what it has written there.
-//! With that record a plan is a three-way merge. It adds what is newly wanted, and removes what netd has written
-//! and no longer wants. Every other difference is the task's. See docs/design/task-namespaces.md.
+//! The kernel does not show whether a missing route was never written, or was deleted as a kill switch. So netd keeps a
+//! [`Handover`] for each namespace that its task may change: the record of what it has written there. With that record
+//! a plan is a three-way merge. It adds what is newly wanted, and removes what netd has written and no longer wants.
+//! Every other difference is the task's.
 //!
 //! `record` updates the record from a reading. `way_out` judges the task's own routing, and `kill_switch` keeps the
 //! routes of netd from letting packets past it. This file filters the plan's steps.
+//!
+//! A namespace without a record is *adopted*: a missing default route counts as deleted by the task, and every other
+//! missing object as new. What the task has deleted stays away also on a new veth.
+//!
+//! The gateway's neighbour entry is always repaired. Its absence shows that the interface was down, which has flushed
+//! the routes to the subnets.
+//!
+//! `kernel/src/fabric/veth_deletions.rs` tells whether the host or the task has deleted a veth. If netd has not seen
+//! the deletion, it blames the task, unless that is a process which has not asked for `NET_ADMIN`. It never blames the
+//! task if the tunnel device has gone too, or the data path has changed.
 
 mod kill_switch;
 mod record;

@@ -6,14 +6,14 @@
 //! | module | page in docs/reference |
 //! |---|---|
 //! | `connections` | sorts a connection by its destination |
-//! | `overlay` | tasks' addresses and VIPs: publishing.md, and the guides on networks and gateways |
-//! | `published` | publishing.md, ipv6-clients.md, cluster-address.md, host-firewall.md |
-//! | `egress` | egress.md, link-local.md |
+//! | `overlay` | tasks' addresses and VIPs: publishing.md, networks.md, and the guide egress.md for gateways |
+//! | `published` | publishing.md, floating-addresses.md |
+//! | `egress` | egress.md, and policy.md for link-local addresses |
 //! | `policy` | policy.md |
 //! | `names` | names.md |
-//! | `multicast` | multicast.md |
-//! | `rollback` | what an automatic rollback keeps: guards.md |
-//! | `promises` | what a command's exit code promises, also while a netd is stopped: guards.md |
+//! | `multicast` | networks.md |
+//! | `rollback` | what an automatic rollback keeps: policy.md |
+//! | `promises` | what a command's exit code promises, also while a netd is stopped: policy.md |
 
 mod cluster;
 mod connections;

@@ -1,4 +1,4 @@
-//! Translated ports on the eBPF data path (docs/design/nat64.md).
+//! Translated ports on the eBPF data path (`overlay/src/nat64.rs`).
 //!
 //! The programs leave the IPv6 packets of such a port to the host, whose rules ([`TranslatedPorts`]) lead them through
 //! the translator. They return as IPv4 packets for an address that stands for the port, and has an entry of its own.

@@ -5,6 +5,9 @@
 //!
 //! Other providers deliver both, and netd cannot tell which kind it has. So an address that must move only prefers a
 //! node without a rival. Under `protection=strict`, rivals exclude each other.
+//!
+//! All addresses plan at once, so the leader drops a choice whose node has got a rival since the plan. When two rivals
+//! on one node part, the job runs for both, because netd cannot know which of them the provider has kept.
 
 use std::net::IpAddr;
 
