@@ -1,4 +1,6 @@
 //! Builds and runs programs for another architecture than this machine's.
+//!
+//! It uses rustup's target if that is installed. Otherwise it unpacks Debian 12's Rust into `target/lanes`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

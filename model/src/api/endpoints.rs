@@ -100,7 +100,8 @@ pub struct EndpointHealth {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct EndpointWeight {
-    /// Share of new flows.
+    /// Share of new flows, 0 to 100. With 0, established flows stay. DNS ignores weights, and `rr` and `lc` heed
+    /// only 0.
     pub weight: Weight,
 }
 
@@ -191,7 +192,7 @@ pub struct EndpointInfo {
 }
 
 /// `POST /v1/endpoints/ID/drain`: stops new flows to an endpoint on all nodes. netd answers when its established flows
-/// have ended or the timeout is over.
+/// have ended or the timeout is over. A `PUT` of the endpoint is refused until `DELETE .../drain` takes the drain back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]

@@ -11,14 +11,16 @@ use crate::{
     spec::FileKind,
 };
 
-/// Text that programs keep with an object, by key. netd does not read it.
+/// Text that programs keep with an object, by key. netd and its programs act on keys that begin with `netd.` or
+/// `docker.`.
 pub type Annotations = BTreeMap<String, String>;
 
 /// Identity and age of an object. Times are milliseconds since 1970, by the leader's clock.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Meta {
-    /// 25 characters of a-z and 0-9. A later object with the same name has another id.
+    /// 25 characters of a-z and 0-9. A later object with the same name has another id. The exception is a network
+    /// with the same `vni` and no labels or annotations.
     pub id: String,
     /// Time of its creation; 0: unknown, since a manager ran release 0.1.
     pub created_ms: u64,

@@ -49,8 +49,8 @@ pub(crate) fn unknown(kind: HopKind, node: &str, detail: impl Into<String>) -> H
     }
 }
 
-/// The step at which the probe was lost or refused. `reason` is a code for programs, from the list in
-/// docs/reference/trace.md. `hint` tells the user what to try.
+/// The step at which the probe was lost or refused. `reason` is a code for programs, from the list at
+/// [`Hop::reason`]. `hint` tells the user what to try.
 pub(crate) fn failed(
     kind: HopKind,
     node: &str,

@@ -1,4 +1,4 @@
-# n1 installs the .deb, and n2 the tarball under /opt/netd. Both open firewalld as docs/guides/rhel.md says.
+# n1 installs the .deb, and n2 the tarball under /opt/netd. Both open firewalld as docs/guides/install.md says.
 install_on() {
     if [ "$1" = n1 ]; then
         install_netd n1

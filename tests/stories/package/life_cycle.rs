@@ -190,7 +190,7 @@ fn the_rpm_replaces_the_files_of_node_add() {
     });
 }
 
-/// The lines of docs/guides/install.md that install and upgrade.
+/// The lines of docs/reference/upgrade-notes.md that install and upgrade.
 fn install_tarball(prefix: &str) -> String {
     format!(
         "mkdir -p {prefix}

@@ -1,6 +1,7 @@
 //! `netctl ui` and `netctl top` on real clusters: by curl and a pipe, in tmux, and in Chromium.
 //!
 //! One lab has 50 nodes, which two cores can run only with release programs. `PAGE_NODES=10` makes it smaller.
+//! `PAGE_SCREENSHOTS` names a directory in which the tests with Chromium save each view.
 
 mod chromium;
 mod clusters;

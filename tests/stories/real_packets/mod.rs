@@ -83,7 +83,7 @@ fn from_a_task(scene: &Scene<'_>) -> anyhow::Result<()> {
     )?;
     scene.probe(n1, task, "closed_client", &both(n1))?;
     scene.probe(n1, task, "fragments", &n1.v4().to_string())?;
-    // A limit of IPVS; see docs/reference/packets.md.
+    // A limit of IPVS; see docs/reference/known-faults.md.
     let check = if by_ipvs() { "fragments_refused" } else { "fragments" };
     scene.probe(n1, task, check, &n1.v6().to_string())?;
     scene.probe(n1, task, "traceroute", &format!("{OUTSIDE_V4} {OUTSIDE_V6}"))

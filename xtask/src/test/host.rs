@@ -1,4 +1,8 @@
 //! The lane `host`: gathers QEMU, the guests' image and the packages for the story `stock_host`, and runs it.
+//!
+//! mmdebstrap makes each image once, in `/var/cache/netd-lab`. The lane packs release programs, unless
+//! `NETD_PACKAGE_DIR` names a directory with a .deb and a tarball. The form `swarm` needs neither. Each form's steps are
+//! in the directory of its name below `tests/host`, and those of the default form in `tests/host` itself.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,9 @@
 //! Lanes: tests on another kernel than the one of this machine.
+//!
+//! xtask unpacks the kernels and QEMU into `target/lanes`, and installs neither. The lane `ipvs` is Debian 13's
+//! User-Mode Linux, on x86-64 only. It has IPVS and iptables, but no nf_tables for IP. The emulated stock kernels have
+//! both data paths. Guests are slow, so stories run release programs there, and a load of 500 connections a second
+//! becomes 150 in User-Mode Linux and 50 under emulation.
 
 mod init;
 pub mod ipvs;

@@ -36,7 +36,7 @@ pub(super) const SMALLER_NETWORKS: (&str, &str) = ("default-addr-pool-mask-lengt
 
 /// The ratios are those of "Counted instructions" in docs/reference/benchmarks.md.
 const ENCRYPTION_COST: &str = "between nodes, encryption about doubles the CPU cost of a request, and multiplies that \
-    of a download by up to 20; --no-encryption declines it";
+    of a download by up to 18; --no-encryption declines it";
 const LOOPBACK_PORTS: &str = "with netctl, a stack's port such as 127.0.0.1:5432:5432 stays private. `docker stack \
     deploy` drops the address before netd sees it, and so opens the port, unless the service has the label \
     netd.publish.address";

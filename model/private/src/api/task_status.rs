@@ -18,7 +18,8 @@ use crate::reasons::{TaskReason, v0_4};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct TaskStatus {
-    /// Current stage.
+    /// Current stage. netd takes a report for that of a new task if `restarts` has changed, if a stage before `running`
+    /// follows an end, or if `running` follows `shutdown`.
     pub state: TaskState,
     /// Details for the user.
     #[serde(default)]

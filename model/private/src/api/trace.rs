@@ -44,6 +44,19 @@ pub struct Hop {
     /// VXLAN network identifier.
     pub vni: Option<Vni>,
     /// Stable word for the cause of a failure, such as `no_backend`. Later releases may add words.
+    ///
+    /// - Names: `no_record`, `resolver_failed`, `no_holder`.
+    /// - The client: `no_route`, `not_sent`, `task_route`, `isolated`, `foreign_source`, `no_client`,
+    ///   `subnet_collision`.
+    /// - Policy: `policy_out`, `policy_in`, `policy_frozen`.
+    /// - Gateways and egress: `not_a_gateway`, `no_gateway`, `gateway_source`, `no_egress_address`, `wrong_way_out`,
+    ///   `not_forwarded`.
+    /// - Ports and backends: `not_published`, `not_allowed`, `ipv4_only`, `ipv6_loopback`, `port_taken`, `no_backend`,
+    ///   `no_endpoint`, `not_programmed`.
+    /// - Between nodes: `lost`, `duplicate_address`, `node_silent`, `tunnel_closed`, `mtu`.
+    /// - The destination: `device_down`, `dropped`, `no_listener`, `refused`, `no_answer`, `reply_lost`.
+    /// - Multicast: `upgrade_unfinished`, `not_carried`, `rate_limit`, `no_member`.
+    /// - `unknown`: the probe ends here, and the node's tables show no fault.
     pub reason: Option<String>,
     /// Next step for the user after a failure.
     pub hint: Option<String>,

@@ -3,7 +3,12 @@
 //! Only the rows of *confined* workers, which the cluster does not trust, are restricted. Such a worker must not
 //! attract the traffic of another service or of an outside domain. A task's endpoint may announce the names that
 //! follow from its service. Any other endpoint may announce undotted names that no service uses.
-//! docs/reference/security.md has the rules.
+//!
+//! A task may announce its container's name and short id, and the host name that its service gives it. Services'
+//! aliases and tasks' host names are protected on the endpoint's network, and on each network that shares a service
+//! with it. A plain container lacks the form `NAME.NETWORK` if the network's name could be a top-level domain. The
+//! worker can still hide an alias from a plain container that is on two networks which share no service, and give its
+//! own address any service's reverse name.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Requests to netd's socket. The types have only the fields that the model needs, as docs/reference/api.md has them.
+//! Requests to netd's socket. The types have only the fields that the model needs, as the OpenAPI description has them.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};

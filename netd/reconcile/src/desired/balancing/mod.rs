@@ -393,6 +393,9 @@ impl<'a> MeshInputs<'a> {
     }
 
     /// Decides whether an endpoint takes new connections. Returns `None` while it is starting.
+    ///
+    /// An unhealthy endpoint is `Starting` too. Other nodes therefore remove it from their backends, which ends its
+    /// open connections there. Only its own node keeps it, in `add_local_endpoint`.
     fn backend_state(self, endpoint: EndpointFact<'_>) -> Option<BackendState> {
         match endpoint.row.state {
             EndpointState::Starting => return None,
