@@ -1,8 +1,8 @@
 #!/bin/sh
-# Installs or upgrades netd. Run it as root: sh install.sh
+# Installs netd, or upgrades it. Run it as root.
 #
 # With apt or dnf, it adds netd's repository and installs the package. On other hosts, and where the tarball is
-# installed already, it unpacks the tarball. Either way, it installs only what the key below has signed.
+# installed already, it unpacks the tarball. Whatever it takes from the address below, the key below must have signed.
 set -eu
 umask 022
 
@@ -32,87 +32,130 @@ install_with_apt() {
     write $sources <<'END'
 @netd.sources@
 END
-    # Only this source is read, and any failure counts.
-    apt-get update -o Dir::Etc::SourceList=$sources -o Dir::Etc::SourceParts=/dev/null \
-        -o APT::Get::List-Cleanup=false -o APT::Update::Error-Mode=any ||
-        fail "apt cannot read or verify $url; see its message above. To drop the repository: rm $sources"
-    # A fresh host often runs its first upgrades, and so holds the lock.
+    # Only this source is read, and any failure counts. A fresh host often runs its first upgrades, and holds the locks.
+    attempts=0
+    until said=$(LC_ALL=C apt-get update -o Dir::Etc::SourceList=$sources -o Dir::Etc::SourceParts=/dev/null \
+        -o APT::Get::List-Cleanup=false -o APT::Update::Error-Mode=any 2>&1); do
+        echo "$said" >&2
+        attempts=$((attempts + 1))
+        if ! echo "$said" | grep -q 'Could not get lock' || [ $attempts = 60 ]; then
+            fail "apt has not read $url; see its message above. To drop the repository: rm $sources"
+        fi
+        sleep 5
+    done
     DEBIAN_FRONTEND=noninteractive apt-get install -y --no-remove \
-        -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold netd ||
+        -o DPkg::Lock::Timeout=600 -o Dpkg::Options::=--force-confold "netd=$version-1" ||
         fail "apt has not installed netd; see its message above"
 }
 
 install_with_dnf() {
+    repository=/etc/yum.repos.d/netd.repo
     printf '%s\n' "$key" | write /etc/pki/rpm-gpg/netd.asc
-    write /etc/yum.repos.d/netd.repo <<'END'
+    write $repository <<'END'
 @netd.repo@
 END
-    action=install
-    ! rpm --query --quiet netd || action=upgrade
-    dnf -y --refresh --setopt=netd.skip_if_unavailable=false $action netd ||
-        fail "dnf has not installed netd; see its message above"
+    dnf -y --refresh --setopt=netd.skip_if_unavailable=false install "netd-$version" ||
+        fail "dnf has not installed netd; see its message above. To drop the repository: rm $repository"
 }
 
-# Unpacks the tarball under the prefix $1.
-install_tarball() {
-    for program in curl gpgv gzip sha256sum systemctl tar; do
-        has $program || fail "$program is missing; hint: install it, or follow the manual's steps for the tarball"
-    done
-    work=$(mktemp -d)
-    trap 'rm -rf "$work"' EXIT
-    cd "$work"
-
-    tarball=netd-$version-$(uname -m)-linux.tar.gz
+# Downloads the tarball into the current directory, and verifies it.
+fetch_tarball() {
     for file in SHA256SUMS SHA256SUMS.asc "$tarball"; do
         curl -fL# -O "$url/releases/$version/$file" || fail "cannot download $url/releases/$version/$file"
     done
     # gpgv needs the key without its armour: only the lines of Base64, without the checksum that begins with =.
     printf '%s\n' "$key" | grep '^[A-Za-z0-9+/][A-Za-z0-9+/=]*$' | base64 -d >key.gpg
-    gpgv --keyring "$work/key.gpg" SHA256SUMS.asc SHA256SUMS || fail "the signature of SHA256SUMS is not valid"
+    gpgv --keyring "$PWD/key.gpg" SHA256SUMS.asc SHA256SUMS || fail "the signature of SHA256SUMS is not valid"
     grep -qxF "$(sha256sum "$tarball")" SHA256SUMS || fail "$tarball does not match its signed checksum"
-
-    [ -e "$1/bin/netd" ] && is_new=false || is_new=true
-    mkdir -p "$1"
-    tar -xf "$tarball" -C "$1" --strip-components=1 --no-overwrite-dir
-    "$1/lib/netd/setup" install
-    ! $is_new || systemctl enable --now netd netd-run
 }
 
-# Prints the prefix of an installed tarball. Files from `netctl setup` do not count where a package can replace them.
-find_tarball() {
-    for candidate in /usr/local /opt/netd "$(systemctl cat netd 2>/dev/null | sed -n 's,^ExecStart=\(.*\)/bin/netd .*,\1,p')"; do
-        [ -e "$candidate/lib/netd/setup" ] || continue
-        [ -e "$candidate/lib/netd/yields-to-package" ] && [ -n "$manager" ] && continue
-        echo "$candidate"
-        return
+install_tarball() {
+    if [ -e /usr/lib/netd/hooks ] && [ ! -e /usr/lib/netd/setup ]; then
+        fail "the package netd is installed; hint: upgrade it with a file from $url/releases/$version"
+    fi
+    for program in curl gpgv gzip sha256sum tar; do
+        has $program || fail "$program is missing; hint: install it, and run this script again"
     done
+    [ -d /run/systemd/system ] || fail "systemd does not run here; hint: follow the manual's steps for the tarball"
+
+    tarball=netd-$version-$(uname -m)-linux.tar.gz
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    cd "$work"
+    fetch_tarball
+
+    # The file `unfinished` tells the next run, and `netctl setup`, to do all of this again.
+    write "$prefix/lib/netd/unfinished" </dev/null
+    tar -xf "$tarball" -C "$prefix" --strip-components=1 --no-overwrite-dir
+    "$prefix/lib/netd/setup" install
+    # An upgrade leaves a stopped daemon stopped.
+    [ -n "$installed" ] || systemctl enable --now netd netd-run
+    rm "$prefix/lib/netd/unfinished"
+}
+
+# Prints the prefix of the installed netd, if there is one. The one that systemd starts comes first.
+find_prefix() {
+    program=$(systemctl cat netd.service 2>/dev/null | sed -n 's,^ExecStart=\(/[^ ]*/netd\)\( .*\)*$,\1,p' | tail -n 1)
+    [ -x "$program" ] || program=$(command -v netd) || return 0
+    dirname "$(dirname "$(readlink -f "$program")")"
+}
+
+# A cluster runs only two successive releases, and a downgrade needs the manual's steps.
+check_upgrade_from() {
+    if [ "$(printf '%s\n' "$1" "$version" | sort -V | tail -n 1)" != "$version" ]; then
+        fail "netd $1 is installed, which is newer than $version; hint: see Downgrade in the manual's upgrades.md"
+    fi
+    old_minor=$(echo "$1" | cut -d. -f2)
+    new_minor=$(echo "$version" | cut -d. -f2)
+    if [ "${1%%.*}" = "${version%%.*}" ] && [ $((new_minor - old_minor)) -gt 1 ]; then
+        fail "netd $1 is installed, and an upgrade to $version would skip a release; hint: see the manual's upgrade-notes.md"
+    fi
 }
 
 # Nothing runs before the last line, so a download of this script that breaks off changes nothing.
 main() {
     [ $# = 0 ] || fail "this script takes no arguments"
-    [ "$(id -u)" = 0 ] || fail "only root can install netd; try: sudo sh install.sh"
+    [ "$(id -u)" = 0 ] || fail "only root can install netd; try: curl -fsSL $url/install.sh | sudo sh"
     case "$(uname -s) $(uname -m)" in
     "Linux x86_64" | "Linux aarch64") ;;
     *) fail "netd runs on Linux for x86_64 and aarch64, and this is $(uname -s) for $(uname -m)" ;;
     esac
 
+    # Debian can have dnf as a tool, but only a system of .rpm files has rpm itself in rpm's database.
     manager=
-    if [ -w /usr ] && has apt-get; then
-        manager=apt
-    elif [ -w /usr ] && has dnf; then
+    if [ -w /usr ] && has dnf && rpm --query --quiet rpm; then
         manager=dnf
+    elif [ -w /usr ] && has apt-get; then
+        manager=apt
     fi
 
-    prefix=$(find_tarball)
-    if [ -z "$prefix" ] && [ -n "$manager" ]; then
+    prefix=$(find_prefix)
+    installed=
+    if [ -n "$prefix" ] && [ ! -e "$prefix/lib/netd/unfinished" ]; then
+        installed=$("$prefix/bin/netd" --version | cut -d ' ' -f 2)
+        check_upgrade_from "$installed"
+        if [ "$prefix" != /usr ] && [ ! -e "$prefix/lib/netd/setup" ]; then
+            fail "netd was put into $prefix/bin by hand; hint: upgrade it in the same way, or uninstall it first"
+        fi
+    fi
+
+    # A package may replace the files that `netctl setup` has copied, but not a tarball that somebody has chosen.
+    if [ -n "$prefix" ] && [ -e "$prefix/lib/netd/setup" ] && [ ! -e "$prefix/lib/netd/yields-to-package" ]; then
+        manager=
+    fi
+
+    if [ -n "$manager" ]; then
         "install_with_$manager"
         prefix=/usr
-    else
-        [ -n "$prefix" ] || { [ -w /usr/local ] && prefix=/usr/local || prefix=/opt/netd; }
-        install_tarball "$prefix"
+    elif [ "$installed" != "$version" ]; then
+        if [ -z "$prefix" ]; then
+            [ -w /usr/local/bin ] && prefix=/usr/local || prefix=/opt/netd
+        fi
+        install_tarball
     fi
-    echo "$("$prefix/bin/netd" --version) is installed in $prefix/bin. To make a cluster, run: netctl setup"
+
+    echo "$("$prefix/bin/netd" --version) is installed in $prefix/bin"
+    [ -n "$installed" ] || echo "To make a cluster, run: netctl setup"
 }
 
 main "$@" </dev/null

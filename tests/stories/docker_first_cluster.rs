@@ -89,7 +89,7 @@ fn story(lab: &Lab) -> Result<()> {
         setup: format!("cd {}; PATH={}:$PATH", n1.folder().display(), client.display()),
         replacements: vec![
             ("netctl setup", "netctl setup --yes".to_owned()),
-            ("198.51.100.2", lab.host("n2")?.v4().to_string()),
+            ("http://n2", format!("http://{}", lab.host("n2")?.v4())),
             // The lab has no way to Docker Hub.
             ("stack deploy", "stack deploy --resolve-image never".to_owned()),
         ],

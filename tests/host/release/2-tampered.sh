@@ -12,4 +12,4 @@ is "$before" n1 'netd --version'
 
 refused n2 "curl -fsS $SITE/install.sh | sh" >said 2>&1
 grep 'Hash Sum mismatch' said || { cat said; false; }
-is '' n2 'command -v netd'
+n2 'test ! -e /usr/bin/netd'

@@ -1,7 +1,7 @@
 # install.sh installs n2. From there, `netctl setup` makes a cluster, and installs n1 anew. install.sh then puts n1 on
 # the repository too, under its running task.
 serve_release
-n2 "curl -fsS $SITE/install.sh | sh" | tail -1
+n2 "curl -fsS $SITE/install.sh | sh" | tail -2
 n1 'apt-get purge -qq -y netd >/dev/null; rm /etc/apt/sources.list.d/netd.sources /etc/apt/keyrings/netd.asc'
 
 n2 'ssh-keygen -q -t ed25519 -N "" -f .ssh/id_ed25519; ssh-keyscan -T 60 -t ed25519 n1 >.ssh/known_hosts'

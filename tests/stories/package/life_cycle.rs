@@ -190,7 +190,7 @@ fn the_rpm_replaces_the_files_of_node_add() {
     });
 }
 
-/// The lines of docs/reference/upgrade-notes.md that install and upgrade.
+/// The lines of docs/guides/install.md that install and upgrade.
 fn install_tarball(prefix: &str) -> String {
     format!(
         "mkdir -p {prefix}
@@ -214,7 +214,7 @@ fn the_deb_replaces_an_installation_by_hand() {
             cp /tmp/older/usr/lib/systemd/system/netd{,-run}.service /etc/systemd/system
             sed -i s,/usr/bin/netd,/usr/local/bin/netd, /etc/systemd/system/netd*
             systemctl enable --now netd netd-run";
-        // The lines of docs/guides/install.md.
+        // The lines of docs/reference/upgrade-notes.md.
         let replace = "
             systemctl disable netd netd-run
             rm /etc/systemd/system/netd{,-run}.service /usr/local/bin/{netd,netctl,netd-run}

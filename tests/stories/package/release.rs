@@ -15,6 +15,7 @@ use super::publish_web;
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/host");
 const INSTALL: &str = "curl -fsS http://198.18.0.101:8000/install.sh | sh 2>&1";
+const PROCESSES: &str = "pidof netd netd-run lab-tool";
 
 static RELEASE: LazyLock<Result<String>> = LazyLock::new(|| {
     let (xtask, programs) = xtask_and_programs()?;
@@ -35,7 +36,7 @@ const BECOME_RPM_HOST: &str = r#"
     version=$(curl -fsS http://198.18.0.101:8000/install.sh | sed -n "s/^version='\(.*\)'/\1/p")
     curl -fsS -o /root/netd.rpm http://198.18.0.101:8000/releases/$version/netd-$version-1.$(uname -m).rpm
     {
-        printf '%s\n' 'Name: debian' 'Version: 1' 'Release: 1' 'Summary: -' 'License: MIT'
+        printf '%s\n' 'Name: rpm' 'Version: 1' 'Release: 1' 'Summary: -' 'License: MIT'
         rpm -qpR --nosignature /root/netd.rpm | grep -vE '^(rpmlib|config)' | sed 's/^/Provides: /'
         printf '%s\n' '%description' '%files'
     } >/root/debian.spec
@@ -112,9 +113,52 @@ fn installs_only_what_is_signed(method: &Method) {
         n1.init_cluster_with("")?;
         publish_web(n1, 1)?;
 
-        let task = sh(n1, "pidof lab-tool")?;
+        let before = sh(n1, PROCESSES)?;
         sh(n1, INSTALL)?;
-        ensure!(sh(n1, "pidof lab-tool")? == task, "a second run has replaced the task");
+        ensure!(sh(n1, PROCESSES)? == before, "a second run has restarted a process");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "lane operations"]
+fn the_script_respects_what_is_installed() {
+    on_debian("release-again", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        serve_site(lab.client()?)?;
+        restore(lab)?;
+        let refuses = |cause: &str| {
+            let said = sh(n1, &format!("if {INSTALL}; then exit 1; fi"))?;
+            ensure!(said.contains(cause), "expected `{cause}` in:\n{said}");
+            Ok(())
+        };
+        let pretend = |program: &str, release: &str| {
+            let script = format!(r"printf '#!/bin/sh\necho netd {release}\n' | install /dev/stdin {program}");
+            sh(n1, &script)
+        };
+
+        for (release, cause) in [("0.5.0", "by hand"), ("0.4.0", "skip a release"), ("9.0.0", "newer")] {
+            pretend("/usr/local/bin/netd", release)?;
+            refuses(cause)?;
+        }
+        sh(n1, "rm /usr/local/bin/netd")?;
+
+        // A run that `setup` has refused is completed by the next one. /usr is read-only, as on Flatcar.
+        sh(n1, "mount --bind -o ro /usr /usr; chmod o+w /opt")?;
+        refuses("another user can change /opt")?;
+        sh(
+            n1,
+            &format!("chmod o-w /opt; {INSTALL}; systemctl is-active netd; umount -l /usr"),
+        )?;
+        n1.init_cluster_with("")?;
+        publish_web(n1, 1)?;
+
+        // An older tarball is upgraded in its place, although apt could be used now.
+        let task = sh(n1, "pidof lab-tool")?;
+        pretend("/opt/netd/bin/netd", "0.5.0")?;
+        let said = sh(n1, &format!("{INSTALL}; test ! -e /usr/bin/netd; netctl status"))?;
+        ensure!(said.contains("netd 0.6.0 is installed in /opt/netd/bin"), "{said}");
+        ensure!(sh(n1, "pidof lab-tool")? == task, "the upgrade has replaced the task");
         Ok(())
     });
 }

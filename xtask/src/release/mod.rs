@@ -51,19 +51,15 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     packages::ensure(&[packages::PACKAGING, packages::RELEASE].concat())?;
     let site = absolute(args.out.clone().unwrap_or(build::target_dir()?.join("site")))?;
     let version_dir = site.join(RELEASES).join(VERSION);
+    ensure!(
+        args.reindex || !version_dir.exists(),
+        "{} exists, and hosts may have installed its packages\n  \
+         try: raise the version in Cargo.toml, or add --reindex, or remove that directory if it was never served",
+        version_dir.display()
+    );
     if args.reindex {
-        ensure!(
-            version_dir.is_dir(),
-            "{} does not exist\n  try: the same command without --reindex",
-            version_dir.display()
-        );
-    } else {
-        ensure!(
-            !version_dir.exists(),
-            "{} exists, and hosts may have installed its packages\n  \
-             try: raise the version in Cargo.toml, or add --reindex, or remove that directory if it was never served",
-            version_dir.display()
-        );
+        // This fails for a mistyped folder, before anything is written there.
+        newest_version(&site)?;
     }
 
     // A key that cannot sign must stop us now, and not after the builds.
@@ -95,13 +91,14 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         fs::rename(&staged, &version_dir).with_context(|| format!("making {}", version_dir.display()))?;
     }
 
+    let version = newest_version(&site)?;
     during("indexing the repositories", || {
         repositories::write(&site, &key, &scratch)?;
-        write_entry_points(&site, &publisher, &key)
+        write_entry_points(&site, &version, &publisher, &key)
     })?;
     fs::remove_dir_all(&scratch)?;
 
-    println!("{} holds netd {VERSION}; serve it at {}", site.display(), args.url);
+    println!("{} holds netd {version}; serve it at {}", site.display(), args.url);
     println!("signed by the key {}", key.fingerprint());
     if !args.url.is_encrypted() {
         eprintln!("warning: without https://, anybody on the way can replace install.sh and the key in it");
@@ -167,7 +164,7 @@ fn write_checksums(directory: &Path, key: &Key) -> anyhow::Result<()> {
 }
 
 /// Writes the files that users fetch first: the public key, and the templates of `dist/release`.
-fn write_entry_points(site: &Path, publisher: &Publisher, key: &Key) -> anyhow::Result<()> {
+fn write_entry_points(site: &Path, version: &str, publisher: &Publisher, key: &Key) -> anyhow::Result<()> {
     fs::write(site.join("netd.asc"), key.public_key())?;
 
     // RFC 9116 requires an end date for security.txt, and recommends less than a year.
@@ -179,7 +176,7 @@ fn write_entry_points(site: &Path, publisher: &Publisher, key: &Key) -> anyhow::
         ("@netd.sources@", read("netd.sources")?.trim().to_owned()),
         ("@netd.repo@", read("netd.repo")?.trim().to_owned()),
         ("@URL@", publisher.url.to_string()),
-        ("@VERSION@", VERSION.to_owned()),
+        ("@VERSION@", version.to_owned()),
         ("@CONTACT@", publisher.contact.as_uri()),
         ("@EXPIRES@", expires.trim().to_owned()),
         ("@FINGERPRINT@", key.fingerprint().to_owned()),
@@ -192,5 +189,25 @@ fn write_entry_points(site: &Path, publisher: &Publisher, key: &Key) -> anyhow::
         }
         fs::write(site.join(name), text).with_context(|| format!("writing {name} in {}", site.display()))?;
     }
-    Ok(())
+    key.sign_detached(&site.join("install.sh"), &site.join("install.sh.asc"))
+}
+
+/// Returns the highest version that the folder holds, which is the one that `install.sh` installs.
+fn newest_version(site: &Path) -> anyhow::Result<String> {
+    let entries = fs::read_dir(site.join(RELEASES)).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    let newest = names
+        .filter_map(|name| Some((parse_version(&name)?, name)))
+        .max()
+        .with_context(|| {
+            format!(
+                "{} holds no release\n  try: --out with the served folder",
+                site.display()
+            )
+        })?;
+    Ok(newest.1)
+}
+
+fn parse_version(name: &str) -> Option<Vec<u32>> {
+    name.split('.').map(|number| number.parse().ok()).collect()
 }

@@ -13,6 +13,8 @@ use crate::ui::during;
 
 /// The package that depends on the stock kernel of the Debian release.
 const META: &str = "linux-image-amd64";
+/// How the names of a split kernel's packages begin: the lists of its modules, its binary, and the modules.
+const PARTS: [&str; 3] = ["linux-base-", "linux-binary-", "linux-modules-"];
 
 /// An unpacked kernel.
 pub(super) struct Linux {
@@ -117,7 +119,7 @@ fn parts(dependencies: &str) -> Vec<&str> {
         .lines()
         .filter_map(|line| line.trim().strip_prefix("Depends: "));
     names
-        .filter(|name| name.starts_with("linux-binary-") || name.starts_with("linux-modules-"))
+        .filter(|name| PARTS.iter().any(|prefix| name.starts_with(prefix)))
         .collect()
 }
 
@@ -145,39 +147,27 @@ pub(super) fn dependency(text: &str) -> Option<String> {
 }
 
 pub(super) fn find(kept: &Path) -> anyhow::Result<Linux> {
-    let vmlinuz = one(&kept.join("boot"), |name| name.starts_with("vmlinuz-"))?;
-    let release = vmlinuz
-        .file_name()
-        .and_then(|name| name.to_str()?.strip_prefix("vmlinuz-"))
-        .context("a kernel without a release")?
-        .to_owned();
-    // Releases after bookworm keep them in /usr.
-    let modules = ["lib", "usr/lib"]
+    // Releases after bookworm keep the modules in /usr.
+    let parent = ["lib/modules", "usr/lib/modules"]
         .into_iter()
-        .map(|lib| kept.join(lib).join("modules").join(&release))
-        .find(|dir| dir.is_dir())
-        .with_context(|| format!("no modules of {release}"))?;
+        .map(|parent| kept.join(parent))
+        .find(|parent| parent.is_dir())
+        .context("a kernel without modules")?;
+    let entry = fs::read_dir(&parent)?.next().context("a kernel without a release")??;
+    let release = entry.file_name().to_string_lossy().into_owned();
+    let modules = entry.path();
+
+    // A split kernel has its binary beside its modules.
+    let vmlinuz = [kept.join(format!("boot/vmlinuz-{release}")), modules.join("vmlinuz")]
+        .into_iter()
+        .find(|file| file.is_file())
+        .with_context(|| format!("no vmlinuz of {release}"))?;
     Ok(Linux {
         release,
         vmlinuz,
         modules,
         preloaded: crate::test_kernels::init::MODULES,
     })
-}
-
-/// The one file of a folder whose name fits.
-fn one(dir: &Path, fits: impl Fn(&str) -> bool) -> anyhow::Result<PathBuf> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir).with_context(|| format!("reading {}", dir.display()))? {
-        let entry = entry?;
-        if entry.file_type()?.is_file() && fits(&entry.file_name().to_string_lossy()) {
-            found.push(entry.path());
-        }
-    }
-    match found.as_slice() {
-        [file] => Ok(file.clone()),
-        _ => bail!("expected one file in {}, found {}", dir.display(), found.len()),
-    }
 }
 
 #[cfg(test)]
