@@ -84,8 +84,8 @@ install_tarball() {
     cd "$work"
     fetch_tarball
 
-    # The file `unfinished` tells the next run, and `netctl setup`, to do all of this again.
-    write "$prefix/lib/netd/unfinished" </dev/null
+    # This file tells the next run, and `netctl setup`, to do all of this again. It names the release that we replace.
+    printf %s "$installed" | write "$prefix/lib/netd/unfinished"
     tar -xf "$tarball" -C "$prefix" --strip-components=1 --no-overwrite-dir
     "$prefix/lib/netd/setup" install
     # An upgrade leaves a stopped daemon stopped.
@@ -93,11 +93,27 @@ install_tarball() {
     rm "$prefix/lib/netd/unfinished"
 }
 
-# Prints the prefix of the installed netd, if there is one. The one that systemd starts comes first.
-find_prefix() {
+# Sets `prefix` and `installed` to the place and the release of this host's netd. Both stay empty if it has none.
+# Fails if this script cannot upgrade that netd.
+examine_installation() {
+    prefix=
+    installed=
+    # The program that systemd starts comes first.
     program=$(systemctl cat netd.service 2>/dev/null | sed -n 's,^ExecStart=\(/[^ ]*/netd\)\( .*\)*$,\1,p' | tail -n 1)
     [ -x "$program" ] || program=$(command -v netd) || return 0
-    dirname "$(dirname "$(readlink -f "$program")")"
+    program=$(readlink -f "$program")
+    prefix=${program%/bin/netd}
+
+    installed=$("$program" --version | cut -d ' ' -f 2)
+    [ -z "$installed" ] || check_upgrade_from "$installed"
+    if [ -e "$prefix/lib/netd/unfinished" ]; then
+        installed=$(cat "$prefix/lib/netd/unfinished")
+        [ -z "$installed" ] || check_upgrade_from "$installed"
+    elif [ ! -e "$prefix/lib/netd/setup" ] && [ "$prefix" != /usr ]; then
+        fail "$program was installed by hand; hint: upgrade it in the same way, or uninstall it first"
+    elif [ -z "$installed" ]; then
+        fail "$program does not tell its release; hint: uninstall it first"
+    fi
 }
 
 # A cluster runs only two successive releases, and a downgrade needs the manual's steps.
@@ -107,7 +123,7 @@ check_upgrade_from() {
     fi
     old_minor=$(echo "$1" | cut -d. -f2)
     new_minor=$(echo "$version" | cut -d. -f2)
-    if [ "${1%%.*}" = "${version%%.*}" ] && [ $((new_minor - old_minor)) -gt 1 ]; then
+    if [ "${1%%.*}" != "${version%%.*}" ] || [ $((new_minor - old_minor)) -gt 1 ]; then
         fail "netd $1 is installed, and an upgrade to $version would skip a release; hint: see the manual's upgrade-notes.md"
     fi
 }
@@ -129,15 +145,7 @@ main() {
         manager=apt
     fi
 
-    prefix=$(find_prefix)
-    installed=
-    if [ -n "$prefix" ] && [ ! -e "$prefix/lib/netd/unfinished" ]; then
-        installed=$("$prefix/bin/netd" --version | cut -d ' ' -f 2)
-        check_upgrade_from "$installed"
-        if [ "$prefix" != /usr ] && [ ! -e "$prefix/lib/netd/setup" ]; then
-            fail "netd was put into $prefix/bin by hand; hint: upgrade it in the same way, or uninstall it first"
-        fi
-    fi
+    examine_installation
 
     # A package may replace the files that `netctl setup` has copied, but not a tarball that somebody has chosen.
     if [ -n "$prefix" ] && [ -e "$prefix/lib/netd/setup" ] && [ ! -e "$prefix/lib/netd/yields-to-package" ]; then
@@ -147,7 +155,7 @@ main() {
     if [ -n "$manager" ]; then
         "install_with_$manager"
         prefix=/usr
-    elif [ "$installed" != "$version" ]; then
+    elif [ "$installed" != "$version" ] || [ -e "$prefix/lib/netd/unfinished" ]; then
         if [ -z "$prefix" ]; then
             [ -w /usr/local/bin ] && prefix=/usr/local || prefix=/opt/netd
         fi
@@ -155,7 +163,7 @@ main() {
     fi
 
     echo "$("$prefix/bin/netd" --version) is installed in $prefix/bin"
-    [ -n "$installed" ] || echo "To make a cluster, run: netctl setup"
+    [ -n "$installed" ] || echo "To make a cluster, run: $prefix/bin/netctl setup"
 }
 
 main "$@" </dev/null

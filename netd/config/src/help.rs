@@ -218,7 +218,7 @@ const KEYS: &[Key] = &[
         name: "audit.keep",
         takes: "a number of files from 1 to 255",
         default: None,
-        meaning: "The number of rotated files that netd keeps of each, from 1 to 255.",
+        meaning: "The number of rotated files that netd keeps for each file of the audit log, from 1 to 255.",
     },
     Key {
         name: "metrics.listen",

@@ -1,8 +1,8 @@
 //! Defines `netd-proxy`, the service that runs Caddy for all HTTPS routes.
 //!
 //! The leader creates it, and keeps its specification equal to [`desired_spec`]. The proxy reaches the *routed*
-//! services, to which routes lead, from its own network. Only in an older cluster must it join theirs
-//! (`model/private/src/proxy_reach.rs`).
+//! services, to which routes lead, from its own network. It must join theirs only in an older cluster, or if a user has
+//! made its network internal (`model/private/src/proxy_reach.rs`).
 
 use std::collections::BTreeMap;
 

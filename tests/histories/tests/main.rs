@@ -50,7 +50,6 @@
 //! | 313362 | the record in `numbers_of_users` |
 //! | 314662 | `keeps_source` |
 //! | 318975 | `pending_slots_awaiting_data` |
-//! | 320450 | `handed_over_since_removal` |
 //! | 320451 | `awaits_data_to_start` in `release_commands` |
 //! | 322061 | `is_kept_for_global_task` |
 //! | 322081 | `record_kept_files` |

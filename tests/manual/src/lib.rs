@@ -37,7 +37,7 @@ pub fn check(page: &str, name: &str, text: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../../docs/reference")
         .join(page);
-    let should_update = std::env::var_os(UPDATE_VARIABLE).is_some();
+    let should_update = std::env::var_os(UPDATE_VARIABLE).is_some_and(|value| value == "1");
     if let Err(error) = compare_or_update(&path, name, text, should_update) {
         panic!("block {name:?} of docs/reference/{page}: {error}");
     }

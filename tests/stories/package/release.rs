@@ -156,8 +156,13 @@ fn the_script_respects_what_is_installed() {
         // An older tarball is upgraded in its place, although apt could be used now.
         let task = sh(n1, "pidof lab-tool")?;
         pretend("/opt/netd/bin/netd", "0.5.0")?;
+        // Also after a failed attempt, that is an upgrade, and so enables no unit.
+        sh(n1, "systemctl disable netd-run; chmod o+w /opt")?;
+        refuses("another user can change /opt")?;
+        sh(n1, "chmod o-w /opt")?;
         let said = sh(n1, &format!("{INSTALL}; test ! -e /usr/bin/netd; netctl status"))?;
         ensure!(said.contains("netd 0.6.0 is installed in /opt/netd/bin"), "{said}");
+        sh(n1, "fails systemctl is-enabled netd-run")?;
         ensure!(sh(n1, "pidof lab-tool")? == task, "the upgrade has replaced the task");
         Ok(())
     });

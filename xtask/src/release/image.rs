@@ -28,10 +28,11 @@ const PACKAGES: &[&str] = &[
     "dash",
     "grep",
     "sed",
-    // netctl runs ssh for `--socket ssh://`, and docker for `--build` and `--push`.
+    // netctl runs ssh for `--socket ssh://`, and docker for `--build`, `--push` and Compose projects.
     "ca-certificates",
     "docker-buildx",
     "docker-cli",
+    "docker-compose",
     "openssh-client",
 ];
 

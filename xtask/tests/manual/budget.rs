@@ -9,16 +9,34 @@ use crate::{has_extension, read_text_files};
 /// The most written words that all pages in `docs` may have together.
 const MAX_WORDS: usize = 80_000;
 
-/// The pages whose generated blocks do not count. `tests/manual` keeps these blocks equal to the code.
-const GENERATED_PAGES: [&str; 6] = [
-    "docs/reference/commands.md",
-    "docs/reference/configuration.md",
-    "docs/reference/doctor.md",
-    "docs/reference/labels.md",
-    "docs/reference/metrics.md",
-    "docs/reference/routes.md",
+/// The blocks that do not count, by their page in `docs/reference`. A test of the code keeps each equal to its source.
+const GENERATED_BLOCKS: [(&str, &[&str]); 6] = [
+    (
+        "commands.md",
+        &[
+            "exit statuses",
+            "netctl",
+            "netd",
+            "netd-run",
+            "netd-docker-api",
+            "netd-docker-driver",
+            "netd-cni",
+        ],
+    ),
+    ("configuration.md", &["node settings", "cluster settings"]),
+    ("doctor.md", &["checks"]),
+    (
+        "labels.md",
+        &[
+            "labels of services",
+            "labels of networks",
+            "labels of nodes",
+            "set by netd",
+        ],
+    ),
+    ("metrics.md", &["metrics"]),
+    ("routes.md", &["routes", "features"]),
 ];
-const BEGIN_MARKER: &str = "<!-- begin generated: ";
 const END_MARKER: &str = "<!-- end generated -->";
 
 const FAULTS_PAGE: &str = "docs/reference/known-faults.md";
@@ -30,17 +48,21 @@ fn read_pages() -> Vec<(PathBuf, String)> {
     files
 }
 
-/// Counts the words of a page as `wc -w` does, but without the generated blocks of [`GENERATED_PAGES`].
+/// Counts the words of a page as `wc -w` does, but without the first occurrence of each of its [`GENERATED_BLOCKS`].
 fn count_written_words(path: &Path, page: &str) -> usize {
-    let mut words = 0;
-    let mut rest = page;
-    if GENERATED_PAGES.map(Path::new).contains(&path) {
-        while let Some((written, block)) = rest.split_once(BEGIN_MARKER) {
-            words += written.split_whitespace().count();
-            (_, rest) = block.split_once(END_MARKER).expect("a generated block has no end");
+    let own_blocks = GENERATED_BLOCKS
+        .iter()
+        .filter(|(name, _)| path == Path::new("docs/reference").join(name))
+        .flat_map(|(_, blocks)| *blocks);
+
+    let mut written = page.to_owned();
+    for block in own_blocks {
+        if let Some((before, rest)) = written.split_once(&format!("<!-- begin generated: {block} -->")) {
+            let (_, after) = rest.split_once(END_MARKER).expect("a generated block has no end");
+            written = format!("{before} {after}");
         }
     }
-    words + rest.split_whitespace().count()
+    written.split_whitespace().count()
 }
 
 /// Returns the headings of a page in lower case.
@@ -58,10 +80,13 @@ fn is_about_faults(heading: &str) -> bool {
 }
 
 #[test]
-fn only_the_generated_blocks_of_the_six_pages_are_free() {
-    let page = "one | two\n<!-- begin generated: a -->\nfree\n<!-- end generated -->\nfour";
-    assert_eq!(count_written_words(Path::new("docs/reference/labels.md"), page), 4);
-    assert_eq!(count_written_words(Path::new("docs/README.md"), page), 14);
+fn only_the_known_generated_blocks_are_free() {
+    let page = "one | two\n<!-- begin generated: checks -->\nfree\n<!-- end generated -->\nfour\n";
+    let doctor = Path::new("docs/reference/doctor.md");
+    assert_eq!(count_written_words(doctor, page), 4);
+    assert_eq!(count_written_words(Path::new("docs/reference/labels.md"), page), 14);
+    assert_eq!(count_written_words(doctor, &page.replace("checks", "essay")), 14);
+    assert_eq!(count_written_words(doctor, &page.repeat(2)), 18);
 }
 
 #[test]
@@ -110,7 +135,7 @@ fn no_guide_or_reference_page_has_a_section_of_limits() {
             && headings(&page)
                 .iter()
                 .skip(skipped_headings)
-                .any(|heading| heading == "limits")
+                .any(|heading| ["limits", "limitations", "caveats"].contains(&heading.as_str()))
         {
             pages.push(path);
         }

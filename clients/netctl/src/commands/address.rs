@@ -78,7 +78,7 @@ pub(crate) struct MoverArgs {
     /// The provider translates the address to the holder's own, as AWS does, instead of routing it there.
     #[arg(long, requires = "moved_by")]
     translated: bool,
-    /// Stop a run of the job after this long, and try again; 5s to 1h, including the pull of its image.
+    /// Stop a run of the job after this long, and try again; 5s to 1h, including the pull of its image [default: 1m].
     #[arg(long, requires = "moved_by", value_parser = parse_duration, value_name = "TIME")]
     job_timeout: Option<Duration>,
 }

@@ -64,15 +64,15 @@ Examples:
   netctl service publish 80                            :80 on every node
   netctl status --watch";
 
-/// Each status that [`model::Code::exit`] can return, with all its causes. Scripts rely on them.
+/// Each status that [`model::Code::exit`] can return, with its causes. Scripts rely on them.
 const EXIT_STATUSES: &str = "\
 Exit status:
   0  The command has succeeded.
   1  The command has failed.
   2  The usage or a value is wrong, or a name matches several objects.
   3  The result is incomplete, and netd may still be working on it. For example, a change has not taken effect
-     in time, an update has paused or rolled back, a job or a dependency has failed, a node whose netd is
-     stopped still serves what the change closes, or a node has not answered for a list of volumes.
+     in time, an update has paused or rolled back, a job or a dependency has failed, a port or site that
+     you have closed stays open on a node whose netd is stopped, or a node has not listed its volumes.
   4  netd cannot be reached.
   5  The command has worked, but found a problem, such as a published port without a listener.";
 

@@ -56,8 +56,8 @@ use crate::{
     },
 };
 
-/// The features that `/v1/version` announces, after the version of the API and the release that brought them. Never
-/// remove one.
+/// The features that `/v1/version` announces, grouped by the version of the API and the release that brought them.
+/// Never remove one.
 #[rustfmt::skip]
 const FEATURES: &[(&str, &str, &[&str])] = &[
     ("1.1", "0.2", &[

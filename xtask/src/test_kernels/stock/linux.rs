@@ -153,7 +153,10 @@ pub(super) fn find(kept: &Path) -> anyhow::Result<Linux> {
         .map(|parent| kept.join(parent))
         .find(|parent| parent.is_dir())
         .context("a kernel without modules")?;
-    let entry = fs::read_dir(&parent)?.next().context("a kernel without a release")??;
+    let entries = fs::read_dir(&parent)?.collect::<Result<Vec<_>, _>>()?;
+    let [entry] = &entries[..] else {
+        bail!("expected one kernel in {}, found {}", parent.display(), entries.len());
+    };
     let release = entry.file_name().to_string_lossy().into_owned();
     let modules = entry.path();
 

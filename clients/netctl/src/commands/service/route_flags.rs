@@ -11,8 +11,8 @@ use model::{
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Options of https://NAME")]
 pub(crate) struct RouteFlags {
-    /// The secret that holds your own chain and key as PEM; "" lets netd order a certificate. It holds for all routes
-    /// of the name.
+    /// The secret that holds your own chain and key as PEM; "" lets netd order a certificate. It applies to all
+    /// routes of the name.
     #[arg(long, value_name = "SECRET")]
     certificate: Option<String>,
     /// How netd proves control of the name. Default: dns for a wildcard, else http.

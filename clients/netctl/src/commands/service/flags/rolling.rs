@@ -21,7 +21,7 @@ pub(super) struct RollingFlags {
     update_delay: Option<Duration>,
     /// Order of replacement: stop-first drains and stops a task before starting the new one; start-first keeps the
     /// requested number of tasks ready; default: stop-first, but the cluster's site-update-order for a service with an
-    /// HTTPS route and without data.
+    /// HTTPS route and without writable data.
     ///
     /// If no node has room for an additional task, netd uses stop-first. The value default unsets the flag.
     #[arg(long, value_name = "ORDER")]

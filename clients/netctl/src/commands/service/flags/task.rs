@@ -47,7 +47,8 @@ pub(super) struct TaskFlags {
     /// Health check that decides when a task gets new connections and when it has failed: http:PORT/PATH, tcp:PORT or
     /// cmd:COMMAND, optionally followed by ,interval=5s,timeout=2s,retries=3,start=0s.
     ///
-    /// An image's own check repeats after its start interval during the start period, or without one after at most 5s.
+    /// During the start period, a failing check repeats after at most 5s. An image's check uses its start interval, if
+    /// it has one.
     #[arg(long, value_name = "CHECK", conflicts_with = "no_health", help_heading = LIFECYCLE)]
     health: Option<HealthFlag>,
     /// Disable the health check; a task is then ready once it listens.
