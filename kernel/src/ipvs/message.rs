@@ -85,7 +85,6 @@ pub(super) mod dst {
 /// `IPVS_INFO_ATTR_*`.
 pub(super) mod info {
     pub(crate) const VERSION: u16 = 1;
-    pub(crate) const TABLE_SIZE: u16 = 2;
 }
 
 /// `IP_VS_SVC_F_*`.

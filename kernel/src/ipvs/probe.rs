@@ -12,8 +12,6 @@ use crate::netns;
 pub struct Abilities {
     /// Its version: major, minor, patch.
     pub version: (u8, u8, u8),
-    /// Rows of the table of connections (`ip_vs.conn_tab_bits`); more connections than that make it slower.
-    pub table_rows: u32,
     /// Schedulers of [`Scheduler::ALL`] that work.
     pub schedulers: BTreeSet<Scheduler>,
     /// IPv6 is balanced too.
@@ -52,11 +50,10 @@ impl fmt::Display for Abilities {
 pub fn probe() -> Result<Abilities, IpvsError> {
     // Check this before creating a namespace, since most probed hosts lack IPVS.
     let mut ipvs = Ipvs::open()?;
-    let (version, table_rows) = read::version(&mut ipvs.0)?;
+    let version = read::version(&mut ipvs.0)?;
     let (schedulers, ipv6) = netns::run_in_new(probe_services)??;
     Ok(Abilities {
         version,
-        table_rows,
         schedulers,
         ipv6,
     })

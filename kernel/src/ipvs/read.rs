@@ -133,16 +133,16 @@ fn parse_counters(counters: Attrs<'_>) -> Option<IpvsCounters> {
     })
 }
 
-/// Version as (major, minor, patch) and rows of the table of connections.
-pub(super) fn version(genl: &mut Genl) -> Result<((u8, u8, u8), u32), IpvsError> {
+/// Version as (major, minor, patch).
+pub(super) fn version(genl: &mut Genl) -> Result<(u8, u8, u8), IpvsError> {
     let answer = genl.get(command::GET_INFO).map_err(netlink_error("read the version"))?;
     parse_version(attrs(&answer)).ok_or_else(|| netlink_error("read the version")(NetlinkError::Short))
 }
 
-pub(super) fn parse_version(attrs: Attrs<'_>) -> Option<((u8, u8, u8), u32)> {
+pub(super) fn parse_version(attrs: Attrs<'_>) -> Option<(u8, u8, u8)> {
     // `NVERSION` of linux/ip_vs.h.
     let [_, major, minor, patch] = attrs.u32(info::VERSION)?.to_be_bytes();
-    Some(((major, minor, patch), attrs.u32(info::TABLE_SIZE)?))
+    Some((major, minor, patch))
 }
 
 pub(super) fn parse_timeouts(attrs: Attrs<'_>) -> IpvsTimeouts {

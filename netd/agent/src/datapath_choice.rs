@@ -209,7 +209,6 @@ mod tests {
     fn abilities() -> Abilities {
         Abilities {
             version: (1, 2, 1),
-            table_rows: 4096,
             schedulers: [mesh::ipvs::Scheduler::Mh, mesh::ipvs::Scheduler::Rr].into(),
             ipv6: true,
         }

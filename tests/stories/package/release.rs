@@ -205,8 +205,8 @@ fn the_image_builds_and_deploys_over_ssh() {
         let folder = ci.folder().to_str().context("the folder's name is not UTF-8")?;
         ci.script(CI_JOB, &[release()?, folder])?;
 
-        let built = manager.netctl("exec project_web -- printenv BUILT")?.ok()?.stdout;
-        ensure!(built.trim() == "in-ci", "{built}");
+        let built = manager.netctl("exec project_web -- env")?.ok()?.stdout;
+        ensure!(built.contains("BUILT=in-ci"), "{built}");
         Ok(())
     });
 }

@@ -58,7 +58,7 @@ fn steps_are_told_as_the_kernel_took_them() {
 fn what_the_kernel_answered_is_what_it_was_told() {
     let family = answers("family");
     assert_eq!(family.iter().map(genl::family_id).collect::<Vec<_>>(), [Some(0x1c)]);
-    assert_eq!(read::parse_version(attrs(&answers("info")[0])), Some(((1, 2, 1), 4096)));
+    assert_eq!(read::parse_version(attrs(&answers("info")[0])), Some((1, 2, 1)));
     assert_eq!(
         read::parse_timeouts(attrs(&answers("config")[0])),
         IpvsTimeouts::default()

@@ -60,7 +60,6 @@ fn the_probe_tells_what_is_there_or_what_is_missing() {
     match probe() {
         Ok(abilities) => {
             assert!(abilities.version >= (1, 2, 0), "{abilities}");
-            assert!(abilities.table_rows >= 256, "{abilities}");
             assert!(!abilities.schedulers.is_empty(), "{abilities}");
         }
         Err(e @ IpvsError::Missing(_)) => {

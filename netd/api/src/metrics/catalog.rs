@@ -46,7 +46,7 @@ families! {
     BUILD_INFO = gauge "netd_build_info" [version];
     /// 1 if this node is in a cluster and unlocked, else 0.
     CLUSTER_JOINED = gauge "netd_cluster_joined" [];
-    /// The number of this node's problems that `netctl status` lists.
+    /// The number of this node's errors that `netctl status` lists. Warnings do not count.
     PROBLEMS = gauge "netd_problems" [];
     /// Always 1. The labels have the name and the data path of this node.
     NODE_INFO = gauge "netd_node_info" [node, datapath];

@@ -34,6 +34,7 @@ pub(super) struct Stock {
     /// Debian suite that it is from, where that is not this machine's.
     pub(super) suite: Option<&'static str>,
     lacking: &'static [Feature],
+    cpus: guest::Cpus,
 }
 
 /// Debian bookworm's.
@@ -42,6 +43,7 @@ pub(super) const KERNEL61: Stock = Stock {
     series: "6.1.",
     suite: None,
     lacking: &[],
+    cpus: guest::FAST,
 };
 /// Debian bullseye's: the oldest with the type information that the programs need.
 pub(super) const KERNEL510: Stock = Stock {
@@ -54,6 +56,7 @@ pub(super) const KERNEL510: Stock = Stock {
         features::ENCAP_L2_ETH,
         features::NETNS_COOKIES,
     ],
+    cpus: guest::FAST,
 };
 /// Debian unstable's, whichever series that has reached. Remove `target/lanes/newest` to fetch a later one.
 pub(super) const NEWEST: Stock = Stock {
@@ -61,6 +64,7 @@ pub(super) const NEWEST: Stock = Stock {
     series: "",
     suite: Some("sid"),
     lacking: &[],
+    cpus: guest::ONE_THREAD,
 };
 const LACKING_IN_ALL: &[Feature] = &[
     features::COMPARABLE_MAPS,
@@ -223,9 +227,9 @@ fn run_in_guests(stock: &Stock, work: Vec<Work>) -> anyhow::Result<()> {
 
     let (counted, fast): (Vec<_>, Vec<_>) = work.into_iter().partition(|work| work.name == ON_COUNTED_TIME);
     let mut result = Ok(());
-    for (work, cpus) in [(fast, guest::FAST), (counted, guest::COUNTING_LEAN)] {
+    for (work, cpus) in [(fast, stock.cpus), (counted, guest::COUNTING_LEAN)] {
         if !work.is_empty() {
-            // A guest has all of this machine's CPUs that it can use.
+            // One guest at a time, since its daemons miss their timers on a busy machine.
             result = result.and(parallel_guests::run(work, 1, &|script, each| {
                 guest::run(stock.lane, &linux, cpus, script, &visible, LIMIT, each)
             }));
