@@ -163,7 +163,11 @@ main() {
     fi
 
     echo "$("$prefix/bin/netd" --version) is installed in $prefix/bin"
-    [ -n "$installed" ] || echo "To make a cluster, run: $prefix/bin/netctl setup"
+    if ! systemctl --quiet is-active netd; then
+        echo "netd is not running. To start it, run: systemctl start netd netd-run"
+    elif [ -z "$installed" ]; then
+        echo "To make a cluster, run: $prefix/bin/netctl setup"
+    fi
 }
 
 main "$@" </dev/null

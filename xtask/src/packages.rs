@@ -218,6 +218,11 @@ pub const RELEASE: &[Package] = &[
         purpose: "signing a release",
     },
     Package {
+        name: "gpgv",
+        program: "gpgv",
+        purpose: "verifying the earlier releases",
+    },
+    Package {
         name: "gpg-agent",
         program: "gpg-agent",
         purpose: "the secret key",

@@ -110,6 +110,10 @@ fn installs_only_what_is_signed(method: &Method) {
             n1,
             &format!("grep security@example.com {}/share/doc/netd/ORIGIN", method.prefix),
         )?;
+        sh(
+            n1,
+            &format!("grep '^rustls ' {}/share/doc/netd/THIRD-PARTY-NOTICES", method.prefix),
+        )?;
         n1.init_cluster_with("")?;
         publish_web(n1, 1)?;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{Contact, Publisher, VERSION, tree};
+use super::{Contact, VERSION, tree};
 use crate::arch::Arch;
 use crate::build;
 use crate::process::output;
@@ -17,8 +17,10 @@ pub(crate) struct Packing<'a> {
     pub(crate) out: &'a Path,
     /// Whether to compress less.
     pub(crate) fast: bool,
-    /// The packages of a release name their address and contact.
-    pub(crate) publisher: Option<&'a Publisher>,
+    /// The maintainer of a release.
+    pub(crate) contact: Option<&'a Contact>,
+    /// Further files for `share/doc/netd`, as their name and text.
+    pub(crate) documents: &'a [(&'a str, String)],
 }
 
 /// The paths of the packages.
@@ -33,9 +35,8 @@ impl Packing<'_> {
         let name = format!("netd-{VERSION}-{}-linux", self.arch.machine());
         let prefix = scratch.join(&name);
         tree::fill(&prefix, self.programs, self.arch)?;
-        if let Some(Publisher { url, contact }) = self.publisher {
-            let origin = format!("Address: {url}\nSecurity reports: {}\n", contact.as_uri());
-            fs::write(prefix.join("share/doc/netd/ORIGIN"), origin)?;
+        for (name, text) in self.documents {
+            fs::write(prefix.join("share/doc/netd").join(name), text)?;
         }
         let tarball = self.tarball(scratch, &name)?;
 
@@ -75,7 +76,7 @@ impl Packing<'_> {
         let sources = build::root().join("dist/deb");
         tree::copy(&sources, &scratch.join("scripts"))?;
         // Debian requires a mail address in this field.
-        let maintainer = match self.publisher.map(|publisher| &publisher.contact) {
+        let maintainer = match self.contact {
             Some(Contact::Mail(address)) => address,
             _ => "netd@localhost",
         };

@@ -12,7 +12,7 @@ use nix::sys::stat::{Mode, umask};
 use crate::arch::Arch;
 use crate::{build, cross, packages, shipped};
 pub(crate) use formats::{Packed, Packing};
-pub(crate) use publisher::{Contact, Publisher, Url};
+pub(crate) use publisher::{Contact, Url};
 pub(crate) use tree::{PROGRAMS, files};
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -71,7 +71,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         programs: &programs,
         out: &absolute(args.out.clone().unwrap_or(build::target_dir()?.join("dist")))?,
         fast: args.fast,
-        publisher: None,
+        contact: None,
+        documents: &[],
     })?;
     for file in [packed.deb, packed.rpm, packed.tarball] {
         println!("{} ({} MiB)", file.display(), fs::metadata(&file)?.len() >> 20);

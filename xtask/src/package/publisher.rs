@@ -1,14 +1,9 @@
 //! Who publishes a release: its address, and the contact for security reports. The maintainer supplies both.
 //!
-//! Both are pasted into a shell script, a TOML file and an RPM spec, so they may hold no character that needs quoting.
+//! Both are pasted into a shell script and into configuration files, so they may hold no character that needs quoting.
 
 use std::fmt;
 use std::str::FromStr;
-
-pub(crate) struct Publisher {
-    pub(crate) url: Url,
-    pub(crate) contact: Contact,
-}
 
 /// The address of a release's folder, without a final slash.
 #[derive(Debug, Clone)]

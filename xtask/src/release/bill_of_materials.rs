@@ -3,13 +3,13 @@
 //! Tools that read only Cargo's files would miss the two libraries that the static programs also contain: the C
 //! library and Rust's standard library.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
 use serde_json::{Value, json};
 
+use super::crates::Crate;
 use super::image::DebianPackage;
 use crate::arch::Arch;
 use crate::build;
@@ -17,12 +17,14 @@ use crate::package::VERSION;
 use crate::process::output;
 
 /// Returns the bill of the programs in the directory `programs`, and of the image with the packages `in_image`.
-pub(super) fn describe(arch: Arch, programs: &Path, in_image: &[DebianPackage]) -> anyhow::Result<Value> {
-    let mut crates = linked_crates("Cargo.toml", &arch.rust_target())?;
-    crates.extend(linked_crates("ebpf/prog/Cargo.toml", "bpfel-unknown-none")?);
-
+pub(super) fn describe(
+    arch: Arch,
+    programs: &Path,
+    crates: &[Crate],
+    in_image: &[DebianPackage],
+) -> anyhow::Result<Value> {
     let mut components = vec![c_library(arch)?, standard_library(&programs.join("netd"))?];
-    components.extend(crates.into_values());
+    components.extend(crates.iter().map(crate_component));
     components.push(json!({
         "type": "container",
         "name": "netctl",
@@ -48,40 +50,14 @@ pub(super) fn describe(arch: Arch, programs: &Path, in_image: &[DebianPackage]) 
     }))
 }
 
-/// Returns the foreign crates that a workspace's programs link, by their package URL.
-fn linked_crates(manifest: &str, target: &str) -> anyhow::Result<BTreeMap<String, Value>> {
-    // A build selects the whole workspace, which decides the features. The tree of each member is printed in full.
-    let trees = output(
-        build::cargo()
-            .args(["tree", "--locked", "--manifest-path", manifest, "--target", target])
-            .args(["--workspace", "--edges=normal,no-proc-macro", "--no-dedupe"])
-            .args(["--prefix=none", "--format={p}|{l}"]),
-    )?;
-
-    let mut trees = Vec::from_iter(trees.split("\n\n"));
-    // In the main workspace, this member has exactly the shipped programs, without those of the tests.
-    if let Some(shipped) = trees.iter().find(|tree| tree.starts_with("netd-all ")) {
-        trees = vec![shipped];
-    }
-    Ok(trees.into_iter().flat_map(str::lines).filter_map(parse_crate).collect())
-}
-
-/// Reads a line such as `serde v1.0.0|MIT OR Apache-2.0`. Returns `None` for our own crates, which also have a path.
-fn parse_crate(line: &str) -> Option<(String, Value)> {
-    let (package, licence) = line.rsplit_once('|')?;
-    let (name, version) = package.split_once(" v")?;
-    if version.contains(" (/") {
-        return None;
-    }
-
+fn crate_component(found: &Crate) -> Value {
+    let Crate { name, version, .. } = found;
     let purl = format!("pkg:cargo/{name}@{}", percent_encode(version));
     let mut component = json!({"type": "library", "name": name, "version": version, "purl": purl});
-    if !licence.is_empty() {
-        // Old crates separate alternatives by a slash, which is no SPDX expression.
-        let alternatives = Vec::from_iter(licence.split('/').map(str::trim));
-        component["licenses"] = json!([{"expression": alternatives.join(" OR ")}]);
+    if let Some(licence) = &found.licence {
+        component["licenses"] = json!([{"expression": licence}]);
     }
-    Some((purl, component))
+    component
 }
 
 fn c_library(arch: Arch) -> anyhow::Result<Value> {
@@ -129,25 +105,4 @@ fn debian_component(package: &DebianPackage, arch: Arch) -> Value {
 /// Escapes the one character of names and versions that a package URL must not contain.
 fn percent_encode(text: &str) -> String {
     text.replace('+', "%2B")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_foreign_crate_gets_a_package_url_and_an_spdx_expression() {
-        let (purl, component) = parse_crate("toml v1.0.0+spec-1.1.0|Apache-2.0 / MIT").unwrap();
-        assert_eq!(purl, "pkg:cargo/toml@1.0.0%2Bspec-1.1.0");
-        assert_eq!(component["licenses"][0]["expression"], "Apache-2.0 OR MIT");
-        assert_eq!(parse_crate("dns v0.6.0 (/src/netd/dns)|MIT OR Apache-2.0"), None);
-    }
-
-    #[test]
-    fn the_bill_has_the_crates_of_the_programs_and_not_those_of_the_tests() {
-        let crates = linked_crates("Cargo.toml", &Arch::of_this_machine().unwrap().rust_target()).unwrap();
-        let has = |name: &str| crates.values().any(|component| component["name"] == name);
-        assert!(has("rustls") && has("aya"));
-        assert!(!has("proptest") && !has("serde_derive"));
-    }
 }

@@ -27,6 +27,7 @@ const PACKAGES: &[&str] = &[
     "coreutils",
     "dash",
     "grep",
+    "libc-bin",
     "sed",
     // netctl runs ssh for `--socket ssh://`, and docker for `--build`, `--push` and Compose projects.
     "ca-certificates",
@@ -64,6 +65,9 @@ pub(super) fn write(file: &Path, packing: &Packing<'_>, scratch: &Path) -> anyho
     fs::create_dir_all(&licences)?;
     for name in ["LICENSE-APACHE", "LICENSE-MIT"] {
         fs::copy(build::root().join(name), licences.join(name))?;
+    }
+    for (name, text) in packing.documents {
+        fs::write(licences.join(name), text)?;
     }
 
     let archive = scratch.join("archive");

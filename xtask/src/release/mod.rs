@@ -4,11 +4,14 @@
 //! packages of all versions that the folder holds, so that a host can go back to an older one.
 
 mod bill_of_materials;
+mod checksums;
+mod crates;
 mod image;
+mod notices;
 mod repositories;
 mod signing;
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf, absolute};
 use std::process::Command;
 
@@ -16,10 +19,11 @@ use anyhow::{Context, ensure};
 
 use crate::arch::Arch;
 use crate::build::{self, Profile};
-use crate::package::{self, Contact, Packing, Publisher, Url, VERSION};
+use crate::package::{self, Contact, Packing, Url, VERSION};
 use crate::process::output;
 use crate::ui::during;
 use crate::{packages, shipped};
+use crates::Crate;
 use signing::Key;
 
 /// The directory that has a subdirectory for each version.
@@ -64,29 +68,43 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
 
     // A key that cannot sign must stop us now, and not after the builds.
     let key = Key::find(&args.key)?;
-    let publisher = Publisher {
-        url: args.url.clone(),
-        contact: args.contact.clone(),
-    };
 
     package::set_umask();
+    fs::create_dir_all(&site).with_context(|| format!("making {}", site.display()))?;
+    let lock = File::open(&site)?;
+    lock.try_lock()
+        .with_context(|| format!("another run is writing {}", site.display()))?;
     let scratch = site.join(".scratch");
     let _ = fs::remove_dir_all(&scratch);
     fs::create_dir_all(&scratch).with_context(|| format!("making {}", scratch.display()))?;
 
+    during("verifying the folder's releases", || {
+        checksums::verify_all(&site.join(RELEASES), &key, &scratch)
+    })?;
+    let former_key = fs::read_to_string(site.join("netd.asc"));
+
     if !args.reindex {
         let staged = scratch.join(VERSION);
         for (arch, programs) in collect_programs(args.programs.as_deref())? {
+            let crates = crates::list_linked(arch)?;
+            let documents = [
+                (
+                    "ORIGIN",
+                    format!("Address: {}\nSecurity reports: {}\n", args.url, args.contact.as_uri()),
+                ),
+                ("THIRD-PARTY-NOTICES", notices::collect(&crates)?),
+            ];
             let packing = Packing {
                 arch,
                 programs: &programs,
                 out: &staged,
                 fast: args.programs.is_some(),
-                publisher: Some(&publisher),
+                contact: Some(&args.contact),
+                documents: &documents,
             };
-            write_files_of_arch(&packing, &key, &scratch)?;
+            write_files_of_arch(&packing, &crates, &key, &scratch)?;
         }
-        write_checksums(&staged, &key)?;
+        checksums::write(&staged, &key)?;
         fs::create_dir_all(site.join(RELEASES))?;
         fs::rename(&staged, &version_dir).with_context(|| format!("making {}", version_dir.display()))?;
     }
@@ -94,12 +112,18 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let version = newest_version(&site)?;
     during("indexing the repositories", || {
         repositories::write(&site, &key, &scratch)?;
-        write_entry_points(&site, &version, &publisher, &key)
+        write_entry_points(&site, &version, args, &key)
     })?;
     fs::remove_dir_all(&scratch)?;
 
     println!("{} holds netd {version}; serve it at {}", site.display(), args.url);
     println!("signed by the key {}", key.fingerprint());
+    if former_key.is_ok_and(|former| former != key.public_key()) {
+        eprintln!(
+            "warning: netd.asc has changed, as by a new subkey or expiry date. Until hosts fetch it again, \
+             they may refuse or skip the repository"
+        );
+    }
     if !args.url.is_encrypted() {
         eprintln!("warning: without https://, anybody on the way can replace install.sh and the key in it");
     }
@@ -130,7 +154,7 @@ fn collect_programs(given: Option<&Path>) -> anyhow::Result<Vec<(Arch, PathBuf)>
 }
 
 /// Writes the packages, the image of netctl and the bill of materials.
-fn write_files_of_arch(packing: &Packing<'_>, key: &Key, scratch: &Path) -> anyhow::Result<()> {
+fn write_files_of_arch(packing: &Packing<'_>, crates: &[Crate], key: &Key, scratch: &Path) -> anyhow::Result<()> {
     let Packing { arch, out, .. } = *packing;
     let machine = arch.machine();
 
@@ -142,29 +166,13 @@ fn write_files_of_arch(packing: &Packing<'_>, key: &Key, scratch: &Path) -> anyh
         image::write(&file, packing, &scratch.join(machine))
     })?;
 
-    let bill = bill_of_materials::describe(arch, packing.programs, &debian_packages)?;
+    let bill = bill_of_materials::describe(arch, packing.programs, crates, &debian_packages)?;
     let file = out.join(format!("netd-{VERSION}-{machine}.cdx.json"));
     fs::write(&file, format!("{bill:#}\n")).with_context(|| format!("writing {}", file.display()))
 }
 
-/// Writes and signs `SHA256SUMS`, for all files of `directory`.
-fn write_checksums(directory: &Path, key: &Key) -> anyhow::Result<()> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        names.push(entry?.file_name());
-    }
-    names.sort();
-
-    let file = directory.join("SHA256SUMS");
-    fs::write(
-        &file,
-        output(Command::new("sha256sum").args(names).current_dir(directory))?,
-    )?;
-    key.sign_detached(&file, &directory.join("SHA256SUMS.asc"))
-}
-
 /// Writes the files that users fetch first: the public key, and the templates of `dist/release`.
-fn write_entry_points(site: &Path, version: &str, publisher: &Publisher, key: &Key) -> anyhow::Result<()> {
+fn write_entry_points(site: &Path, version: &str, args: &Args, key: &Key) -> anyhow::Result<()> {
     fs::write(site.join("netd.asc"), key.public_key())?;
 
     // RFC 9116 requires an end date for security.txt, and recommends less than a year.
@@ -175,9 +183,9 @@ fn write_entry_points(site: &Path, version: &str, publisher: &Publisher, key: &K
     let values = [
         ("@netd.sources@", read("netd.sources")?.trim().to_owned()),
         ("@netd.repo@", read("netd.repo")?.trim().to_owned()),
-        ("@URL@", publisher.url.to_string()),
+        ("@URL@", args.url.to_string()),
         ("@VERSION@", version.to_owned()),
-        ("@CONTACT@", publisher.contact.as_uri()),
+        ("@CONTACT@", args.contact.as_uri()),
         ("@EXPIRES@", expires.trim().to_owned()),
         ("@FINGERPRINT@", key.fingerprint().to_owned()),
         ("@KEY@", key.public_key().trim().to_owned()),

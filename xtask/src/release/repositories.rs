@@ -9,7 +9,6 @@ use anyhow::Context;
 use super::RELEASES;
 use super::signing::Key;
 use crate::arch::Arch;
-use crate::package;
 use crate::process::output;
 
 /// The fields of apt's `Release` file. `dist/release/netd.sources` names the same suite and component.
@@ -24,7 +23,6 @@ const RELEASE_FIELDS: [&str; 6] = [
 
 /// Writes `dists` for apt and `repodata` for dnf into `site`. The old indexes stay until both new ones are signed.
 pub(super) fn write(site: &Path, key: &Key, scratch: &Path) -> anyhow::Result<()> {
-    check_rpm_signatures(site, key, scratch)?;
     index_for_apt(site, key, &scratch.join("dists/stable"))?;
     index_for_dnf(site, key, scratch)?;
 
@@ -34,33 +32,6 @@ pub(super) fn write(site: &Path, key: &Key, scratch: &Path) -> anyhow::Result<()
             fs::remove_dir_all(&index).with_context(|| format!("removing {}", index.display()))?;
         }
         fs::rename(scratch.join(name), &index).with_context(|| format!("making {}", index.display()))?;
-    }
-    Ok(())
-}
-
-/// Fails if an .rpm of any version lacks a signature of `key`, because dnf would list that package and then refuse it.
-fn check_rpm_signatures(site: &Path, key: &Key, scratch: &Path) -> anyhow::Result<()> {
-    let rpmkeys = || {
-        let mut rpmkeys = Command::new("rpmkeys");
-        rpmkeys.arg("--dbpath").arg(scratch.join("rpmdb"));
-        // By default, a package without any signature passes.
-        rpmkeys.args(["--define", "_pkgverify_level all"]);
-        rpmkeys
-    };
-    let public_key = scratch.join("key.asc");
-    fs::write(&public_key, key.public_key())?;
-    output(rpmkeys().arg("--import").arg(public_key))?;
-
-    for file in package::files(&site.join(RELEASES))? {
-        if file.extension().is_some_and(|extension| extension == "rpm") {
-            output(rpmkeys().arg("--checksig").arg(&file)).with_context(|| {
-                format!(
-                    "{} is damaged, or not signed by the key {}\n  try: that release's key, or move its directory away",
-                    file.display(),
-                    key.fingerprint()
-                )
-            })?;
-        }
     }
     Ok(())
 }

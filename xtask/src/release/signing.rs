@@ -55,6 +55,19 @@ impl Key {
         self.sign("--clearsign", file, signed)
     }
 
+    /// Fails unless `signature` is this key's signature of `file`. Other keys in gpg's keyring do not count.
+    pub(super) fn verify(&self, file: &Path, signature: &Path, scratch: &Path) -> anyhow::Result<()> {
+        let keyring = scratch.join("keyring.gpg");
+        output(
+            gpg()
+                .args(["--yes", "--output"])
+                .arg(&keyring)
+                .args(["--export", &self.fingerprint]),
+        )?;
+        output(Command::new("gpgv").arg("--keyring").args([&keyring, signature, file]))?;
+        Ok(())
+    }
+
     /// Adds a signature to the package, which changes its checksum.
     pub(super) fn sign_rpm(&self, package: &Path) -> anyhow::Result<()> {
         output(
