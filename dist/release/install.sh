@@ -90,7 +90,7 @@ install_tarball() {
     "$prefix/lib/netd/setup" install
     # An upgrade leaves a stopped daemon stopped.
     [ -n "$installed" ] || systemctl enable --now netd netd-run
-    rm "$prefix/lib/netd/unfinished"
+    rm -f "$prefix/lib/netd/unfinished"
 }
 
 # Sets `prefix` and `installed` to the place and the release of this host's netd. Both stay empty if it has none.
@@ -104,19 +104,23 @@ examine_installation() {
     program=$(readlink -f "$program")
     prefix=${program%/bin/netd}
 
-    installed=$("$program" --version | cut -d ' ' -f 2)
-    [ -z "$installed" ] || check_upgrade_from "$installed"
+    on_disk=$("$program" --version | cut -d ' ' -f 2)
+    [ -z "$on_disk" ] || check_upgrade_from "$on_disk"
     if [ -e "$prefix/lib/netd/unfinished" ]; then
+        # An earlier run has failed, so the release that it should have replaced may still be running.
         installed=$(cat "$prefix/lib/netd/unfinished")
         [ -z "$installed" ] || check_upgrade_from "$installed"
     elif [ ! -e "$prefix/lib/netd/setup" ] && [ "$prefix" != /usr ]; then
         fail "$program was installed by hand; hint: upgrade it in the same way, or uninstall it first"
-    elif [ -z "$installed" ]; then
+    elif [ -z "$on_disk" ]; then
         fail "$program does not tell its release; hint: uninstall it first"
+    else
+        installed=$on_disk
     fi
 }
 
 # A cluster runs only two successive releases, and a downgrade needs the manual's steps.
+# The first release of a new major version must name its predecessor here.
 check_upgrade_from() {
     if [ "$(printf '%s\n' "$1" "$version" | sort -V | tail -n 1)" != "$version" ]; then
         fail "netd $1 is installed, which is newer than $version; hint: see Downgrade in the manual's upgrades.md"

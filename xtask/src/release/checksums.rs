@@ -39,9 +39,17 @@ pub(super) fn verify_all(releases: &Path, key: &Key, scratch: &Path) -> anyhow::
 
 fn verify(version_dir: &Path, key: &Key, scratch: &Path) -> anyhow::Result<()> {
     key.verify(&version_dir.join(LIST), &version_dir.join(SIGNATURE), scratch)?;
+    let signed = fs::read_to_string(version_dir.join(LIST))?;
     ensure!(
-        compute(version_dir)? == fs::read_to_string(version_dir.join(LIST))?,
+        compute(version_dir)? == signed,
         "a file was changed, added or removed since {LIST} was signed"
+    );
+
+    // The directory's name enters the indexes and install.sh too.
+    let name = version_dir.file_name().unwrap_or_default().to_string_lossy();
+    ensure!(
+        super::parse_version(&name).is_some() && signed.contains(&format!("  netd-{name}-")),
+        "its name is not the version of its files"
     );
     Ok(())
 }

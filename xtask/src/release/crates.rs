@@ -10,6 +10,9 @@ use crate::arch::Arch;
 use crate::build;
 use crate::process::output;
 
+/// The package that has exactly the shipped programs, without those of the tests.
+const ALL_PROGRAMS: &str = "netd-all";
+
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Crate {
     pub(super) name: String,
@@ -22,12 +25,13 @@ pub(super) struct Crate {
 
 /// Returns the crates of the programs for `arch` and of the eBPF objects in them, sorted by name.
 pub(super) fn list_linked(arch: Arch) -> anyhow::Result<Vec<Crate>> {
-    let mut crates = list_of_workspace("Cargo.toml", &arch.rust_target())?;
-    crates.extend(list_of_workspace("ebpf/prog/Cargo.toml", "bpfel-unknown-none")?);
+    let mut crates = list_of_workspace("Cargo.toml", Some(ALL_PROGRAMS), &arch.rust_target())?;
+    crates.extend(list_of_workspace("ebpf/prog/Cargo.toml", None, "bpfel-unknown-none")?);
     Ok(Vec::from_iter(crates))
 }
 
-fn list_of_workspace(manifest: &str, target: &str) -> anyhow::Result<BTreeSet<Crate>> {
+/// Returns the crates that the workspace's `member` links, or with `None` those of all members.
+fn list_of_workspace(manifest: &str, member: Option<&str>, target: &str) -> anyhow::Result<BTreeSet<Crate>> {
     // A build selects the whole workspace, which decides the features. The tree of each member is printed in full.
     let trees = output(
         build::cargo()
@@ -39,10 +43,9 @@ fn list_of_workspace(manifest: &str, target: &str) -> anyhow::Result<BTreeSet<Cr
                 "--prefix=none",
             ]),
     )?;
-    // In the main workspace, this member has exactly the shipped programs, without those of the tests.
-    let shipped = trees.split("\n\n").find(|tree| tree.starts_with("netd-all "));
+    let is_wanted = |tree: &&str| member.is_none_or(|member| tree.starts_with(&format!("{member} ")));
     // A foreign crate's line is `NAME vVERSION`. Those of our own crates also have a path.
-    let linked = BTreeSet::from_iter(shipped.unwrap_or(&trees).lines());
+    let linked = BTreeSet::from_iter(trees.split("\n\n").filter(is_wanted).flat_map(str::lines));
 
     let metadata = output(
         build::cargo()
@@ -85,7 +88,7 @@ mod tests {
     #[test]
     fn the_list_has_the_foreign_crates_of_the_programs_and_not_those_of_the_tests() {
         let target = Arch::of_this_machine().unwrap().rust_target();
-        let crates = list_of_workspace("Cargo.toml", &target).unwrap();
+        let crates = list_of_workspace("Cargo.toml", Some(ALL_PROGRAMS), &target).unwrap();
         let has = |name: &str| crates.iter().any(|found| found.name == name);
         assert!(has("rustls") && has("aya"));
         assert!(!has("proptest") && !has("serde_derive") && !has("netctl"));

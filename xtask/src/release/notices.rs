@@ -51,7 +51,7 @@ fn read_licence_files(directory: &Path) -> anyhow::Result<Vec<String>> {
         let name = file.file_name().unwrap_or_default().to_string_lossy().to_uppercase();
         let is_licence = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"]
             .iter()
-            .any(|prefix| name.starts_with(prefix));
+            .any(|word| name.contains(word));
         if is_licence && !name.ends_with(".RS") {
             texts.push(read(&file)?);
         }
