@@ -27,7 +27,6 @@ const FILES: &str = "local,id=files,path=/,security_model=none,readonly=on,multi
 /// How a guest's CPUs are emulated.
 #[derive(Clone, Copy)]
 pub(super) struct Cpus {
-    accelerator: &'static str,
     qemu_options: &'static [&'static str],
     /// Added to [`COMMAND_LINE`].
     kernel_options: &'static str,
@@ -41,26 +40,17 @@ const LEAN_KERNEL: &str = "norandmaps mitigations=off cryptomgr.notests";
 
 /// Two CPUs, and this machine's time.
 pub(super) const FAST: Cpus = Cpus {
-    accelerator: "tcg",
     qemu_options: &["-cpu", LEAN_CPU, "-smp", "2"],
     kernel_options: LEAN_KERNEL,
-};
-/// Like [`FAST`], but one thread of QEMU runs both CPUs in turn. With a thread for each, Linux 7.2 can crash while it
-/// patches its own code: the other CPU then stops at a temporary breakpoint that has been removed already.
-pub(super) const ONE_THREAD: Cpus = Cpus {
-    accelerator: "tcg,thread=single",
-    ..FAST
 };
 /// One CPU, whose clock advances a nanosecond with each instruction. Idle time passes as on this machine: with
 /// `sleep=off`, timeouts would expire while the guest waits for a file.
 pub(super) const COUNTING: Cpus = Cpus {
-    accelerator: "tcg",
     qemu_options: &["-cpu", "max,la57=off", "-smp", "1", "-icount", "shift=0"],
     kernel_options: "",
 };
 /// Like [`COUNTING`], for work that starts large programs and measures nothing.
 pub(super) const COUNTING_LEAN: Cpus = Cpus {
-    accelerator: "tcg",
     qemu_options: &["-cpu", LEAN_CPU, "-smp", "1", "-icount", "shift=0"],
     kernel_options: LEAN_KERNEL,
 };
@@ -95,7 +85,7 @@ fn command(qemu: &Qemu, linux: &Linux, cpus: Cpus, initramfs: File) -> Command {
     // The emulator ends with us even when we are killed.
     command.args(["--pdeathsig", "KILL"]);
     qemu.append_to(&mut command);
-    command.args(["-accel", cpus.accelerator]).args(cpus.qemu_options);
+    command.args(["-accel", "tcg"]).args(cpus.qemu_options);
     command.arg("-m").arg(MEMORY.to_string());
     command.args(["-nodefaults", "-no-user-config", "-display", "none", "-no-reboot"]);
     for (port, path) in [("console", "/dev/stderr"), ("script", "/dev/stdout")] {

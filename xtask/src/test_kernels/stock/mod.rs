@@ -1,7 +1,7 @@
 //! Tests both data paths on Debian's stock kernels, which users run.
 //!
 //! An older verifier checks the eBPF programs, on a kernel with no tcx and fewer flags. Only these lanes have IPVS with
-//! nf_tables, and both data paths on one host. A guest sees this machine's files and has two emulated CPUs, each at
+//! nf_tables, and both data paths on one host. A guest sees this machine's files. Each of its emulated CPUs runs at
 //! about a tenth of native speed.
 
 mod archive;
@@ -34,7 +34,8 @@ pub(super) struct Stock {
     /// Debian suite that it is from, where that is not this machine's.
     pub(super) suite: Option<&'static str>,
     lacking: &'static [Feature],
-    cpus: guest::Cpus,
+    /// Whether its guests may have two CPUs. Otherwise they have one, whose clock counts instructions.
+    has_two_cpus: bool,
 }
 
 /// Debian bookworm's.
@@ -43,7 +44,7 @@ pub(super) const KERNEL61: Stock = Stock {
     series: "6.1.",
     suite: None,
     lacking: &[],
-    cpus: guest::FAST,
+    has_two_cpus: true,
 };
 /// Debian bullseye's: the oldest with the type information that the programs need.
 pub(super) const KERNEL510: Stock = Stock {
@@ -56,7 +57,7 @@ pub(super) const KERNEL510: Stock = Stock {
         features::ENCAP_L2_ETH,
         features::NETNS_COOKIES,
     ],
-    cpus: guest::FAST,
+    has_two_cpus: true,
 };
 /// Debian unstable's, whichever series that has reached. Remove `target/lanes/newest` to fetch a later one.
 pub(super) const NEWEST: Stock = Stock {
@@ -64,14 +65,16 @@ pub(super) const NEWEST: Stock = Stock {
     series: "",
     suite: Some("sid"),
     lacking: &[],
-    cpus: guest::ONE_THREAD,
+    // With two, Linux 7.2 can crash in QEMU while it patches its own code: the other CPU stops at a temporary
+    // breakpoint that has been removed already.
+    has_two_cpus: false,
 };
 const LACKING_IN_ALL: &[Feature] = &[
     features::COMPARABLE_MAPS,
     features::KERNEL_WITHOUT_IPVS,
     features::RELEASED_CLIENTS,
 ];
-/// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guest.
+/// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guests.
 const KERNEL: [(&str, &str, &str); 5] = [
     ("bpf", "bpf::", ""),
     // Some are ignored by default, because most machines have no IPVS. They run serially, because changes in another
@@ -99,6 +102,8 @@ const LOADS: [&str; 6] = [
 ];
 /// How long one guest may take.
 const LIMIT: Duration = Duration::from_secs(40 * 60);
+/// Keeps a guest with unit tests below [`LIMIT`], although most tests of `bpf` verify all eBPF programs.
+const TESTS_PER_GUEST: usize = 30;
 /// The story that needs [`run_debug_story`].
 pub(crate) const DEFAULT_DATAPATH: &str = "default_datapath";
 /// Ends a guest of [`run_debug_story`] that hangs. It is far above the usual time, so that a busy machine passes.
@@ -225,12 +230,13 @@ fn run_in_guests(stock: &Stock, work: Vec<Work>) -> anyhow::Result<()> {
     let visible = visible()?;
     let visible: Vec<&Path> = visible.iter().map(PathBuf::as_path).collect();
 
-    let (counted, fast): (Vec<_>, Vec<_>) = work.into_iter().partition(|work| work.name == ON_COUNTED_TIME);
+    let needs_one_cpu = |work: &Work| !stock.has_two_cpus || work.name == ON_COUNTED_TIME;
+    let (counted, fast): (Vec<_>, Vec<_>) = work.into_iter().partition(needs_one_cpu);
     let mut result = Ok(());
-    for (work, cpus) in [(fast, stock.cpus), (counted, guest::COUNTING_LEAN)] {
+    // A guest in real time has this machine to itself, so that its daemons keep their timers.
+    for (work, cpus, guests) in [(fast, guest::FAST, 1), (counted, guest::COUNTING_LEAN, super::cpus())] {
         if !work.is_empty() {
-            // One guest at a time, since its daemons miss their timers on a busy machine.
-            result = result.and(parallel_guests::run(work, 1, &|script, each| {
+            result = result.and(parallel_guests::run(work, guests, &|script, each| {
                 guest::run(stock.lane, &linux, cpus, script, &visible, LIMIT, each)
             }));
         }
@@ -243,8 +249,17 @@ fn kernel_tests(wanted: &str, sieve: &mut Sieve) -> anyhow::Result<Vec<Work>> {
     let mut work = Vec::new();
     for (name, module, options) in KERNEL {
         let prefix = format!("kernel::{module}");
-        let keep = |test: &str| test.starts_with(&prefix) && test.contains(wanted) && sieve.admits(test);
-        work.extend(Work::of(&kernel, options, keep).map(|work| work.named(name)));
+        let is_wanted = |test: &str| test.starts_with(&prefix) && test.contains(wanted) && sieve.admits(test);
+        let Some(part) = kernel.select(is_wanted) else { continue };
+
+        for (index, tests) in part.tests.chunks(TESTS_PER_GUEST).enumerate() {
+            let share = Suite {
+                tests: tests.to_vec(),
+                ..part.clone()
+            };
+            let name = format!("{name} {}", index + 1);
+            work.extend(Work::of(&share, options, |_| true).map(|work| work.named(&name)));
+        }
     }
     Ok(work)
 }
