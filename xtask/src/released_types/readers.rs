@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn the_routes_of_the_present_manual_are_found() {
-        let source = source(&build::root()).unwrap();
+        let source = source(build::root()).unwrap();
         assert!(source.contains(r#""GET /v1/nodes" => get::<Vec<NodeView>>,"#));
     }
 }
