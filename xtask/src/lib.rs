@@ -15,6 +15,7 @@ pub mod ebpf;
 pub mod engines;
 mod features;
 pub mod fuzz;
+pub mod lint_scripts;
 pub mod model;
 pub mod old_release;
 pub mod package;

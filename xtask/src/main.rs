@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use xtask::{
-    bench, demo, deny, ebpf, engines, fuzz, model, package, packages, python, release, released_types, sim, storm,
-    test, ui,
+    bench, demo, deny, ebpf, engines, fuzz, lint_scripts, model, package, packages, python, release, released_types,
+    sim, storm, test, ui,
 };
 
 #[derive(Parser)]
@@ -41,6 +41,8 @@ enum Verb {
     Deny(deny::Args),
     /// Lint the Python of the tests and examples, and check its types.
     Python,
+    /// Lint GitHub's workflows and a release's install.sh.
+    LintScripts,
     /// Check that Rust programs of each release still compile.
     ReleasedTypes(released_types::Args),
     /// Build the .deb, the .rpm and the tarball.
@@ -67,6 +69,7 @@ fn main() -> ExitCode {
         Verb::Ebpf { check } => ebpf::run(check),
         Verb::Deny(args) => deny::run(&args),
         Verb::Python => python::run(),
+        Verb::LintScripts => lint_scripts::run(),
         Verb::ReleasedTypes(args) => released_types::run(&args),
         Verb::Package(args) => package::run(&args),
         Verb::Release(args) => release::run(&args),

@@ -229,6 +229,13 @@ pub const RELEASE: &[Package] = &[
     },
 ];
 
+/// Packages for `cargo xtask lint-scripts`.
+pub const SHELLCHECK: &[Package] = &[Package {
+    name: "shellcheck",
+    program: "shellcheck",
+    purpose: "linting install.sh",
+}];
+
 /// Packages for `cargo xtask python`.
 pub const PYTHON_CHECKS: &[Package] = &[
     Package {

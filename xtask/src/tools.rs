@@ -180,7 +180,7 @@ fn link_with_libraries(program: &Path, libraries: &Path, link: &Path) -> anyhow:
     Ok(link.to_owned())
 }
 
-fn from_conda_forge(program: &str, release: &str, root: &Path) -> anyhow::Result<PathBuf> {
+pub(crate) fn from_conda_forge(program: &str, release: &str, root: &Path) -> anyhow::Result<PathBuf> {
     let create = [
         "create",
         "-y",
