@@ -6,10 +6,11 @@
 
 use std::sync::Arc;
 
-use model::fields::Fields;
+use model::{fields::Fields, intent::Network};
 use serde::{Deserialize, Serialize};
 
 use super::{State, resource::encode};
+use crate::ipam::SHORTEST_V4_PREFIX;
 
 /// First byte of a snapshot that release 0.1 reads. It ignores the extensions. No release wrote format 1.
 const PLAIN_FORMAT: u8 = 2;
@@ -109,6 +110,27 @@ impl State {
         Ok(())
     }
 
+    /// Refuses a network or a pool that is larger than any release has allowed. The allocators search them address by
+    /// address, so such a snapshot would stall every manager that applies a command to it.
+    fn check_subnet_sizes(&self) -> Result<(), SnapshotError> {
+        let intent = &self.intent;
+        for (name, network) in &intent.networks {
+            if network.size() > Network::MAX_SIZE {
+                let damage = format!("the network {name} has more than {} addresses", Network::MAX_SIZE);
+                return Err(SnapshotError::Malformed(damage));
+            }
+        }
+
+        let further_pools = &intent.fields.cluster.further_addr_pools;
+        for pool in std::iter::once(&intent.settings.default_addr_pool).chain(further_pools) {
+            if pool.prefix_len() < SHORTEST_V4_PREFIX {
+                let damage = format!("the address pool {pool} is larger than a /{SHORTEST_V4_PREFIX}");
+                return Err(SnapshotError::Malformed(damage));
+            }
+        }
+        Ok(())
+    }
+
     /// Encodes the whole state for a snapshot.
     pub fn encode(&self) -> Result<Vec<u8>, SnapshotError> {
         let extensions = self.extensions()?;
@@ -133,6 +155,7 @@ impl State {
                     }
                 }
 
+                state.check_subnet_sizes()?;
                 state.rebuild_derived();
                 state.record_files();
                 Ok(state)

@@ -351,6 +351,24 @@ fn a_cluster_begins() {
 }
 
 #[test]
+fn a_snapshot_with_an_impossible_subnet_is_refused() {
+    let decode_after = |edit: &dyn Fn(&mut model::Intent)| {
+        let mut state = Log::new(1).state;
+        edit(std::sync::Arc::make_mut(&mut state.intent));
+        State::decode(&state.encode().unwrap())
+    };
+    for (subnet, is_possible) in [("10.0.0.0/8", true), ("10.0.0.0/7", false), ("0.0.0.0/0", false)] {
+        let subnet = subnet.parse().unwrap();
+        let results = [
+            decode_after(&|intent| intent.networks.get_mut(&name("default")).unwrap().subnet = subnet),
+            decode_after(&|intent| intent.settings.default_addr_pool = subnet),
+            decode_after(&|intent| intent.fields.cluster.further_addr_pools = vec![subnet]),
+        ];
+        assert_eq!(results.map(|result| result.is_ok()), [is_possible; 3], "{subnet}");
+    }
+}
+
+#[test]
 fn a_node_is_known_by_its_key() {
     let mut log = Log::new(1);
     let mut again = node(2, Role::Worker);
