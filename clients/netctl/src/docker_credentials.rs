@@ -4,7 +4,7 @@
 use std::{
     env,
     io::{self, Write},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Output, Stdio},
 };
 
@@ -40,17 +40,21 @@ pub(crate) fn find(registry: &str) -> Result<Option<Value>, String> {
     let path = env::var_os("DOCKER_CONFIG")
         .map_or_else(home, PathBuf::from)
         .join("config.json");
-    let config: Value =
-        match input::read_file(&path, input::MAX_TEXT_BYTES).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            config => config.map_err(|e| format!("cannot read {}: {e}", path.display()))?,
-        };
+    let config = match read_config(&path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+        config => config.map_err(|e| format!("cannot read {}: {e}", path.display()))?,
+    };
 
     let helper = find_entry(&config["credHelpers"], address).unwrap_or(&config["credsStore"]);
     match helper.as_str() {
         None | Some("") => Ok(from_auths(&config, address)),
         Some(helper) => from_helper(&format!("docker-credential-{helper}"), address),
     }
+}
+
+fn read_config(path: &Path) -> io::Result<Value> {
+    let text = input::read_text(path)?;
+    serde_json::from_str(&text).map_err(io::Error::from)
 }
 
 /// Looks up a registry by its exact key, or else by another spelling of it, such as a URL.
@@ -151,5 +155,19 @@ mod tests {
             let expected = user.map(|user| json!({"username": user, "password": "p:q", "serveraddress": "r.example"}));
             assert_eq!(from_auths(&json!({"auths": auths}), "r.example"), expected, "{auths}");
         }
+    }
+
+    #[test]
+    fn the_configuration_reads_the_same_however_it_was_saved() {
+        let path = env::temp_dir().join(format!("netctl-docker-config-{}", std::process::id()));
+        let windows = "\u{feff}{\"auths\": {}}\r\n";
+        for saved in [
+            windows.as_bytes().to_vec(),
+            Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes)),
+        ] {
+            std::fs::write(&path, saved).unwrap();
+            assert_eq!(read_config(&path).unwrap(), json!({"auths": {}}));
+        }
+        std::fs::remove_file(path).unwrap();
     }
 }

@@ -31,12 +31,20 @@ pub(crate) fn read_pem(path: impl AsRef<Path>) -> io::Result<String> {
     text::decode_lossy(&read_file(path, MAX_TEXT_BYTES)?).map_err(io::Error::other)
 }
 
-/// Reads the first line, with its line end.
-pub(crate) fn read_first_line(source: impl Read) -> io::Result<String> {
-    let mut line = String::new();
-    BufReader::new(source.take(MAX_TEXT_BYTES + 1)).read_line(&mut line)?;
-    check_length(line.len(), MAX_TEXT_BYTES)?;
-    Ok(line)
+/// Reads enough bytes for [`text::decode`] to yield the first line.
+///
+/// For UTF-8, it stops after the first line end, so that a user at a terminal need not close the input.
+pub(crate) fn read_through_first_line(source: impl Read) -> io::Result<Vec<u8>> {
+    let mut reader = BufReader::new(source.take(MAX_TEXT_BYTES + 1));
+    let mut bytes = Vec::new();
+    reader.read_until(b'\n', &mut bytes)?;
+
+    // In UTF-16, the byte of a line feed is only half of a character.
+    if str::from_utf8(&bytes).is_err() {
+        reader.read_to_end(&mut bytes)?;
+    }
+    check_length(bytes.len(), MAX_TEXT_BYTES)?;
+    Ok(bytes)
 }
 
 fn check_length(length: usize, max_bytes: u64) -> io::Result<()> {
@@ -54,9 +62,16 @@ mod tests {
     #[test]
     fn an_endless_file_is_refused() {
         let endless = "/dev/zero";
-        for result in [read_text(endless), read_pem(endless), read_first_line(io::repeat(b'x'))] {
-            assert_eq!(result.unwrap_err().to_string(), "it is larger than 1 MiB");
+        for error in [
+            read_text(endless).unwrap_err(),
+            read_pem(endless).unwrap_err(),
+            read_through_first_line(io::repeat(b'x')).unwrap_err(),
+        ] {
+            assert_eq!(error.to_string(), "it is larger than 1 MiB");
         }
-        assert_eq!(read_first_line(b"one\n".chain(io::repeat(0))).unwrap(), "one\n");
+        assert_eq!(
+            read_through_first_line(b"one\n".chain(io::repeat(0))).unwrap(),
+            b"one\n"
+        );
     }
 }

@@ -114,8 +114,11 @@ impl Access {
 fn read_token_file(path: &Path) -> std::io::Result<(String, u32)> {
     let file = File::open(path)?;
     let mode = file.metadata()?.permissions().mode();
-    let mut text = String::new();
-    file.take(2 * MAX_TOKEN_LENGTH as u64).read_to_string(&mut text)?;
+
+    // The limit leaves room for the longest token in UTF-16, with whitespace around it.
+    let mut bytes = Vec::new();
+    file.take(4 * MAX_TOKEN_LENGTH as u64).read_to_end(&mut bytes)?;
+    let text = model::text::decode(&bytes).map_err(std::io::Error::other)?;
     Ok((text, mode))
 }
 
@@ -149,5 +152,20 @@ mod tests {
         ] {
             assert!(!access.serves(host), "{host}");
         }
+    }
+
+    #[test]
+    fn a_token_reads_the_same_however_it_was_saved() {
+        let path = std::env::temp_dir().join(format!("netd-ui-token-{}", std::process::id()));
+        let token = "t".repeat(MAX_TOKEN_LENGTH);
+        let windows = format!("\u{feff}{token}\r\n");
+        for saved in [
+            windows.as_bytes().to_vec(),
+            Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes)),
+        ] {
+            std::fs::write(&path, saved).unwrap();
+            assert_eq!(read_token_file(&path).unwrap().0.trim(), token);
+        }
+        std::fs::remove_file(path).unwrap();
     }
 }

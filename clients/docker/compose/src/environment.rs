@@ -43,7 +43,7 @@ fn parse_env_file(bytes: &[u8], variables: &Variables) -> Result<Map<String, Val
         let line = line.strip_suffix(b"\r").unwrap_or(line);
         let Ok(line) = str::from_utf8(line).map(str::trim_start) else {
             refuse!(
-                "invalid utf8 bytes at line {}: {}",
+                "invalid utf8 bytes at line {}: {}; save the file as UTF-8",
                 index + 1,
                 // Go prints a slice of bytes without commas.
                 format!("{line:?}").replace(',', "")
@@ -83,5 +83,11 @@ mod tests {
         let read = |text: &str| parse_env_file(text.as_bytes(), &Variables::new());
         assert_eq!(read("\u{feff}# why\r\nA=1\r\n").unwrap()["A"], "1");
         assert!(read("# why\rA=1\r").unwrap_err().message.contains("carriage return"));
+    }
+
+    #[test]
+    fn another_encoding_is_refused_with_the_remedy() {
+        let error = parse_env_file(b"\xff\xfeA\0=\0", &Variables::new()).unwrap_err();
+        assert!(error.message.ends_with("; save the file as UTF-8"));
     }
 }

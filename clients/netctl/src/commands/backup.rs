@@ -16,6 +16,7 @@ use clap::Args;
 use model::{
     ApiError, Code,
     api::{AloneAnswer, Backup, BackupAnswer, BackupView, Restore},
+    text,
 };
 
 use super::{recovery, upgrade::explain_older_netd};
@@ -28,6 +29,8 @@ use crate::{
 
 /// Variable that holds the passphrase.
 const PASSPHRASE_ENV: &str = "NETD_BACKUP_PASSPHRASE";
+/// Opens a backup and describes it, but changes nothing.
+const PREVIEW_PATH: &str = "/v1/cluster/restore/preview";
 /// Maximum size of a key file, in bytes.
 const MAX_KEY_BYTES: usize = 64 << 10;
 /// In Base64, this fills the 256 MiB that netd accepts in a request to restore.
@@ -113,21 +116,56 @@ fn read_key(path: &Path, long_key: LongKey) -> Result<Vec<u8>, ApiError> {
     Ok(key)
 }
 
+/// The secrets that the user's key file or passphrase stands for, in Base64.
+struct Candidates {
+    /// The secret that seals new backups. It is an error if the passphrase is not text.
+    current: Result<String, ApiError>,
+    /// The secret that releases before 0.6 used, if it differs. They did not decode a passphrase, so a byte order
+    /// mark, for example, became part of it.
+    former: Option<String>,
+}
+
+impl Candidates {
+    /// Takes the first line of `bytes` as the passphrase.
+    fn from_passphrase(bytes: &[u8]) -> Candidates {
+        let current = text::decode(bytes).map(|decoded| encode_first_line(&decoded));
+        let former = str::from_utf8(bytes).ok().map(encode_first_line);
+        let is_unchanged = former.as_ref() == current.as_ref().ok();
+
+        Candidates {
+            current: current.map_err(|why| {
+                ApiError::new(
+                    Code::Invalid,
+                    format!("cannot read the passphrase: {why}"),
+                    "save it as UTF-8, or give a binary key with --key-file",
+                )
+            }),
+            former: if is_unchanged { None } else { former },
+        }
+    }
+}
+
+fn encode_first_line(text: &str) -> String {
+    BASE64.encode(text.lines().next().unwrap_or_default())
+}
+
 impl Secret {
-    /// Returns the secret in Base64.
-    fn read(&self, long_key: LongKey) -> Result<String, ApiError> {
+    fn read(&self, long_key: LongKey) -> Result<Candidates, ApiError> {
         if let Some(path) = &self.key_file {
-            return Ok(BASE64.encode(read_key(path, long_key)?));
+            return Ok(Candidates {
+                current: Ok(BASE64.encode(read_key(path, long_key)?)),
+                former: None,
+            });
         }
 
-        let text = match &self.passphrase_file {
+        let bytes = match &self.passphrase_file {
             Some(path) if path.as_os_str() == "-" => {
-                input::read_first_line(io::stdin()).map_err(|e| file_error("read", path, &e))?
+                input::read_through_first_line(io::stdin()).map_err(|e| file_error("read", path, &e))?
             }
             Some(path) => File::open(path)
-                .and_then(input::read_first_line)
+                .and_then(input::read_through_first_line)
                 .map_err(|e| file_error("read", path, &e))?,
-            None => std::env::var(PASSPHRASE_ENV).map_err(|_| {
+            None => std::env::var(PASSPHRASE_ENV).map(String::into_bytes).map_err(|_| {
                 ApiError::new(
                     Code::Invalid,
                     "a backup holds the cluster's keys, so it needs a passphrase or a key file",
@@ -135,7 +173,7 @@ impl Secret {
                 )
             })?,
         };
-        Ok(BASE64.encode(text.lines().next().unwrap_or_default()))
+        Ok(Candidates::from_passphrase(&bytes))
     }
 }
 
@@ -148,7 +186,7 @@ pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> CommandResult {
         ));
     }
 
-    let secret = args.secret.read(LongKey::Refuse)?;
+    let secret = args.secret.read(LongKey::Refuse)?.current?;
     let mut progress = Progress::new(cx.out);
     progress.set_status("sealing a backup");
     let client = cx.client.clone().with_timeout(args.timeout);
@@ -197,19 +235,26 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
     let file = input::read_file(&args.file, MAX_BACKUP_BYTES).map_err(|e| file_error("read", &args.file, &e))?;
-    let body = Restore {
-        secret: args.secret.read(LongKey::Truncate)?,
+    let candidates = args.secret.read(LongKey::Truncate)?;
+    let mut body = Restore {
+        secret: String::new(),
         file: BASE64.encode(file),
         advertise_addr: args.advertise_addr,
         force: args.force,
     };
 
     let client = cx.client.clone().with_timeout(args.timeout);
+    let mut has_former_secret = false;
+    if let Some(former) = candidates.former {
+        body.secret = former;
+        has_former_secret = client.post::<BackupView>(PREVIEW_PATH, &body).await.is_ok();
+    }
+    if !has_former_secret {
+        body.secret = candidates.current?;
+    }
+
     if args.dry_run {
-        let view: BackupView = client
-            .post("/v1/cluster/restore/preview", &body)
-            .await
-            .map_err(explain_older_netd)?;
+        let view: BackupView = client.post(PREVIEW_PATH, &body).await.map_err(explain_older_netd)?;
         return cx
             .out
             .print_result(&recovery::describe_backup(&view), &view.cluster, &view);
@@ -260,5 +305,37 @@ mod tests {
             assert_eq!(read_key(&path, LongKey::Truncate).unwrap(), vec![7; MAX_KEY_BYTES]);
         }
         fs::remove_file(path).unwrap();
+    }
+
+    fn read_passphrase(saved: &[u8]) -> Candidates {
+        Candidates::from_passphrase(&input::read_through_first_line(saved).unwrap())
+    }
+
+    #[test]
+    fn a_passphrase_reads_the_same_however_it_was_saved() {
+        // In UTF-16, one byte of U+4E0A equals a line feed.
+        let passphrase = "correct \u{4e0a} horse";
+        let windows = format!("\u{feff}{passphrase}\r\nsecond line\r\n");
+        for saved in [
+            format!("{passphrase}\n").into_bytes(),
+            format!("{passphrase}\r").into_bytes(),
+            windows.as_bytes().to_vec(),
+            Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes)),
+            Vec::from_iter(windows.encode_utf16().flat_map(u16::to_be_bytes)),
+        ] {
+            let secret = read_passphrase(&saved).current.unwrap();
+            assert_eq!(secret, BASE64.encode(passphrase), "{saved:?}");
+        }
+    }
+
+    #[test]
+    fn an_undecoded_passphrase_still_opens_an_old_backup() {
+        assert_eq!(read_passphrase(b"horse\r\n").former, None);
+        for line in ["\u{feff}horse", "horse\r", "h\0o\0"] {
+            assert_eq!(read_passphrase(line.as_bytes()).former, Some(BASE64.encode(line)));
+        }
+
+        let refusal = read_passphrase(b"h\0o\0").current.unwrap_err();
+        assert!(refusal.message.contains("zero bytes"));
     }
 }
