@@ -134,12 +134,16 @@ fn a_running_step_is_not_cut_short(scene: &Scene) -> Result<()> {
         Ok(tasks.iter().any(|task| task.state == model::api::TaskState::Running))
     })?;
     deployment.kill();
+    let warning = "shop_db was stopped by a deployment that has not finished";
+    says(&scene.manager.netctl("status")?, &[warning])?;
 
     let hint = "netctl service rm shop_db-pre-start-2";
     says(&scene.deploy("")?, &["still runs", hint])?;
     says(&scene.manager.netctl("stack rollback shop")?, &["still runs", hint])?;
     scene.shell(hint)?.ok()?;
     scene.manager.netctl("stack rollback shop")?.ok()?;
+    let status = scene.manager.netctl("status")?.stdout;
+    ensure!(!status.contains(warning), "{status}");
     scene.prints("shop_db.1", "echo $RELEASE", "2")
 }
 

@@ -21,7 +21,7 @@ mod records;
 use std::collections::BTreeMap;
 
 use cluster::state::Command;
-use model::{ApiError, Name, api::DeploymentRecord};
+use model::{ApiError, Name, api::DeploymentRecord, problem::Problem};
 use netd_manager::Manager;
 use records::Edits;
 pub use records::ServiceWrite;
@@ -105,6 +105,13 @@ pub async fn forget(manager: &Manager, stack: &str) -> Result<(), ApiError> {
 /// Returns the pushed image to which the rollback of its stack would return each service.
 pub fn rollback_images(manager: &Manager) -> BTreeMap<Name, String> {
     manager.store.with(|state| records::rollback_images(state.secrets()))
+}
+
+/// Warns of each service that a deployment has stopped, and not started again.
+pub fn problems(manager: &Manager) -> Vec<Problem> {
+    manager
+        .store
+        .with(|state| records::warn_of_stopped_services(state.secrets(), &state.intent()))
 }
 
 /// A leader of release 0.5 would leave a record unchanged, and a later rollback would undo the wrong deployment.

@@ -14,6 +14,7 @@ use cluster::state::{MAX_COMMAND, Secret};
 use model::{
     ApiError, Code, Intent, Name, STACK_LABEL, ServiceSpec,
     api::{DeploymentRecord, RecordedChange},
+    problem::Problem,
     pushed_image,
 };
 use netd_deployments::{differs, restored_spec};
@@ -144,16 +145,41 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
 fn begin_record(stored: &Stored, intent: &Intent, stack: &str, id: u64) -> Edits {
     let mut edits = Edits::from([(open_key(stack), encode(&id))]);
     for (name, value) in list_by_service(stored, &change_prefix(stack)) {
-        let is_stopped = decode::<RecordedChange>(value).is_ok_and(|change| change.is_stopped);
-        let has_no_replicas = intent
-            .services
-            .get(&name)
-            .is_some_and(|service| service.spec.replicas == 0);
-        if !(is_stopped && has_no_replicas) {
+        if !is_left_stopped(intent, &name, value) {
             delete_change(&mut edits, stack, &name);
         }
     }
     edits
+}
+
+/// Whether the recorded `change` has scaled the service to 0, and nobody has given it replicas since.
+fn is_left_stopped(intent: &Intent, name: &Name, change: &Secret) -> bool {
+    let has_no_replicas = intent
+        .services
+        .get(name)
+        .is_some_and(|service| service.spec.replicas == 0);
+    has_no_replicas && decode::<RecordedChange>(change).is_ok_and(|change| change.is_stopped)
+}
+
+/// Warns of each service that a deployment has stopped, and not started again.
+///
+/// netctl does both, so the service stays stopped if netctl is killed in between. The leader cannot tell that from a
+/// deployment that still runs.
+pub(super) fn warn_of_stopped_services(stored: &Stored, intent: &Intent) -> Vec<Problem> {
+    let mut warnings = Vec::new();
+    for (name, service) in &intent.services {
+        if let Some(stack) = service.spec.labels.get(STACK_LABEL)
+            && let Some(change) = stored.get(&change_key(stack, name))
+            && is_left_stopped(intent, name, change)
+        {
+            let warning = Problem::new(
+                format!("{name} was stopped by a deployment that has not finished"),
+                format!("if that has failed or was interrupted, deploy again, or run `netctl stack rollback {stack}`"),
+            );
+            warnings.push(warning.about_service(name).into_warning());
+        }
+    }
+    warnings
 }
 
 /// Forgets a service that is removed by hand, and with the stack's last service the whole record.
@@ -243,6 +269,10 @@ mod tests {
 
     /// Plays requests of the form `DEPLOYMENT SERVICE IMAGE`, where the deployment `hand` has no number.
     fn play(requests: &str) -> Stored {
+        play_with_intent(requests).0
+    }
+
+    fn play_with_intent(requests: &str) -> (Stored, Intent) {
         let mut stored = Stored::new();
         let mut intent = Intent::default();
         for request in requests.split(", ") {
@@ -256,7 +286,7 @@ mod tests {
                 stored.extend(value.map(|value| (key, value)));
             }
         }
-        stored
+        (stored, intent)
     }
 
     fn write_service(stored: &Stored, intent: &mut Intent, id: Option<u64>, name: Name, image: &str) -> Edits {
@@ -314,6 +344,23 @@ mod tests {
                 None => format!("{name} new"),
             });
             assert_eq!(Vec::from_iter(found).join(", "), expected, "{requests}");
+        }
+    }
+
+    #[test]
+    fn a_service_that_a_deployment_has_left_stopped_gets_a_warning() {
+        for (requests, expected) in [
+            ("2 a 0", 1),
+            ("2 a 0, 2 b 0", 2),
+            ("2 a 0, 3 b v3, close", 1),
+            ("2 a 0, 2 a v2", 0),
+            ("2 a 0, hand a 1", 0),
+            ("2 a 0, hand a rm", 0),
+            ("hand a 0", 0),
+        ] {
+            let (stored, intent) = play_with_intent(&format!("1 a v1, 1 b v1, close, {requests}"));
+            let warnings = warn_of_stopped_services(&stored, &intent);
+            assert_eq!(warnings.len(), expected, "{requests}: {warnings:?}");
         }
     }
 

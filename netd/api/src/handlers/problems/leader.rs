@@ -1,4 +1,4 @@
-//! Fetches the problems of HTTPS, pushed images and pending moves, for `netctl status` and `netctl doctor`.
+//! Fetches the problems of HTTPS, pushed images, pending moves and deployments, for `netctl status` and `netctl doctor`.
 //!
 //! Only the leader runs these controllers, so other nodes ask it at the internal route [`PATH`].
 
@@ -8,7 +8,7 @@ use model::{
     problem::{Cause, Problem, error_lines},
     reasons::v0_5,
 };
-use netd_leader::{images, volumes::pending_moves};
+use netd_leader::{deployments, images, volumes::pending_moves};
 use netd_lifecycle::ClusterMember;
 use netd_manager::Manager;
 use serde::{Deserialize, Serialize};
@@ -45,7 +45,7 @@ impl LeaderProblems {
             https: error_lines(&https),
             images: error_lines(&images),
             moves: error_lines(&moves),
-            details: [https, images, moves].concat(),
+            details: [https, images, moves, deployments::problems(manager)].concat(),
         }
     }
 
