@@ -5,7 +5,8 @@
 //! replay first.
 //!
 //! An input fails if it causes a panic or takes 2 s of CPU time. No target covers the kernel's responses, some of
-//! netd's own small files, or the splitting of single fields in netd-runc, netd-docker-api and netd-docker-driver.
+//! netd's own small files, most responses of netd's API and of dockerd, or the splitting of single fields in netctl,
+//! netd-runc, netd-docker-api and netd-docker-driver.
 #![allow(
     clippy::disallowed_methods,
     reason = "tooling outside the deterministic core: it measures time"

@@ -5,6 +5,7 @@ use super::{
     exit, host_devices,
     id_map::IdMap,
     image,
+    image_origin::Blob,
     log_position::{LogDecoder, LogPosition},
 };
 
@@ -16,6 +17,7 @@ pub(crate) fn open(bytes: &[u8], text: &str) {
     }
     EngineDns::parse(&Vec::from_iter(text.split('\0')), text);
     exit::parse_signal(text);
+    Blob::parse(text);
 
     let (reference, rest) = text.split_once(' ').unwrap_or_default();
     image::shorten_pull_error(rest, reference);

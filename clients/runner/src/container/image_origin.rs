@@ -31,7 +31,7 @@ const REGISTRY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// What the labels of a blob say.
 #[derive(Debug, Default)]
-struct Blob {
+pub(super) struct Blob {
     has_source: bool,
     is_built_here: bool,
     /// Digests.
@@ -40,7 +40,7 @@ struct Blob {
 
 impl Blob {
     /// Reads a row of `ctr content ls`, which ends with the labels.
-    fn parse(row: &str) -> Blob {
+    pub(super) fn parse(row: &str) -> Blob {
         let mut blob = Blob::default();
         for (key, value) in row.split([',', ' ', '\t']).filter_map(|label| label.split_once('=')) {
             blob.has_source |= key.starts_with(SOURCE_LABEL);

@@ -53,6 +53,10 @@ pub(super) fn open(octets: &[u8]) {
     let _ = read::<model::api::PolicyQuestion>(octets);
     let _ = read::<model::api::LogLevel>(octets);
     let _ = read::<model::api::RunnerStatus>(octets);
+    let _ = read::<model::api::ReleaseFiles>(octets);
+    let _ = read::<model::api::StackChange>(octets);
+    let _ = read::<model::api::DataWriter>(octets);
+    let _ = read::<model::replica_files::ExpectedFiles>(octets);
     if let Some(update) = read::<ClusterUpdate>(octets) {
         let mut settings = ClusterSettings::default();
         for (key, value) in &update.set {
@@ -104,6 +108,16 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             "jobs":{"a":{"completed":[[1,2]],"failed":[],"ran_on":{"1":[[1,2]]}}}}"#,
         r#"{"from":0,"to":9,"cluster":"c1","nodes":{},"networks":{},"services":{},"blocks":{},"placements":{},
             "fields":{"cluster":{"example":["a"]},"networks":{"app":{}},"nodes":{"1":null}}}"#,
+        r#"{"from":0,"to":9,"cluster":"c1","nodes":{},"networks":{},"services":{},"blocks":{},"placements":{},
+            "fields":{"cluster":{"strict_protection":true},"replica_files":{"shop/old/1":null,
+            "shop/db/1":{"stack":"shop","service":"db","slot":1,"mount_change":{"former_generation":3},
+            "files":[{"target":"/data","source":"data","node":1,"hostname":"host1","state":"current","revision":7}]}}}}"#,
+        r#"{"service":"db","path":"/data","node":"@2","source":"data"}"#,
+        r#"{"earlier_jobs":["seed"],"secrets":{"key":"YQ=="},"configs":["site"],"modes":{"db":{"policy_in":"enforce"}},
+            "steps":[{"store":{"name":"db","spec":{"replicas":2},"take_routes":true}},{"prune":"old"}]}"#,
+        r#"{"stack":"shop","sources":["data"],"gives_up":["old"],"takes_over":{"db":{"has_left_file":true}}}"#,
+        r#"{"kind":"former","service":"db","is_current":true,"is_orphaned":false,"is_source_handed_over":false,
+            "target":"/data","source":"data","node":1,"hostname":"host1","is_local":true,"directory":{"inode":7}}"#,
     ];
     out.extend(texts.map(|t| t.as_bytes().to_vec()));
     out
@@ -126,6 +140,7 @@ pub(super) fn open_text(octets: &[u8]) {
     let _ = model::Release::read(&text);
     let _ = model::units::parse_size(&text);
     let _ = model::text::decode(octets);
+    let _ = netd_util::escape::lines_with_colors(&text, |_| true);
     let _ = cluster::placement::constraint::Constraint::parse(&text);
     let _ = netd_swarm::time::parse(&text).map(netd_swarm::time::format_nanos);
     let _ = model::settings::parse_time(&text).map(model::settings::show_time);
@@ -163,6 +178,10 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "trusted-proxies=192.0.2.0/24, 2001:db8::1",
         "192.0.2.7,2001:db8::7",
         "volumes=stay",
+        "protection=strict",
+        "acme-dns-wait=2m",
+        "https-access-log=off",
+        "\x1b[1;31mred\x1b[0m\n\x1b[2J",
         "1.5GiB",
         "node.labels.zone!=/^a.*/",
         "2001-09-09T03:46:40.5+02:00",

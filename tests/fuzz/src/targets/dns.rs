@@ -1,9 +1,17 @@
-//! Fuzz targets for DNS: tasks' queries and upstream answers.
+//! Fuzz targets for DNS: tasks' queries, upstream answers, and the stored outline of the cluster's names.
 
-use dns::{NameTable, Transport, View, answer, upstream::UpstreamQuery};
+use dns::{
+    NameTable, Transport, View, answer,
+    outline::{Outline, withhold},
+    upstream::{UpstreamQuery, keep_name_alive, systemd_stub},
+};
 use model::Intent;
 
 use super::{join, pieces, sure};
+
+/// The outline of [`table`], with a public domain as an alias.
+const OUTLINE: &str = r#"{"networks":[{"name":"app","vni":4096,"internal":false}],
+    "subnets":["10.77.0.0/16","fd00:77::/64"],"services":["web"],"aliases":[[4096,"shop.example.com"]]}"#;
 
 fn table() -> (NameTable, View) {
     let json = serde_json::json!({
@@ -52,7 +60,13 @@ pub(super) fn open(octets: &[u8]) {
     let (table, view) = table();
     let mut out = Vec::new();
     answer(&table, &view, query, transport, u32::from(*what), &mut out);
+
+    let outlined = sure(serde_json::from_str::<Outline>(OUTLINE)).into_table();
+    withhold(&outlined, &view, query, transport, &mut out);
+    answer(&outlined, &view, query, transport, u32::from(*what), &mut out);
+
     if let Some(foreign) = UpstreamQuery::parse(query, transport) {
+        let _ = systemd_stub::judge(&foreign, None);
         let _ = (foreign.encode(7), foreign.encode_without_edns(7));
         foreign.reply_with_error(2, &mut out);
     }
@@ -68,6 +82,9 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         ("_8080._tcp.web", 33),
         ("1.0.77.10.in-addr.arpa", 12),
         ("example.com", 15),
+        ("shop.example.com", 6),
+        ("web.1.0123456789abcdefghijklmno", 1),
+        ("printer.local", 1),
         ("", 2),
     ] {
         for edns in [false, true] {
@@ -92,6 +109,10 @@ pub(super) fn open_upstream(octets: &[u8]) {
             let mut out = Vec::new();
             let _ = (a.ttl(), a.truncated(), a.size(), a.has_ns());
             foreign.reply(&a, 1, &mut out);
+            keep_name_alive(&mut out);
+
+            let _ = systemd_stub::judge(&foreign, Some(&a));
+            foreign.reply(&systemd_stub::shorten_denial(a), 1, &mut out);
         }
     }
 }
@@ -106,5 +127,39 @@ pub(super) fn upstream_seeds() -> Vec<Vec<u8>> {
     }
     let mut missing = query("example.com", 1, false);
     missing[2..4].copy_from_slice(&[0x81, 0x83]);
-    vec![join(&[asked.clone(), said]), join(&[asked, missing])]
+
+    // systemd-resolved marks the replies that it makes up itself as authoritative.
+    let mut own_and_empty = query("example.com", 1, false);
+    own_and_empty[2..4].copy_from_slice(&[0x85, 0x80]);
+    let mut own_loopback = own_and_empty.clone();
+    own_loopback[7] = 1;
+    own_loopback.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 127, 0, 0, 2]);
+
+    // The SOA record has the root for both of its names, and then five numbers.
+    let mut missing_with_soa = missing.clone();
+    missing_with_soa[9] = 1;
+    missing_with_soa.extend_from_slice(&[0xc0, 12, 0, 6, 0, 1, 0, 0, 0, 60, 0, 22, 0, 0]);
+    missing_with_soa.extend(60u32.to_be_bytes().repeat(5));
+
+    [said, missing, own_and_empty, own_loopback, missing_with_soa]
+        .map(|reply| join(&[asked.clone(), reply]))
+        .into()
+}
+
+/// Reads the outline that netd stores for its stand-in, and classifies some queries with it.
+pub(super) fn open_outline(octets: &[u8]) {
+    let Ok(outline) = serde_json::from_slice::<Outline>(octets) else {
+        return;
+    };
+    let outlined = outline.into_table();
+
+    let (_, view) = table();
+    let mut out = Vec::new();
+    for name in ["web", "tasks.web.app", "shop.example.com", "1.0.77.10.in-addr.arpa"] {
+        withhold(&outlined, &view, &query(name, 1, false), Transport::Udp, &mut out);
+    }
+}
+
+pub(super) fn outline_seeds() -> Vec<Vec<u8>> {
+    vec![OUTLINE.into()]
 }

@@ -111,6 +111,9 @@ fn sample_rows() -> Vec<Row> {
     extended.ipv4_ports = FromIterator::from_iter([(model::Proto::Tcp, 80..=81), (model::Proto::Udp, 53..=53)]);
     extended.probe_key = Some(ProbeKey([7; 16]));
     extended.namespace_fault = Some(NamespaceFault::NoRoute);
+    extended.unlisted_ports = vec![(model::Proto::Tcp, 443), (model::Proto::Sctp, 9)];
+    extended.has_bound_target = true;
+    extended.is_beside_gateway = true;
     let node = NodeRow {
         hostname: "host2".into(),
         gossip: member(2).addr,

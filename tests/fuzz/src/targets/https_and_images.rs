@@ -23,7 +23,9 @@ pub(super) fn open(bytes: &[u8]) {
         );
         assert!(!key.path.contains(['{', '*', '%', '?', '[', '\\']), "{key:?}");
     }
+    withdraw_first_route(spec);
     let _ = netd_https::password::count_users(bytes);
+    assert!(text.contains(pushed_image::name_for_table(&text)));
     assert!(text.starts_with(pushed_image::short_name(&text)));
     let _ = netd_https::Certificate::parse(bytes, "a.test");
     let _ = netd_https::OrderRecord::decode(bytes);
@@ -41,13 +43,29 @@ pub(super) fn open(bytes: &[u8]) {
             .why
             .contains(char::is_control)
     );
+    let _ = netd_https::lego::explain_timeout(&lines, "lego has timed out");
     let _ = netd_images::Config::parse(bytes.to_vec());
+}
+
+/// Removes a route as a rollback does, which reads the labels again and rewrites them.
+fn withdraw_first_route(mut spec: ServiceSpec) {
+    if https::follow_labels(&mut spec, &ServiceSpec::default()).is_err() {
+        return;
+    }
+
+    if let Some(key) = https::routes_of(&spec).keys().next() {
+        https::remove_route(&mut spec, key);
+    }
+    https::narrow_labels_to_routes(&mut spec);
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
     let examples = [
         "# note\r\nexport EAB_KID = 'a\nb' # c\nEAB_HMAC_KEY=\"-_8\\\"\" \\\n",
         "2026/01/02 03:04:05 Could not obtain certificates:\n\turn:ietf:params:acme:error:dns :: no record",
+        "2026/01/02 03:04:05 [INFO] Found CNAME entry for \"_acme-challenge.a.test.\": \"b.test.\"\n\
+         2026/01/02 03:04:06 [a.test] propagation: time limit exceeded",
+        "a.test=80,b.test=81|password>users|password.b.test>staff|redirect.c.test>https://b.test",
         "shop.test=80, 'https://*.Shop.test./=81'",
         "a.test/api=80|strip-prefix>true|headers.a.test/api>X-A: 1\nServer:|redirect.b.test>http://a.test:81/x?y|upstream>h2c",
         "ann:secret\n# a hash\nbob:$2y$05$abcdefghijklmnopqrstuuWG29KuyeAicPCJODk1zjyGvyQUU2awu",

@@ -15,11 +15,14 @@ mod host_files;
 mod https_and_images;
 mod https_traffic;
 mod image_transfer;
+mod labels;
 mod neighbours;
 mod node_state;
+mod problems;
 mod programs;
 mod raft;
 mod raft_log;
+mod records;
 mod rpc;
 mod rules;
 mod stack_file;
@@ -82,6 +85,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "dns-upstream",
             seeds: dns::upstream_seeds,
             open: dns::open_upstream,
+        },
+        FuzzTarget {
+            name: "dns-outline",
+            seeds: dns::outline_seeds,
+            open: dns::open_outline,
         },
         FuzzTarget {
             name: "exec-stream",
@@ -172,6 +180,21 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "policy",
             seeds: rules::seeds,
             open: rules::open,
+        },
+        FuzzTarget {
+            name: "labels",
+            seeds: labels::seeds,
+            open: labels::open,
+        },
+        FuzzTarget {
+            name: "stored-records",
+            seeds: records::seeds,
+            open: records::open,
+        },
+        FuzzTarget {
+            name: "problems",
+            seeds: problems::seeds,
+            open: problems::open,
         },
         FuzzTarget {
             name: "new-hosts",

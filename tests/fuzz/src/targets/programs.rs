@@ -14,10 +14,14 @@ pub(super) fn netctl_seeds() -> Vec<Vec<u8>> {
         "--sticky source-ip=10m --idle-timeout tcp=1h --allow-from 192.0.2.0/24",
         "--network a --alias a:b --ip 10.0.0.2,10.0.0.3 --vip auto",
         "--egress 192.0.2.7,2001:db8::7",
+        "--allow-link-local 169.254.77.7,fd00:ec2::254",
     ];
     let others = [
         "service create --name=a -p 80:80 nginx:1 -g x",
         "service scale a=2 b=0",
+        "stack deploy -c a.yml --only web --dry-run --detach=false shop",
+        "stack rollback shop",
+        "volume release shop_db /data --node @2 --source data",
         "service logs a --since 2016-12-31T23:59:60.5+01:00",
         "swarm join --token NETD1-a 192.0.2.1:2377",
         "network create -d overlay --subnet 10.0.0.0/24 a",
@@ -42,6 +46,7 @@ pub(super) fn runner_seeds() -> Vec<Vec<u8>> {
         "dockremap:100000:65536\n999:1:2\n",
         "dockerd\0--dns\x00192.0.2.1\0--dns-search=a.example\0",
         "SIGQUIT",
+        "sha256:aa\t1kB\t2 seconds\tcontainerd.io/gc.ref.content.0=sha256:bb,containerd.io/distribution.source.a.test=a",
         r#"{"db.1":10000,"db.2":99000}"#,
         "host:5000/a:1@sha256:ff failed to resolve: host:5000/a@sha256:ff: not found",
         r#"a.example/b {"serveraddress":"https://a.example/v1/"}"#,

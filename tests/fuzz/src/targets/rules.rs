@@ -25,6 +25,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         "nodes label:a=b:1",
         "enforce",
         "169.254.77.7, 169.254.77.8",
+        "169.254.77.7/32 fd00:ec2::254/128",
         "service:nodes network:app",
     ]
     .map(Vec::from)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cluster::addresses::{AddressChange, AddressRequest, Want};
-use cluster::state::{Command, Envelope, InitCluster, JobEnds, NewNode, Secret, State};
+use cluster::state::{Command, Envelope, GuardedRollback, InitCluster, JobEnds, NewNode, Secret, State};
 use model::{
     ClusterSettings, Name, NetworkSpec, NodeId, ServiceSpec, Vni,
     api::{FileKind, FileSpec, Payload},
@@ -52,7 +52,7 @@ fn commands() -> Vec<Command> {
     };
     let worker = NodeId(2);
     let vni = sure(Vni::try_from(77));
-    vec![
+    let mut all: Vec<Command> = vec![
         Command::InitCluster(init),
         Command::AddNode(node(2, Role::Worker)),
         Command::AddNode(node(3, Role::Worker)),
@@ -128,7 +128,12 @@ fn commands() -> Vec<Command> {
     .chain([further_subnet()])
     .chain(single_addresses(sure(Vni::try_from(Vni::FIRST))))
     .chain(volumes_and_restores())
-    .collect()
+    .chain(format_0_6())
+    .collect();
+
+    all.extend(guarded_rollback(all.len() as u64 + 1));
+    all.extend(replica_files());
+    all
 }
 
 fn job_with_a_secret() -> [Command; 5] {
@@ -278,6 +283,80 @@ fn volumes_and_restores() -> Vec<Command> {
     all
 }
 
+/// Finishes the upgrade to 0.6, which starts the record of the replicas' files, and sets that release's fields.
+fn format_0_6() -> [Command; 4] {
+    fn set_fields(patch: ObjectPatch) -> Command {
+        Command::SetFields { patch, command: None }
+    }
+    fn parse_patch<T: FieldSet>(json: &str) -> Patch<T> {
+        let values: T = sure(serde_json::from_str(json));
+        Patch::between(&T::default(), &values)
+    }
+
+    let settings = r#"{"strict_protection":true,"access_log_off":true,"acme_dns_wait_ms":120000,
+        "paused_quarantines":{"named":[[2,1000]]}}"#;
+    let node_fields = r#"{"connects_from":"198.18.1.1"}"#;
+    [
+        set_fields(ObjectPatch::Cluster(parse_patch(r#"{"format":[0,6]}"#))),
+        set_fields(ObjectPatch::Cluster(parse_patch(settings))),
+        set_fields(ObjectPatch::Node(NodeId(1), parse_patch(node_fields))),
+        // Only node 1 remains active, so later commands know where a new replica runs.
+        Command::UpdateNode {
+            node: NodeId(4),
+            update: Availability::Drain.into(),
+        },
+    ]
+}
+
+/// Creates the service `shop_db` at the log index `created_at`, updates it, and rolls that update back.
+fn guarded_rollback(created_at: u64) -> [Command; 3] {
+    let name: Name = sure("shop_db".parse());
+    let json = r#"{"command":["serve"],"replicas":1,"labels":{"com.docker.stack.namespace":"shop"},
+        "annotations":{"netd.stack.takes-over":"{\"shop_old\":{\"has_left_file\":true}}"},
+        "allow_link_local_v6":["fd00:ec2::254"],
+        "run":{"image":"db","mounts":[{"type":"volume","source":"data","target":"/data"}]}}"#;
+    let spec: ServiceSpec = sure(serde_json::from_str(json));
+    let updated = ServiceSpec {
+        command: vec!["fail".into()],
+        ..spec.clone()
+    };
+
+    let updated_at = created_at + 1;
+    [
+        Command::CreateService {
+            name: name.clone(),
+            spec: spec.clone(),
+        },
+        Command::ReplaceService {
+            name: name.clone(),
+            spec: updated,
+            seen: created_at,
+        },
+        Command::RollBackTo(GuardedRollback {
+            service: name,
+            generation: updated_at,
+            seen: updated_at,
+            spec,
+            reason: "exit status 1".into(),
+            kept: vec!["the allow list".into()],
+        }),
+    ]
+}
+
+/// Reports on the files of the service that [`guarded_rollback`] creates, and releases them.
+fn replica_files() -> [Command; 5] {
+    let changes = [
+        r#"{"Inventory":{"node":1,"unnamed":[],"binds":[],"unbound":[]}}"#,
+        r#"{"Used":{"node":1,"uses":[{"service":"shop_db","slot":1,"volume":"data","writes":true}],"unbound":[]}}"#,
+        r#"{"Examined":{"node":1,"seen":999,"findings":[{"service":"shop_db","slot":1,"target":"/data",
+            "source":"data","outcome":{"Started":{"inode":7,"born_ns":9}}}]}}"#,
+        r#"{"Writers":{"node":1,"writers":{"w":null,
+            "data":[{"service":"shop_db","target":"/data","program":"a","variables":"b"}]}}}"#,
+        r#"{"Release":{"service":"shop_db","target":"/data","node":1,"source":"data"}}"#,
+    ];
+    changes.map(|json| Command::Volumes(sure(serde_json::from_str(json))))
+}
+
 fn envelope(n: usize, command: Command) -> Envelope {
     Envelope {
         request: n as u128 + 1,
@@ -338,8 +417,32 @@ pub(super) fn open_snapshot(octets: &[u8]) {
 }
 
 pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
+    // Counting back from the last command keeps the fields of new commands in the seeds.
+    let later_counts = (31..=commands().len()).rev().step_by(3);
     [0, 1, 6, 12, 17, 25, 30]
         .into_iter()
+        .chain(later_counts)
         .map(|n| sure(after(n).encode()))
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster::state::Applied;
+
+    use super::*;
+
+    #[test]
+    fn the_examples_of_release_0_6_take_effect() {
+        let mut state = State::default();
+        for (position, command) in commands().into_iter().enumerate() {
+            let is_rollback = matches!(command, Command::RollBackTo(_));
+            let outcome = state.apply(position as u64 + 1, &envelope(position, command));
+            assert!(!is_rollback || matches!(outcome, Ok((_, Applied::Done))), "{outcome:?}");
+        }
+
+        let intent = state.intent();
+        assert!(intent.fields.cluster.strict_protection);
+        assert!(!intent.fields.cluster.replica_files.is_empty());
+    }
 }
