@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use lab::{Host, eventually};
 use model::fields::{NetworkFields, ServiceFields};
 use serde::de::DeserializeOwned;
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tests::managers::http_within;
 use tests::{create_app_network, start_web, tasks_of};
 
-use crate::stored_formats::fields;
+use crate::stored_formats::{completeness::list_field_names, fields};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -73,7 +73,7 @@ pub(crate) fn fill(manager: &Host, worker: &Host) -> anyhow::Result<()> {
     fields::annotate(manager)?;
     fields::begin_job(manager, &key)?;
     fields::set_fields(manager)?;
-    fields::set_network_fields(manager, worker)?;
+    fields::set_network_fields(manager, worker, "")?;
     fields::set_container_fields(manager)?;
     fields::set_data_fields(manager)?;
     add_networks(manager)?;
@@ -200,13 +200,9 @@ fn run_container(host: &Host, name: &str, spec: Value) -> anyhow::Result<()> {
 
 /// Fails unless each field of the struct `T` is a key of one of `specs`.
 fn ensure_all_fields<T: Debug + DeserializeOwned>(specs: &[Value]) -> anyhow::Result<()> {
-    // serde lists the fields when it refuses a key.
-    let refusal = T::deserialize(json!({"?": 0})).unwrap_err().to_string();
-    let (_, listing) = refusal.split_once("expected one of ").context(refusal.clone())?;
-    let fields = listing.split(", ").map(|field| field.trim_matches('`'));
-    for field in fields.filter(|field| *field != "example") {
+    for field in list_field_names::<T>()? {
         ensure!(
-            specs.iter().any(|spec| spec.get(field).is_some()),
+            specs.iter().any(|spec| spec.get(field.as_str()).is_some()),
             "nothing uses the field {field} of {}; set it in {}",
             std::any::type_name::<T>(),
             file!()

@@ -10,7 +10,10 @@ use serde_json::json;
 use tests::encryption::{provide_wireguard, set_encryption};
 use tests::{inspect_service, managers::http};
 
-use super::fixture::{ADDRESS_MOVES, told, wait_for_stored_intent};
+use super::fixture::{
+    ADDRESS_MOVES, PAUSED_QUARANTINES, PUSHED_IMAGE, VOLUME_WRITERS, has_current_files, told, wait_for_intent,
+    wait_for_stored_intent,
+};
 
 /// Finishes the upgrade of a cluster in which two services share their files, and then keeps an unnamed volume.
 pub(super) fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
@@ -41,10 +44,48 @@ pub(super) fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
     host.stop_runner().map(drop)
 }
 
-/// Stops a worker's netd, and waits until the log says so.
+/// Records the files of the services `diary` and `drafts`, and who has written to the volume of `diary`.
+pub(super) fn record_files(host: &Host) -> anyhow::Result<()> {
+    host.netctl("cluster update protection=strict --detach")?.ok()?;
+    host.start_runner()?;
+    for name in ["diary", "drafts"] {
+        host.script(
+            "netctl service create $1 --volumes stay-all --mount type=volume,source=$1,target=/mnt \
+             -- sh -c 'echo row >/mnt/rows; exec sleep 1000000'",
+            &[name],
+        )?;
+        wait_for_intent(host, "the record of the files", |intent| {
+            has_current_files(intent, name)
+        })?;
+        host.netctl(&format!("service scale {name}=0"))?.ok()?;
+    }
+
+    // The leader learns of the writers when it searches for the volume of a new replica.
+    host.netctl("service scale diary=1")?.ok()?;
+    wait_for_stored_intent(host, VOLUME_WRITERS)?;
+    host.netctl("service scale diary=0")?.ok()?;
+
+    host.stop_runner()?;
+    host.netctl("cluster update protection=standard --detach")?
+        .ok()
+        .map(drop)
+}
+
+/// Stops a worker's netd while it enforces policy on `app`, and waits until the manager has stored the consequences.
+/// It follows [`set_access_fields`].
 pub(super) fn record_outage(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+    worker.attach("far", "app", Some("site"))?;
+    eventually("the manager to know the endpoint", Duration::from_secs(20), || {
+        Ok(!inspect_service(manager, "site")?.backends.is_empty())
+    })?;
+
     worker.stop_netd()?;
-    wait_for_stored_intent(manager, r#""outage":"#)
+    wait_for_stored_intent(manager, r#""outage":"#)?;
+    wait_for_stored_intent(manager, PAUSED_QUARANTINES)?;
+    eventually("the withheld addresses", Duration::from_secs(20), || {
+        Ok(fs::read_to_string(manager.folder().join("state/endpoints.json"))?.contains(r#""withheld":"#))
+    })
+    .map(drop)
 }
 
 /// Creates a secret, a config, and a job with them whose first task has completed.
@@ -91,8 +132,8 @@ pub(crate) fn set_fields(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sets the fields of encryption, of a worker, and of addresses.
-pub(crate) fn set_network_fields(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+/// Sets the fields of encryption, of a worker, and of addresses. The worker joins with the further `join_flags`.
+pub(crate) fn set_network_fields(manager: &Host, worker: &Host, join_flags: &str) -> anyhow::Result<()> {
     provide_wireguard(manager)?;
     provide_wireguard(worker)?;
     manager
@@ -101,10 +142,9 @@ pub(crate) fn set_network_fields(manager: &Host, worker: &Host) -> anyhow::Resul
     set_encryption(manager, "on")?;
     worker.start_netd()?;
     let token = manager.netctl("cluster token worker -q")?.ok()?.stdout;
-    let flags = "--behind-nat --availability drain";
-    worker
-        .netctl(&format!("cluster join {} {} {flags}", token.trim(), manager.v4()))?
-        .ok()?;
+    let flags = format!("--behind-nat --availability drain {join_flags}");
+    let join = format!("cluster join {} {} {flags}", token.trim(), manager.v4());
+    worker.netctl(join.trim_end())?.ok()?;
     for line in [
         "node update n2 --access operate",
         "node rekey n2",
@@ -260,6 +300,38 @@ pub(super) fn record_deployment(host: &Host) -> anyhow::Result<()> {
         let (status, answer) = http(&host.socket(), method, &path, None, &spec.to_string())?;
         ensure!(status == 200, "{answer}");
     }
+    Ok(())
+}
+
+/// Leaves the record of a deployment that has replaced a pushed image.
+pub(super) fn record_rollback_image(host: &Host) -> anyhow::Result<()> {
+    for (id, method, image) in [(1, "PUT", PUSHED_IMAGE), (2, "PATCH", "album:2")] {
+        let spec = json!({
+            "replicas": 0, "runner": "mine", "labels": {model::STACK_LABEL: "album"}, "run": {"image": image},
+        });
+        let path = format!("/v1/services/album_web?resolve_image=false&deployment={id}");
+        let (status, answer) = http(&host.socket(), method, &path, None, &spec.to_string())?;
+        ensure!(status == 200, "{answer}");
+    }
+    Ok(())
+}
+
+/// Removes a stack's service that has an allow list, and deploys a successor, which inherits that list.
+///
+/// This leaves a secret `released-guards.*` of the managers. No reader checks it, because it expires after a week.
+pub(super) fn record_released_guards(host: &Host) -> anyhow::Result<()> {
+    host.netctl(&format!(
+        "service create wiki_admin --replicas 0 --runner mine --label {}=wiki --allow-from 192.0.2.0/24 --detach",
+        model::STACK_LABEL
+    ))?
+    .ok()?;
+    let (status, answer) = http(&host.socket(), "DELETE", "/v1/services/wiki_admin", None, "")?;
+    ensure!(status == 200, "{answer}");
+
+    let successor = json!({"replicas": 0, "runner": "mine", "labels": {model::STACK_LABEL: "wiki"}});
+    let path = "/v1/services/wiki_admin?resolve_image=false";
+    let (status, answer) = http(&host.socket(), "PUT", path, None, &successor.to_string())?;
+    ensure!(status == 200 && answer.contains("inherits"), "{answer}");
     Ok(())
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, eventually};
+use model::{Intent, intent::IntentDelta, replica_files::FilesState};
 use serde_json::Value;
 
 /// A netctl command, and the parts of its output that must not change.
@@ -90,6 +91,17 @@ pub(super) const ALL_DATA: &[Asked] = &[
 ];
 /// Since format 5: the text with which a move begins in the stored intent.
 pub(super) const ADDRESS_MOVES: &str = r#""address_moves":{"203.0.113.7":"#;
+/// Since format 6: the worker's address for its tunnel, which is not the one from which it connects.
+pub(super) const WORKER_DATA_PATH: &str = "198.18.0.85";
+/// Since format 6: the text with which the source of the worker's connection begins in the stored intent.
+pub(super) const CONNECTS_FROM: &str = r#""connects_from":""#;
+/// Since format 6: the same for the pause that the stopped worker, node 2, causes.
+pub(super) const PAUSED_QUARANTINES: &str = r#""paused_quarantines":{"app":[[2,"#;
+/// Since format 6: the same for the writers of a volume's copy.
+pub(super) const VOLUME_WRITERS: &str = r#""writers":[{"service":"diary","target":"/mnt","#;
+/// Since format 6: the image that a rollback of the stack `album` needs.
+pub(super) const PUSHED_IMAGE: &str =
+    "netd.invalid/album:0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a";
 pub(super) const NODE_FIELDS: &[Asked] = &[
     ("node inspect n2 -o json", &["/access"]),
     (
@@ -131,6 +143,38 @@ pub(super) fn wait_for_stored_intent(host: &Host, text: &str) -> anyhow::Result<
         Ok(has_text("state/intent.json") || has_text("state/intent-changes.json"))
     })
     .map(drop)
+}
+
+/// Computes the last intent from the contents of `intent.json` and `intent-changes.json`.
+pub(super) fn parse_intent(snapshot: &str, changes: &str) -> anyhow::Result<Intent> {
+    let mut intent: Intent = serde_json::from_str(snapshot)?;
+    // A running netd may have written only a part of the last line.
+    for line in changes.split_inclusive('\n').filter(|line| line.ends_with('\n')) {
+        let delta: IntentDelta = serde_json::from_str(line)?;
+        intent.apply(delta);
+    }
+    Ok(intent)
+}
+
+/// Waits until the intent on the disk of `host` meets `condition`.
+pub(super) fn wait_for_intent(host: &Host, what: &str, condition: impl Fn(&Intent) -> bool) -> anyhow::Result<()> {
+    eventually(what, Duration::from_secs(30), || {
+        let Ok(snapshot) = fs::read_to_string(host.folder().join("state/intent.json")) else {
+            return Ok(false);
+        };
+        let changes = fs::read_to_string(host.folder().join("state/intent-changes.json")).unwrap_or_default();
+        Ok(condition(&parse_intent(&snapshot, &changes)?))
+    })
+    .map(drop)
+}
+
+/// Whether the log records some files as the data of a replica of `service`.
+pub(super) fn has_current_files(intent: &Intent, service: &str) -> bool {
+    let replicas = intent.fields.cluster.replica_files.values();
+    replicas
+        .filter(|replica| replica.service.as_str() == service)
+        .flat_map(|replica| &replica.files)
+        .any(|files| files.state == FilesState::Current)
 }
 
 pub(super) fn back_up(host: &Host) -> anyhow::Result<PathBuf> {

@@ -25,6 +25,7 @@
 //! Format 3 holds `worker-access` as a secret of the managers, and the value `read` also as the annotation
 //! `netd.confines-workers`. The later field `worker_access` overrides both.
 
+pub(crate) mod completeness;
 pub(crate) mod fields;
 pub(crate) mod fixture;
 mod write;
@@ -41,8 +42,9 @@ use tests::encryption::provide_wireguard;
 use tests::{in_lab, inspect_service, managers::http};
 
 use fixture::{
-    ADDRESS_MOVES, ALL_DATA, Asked, CLUSTER, FIELDS, FILES_AND_JOBS, KEY, NAMED_ANSWERS, NAMED_FACTS, NODE,
-    NODE_FIELDS, NODE_RECORD, RECORDS, RECOVERY, back_up, restore, tar, told, wait_for_stored_intent,
+    ADDRESS_MOVES, ALL_DATA, Asked, CLUSTER, CONNECTS_FROM, FIELDS, FILES_AND_JOBS, KEY, NAMED_ANSWERS, NAMED_FACTS,
+    NODE, NODE_FIELDS, NODE_RECORD, PAUSED_QUARANTINES, PUSHED_IMAGE, RECORDS, RECOVERY, VOLUME_WRITERS, back_up,
+    has_current_files, restore, tar, told, wait_for_intent, wait_for_stored_intent,
 };
 
 fn formats() -> anyhow::Result<Vec<PathBuf>> {
@@ -85,6 +87,10 @@ fn keeps_all_data(format: &Path) -> bool {
     has_named_facts(format) && !format.ends_with("4")
 }
 
+fn has_format_6(format: &Path) -> bool {
+    keeps_all_data(format) && !format.ends_with("5")
+}
+
 fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     let mut then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
     let recovery: Value = serde_json::from_str(&http(&host.socket(), "GET", RECOVERY, None, "")?.1)?;
@@ -111,6 +117,10 @@ fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Resul
 }
 
 fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
+    if has_format_6(format) {
+        // The pause ends when the leader declares the fixture's absent worker dead, so this check comes first.
+        wait_for_stored_intent(host, PAUSED_QUARANTINES)?;
+    }
     same_answers(host, format, asked)?;
     if has_named_facts(format) {
         for (path, texts) in NAMED_ANSWERS {
@@ -133,8 +143,9 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
     if keeps_all_data(format) {
         has_fields_of_format_5(host)?;
     }
-    if keeps_all_data(format) && !format.ends_with("5") {
+    if has_format_6(format) {
         has_guards_of_format_6(host)?;
+        has_files_of_format_6(host)?;
     }
     if !format.ends_with("1") {
         eventually(
@@ -195,9 +206,35 @@ fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
     });
     ensure!(is_kept, "the handover is lost: {handovers:?}");
 
+    let images = tests::managers::fresh(host, "/v1/images/rollbacks")?;
+    ensure!(
+        images.contains(PUSHED_IMAGE),
+        "the image for a rollback is lost: {images}"
+    );
+
+    let successor = inspect_service(host, "wiki_admin")?.service.spec;
+    ensure!(
+        successor.traffic.allow_from.len() == 1 && successor.annotations.contains_key("netd.stack.inherited-guards"),
+        "the inherited guard is lost: {successor:?}"
+    );
+
+    wait_for_stored_intent(host, CONNECTS_FROM)?;
     wait_for_stored_intent(host, r#""strict_protection":true"#)?;
     wait_for_stored_intent(host, r#""acme_dns_wait_ms":120000"#)?;
     wait_for_stored_intent(host, r#""access_log_off":true"#)
+}
+
+fn has_files_of_format_6(host: &Host) -> anyhow::Result<()> {
+    wait_for_stored_intent(host, VOLUME_WRITERS)?;
+    wait_for_intent(
+        host,
+        "the files of keeps and diary, and the release of drafts",
+        |intent| {
+            has_current_files(intent, "keeps")
+                && has_current_files(intent, "diary")
+                && !has_current_files(intent, "drafts")
+        },
+    )
 }
 
 #[test]

@@ -10,12 +10,13 @@ use serde_json::json;
 use tests::{in_lab, managers::http};
 
 use super::fields::{
-    annotate, begin_job, record_deployment, record_outage, set_access_fields, set_container_fields, set_data_fields,
-    set_egress_fields, set_fields, set_fields_of_format_5, set_guards, set_network_fields, set_route_fields,
+    annotate, begin_job, record_deployment, record_files, record_outage, record_released_guards, record_rollback_image,
+    set_access_fields, set_container_fields, set_data_fields, set_egress_fields, set_fields, set_fields_of_format_5,
+    set_guards, set_network_fields, set_route_fields,
 };
 use super::fixture::{
-    ALL_DATA, CLUSTER, FIELDS, FILES_AND_JOBS, KEY, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD, RECORDS, RECOVERY,
-    back_up, restore, tar, told, wait_for_stored_intent,
+    ALL_DATA, CLUSTER, CONNECTS_FROM, FIELDS, FILES_AND_JOBS, KEY, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD,
+    RECORDS, RECOVERY, WORKER_DATA_PATH, back_up, restore, tar, told, wait_for_stored_intent,
 };
 
 /// The folder that a release writes into.
@@ -36,6 +37,14 @@ fn force_snapshot(host: &Host) -> anyhow::Result<()> {
     .map(drop)
 }
 
+/// Runs [`set_network_fields`] with a worker that reports one address, and connects from another.
+fn join_worker_with_two_addresses(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+    worker.script("ip address add $1/32 dev eth0", &[WORKER_DATA_PATH])?;
+    let flags = format!("--advertise-addr {} --data-path-addr {WORKER_DATA_PATH}", worker.v4());
+    set_network_fields(manager, worker, &flags)?;
+    wait_for_stored_intent(manager, CONNECTS_FROM)
+}
+
 /// Run with the programs of a release (`NETD_BIN_DIR`) that writes a new format.
 #[test]
 #[ignore = "writes into the folder that NETD_WRITE_FORMAT names"]
@@ -49,6 +58,9 @@ fn write() {
         n1.netctl(&format!("cluster init --advertise-addr eth0 {settings}"))?
             .ok()?;
         set_fields_of_format_5(n1)?;
+        // This needs netd-run, which must not start the later services. So its commands, `Examined` and `Writers`,
+        // precede the snapshot, and the readers see only their effects.
+        record_files(n1)?;
         // An outside machine in the subnet of `app`. The leader records it before it allocates an address.
         n1.sh("ip neighbour add 10.77.200.9 lladdr 02:00:00:00:00:01 dev eth0")?
             .ok()?;
@@ -70,7 +82,7 @@ fn write() {
         annotate(n1)?;
         begin_job(n1, &key)?;
         set_fields(n1)?;
-        set_network_fields(n1, lab.host("n2")?)?;
+        join_worker_with_two_addresses(n1, lab.host("n2")?)?;
         set_data_fields(n1)?;
         set_access_fields(n1)?;
         set_route_fields(n1)?;
@@ -81,12 +93,16 @@ fn write() {
             let has_job = |file| fs::read_to_string(n1.folder().join(file)).is_ok_and(|view| view.contains("ran_on"));
             Ok(has_job("state/intent.json") || has_job("state/intent-changes.json"))
         })?;
-        // These commands stay in the log, after the snapshot.
+        // No further snapshot is taken, so a reader must replay the following commands.
+        n1.netctl("cluster update snapshot-interval=10000 --detach")?.ok()?;
+        n1.netctl("volume release drafts /mnt")?.ok()?;
         set_container_fields(n1)?;
         n1.netctl("service update device --gateway --detach")?.ok()?;
         n1.netctl("cluster update volumes=stay-all")?.ok()?;
         set_guards(n1)?;
         record_deployment(n1)?;
+        record_rollback_image(n1)?;
+        record_released_guards(n1)?;
         let labels = r#"{"labels":{"late":"yes"},"annotations":{"late":"too"}}"#;
         ensure!(http(&n1.socket(), "PATCH", "/v1/secrets/key", None, labels)?.0 == 200);
         let mut said = json!({});
