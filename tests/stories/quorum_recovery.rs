@@ -267,3 +267,37 @@ fn a_backup_brings_a_cluster_back() {
         Ok(())
     });
 }
+
+#[test]
+fn a_passphrase_with_a_byte_order_mark_opens_old_and_new_backups() {
+    in_cluster("passphrase", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        let path = |name: &str| n1.folder().join(name).display().to_string();
+        std::fs::write(path("marked"), "\u{feff}correct horse")?;
+        std::fs::write(path("plain"), "correct horse\n")?;
+        std::fs::write(path("wrong"), "\u{feff}another horse")?;
+
+        // A key file is taken byte for byte, as release 0.5 took a passphrase.
+        for (backup, flag) in [("old", "--key-file"), ("new", "--passphrase-file")] {
+            n1.netctl(&format!("cluster backup {} {flag} {}", path(backup), path("marked")))?
+                .ok()?;
+        }
+
+        for (backup, passphrase, opens) in [
+            ("old", "marked", true),
+            ("old", "wrong", false),
+            ("new", "marked", true),
+            ("new", "plain", true),
+        ] {
+            let (file, secret) = (path(backup), path(passphrase));
+            let answer = n1.netctl(&format!("cluster restore {file} --dry-run --passphrase-file {secret}"))?;
+            let is_as_expected = if opens {
+                answer.success()
+            } else {
+                answer.stderr.contains("not the passphrase")
+            };
+            ensure!(is_as_expected, "{backup} with {passphrase}: {}", answer.all());
+        }
+        Ok(())
+    });
+}

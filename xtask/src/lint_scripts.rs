@@ -1,5 +1,4 @@
-//! `cargo xtask lint-scripts`: checks the two kinds of scripts that run on other people's machines. actionlint checks
-//! GitHub's workflows, and ShellCheck a release's `install.sh`.
+//! `cargo xtask lint-scripts`: checks GitHub's workflows with actionlint, and a release's `install.sh` with ShellCheck.
 
 use std::process::Command;
 

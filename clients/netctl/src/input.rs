@@ -40,7 +40,8 @@ pub(crate) fn read_through_first_line(source: impl Read) -> io::Result<Vec<u8>> 
     reader.read_until(b'\n', &mut bytes)?;
 
     // In UTF-16, the byte of a line feed is only half of a character.
-    if str::from_utf8(&bytes).is_err() {
+    let is_utf16 = matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    if is_utf16 {
         reader.read_to_end(&mut bytes)?;
     }
     check_length(bytes.len(), MAX_TEXT_BYTES)?;

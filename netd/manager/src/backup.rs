@@ -236,11 +236,11 @@ pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
 
 impl From<BackupError> for ApiError {
     fn from(e: BackupError) -> ApiError {
-        let code = match &e {
-            BackupError::Seal => Code::Internal,
-            _ => Code::Invalid,
-        };
-        e.describe().into_error(code)
+        match e {
+            BackupError::Seal => e.describe().into_error(Code::Internal),
+            BackupError::WrongSecret => e.describe().into_error(Code::Invalid).because("wrong_secret"),
+            _ => e.describe().into_error(Code::Invalid),
+        }
     }
 }
 

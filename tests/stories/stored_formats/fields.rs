@@ -12,7 +12,7 @@ use tests::{inspect_service, managers::http};
 
 use super::fixture::{
     ADDRESS_MOVES, PAUSED_QUARANTINES, PUSHED_IMAGE, VOLUME_WRITERS, has_current_files, told, wait_for_intent,
-    wait_for_stored_intent,
+    wait_for_text_in_intent,
 };
 
 /// Finishes the upgrade of a cluster in which two services share their files, and then keeps an unnamed volume.
@@ -25,7 +25,7 @@ pub(super) fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
         .ok()?;
     }
     // A node lists such pairs at its first start with release 0.5.
-    wait_for_stored_intent(host, "twin2")?;
+    wait_for_text_in_intent(host, "twin2")?;
     host.stop_netd()?;
     fs::remove_file(host.folder().join("state/older-sharers.json"))?;
     host.start_netd()?;
@@ -62,7 +62,7 @@ pub(super) fn record_files(host: &Host) -> anyhow::Result<()> {
 
     // The leader learns of the writers when it searches for the volume of a new replica.
     host.netctl("service scale diary=1")?.ok()?;
-    wait_for_stored_intent(host, VOLUME_WRITERS)?;
+    wait_for_text_in_intent(host, VOLUME_WRITERS)?;
     host.netctl("service scale diary=0")?.ok()?;
 
     host.stop_runner()?;
@@ -80,8 +80,8 @@ pub(super) fn record_outage(manager: &Host, worker: &Host) -> anyhow::Result<()>
     })?;
 
     worker.stop_netd()?;
-    wait_for_stored_intent(manager, r#""outage":"#)?;
-    wait_for_stored_intent(manager, PAUSED_QUARANTINES)?;
+    wait_for_text_in_intent(manager, r#""outage":"#)?;
+    wait_for_text_in_intent(manager, PAUSED_QUARANTINES)?;
     eventually("the withheld addresses", Duration::from_secs(20), || {
         Ok(fs::read_to_string(manager.folder().join("state/endpoints.json"))?.contains(r#""withheld":"#))
     })
@@ -246,7 +246,7 @@ pub(super) fn set_route_fields(host: &Host) -> anyhow::Result<()> {
     });
     let (status, answer) = http(&host.socket(), "PUT", "/v1/services/routed", None, &service.to_string())?;
     ensure!(status == 200, "{answer}");
-    wait_for_stored_intent(host, r#""proxy_ports":{"routed":"#)
+    wait_for_text_in_intent(host, r#""proxy_ports":{"routed":"#)
 }
 
 /// Sets the fields of egress, and of an address that a job moves. netd-run is stopped, so the move stays under way.
@@ -258,7 +258,7 @@ pub(super) fn set_egress_fields(host: &Host) -> anyhow::Result<()> {
     ] {
         host.netctl(line)?.ok()?;
     }
-    wait_for_stored_intent(host, ADDRESS_MOVES)
+    wait_for_text_in_intent(host, ADDRESS_MOVES)
 }
 
 /// Annotates an object of each kind.

@@ -95,9 +95,9 @@ pub(super) const ADDRESS_MOVES: &str = r#""address_moves":{"203.0.113.7":"#;
 pub(super) const WORKER_DATA_PATH: &str = "198.18.0.85";
 /// Since format 6: the text with which the source of the worker's connection begins in the stored intent.
 pub(super) const CONNECTS_FROM: &str = r#""connects_from":""#;
-/// Since format 6: the same for the pause that the stopped worker, node 2, causes.
+/// Since format 6: the text with which the pause for the stopped worker, node 2, begins in the stored intent.
 pub(super) const PAUSED_QUARANTINES: &str = r#""paused_quarantines":{"app":[[2,"#;
-/// Since format 6: the same for the writers of a volume's copy.
+/// Since format 6: the text with which the writers of a volume's copy begin in the stored intent.
 pub(super) const VOLUME_WRITERS: &str = r#""writers":[{"service":"diary","target":"/mnt","#;
 /// Since format 6: the image that a rollback of the stack `album` needs.
 pub(super) const PUSHED_IMAGE: &str =
@@ -137,7 +137,7 @@ pub(super) fn told(host: &Host, asked: &str, part: &str) -> anyhow::Result<Optio
 }
 
 /// For the fields that no route shows.
-pub(super) fn wait_for_stored_intent(host: &Host, text: &str) -> anyhow::Result<()> {
+pub(super) fn wait_for_text_in_intent(host: &Host, text: &str) -> anyhow::Result<()> {
     let has_text = |file| fs::read_to_string(host.folder().join(file)).is_ok_and(|view| view.contains(text));
     eventually(&format!("{text} in the view on disk"), Duration::from_secs(30), || {
         Ok(has_text("state/intent.json") || has_text("state/intent-changes.json"))

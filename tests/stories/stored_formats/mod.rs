@@ -44,7 +44,7 @@ use tests::{in_lab, inspect_service, managers::http};
 use fixture::{
     ADDRESS_MOVES, ALL_DATA, Asked, CLUSTER, CONNECTS_FROM, FIELDS, FILES_AND_JOBS, KEY, NAMED_ANSWERS, NAMED_FACTS,
     NODE, NODE_FIELDS, NODE_RECORD, PAUSED_QUARANTINES, PUSHED_IMAGE, RECORDS, RECOVERY, VOLUME_WRITERS, back_up,
-    has_current_files, restore, tar, told, wait_for_intent, wait_for_stored_intent,
+    has_current_files, restore, tar, told, wait_for_intent, wait_for_text_in_intent,
 };
 
 fn formats() -> anyhow::Result<Vec<PathBuf>> {
@@ -87,7 +87,7 @@ fn keeps_all_data(format: &Path) -> bool {
     has_named_facts(format) && !format.ends_with("4")
 }
 
-fn has_format_6(format: &Path) -> bool {
+fn is_format_6_or_later(format: &Path) -> bool {
     keeps_all_data(format) && !format.ends_with("5")
 }
 
@@ -117,9 +117,9 @@ fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Resul
 }
 
 fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
-    if has_format_6(format) {
+    if is_format_6_or_later(format) {
         // The pause ends when the leader declares the fixture's absent worker dead, so this check comes first.
-        wait_for_stored_intent(host, PAUSED_QUARANTINES)?;
+        wait_for_text_in_intent(host, PAUSED_QUARANTINES)?;
     }
     same_answers(host, format, asked)?;
     if has_named_facts(format) {
@@ -143,7 +143,7 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
     if keeps_all_data(format) {
         has_fields_of_format_5(host)?;
     }
-    if has_format_6(format) {
+    if is_format_6_or_later(format) {
         has_guards_of_format_6(host)?;
         has_files_of_format_6(host)?;
     }
@@ -185,10 +185,10 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
         ensure!(is_kept, "{key} is lost");
     }
 
-    wait_for_stored_intent(host, ADDRESS_MOVES)?;
-    wait_for_stored_intent(host, r#""proxy_ports":{"routed":"#)?;
-    wait_for_stored_intent(host, r#""outside_peers":["10.77.200.9"]"#)?;
-    wait_for_stored_intent(host, r#""older_sharers":{"twin1":"#)
+    wait_for_text_in_intent(host, ADDRESS_MOVES)?;
+    wait_for_text_in_intent(host, r#""proxy_ports":{"routed":"#)?;
+    wait_for_text_in_intent(host, r#""outside_peers":["10.77.200.9"]"#)?;
+    wait_for_text_in_intent(host, r#""older_sharers":{"twin1":"#)
 }
 
 fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
@@ -218,14 +218,14 @@ fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
         "the inherited guard is lost: {successor:?}"
     );
 
-    wait_for_stored_intent(host, CONNECTS_FROM)?;
-    wait_for_stored_intent(host, r#""strict_protection":true"#)?;
-    wait_for_stored_intent(host, r#""acme_dns_wait_ms":120000"#)?;
-    wait_for_stored_intent(host, r#""access_log_off":true"#)
+    wait_for_text_in_intent(host, CONNECTS_FROM)?;
+    wait_for_text_in_intent(host, r#""strict_protection":true"#)?;
+    wait_for_text_in_intent(host, r#""acme_dns_wait_ms":120000"#)?;
+    wait_for_text_in_intent(host, r#""access_log_off":true"#)
 }
 
 fn has_files_of_format_6(host: &Host) -> anyhow::Result<()> {
-    wait_for_stored_intent(host, VOLUME_WRITERS)?;
+    wait_for_text_in_intent(host, VOLUME_WRITERS)?;
     wait_for_intent(
         host,
         "the files of keeps and diary, and the release of drafts",

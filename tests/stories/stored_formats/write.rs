@@ -16,7 +16,7 @@ use super::fields::{
 };
 use super::fixture::{
     ALL_DATA, CLUSTER, CONNECTS_FROM, FIELDS, FILES_AND_JOBS, KEY, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD,
-    RECORDS, RECOVERY, WORKER_DATA_PATH, back_up, restore, tar, told, wait_for_stored_intent,
+    RECORDS, RECOVERY, WORKER_DATA_PATH, back_up, restore, tar, told, wait_for_text_in_intent,
 };
 
 /// The folder that a release writes into.
@@ -42,7 +42,7 @@ fn join_worker_with_two_addresses(manager: &Host, worker: &Host) -> anyhow::Resu
     worker.script("ip address add $1/32 dev eth0", &[WORKER_DATA_PATH])?;
     let flags = format!("--advertise-addr {} --data-path-addr {WORKER_DATA_PATH}", worker.v4());
     set_network_fields(manager, worker, &flags)?;
-    wait_for_stored_intent(manager, CONNECTS_FROM)
+    wait_for_text_in_intent(manager, CONNECTS_FROM)
 }
 
 /// Run with the programs of a release (`NETD_BIN_DIR`) that writes a new format.
@@ -76,7 +76,7 @@ fn write() {
             n1.netctl(line)?.ok()?;
         }
         n1.attach("own", "app", Some("web"))?;
-        wait_for_stored_intent(n1, r#""outside_peers":["10.77.200.9"]"#)?;
+        wait_for_text_in_intent(n1, r#""outside_peers":["10.77.200.9"]"#)?;
         let key = n1.folder().join("key");
         fs::write(&key, KEY)?;
         annotate(n1)?;

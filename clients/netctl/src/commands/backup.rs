@@ -18,6 +18,8 @@ use model::{
     api::{AloneAnswer, Backup, BackupAnswer, BackupView, Restore},
     text,
 };
+use netd_client::Client;
+use serde::de::DeserializeOwned;
 
 use super::{recovery, upgrade::explain_older_netd};
 use crate::{
@@ -29,8 +31,6 @@ use crate::{
 
 /// Variable that holds the passphrase.
 const PASSPHRASE_ENV: &str = "NETD_BACKUP_PASSPHRASE";
-/// Opens a backup and describes it, but changes nothing.
-const PREVIEW_PATH: &str = "/v1/cluster/restore/preview";
 /// Maximum size of a key file, in bytes.
 const MAX_KEY_BYTES: usize = 64 << 10;
 /// In Base64, this fills the 256 MiB that netd accepts in a request to restore.
@@ -117,30 +117,37 @@ fn read_key(path: &Path, long_key: LongKey) -> Result<Vec<u8>, ApiError> {
 }
 
 /// The secrets that the user's key file or passphrase stands for, in Base64.
+#[derive(Debug)]
 struct Candidates {
-    /// The secret that seals new backups. It is an error if the passphrase is not text.
-    current: Result<String, ApiError>,
+    /// The secret that seals new backups.
+    current: String,
     /// The secret that releases before 0.6 used, if it differs. They did not decode a passphrase, so a byte order
     /// mark, for example, became part of it.
     former: Option<String>,
 }
 
 impl Candidates {
-    /// Takes the first line of `bytes` as the passphrase.
-    fn from_passphrase(bytes: &[u8]) -> Candidates {
-        let current = text::decode(bytes).map(|decoded| encode_first_line(&decoded));
-        let former = str::from_utf8(bytes).ok().map(encode_first_line);
-        let is_unchanged = former.as_ref() == current.as_ref().ok();
+    fn only(current: String) -> Candidates {
+        Candidates { current, former: None }
+    }
 
-        Candidates {
-            current: current.map_err(|why| {
-                ApiError::new(
-                    Code::Invalid,
-                    format!("cannot read the passphrase: {why}"),
-                    "save it as UTF-8, or give a binary key with --key-file",
-                )
-            }),
-            former: if is_unchanged { None } else { former },
+    /// Takes the first line of `bytes` as the passphrase.
+    fn from_passphrase(bytes: &[u8]) -> Result<Candidates, ApiError> {
+        let decoded = text::decode(bytes).map(|decoded| encode_first_line(&decoded));
+        let undecoded = str::from_utf8(bytes).ok().map(encode_first_line);
+
+        match (decoded, undecoded) {
+            (Ok(current), undecoded) => {
+                let former = undecoded.filter(|undecoded| *undecoded != current);
+                Ok(Candidates { current, former })
+            }
+            // Earlier releases have accepted it, although it has zero bytes.
+            (Err(_), Some(undecoded)) => Ok(Candidates::only(undecoded)),
+            (Err(why), None) => Err(ApiError::new(
+                Code::Invalid,
+                format!("cannot read the passphrase: {why}"),
+                "save it as UTF-8, or give a binary key with --key-file",
+            )),
         }
     }
 }
@@ -152,10 +159,7 @@ fn encode_first_line(text: &str) -> String {
 impl Secret {
     fn read(&self, long_key: LongKey) -> Result<Candidates, ApiError> {
         if let Some(path) = &self.key_file {
-            return Ok(Candidates {
-                current: Ok(BASE64.encode(read_key(path, long_key)?)),
-                former: None,
-            });
+            return Ok(Candidates::only(BASE64.encode(read_key(path, long_key)?)));
         }
 
         let bytes = match &self.passphrase_file {
@@ -173,7 +177,7 @@ impl Secret {
                 )
             })?,
         };
-        Ok(Candidates::from_passphrase(&bytes))
+        Candidates::from_passphrase(&bytes)
     }
 }
 
@@ -186,7 +190,7 @@ pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> CommandResult {
         ));
     }
 
-    let secret = args.secret.read(LongKey::Refuse)?.current?;
+    let secret = args.secret.read(LongKey::Refuse)?.current;
     let mut progress = Progress::new(cx.out);
     progress.set_status("sealing a backup");
     let client = cx.client.clone().with_timeout(args.timeout);
@@ -235,26 +239,19 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
     let file = input::read_file(&args.file, MAX_BACKUP_BYTES).map_err(|e| file_error("read", &args.file, &e))?;
-    let candidates = args.secret.read(LongKey::Truncate)?;
-    let mut body = Restore {
-        secret: String::new(),
+    let Candidates { current, former } = args.secret.read(LongKey::Truncate)?;
+    let body = Restore {
+        secret: current,
         file: BASE64.encode(file),
         advertise_addr: args.advertise_addr,
         force: args.force,
     };
 
     let client = cx.client.clone().with_timeout(args.timeout);
-    let mut has_former_secret = false;
-    if let Some(former) = candidates.former {
-        body.secret = former;
-        has_former_secret = client.post::<BackupView>(PREVIEW_PATH, &body).await.is_ok();
-    }
-    if !has_former_secret {
-        body.secret = candidates.current?;
-    }
-
     if args.dry_run {
-        let view: BackupView = client.post(PREVIEW_PATH, &body).await.map_err(explain_older_netd)?;
+        let view: BackupView = post_backup(&client, "/v1/cluster/restore/preview", body, former)
+            .await
+            .map_err(explain_older_netd)?;
         return cx
             .out
             .print_result(&recovery::describe_backup(&view), &view.cluster, &view);
@@ -262,9 +259,29 @@ pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
 
     let mut progress = Progress::new(cx.out);
     progress.set_status("restoring");
-    let answer: AloneAnswer = client.post("/v1/cluster/restore", &body).await?;
+    let answer: AloneAnswer = post_backup(&client, "/v1/cluster/restore", body, former).await?;
     recovery::await_survivors(cx, args.timeout, &mut progress).await;
     print_sole_manager(cx, &answer)
+}
+
+/// Posts a backup, and repeats that with `former_secret` if netd refuses it. netd opens a backup before it changes
+/// anything.
+async fn post_backup<T: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    body: Restore,
+    former_secret: Option<String>,
+) -> Result<T, ApiError> {
+    match (client.post(path, &body).await, former_secret) {
+        // Releases before 0.6 give no reason for a wrong secret, so any such refusal counts.
+        (Err(first), Some(secret)) if first.code == Code::Invalid => {
+            match client.post(path, &Restore { secret, ..body }).await {
+                Err(second) if second.reason == "wrong_secret" => Err(first),
+                result => result,
+            }
+        }
+        (result, _) => result,
+    }
 }
 
 /// Recovers a cluster that has lost its quorum, from the state of this manager.
@@ -308,7 +325,7 @@ mod tests {
     }
 
     fn read_passphrase(saved: &[u8]) -> Candidates {
-        Candidates::from_passphrase(&input::read_through_first_line(saved).unwrap())
+        Candidates::from_passphrase(&input::read_through_first_line(saved).unwrap()).unwrap()
     }
 
     #[test]
@@ -323,7 +340,7 @@ mod tests {
             Vec::from_iter(windows.encode_utf16().flat_map(u16::to_le_bytes)),
             Vec::from_iter(windows.encode_utf16().flat_map(u16::to_be_bytes)),
         ] {
-            let secret = read_passphrase(&saved).current.unwrap();
+            let secret = read_passphrase(&saved).current;
             assert_eq!(secret, BASE64.encode(passphrase), "{saved:?}");
         }
     }
@@ -331,11 +348,10 @@ mod tests {
     #[test]
     fn an_undecoded_passphrase_still_opens_an_old_backup() {
         assert_eq!(read_passphrase(b"horse\r\n").former, None);
-        for line in ["\u{feff}horse", "horse\r", "h\0o\0"] {
+        for line in ["\u{feff}horse", "horse\r"] {
             assert_eq!(read_passphrase(line.as_bytes()).former, Some(BASE64.encode(line)));
         }
 
-        let refusal = read_passphrase(b"h\0o\0").current.unwrap_err();
-        assert!(refusal.message.contains("zero bytes"));
+        assert_eq!(read_passphrase(b"h\0o\0").current, BASE64.encode("h\0o\0"));
     }
 }

@@ -20,7 +20,7 @@ mod records;
 
 use std::collections::BTreeMap;
 
-use cluster::state::Command;
+use cluster::state::{Command, State};
 use model::{ApiError, Name, api::DeploymentRecord, problem::Problem};
 use netd_manager::Manager;
 use records::Edits;
@@ -50,26 +50,29 @@ impl Retraction {
 /// Records a write before it is proposed. A rollback skips a recorded write that never took effect, but could not know
 /// of an unrecorded one.
 ///
-/// `deployment` is the number that the client has given its deployment. Without one, only a removal affects the record.
+/// `deployment` is the number that the client has given its deployment. A write without one affects the record only
+/// if it removes the service, or ends a deployment's stop.
 pub async fn record(
     manager: &Manager,
     deployment: Option<u64>,
     name: &Name,
     write: ServiceWrite<'_>,
 ) -> Result<Retraction, ApiError> {
+    let find_edits = |state: &State| match deployment {
+        Some(id) => records::record_write(state.secrets(), &state.intent(), id, name, write),
+        None => records::record_write_by_hand(state.secrets(), &state.intent(), name, write),
+    };
     if deployment.is_some() {
         require_format(manager)?;
-    } else if !matches!(write, ServiceWrite::Remove) {
+    } else if !matches!(write, ServiceWrite::Remove) && manager.store.with(find_edits).is_empty() {
+        // Most writes by hand change no record, and need not wait for the lock.
         return Ok(Retraction::default());
     }
 
     let _editing = EDITING.lock().await;
     let (edits, inverse) = manager.store.with(|state| {
         let stored = state.secrets();
-        let edits = match deployment {
-            Some(id) => records::record_write(stored, &state.intent(), id, name, write),
-            None => records::forget_service(stored, &state.intent(), name),
-        };
+        let edits = find_edits(state);
         let inverse = edits
             .keys()
             .map(|key| (key.clone(), stored.get(key).cloned()))

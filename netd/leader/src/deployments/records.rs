@@ -39,6 +39,15 @@ pub enum ServiceWrite<'a> {
     Remove,
 }
 
+/// Returns the edits for a write that belongs to no deployment.
+pub(super) fn record_write_by_hand(stored: &Stored, intent: &Intent, name: &Name, write: ServiceWrite<'_>) -> Edits {
+    match write {
+        ServiceWrite::Remove => forget_service(stored, intent, name),
+        ServiceWrite::Store(spec) if spec.replicas == 0 => Edits::new(),
+        ServiceWrite::Store(_) | ServiceWrite::Scale(_) => end_stop(stored, intent, name),
+    }
+}
+
 /// Fails if a part of the record is unreadable, since a rollback of the rest would mix two releases of the stack.
 pub(super) fn read(stored: &Stored, stack: &str) -> Result<DeploymentRecord, ApiError> {
     let open_id = stored.get(&open_key(stack)).map(decode).transpose();
@@ -96,7 +105,13 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
         return edits;
     };
     if matches!((&current, &after), (Some(current), Some(after)) if !differs(current, after)) {
-        return edits;
+        // A repeated attempt stops the service again, but a file with 0 replicas means it to stay stopped.
+        let is_repeated_stop = matches!(write, ServiceWrite::Scale(0));
+        return if is_repeated_stop {
+            edits
+        } else {
+            end_stop(stored, intent, name)
+        };
     }
 
     if stored.get(&open_key(&stack)).and_then(|value| decode(value).ok()) != Some(id) {
@@ -161,6 +176,23 @@ fn is_left_stopped(intent: &Intent, name: &Name, change: &Secret) -> bool {
     has_no_replicas && decode::<RecordedChange>(change).is_ok_and(|change| change.is_stopped)
 }
 
+/// Notes that the service's replicas are no longer those of a deployment's stop, because somebody has chosen them.
+///
+/// The rest of its recorded change stays, for a rollback.
+fn end_stop(stored: &Stored, intent: &Intent, name: &Name) -> Edits {
+    let mut edits = Edits::new();
+    if let Some(service) = intent.services.get(name)
+        && let Some(stack) = service.spec.labels.get(STACK_LABEL)
+        && let key = change_key(stack, name)
+        && let Some(Ok(mut change)) = stored.get(&key).map(decode::<RecordedChange>)
+        && change.is_stopped
+    {
+        change.is_stopped = false;
+        edits.insert(key, encode(&change));
+    }
+    edits
+}
+
 /// Warns of each service that a deployment has stopped, and not started again.
 ///
 /// netctl does both, so the service stays stopped if netctl is killed in between. The leader cannot tell that from a
@@ -174,7 +206,7 @@ pub(super) fn warn_of_stopped_services(stored: &Stored, intent: &Intent) -> Vec<
         {
             let warning = Problem::new(
                 format!("{name} was stopped by a deployment that has not finished"),
-                format!("if that has failed or was interrupted, deploy again, or run `netctl stack rollback {stack}`"),
+                format!("if that has failed or was interrupted, deploy again, or run `netctl service scale {name}=N`"),
             );
             warnings.push(warning.about_service(name).into_warning());
         }
@@ -183,7 +215,7 @@ pub(super) fn warn_of_stopped_services(stored: &Stored, intent: &Intent) -> Vec<
 }
 
 /// Forgets a service that is removed by hand, and with the stack's last service the whole record.
-pub(super) fn forget_service(stored: &Stored, intent: &Intent, name: &Name) -> Edits {
+fn forget_service(stored: &Stored, intent: &Intent, name: &Name) -> Edits {
     let mut edits = Edits::new();
     let spec = intent.services.get(name).map(|service| &service.spec);
     let Some((spec, stack)) = spec.and_then(|spec| Some((spec, spec.labels.get(STACK_LABEL)?))) else {
@@ -268,6 +300,8 @@ mod tests {
     use super::*;
 
     /// Plays requests of the form `DEPLOYMENT SERVICE IMAGE`, where the deployment `hand` has no number.
+    ///
+    /// An image that ends in `x0` gets no replicas, and a number in its place scales the service.
     fn play(requests: &str) -> Stored {
         play_with_intent(requests).0
     }
@@ -290,17 +324,17 @@ mod tests {
     }
 
     fn write_service(stored: &Stored, intent: &mut Intent, id: Option<u64>, name: Name, image: &str) -> Edits {
-        let spec = json!({"replicas": 1, "labels": {STACK_LABEL: "shop"}, "run": {"image": image}});
+        let (image, replicas) = image.strip_suffix("x0").map_or((image, 1), |image| (image, 0));
+        let spec = json!({"replicas": replicas, "labels": {STACK_LABEL: "shop"}, "run": {"image": image}});
         let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
         let write = match image.parse() {
             Ok(replicas) => ServiceWrite::Scale(replicas),
             Err(_) if image == "rm" => ServiceWrite::Remove,
             Err(_) => ServiceWrite::Store(&spec),
         };
-        let edits = match (id, write) {
-            (Some(id), _) => record_write(stored, intent, id, &name, write),
-            (None, ServiceWrite::Remove) => forget_service(stored, intent, &name),
-            (None, _) => Edits::new(),
+        let edits = match id {
+            Some(id) => record_write(stored, intent, id, &name, write),
+            None => record_write_by_hand(stored, intent, &name, write),
         };
 
         match write {
@@ -354,7 +388,12 @@ mod tests {
             ("2 a 0, 2 b 0", 2),
             ("2 a 0, 3 b v3, close", 1),
             ("2 a 0, 2 a v2", 0),
-            ("2 a 0, hand a 1", 0),
+            ("2 a 0, 2 a 0", 1),
+            ("2 a 0, 3 a v1x0", 0),
+            ("2 a 0, hand a v2x0", 1),
+            ("2 a 0, hand a 0", 0),
+            ("2 a 0, hand a 1, hand a 0", 0),
+            ("2 a 0, hand a v1, hand a v1x0", 0),
             ("2 a 0, hand a rm", 0),
             ("hand a 0", 0),
         ] {

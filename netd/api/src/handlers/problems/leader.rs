@@ -1,4 +1,5 @@
-//! Fetches the problems of HTTPS, pushed images, pending moves and deployments, for `netctl status` and `netctl doctor`.
+//! Fetches the problems of HTTPS, pushed images, pending moves and deployments, for `netctl status`. `netctl doctor`
+//! shows those of HTTPS and images too.
 //!
 //! Only the leader runs these controllers, so other nodes ask it at the internal route [`PATH`].
 
@@ -68,7 +69,8 @@ pub(crate) async fn get(State(daemon): State<ApiState>) -> Result<Answer<LeaderP
     Ok(Answer(LeaderProblems::collect(&member, &*member.manager()?)))
 }
 
-/// Returns the leader's problems on any node. Does not ask if the cluster uses neither HTTPS nor images.
+/// Returns the leader's problems on any node. Does not ask if the cluster has neither routes nor containers, since
+/// all of these problems need one of the two.
 pub(crate) async fn read(member: &ClusterMember) -> Result<Vec<Problem>, ApiError> {
     let intent = member.intent();
     let uses_images = intent
