@@ -189,7 +189,8 @@ pub(crate) fn large_packets_pass(lab: &Lab) -> anyhow::Result<()> {
 
     let n1 = lab.host("n1")?;
     exchange(n1, None, "5000", &places, TRANSLATED)?;
-    n1.sh(&format!("ip route add {} dev eth0 mtu lock 1280", client.v6()))?
+    // The task is told 28 bytes less, and some kernels ignore an IPv4 path MTU below 1280.
+    n1.sh(&format!("ip route add {} dev eth0 mtu lock 1312", client.v6()))?
         .ok()?;
     exchange(client, None, "5000", &places, TRANSLATED)
 }
