@@ -31,6 +31,8 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Flows per sample. The chance that they all miss a given one of two backends is 2^-64.
 const FLOWS: usize = 64;
 const MARK: u32 = 0x6e00_0001;
+/// The numbers of the two backends and of the VIP.
+const HOSTS: [u16; 3] = [1, 2, 99];
 
 /// The address that clients ask for; nobody listens there.
 fn vip(family: Family) -> SocketAddr {
@@ -48,16 +50,30 @@ fn world(test: impl FnOnce(&mut Ipvs) + Send) {
                 tentative: false,
             })
         };
-        let all = FAMILIES.iter().flat_map(|family| [1, 2, 99].map(|n| (*family, n)));
+        let all = FAMILIES.iter().flat_map(|family| HOSTS.map(|n| (*family, n)));
         Rtnl::open()
             .unwrap()
             .execute_all(&all.map(address).collect::<Vec<_>>())
             .unwrap();
+        HOSTS.into_iter().for_each(wait_for_ipv6_route);
+
         let mut ipvs = Ipvs::open().unwrap();
         sysctl::set("net/ipv4/vs/expire_nodest_conn", "1").unwrap();
         test(&mut ipvs);
     })
     .unwrap();
+}
+
+/// Waits until a datagram reaches the address. The kernel adds its local route only after it has acknowledged it.
+fn wait_for_ipv6_route(n: u16) {
+    let socket = UdpSocket::bind("[::]:0").unwrap();
+    socket.set_read_timeout(Some(Duration::from_millis(10))).unwrap();
+    let to = SocketAddr::new(dest(Family::V6, n).address, socket.local_addr().unwrap().port());
+
+    let start = Instant::now();
+    while let Err(e) = socket.send_to(&[7], to).and_then(|_| socket.recv(&mut [0])) {
+        assert!(start.elapsed() < PATIENCE, "{to}: {e}");
+    }
 }
 
 /// Backends 1 and 2 with these weights, `None`: not there.
@@ -143,14 +159,12 @@ impl Tcp {
         Ok(Flow(near, far, at))
     }
 
-    /// How many of [`FLOWS`] new flows each backend gets, and how many nobody.
-    fn spread(&self) -> ([usize; 2], usize) {
-        let mut got = ([0; 2], 0);
+    /// How many of [`FLOWS`] new flows each backend gets. Every flow must reach one.
+    fn spread(&self) -> [usize; 2] {
+        let mut got = [0; 2];
         for _ in 0..FLOWS {
-            match self.flow() {
-                Ok(Flow(.., at)) => got.0[at] += 1,
-                Err(_) => got.1 += 1,
-            }
+            let Flow(.., at) = self.flow().unwrap();
+            got[at] += 1;
         }
         got
     }
@@ -201,14 +215,14 @@ fn a_backend_that_drains_takes_no_new_flow_keeps_its_own_and_costs_none() {
             world(|ipvs| {
                 let tcp = Tcp::new(family);
                 bring(ipvs, family, scheduler, [Some(1), Some(1)]);
-                let (both, none) = tcp.spread();
-                assert!(both[0] > 0 && both[1] > 0 && none == 0, "{both:?} {none}");
+                let both = tcp.spread();
+                assert!(both[0] > 0 && both[1] > 0, "{both:?}");
                 let mut held = std::iter::repeat_with(|| tcp.flow().unwrap())
                     .find(|f| f.2 == 0)
                     .unwrap();
 
                 bring(ipvs, family, scheduler, [Some(0), Some(1)]);
-                assert_eq!(tcp.spread(), ([0, FLOWS], 0));
+                assert_eq!(tcp.spread(), [0, FLOWS]);
                 held.echo().unwrap();
 
                 // Each flow and its packets are counted.
@@ -224,8 +238,8 @@ fn a_backend_that_drains_takes_no_new_flow_keeps_its_own_and_costs_none() {
 
                 // It comes back.
                 bring(ipvs, family, scheduler, [Some(1), Some(1)]);
-                let (both, none) = tcp.spread();
-                assert!(both[0] > 0 && both[1] > 0 && none == 0, "{both:?} {none}");
+                let both = tcp.spread();
+                assert!(both[0] > 0 && both[1] > 0, "{both:?}");
                 held.echo().unwrap();
 
                 // Removing the backend cuts its flow, and the client notices.
@@ -233,14 +247,14 @@ fn a_backend_that_drains_takes_no_new_flow_keeps_its_own_and_costs_none() {
                 bring(ipvs, family, scheduler, [None, Some(1)]);
                 forgotten(family, 1);
                 assert!(remembered(family, 2) > 0, "of the other all are");
-                assert_eq!(tcp.spread(), ([0, FLOWS], 0));
+                assert_eq!(tcp.spread(), [0, FLOWS]);
                 let cut = held.ask().unwrap_err();
                 assert_eq!(cut.kind(), ErrorKind::ConnectionReset, "{cut}");
 
                 // And it comes back again.
                 bring(ipvs, family, scheduler, [Some(1), Some(1)]);
-                let (both, none) = tcp.spread();
-                assert!(both[0] > 0 && both[1] > 0 && none == 0, "{both:?} {none}");
+                let both = tcp.spread();
+                assert!(both[0] > 0 && both[1] > 0, "{both:?}");
             });
         }
     }
