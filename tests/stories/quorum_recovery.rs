@@ -298,6 +298,13 @@ fn a_passphrase_with_a_byte_order_mark_opens_old_and_new_backups() {
             };
             ensure!(is_as_expected, "{backup} with {passphrase}: {}", answer.all());
         }
+
+        // netd opens a backup before it looks at the node, so these refusals show that the secret was right.
+        for backup in ["old", "new"] {
+            let (file, secret) = (path(backup), path("marked"));
+            let refused = n1.netctl(&format!("cluster restore {file} --passphrase-file {secret}"))?;
+            ensure!(refused.stderr.contains("in cluster"), "{backup}: {}", refused.stderr);
+        }
         Ok(())
     });
 }

@@ -26,6 +26,7 @@ use crate::{
     CommandResult,
     context::{Context, parse_duration},
     input,
+    output::stderr,
     progress::Progress,
 };
 
@@ -117,7 +118,6 @@ fn read_key(path: &Path, long_key: LongKey) -> Result<Vec<u8>, ApiError> {
 }
 
 /// The secrets that the user's key file or passphrase stands for, in Base64.
-#[derive(Debug)]
 struct Candidates {
     /// The secret that seals new backups.
     current: String,
@@ -141,8 +141,13 @@ impl Candidates {
                 let former = undecoded.filter(|undecoded| *undecoded != current);
                 Ok(Candidates { current, former })
             }
-            // Earlier releases have accepted it, although it has zero bytes.
-            (Err(_), Some(undecoded)) => Ok(Candidates::only(undecoded)),
+            // Valid UTF-8 fails to decode only for its zero bytes. Earlier releases have accepted those.
+            (Err(_), Some(undecoded)) => {
+                stderr(
+                    "warning: the passphrase has zero bytes, so typing it will not open the backup; save it as UTF-8\n",
+                );
+                Ok(Candidates::only(undecoded))
+            }
             (Err(why), None) => Err(ApiError::new(
                 Code::Invalid,
                 format!("cannot read the passphrase: {why}"),
@@ -249,7 +254,7 @@ pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
 
     let client = cx.client.clone().with_timeout(args.timeout);
     if args.dry_run {
-        let view: BackupView = post_backup(&client, "/v1/cluster/restore/preview", body, former)
+        let view: BackupView = post_restore(&client, "/v1/cluster/restore/preview", body, former)
             .await
             .map_err(explain_older_netd)?;
         return cx
@@ -259,14 +264,14 @@ pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
 
     let mut progress = Progress::new(cx.out);
     progress.set_status("restoring");
-    let answer: AloneAnswer = post_backup(&client, "/v1/cluster/restore", body, former).await?;
+    let answer: AloneAnswer = post_restore(&client, "/v1/cluster/restore", body, former).await?;
     recovery::await_survivors(cx, args.timeout, &mut progress).await;
     print_sole_manager(cx, &answer)
 }
 
-/// Posts a backup, and repeats that with `former_secret` if netd refuses it. netd opens a backup before it changes
+/// Posts a request to restore or preview, and repeats it with `former_secret` if netd refuses it. netd opens a backup before it changes
 /// anything.
-async fn post_backup<T: DeserializeOwned>(
+async fn post_restore<T: DeserializeOwned>(
     client: &Client,
     path: &str,
     body: Restore,
@@ -276,6 +281,7 @@ async fn post_backup<T: DeserializeOwned>(
         // Releases before 0.6 give no reason for a wrong secret, so any such refusal counts.
         (Err(first), Some(secret)) if first.code == Code::Invalid => {
             match client.post(path, &Restore { secret, ..body }).await {
+                // The first secret may have been right, and its error then has the real cause.
                 Err(second) if second.reason == "wrong_secret" => Err(first),
                 result => result,
             }

@@ -64,7 +64,7 @@ fn world(test: impl FnOnce(&mut Ipvs) + Send) {
     .unwrap();
 }
 
-/// Waits until a datagram reaches the address. The kernel adds its local route only after it has acknowledged it.
+/// Waits until a datagram reaches host `n`. The kernel acknowledges a new IPv6 address before its local route exists.
 fn wait_for_ipv6_route(n: u16) {
     let socket = UdpSocket::bind("[::]:0").unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(10))).unwrap();

@@ -51,7 +51,7 @@ impl Retraction {
 /// of an unrecorded one.
 ///
 /// `deployment` is the number that the client has given its deployment. A write without one affects the record only
-/// if it removes the service, or ends a deployment's stop.
+/// if it removes the service, or starts one that a deployment has stopped.
 pub async fn record(
     manager: &Manager,
     deployment: Option<u64>,

@@ -43,7 +43,8 @@ pub enum ServiceWrite<'a> {
 pub(super) fn record_write_by_hand(stored: &Stored, intent: &Intent, name: &Name, write: ServiceWrite<'_>) -> Edits {
     match write {
         ServiceWrite::Remove => forget_service(stored, intent, name),
-        ServiceWrite::Store(spec) if spec.replicas == 0 => Edits::new(),
+        // Any edit of a stopped service sends its 0 replicas back, so they are no choice of the user's.
+        ServiceWrite::Store(ServiceSpec { replicas: 0, .. }) | ServiceWrite::Scale(0) => Edits::new(),
         ServiceWrite::Store(_) | ServiceWrite::Scale(_) => end_stop(stored, intent, name),
     }
 }
@@ -104,14 +105,15 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
     else {
         return edits;
     };
-    if matches!((&current, &after), (Some(current), Some(after)) if !differs(current, after)) {
-        // A repeated attempt stops the service again, but a file with 0 replicas means it to stay stopped.
-        let is_repeated_stop = matches!(write, ServiceWrite::Scale(0));
-        return if is_repeated_stop {
-            edits
-        } else {
-            end_stop(stored, intent, name)
-        };
+    let key = change_key(&stack, name);
+    let is_unchanged = matches!((&current, &after), (Some(current), Some(after)) if !differs(current, after));
+    // A file with 0 replicas changes nothing in a stopped service, but finishes its deployment.
+    let ends_stop = matches!(write, ServiceWrite::Store(_))
+        && stored
+            .get(&key)
+            .is_some_and(|change| is_left_stopped(intent, name, change));
+    if is_unchanged && !ends_stop {
+        return edits;
     }
 
     if stored.get(&open_key(&stack)).and_then(|value| decode(value).ok()) != Some(id) {
@@ -119,7 +121,6 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
         edits = begin_record(stored, intent, &stack, id);
     }
 
-    let key = change_key(&stack, name);
     let earlier = stored.get(&key).filter(|_| !edits.contains_key(&key));
     let Ok(earlier) = earlier.map(decode::<RecordedChange>).transpose() else {
         // The state before the first attempt is unknown. The value stays, so that a rollback reports it.
@@ -167,7 +168,7 @@ fn begin_record(stored: &Stored, intent: &Intent, stack: &str, id: u64) -> Edits
     edits
 }
 
-/// Whether the recorded `change` has scaled the service to 0, and nobody has given it replicas since.
+/// Whether the recorded `change` is a deployment's stop, and the service still has no replicas.
 fn is_left_stopped(intent: &Intent, name: &Name, change: &Secret) -> bool {
     let has_no_replicas = intent
         .services
@@ -176,9 +177,7 @@ fn is_left_stopped(intent: &Intent, name: &Name, change: &Secret) -> bool {
     has_no_replicas && decode::<RecordedChange>(change).is_ok_and(|change| change.is_stopped)
 }
 
-/// Notes that the service's replicas are no longer those of a deployment's stop, because somebody has chosen them.
-///
-/// The rest of its recorded change stays, for a rollback.
+/// Clears `is_stopped` in the service's recorded change, because somebody has started the service by hand.
 fn end_stop(stored: &Stored, intent: &Intent, name: &Name) -> Edits {
     let mut edits = Edits::new();
     if let Some(service) = intent.services.get(name)
@@ -206,7 +205,9 @@ pub(super) fn warn_of_stopped_services(stored: &Stored, intent: &Intent) -> Vec<
         {
             let warning = Problem::new(
                 format!("{name} was stopped by a deployment that has not finished"),
-                format!("if that has failed or was interrupted, deploy again, or run `netctl service scale {name}=N`"),
+                format!(
+                    "if that has failed or was interrupted, deploy again; once its pre_start job has ended, `netctl service scale {name}=N` starts the old tasks"
+                ),
             );
             warnings.push(warning.about_service(name).into_warning());
         }
@@ -301,7 +302,7 @@ mod tests {
 
     /// Plays requests of the form `DEPLOYMENT SERVICE IMAGE`, where the deployment `hand` has no number.
     ///
-    /// An image that ends in `x0` gets no replicas, and a number in its place scales the service.
+    /// An image that ends in `x0` gets no replicas. A number in place of the image scales the service.
     fn play(requests: &str) -> Stored {
         play_with_intent(requests).0
     }
@@ -369,6 +370,9 @@ mod tests {
             ("2 a 0, 2 a v2", "a v1x1"),
             ("2 a 0, 3 b v3, 3 a 0, 3 a v3", "a v1x1, b v1x1"),
             ("2 a 0, hand a 1, 3 b v3", "b v1x1"),
+            ("2 a 0, hand a 0, 3 a 0, 3 a v3", "a v1x1"),
+            ("2 a 0, 3 a v1x0, 3 b v3", "a v1x1, b v1x1"),
+            ("2 a 0, 3 b v3, 3 a v1x0", "a v1x1, b v1x1"),
             ("2 a rm, 2 b rm, 2 c v1", "a v1x1, b v1x1, c new"),
             ("2 a v2, 2 b v2, hand a rm", "b v1x1"),
         ] {
@@ -391,7 +395,7 @@ mod tests {
             ("2 a 0, 2 a 0", 1),
             ("2 a 0, 3 a v1x0", 0),
             ("2 a 0, hand a v2x0", 1),
-            ("2 a 0, hand a 0", 0),
+            ("2 a 0, hand a 0", 1),
             ("2 a 0, hand a 1, hand a 0", 0),
             ("2 a 0, hand a v1, hand a v1x0", 0),
             ("2 a 0, hand a rm", 0),
