@@ -105,7 +105,8 @@ fn a_dead_nodes_task_goes_before_it_moves(lab: &Lab, manager: &Host) -> anyhow::
         Ok(docker_api::get(manager, "/nodes/n3")?["Status"]["State"] == "down")
     })?;
     tasks_answer(lab, 1)?;
-    ensure!(note(manager)?.contains("node n3 is down"));
+    let shown = note(manager)?;
+    ensure!(shown.contains("waits for n3"), "{shown}");
     manager.netctl("cluster update node-grace=1s")?.ok()?;
     tasks_answer(lab, 2)?;
     eventually("the healed service to need no attention", SOON, || {
