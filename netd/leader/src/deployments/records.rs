@@ -203,10 +203,12 @@ pub(super) fn warn_of_stopped_services(stored: &Stored, intent: &Intent) -> Vec<
             && let Some(change) = stored.get(&change_key(stack, name))
             && is_left_stopped(intent, name, change)
         {
+            let before = decode::<RecordedChange>(change).ok().and_then(|change| change.before);
+            let replicas = before.map_or(1, |spec| spec.replicas.max(1));
             let warning = Problem::new(
                 format!("{name} was stopped by a deployment that has not finished"),
                 format!(
-                    "if that has failed or was interrupted, deploy again; once its pre_start job has ended, `netctl service scale {name}=N` starts the old tasks"
+                    "if that has failed or was interrupted, deploy again; once its pre_start job has ended, `netctl service scale {name}={replicas}` starts the old tasks"
                 ),
             );
             warnings.push(warning.about_service(name).into_warning());
