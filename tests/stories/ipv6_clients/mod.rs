@@ -36,6 +36,16 @@ fn ipv6_clients_reach_tasks_that_have_only_ipv4() {
 }
 
 #[test]
+fn large_replies_pass_the_narrowest_path() {
+    in_cluster("nat64-1280", 2, |lab| {
+        publish_on_ipv4_network(lab)?;
+        let places = Vec::from_iter(lab.nodes().iter().map(|node| node.at_v6(8080)));
+        wait_for(lab.client()?, &places, TRANSLATED)?;
+        large_replies_pass(lab, &places, 1280)
+    });
+}
+
+#[test]
 fn an_older_cluster_opens_nothing_by_itself() {
     in_lab("nat64-off", 2, |lab| {
         let n1 = lab.host("n1")?;
@@ -190,9 +200,15 @@ pub(crate) fn large_packets_pass(lab: &Lab) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     exchange(n1, None, "5000", &places, TRANSLATED)?;
     // The task is told 28 bytes less, and some kernels ignore an IPv4 path MTU below 1280.
-    n1.sh(&format!("ip route add {} dev eth0 mtu lock 1312", client.v6()))?
-        .ok()?;
-    exchange(client, None, "5000", &places, TRANSLATED)
+    large_replies_pass(lab, &places, 1312)
+}
+
+/// Narrows the path from n1 back to the client to `mtu`.
+fn large_replies_pass(lab: &Lab, places: &[String], mtu: u32) -> anyhow::Result<()> {
+    let client = lab.client()?;
+    let narrow = format!("ip route add {} dev eth0 mtu lock {mtu}", client.v6());
+    lab.host("n1")?.sh(&narrow)?.ok()?;
+    exchange(client, None, "5000", places, TRANSLATED)
 }
 
 fn the_original_client_is_judged(lab: &Lab) -> anyhow::Result<()> {

@@ -96,6 +96,10 @@ const STACKED_DEVICES: Feature = Feature {
     name: "devices of the types wireguard, vlan and bond",
     tests: &["real_packets::devices::real_packets_cross_wireguard_vlan_and_bond_devices"],
 };
+const SMALL_PATH_MTUS: Feature = Feature {
+    name: "IPv4 path MTUs below 1280, which this kernel ignores",
+    tests: &["ipv6_clients::large_replies_pass_the_narrowest_path"],
+};
 const CDI: Feature = Feature {
     name: "CDI, which Docker 20.10 does not have",
     tests: &["docker_devices::a_cdi_file_"],

@@ -9,7 +9,7 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
 use super::{
     ALL_CAPABILITIES, CDI, COMPARABLE_MAPS, EBPF_NODES, FIXTURE_REQUEST, Feature, IPVS_NODES, KERNEL_WITHOUT_IPVS,
-    SCTP, STACKED_DEVICES, Sieve,
+    SCTP, SMALL_PATH_MTUS, STACKED_DEVICES, Sieve,
 };
 use crate::suite::Suite;
 
@@ -47,6 +47,9 @@ fn lacking_on_machine() -> Vec<Feature> {
     if ["wireguard", "vlan", "bond"].into_iter().any(is_unknown_device_type) {
         lacking.push(STACKED_DEVICES);
     }
+    if ignores_small_path_mtus() {
+        lacking.push(SMALL_PATH_MTUS);
+    }
     lacking
 }
 
@@ -83,6 +86,13 @@ fn is_unknown_device_type(kind: &str) -> bool {
     let command = format!("--net ip link add probe link lo type {kind} {arguments}");
     let output = Command::new("unshare").args(command.split_whitespace()).output();
     output.is_ok_and(|output| String::from_utf8_lossy(&output.stderr).contains("Unknown device type"))
+}
+
+/// Such a kernel locks the route at its own minimum instead. If the probe fails, the tests run.
+fn ignores_small_path_mtus() -> bool {
+    let script = include_str!("small_path_mtu.sh");
+    let output = Command::new("unshare").args(["--net", "bash", "-c", script]).output();
+    output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("mtu lock"))
 }
 
 /// Whether the bounding set lacks one of the kernel's capabilities, as in a container. `None` if /proc does not tell.

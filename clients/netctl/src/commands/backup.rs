@@ -269,8 +269,8 @@ pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
     print_sole_manager(cx, &answer)
 }
 
-/// Posts a request to restore or preview, and repeats it with `former_secret` if netd refuses it. netd opens a backup before it changes
-/// anything.
+/// Posts a request to restore or preview, and repeats it with `former_secret` if netd refuses it. That is safe, since
+/// netd opens a backup before it changes anything.
 async fn post_restore<T: DeserializeOwned>(
     client: &Client,
     path: &str,
