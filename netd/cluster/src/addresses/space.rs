@@ -67,11 +67,11 @@ impl<'a> AddressSpace<'a> {
         !self.reserved.contains(&offset) && self.ranges.iter().any(|range| range.contains(&offset))
     }
 
-    /// The blocks that may have dynamic offsets.
-    pub(super) fn blocks(&self) -> impl Iterator<Item = u32> {
+    /// The blocks that may have dynamic offsets, except those below `lowest`.
+    pub(super) fn blocks_from(&self, lowest: u32) -> impl Iterator<Item = u32> {
         self.ranges
             .iter()
-            .flat_map(|range| range.start / BLOCK..range.end.div_ceil(BLOCK))
+            .flat_map(move |range| lowest.max(range.start / BLOCK)..range.end.div_ceil(BLOCK))
     }
 
     /// The dynamic offsets of one block.

@@ -1,6 +1,7 @@
 //! Validates the subnets that users give to networks, and picks free ones from the cluster's address pools.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::ops::Range;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
@@ -91,13 +92,30 @@ pub fn pick_v4(pool: Ipv4Net, mask: u8, from: u32, taken: &[Ipv4Net]) -> Option<
     let prefix = mask.clamp(pool.prefix_len(), 32);
     let subnet_count = 1u32.checked_shl(u32::from(prefix - pool.prefix_len()))?;
 
-    (0..subnet_count).find_map(|i| {
-        let index = (from % subnet_count + i) % subnet_count;
-        let base = u32::from(pool.network()).checked_add(index.checked_shl(32 - u32::from(prefix))?)?;
+    let start = from % subnet_count;
+    let (net, index) = find_free_v4(pool, prefix, start..subnet_count, taken)
+        .or_else(|| find_free_v4(pool, prefix, 0..start, taken))?;
+    Some((net, (index + 1) % subnet_count))
+}
+
+/// Returns the first of the pool's subnets in `indexes` that overlaps none of `taken`, and its index.
+fn find_free_v4(pool: Ipv4Net, prefix: u8, indexes: Range<u32>, taken: &[Ipv4Net]) -> Option<(Ipv4Net, u32)> {
+    let pool_start = u32::from(pool.network());
+    let host_bits = 32 - u32::from(prefix);
+
+    let mut index = indexes.start;
+    while index < indexes.end {
+        let base = pool_start.checked_add(index.checked_shl(host_bits)?)?;
         let net = Ipv4Net::new(base.into(), prefix).ok()?;
-        let is_free = !taken.iter().any(|other| overlaps_v4(*other, net));
-        is_free.then_some((net, (index + 1) % subnet_count))
-    })
+        let Some(obstacle) = taken.iter().find(|other| overlaps_v4(**other, net)) else {
+            return Some((net, index));
+        };
+
+        // One route of a host can cover millions of small subnets, so continue behind it.
+        let last_covered = (u32::from(obstacle.broadcast()) - pool_start) >> host_bits;
+        index = last_covered.checked_add(1)?;
+    }
+    None
 }
 
 /// Picks the next free /64 of a ULA prefix, like [`pick_v4`]. It considers at most the 2^16 subnets of a /48.

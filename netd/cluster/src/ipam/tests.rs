@@ -74,6 +74,46 @@ fn subnets_are_picked_around_what_is_taken() {
 }
 
 #[test]
+fn a_wide_route_is_passed_in_one_step() {
+    // Subnet by subnet, these searches would take billions of comparisons.
+    let pool = "10.0.0.0/8".parse().unwrap();
+    let mut taken = vec!["192.168.0.0/16".parse().unwrap(); 1000];
+    taken.push("10.0.0.0/9".parse().unwrap());
+    let (picked, _) = pick_v4(pool, 29, 0, &taken).unwrap();
+    assert_eq!(picked.to_string(), "10.128.0.0/29");
+
+    taken.push("0.0.0.0/0".parse().unwrap());
+    assert_eq!(pick_v4(pool, 29, 7, &taken), None);
+}
+
+proptest! {
+    /// Logs record no chosen subnet, so they replay alike only while the order of the search stays.
+    #[test]
+    fn the_first_free_subnet_of_the_circle_is_picked(
+        mask in 24u8..=32,
+        from in 0u32..600,
+        taken in prop::collection::vec((0u32..768, 22u8..=32), 0..8),
+    ) {
+        let pool: ipnet::Ipv4Net = "10.0.1.0/24".parse().unwrap();
+        let taken: Vec<ipnet::Ipv4Net> = taken
+            .into_iter()
+            .map(|(offset, prefix)| ipnet::Ipv4Net::new((0x0a00_0000 + offset).into(), prefix).unwrap())
+            .collect();
+
+        let subnets: Vec<_> = pool.subnets(mask).unwrap().zip(0u32..).collect();
+        let count = u32::try_from(subnets.len()).unwrap();
+        let expected = subnets
+            .iter()
+            .cycle()
+            .skip(from as usize)
+            .take(subnets.len())
+            .find(|(net, _)| !taken.iter().any(|other| other.contains(net) || net.contains(other)))
+            .map(|(net, index)| (*net, (index + 1) % count));
+        prop_assert_eq!(pick_v4(pool, mask, from, &taken), expected);
+    }
+}
+
+#[test]
 fn the_form_of_a_subnet_is_checked() {
     let four = |s: &str| check_v4(s.parse().unwrap(), 8, 24);
     assert_eq!(four("10.77.0.0/16"), Ok(()));

@@ -22,7 +22,7 @@ fn node(n: u8, role: Role) -> NewNode {
     }
 }
 
-/// One command of each kind, in an order in which they are carried out.
+/// Example commands, in an order in which they are carried out.
 fn commands() -> Vec<Command> {
     let name = |s: &str| sure(s.parse());
     let init = InitCluster {

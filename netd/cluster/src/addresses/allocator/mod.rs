@@ -107,7 +107,9 @@ impl Allocator<'_> {
 
     /// The offsets that netd may choose now, lowest first. They include those of `peers`.
     pub(crate) fn free(&self) -> impl Iterator<Item = u32> {
-        let offsets = self.unassigned_blocks().flat_map(|block| self.space.dynamic_in(block));
+        let offsets = self
+            .unassigned_blocks_from(0)
+            .flat_map(|block| self.space.dynamic_in(block));
         offsets.filter(|offset| !self.ledger.grants.contains_key(offset))
     }
 
@@ -139,11 +141,11 @@ impl Allocator<'_> {
 
     /// The blocks that a node may get, lowest first.
     pub(crate) fn free_blocks(&self) -> impl Iterator<Item = u32> {
-        self.unassigned_blocks().filter(|block| {
+        let first_after_vips = self.space.network.block_numbers().start;
+        self.unassigned_blocks_from(first_after_vips).filter(|block| {
             // A block may lack one address, such as the subnet's last or a gateway. This still rules out subnets that
             // are smaller than a block.
-            *block >= self.space.network.block_numbers().start
-                && offsets_of(*block).all(|offset| !self.ledger.grants.contains_key(&offset))
+            offsets_of(*block).all(|offset| !self.ledger.grants.contains_key(&offset))
                 && self.peers.range(offsets_of(*block)).next().is_none()
                 && self.space.dynamic_in(*block).count() + 1 >= BLOCK as usize
         })
@@ -173,8 +175,10 @@ impl Allocator<'_> {
         self.intent.nodes.get(&node).is_none_or(|node| node.down)
     }
 
-    fn unassigned_blocks(&self) -> impl Iterator<Item = u32> {
-        self.space.blocks().filter(|block| !self.blocks.contains_key(block))
+    fn unassigned_blocks_from(&self, lowest: u32) -> impl Iterator<Item = u32> {
+        self.space
+            .blocks_from(lowest)
+            .filter(|block| !self.blocks.contains_key(block))
     }
 
     /// The lowest free offset. That of an outside machine is the last resort.
