@@ -83,6 +83,11 @@ impl Pool {
         self
     }
 
+    /// The exclusive end of the range.
+    pub(crate) fn end(&self) -> u32 {
+        self.end
+    }
+
     /// Extends the range up to `end`.
     pub fn grow_to(&mut self, end: u32) {
         self.end = self.end.max(end);

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use model::{fields::Fields, intent::Network};
+use model::{ServiceSpec, fields::Fields, intent::Network};
 use serde::{Deserialize, Serialize};
 
 use super::{State, resource::encode};
@@ -110,9 +110,9 @@ impl State {
         Ok(())
     }
 
-    /// Refuses a network or a pool that is larger than any release has allowed. The allocators search them address by
-    /// address, so such a snapshot would stall every manager that applies a command to it.
-    fn check_subnet_sizes(&self) -> Result<(), SnapshotError> {
+    /// Refuses a network, a pool or a service that is larger than any release has allowed. Allocation and placement go
+    /// through them one by one, so such a snapshot would stall every manager that applies a command to it.
+    fn check_sizes(&self) -> Result<(), SnapshotError> {
         let intent = &self.intent;
         for (name, network) in &intent.networks {
             if network.size() > Network::MAX_SIZE {
@@ -127,6 +127,21 @@ impl State {
                 let damage = format!("the address pool {pool} is larger than a /{SHORTEST_V4_PREFIX}");
                 return Err(SnapshotError::Malformed(damage));
             }
+        }
+
+        for (name, service) in &intent.services {
+            if service.spec.replicas > ServiceSpec::MAX_REPLICAS {
+                let damage = format!(
+                    "the service {name} has more than {} replicas",
+                    ServiceSpec::MAX_REPLICAS
+                );
+                return Err(SnapshotError::Malformed(damage));
+            }
+        }
+
+        if self.autos.end() > u32::from(u16::MAX) + 1 {
+            let damage = format!("the automatic ports reach beyond {}", u16::MAX);
+            return Err(SnapshotError::Malformed(damage));
         }
         Ok(())
     }
@@ -155,7 +170,7 @@ impl State {
                     }
                 }
 
-                state.check_subnet_sizes()?;
+                state.check_sizes()?;
                 state.rebuild_derived();
                 state.record_files();
                 Ok(state)

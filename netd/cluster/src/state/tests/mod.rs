@@ -369,6 +369,23 @@ fn a_snapshot_with_an_impossible_subnet_is_refused() {
 }
 
 #[test]
+fn a_snapshot_with_too_many_replicas_or_ports_is_refused() {
+    let decodes_with = |replicas: u32, end_of_ports: u32| {
+        let mut log = Log::new(1);
+        log.ok(service("web", 1, &[]));
+        let intent = std::sync::Arc::make_mut(&mut log.state.intent);
+        intent.services.get_mut(&name("web")).unwrap().spec.replicas = replicas;
+        log.state.autos.grow_to(end_of_ports);
+        State::decode(&log.state.encode().unwrap()).is_ok()
+    };
+
+    let most = model::ServiceSpec::MAX_REPLICAS;
+    assert!(decodes_with(most, 65_536));
+    assert!(!decodes_with(most + 1, 65_536));
+    assert!(!decodes_with(most, 65_537));
+}
+
+#[test]
 fn a_node_is_known_by_its_key() {
     let mut log = Log::new(1);
     let mut again = node(2, Role::Worker);
