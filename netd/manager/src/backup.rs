@@ -72,7 +72,7 @@ impl BackupError {
             Self::Damaged(why) => Problem::new(format!("the backup is damaged: {why}"), "another copy of it"),
             Self::WrongSecret => Problem::new(
                 "this is not the passphrase or key file that the backup was sealed with",
-                "the right one",
+                "repeat the command with the passphrase or key file that made this backup",
             ),
             Self::Seal => Problem::new("the backup cannot be sealed", "look at the host's log"),
         }

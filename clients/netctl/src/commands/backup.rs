@@ -124,11 +124,17 @@ struct Candidates {
     /// The secret that releases before 0.6 used, if it differs. They did not decode a passphrase, so a byte order
     /// mark, for example, became part of it.
     former: Option<String>,
+    /// Whether the passphrase has zero bytes, as it does in UTF-16 without a byte order mark.
+    has_zero_bytes: bool,
 }
 
 impl Candidates {
     fn only(current: String) -> Candidates {
-        Candidates { current, former: None }
+        Candidates {
+            current,
+            former: None,
+            has_zero_bytes: false,
+        }
     }
 
     /// Takes the first line of `bytes` as the passphrase.
@@ -139,15 +145,16 @@ impl Candidates {
         match (decoded, undecoded) {
             (Ok(current), undecoded) => {
                 let former = undecoded.filter(|undecoded| *undecoded != current);
-                Ok(Candidates { current, former })
+                Ok(Candidates {
+                    former,
+                    ..Candidates::only(current)
+                })
             }
             // Valid UTF-8 fails to decode only for its zero bytes. Earlier releases have accepted those.
-            (Err(_), Some(undecoded)) => {
-                stderr(
-                    "warning: the passphrase has zero bytes, so typing it will not open the backup; save it as UTF-8\n",
-                );
-                Ok(Candidates::only(undecoded))
-            }
+            (Err(_), Some(undecoded)) => Ok(Candidates {
+                has_zero_bytes: true,
+                ..Candidates::only(undecoded)
+            }),
             (Err(why), None) => Err(ApiError::new(
                 Code::Invalid,
                 format!("cannot read the passphrase: {why}"),
@@ -195,7 +202,15 @@ pub(crate) async fn backup(cx: &Context, args: BackupArgs) -> CommandResult {
         ));
     }
 
-    let secret = args.secret.read(LongKey::Refuse)?.current;
+    let candidates = args.secret.read(LongKey::Refuse)?;
+    if candidates.has_zero_bytes {
+        stderr(
+            "warning: the passphrase has zero bytes, so typing it will not open this backup. \
+             Keep its file unchanged, and use a new file in UTF-8 for later backups\n",
+        );
+    }
+
+    let secret = candidates.current;
     let mut progress = Progress::new(cx.out);
     progress.set_status("sealing a backup");
     let client = cx.client.clone().with_timeout(args.timeout);
@@ -244,7 +259,7 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
     let file = input::read_file(&args.file, MAX_BACKUP_BYTES).map_err(|e| file_error("read", &args.file, &e))?;
-    let Candidates { current, former } = args.secret.read(LongKey::Truncate)?;
+    let Candidates { current, former, .. } = args.secret.read(LongKey::Truncate)?;
     let body = Restore {
         secret: current,
         file: BASE64.encode(file),
@@ -358,6 +373,9 @@ mod tests {
             assert_eq!(read_passphrase(line.as_bytes()).former, Some(BASE64.encode(line)));
         }
 
-        assert_eq!(read_passphrase(b"h\0o\0").current, BASE64.encode("h\0o\0"));
+        let without_byte_order_mark = read_passphrase(b"h\0o\0");
+        assert_eq!(without_byte_order_mark.current, BASE64.encode("h\0o\0"));
+        assert!(without_byte_order_mark.has_zero_bytes);
+        assert!(!read_passphrase(b"horse").has_zero_bytes);
     }
 }
