@@ -43,7 +43,8 @@ pub enum ServiceWrite<'a> {
 pub(super) fn record_write_by_hand(stored: &Stored, intent: &Intent, name: &Name, write: ServiceWrite<'_>) -> Edits {
     match write {
         ServiceWrite::Remove => forget_service(stored, intent, name),
-        // Any edit of a stopped service sends its 0 replicas back, so they are no choice of the user's.
+        // The service stays stopped, so the next deployment must keep its record, for a rollback to the state before
+        // the stop.
         ServiceWrite::Store(ServiceSpec { replicas: 0, .. }) | ServiceWrite::Scale(0) => Edits::new(),
         ServiceWrite::Store(_) | ServiceWrite::Scale(_) => end_stop(stored, intent, name),
     }
@@ -111,7 +112,7 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
     let ends_stop = matches!(write, ServiceWrite::Store(_))
         && stored
             .get(&key)
-            .is_some_and(|change| is_left_stopped(intent, name, change));
+            .is_some_and(|change| unfinished_stop(intent, name, change).is_some());
     if is_unchanged && !ends_stop {
         return edits;
     }
@@ -161,20 +162,19 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
 fn begin_record(stored: &Stored, intent: &Intent, stack: &str, id: u64) -> Edits {
     let mut edits = Edits::from([(open_key(stack), encode(&id))]);
     for (name, value) in list_by_service(stored, &change_prefix(stack)) {
-        if !is_left_stopped(intent, &name, value) {
+        if unfinished_stop(intent, &name, value).is_none() {
             delete_change(&mut edits, stack, &name);
         }
     }
     edits
 }
 
-/// Whether the recorded `change` is a deployment's stop, and the service still has no replicas.
-fn is_left_stopped(intent: &Intent, name: &Name, change: &Secret) -> bool {
-    let has_no_replicas = intent
-        .services
-        .get(name)
-        .is_some_and(|service| service.spec.replicas == 0);
-    has_no_replicas && decode::<RecordedChange>(change).is_ok_and(|change| change.is_stopped)
+/// Decodes the recorded `change` if it is a deployment's stop, and the service still has no replicas.
+fn unfinished_stop(intent: &Intent, name: &Name, change: &Secret) -> Option<RecordedChange> {
+    if intent.services.get(name)?.spec.replicas > 0 {
+        return None;
+    }
+    decode::<RecordedChange>(change).ok().filter(|change| change.is_stopped)
 }
 
 /// Clears `is_stopped` in the service's recorded change, because somebody has started the service by hand.
@@ -201,10 +201,10 @@ pub(super) fn warn_of_stopped_services(stored: &Stored, intent: &Intent) -> Vec<
     for (name, service) in &intent.services {
         if let Some(stack) = service.spec.labels.get(STACK_LABEL)
             && let Some(change) = stored.get(&change_key(stack, name))
-            && is_left_stopped(intent, name, change)
+            && let Some(stop) = unfinished_stop(intent, name, change)
         {
-            let before = decode::<RecordedChange>(change).ok().and_then(|change| change.before);
-            let replicas = before.map_or(1, |spec| spec.replicas.max(1));
+            // The hint must start a task, even if the record has no earlier replicas.
+            let replicas = stop.before.map_or(1, |spec| spec.replicas.max(1));
             let warning = Problem::new(
                 format!("{name} was stopped by a deployment that has not finished"),
                 format!(
