@@ -10,6 +10,7 @@ mod plugin;
 mod resolved;
 mod scene;
 mod starts;
+mod step_mishaps;
 
 #[test]
 fn a_project_finds_its_data_and_writes_it_alone() {
@@ -37,6 +38,12 @@ fn rare_keys_work_as_under_compose() {
 #[ignore = "lane docker"]
 fn services_start_as_under_compose() {
     tests::in_lab("compose-starts", 1, starts::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_pre_start_copes_with_a_rename_and_a_stopped_netd() {
+    tests::in_lab("compose-step-mishaps", 2, step_mishaps::story);
 }
 
 #[test]

@@ -124,6 +124,9 @@ async fn check_service(
         return Ok(());
     }
     data::check_update_can_start(pre_start.cx, plan, planned).await?;
+    if planned.stored.is_some() && spec.job.is_none() {
+        wait::until_tasks_can_stop(pre_start.cx, pre_start.wait, &name).await?;
+    }
 
     for job in planned.hooks.iter().map(|hook| hook.job(body)) {
         let (name, mut spec) = service::dry_run(netd, &job).await?;

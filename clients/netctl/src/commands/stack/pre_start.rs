@@ -19,7 +19,7 @@ use crate::{
     CommandResult,
     commands::service::wait_for_tasks_to_end,
     context::{Context, WaitArgs},
-    docker_credentials,
+    docker_credentials, interrupt,
     output::{Format, Output, stderr},
     progress::Progress,
     wait,
@@ -73,6 +73,8 @@ impl PreStart<'_> {
                     .await
                     .map_err(with_object_name("job", name_of(job)))?;
             }
+            wait::until_tasks_can_stop(self.cx, self.wait, &name).await?;
+            interrupt::check()?;
             scale::set_replicas(self.cx, self.wait, &name, 0, options.deployment_id).await?;
         }
         wait::check_tasks_ended(self.cx, &name, &spec).await?;
@@ -93,7 +95,9 @@ impl PreStart<'_> {
     ///
     /// netd checks and pins an image only for a stored service, so this briefly creates one without tasks.
     async fn create_and_remove_job(&self, mut job: Value) -> Result<Option<String>, ApiError> {
-        job["Mode"] = json!({"Replicated": {"Replicas": 0}});
+        // It must remain a job. After a rename it can be the stack's only service, and the removal of the last lasting
+        // service would end the stack's record for a rollback.
+        job["Mode"] = json!({"ReplicatedJob": {"TotalCompletions": 0}});
         let info = self.create_job(&job).await?;
         self.remove(&info).await?;
         Ok(info.service.spec.run().image.clone())
@@ -156,6 +160,13 @@ impl PreStart<'_> {
 /// Fails if the job of an earlier deployment still runs. That deployment may have given up waiting for a migration,
 /// which must not be cut short.
 pub(super) async fn check_ended(cx: &Context, name: &Name) -> CommandResult {
+    if let Some(host) = wait::find_stale_host(cx, name).await? {
+        return Err(wait::not_converged(
+            format!("the job {name} of an earlier deployment may still run on {host}, whose netd does not answer"),
+            &format!("start netd on {host} and repeat the command, or give the job up: netctl service rm {name}"),
+        ));
+    }
+
     let (_, tasks) = wait::read_service_and_tasks(cx, name).await?;
     if tasks.iter().any(|task| task.state == TaskState::Running) {
         let hint = format!("repeat the command when it has ended, or end it: netctl service rm {name}");
