@@ -31,7 +31,7 @@ pub(crate) use poller::Poller;
 pub(crate) use readiness::{ServiceProgress, service_progress};
 pub(crate) use rollout::{RolloutTarget, rolled_out, rollout_progress};
 pub(crate) use service::{service_ready, service_steady};
-pub(crate) use stale_nodes::{find_stale_host, stops_tasks, until_tasks_can_stop, warn_of_stale_nodes};
+pub(crate) use stale_nodes::{find_stale_host, stops_tasks, until_service_can_stop, warn_of_stale_nodes};
 
 /// Prints `note`, unless an earlier wait of this command has.
 fn note_once(note: &str, progress: &mut Progress) {

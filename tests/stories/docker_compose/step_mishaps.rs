@@ -5,7 +5,7 @@ use lab::{Lab, Tool, eventually};
 use model::api::{NodeHealth, ServiceInfo, TaskState};
 use tests::{inspect_node, managers::SETTLED, tasks_of};
 
-use super::scene::{Scene, says};
+use super::scene::{FOLDER, Scene, says};
 
 const PROJECT: &str = r#"
 name: shop
@@ -18,6 +18,16 @@ services:
       update_config: {monitor: 500ms}
     pre_start: [{image: IMAGE-step, command: ["true"]}]
 "#;
+
+const WITH_ABSENT_BIND: &str = r"
+services:
+  files:
+    image: IMAGE
+    depends_on: [web]
+    deploy:
+      placement: {constraints: [node.hostname == n2]}
+    volumes: [{type: bind, source: /run/absent, target: /files, read_only: true, bind: {create_host_path: false}}]
+";
 
 pub(super) fn story(lab: &Lab) -> Result<()> {
     let scene = Scene::new(lab)?;
@@ -65,7 +75,7 @@ fn no_task_stops_while_its_netd_is_stopped(scene: &Scene) -> Result<()> {
         &refused,
         &[
             "shop_web was not stopped for its pre_start",
-            "on n2: systemctl start netd",
+            "start or unlock netd on n2",
             "has changed no service",
         ],
     )?;
@@ -84,8 +94,29 @@ fn no_task_stops_while_its_netd_is_stopped(scene: &Scene) -> Result<()> {
         &["shop_web was not stopped for its pre_start"],
     )?;
 
-    worker.start_netd()?;
+    // Without replicas a changed step is not due, so netctl does not wait for the worker.
+    let edit = r#"sed -i 's/"true"/"false"/; s/^    deploy:/&\n      replicas: 0/' compose.yaml"#;
+    scene.shell(edit)?.ok()?;
+    scene.deploy("--detach --timeout 3s")?.ok()?;
+
+    write_project(scene, "web", "second")?;
+    a_node_that_returns_is_asked_about_all_services(scene)?;
+
     scene.manager.sees_ready(2, SETTLED)?;
     scene.deploy("")?.ok()?;
     scene.prints("shop_web.1", "echo $WHO", "second")
+}
+
+/// Starts the worker's netd while a deployment waits for it.
+fn a_node_that_returns_is_asked_about_all_services(scene: &Scene) -> Result<()> {
+    scene.write("files.yaml", &WITH_ABSENT_BIND.replace("IMAGE", &scene.image))?;
+    let command =
+        format!("cd {FOLDER}; netctl stack deploy --spec compose --with-registry-auth -c compose.yaml -c files.yaml");
+    let mut deployment = scene.manager.spawn("deployment", &["sh", "-c", &command])?;
+    deployment.line("waiting for it", SETTLED)?;
+
+    scene.lab.host("n2")?.start_netd()?;
+    let refused = deployment.wait(SETTLED * 2)?;
+    ensure!(!refused.success(), "{refused:?}");
+    says(&refused, &["/run/absent", "has changed no service"])
 }

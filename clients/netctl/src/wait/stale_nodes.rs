@@ -39,7 +39,7 @@ pub(crate) async fn warn_of_stale_nodes(cx: &Context) {
 /// Waits until netd answers on each node that may still run a task of the service.
 ///
 /// A `pre_start` cannot begin while such a task runs, so stopping the service would only take it down.
-pub(crate) async fn until_tasks_can_stop(cx: &Context, args: &WaitArgs, name: &Name) -> CommandResult {
+pub(crate) async fn until_service_can_stop(cx: &Context, args: &WaitArgs, name: &Name) -> CommandResult {
     let mut poller = Poller::new(args.timeout);
     loop {
         let host = match find_stale_host(cx, name).await {
@@ -54,7 +54,7 @@ pub(crate) async fn until_tasks_can_stop(cx: &Context, args: &WaitArgs, name: &N
         if !poller.wait().await {
             return Err(not_converged(
                 format!("{name} was not stopped for its pre_start, because {obstacle}"),
-                &format!("on {host}: systemctl start netd; then deploy again"),
+                &format!("start or unlock netd on {host}, and deploy again"),
             ));
         }
     }
@@ -62,8 +62,8 @@ pub(crate) async fn until_tasks_can_stop(cx: &Context, args: &WaitArgs, name: &N
 
 /// Names a host that answers while its netd does not, and that may still run a task of the service.
 ///
-/// This goes by the nodes' health, because [`read_stale_nodes`] finds none in release 0.5, and includes nodes that
-/// count as down.
+/// It goes by the nodes' health. [`read_stale_nodes`] would not do: it finds none in release 0.5. It also lists
+/// nodes that are down but still forward, and a `pre_start` does not wait for those.
 pub(crate) async fn find_stale_host(cx: &Context, name: &Name) -> Result<Option<String>, ApiError> {
     let mut stale = cx.client.list::<NodeView>("/v1/nodes").await?.items;
     stale.retain(|node| node.health == NodeHealth::DaemonDown);

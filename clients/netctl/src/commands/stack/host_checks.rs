@@ -87,6 +87,14 @@ pub(super) async fn check_services(
         return Ok(());
     }
 
+    // This comes first, so that a node which returns meanwhile is asked about all services, and pulls their images.
+    for planned in &plan.services {
+        let has_replicas_to_stop = planned.stored.is_some() && planned.spec().job.is_none();
+        if has_replicas_to_stop && are_hooks_due(pre_start.cx, planned).await? {
+            wait::until_service_can_stop(pre_start.cx, pre_start.wait, &planned.name).await?;
+        }
+    }
+
     let mut checks = Vec::new();
     for (planned, (body, options)) in plan.services.iter().zip(requests) {
         checks.push(check_service(pre_start, plan, planned, body, options));
@@ -115,18 +123,11 @@ async fn check_service(
         .await
         .map_err(with_object_name("service", &name))?;
 
-    if planned.hooks.is_empty() {
-        return Ok(());
-    }
     // A step that is not due must not fail the deployment.
-    let (_, with_same_digest) = service::dry_run(netd, &planned.next_body(Digest::Keep)).await?;
-    if !planned.starts_anew_with(&with_same_digest) && !planned.restarts_with(&[]) {
+    if !are_hooks_due(pre_start.cx, planned).await? {
         return Ok(());
     }
     data::check_update_can_start(pre_start.cx, plan, planned).await?;
-    if planned.stored.is_some() && spec.job.is_none() {
-        wait::until_tasks_can_stop(pre_start.cx, pre_start.wait, &name).await?;
-    }
 
     for job in planned.hooks.iter().map(|hook| hook.job(body)) {
         let (name, mut spec) = service::dry_run(netd, &job).await?;
@@ -145,6 +146,15 @@ async fn check_service(
         .map_err(with_object_name("job", &name))?;
     }
     Ok(())
+}
+
+/// Whether the service's hooks are certain to run. A new digest or a dependency's restart can make them due later.
+async fn are_hooks_due(cx: &Context, planned: &PlannedService<'_>) -> Result<bool, ApiError> {
+    if planned.hooks.is_empty() || planned.spec().replicas == 0 {
+        return Ok(false);
+    }
+    let (_, spec) = service::dry_run(&cx.client, &planned.next_body(Digest::Keep)).await?;
+    Ok(planned.starts_anew_with(&spec) || planned.restarts_with(&[]))
 }
 
 /// With `pull`, this also waits for the image. Only with `--detach` does the command go on without it.

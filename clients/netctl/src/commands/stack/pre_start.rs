@@ -47,6 +47,9 @@ impl PreStart<'_> {
         let Some(first) = planned.hooks.first() else {
             return Ok(());
         };
+        if planned.spec().replicas == 0 {
+            return Ok(());
+        }
 
         if options.resolve_image {
             let mut job = first.job(body);
@@ -73,7 +76,7 @@ impl PreStart<'_> {
                     .await
                     .map_err(with_object_name("job", name_of(job)))?;
             }
-            wait::until_tasks_can_stop(self.cx, self.wait, &name).await?;
+            wait::until_service_can_stop(self.cx, self.wait, &name).await?;
             interrupt::check()?;
             scale::set_replicas(self.cx, self.wait, &name, 0, options.deployment_id).await?;
         }
@@ -157,13 +160,17 @@ impl PreStart<'_> {
     }
 }
 
-/// Fails if the job of an earlier deployment still runs. That deployment may have given up waiting for a migration,
-/// which must not be cut short.
+/// Fails if the job of an earlier deployment still runs, or may run on a node whose netd does not answer. That
+/// deployment may have given up waiting for a migration, which must not be cut short.
 pub(super) async fn check_ended(cx: &Context, name: &Name) -> CommandResult {
     if let Some(host) = wait::find_stale_host(cx, name).await? {
+        let hint = format!(
+            "start or unlock netd on {host}, and repeat the command\n\
+             to go on although the job may keep running there: netctl service rm {name}"
+        );
         return Err(wait::not_converged(
             format!("the job {name} of an earlier deployment may still run on {host}, whose netd does not answer"),
-            &format!("start netd on {host} and repeat the command, or give the job up: netctl service rm {name}"),
+            &hint,
         ));
     }
 
