@@ -99,12 +99,12 @@ fn no_task_stops_while_its_netd_is_stopped(scene: &Scene) -> Result<()> {
     scene.shell(edit)?.ok()?;
     scene.deploy("--detach --timeout 3s")?.ok()?;
 
-    write_project(scene, "web", "second")?;
+    write_project(scene, "web", "third")?;
     a_node_that_returns_is_asked_about_all_services(scene)?;
 
     scene.manager.sees_ready(2, SETTLED)?;
     scene.deploy("")?.ok()?;
-    scene.prints("shop_web.1", "echo $WHO", "second")
+    scene.prints("shop_web.1", "echo $WHO", "third")
 }
 
 /// Starts the worker's netd while a deployment waits for it.
