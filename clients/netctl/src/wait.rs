@@ -15,6 +15,7 @@ mod readiness;
 mod rollout;
 mod service;
 mod stale_nodes;
+mod stranded_tasks;
 
 use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
@@ -31,7 +32,8 @@ pub(crate) use poller::Poller;
 pub(crate) use readiness::{ServiceProgress, service_progress};
 pub(crate) use rollout::{RolloutTarget, rolled_out, rollout_progress};
 pub(crate) use service::{service_ready, service_steady};
-pub(crate) use stale_nodes::{find_stale_host, stops_tasks, until_service_can_stop, warn_of_stale_nodes};
+pub(crate) use stale_nodes::{stops_tasks, warn_of_stale_nodes};
+pub(crate) use stranded_tasks::{find_stale_host, until_service_can_stop};
 
 /// Prints `note`, unless an earlier wait of this command has.
 fn note_once(note: &str, progress: &mut Progress) {
