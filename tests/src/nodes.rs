@@ -36,6 +36,13 @@ pub fn status(host: &Host) -> anyhow::Result<Status> {
     host.netctl("status -o json")?.json()
 }
 
+/// Watches a host for a second, and returns whether its netd wrote nothing to the kernel in that time.
+pub fn writes_nothing_for_a_second(host: &Host) -> anyhow::Result<bool> {
+    let before = status(host)?.writes.total;
+    std::thread::sleep(Duration::from_secs(1));
+    Ok(status(host)?.writes.total == before)
+}
+
 /// A counter of a host's data path; 0 if it is not reported.
 pub fn counter(host: &Host, name: &str) -> anyhow::Result<u64> {
     Ok(status(host)?.counters.get(name).copied().unwrap_or(0))

@@ -128,9 +128,8 @@ fn endpoints_come_and_go_alone_and_leave_nothing_for_a_resync() {
         ensure!(is_reported(n1, "lost")?, "status has forgotten the lost namespace");
         // Waiting for a periodic resync instead would let that repair any leftovers.
         eventually("a second without a write", NOTICED, || {
-            let before = status(n1)?.writes.total;
-            std::thread::sleep(Duration::from_secs(1));
-            Ok(status(n1)?.writes.total == before && n1.sh("ls /run/netd/netns")?.stdout.matches("web.").count() == 6)
+            Ok(tests::writes_nothing_for_a_second(n1)?
+                && n1.sh("ls /run/netd/netns")?.stdout.matches("web.").count() == 6)
         })?;
         n1.kill_netd()?;
         start_writes_nothing(n1)

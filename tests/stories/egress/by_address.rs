@@ -422,7 +422,25 @@ impl<'a> Scene<'a> {
             Ok(true)
         })?;
         self.netctl("service rm first")?;
+        self.wait_for_cleanup("first")?;
         self.outside.saw_no_other()
+    }
+
+    /// Waits until the tasks of a removed service have left every kernel.
+    ///
+    /// `service rm` returns once their processes have ended. A netd that is killed before it has deleted their links
+    /// and entries does so at its next start, and that start is then not free of writes.
+    fn wait_for_cleanup(&self, service: &str) -> Result<()> {
+        let prefix = format!("/run/netd/netns/{service}.");
+        for node in self.lab.nodes() {
+            eventually(&format!("{} to clean up after {service}", node.name()), WAIT, || {
+                let (namespaces, _) = tests::attached(node)?;
+                let has_own_task = namespaces.iter().any(|path| path.starts_with(&prefix));
+                // No status tells when a node has deleted its entries for the tasks of other nodes.
+                Ok(!has_own_task && tests::writes_nothing_for_a_second(node)?)
+            })?;
+        }
+        Ok(())
     }
 
     fn the_way_outlasts_netd(&self) -> Result<()> {
