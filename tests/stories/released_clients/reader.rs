@@ -21,14 +21,20 @@ struct Request<'a> {
     follow: bool,
 }
 
+/// Defines the routes of a release. `private_model` names the crate of the answers that its `netd-model` lacks.
 macro_rules! routes {
-    ($($route:literal => $function:expr,)+) => {
+    ($(private_model: $private_model:ident;)? $($route:literal => $function:expr,)+) => {
         const ROUTES: &[&str] = &[$($route),+];
 
         async fn read(route: &str, request: Request<'_>) -> Outcome {
-            match route {
-                $($route => $function(request).await,)+
-                _ => panic!("this release has no route {route}"),
+            $(use $private_model::api::*;)?
+            {
+                // Where both crates have a type, this inner import wins, since users' programs have only that one.
+                use netd_client::model::api::*;
+                match route {
+                    $($route => $function(request).await,)+
+                    _ => panic!("this release has no route {route}"),
+                }
             }
         }
     };

@@ -88,14 +88,11 @@ impl Workspace {
                 return Ok(());
             }
         };
-        let mut reader = readers::source(&sources)?;
+        let reader = readers::source(&sources)?;
         let client = sources.join(if release == "0.2" { "client" } else { "clients/rust" });
         let mut dependencies = format!("netd-client.path = {client:?}");
-        // From 0.4 on, some answers have their types in the private model. That release's netctl reads them so.
-        let private_model = sources.join("model/private");
-        if private_model.exists() {
+        if let Some(private_model) = readers::private_model(&sources) {
             dependencies += &format!("\nnetd-private-model.path = {private_model:?}");
-            reader += "\nuse netd_private_model::api::*;\n";
         }
         self.add_reader(format!("reader-{suffix}"), &dependencies, &reader)?;
         if release == COPIED_RELEASE {

@@ -1,6 +1,6 @@
 //! The source of a reader: the program that decodes netd's answers with the types of one release.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
@@ -26,10 +26,20 @@ pub(super) fn source(release_sources: &Path) -> anyhow::Result<String> {
     let routes: String = manual.lines().filter_map(route).collect();
     ensure!(!routes.is_empty(), "{} has no table of routes", page.display());
 
+    let import = match private_model(release_sources) {
+        Some(_) => "    private_model: netd_private_model;\n",
+        None => "",
+    };
     Ok(format!(
-        "{}\nroutes! {{\n{routes}}}\n",
+        "{}\nroutes! {{\n{import}{routes}}}\n",
         read(&build::root().join(SOURCE))?
     ))
+}
+
+/// The folder of a release's private model, which has the types of some answers from 0.4 on.
+pub(super) fn private_model(release_sources: &Path) -> Option<PathBuf> {
+    let folder = release_sources.join("model/private");
+    folder.exists().then_some(folder)
 }
 
 /// Translates a row of the table of routes, if it reads a type of `netd-model`.
