@@ -73,6 +73,13 @@ impl WatchedTasks {
 
         for task in tasks.iter().filter(|task| task.desired) {
             wanted += 1;
+            // A slot that was given up and is wanted again first finishes its stop. The restart that follows is no
+            // crash, and the new task begins a history of its own.
+            if task.has_reason(TaskReason::Draining) {
+                self.tasks.remove(&(task.node, task.id.clone()));
+                continue;
+            }
+
             let runs = task.state == TaskState::Running;
             let is_first_poll = !self.has_polled;
             let history = self
@@ -217,6 +224,28 @@ mod tests {
             };
             assert!(why.contains("web.1 on alpha: exit status 1"), "{why}");
         }
+    }
+
+    #[test]
+    fn a_task_that_stops_on_order_has_not_crashed_but_its_successor_may() {
+        let (service, mut tasks) = ready();
+        let now = Instant::now();
+        let mut watched = WatchedTasks::default();
+        tasks[0].since_s = 60;
+        tasks[0].reason = Some(TaskReason::Draining);
+        watched.record(now, &service, &tasks);
+
+        tasks[0].since_s = 0;
+        tasks[0].reason = None;
+        tasks[0].restarts = 1;
+        assert_eq!(
+            watched.record(after(8, now), &service, &tasks),
+            Stability::Watching(Duration::from_secs(5))
+        );
+
+        tasks[0].restarts = 2;
+        let stability = watched.record(after(9, now), &service, &tasks);
+        assert!(matches!(stability, Stability::Crashing { .. }), "{stability:?}");
     }
 
     #[test]
