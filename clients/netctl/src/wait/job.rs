@@ -3,9 +3,12 @@
 //! A *slot* is one replica's position, and has a task for each attempt. netd lists the tasks by slot, the
 //! newest first. A task's *generation* tells the current run of the job from earlier ones.
 
+use std::collections::BTreeSet;
+
 use model::{
     ApiError, Name,
-    api::{TaskState, TaskView},
+    api::{ServiceView, TaskState, TaskView},
+    reasons::BackendReason,
 };
 
 use super::{Poller, Required, ServiceProgress, judge_service, not_converged, read_service_and_tasks};
@@ -28,6 +31,18 @@ fn is_on_first_attempt(slot: &[TaskView]) -> bool {
     !attempts.any(|task| task.state.is_failure())
 }
 
+/// Removes the tasks that are listed as running only because their node's netd is down. Returns one of them.
+fn remove_unreported_ends(job: &ServiceView, tasks: &mut Vec<TaskView>) -> Option<TaskView> {
+    let backends = job.backends.iter();
+    let ended = backends.filter(|backend| backend.has_reason(BackendReason::EndedUnreported));
+    let ended = BTreeSet::from_iter(ended.map(|backend| backend.unit(&job.name)));
+
+    let has_ended = |task: &TaskView| task.desired && ended.contains(&(task.node, task.id.clone()));
+    let first = tasks.iter().find(|task| has_ended(task)).cloned();
+    tasks.retain(|task| !has_ended(task));
+    first
+}
+
 /// Polls a job until all its tasks have succeeded, or it has failed.
 ///
 /// The timeout counts only time without progress, since a job may take any time.
@@ -43,11 +58,12 @@ pub(super) async fn until_completed(
     loop {
         let poll = async {
             let (job, tasks) = read_service_and_tasks(cx, name).await?;
-            Ok::<_, ApiError>((judge_service(cx, job, &tasks, required, spinner).await?, tasks))
+            let status = judge_service(cx, job.clone(), &tasks, required, spinner).await?;
+            Ok::<_, ApiError>((status, job, tasks))
         };
         let polled = poll.await;
         let timeout_error = match polled {
-            Ok((status, tasks)) => {
+            Ok((status, job, mut tasks)) => {
                 if status.done {
                     return Ok(status);
                 }
@@ -61,6 +77,14 @@ pub(super) async fn until_completed(
                     ));
                 }
 
+                let mut hint = format!("netctl service ps {name}");
+                if let Some(TaskView { id, hostname, .. }) = remove_unreported_ends(&job, &mut tasks) {
+                    line.push_str(&format!(
+                        "; {id} has ended on {hostname}, whose netd is down and cannot report how"
+                    ));
+                    hint = format!("start or unlock netd on {hostname}\n{hint}");
+                }
+
                 let is_working = tasks.chunk_by(|a, b| a.slot == b.slot).any(is_on_first_attempt);
                 if status.ready > completed_before || is_working {
                     poller.grant(args.timeout);
@@ -68,10 +92,7 @@ pub(super) async fn until_completed(
                 completed_before = status.ready;
 
                 spinner.set_status(&format!("{name}: {line}"));
-                not_converged(
-                    format!("the job {name} is accepted, but not over: {line}"),
-                    &format!("netctl service ps {name}"),
-                )
+                not_converged(format!("the job {name} is accepted, but not over: {line}"), &hint)
             }
             Err(e) if e.retryable => not_converged(e.message, "netctl status"),
             Err(e) => return Err(e),

@@ -81,6 +81,8 @@ pub enum BackendReason {
     Starting,
     /// Its network namespace cannot answer.
     Impaired,
+    /// Its task has ended, but its node's netd is down and cannot report that.
+    EndedUnreported,
     /// Any other reason.
     #[serde(other)]
     Other,

@@ -203,7 +203,10 @@ fn explain_unready(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -
         .get(&endpoint.node)
         .is_some_and(|verdict| verdict.ended.contains(endpoint.id))
     {
-        return Some((BackendReason::Other, "ended while its netd is down".to_owned()));
+        return Some((
+            BackendReason::EndedUnreported,
+            "ended while its netd is down".to_owned(),
+        ));
     }
 
     // This comes first, since it may be the cause of a failed health check.
