@@ -41,7 +41,12 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
         notes.extend(adapt_compose_project(cx, args, &stack, cluster, &selected, &mut wanted).await?);
     }
 
-    notes.extend(data::protect(netd, &stack, cluster, &args.data, args.prune, &selected, &mut wanted).await?);
+    let flags = data::ProtectFlags {
+        args: &args.data,
+        prune: args.prune,
+        timeout: args.wait.timeout,
+    };
+    notes.extend(data::protect(netd, &stack, cluster, flags, &selected, &mut wanted).await?);
     if args.spec == Some(Spec::Compose) {
         // This compares the final bodies with the deployed services, so it follows all other adjustments.
         notes.extend(older_release::keep_tasks_of_0_3(netd, cluster, &mut wanted).await?);

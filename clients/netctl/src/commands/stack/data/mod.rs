@@ -27,7 +27,7 @@ mod tests;
 mod unnamed_volumes;
 mod writers;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
 pub(super) use dead_homes::free_from_dead_homes;
@@ -47,6 +47,7 @@ use super::{
     plan::{Planner, name_of},
     selection::Selected,
 };
+use crate::{output::stderr, wait::Poller};
 
 #[derive(Debug, Args)]
 pub(super) struct DataArgs {
@@ -60,13 +61,21 @@ pub(super) struct DataArgs {
     share_data: bool,
 }
 
+/// The flags of a deployment that [`protect`] needs.
+#[derive(Clone, Copy)]
+pub(super) struct ProtectFlags<'a> {
+    pub(super) args: &'a DataArgs,
+    pub(super) prune: bool,
+    /// How long to wait for the tasks of removed services that still write to the stack's data.
+    pub(super) timeout: Duration,
+}
+
 /// Completes the bodies of `wanted` with names of volumes and with constraints. Returns notes for the user.
 pub(super) async fn protect(
     netd: &Client,
     stack: &str,
     cluster: &Inventory,
-    args: &DataArgs,
-    prune: bool,
+    ProtectFlags { args, prune, timeout }: ProtectFlags<'_>,
     selected: &Selected,
     wanted: &mut Conversion,
 ) -> Result<Vec<String>, ApiError> {
@@ -85,7 +94,7 @@ pub(super) async fn protect(
         }
     }
 
-    let survey = Survey::take(netd, bodies, origin).await?;
+    let mut survey = Survey::take(netd, bodies, origin).await?;
     notes.extend(survey.notes_on_unchecked_nodes());
 
     if let Some(origin) = origin {
@@ -119,9 +128,23 @@ pub(super) async fn protect(
     }
 
     if !args.share_data {
-        notes.extend(writers::check(
-            stack, bodies, selected, origin, cluster, &survey, prune,
-        )?);
+        let check = |survey: &Survey| writers::check(stack, bodies, selected, origin, cluster, survey, prune);
+        let mut checked = check(&survey);
+
+        // An interrupted `--prune` leaves such a task, and its site stays down until this deployment succeeds.
+        if is_retryable(&checked) {
+            stderr("waiting until the tasks of removed services have stopped writing to this stack's data\n");
+            let mut poller = Poller::new(timeout);
+            while is_retryable(&checked) && poller.wait().await {
+                let newer = Survey::take(netd, bodies, origin).await?;
+                // A node that has fallen silent reports no writer, which does not mean that its task has ended.
+                if newer.covers(&survey) {
+                    survey = newer;
+                    checked = check(&survey);
+                }
+            }
+        }
+        notes.extend(checked?);
     }
 
     if let Some(origin) = origin {
@@ -130,6 +153,10 @@ pub(super) async fn protect(
             homes::pin_to_homes(&planner, origin, &survey, &args.data_on, selected, &mut notes).await?;
     }
     Ok(notes)
+}
+
+fn is_retryable<T>(result: &Result<T, ApiError>) -> bool {
+    result.as_ref().is_err_and(|error| error.retryable)
 }
 
 /// Turns a refusal into `None` if it concerns only services that `--only` leaves out.

@@ -4,8 +4,10 @@
 //! *copy* of a volume: which services use it, and whether a move has made it outdated. A [`Survey`]
 //! combines both.
 
+use std::collections::BTreeSet;
+
 use model::{
-    ApiError, Code, Name,
+    ApiError, Code, Name, NodeId,
     api::{DataReport, DataSearch, DataStore, NodeView, RecordedCopy},
     register::CopyState,
     task_data::{is_random_name, normalize_target},
@@ -159,6 +161,16 @@ impl Survey {
             )),
         };
         Ok(netd.list("/v1/nodes").await?.items.into_iter().map(unasked).collect())
+    }
+
+    /// Whether each node that has reported its data in `earlier` has done so in this survey too.
+    pub(super) fn covers(&self, earlier: &Survey) -> bool {
+        earlier.answering_nodes().is_subset(&self.answering_nodes())
+    }
+
+    fn answering_nodes(&self) -> BTreeSet<NodeId> {
+        let answered = self.reports.iter().filter(|report| report.data.is_some());
+        answered.map(|report| report.node).collect()
     }
 
     /// A sentence for each node without an answer.

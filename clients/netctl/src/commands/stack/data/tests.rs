@@ -289,6 +289,46 @@ fn the_first_refusal_names_all_containers_of_a_project_and_every_step() {
 }
 
 #[test]
+fn only_the_tasks_of_removed_services_are_worth_waiting_for() {
+    let stopping = DataUser {
+        name: "shop_old.1".into(),
+        service: "shop_old".parse().ok(),
+        writes: true,
+        running: true,
+        ..DataUser::default()
+    };
+    let refuse = |users: &[DataUser]| {
+        writers::check(
+            "shop",
+            &[body("shop_db", &["data"])],
+            &Selected::default(),
+            Some(&origin()),
+            &Inventory::default(),
+            &survey("data", "full", users),
+            true,
+        )
+        .unwrap_err()
+    };
+
+    let refusal = refuse(std::slice::from_ref(&stopping));
+    assert!(refusal.retryable, "{refusal:?}");
+    assert!(refusal.message.contains("whose service is removed"), "{refusal:?}");
+    for wrong_remedy in ["service rm", "--share-data", "its own files"] {
+        assert!(!refusal.hint.contains(wrong_remedy), "{refusal:?}");
+    }
+
+    assert!(!refuse(&[stopping, under_compose()]).retryable);
+}
+
+#[test]
+fn a_survey_without_a_node_that_had_answered_does_not_replace_the_earlier_one() {
+    let earlier = survey("data", "full silent", &[]);
+    for (nodes, covers) in [("full silent", true), ("none full", true), ("silent full", false)] {
+        assert_eq!(survey("data", nodes, &[]).covers(&earlier), covers, "{nodes}");
+    }
+}
+
+#[test]
 fn an_unnamed_volume_of_compose_is_adopted_and_kept() {
     let volume = "ab".repeat(32);
     let deployed = serde_json::from_value(json!({"run": {"mounts": [{"source": volume, "target": "/data"}]}})).unwrap();

@@ -24,7 +24,8 @@ use crate::commands::stack::{
 
 /// Fails if a selected service in `bodies` would begin to write to a source that has another writer.
 ///
-/// If the deployed service writes there already, returns a note instead.
+/// If the deployed service writes there already, returns a note instead. The error is `retryable` if all other writers
+/// are tasks of removed services, which end by themselves.
 pub(super) fn check(
     stack: &str,
     bodies: &[Value],
@@ -71,6 +72,7 @@ pub(super) fn check(
                         host: &report.hostname,
                         user,
                         is_of_stack: other.is_some_and(|other| stack_of(&other.labels) == Some(stack)),
+                        is_removed: user.service.is_some() && other.is_none(),
                     });
                     continue;
                 }
@@ -181,6 +183,8 @@ struct Conflict<'a> {
     user: &'a DataUser,
     /// Whether the writer is a service of the deployed stack, which `--prune` would remove.
     is_of_stack: bool,
+    /// Whether the writer is a task of a service that no longer exists.
+    is_removed: bool,
 }
 
 impl Conflict<'_> {
@@ -188,6 +192,9 @@ impl Conflict<'_> {
         let Conflict { source, host, user, .. } = self;
         let name = &user.name;
         match (&user.service, user.running) {
+            (Some(_), _) if self.is_removed => {
+                format!("the task {name} on {host}, whose service is removed, still writes to {source}")
+            }
             (Some(_), _) => format!("the task {name} on {host} writes to {source}"),
             (None, true) => format!("the container {name} on {host} writes to {source}"),
             (None, false) => {
@@ -202,6 +209,9 @@ impl Conflict<'_> {
         let host = self.host;
         let name = &self.user.name;
         match (&self.user.service, &self.user.project) {
+            (Some(_), _) if self.is_removed => {
+                format!("deploy again when {name} has stopped; if it does not, on {host}: systemctl status netd-run")
+            }
             (Some(other), _) if self.is_of_stack => format!("if you have renamed {other}, add --prune"),
             (Some(other), _) => format!(
                 "give each service its own files\nif this deployment replaces {other}: netctl service rm {other}"
@@ -224,16 +234,24 @@ impl Conflict<'_> {
 fn conflict_error(conflicts: &[Conflict<'_>]) -> ApiError {
     let descriptions = distinct(conflicts.iter().map(Conflict::describe));
     let services = distinct(conflicts.iter().map(|conflict| conflict.service.to_owned()));
-    let remedies = distinct(conflicts.iter().map(Conflict::remedy));
-    ApiError::new(
+
+    let ends_by_itself = conflicts.iter().all(|conflict| conflict.is_removed);
+    let mut remedies = distinct(conflicts.iter().map(Conflict::remedy));
+    if !ends_by_itself {
+        remedies.push("if both may write there, add --share-data".to_owned());
+    }
+
+    let mut error = ApiError::new(
         Code::Conflict,
         format!(
             "{}; {} would be a second writer, so nothing was changed",
             descriptions.join("; "),
             services.join(" or ")
         ),
-        format!("{}\nif both may write there, add --share-data", remedies.join("\n")),
-    )
+        remedies.join("\n"),
+    );
+    error.retryable = ends_by_itself;
+    error
 }
 
 /// Removes duplicates, and keeps the order.
