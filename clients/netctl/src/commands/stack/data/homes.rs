@@ -441,6 +441,7 @@ impl<'a> HomePlanner<'a> {
 
         // The obstacle may be an error in the file, which no node would accept. Report that in preference.
         self.planner.validate().await?;
+        self.blame_silent_host(group).await?;
         let why = first_obstacle.unwrap_or_default();
         let message = format!(
             "no single node can run {} with all volumes and binds{why}",
@@ -449,6 +450,24 @@ impl<'a> HomePlanner<'a> {
         let hint =
             "create what is missing on one node, or say where each service runs, with deploy.placement.constraints";
         Err(ApiError::new(Code::Conflict, message, hint))
+    }
+
+    /// Fails if a node that does not answer could run the group. No other can, so that is the cause to report.
+    async fn blame_silent_host(&self, group: &Group) -> Result<(), ApiError> {
+        let silent = self
+            .survey
+            .reports
+            .iter()
+            .filter(|report| search_failure(report).is_some());
+        for host in silent.map(|report| &report.hostname) {
+            if self.find_obstacle(group, host).await?.is_none() {
+                let services = join_with_commas(&group.services);
+                let message = format!("{host} does not answer, and no node that does can run {services}");
+                let hint = format!("bring {host} back, or deploy the other services with --only SERVICE");
+                return Err(ApiError::new(Code::Conflict, message, hint));
+            }
+        }
+        Ok(())
     }
 
     /// Returns why the group cannot run on `host`, or `None` if it can.
