@@ -110,11 +110,14 @@ pub fn rollback_images(manager: &Manager) -> BTreeMap<Name, String> {
     manager.store.with(|state| records::rollback_images(state.secrets()))
 }
 
-/// Warns of each service that a deployment has stopped, and not started again.
+/// Warns of each service that an unfinished deployment has stopped or removed.
 pub fn problems(manager: &Manager) -> Vec<Problem> {
-    manager
-        .store
-        .with(|state| records::warn_of_stopped_services(state.secrets(), &state.intent()))
+    manager.store.with(|state| {
+        let intent = state.intent();
+        let mut warnings = records::warn_of_stopped_services(state.secrets(), &intent);
+        warnings.extend(records::warn_of_removed_services(state.secrets(), &intent));
+        warnings
+    })
 }
 
 /// A leader of release 0.5 would leave a record unchanged, and a later rollback would undo the wrong deployment.

@@ -14,6 +14,7 @@ use cluster::state::{MAX_COMMAND, Secret};
 use model::{
     ApiError, Code, Intent, Name, STACK_LABEL, ServiceSpec,
     api::{DeploymentRecord, RecordedChange},
+    intent::ObjectKey,
     problem::Problem,
     pushed_image,
 };
@@ -24,6 +25,7 @@ type Stored = BTreeMap<String, Secret>;
 /// New values of keys. `None` deletes one.
 pub(super) type Edits = BTreeMap<String, Option<Secret>>;
 
+const OPEN_PREFIX: &str = "deployment.open.";
 const CHANGE_PREFIX: &str = "deployment.change.";
 const IMAGE_PREFIX: &str = "deployment.image.";
 /// Leaves room in the command for the deletion of the earlier record.
@@ -217,6 +219,40 @@ pub(super) fn warn_of_stopped_services(stored: &Stored, intent: &Intent) -> Vec<
     warnings
 }
 
+/// Warns of each service that an open deployment has removed. If that was a rename, the successor may not exist yet.
+pub(super) fn warn_of_removed_services(stored: &Stored, intent: &Intent) -> Vec<Problem> {
+    let open_keys = stored.range(OPEN_PREFIX.to_owned()..).map(|(key, _)| key);
+    let open_stacks = open_keys.map_while(|key| key.strip_prefix(OPEN_PREFIX));
+
+    let mut warnings = Vec::new();
+    for stack in open_stacks {
+        for (name, change) in list_by_service(stored, &change_prefix(stack)) {
+            let is_removed = !intent.services.contains_key(&name)
+                && decode::<RecordedChange>(change).is_ok_and(|change| change.after.is_none());
+            if is_removed && has_services_or_networks(intent, stack) {
+                let warning = Problem::new(
+                    format!("{name} was removed by a deployment that has not finished"),
+                    format!(
+                        "if that has failed or was interrupted, deploy again, or run `netctl stack rollback {stack}`"
+                    ),
+                );
+                warnings.push(warning.into_warning());
+            }
+        }
+    }
+    warnings
+}
+
+/// Whether anything is left of a stack. Its record outlives `stack rm` if it had no service but jobs by then.
+fn has_services_or_networks(intent: &Intent, stack: &str) -> bool {
+    let of_services = intent.services.values().map(|service| &service.spec.labels);
+    let networks = intent.networks.keys().map(|name| ObjectKey::Network(name.clone()));
+    let of_networks = networks.map(|key| &intent.record(&key).labels);
+    of_services
+        .chain(of_networks)
+        .any(|labels| labels.get(STACK_LABEL).is_some_and(|own| own == stack))
+}
+
 /// Forgets a service that is removed by hand, and with the stack's last service the whole record.
 fn forget_service(stored: &Stored, intent: &Intent, name: &Name) -> Edits {
     let mut edits = Edits::new();
@@ -256,7 +292,7 @@ fn delete_change(edits: &mut Edits, stack: &str, name: &Name) {
 }
 
 fn open_key(stack: &str) -> String {
-    format!("deployment.open.{stack}")
+    format!("{OPEN_PREFIX}{stack}")
 }
 
 fn change_prefix(stack: &str) -> String {
@@ -388,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_a_deployment_has_left_stopped_gets_a_warning() {
+    fn a_service_that_an_unfinished_deployment_has_stopped_or_removed_gets_a_warning() {
         for (requests, expected) in [
             ("2 a 0", 1),
             ("2 a 0, 2 b 0", 2),
@@ -402,9 +438,17 @@ mod tests {
             ("2 a 0, hand a v1, hand a v1x0", 0),
             ("2 a 0, hand a rm", 0),
             ("hand a 0", 0),
+            ("2 a rm", 1),
+            ("2 a rm, 2 c v1", 1),
+            ("2 a rm, 2 c v1, close", 0),
+            ("2 a rm, hand a v1", 0),
+            ("2 a rm, 3 b v3", 0),
+            // Nothing is left of the stack, as after `stack rm`.
+            ("2 a rm, 2 b rm", 0),
         ] {
             let (stored, intent) = play_with_intent(&format!("1 a v1, 1 b v1, close, {requests}"));
-            let warnings = warn_of_stopped_services(&stored, &intent);
+            let mut warnings = warn_of_stopped_services(&stored, &intent);
+            warnings.extend(warn_of_removed_services(&stored, &intent));
             assert_eq!(warnings.len(), expected, "{requests}: {warnings:?}");
         }
     }

@@ -5,7 +5,7 @@
 
 use axum::extract::State;
 use model::{
-    ApiError,
+    ApiError, STACK_LABEL,
     problem::{Cause, Problem, error_lines},
     reasons::v0_5,
 };
@@ -18,7 +18,10 @@ use crate::{
     ApiState,
     forward::stream_query::query_leader,
     handlers::{https, volumes::moves::describe_failure},
-    http::answer::{Answer, Fail},
+    http::{
+        answer::{Answer, Fail},
+        labels,
+    },
 };
 
 pub(crate) const PATH: &str = "/internal/problems";
@@ -69,15 +72,20 @@ pub(crate) async fn get(State(daemon): State<ApiState>) -> Result<Answer<LeaderP
     Ok(Answer(LeaderProblems::collect(&member, &*member.manager()?)))
 }
 
-/// Returns the leader's problems on any node. Does not ask if the cluster has neither routes nor containers, since
-/// all of these problems need one of the two.
+/// Returns the leader's problems on any node. Does not ask if the cluster has no routes, containers or stacks, since
+/// all of these problems need one of those.
 pub(crate) async fn read(member: &ClusterMember) -> Result<Vec<Problem>, ApiError> {
     let intent = member.intent();
     let uses_images = intent
         .services
         .values()
         .any(|service| service.spec.run().image.is_some());
-    if !uses_images && !netd_https::has_routes(&intent) {
+    // An unfinished deployment may have left its stack nothing but a network.
+    let has_stack_network = intent
+        .networks
+        .keys()
+        .any(|name| labels::of_network(&intent, name).contains_key(STACK_LABEL));
+    if !uses_images && !has_stack_network && !netd_https::has_routes(&intent) {
         return Ok(Vec::new());
     }
 
