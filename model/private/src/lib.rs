@@ -35,3 +35,6 @@ pub use row::{EndpointRow, NodeRow, Row, RowBody};
 
 /// The label by which Docker marks the services, networks, secrets and configs of a stack. Its value is the stack's name.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// Marks a service that netctl scales to 0 before each update in order to run its `pre_start`, and the jobs of its steps.
+pub const PRE_START_LABEL: &str = "netd.stack.pre-start";

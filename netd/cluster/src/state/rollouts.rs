@@ -6,7 +6,7 @@
 //! before the old ones stop.
 
 use model::{
-    Intent, Name, NodeId, Release, ServiceSpec,
+    Intent, Name, NodeId, PRE_START_LABEL, Release, ServiceSpec,
     fields::Patch,
     https::routes_of,
     intent::{Pending, Rollout, RolloutState, Service, SlotSet},
@@ -22,8 +22,6 @@ use crate::{
 const MAX_PENDING: usize = 8;
 /// The reason for a rollout's end is cut to this length.
 const MAX_MESSAGE_CHARS: usize = 1000;
-/// Marks a service that netctl scales to 0 before each update, in order to run its `pre_start`.
-const PRE_START_LABEL: &str = "netd.stack.pre-start";
 
 /// Refuses a replacement that is based on revision `seen` of a service.
 pub fn changed_meanwhile(name: &Name, changed: u64, seen: u64) -> CommandRefusal {

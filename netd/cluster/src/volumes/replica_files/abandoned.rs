@@ -5,9 +5,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use model::{Intent, Name, NodeId, api::LeftBehind, replica_files::FilesState};
+use model::{Intent, Name, NodeId, PRE_START_LABEL, api::LeftBehind, replica_files::FilesState};
 
-use super::{Entry, all_entries, stack_of};
+use super::{Entry, all_entries, stack_of, task_mounts};
 use crate::volumes::{contains_slot, find_copy, is_bind};
 
 /// The service, slot and node of the task beside which a note appears.
@@ -27,8 +27,16 @@ pub(in crate::volumes) fn abandoned_files(intent: &Intent) -> Vec<LeftBehind> {
     }
 
     let tasks_of_stacks = LazyCell::new(|| find_tasks_of_stacks(intent));
-    let mut accounted_for = BTreeSet::from_iter(mounted.iter().map(Entry::location));
-    for entry in unmounted.iter().filter(|entry| is_abandoned(intent, entry)) {
+    let files_of_steps = LazyCell::new(|| find_files_of_steps(intent));
+    let (abandoned, others): (Vec<_>, Vec<_>) = unmounted.into_iter().partition(|entry| is_abandoned(intent, entry));
+    let awaited = others.iter().filter(|entry| will_be_mounted_again(intent, entry));
+    let mut accounted_for = BTreeSet::from_iter(mounted.iter().chain(awaited).map(Entry::location));
+    for entry in &abandoned {
+        // The service whose `pre_start` runs on these files gets them next.
+        if files_of_steps.contains(&(entry.files.node, entry.files.source.clone())) {
+            continue;
+        }
+
         let successor = users_of_paths.get(&succession_key(entry)).copied();
         if let Some(place) = find_task_of_service(intent, entry)
             .or(successor)
@@ -81,6 +89,31 @@ fn is_abandoned(intent: &Intent, entry: &Entry<'_>) -> bool {
     // A replica that waits, or that scaling has removed, returns to its files, but not to those that it has left.
     let mut placed = intent.placements.get(&replica.service).into_iter().flatten();
     !is_in_register && (files.state == FilesState::Left || placed.any(|(_, slots)| slots.contains(replica.slot)))
+}
+
+/// Whether the entry's replica only waits or is scaled away, and will return to these files.
+fn will_be_mounted_again(intent: &Intent, entry: &Entry<'_>) -> bool {
+    let replica = entry.replica;
+    let mut placed = intent.placements.get(&replica.service).into_iter().flatten();
+    let is_placed = placed.any(|(_, slots)| slots.contains(replica.slot));
+    entry.files.state == FilesState::Current && !is_placed && entry.is_specified(intent)
+}
+
+/// Returns the node and source of each mount that a step of `pre_start` has. Jobs have no entries in the record.
+fn find_files_of_steps(intent: &Intent) -> BTreeSet<(NodeId, String)> {
+    let mut files = BTreeSet::new();
+    for (name, service) in &intent.services {
+        if service.spec.job.is_none() || !service.spec.labels.contains_key(PRE_START_LABEL) {
+            continue;
+        }
+        for (node, slots) in intent.placements.get(name).into_iter().flatten() {
+            let mounts = slots
+                .iter()
+                .flat_map(|slot| task_mounts(intent, name, service, slot, *node));
+            files.extend(mounts.map(|mount| (*node, mount.source)));
+        }
+    }
+    files
 }
 
 /// Finds the task of the entry's replica, or else another one of its service.

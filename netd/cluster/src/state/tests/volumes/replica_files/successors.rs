@@ -67,6 +67,45 @@ fn a_removed_services_files_count_until_they_are_deleted() {
 }
 
 #[test]
+fn files_are_not_left_behind_while_their_other_user_is_scaled_to_zero() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    cluster.put("cache", store("cache"));
+    cluster.put("pg", with(store("data"), "env", json!({"ROLE": "worker"})));
+    cluster.run();
+    cluster.log.ok(remove_db());
+    cluster.run();
+    assert_eq!(cluster.notes(), "");
+
+    cluster.log.ok(scale("pg", 0));
+    assert_eq!(cluster.notes(), "");
+
+    cluster.log.ok(Command::RemoveService { name: name("pg") });
+    assert!(cluster.notes().contains("left behind in data"), "{}", cluster.notes());
+}
+
+#[test]
+fn files_are_not_left_behind_while_a_pre_start_mounts_them() {
+    let step = json!({STACK_LABEL: "shop", "netd.stack.pre-start": "job"});
+    // Another job, such as a backup, announces no successor.
+    for (labels, source, is_noted) in [
+        (&step, "data", false),
+        (&step, "rows", true),
+        (&json!({STACK_LABEL: "shop"}), "data", true),
+    ] {
+        let mut cluster = Cluster::new("strict").with_db(store("data"));
+        cluster.log.ok(remove_db());
+        let mut job = with(store(source), "labels", labels.clone());
+        job["job"] = json!({});
+        job["placement"] = json!({"constraints": ["node.hostname==host2"]});
+        cluster.put("pg-pre-start-1", job);
+        assert_eq!(node_of(&cluster.log, "pg-pre-start-1", 1), Some(N2));
+
+        let notes = cluster.notes();
+        assert_eq!(notes.contains("left behind in data"), is_noted, "{source}: {notes}");
+    }
+}
+
+#[test]
 fn a_successor_goes_on_waiting_when_its_predecessor_returns() {
     for is_in_same_file in [false, true] {
         let mut cluster = Cluster::new("strict").with_db(store("data"));
