@@ -45,10 +45,14 @@ pub(super) async fn deploy(
 ) -> CommandResult {
     let mut report = Report::new(cx, stack);
     let (result, consequence) = match prepare(cx, args, plan, &mut report).await {
-        Ok(requests) => (
-            cancel_on_ctrl_c(change_services(cx, args, plan, requests, &mut report)).await,
-            "the changes listed above stay; deploy again to make the others",
-        ),
+        Ok(requests) => {
+            let result = cancel_on_ctrl_c(change_services(cx, args, plan, requests, &mut report)).await;
+            if report.lists_changes() {
+                (result, "the changes listed above stay; deploy again to make the others")
+            } else {
+                (result, "to finish the deployment, deploy again")
+            }
+        }
         Err(error) => (Err(error), "this attempt has changed no service"),
     };
     let services = match result {

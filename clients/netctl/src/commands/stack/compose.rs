@@ -116,6 +116,19 @@ fn invalid(message: impl Into<String>, hint: &str) -> ApiError {
     ApiError::new(Code::Invalid, message.into(), hint)
 }
 
+/// Returns the hint for what Compose has said about a file, or an empty one.
+fn hint_for_refusal(diagnostics: &str) -> &'static str {
+    // Versions of Compose quote the key differently.
+    let refuses_pre_start = ["pre_start' not allowed", "pre_start is not allowed"]
+        .iter()
+        .any(|words| diagnostics.contains(words));
+    if refuses_pre_start {
+        "install Compose 5.5 or later, which knows pre_start"
+    } else {
+        ""
+    }
+}
+
 /// Reads standard input if one of the files is `-`. Otherwise returns an empty string.
 fn read_input(files: &[PathBuf]) -> Result<String, ApiError> {
     if !files.iter().any(|file| file == Path::new("-")) {
@@ -174,7 +187,12 @@ impl Plugin {
 
     /// Runs `compose config` with `input` on its standard input. Returns the JSON, and Compose's warnings.
     fn run_config(&self, arguments: &[String], input: &str) -> Result<(String, String), ApiError> {
-        let failed = |why: &str| invalid(format!("{} config: {}", self.0.join(" "), why.trim()), "");
+        let failed = |why: &str| {
+            invalid(
+                format!("{} config: {}", self.0.join(" "), why.trim()),
+                hint_for_refusal(why),
+            )
+        };
         let mut command = self.command();
         command.args(arguments).args(["config", "--format", "json"]);
         let output = run_with_input(&mut command, input).map_err(|e| failed(&e.to_string()))?;

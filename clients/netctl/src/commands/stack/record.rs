@@ -1,7 +1,7 @@
 //! Works with the managers' record of a stack's last deployment, and names the way back after a failed one.
 
 use model::{
-    ApiError, Code, Intent,
+    ApiError, Code, Intent, Name,
     api::{ChangeAnswer, DeploymentRecord},
 };
 use netd_compose::Requests;
@@ -10,7 +10,11 @@ use netd_docker_client::escape;
 use netd_swarm::derived_id;
 use serde_json::json;
 
-use super::{inventory::Inventory, plan::Plan};
+use super::{
+    inventory::{Inventory, is_step_job, stack_of},
+    plan::Plan,
+    pre_start,
+};
 use crate::{CommandResult, context::Context, interrupt::Grace};
 
 /// Derives the number of a deployment from its services. So a repeat continues the record of a failed attempt, also
@@ -68,7 +72,13 @@ async fn find_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>) -> Result<Ve
             record.open_id == plan.id && plan_undoing(&cluster, &record).is_ok_and(|undoing| !undoing.steps.is_empty());
     }
     if can_roll_back {
-        hints.push(format!("to run the services as before: netctl stack rollback {stack}"));
+        let condition = match find_running_step(cx, stack, &cluster).await {
+            Some(job) => format!(", once {job} has ended"),
+            None => String::new(),
+        };
+        hints.push(format!(
+            "to run the services as before{condition}: netctl stack rollback {stack}"
+        ));
     } else if plan.pruned.iter().any(|info| cluster.service(&info.name).is_none()) {
         hints.push("to get the removed services back, deploy the former file with --prune".to_owned());
     }
@@ -91,4 +101,18 @@ async fn find_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>) -> Result<Ve
         }
     }
     Ok(hints)
+}
+
+/// Names the job of a step of `pre_start` that may still run. A rollback is refused until then.
+async fn find_running_step<'a>(cx: &Context, stack: &str, cluster: &'a Inventory) -> Option<&'a Name> {
+    for info in &cluster.services {
+        let labels = &info.service.spec.labels;
+        if stack_of(labels) == Some(stack)
+            && is_step_job(labels)
+            && pre_start::check_ended(cx, &info.name).await.is_err()
+        {
+            return Some(&info.name);
+        }
+    }
+    None
 }

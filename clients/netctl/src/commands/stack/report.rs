@@ -91,6 +91,11 @@ impl Report {
         self.add(kind, outcome.name, action, &outcome.warnings);
     }
 
+    /// Whether any of the objects so far has changed.
+    pub(super) fn lists_changes(&self) -> bool {
+        self.objects.iter().any(|object| object.action != Action::Unchanged)
+    }
+
     /// Whether this command has created the object.
     pub(super) fn has_created(&self, kind: &str, name: &str) -> bool {
         self.objects

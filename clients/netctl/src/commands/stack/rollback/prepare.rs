@@ -7,7 +7,6 @@ use model::{
     https::routes_of,
     spec::image::registry,
 };
-use netd_compose::Hook;
 use netd_deployments::{RollbackPlan, Step};
 use netd_swarm::service;
 
@@ -16,7 +15,7 @@ use crate::{
     CommandResult,
     commands::stack::{
         host_checks::{CONCURRENT_CHECKS, PreflightQuery, ask_hosts, preflight},
-        inventory::Inventory,
+        inventory::{Inventory, is_step_job},
         pre_start,
         report::with_object_name,
     },
@@ -34,13 +33,7 @@ pub(super) async fn check_steps(
 ) -> CommandResult {
     // The old tasks must not start beside a migration that the deployment has stopped waiting for.
     for info in services_of(cluster, stack) {
-        if info
-            .service
-            .spec
-            .labels
-            .get(Hook::LABEL)
-            .is_some_and(|value| value == Hook::JOB)
-        {
+        if is_step_job(&info.service.spec.labels) {
             let name = &info.name;
             pre_start::check_ended(cx, name).await?;
             stderr(&format!(
