@@ -5,6 +5,7 @@ mod database_life;
 mod dead_hosts;
 mod foreign;
 mod image_volumes;
+mod interrupted_renames;
 mod keys;
 mod plugin;
 mod resolved;
@@ -44,6 +45,12 @@ fn services_start_as_under_compose() {
 #[ignore = "lane docker"]
 fn a_pre_start_copes_with_a_rename_and_a_stopped_netd() {
     tests::in_lab("compose-step-mishaps", 2, step_mishaps::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn an_interrupted_rename_is_explained_and_resumed() {
+    tests::in_lab("compose-renames", 2, interrupted_renames::story);
 }
 
 #[test]
