@@ -38,3 +38,8 @@ pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 /// Marks a service that netctl scales to 0 before each update in order to run its `pre_start`, and the jobs of its steps.
 pub const PRE_START_LABEL: &str = "netd.stack.pre-start";
+
+/// Whether a service with these labels is the job of a step of `pre_start`.
+pub fn is_pre_start_job(labels: &std::collections::BTreeMap<String, String>) -> bool {
+    labels.get(PRE_START_LABEL).is_some_and(|value| value == "job")
+}

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use model::{Intent, Name, NodeId, PRE_START_LABEL, api::LeftBehind, replica_files::FilesState};
+use model::{Intent, Name, NodeId, api::LeftBehind, is_pre_start_job, replica_files::FilesState};
 
 use super::{Entry, all_entries, stack_of, task_mounts};
 use crate::volumes::{contains_slot, find_copy, is_bind};
@@ -30,10 +30,15 @@ pub(in crate::volumes) fn abandoned_files(intent: &Intent) -> Vec<LeftBehind> {
     let files_of_steps = LazyCell::new(|| find_files_of_steps(intent));
     let (abandoned, others): (Vec<_>, Vec<_>) = unmounted.into_iter().partition(|entry| is_abandoned(intent, entry));
     let awaited = others.iter().filter(|entry| will_be_mounted_again(intent, entry));
-    let mut accounted_for = BTreeSet::from_iter(mounted.iter().chain(awaited).map(Entry::location));
+    let awaited = BTreeSet::from_iter(awaited.map(Entry::location));
+    let mut accounted_for = BTreeSet::from_iter(mounted.iter().map(Entry::location));
     for entry in &abandoned {
-        // The service whose `pre_start` runs on these files gets them next.
-        if files_of_steps.contains(&(entry.files.node, entry.files.source.clone())) {
+        // The files of a removed service are not left behind if another service is about to mount them. A replica that
+        // still exists has gone on without them, whoever mounts them later.
+        let is_taken_over = entry.service(intent).is_none()
+            && (awaited.contains(&entry.location())
+                || files_of_steps.contains(&(entry.files.node, entry.files.source.clone())));
+        if is_taken_over {
             continue;
         }
 
@@ -103,7 +108,7 @@ fn will_be_mounted_again(intent: &Intent, entry: &Entry<'_>) -> bool {
 fn find_files_of_steps(intent: &Intent) -> BTreeSet<(NodeId, String)> {
     let mut files = BTreeSet::new();
     for (name, service) in &intent.services {
-        if service.spec.job.is_none() || !service.spec.labels.contains_key(PRE_START_LABEL) {
+        if !is_pre_start_job(&service.spec.labels) {
             continue;
         }
         for (node, slots) in intent.placements.get(name).into_iter().flatten() {

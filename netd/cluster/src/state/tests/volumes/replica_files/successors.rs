@@ -84,6 +84,23 @@ fn files_are_not_left_behind_while_their_other_user_is_scaled_to_zero() {
 }
 
 #[test]
+fn a_replica_that_is_scaled_away_does_not_excuse_the_files_that_another_has_left() {
+    let mut cluster = Cluster::new("move");
+    cluster.log.ok(down(N3, true));
+    let mut cluster = cluster.with_db(with(store("data"), "replicas", json!(2)));
+    assert_eq!(node_of(&cluster.log, "db", 2), Some(N2));
+    cluster.log.ok(scale("db", 1));
+    cluster.log.ok(down(N2, true));
+    cluster.run();
+
+    let notes = cluster.notes();
+    assert!(
+        notes.contains("db.1 had at /data are left behind in data on host2"),
+        "{notes}"
+    );
+}
+
+#[test]
 fn files_are_not_left_behind_while_a_pre_start_mounts_them() {
     let step = json!({STACK_LABEL: "shop", "netd.stack.pre-start": "job"});
     // Another job, such as a backup, announces no successor.
