@@ -103,3 +103,29 @@ pub(super) async fn until_completed(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture;
+
+    #[test]
+    fn an_unreported_end_is_recognised_in_the_answers_of_both_releases() {
+        for (reason, why, has_ended) in [
+            (BackendReason::EndedUnreported, "some other words", true),
+            // Release 0.5 has no reason for it.
+            (BackendReason::Other, "ended while its netd is down", true),
+            (BackendReason::Other, "draining", false),
+        ] {
+            let mut job = fixture::service();
+            job.backends[0].reason = Some(reason);
+            job.backends[0].why = Some(why.to_owned());
+            let mut tasks = fixture::tasks();
+            let listed = tasks.len();
+
+            let ended = remove_unreported_ends(&job, &mut tasks).map(|task| task.id.to_string());
+            assert_eq!(ended.as_deref(), has_ended.then_some("web.1"), "{why}");
+            assert_eq!(tasks.len(), listed - usize::from(has_ended), "{why}");
+        }
+    }
+}

@@ -15,7 +15,7 @@ use released_model::{
 use serde::{Deserialize, Serialize};
 
 use super::WayOutView;
-use crate::reasons::{BackendReason, FailingReason, TaskReason, v0_4};
+use crate::reasons::{BackendReason, FailingReason, TaskReason, v0_4, v0_5};
 
 /// The most tasks that [`ServiceView::silence`] names for one set of ports.
 const MAX_NAMED_TASKS: usize = 3;
@@ -227,9 +227,10 @@ impl BackendView {
         (self.node, task.unwrap_or_else(|| self.endpoint.clone()))
     }
 
-    /// Whether the backend is out of use for `reason`. The text of `why` counts only if no reason came with it.
+    /// Whether the backend is out of use for `reason`. The text of `why` counts only if no specific reason came with it.
     pub fn has_reason(&self, reason: BackendReason) -> bool {
         match (self.reason, &self.why) {
+            (Some(BackendReason::Other), Some(why)) => v0_5::other_backend_reason(why) == reason,
             (Some(reported), _) => reported == reason,
             (None, Some(why)) => v0_4::backend_reason(why, self.node) == reason,
             (None, None) => false,

@@ -5,8 +5,20 @@
 
 use released_model::{Name, NodeId, hint};
 
-use super::v0_4;
+use super::{BackendReason, v0_4};
 use crate::problem::{Cause, Problem, Subject};
+
+/// The whole `why` of a backend with [`BackendReason::EndedUnreported`].
+pub const ENDED_UNREPORTED: &str = "ended while its netd is down";
+
+/// Derives the reason of a backend for which release 0.5 has sent [`BackendReason::Other`].
+pub(crate) fn other_backend_reason(why: &str) -> BackendReason {
+    if why == ENDED_UNREPORTED {
+        BackendReason::EndedUnreported
+    } else {
+        BackendReason::Other
+    }
+}
 
 /// Reads `MESSAGE; try: COMMAND` or `MESSAGE; hint: ADVICE`. A line says nothing of a subject or a cause.
 pub fn decode_line(line: &str) -> Problem {

@@ -25,7 +25,7 @@ use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, NodeRow, Proto, RowBody, RowKey,
     api::{BackendView, NodeHealth},
     intent::{PortKey, PublishedPort, Service},
-    reasons::{BackendReason, v0_4},
+    reasons::{BackendReason, v0_4, v0_5},
     row::{describe_silence, listens},
     verdict::Verdict,
 };
@@ -203,10 +203,7 @@ fn explain_unready(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -
         .get(&endpoint.node)
         .is_some_and(|verdict| verdict.ended.contains(endpoint.id))
     {
-        return Some((
-            BackendReason::EndedUnreported,
-            "ended while its netd is down".to_owned(),
-        ));
+        return Some((BackendReason::EndedUnreported, v0_5::ENDED_UNREPORTED.to_owned()));
     }
 
     // This comes first, since it may be the cause of a failed health check.
