@@ -111,6 +111,16 @@ impl Database<'_> {
         ensure!(!refused.success(), "{refused:?}");
         says(&refused, &["whose service is removed", "when shop_db.1 has stopped"])?;
 
+        // The plan of a waiting deployment is outdated once the stack gets another service.
+        let mut deployment = self.start_deployment("")?;
+        deployment.line("waiting until the tasks of removed services", SETTLED)?;
+        let create = "netctl service create shop_extra --replicas 0 --label com.docker.stack.namespace=shop -- sleep 9";
+        self.scene.shell(create)?.ok()?;
+        says(
+            &deployment.wait(SETTLED)?,
+            &["was changed while this deployment waited"],
+        )?;
+
         let mut deployment = self.start_deployment("")?;
         deployment.line("waiting until the tasks of removed services", SETTLED)?;
         self.run_in_volume("rm hold-stop")?;
@@ -142,7 +152,7 @@ impl Database<'_> {
             &[
                 "shop_store-pre-start-1.1 has ended on n2, whose netd is down",
                 "start or unlock netd on n2",
-                "once shop_store-pre-start-1 has ended: netctl stack rollback shop",
+                "once netd answers on n2: netctl stack rollback shop",
             ],
         )?;
 
@@ -169,9 +179,6 @@ impl Database<'_> {
         self.rename_to("api")?;
         let refused = self.scene.deploy("--prune")?;
         ensure!(!refused.success(), "{refused:?}");
-        says(
-            &refused,
-            &["n2 does not answer, and no node that does can run shop_api"],
-        )
+        says(&refused, &["n2 does not answer, and no other node can run shop_api"])
     }
 }

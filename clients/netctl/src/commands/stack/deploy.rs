@@ -44,7 +44,8 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     let flags = data::ProtectFlags {
         args: &args.data,
         prune: args.prune,
-        timeout: args.wait.timeout,
+        // `--detach` waits too, as it does for the writers that `--prune` removes.
+        timeout: (!args.dry_run).then_some(args.wait.timeout),
     };
     notes.extend(data::protect(netd, &stack, cluster, flags, &selected, &mut wanted).await?);
     if args.spec == Some(Spec::Compose) {

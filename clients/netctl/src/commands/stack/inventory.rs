@@ -8,16 +8,11 @@ use model::{
     api::{FileKind, FileView, NetworkInfo, ServiceInfo},
 };
 use netd_client::Client;
-use netd_compose::{Hook, STACK_LABEL};
+use netd_compose::STACK_LABEL;
 
 /// Returns the stack that an object with these labels belongs to.
 pub(super) fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(STACK_LABEL).map(String::as_str)
-}
-
-/// Whether a service with these labels is the job of a step of `pre_start`.
-pub(super) fn is_step_job(labels: &BTreeMap<String, String>) -> bool {
-    labels.get(Hook::LABEL).is_some_and(|value| value == Hook::JOB)
 }
 
 #[cfg_attr(test, derive(Default))]

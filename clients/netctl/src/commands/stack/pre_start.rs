@@ -160,29 +160,42 @@ impl PreStart<'_> {
     }
 }
 
+/// Why the job of a step does not count as ended.
+pub(super) enum UnfinishedRun {
+    Running,
+    /// It may run on this host, whose netd does not answer.
+    Unobserved {
+        host: String,
+    },
+}
+
+pub(super) async fn find_unfinished_run(cx: &Context, job: &Name) -> Result<Option<UnfinishedRun>, ApiError> {
+    if let Some(host) = wait::find_stale_host(cx, job).await? {
+        return Ok(Some(UnfinishedRun::Unobserved { host }));
+    }
+
+    let (_, tasks) = wait::read_service_and_tasks(cx, job).await?;
+    let is_running = tasks.iter().any(|task| task.state == TaskState::Running);
+    Ok(is_running.then_some(UnfinishedRun::Running))
+}
+
 /// Fails if the job of an earlier deployment still runs, or may run on a node whose netd does not answer. That
 /// deployment may have given up waiting for a migration, which must not be cut short.
 pub(super) async fn check_ended(cx: &Context, name: &Name) -> CommandResult {
-    if let Some(host) = wait::find_stale_host(cx, name).await? {
-        let hint = format!(
-            "start or unlock netd on {host}, and repeat the command\n\
-             to go on although the job may keep running there: netctl service rm {name}"
-        );
-        return Err(wait::not_converged(
-            format!("the job {name} of an earlier deployment may still run on {host}, whose netd does not answer"),
-            &hint,
-        ));
-    }
-
-    let (_, tasks) = wait::read_service_and_tasks(cx, name).await?;
-    if tasks.iter().any(|task| task.state == TaskState::Running) {
-        let hint = format!("repeat the command when it has ended, or end it: netctl service rm {name}");
-        return Err(wait::not_converged(
+    match find_unfinished_run(cx, name).await? {
+        None => Ok(()),
+        Some(UnfinishedRun::Running) => Err(wait::not_converged(
             format!("the job {name} of an earlier deployment still runs"),
-            &hint,
-        ));
+            &format!("repeat the command when it has ended, or end it: netctl service rm {name}"),
+        )),
+        Some(UnfinishedRun::Unobserved { host }) => Err(wait::not_converged(
+            format!("the job {name} of an earlier deployment may still run on {host}, whose netd does not answer"),
+            &format!(
+                "start or unlock netd on {host}, and repeat the command\n\
+                 to go on although the job may keep running there: netctl service rm {name}"
+            ),
+        )),
     }
-    Ok(())
 }
 
 /// Shows nothing, because several services wait at once and their lines would overwrite each other.

@@ -1,7 +1,7 @@
 //! Works with the managers' record of a stack's last deployment, and names the way back after a failed one.
 
 use model::{
-    ApiError, Code, Intent, Name,
+    ApiError, Code, Intent,
     api::{ChangeAnswer, DeploymentRecord},
 };
 use netd_compose::Requests;
@@ -11,9 +11,9 @@ use netd_swarm::derived_id;
 use serde_json::json;
 
 use super::{
-    inventory::{Inventory, is_step_job, stack_of},
+    inventory::{Inventory, stack_of},
     plan::Plan,
-    pre_start,
+    pre_start::{self, UnfinishedRun},
 };
 use crate::{CommandResult, context::Context, interrupt::Grace};
 
@@ -72,10 +72,7 @@ async fn find_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>) -> Result<Ve
             record.open_id == plan.id && plan_undoing(&cluster, &record).is_ok_and(|undoing| !undoing.steps.is_empty());
     }
     if can_roll_back {
-        let condition = match find_running_step(cx, stack, &cluster).await {
-            Some(job) => format!(", once {job} has ended"),
-            None => String::new(),
-        };
+        let condition = describe_rollback_condition(cx, stack, &cluster).await;
         hints.push(format!(
             "to run the services as before{condition}: netctl stack rollback {stack}"
         ));
@@ -103,16 +100,20 @@ async fn find_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>) -> Result<Ve
     Ok(hints)
 }
 
-/// Names the job of a step of `pre_start` that may still run. A rollback is refused until then.
-async fn find_running_step<'a>(cx: &Context, stack: &str, cluster: &'a Inventory) -> Option<&'a Name> {
+/// Returns a clause such as `, once JOB has ended` if a step of `pre_start` keeps a rollback from beginning now.
+async fn describe_rollback_condition(cx: &Context, stack: &str, cluster: &Inventory) -> String {
     for info in &cluster.services {
         let labels = &info.service.spec.labels;
-        if stack_of(labels) == Some(stack)
-            && is_step_job(labels)
-            && pre_start::check_ended(cx, &info.name).await.is_err()
-        {
-            return Some(&info.name);
+        if stack_of(labels) != Some(stack) || !model::is_pre_start_job(labels) {
+            continue;
+        }
+
+        // The hint is of use without the clause, so a failed request only omits that.
+        match pre_start::find_unfinished_run(cx, &info.name).await {
+            Ok(Some(UnfinishedRun::Unobserved { host })) => return format!(", once netd answers on {host}"),
+            Ok(Some(UnfinishedRun::Running)) => return format!(", once {} has ended", info.name),
+            Ok(None) | Err(_) => {}
         }
     }
-    None
+    String::new()
 }

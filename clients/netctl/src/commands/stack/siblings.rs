@@ -2,10 +2,7 @@
 
 use model::{ApiError, Name, api::ServiceView};
 
-use super::{
-    inventory::{is_step_job, stack_of},
-    report::Report,
-};
+use super::{inventory::stack_of, report::Report};
 use crate::{context::Context, wait};
 
 /// Returns the numbers of healthy and wanted tasks of the stack's other services, and warns of those that lack some.
@@ -18,7 +15,7 @@ pub(super) async fn count_tasks(
     siblings
         .retain(|view| stack_of(&view.service.spec.labels) == Some(report.stack.as_str()) && !was_awaited(&view.name));
     // The job of a failed step stays only for its logs.
-    siblings.retain(|view| !is_step_job(&view.service.spec.labels));
+    siblings.retain(|view| !model::is_pre_start_job(&view.service.spec.labels));
 
     let mut healthy = 0;
     let mut wanted = 0;

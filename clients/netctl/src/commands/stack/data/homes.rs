@@ -441,7 +441,10 @@ impl<'a> HomePlanner<'a> {
 
         // The obstacle may be an error in the file, which no node would accept. Report that in preference.
         self.planner.validate().await?;
-        self.blame_silent_host(group).await?;
+        if let Some(silent) = self.find_eligible_silent_host(group).await? {
+            return Err(silent_host_error(group, silent, &hosts, self.survey));
+        }
+
         let why = first_obstacle.unwrap_or_default();
         let message = format!(
             "no single node can run {} with all volumes and binds{why}",
@@ -452,22 +455,14 @@ impl<'a> HomePlanner<'a> {
         Err(ApiError::new(Code::Conflict, message, hint))
     }
 
-    /// Fails if a node that does not answer could run the group. No other can, so that is the cause to report.
-    async fn blame_silent_host(&self, group: &Group) -> Result<(), ApiError> {
-        let silent = self
-            .survey
-            .reports
-            .iter()
-            .filter(|report| search_failure(report).is_some());
-        for host in silent.map(|report| &report.hostname) {
-            if self.find_obstacle(group, host).await?.is_none() {
-                let services = join_with_commas(&group.services);
-                let message = format!("{host} does not answer, and no node that does can run {services}");
-                let hint = format!("bring {host} back, or deploy the other services with --only SERVICE");
-                return Err(ApiError::new(Code::Conflict, message, hint));
+    /// Returns a node that does not answer, and that the group's constraints and reservations would allow.
+    async fn find_eligible_silent_host(&self, group: &Group) -> Result<Option<&'a str>, ApiError> {
+        for report in &self.survey.reports {
+            if search_failure(report).is_some() && self.find_obstacle(group, &report.hostname).await?.is_none() {
+                return Ok(Some(&report.hostname));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Returns why the group cannot run on `host`, or `None` if it can.
@@ -599,4 +594,21 @@ impl<'a> HomePlanner<'a> {
     fn deployed_home(&self, body: &Value) -> Option<&'a String> {
         self.planner.cluster.deployed(body).and_then(home_of)
     }
+}
+
+/// Builds the refusal for a group that none of the `answering` nodes can run, while the node `silent` might.
+fn silent_host_error(group: &Group, silent: &str, answering: &[&DataReport], survey: &Survey) -> ApiError {
+    let services = join_with_commas(&group.services);
+    let mut message = format!("{silent} does not answer, and no other node can run {services}");
+    let mut hint = format!("bring {silent} back, or deploy the other services with --only SERVICE");
+
+    // The silent node may lack this source too, as when its name is mistyped.
+    let missing = answering
+        .iter()
+        .find_map(|report| Some((&report.hostname, group.missing_on(report, survey)?)));
+    if let Some((host, source)) = missing {
+        message.push_str(&format!("; on {host}, {source} is missing"));
+        hint.push_str(&format!("\nif {silent} does not have it either, create it on one node"));
+    }
+    ApiError::new(Code::Conflict, message, hint)
 }

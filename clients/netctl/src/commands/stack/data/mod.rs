@@ -7,7 +7,7 @@
 //! - `unnamed_volumes`, `image_volumes` and `kept_volumes` look after volumes that the file does not name;
 //! - `successors` keeps `--prune` from removing a service whose successor would only wait, and `held_updates` keeps
 //!   `pre_start` from stopping one that would;
-//! - `writers` and `relations` prevent a second writer;
+//! - `writers` and `relations` prevent a second writer, and `removed_writers` waits for those that are stopping;
 //! - `groups`, `homes` and `pins` bind the services of a Compose project to the node with their data;
 //! - `dead_homes` frees those without data in a rollback.
 
@@ -20,6 +20,7 @@ mod kept_volumes;
 mod mounts;
 mod pins;
 mod relations;
+mod removed_writers;
 mod successors;
 mod survey;
 #[cfg(test)]
@@ -47,7 +48,6 @@ use super::{
     plan::{Planner, name_of},
     selection::Selected,
 };
-use crate::{output::stderr, wait::Poller};
 
 #[derive(Debug, Args)]
 pub(super) struct DataArgs {
@@ -66,8 +66,8 @@ pub(super) struct DataArgs {
 pub(super) struct ProtectFlags<'a> {
     pub(super) args: &'a DataArgs,
     pub(super) prune: bool,
-    /// How long to wait for the tasks of removed services that still write to the stack's data.
-    pub(super) timeout: Duration,
+    /// How long to wait for the tasks of removed services that still write to the stack's data. `None`: not at all.
+    pub(super) timeout: Option<Duration>,
 }
 
 /// Completes the bodies of `wanted` with names of volumes and with constraints. Returns notes for the user.
@@ -129,22 +129,19 @@ pub(super) async fn protect(
 
     if !args.share_data {
         let check = |survey: &Survey| writers::check(stack, bodies, selected, origin, cluster, survey, prune);
-        let mut checked = check(&survey);
-
-        // An interrupted `--prune` leaves such a task, and its site stays down until this deployment succeeds.
-        if is_retryable(&checked) {
-            stderr("waiting until the tasks of removed services have stopped writing to this stack's data\n");
-            let mut poller = Poller::new(timeout);
-            while is_retryable(&checked) && poller.wait().await {
-                let newer = Survey::take(netd, bodies, origin).await?;
-                // A node that has fallen silent reports no writer, which does not mean that its task has ended.
-                if newer.covers(&survey) {
-                    survey = newer;
-                    checked = check(&survey);
-                }
-            }
+        if let Some(timeout) = timeout
+            && removed_writers::are_only_obstacle(&check(&survey))
+        {
+            let wait = removed_writers::Wait {
+                netd,
+                stack,
+                cluster,
+                bodies,
+                origin,
+            };
+            survey = wait.until_stopped(survey, timeout, check).await?;
         }
-        notes.extend(checked?);
+        notes.extend(check(&survey)?);
     }
 
     if let Some(origin) = origin {
@@ -153,10 +150,6 @@ pub(super) async fn protect(
             homes::pin_to_homes(&planner, origin, &survey, &args.data_on, selected, &mut notes).await?;
     }
     Ok(notes)
-}
-
-fn is_retryable<T>(result: &Result<T, ApiError>) -> bool {
-    result.as_ref().is_err_and(|error| error.retryable)
 }
 
 /// Turns a refusal into `None` if it concerns only services that `--only` leaves out.

@@ -27,7 +27,7 @@ use serde_json::Value;
 use self::order::sort_for_deployment;
 use super::{
     ended::Ended,
-    inventory::{Inventory, is_step_job, stack_of},
+    inventory::{Inventory, stack_of},
     public_names,
     report::with_object_name,
 };
@@ -296,7 +296,7 @@ impl<'a> Planner<'a> {
             if stack_of(labels) != Some(self.stack) || plan.services.iter().any(|planned| planned.name == info.name) {
                 continue;
             }
-            if is_step_job(labels) {
+            if model::is_pre_start_job(labels) {
                 plan.earlier_jobs.push(info);
             } else if prune {
                 plan.pruned.push(info);

@@ -15,7 +15,7 @@ use crate::{
     CommandResult,
     commands::stack::{
         host_checks::{CONCURRENT_CHECKS, PreflightQuery, ask_hosts, preflight},
-        inventory::{Inventory, is_step_job},
+        inventory::Inventory,
         pre_start,
         report::with_object_name,
     },
@@ -33,7 +33,7 @@ pub(super) async fn check_steps(
 ) -> CommandResult {
     // The old tasks must not start beside a migration that the deployment has stopped waiting for.
     for info in services_of(cluster, stack) {
-        if is_step_job(&info.service.spec.labels) {
+        if model::is_pre_start_job(&info.service.spec.labels) {
             let name = &info.name;
             pre_start::check_ended(cx, name).await?;
             stderr(&format!(

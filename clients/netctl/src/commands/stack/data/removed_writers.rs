@@ -1,0 +1,84 @@
+//! Waits for the tasks of removed services that still write to a stack's data.
+//!
+//! An interrupted `--prune` leaves such a task. It ends by itself, and its site is down until a deployment succeeds, so
+//! a refusal would only prolong the outage.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use model::{ApiError, Code, Name, ServiceSpec};
+use netd_client::Client;
+use netd_compose::Origin;
+use serde_json::Value;
+
+use super::survey::Survey;
+use crate::{
+    commands::stack::inventory::{Inventory, stack_of},
+    interrupt,
+    output::stderr,
+    wait::Poller,
+};
+
+/// The result of [`super::writers::check`].
+type WriterCheck = Result<Vec<String>, ApiError>;
+
+/// Whether the check has failed only because of tasks of removed services.
+pub(super) fn are_only_obstacle(check: &WriterCheck) -> bool {
+    check.as_ref().is_err_and(|refusal| refusal.retryable)
+}
+
+/// The deployment that waits.
+pub(super) struct Wait<'a> {
+    pub(super) netd: &'a Client,
+    pub(super) stack: &'a str,
+    /// The cluster as the deployment has read it before the wait.
+    pub(super) cluster: &'a Inventory,
+    pub(super) bodies: &'a [Value],
+    pub(super) origin: Option<&'a Origin>,
+}
+
+impl Wait<'_> {
+    /// Repeats the survey until `check` finds no such task in it, or the time is up. Returns the last survey.
+    pub(super) async fn until_stopped(
+        &self,
+        mut survey: Survey,
+        timeout: Duration,
+        check: impl Fn(&Survey) -> WriterCheck,
+    ) -> Result<Survey, ApiError> {
+        stderr("waiting until the tasks of removed services have stopped writing to this stack's data\n");
+        let mut poller = Poller::new(timeout);
+        while are_only_obstacle(&check(&survey)) && poller.wait().await {
+            match self.repeat_survey().await {
+                Ok(newer) if newer.covers(&survey) => survey = newer,
+                // A node that has fallen silent reports no writer, which does not mean that its task has ended.
+                Ok(_) => {}
+                Err(e) if e.retryable => {}
+                Err(e) => return Err(e),
+            }
+        }
+        interrupt::check()?;
+        Ok(survey)
+    }
+
+    /// Fails if the stack's services have changed. After a rollback, for example, the removed service exists again,
+    /// and the deployment would start a second writer instead of pruning it.
+    async fn repeat_survey(&self) -> Result<Survey, ApiError> {
+        let survey = Survey::take(self.netd, self.bodies, self.origin).await?;
+
+        let now = Inventory::read(self.netd).await?;
+        if specs_of_stack(&now, self.stack) != specs_of_stack(self.cluster, self.stack) {
+            let message = format!(
+                "the stack {} was changed while this deployment waited, so the deployment has changed nothing",
+                self.stack
+            );
+            return Err(ApiError::new(Code::Conflict, message, "deploy again"));
+        }
+        Ok(survey)
+    }
+}
+
+fn specs_of_stack<'a>(cluster: &'a Inventory, stack: &str) -> BTreeMap<&'a Name, &'a ServiceSpec> {
+    let specs = cluster.services.iter().map(|info| (&info.name, &info.service.spec));
+    specs
+        .filter(|(_, spec)| stack_of(&spec.labels) == Some(stack))
+        .collect()
+}
