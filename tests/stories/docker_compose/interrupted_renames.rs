@@ -107,6 +107,10 @@ impl Database<'_> {
         let warning = "shop_db was removed by a deployment that has not finished";
         says(&self.scene.shell("netctl status")?, &[warning])?;
 
+        says(
+            &self.scene.deploy("--prune --dry-run")?.ok()?,
+            &["the deployment would wait"],
+        )?;
         let refused = self.scene.deploy("--prune --timeout 1s")?;
         ensure!(!refused.success(), "{refused:?}");
         says(&refused, &["whose service is removed", "when shop_db.1 has stopped"])?;
@@ -116,10 +120,9 @@ impl Database<'_> {
         deployment.line("waiting until the tasks of removed services", SETTLED)?;
         let create = "netctl service create shop_extra --replicas 0 --label com.docker.stack.namespace=shop -- sleep 9";
         self.scene.shell(create)?.ok()?;
-        says(
-            &deployment.wait(SETTLED)?,
-            &["was changed while this deployment waited"],
-        )?;
+        let refused = deployment.wait(SETTLED)?;
+        ensure!(!refused.success(), "{refused:?}");
+        says(&refused, &["was changed while this deployment waited"])?;
 
         let mut deployment = self.start_deployment("")?;
         deployment.line("waiting until the tasks of removed services", SETTLED)?;
@@ -152,7 +155,7 @@ impl Database<'_> {
             &[
                 "shop_store-pre-start-1.1 has ended on n2, whose netd is down",
                 "start or unlock netd on n2",
-                "once netd answers on n2: netctl stack rollback shop",
+                "once netd on n2 reports that shop_store-pre-start-1 has ended: netctl stack rollback shop",
             ],
         )?;
 
@@ -179,6 +182,15 @@ impl Database<'_> {
         self.rename_to("api")?;
         let refused = self.scene.deploy("--prune")?;
         ensure!(!refused.success(), "{refused:?}");
-        says(&refused, &["n2 does not answer, and no other node can run shop_api"])
+        says(&refused, &["n2 does not answer, and no other node can run shop_api"])?;
+
+        let external = "volumes: {data: {external: true, name: mistyped}}";
+        self.scene.write("external.yaml", external)?;
+        let refused = self.scene.deploy("--prune -c compose.yaml -c external.yaml")?;
+        ensure!(!refused.success(), "{refused:?}");
+        says(
+            &refused,
+            &["n2 does not answer", "no node that answers has the volume mistyped"],
+        )
     }
 }

@@ -45,7 +45,8 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
         args: &args.data,
         prune: args.prune,
         // `--detach` waits too, as it does for the writers that `--prune` removes.
-        timeout: (!args.dry_run).then_some(args.wait.timeout),
+        timeout: args.wait.timeout,
+        is_dry_run: args.dry_run,
     };
     notes.extend(data::protect(netd, &stack, cluster, flags, &selected, &mut wanted).await?);
     if args.spec == Some(Spec::Compose) {

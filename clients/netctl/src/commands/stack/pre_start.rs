@@ -202,3 +202,15 @@ pub(super) async fn check_ended(cx: &Context, name: &Name) -> CommandResult {
 fn silent_progress() -> Progress {
     Progress::new(Output::new(Format::Name))
 }
+
+#[cfg(test)]
+mod tests {
+    use netd_compose::Hook;
+
+    /// The converter does not depend on the model, so each has these words of its own.
+    #[test]
+    fn the_model_recognises_the_label_that_the_converter_gives_a_step() {
+        let labels = [(Hook::LABEL.to_owned(), Hook::JOB.to_owned())];
+        assert!(model::is_pre_start_job(&labels.into()));
+    }
+}

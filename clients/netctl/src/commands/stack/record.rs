@@ -110,7 +110,9 @@ async fn describe_rollback_condition(cx: &Context, stack: &str, cluster: &Invent
 
         // The hint is of use without the clause, so a failed request only omits that.
         match pre_start::find_unfinished_run(cx, &info.name).await {
-            Ok(Some(UnfinishedRun::Unobserved { host })) => return format!(", once netd answers on {host}"),
+            Ok(Some(UnfinishedRun::Unobserved { host })) => {
+                return format!(", once netd on {host} reports that {} has ended", info.name);
+            }
             Ok(Some(UnfinishedRun::Running)) => return format!(", once {} has ended", info.name),
             Ok(None) | Err(_) => {}
         }

@@ -34,7 +34,7 @@ pub(in crate::volumes) fn abandoned_files(intent: &Intent) -> Vec<LeftBehind> {
     let mut accounted_for = BTreeSet::from_iter(mounted.iter().map(Entry::location));
     for entry in &abandoned {
         // The files of a removed service are not left behind if another service is about to mount them. A replica that
-        // still exists has gone on without them, whoever mounts them later.
+        // still exists may have started empty, so its note stays until a task really mounts them.
         let is_taken_over = entry.service(intent).is_none()
             && (awaited.contains(&entry.location())
                 || files_of_steps.contains(&(entry.files.node, entry.files.source.clone())));

@@ -442,7 +442,7 @@ impl<'a> HomePlanner<'a> {
         // The obstacle may be an error in the file, which no node would accept. Report that in preference.
         self.planner.validate().await?;
         if let Some(silent) = self.find_eligible_silent_host(group).await? {
-            return Err(silent_host_error(group, silent, &hosts, self.survey));
+            return Err(silent_host_error(group, silent, &hosts));
         }
 
         let why = first_obstacle.unwrap_or_default();
@@ -597,18 +597,17 @@ impl<'a> HomePlanner<'a> {
 }
 
 /// Builds the refusal for a group that none of the `answering` nodes can run, while the node `silent` might.
-fn silent_host_error(group: &Group, silent: &str, answering: &[&DataReport], survey: &Survey) -> ApiError {
+fn silent_host_error(group: &Group, silent: &str, answering: &[&DataReport]) -> ApiError {
     let services = join_with_commas(&group.services);
     let mut message = format!("{silent} does not answer, and no other node can run {services}");
     let mut hint = format!("bring {silent} back, or deploy the other services with --only SERVICE");
 
-    // The silent node may lack this source too, as when its name is mistyped.
-    let missing = answering
-        .iter()
-        .find_map(|report| Some((&report.hostname, group.missing_on(report, survey)?)));
-    if let Some((host, source)) = missing {
-        message.push_str(&format!("; on {host}, {source} is missing"));
-        hint.push_str(&format!("\nif {silent} does not have it either, create it on one node"));
+    // The silent node may lack an external volume too, as when its name is mistyped.
+    let is_nowhere = |source: &Source| answering.iter().all(|report| stores_of(report, source).is_empty());
+    let mut external = group.mounts.iter().filter(|mount| mount.is_external);
+    if let Some(mount) = external.find(|mount| is_nowhere(&mount.source)) {
+        message.push_str(&format!("; no node that answers has {}", mount.source));
+        hint.push_str("\ncheck that volume's name in the file");
     }
     ApiError::new(Code::Conflict, message, hint)
 }

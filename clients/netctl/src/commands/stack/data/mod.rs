@@ -66,8 +66,9 @@ pub(super) struct DataArgs {
 pub(super) struct ProtectFlags<'a> {
     pub(super) args: &'a DataArgs,
     pub(super) prune: bool,
-    /// How long to wait for the tasks of removed services that still write to the stack's data. `None`: not at all.
-    pub(super) timeout: Option<Duration>,
+    /// How long to wait for the tasks of removed services that still write to the stack's data.
+    pub(super) timeout: Duration,
+    pub(super) is_dry_run: bool,
 }
 
 /// Completes the bodies of `wanted` with names of volumes and with constraints. Returns notes for the user.
@@ -75,10 +76,11 @@ pub(super) async fn protect(
     netd: &Client,
     stack: &str,
     cluster: &Inventory,
-    ProtectFlags { args, prune, timeout }: ProtectFlags<'_>,
+    flags: ProtectFlags<'_>,
     selected: &Selected,
     wanted: &mut Conversion,
 ) -> Result<Vec<String>, ApiError> {
+    let ProtectFlags { args, prune, .. } = flags;
     let mut notes = Vec::new();
     // Only a Compose project has an origin. A plain stack file is just checked for other writers.
     let origin = wanted.origin.as_ref();
@@ -129,19 +131,25 @@ pub(super) async fn protect(
 
     if !args.share_data {
         let check = |survey: &Survey| writers::check(stack, bodies, selected, origin, cluster, survey, prune);
-        if let Some(timeout) = timeout
-            && removed_writers::are_only_obstacle(&check(&survey))
-        {
-            let wait = removed_writers::Wait {
-                netd,
-                stack,
-                cluster,
-                bodies,
-                origin,
-            };
-            survey = wait.until_stopped(survey, timeout, check).await?;
+        match check(&survey) {
+            Err(refusal) if writers::ends_by_itself(&refusal) && flags.is_dry_run => {
+                notes.push("the deployment would wait until the tasks of removed services have stopped writing to this stack's data".to_owned());
+            }
+            Err(refusal) if writers::ends_by_itself(&refusal) => {
+                let wait = removed_writers::Wait {
+                    netd,
+                    stack,
+                    cluster,
+                    bodies,
+                    origin,
+                };
+                let is_blocked =
+                    |survey: &Survey| check(survey).is_err_and(|refusal| writers::ends_by_itself(&refusal));
+                survey = wait.until_stopped(survey, flags.timeout, is_blocked).await?;
+                notes.extend(check(&survey)?);
+            }
+            result => notes.extend(result?),
         }
-        notes.extend(check(&survey)?);
     }
 
     if let Some(origin) = origin {

@@ -15,16 +15,8 @@ use crate::{
     commands::stack::inventory::{Inventory, stack_of},
     interrupt,
     output::stderr,
-    wait::Poller,
+    wait::{Poller, not_converged},
 };
-
-/// The result of [`super::writers::check`].
-type WriterCheck = Result<Vec<String>, ApiError>;
-
-/// Whether the check has failed only because of tasks of removed services.
-pub(super) fn are_only_obstacle(check: &WriterCheck) -> bool {
-    check.as_ref().is_err_and(|refusal| refusal.retryable)
-}
 
 /// The deployment that waits.
 pub(super) struct Wait<'a> {
@@ -37,32 +29,42 @@ pub(super) struct Wait<'a> {
 }
 
 impl Wait<'_> {
-    /// Repeats the survey until `check` finds no such task in it, or the time is up. Returns the last survey.
+    /// Repeats the survey while `is_blocked` finds such a task in it, until the time is up. Returns the last survey.
     pub(super) async fn until_stopped(
         &self,
         mut survey: Survey,
         timeout: Duration,
-        check: impl Fn(&Survey) -> WriterCheck,
+        is_blocked: impl Fn(&Survey) -> bool,
     ) -> Result<Survey, ApiError> {
         stderr("waiting until the tasks of removed services have stopped writing to this stack's data\n");
         let mut poller = Poller::new(timeout);
-        while are_only_obstacle(&check(&survey)) && poller.wait().await {
-            match self.repeat_survey().await {
-                Ok(newer) if newer.covers(&survey) => survey = newer,
-                // A node that has fallen silent reports no writer, which does not mean that its task has ended.
-                Ok(_) => {}
-                Err(e) if e.retryable => {}
+        let mut last_failure = None;
+        while is_blocked(&survey) && poller.wait().await {
+            last_failure = match self.repeat_survey(&survey).await {
+                Ok(newer) => {
+                    survey = newer;
+                    None
+                }
+                Err(e) if e.retryable => Some(e),
                 Err(e) => return Err(e),
-            }
+            };
         }
+
         interrupt::check()?;
-        Ok(survey)
+        last_failure.map_or(Ok(survey), Err)
     }
 
     /// Fails if the stack's services have changed. After a rollback, for example, the removed service exists again,
     /// and the deployment would start a second writer instead of pruning it.
-    async fn repeat_survey(&self) -> Result<Survey, ApiError> {
+    async fn repeat_survey(&self, earlier: &Survey) -> Result<Survey, ApiError> {
         let survey = Survey::take(self.netd, self.bodies, self.origin).await?;
+        // A node that has fallen silent reports no writer, which does not mean that its task has ended.
+        if let Some(host) = survey.find_host_lost_since(earlier) {
+            return Err(not_converged(
+                format!("{host} has stopped answering, so nothing was changed"),
+                &format!("deploy again when {host} answers"),
+            ));
+        }
 
         let now = Inventory::read(self.netd).await?;
         if specs_of_stack(&now, self.stack) != specs_of_stack(self.cluster, self.stack) {

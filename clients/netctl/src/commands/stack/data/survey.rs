@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use model::{
-    ApiError, Code, Name, NodeId,
+    ApiError, Code, Name,
     api::{DataReport, DataSearch, DataStore, NodeView, RecordedCopy},
     register::CopyState,
     task_data::{is_random_name, normalize_target},
@@ -163,14 +163,17 @@ impl Survey {
         Ok(netd.list("/v1/nodes").await?.items.into_iter().map(unasked).collect())
     }
 
-    /// Whether each node that has reported its data in `earlier` has done so in this survey too.
-    pub(super) fn covers(&self, earlier: &Survey) -> bool {
-        earlier.answering_nodes().is_subset(&self.answering_nodes())
+    /// Names a node that has reported its data in `earlier`, but not in this survey.
+    pub(super) fn find_host_lost_since<'e>(&self, earlier: &'e Survey) -> Option<&'e str> {
+        let answering = BTreeSet::from_iter(self.answered_reports().map(|report| report.node));
+        let lost = earlier
+            .answered_reports()
+            .find(|report| !answering.contains(&report.node))?;
+        Some(&lost.hostname)
     }
 
-    fn answering_nodes(&self) -> BTreeSet<NodeId> {
-        let answered = self.reports.iter().filter(|report| report.data.is_some());
-        answered.map(|report| report.node).collect()
+    fn answered_reports(&self) -> impl Iterator<Item = &DataReport> {
+        self.reports.iter().filter(|report| report.data.is_some())
     }
 
     /// A sentence for each node without an answer.

@@ -311,20 +311,24 @@ fn only_the_tasks_of_removed_services_are_worth_waiting_for() {
     };
 
     let refusal = refuse(std::slice::from_ref(&stopping));
-    assert!(refusal.retryable, "{refusal:?}");
+    assert!(writers::ends_by_itself(&refusal), "{refusal:?}");
     assert!(refusal.message.contains("whose service is removed"), "{refusal:?}");
     for wrong_remedy in ["service rm", "--share-data", "its own files"] {
         assert!(!refusal.hint.contains(wrong_remedy), "{refusal:?}");
     }
 
-    assert!(!refuse(&[stopping, under_compose()]).retryable);
+    assert!(!writers::ends_by_itself(&refuse(&[stopping, under_compose()])));
 }
 
 #[test]
-fn a_survey_without_a_node_that_had_answered_does_not_replace_the_earlier_one() {
+fn a_node_that_falls_silent_between_two_surveys_is_named() {
     let earlier = survey("data", "full silent", &[]);
-    for (nodes, covers) in [("full silent", true), ("none full", true), ("silent full", false)] {
-        assert_eq!(survey("data", nodes, &[]).covers(&earlier), covers, "{nodes}");
+    for (nodes, lost) in [("full silent", None), ("none full", None), ("silent full", Some("n1"))] {
+        assert_eq!(
+            survey("data", nodes, &[]).find_host_lost_since(&earlier),
+            lost,
+            "{nodes}"
+        );
     }
 }
 

@@ -24,8 +24,7 @@ use crate::commands::stack::{
 
 /// Fails if a selected service in `bodies` would begin to write to a source that has another writer.
 ///
-/// If the deployed service writes there already, returns a note instead. The error is `retryable` if all other writers
-/// are tasks of removed services, which end by themselves.
+/// If the deployed service writes there already, returns a note instead. See also [`ends_by_itself`].
 pub(super) fn check(
     stack: &str,
     bodies: &[Value],
@@ -91,6 +90,11 @@ pub(super) fn check(
     } else {
         Err(conflict_error(&conflicts))
     }
+}
+
+/// Whether a refusal of [`check`] concerns only tasks of removed services, which are stopping already.
+pub(super) fn ends_by_itself(refusal: &ApiError) -> bool {
+    refusal.retryable
 }
 
 /// Whether `body` has the label that lets other services write to its files.
