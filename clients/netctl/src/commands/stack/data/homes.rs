@@ -603,7 +603,11 @@ fn silent_host_error(group: &Group, silent: &str, answering: &[&DataReport]) -> 
     let mut hint = format!("bring {silent} back, or deploy the other services with --only SERVICE");
 
     // The silent node may lack an external volume too, as when its name is mistyped.
-    let is_nowhere = |source: &Source| answering.iter().all(|report| stores_of(report, source).is_empty());
+    let is_nowhere = |source: &Source| {
+        answering
+            .iter()
+            .all(|report| report.data.is_some() && stores_of(report, source).is_empty())
+    };
     let mut external = group.mounts.iter().filter(|mount| mount.is_external);
     if let Some(mount) = external.find(|mount| is_nowhere(&mount.source)) {
         message.push_str(&format!("; no node that answers has {}", mount.source));

@@ -163,17 +163,14 @@ impl Survey {
         Ok(netd.list("/v1/nodes").await?.items.into_iter().map(unasked).collect())
     }
 
-    /// Names a node that has reported its data in `earlier`, but not in this survey.
+    /// Names a node that had a writer of the data in `earlier`, and has not answered in this survey.
     pub(super) fn find_host_lost_since<'e>(&self, earlier: &'e Survey) -> Option<&'e str> {
-        let answering = BTreeSet::from_iter(self.answered_reports().map(|report| report.node));
-        let lost = earlier
-            .answered_reports()
-            .find(|report| !answering.contains(&report.node))?;
-        Some(&lost.hostname)
-    }
+        let answered = self.reports.iter().filter(|report| report.data.is_some());
+        let answered = BTreeSet::from_iter(answered.map(|report| report.node));
 
-    fn answered_reports(&self) -> impl Iterator<Item = &DataReport> {
-        self.reports.iter().filter(|report| report.data.is_some())
+        let mut with_writers = earlier.reports.iter().filter(|report| has_writer(report));
+        let lost = with_writers.find(|report| !answered.contains(&report.node))?;
+        Some(&lost.hostname)
     }
 
     /// A sentence for each node without an answer.
@@ -196,6 +193,12 @@ fn is_former_unnamed(copy: &RecordedCopy, service: &str) -> bool {
         None => copy.services.is_empty() && copy.left_by.is_empty(),
     };
     was_user && is_random_name(&copy.name) && !is_unusable(copy)
+}
+
+fn has_writer(report: &DataReport) -> bool {
+    let Some(data) = &report.data else { return false };
+    let stores = data.volumes.values().chain(data.paths.values());
+    stores.flat_map(|store| &store.users).any(|user| user.writes)
 }
 
 fn is_unusable(copy: &RecordedCopy) -> bool {

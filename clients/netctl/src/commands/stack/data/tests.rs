@@ -321,9 +321,14 @@ fn only_the_tasks_of_removed_services_are_worth_waiting_for() {
 }
 
 #[test]
-fn a_node_that_falls_silent_between_two_surveys_is_named() {
-    let earlier = survey("data", "full silent", &[]);
-    for (nodes, lost) in [("full silent", None), ("none full", None), ("silent full", Some("n1"))] {
+fn a_node_with_a_writer_that_falls_silent_between_two_surveys_is_named() {
+    let earlier = survey("data", "full none silent", &[under_compose()]);
+    for (nodes, lost) in [
+        ("full none silent", None),
+        ("none none full", None),
+        ("full silent silent", None),
+        ("silent none full", Some("n1")),
+    ] {
         assert_eq!(
             survey("data", nodes, &[]).find_host_lost_since(&earlier),
             lost,
