@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 use clap::Args;
 use model::{
     ApiError, Code, NodeId,
-    api::{ChangeAnswer, MemberView, QuorumView, RoleAnswer, RoleChange, Transfer, TransferAnswer, Vote},
+    api::{ChangeAnswer, MemberView, NodeView, QuorumView, RoleAnswer, RoleChange, Transfer, TransferAnswer, Vote},
     intent::Role,
 };
 use tokio::time::{Instant, sleep};
@@ -25,6 +25,8 @@ use crate::{
 
 /// Poll interval for the member list.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(150);
+/// How many elections `cluster transfer` starts for the manager that the user has named.
+const TRANSFER_ATTEMPTS: u32 = 3;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Promote {
@@ -238,9 +240,46 @@ pub(crate) async fn transfer(cx: &Context, args: TransferArgs) -> CommandResult 
     progress.set_status("transferring leadership");
     let client = cx.client.clone().with_timeout(args.timeout);
     let to = args.node.as_deref().map(node_path_segment).transpose()?;
-    let answer: TransferAnswer = client.post("/v1/cluster/transfer", &Transfer { to }).await?;
+    let request = Transfer { to: to.clone() };
+    let send = async || client.post::<TransferAnswer>("/v1/cluster/transfer", &request).await;
+
+    let answer = match &to {
+        Some(node) => {
+            let wanted: NodeView = client.get(&format!("/v1/nodes/{node}")).await?;
+            transfer_until_leading(wanted.id, send).await?
+        }
+        None => send().await?,
+    };
     cx.out
         .print_result(&format!("{} leads", answer.leader), &answer.leader.to_string(), &answer)
+}
+
+/// Repeats a transfer until `wanted` has the lead.
+///
+/// A transfer starts an election, and netd answers with its winner. That is another manager if `wanted` stalls for an
+/// election timeout, as a busy disk can make it.
+async fn transfer_until_leading(
+    wanted: NodeId,
+    mut send: impl AsyncFnMut() -> Result<TransferAnswer, ApiError>,
+) -> Result<TransferAnswer, ApiError> {
+    let mut answer = send().await?;
+    for _ in 1..TRANSFER_ATTEMPTS {
+        if answer.leader == wanted {
+            break;
+        }
+        answer = send().await?;
+    }
+
+    if answer.leader != wanted {
+        return Err(wait::not_converged(
+            format!(
+                "{wanted} has lost {TRANSFER_ATTEMPTS} elections, and {} leads",
+                answer.leader
+            ),
+            &format!("check the load and the disk of {wanted}, and repeat the command"),
+        ));
+    }
+    Ok(answer)
 }
 
 pub(crate) async fn members(cx: &Context, list: &ListArgs) -> CommandResult {
@@ -341,6 +380,22 @@ fn format_round_trip(micros: u64) -> String {
 mod tests {
     use super::*;
     use crate::fixture;
+
+    #[tokio::test]
+    async fn a_transfer_succeeds_only_if_the_named_manager_wins() {
+        for (winners, expected) in [
+            (&[2][..], Ok(NodeId(2))),
+            (&[1, 3, 2], Ok(NodeId(2))),
+            (&[1, 3, 1], Err("@2 has lost 3 elections, and @1 leads".to_owned())),
+        ] {
+            let mut answers = winners.iter().map(|id| TransferAnswer { leader: NodeId(*id) });
+            let result = transfer_until_leading(NodeId(2), async || Ok(answers.next().unwrap())).await;
+
+            let outcome = result.map(|answer| answer.leader).map_err(|error| error.message);
+            assert_eq!(outcome, expected, "{winners:?}");
+            assert!(answers.next().is_none(), "{winners:?}");
+        }
+    }
 
     #[test]
     fn members() {
