@@ -147,6 +147,13 @@ pub(super) async fn protect(
                     |survey: &Survey| check(survey).is_err_and(|refusal| writers::ends_by_itself(&refusal));
                 survey = wait.until_stopped(survey, flags.timeout, is_blocked).await?;
                 notes.extend(check(&survey)?);
+
+                // Further nodes may have fallen silent during the wait.
+                for note in survey.notes_on_unchecked_nodes() {
+                    if !notes.contains(&note) {
+                        notes.push(note);
+                    }
+                }
             }
             result => notes.extend(result?),
         }

@@ -58,7 +58,8 @@ impl Wait<'_> {
     /// and the deployment would start a second writer instead of pruning it.
     async fn repeat_survey(&self, earlier: &Survey) -> Result<Survey, ApiError> {
         let survey = Survey::take(self.netd, self.bodies, self.origin).await?;
-        // A node that has fallen silent reports no writer, which does not mean that its task has ended.
+        // A node that has fallen silent reports neither its writer nor its files. The deployment must not conclude that
+        // the task has ended, or that a volume may start empty elsewhere.
         if let Some(host) = survey.find_host_lost_since(earlier) {
             return Err(not_converged(
                 format!("{host} has stopped answering, so nothing was changed"),

@@ -163,13 +163,13 @@ impl Survey {
         Ok(netd.list("/v1/nodes").await?.items.into_iter().map(unasked).collect())
     }
 
-    /// Names a node that had a writer of the data in `earlier`, and has not answered in this survey.
+    /// Names a node that had files or a writer in `earlier`, and has not answered in this survey.
     pub(super) fn find_host_lost_since<'e>(&self, earlier: &'e Survey) -> Option<&'e str> {
         let answered = self.reports.iter().filter(|report| report.data.is_some());
         let answered = BTreeSet::from_iter(answered.map(|report| report.node));
 
-        let mut with_writers = earlier.reports.iter().filter(|report| has_writer(report));
-        let lost = with_writers.find(|report| !answered.contains(&report.node))?;
+        let mut involved = earlier.reports.iter().filter(|report| has_files_or_writer(report));
+        let lost = involved.find(|report| !answered.contains(&report.node))?;
         Some(&lost.hostname)
     }
 
@@ -195,10 +195,10 @@ fn is_former_unnamed(copy: &RecordedCopy, service: &str) -> bool {
     was_user && is_random_name(&copy.name) && !is_unusable(copy)
 }
 
-fn has_writer(report: &DataReport) -> bool {
+fn has_files_or_writer(report: &DataReport) -> bool {
     let Some(data) = &report.data else { return false };
-    let stores = data.volumes.values().chain(data.paths.values());
-    stores.flat_map(|store| &store.users).any(|user| user.writes)
+    let mut stores = data.volumes.values().chain(data.paths.values());
+    stores.any(|store| !store.empty || store.users.iter().any(|user| user.writes))
 }
 
 fn is_unusable(copy: &RecordedCopy) -> bool {

@@ -321,19 +321,19 @@ fn only_the_tasks_of_removed_services_are_worth_waiting_for() {
 }
 
 #[test]
-fn a_node_with_a_writer_that_falls_silent_between_two_surveys_is_named() {
-    let earlier = survey("data", "full none silent", &[under_compose()]);
-    for (nodes, lost) in [
-        ("full none silent", None),
-        ("none none full", None),
-        ("full silent silent", None),
-        ("silent none full", Some("n1")),
+fn a_node_with_files_or_a_writer_that_falls_silent_between_two_surveys_is_named() {
+    let writer = [under_compose()];
+    for (before, users, after, lost) in [
+        ("full silent", &[][..], "full silent", None),
+        ("full silent", &[], "none full", None),
+        ("full silent", &[], "silent full", Some("n1")),
+        ("empty none", &writer, "silent none", Some("n1")),
+        ("empty none", &[], "silent silent", None),
+        ("full none", &writer, "full silent", None),
     ] {
-        assert_eq!(
-            survey("data", nodes, &[]).find_host_lost_since(&earlier),
-            lost,
-            "{nodes}"
-        );
+        let earlier = survey("data", before, users);
+        let found = survey("data", after, &[]).find_host_lost_since(&earlier);
+        assert_eq!(found, lost, "{before}, then {after}");
     }
 }
 
