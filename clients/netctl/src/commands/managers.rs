@@ -239,16 +239,18 @@ pub(crate) async fn transfer(cx: &Context, args: TransferArgs) -> CommandResult 
     let mut progress = Progress::new(cx.out);
     progress.set_status("transferring leadership");
     let client = cx.client.clone().with_timeout(args.timeout);
-    let to = args.node.as_deref().map(node_path_segment).transpose()?;
-    let request = Transfer { to: to.clone() };
-    let send = async || client.post::<TransferAnswer>("/v1/cluster/transfer", &request).await;
+    let send = async |to| {
+        client
+            .post::<TransferAnswer>("/v1/cluster/transfer", &Transfer { to })
+            .await
+    };
 
-    let answer = match &to {
+    let answer = match args.node.as_deref().map(node_path_segment).transpose()? {
         Some(node) => {
-            let wanted: NodeView = client.get(&format!("/v1/nodes/{node}")).await?;
-            transfer_until_leading(wanted.id, send).await?
+            let wanted = client.get::<NodeView>(&format!("/v1/nodes/{node}")).await?.id;
+            transfer_until_leading(wanted, async || send(Some(wanted.in_path())).await).await?
         }
-        None => send().await?,
+        None => send(None).await?,
     };
     cx.out
         .print_result(&format!("{} leads", answer.leader), &answer.leader.to_string(), &answer)
