@@ -182,7 +182,10 @@ impl Database<'_> {
         self.rename_to("api")?;
         let refused = self.scene.deploy("--prune")?;
         ensure!(!refused.success(), "{refused:?}");
-        says(&refused, &["n2 does not answer, and no other node can run shop_api"])?;
+        says(
+            &refused,
+            &["no answer from n2, and no other node can run shop_api", "bring n2 back"],
+        )?;
 
         let external = "volumes: {data: {external: true, name: mistyped}}";
         self.scene.write("external.yaml", external)?;
@@ -190,7 +193,7 @@ impl Database<'_> {
         ensure!(!refused.success(), "{refused:?}");
         says(
             &refused,
-            &["n2 does not answer", "no node that answers has the volume mistyped"],
+            &["no answer from n2", "on n1, the volume mistyped is missing"],
         )
     }
 }

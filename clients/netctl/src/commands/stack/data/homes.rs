@@ -441,28 +441,7 @@ impl<'a> HomePlanner<'a> {
 
         // The obstacle may be an error in the file, which no node would accept. Report that in preference.
         self.planner.validate().await?;
-        if let Some(silent) = self.find_eligible_silent_host(group).await? {
-            return Err(silent_host_error(group, silent, &hosts));
-        }
-
-        let why = first_obstacle.unwrap_or_default();
-        let message = format!(
-            "no single node can run {} with all volumes and binds{why}",
-            join_with_commas(&group.services)
-        );
-        let hint =
-            "create what is missing on one node, or say where each service runs, with deploy.placement.constraints";
-        Err(ApiError::new(Code::Conflict, message, hint))
-    }
-
-    /// Returns a node that does not answer, and that the group's constraints and reservations would allow.
-    async fn find_eligible_silent_host(&self, group: &Group) -> Result<Option<&'a str>, ApiError> {
-        for report in &self.survey.reports {
-            if search_failure(report).is_some() && self.find_obstacle(group, &report.hostname).await?.is_none() {
-                return Ok(Some(&report.hostname));
-            }
-        }
-        Ok(None)
+        Err(no_home_error(group, &first_obstacle.unwrap_or_default(), self.survey))
     }
 
     /// Returns why the group cannot run on `host`, or `None` if it can.
@@ -596,22 +575,25 @@ impl<'a> HomePlanner<'a> {
     }
 }
 
-/// Builds the refusal for a group that none of the `answering` nodes can run, while the node `silent` might.
-fn silent_host_error(group: &Group, silent: &str, answering: &[&DataReport]) -> ApiError {
+/// Builds the refusal for a group that no answering node can run. `why` is a clause about the most suitable one.
+///
+/// Nodes that do not answer are named first, since the group's data may be there.
+fn no_home_error(group: &Group, why: &str, survey: &Survey) -> ApiError {
     let services = join_with_commas(&group.services);
-    let mut message = format!("{silent} does not answer, and no other node can run {services}");
-    let mut hint = format!("bring {silent} back, or deploy the other services with --only SERVICE");
+    let remedy =
+        "create what is missing on one node, or say where each service runs, with deploy.placement.constraints";
 
-    // The silent node may lack an external volume too, as when its name is mistyped.
-    let is_nowhere = |source: &Source| {
-        answering
-            .iter()
-            .all(|report| report.data.is_some() && stores_of(report, source).is_empty())
-    };
-    let mut external = group.mounts.iter().filter(|mount| mount.is_external);
-    if let Some(mount) = external.find(|mount| is_nowhere(&mount.source)) {
-        message.push_str(&format!("; no node that answers has {}", mount.source));
-        hint.push_str("\ncheck that volume's name in the file");
+    let silent = survey.reports.iter().filter(|report| search_failure(report).is_some());
+    let silent = join_with_commas(silent.map(|report| &report.hostname));
+    if silent.is_empty() {
+        let message = format!("no single node can run {services} with all volumes and binds{why}");
+        return ApiError::new(Code::Conflict, message, remedy);
     }
+
+    let message = format!("there is no answer from {silent}, and no other node can run {services}{why}");
+    let hint = format!(
+        "bring {silent} back, or deploy the other services with --only SERVICE\n\
+         only if none of the data is on {silent}: {remedy}"
+    );
     ApiError::new(Code::Conflict, message, hint)
 }
