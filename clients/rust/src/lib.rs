@@ -43,6 +43,9 @@ pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Largest answer, bytes. The status of a cluster with a million backends fits.
 pub const MAX_ANSWER: usize = 512 << 20;
 
+/// Names the release of netd whose responses this client can read, which is not the version of this package.
+pub const USER_AGENT: &str = "netd-client/0.7.0";
+
 /// The future of a private function that does I/O.
 ///
 /// The body of an `async fn` is compiled again in each package that awaits it, and for each type argument.
@@ -192,7 +195,7 @@ impl Client {
             .method(method)
             .uri(path)
             .header(header::HOST, "netd")
-            .header(header::USER_AGENT, concat!("netd-client/", env!("CARGO_PKG_VERSION")))
+            .header(header::USER_AGENT, USER_AGENT)
             .header(header::CONTENT_TYPE, "application/json")
             .header(header::ACCEPT, "application/json")
             .body(Full::new(body))

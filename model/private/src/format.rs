@@ -6,10 +6,10 @@
 use released_model::{ApiError, Code, Intent, Release};
 
 /// The release of these programs, and the format of the clusters that they create.
-pub const CURRENT: Release = Release(0, 6);
+pub const CURRENT: Release = Release(0, 7);
 
 /// The only older release that may run beside this one.
-pub const PREVIOUS: Release = Release(0, 5);
+pub const PREVIOUS: Release = Release(0, 6);
 
 /// The format of a cluster that names none. A cluster keeps it until an upgrade is finished for the first time, so it
 /// may be older than every node.
