@@ -117,7 +117,6 @@ mod published_ports;
 mod quiet_node;
 mod quorum_recovery;
 mod real_packets;
-mod released_clients;
 mod restores;
 mod rolling_updates;
 mod runners_and_endpoints;

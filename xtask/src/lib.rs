@@ -24,7 +24,6 @@ mod process;
 pub mod python;
 mod qemu;
 pub mod release;
-pub mod released_types;
 mod shipped;
 pub mod sim;
 pub mod storm;

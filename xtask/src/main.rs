@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use xtask::{
-    bench, demo, deny, ebpf, engines, fuzz, lint_scripts, model, package, packages, python, release, released_types,
-    sim, storm, test, ui,
+    bench, demo, deny, ebpf, engines, fuzz, lint_scripts, model, package, packages, python, release, sim, storm, test,
+    ui,
 };
 
 #[derive(Parser)]
@@ -43,8 +43,6 @@ enum Verb {
     Python,
     /// Lint GitHub's workflows and a release's install.sh.
     LintScripts,
-    /// Check that Rust programs of each release still compile.
-    ReleasedTypes(released_types::Args),
     /// Build the .deb, the .rpm and the tarball.
     Package(package::Args),
     /// Build a folder for a web server: signed apt and rpm repositories, tarballs, an image of netctl, and install.sh.
@@ -70,7 +68,6 @@ fn main() -> ExitCode {
         Verb::Deny(args) => deny::run(&args),
         Verb::Python => python::run(),
         Verb::LintScripts => lint_scripts::run(),
-        Verb::ReleasedTypes(args) => released_types::run(&args),
         Verb::Package(args) => package::run(&args),
         Verb::Release(args) => release::run(&args),
         Verb::Packages { docker } => install(docker),

@@ -80,7 +80,7 @@ pub(crate) fn build_packages(revision: &str) -> anyhow::Result<PathBuf> {
 }
 
 /// Returns the folder of the commit's sources.
-pub(crate) fn unpack(commit: &str) -> anyhow::Result<PathBuf> {
+fn unpack(commit: &str) -> anyhow::Result<PathBuf> {
     let folder = build::target_dir()?.join("releases").join(commit);
     std::fs::create_dir_all(&folder).with_context(|| format!("making {}", folder.display()))?;
     // The files get the time of the commit, so unpacking them again causes no new build.
@@ -90,7 +90,7 @@ pub(crate) fn unpack(commit: &str) -> anyhow::Result<PathBuf> {
     Ok(folder)
 }
 
-pub(crate) fn commit_of(revision: &str) -> anyhow::Result<String> {
+fn commit_of(revision: &str) -> anyhow::Result<String> {
     let output = git()
         .args([
             "rev-parse",

@@ -80,10 +80,6 @@ pub(crate) const KERNEL_WITHOUT_IPVS: Feature = Feature {
         "ipvs::a_kernel_without_ipvs_is_refused_by_name",
     ],
 };
-pub(crate) const RELEASED_CLIENTS: Feature = Feature {
-    name: "the clients of older releases, which no lane builds",
-    tests: &["released_clients::"],
-};
 pub(crate) const COMPARABLE_MAPS: Feature = Feature {
     name: "an exact count of BPF maps' memory (Linux 6.4), and at most 16 CPUs, beyond which maps start larger",
     tests: &["costs::idle_maps_have_their_recorded_size"],
@@ -188,9 +184,9 @@ mod tests {
         let stories = crate::suite::tests::stories_of(&[
             "policy::the_kernel_enforces_the_rules",
             "policy::the_rules_hold_for_sctp",
-            "released_clients::any",
+            "map_sizes::any",
         ]);
-        let mut sieve = Sieve::new(&[SCTP, RELEASED_CLIENTS]);
+        let mut sieve = Sieve::new(&[SCTP, UNALIGNED_PACKET_ACCESS]);
 
         let kept = sieve.select(&stories[0]).unwrap();
         assert_eq!(kept.tests, stories[0].tests[..1]);

@@ -322,7 +322,6 @@ fn run_stories(chosen: &[Suite], all: &[Suite], args: &Args, report: &Report) ->
         unknown.is_empty(),
         "xtask/src/test/schedule.rs lists {unknown:?}, but tests/stories has no such story"
     );
-    crate::released_types::build_readers_for(chosen)?;
     crate::tools::ensure_for(chosen)?;
     let seconds = stories::run(chosen, &build::programs_for_stories()?, args.record, report)?;
     if args.record {

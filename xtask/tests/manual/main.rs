@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Directories that hold build results, or frozen copies of what older releases contained.
-const SKIPPED_DIRECTORIES: [&str; 4] = [".git", "target", "tests/formats", "clients/rust/releases"];
+const SKIPPED_DIRECTORIES: [&str; 3] = [".git", "target", "tests/formats"];
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()

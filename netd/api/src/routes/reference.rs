@@ -5,7 +5,6 @@ use serde_json::Value;
 
 use super::{FEATURES, openapi, socket_routes};
 
-/// `xtask/src/released_types/readers.rs` parses this table in each release's manual, so its columns must stay.
 fn table_of_routes() -> String {
     let document = openapi::describe(&socket_routes());
     let mut table = Table::new(["request", "does", "body", "answer", "role", "answered by"]);

@@ -50,7 +50,6 @@ const LACKING: &[Feature] = &[
     features::COMPARABLE_MAPS,
     features::EBPF_NODES,
     features::KERNEL_WITHOUT_IPVS,
-    features::RELEASED_CLIENTS,
 ];
 /// The prefix of xtask's own tests of failing guests.
 const LANE: &str = "test_kernels::ipvs::uml::tests::";

@@ -72,7 +72,6 @@ pub(super) const NEWEST: Stock = Stock {
 const LACKING_IN_ALL: &[Feature] = &[
     features::COMPARABLE_MAPS,
     features::KERNEL_WITHOUT_IPVS,
-    features::RELEASED_CLIENTS,
 ];
 /// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guests.
 const KERNEL: [(&str, &str, &str); 5] = [

@@ -1,5 +1,7 @@
 //! A backup that has aged is restored, among surviving nodes and without them.
 
+mod every_feature;
+
 use std::fs;
 use std::time::Duration;
 
@@ -8,8 +10,6 @@ use lab::{Host, Lab, eventually};
 use serde_json::Value;
 use tests::encryption::{provide_wireguard, set_encryption};
 use tests::{all_answered, create_app_network, desired_tasks, in_cluster, in_lab, start_web, status};
-
-use crate::released_clients::every_feature;
 
 const LIMIT: Duration = Duration::from_secs(60);
 

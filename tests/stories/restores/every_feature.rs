@@ -1,4 +1,6 @@
 //! Fills a cluster with every kind of object, every named field, and the names that release 0.2 refuses.
+//!
+//! [`fill`] fails until it uses each field of [`ServiceFields`] and [`NetworkFields`].
 
 use std::fmt::Debug;
 use std::fs;
@@ -16,8 +18,8 @@ use crate::stored_formats::{completeness::list_field_names, fields};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Services that every release can read. Together they use every field of [`ServiceFields`].
-pub(crate) const SERVICES: &[&str] = &[
+/// Together, these services use every field of [`ServiceFields`].
+pub(super) const SERVICES: &[&str] = &[
     "web",
     "shop_web",
     "job",
@@ -34,11 +36,6 @@ pub(crate) const SERVICES: &[&str] = &[
     "scraper",
     "mail",
 ];
-/// Networks that every release can read.
-pub(super) const NETWORKS: &[&str] = &["app", "back", "shop_net", "lan", "small", "vault"];
-/// Release 0.2 refuses these names. It sees the service `inner` without its network.
-pub(super) const SERVICES_SINCE_0_3: &[&str] = &["tasks", "2048", "7"];
-pub(super) const NETWORKS_SINCE_0_3: &[&str] = &["tasks"];
 /// No request has these fields of [`NetworkFields`]. netd sets them for the networks `leaving` and `small`.
 const DERIVED_NETWORK_FIELDS: [&str; 2] = ["removed", "small_subnet"];
 
@@ -58,12 +55,12 @@ fn put(host: &Host, path: &str, body: Value) -> anyhow::Result<()> {
     call(host, "PUT", path, &body).map(drop)
 }
 
-pub(crate) fn service(host: &Host, name: &str) -> anyhow::Result<Value> {
+pub(super) fn service(host: &Host, name: &str) -> anyhow::Result<Value> {
     call(host, "GET", &format!("/v1/services/{name}"), &Value::Null)
 }
 
 /// `worker` joins the cluster of `manager`, and gets no tasks.
-pub(crate) fn fill(manager: &Host, worker: &Host) -> anyhow::Result<()> {
+pub(super) fn fill(manager: &Host, worker: &Host) -> anyhow::Result<()> {
     create_app_network(manager)?;
     manager.netctl("network create back --internal")?.ok()?;
     manager.start_runner()?;
