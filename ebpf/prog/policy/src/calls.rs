@@ -1,6 +1,6 @@
 //! Judges a task's *calls*, its connections to published ports at the addresses of nodes.
 //!
-//! The server's guard sees only a node's address in such a connection. So under `protection=strict`, the guard of the
+//! The server's guard sees only a node's address in such a connection. So the guard of the
 //! caller applies the server's inward mode (`policy/src/calls.rs`).
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
