@@ -1,9 +1,10 @@
 # The steps by hand give a cluster on IPVS whose stack answers on every node, with the client's address.
 for_both install_netd
-both 'netd-run setup-docker --live-restore; systemctl enable --quiet --now netd-docker-driver netd-docker-api'
+both 'netd-run setup-docker; systemctl enable --quiet --now netd-docker-driver netd-docker-api'
 say installed
 
-join=$(n1 'netctl cluster init --set worker-access=read' | grep 'netctl cluster join')
+# A later step turns encryption on under requests.
+join=$(n1 'netctl cluster init --no-encryption' | grep 'netctl cluster join')
 n2 "$join"
 # An emulated host needs minutes to boot.
 n1 'netctl cluster update node-grace=10m'

@@ -1,4 +1,4 @@
-# The same encrypted cluster on eBPF: published ports, names, and a warning about firewall rules that it bypasses.
+# The same encrypted cluster on eBPF: published ports, names, and a rule of the host's firewall that holds at those ports.
 switch_to_ebpf
 wait_for is 2 nodes_on ebpf
 for node in $N1 $N2; do
@@ -9,5 +9,7 @@ wait_for n2 'docker exec guest wget -qO- -T 20 http://inner/cgi-bin/who'
 still_encrypted
 
 n1 "ufw route deny from $CLIENT"
-n1 '{ netctl doctor || true; } | grep -e --allow-from'
+PAGE_SECONDS=8 wait_for refused page $N1:8080
+page $N2:8080
 n1 "ufw route delete deny from $CLIENT"
+wait_for page $N1:8080

@@ -2,6 +2,6 @@
 both 'ufw disable; rm /etc/docker/daemon.json; systemctl restart docker'
 start_swarm
 for_both install_netd
-both 'netd-run setup-docker'
+both 'netd-run setup-docker | grep "swarm mode forbids"'
 join_beside_swarm
 hand_over

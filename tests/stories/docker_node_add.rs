@@ -4,6 +4,8 @@ use anyhow::{Result, ensure};
 use lab::Host;
 use tests::{in_lab, list_nodes, ssh::allow_ssh, start_resolver};
 
+use crate::docker_setup::has_live_restore;
+
 /// Runs `netctl node add`, and checks its exit code and its words.
 fn add(manager: &Host, arguments: &str, succeeds: bool, texts: &[&str]) -> Result<()> {
     let output = manager.netctl(&format!("node add {arguments}"))?;
@@ -51,6 +53,7 @@ fn the_real_sshd_admits_node_add_which_continues_after_a_failure() {
             &["try: netctl node add n2 --gossip-port 12222"],
         )?;
         add(n1, "n2", true, &["(n2) is a worker, and ready"])?;
+        ensure!(has_live_restore(n1)? && has_live_restore(n2)?);
         let managers = ["(n2) is a manager, and ready", "(n3) is a manager, and ready"];
         add(n1, "--manager --no-docker root@n2 root@n3", true, &managers)?;
         let nothing = "Plan for n2:\n  nothing to do\nPlan for n3:\n  nothing to do\n@";

@@ -11,7 +11,13 @@ use model::{
     intent::Role,
 };
 use serde_json::json;
-use tests::{docker_api, encryption::provide_wireguard, in_lab, list_nodes, ssh::allow_ssh, start_resolver};
+use tests::{
+    docker_api,
+    encryption::{kernel_has_wireguard, provide_wireguard},
+    in_lab, list_nodes,
+    ssh::allow_ssh,
+    start_resolver,
+};
 
 use crate::published_ports::refused;
 
@@ -40,7 +46,7 @@ fn managers(manager: &Host) -> Result<usize> {
     Ok(nodes.iter().filter(|node| node.role == Role::Manager).count())
 }
 
-fn has_live_restore(host: &Host) -> Result<bool> {
+pub(crate) fn has_live_restore(host: &Host) -> Result<bool> {
     Ok(host.docker("info -f {{.LiveRestoreEnabled}}")?.ok()?.stdout.trim() == "true")
 }
 
@@ -62,6 +68,7 @@ fn start_hosts(lab: &Lab) -> Result<()> {
     start_resolver(lab)?;
     lab.start_docker()?;
     for node in lab.nodes() {
+        node.use_default_encryption()?;
         node.start_netd()?;
         node.start_runner()?;
     }
@@ -73,7 +80,14 @@ fn the_real_sshd_admits_setup_which_grows_a_cluster_and_keeps_later_choices() {
     in_lab("setup", 3, |lab| {
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
         start_hosts(lab)?;
-        lab.nodes().iter().try_for_each(provide_wireguard)?;
+
+        if !kernel_has_wireguard(n1)? {
+            println!("step: a host without WireGuard is refused");
+            [n1, n2].into_iter().try_for_each(provide_wireguard)?;
+            let refusal = ["cannot set up n3,", "--no-encryption", "encrypt = false"];
+            setup(n1, "--yes n2 n3", false, &refusal)?;
+            provide_wireguard(n3)?;
+        }
 
         println!("step: nothing changes without a yes");
         setup(
@@ -94,10 +108,9 @@ fn the_real_sshd_admits_setup_which_grows_a_cluster_and_keeps_later_choices() {
         let first_settings = settings(n1)?;
         for (key, value) in [
             ("worker-access", "read"),
-            ("volumes", "stay-all"),
+            ("volumes", "stay"),
             ("site-update-order", "start-first"),
             ("nat64", "on"),
-            ("protection", "strict"),
             ("encryption", "on"),
             ("acme-email", "me@example.com"),
         ] {
@@ -129,7 +142,7 @@ fn the_real_sshd_admits_setup_which_grows_a_cluster_and_keeps_later_choices() {
         ensure!(advice(n1)?.is_empty() && settings(n1)? == first_settings);
 
         println!("step: the operator chooses otherwise, and repeats the command");
-        n1.netctl("cluster update volumes=stay acme-email=ops@example.com")?
+        n1.netctl("cluster update volumes=move acme-email=ops@example.com")?
             .ok()?;
         n1.netctl("node demote n2 n3")?.ok()?;
         n2.configure_docker(json!({"live-restore": false}))?;
@@ -142,7 +155,6 @@ fn the_real_sshd_admits_setup_which_grows_a_cluster_and_keeps_later_choices() {
         ensure!(settings(n1)? == chosen && managers(n1)? == 1 && !has_live_restore(n2)?);
         let advice = advice(n1)?;
         let expected = [
-            "n1: netctl cluster update volumes=stay-all",
             "n1: netctl node promote n2 n3",
             "n2: netd-run setup-docker --live-restore",
         ];
@@ -152,30 +164,28 @@ fn the_real_sshd_admits_setup_which_grows_a_cluster_and_keeps_later_choices() {
 }
 
 #[test]
-fn the_doctors_commands_make_a_bare_cluster_safe() {
-    in_lab("setup-doctor", 1, |lab| {
+fn a_file_that_declines_encryption_and_live_restore_is_respected() {
+    in_lab("setup-declined", 1, |lab| {
         let n1 = lab.host("n1")?;
         start_resolver(lab)?;
+        n1.configure_docker(json!({"live-restore": false}))?;
         n1.start_docker()?;
-        n1.sh("netd-run setup-docker")?.ok()?;
+        // The lab's file has `encrypt = false`.
         n1.start_netd()?;
         n1.start_runner()?;
-        n1.init_cluster_with("")?;
+
+        let config = n1.folder().join("netd.toml").display().to_string();
+        let said = n1.script("NETD_CONFIG=$1 netctl setup --yes", &[&config])?.all();
+        ensure!(said.contains("live-restore stays off"), "{said}");
+        ensure!(settings(n1)?["encryption"] == "off" && !has_live_restore(n1)?);
 
         let commands = advice(n1)?;
         let expected = [
             "n1: netd-run setup-docker --live-restore",
             "n1: systemctl enable --now netd-docker-driver netd-docker-api",
-            "n1: netctl cluster update worker-access=read",
-            "n1: netctl cluster update volumes=stay-all",
-            "n1: netctl cluster update site-update-order=start-first",
-            "n1: netctl cluster update protection=strict",
         ];
         ensure!(commands == expected, "{commands:#?}");
-
-        for command in commands.iter().filter(|command| !command.contains("systemctl")) {
-            n1.sh(command.trim_start_matches("n1: "))?.ok()?;
-        }
+        n1.sh("netd-run setup-docker --live-restore")?.ok()?;
         n1.start_docker_api()?;
         ensure!(advice(n1)?.is_empty());
         Ok(())

@@ -9,13 +9,41 @@ use model::{
     intent::Role,
 };
 use netd_client::Client;
-use netd_doctor::safety::{ENCRYPTION, SAFE_MANAGERS};
+use netd_doctor::safety::SAFE_MANAGERS;
 
 use crate::release::Release;
 
 pub(crate) const DEFAULT_MANAGER_PORT: u16 = 2377;
 pub(crate) const DEFAULT_GOSSIP_PORT: u16 = 7946;
 pub(crate) const DEFAULT_DATA_PATH_PORT: u16 = 4789;
+
+pub(crate) const ENCRYPTION_KEY: &str = "encryption";
+
+/// What protects the tasks' traffic between nodes, which decides what a new host needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Encryption {
+    /// netd's WireGuard, on this UDP port.
+    On {
+        port: u16,
+    },
+    /// Each node names a VPN's device, or the only node is on loopback.
+    Waived,
+    Off,
+}
+
+impl Encryption {
+    /// Reads the settings as `netctl cluster inspect` shows them.
+    fn from_settings(settings: &BTreeMap<String, String>) -> Encryption {
+        let port = settings.get("encryption-port").and_then(|port| port.parse().ok());
+        match settings.get(ENCRYPTION_KEY).map(String::as_str) {
+            Some("on") => Encryption::On {
+                port: port.unwrap_or(encryption::DEFAULT_PORT),
+            },
+            Some("waived") => Encryption::Waived,
+            _ => Encryption::Off,
+        }
+    }
+}
 
 /// The observed cluster. The fields from `manager_name` on describe the manager that was asked; new nodes copy it.
 #[derive(Debug, Clone)]
@@ -24,6 +52,7 @@ pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
     /// The value of each setting, as `netctl cluster inspect` shows it.
     pub(crate) settings: BTreeMap<String, String>,
+    pub(crate) encryption: Encryption,
     pub(crate) annotations: BTreeMap<String, String>,
     pub(crate) data_path_port: u16,
     pub(crate) manager_name: String,
@@ -83,9 +112,11 @@ impl Cluster {
         let peers = tunnels.map(|tunnels| tunnels.peers).unwrap_or_default();
         let behind_nat = Vec::from_iter(peers.iter().filter(|peer| peer.behind_nat).map(|peer| peer.node));
 
+        let settings = view.table.into_iter().map(|row| (row.key, row.value)).collect();
         Ok(Cluster {
             id: view.id,
-            settings: view.table.into_iter().map(|row| (row.key, row.value)).collect(),
+            encryption: Encryption::from_settings(&settings),
+            settings,
             annotations: view.annotations,
             data_path_port: view.settings.data_path_port,
             manager_name: own_node.hostname.clone(),
@@ -110,13 +141,6 @@ impl Cluster {
             return Err(unreachable_manager(&self.manager.to_string()));
         }
         Ok(())
-    }
-
-    /// Returns WireGuard's port if the cluster is encrypted.
-    pub(crate) fn encryption_port(&self) -> Option<u16> {
-        let is_encrypted = self.settings.get(ENCRYPTION.key)? == ENCRYPTION.value;
-        let port = self.settings.get("encryption-port").and_then(|port| port.parse().ok());
-        is_encrypted.then_some(port.unwrap_or(encryption::DEFAULT_PORT))
     }
 
     pub(crate) fn has_safe_managers(&self) -> bool {

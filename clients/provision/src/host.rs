@@ -23,6 +23,13 @@ pub(crate) struct Host {
     /// Whether it has tar and gzip.
     pub(crate) has_archiver: bool,
     pub(crate) has_wireguard: bool,
+    /// Whether netd's configuration has `encrypt = false`.
+    pub(crate) declines_encryption: bool,
+    /// The names of its VPN devices.
+    vpn_devices: Vec<String>,
+    /// The values of `[datapath] address` and `[cluster] advertise` in netd's configuration.
+    configured_data_path: Option<String>,
+    configured_advertise: Option<String>,
     /// The prefix for a new installation from a tarball.
     pub(crate) free_prefix: String,
     /// The ports that are in use.
@@ -92,6 +99,19 @@ impl Host {
         self.status.as_ref().is_some_and(|status| status.me.is_some())
     }
 
+    /// Whether it has netd, and a Docker without netd's runtime.
+    pub(crate) fn lacks_docker_setup(&self) -> bool {
+        self.netd.is_some() && self.docker == Docker::Plain
+    }
+
+    /// Whether its tunnel is to use a VPN's device, given the values of `--data-path-addr` and `--advertise-addr`.
+    pub(crate) fn names_vpn(&self, data_path: Option<&str>, advertise: Option<&str>) -> bool {
+        let data_path = data_path.or(self.configured_data_path.as_deref());
+        let named = data_path.or(advertise).or(self.configured_advertise.as_deref());
+        let device = named.and_then(|text| text.split(':').next());
+        self.vpn_devices.iter().any(|vpn| Some(vpn.as_str()) == device)
+    }
+
     /// Whether two logins have led to one host. Clones share a name, and containers a boot id, so both must match.
     pub(crate) fn is_same_as(&self, other: &Host) -> bool {
         self.name == other.name && self.boot_id == other.boot_id
@@ -112,6 +132,10 @@ impl Host {
             formats,
             package_manager: report.value("package_manager").map(str::to_owned),
             has_wireguard: report.value("wireguard").is_some(),
+            declines_encryption: report.value("encrypt") == Some("false"),
+            vpn_devices: report.values("vpn").map(str::to_owned).collect(),
+            configured_data_path: report.value("data_path").map(str::to_owned),
+            configured_advertise: report.value("advertise").map(str::to_owned),
             free_prefix: report.text("free_prefix"),
             held_ports: report
                 .ports("tcp", Proto::Tcp)

@@ -15,7 +15,7 @@ use crate::{
     options::Options,
     outcome::Outcome,
     own_files,
-    plan::{HostPlan, Plan, Planner, missing_docker_setup, refusal},
+    plan::{HostPlan, Plan, Planner, refusal},
     release::Release,
     shell::Shell,
     user::User,
@@ -125,15 +125,16 @@ async fn plan_for_manager(
     let host = Host::observe(&mut shell).await?;
     // In a new cluster the runner may not have described its engine yet.
     cluster.has_docker |= host.docker != Docker::Absent;
-    let Some(step) = missing_docker_setup(&host) else {
+    if !host.lacks_docker_setup() {
         return Ok(None);
-    };
+    }
 
     shell.become_root(user).await?;
-    let plan = HostPlan {
+    let mut plan = HostPlan {
         host: shell.name.clone(),
-        steps: vec![step],
         ..HostPlan::default()
     };
+    // Root sees more, such as the membership in a swarm.
+    plan.add_missing_docker_setup(&Host::observe(&mut shell).await?);
     Ok(Some((shell, plan)))
 }

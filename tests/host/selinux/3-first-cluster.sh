@@ -1,5 +1,6 @@
 # A stack on IPVS: confined containers read their secret, find each other by name, and answer on every node.
-join=$(n1 'netctl cluster init --set worker-access=read' | grep 'netctl cluster join')
+# A later step turns encryption on under requests.
+join=$(n1 'netctl cluster init --no-encryption' | grep 'netctl cluster join')
 n2 "$join"
 n1 'netctl cluster update node-grace=10m'
 

@@ -1,4 +1,4 @@
-# One command gives both hosts the safe choices, and a second run changes nothing.
+# One command makes the default cluster of both hosts, and a second run changes nothing.
 # An emulated host needs minutes to boot, and so gets a longer node-grace.
 setup='netctl setup --email me@example.com --set node-grace=10m --timeout 5m root@n2'
 status=0
@@ -10,13 +10,13 @@ say 'set up'
 doctor_passes
 
 n1 'netctl cluster inspect' >settings
-for setting in 'worker-access read' 'volumes stay-all' 'site-update-order start-first' 'nat64 on' 'encryption on'; do
+for setting in 'worker-access read' 'volumes stay' 'site-update-order start-first' 'nat64 on' 'encryption on'; do
     tr -s ' ' <settings | grep "^$setting " >/dev/null
 done
 for node in n1 n2; do
     is true $node 'engine info -f {{.LiveRestoreEnabled}}'
     is active $node 'docker info -f {{.Swarm.LocalNodeState}}'
-    wait_for $node "{ netctl status || true; } | grep 'on, 7947/udp, MTU 1370; 1 of 1 peer'"
+    wait_for $node "{ netctl status || true; } | grep 'on, 4789/udp, MTU 1370; 1 of 1 peer'"
 done
 is '' n1 'netctl doctor | grep -E "^safety +warning"'
 

@@ -16,5 +16,5 @@ test -n "$(n2 "$container")"
 # Everything that setup has turned on starts at boot.
 wait_for is active n2 'docker info -f {{.Swarm.LocalNodeState}}'
 is true n2 'engine info -f {{.LiveRestoreEnabled}}'
-wait_for n2 "{ netctl status || true; } | grep 'on, 7947/udp, MTU 1370; 1 of 1 peer'"
+wait_for n2 "{ netctl status || true; } | grep 'on, 4789/udp, MTU 1370; 1 of 1 peer'"
 wait_for page $N2:8080

@@ -2,7 +2,7 @@
 wait_for_boot
 import_image
 install_netd n1
-n1 'netctl cluster init --set worker-access=read >/dev/null; ssh-keygen -q -t ed25519 -N "" -f .ssh/id_ed25519'
+n1 'netctl cluster init >/dev/null; ssh-keygen -q -t ed25519 -N "" -f .ssh/id_ed25519'
 n1 'cat .ssh/id_ed25519.pub' | n2 'mkdir /etc/skel/.ssh; cat >/etc/skel/.ssh/authorized_keys'
 n2 'echo "printf welcome" >/etc/skel/.bashrc
     for user in asked trusted limited; do useradd -m -s /bin/bash $user; done

@@ -4,6 +4,7 @@ before=$(n2 "$engine_state")
 n1 'netctl node add --manager --timeout 5m asked@n2 <password'
 say added
 is "$before" n2 "$engine_state"
+is true n2 'engine info -f {{.LiveRestoreEnabled}}'
 is '' n2 'journalctl -q -g "NETD1[-]|two .words"; find /var/tmp -name "netd*"'
 
 # The host has every file of the tarball.

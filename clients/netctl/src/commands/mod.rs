@@ -96,7 +96,7 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Noun {
-    /// Make a cluster with safe settings from this host and others, or add hosts to it.
+    /// Make a cluster from this host and others, or add hosts to it.
     Setup(setup::SetupArgs),
     /// Create, join, leave and manage the cluster.
     #[command(subcommand)]

@@ -1,9 +1,9 @@
-//! `netctl setup`: makes a cluster with safe settings from this host and further ones.
+//! `netctl setup`: makes a cluster from this host and further ones.
 //!
 //! The package `netd-provision` plans and does the work. This module shows the plan, asks the user, and adds the
 //! floating addresses.
 
-use std::{io::IsTerminal, net::IpAddr, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
 use model::{ApiError, api::AddressRequest};
 use netd_provision::{Outcome, Request, Setup, SetupOptions, User};
@@ -31,12 +31,11 @@ pub(crate) struct SetupArgs {
     /// Floating address for the cluster, which must be free in the hosts' subnet; may be repeated.
     #[arg(long = "address", value_name = "ADDRESS", value_parser = address::parse_address)]
     addresses: Vec<IpAddr>,
-    /// Setting of a new cluster, as for netctl cluster update; may be repeated. It overrides setup's own choice. Turn
-    /// autolock on afterwards, so that you see its key.
+    /// Setting of a new cluster, as for netctl cluster update; may be repeated. Turn autolock on afterwards, so that
+    /// you see its key.
     #[arg(long, value_name = "KEY=VALUE", value_parser = settings::parse_setting)]
     set: Vec<(String, String)>,
-    /// Apply the plan without asking. A new cluster then gets protection=strict only with --set. Without a terminal, a
-    /// plan that changes something needs this flag.
+    /// Apply the plan without asking. Without a terminal, a plan that changes something needs this flag.
     #[arg(short, long)]
     yes: bool,
     /// Only show the plan.
@@ -52,7 +51,6 @@ pub(crate) async fn run(cx: &Context, args: SetupArgs) -> CommandResult {
         options: &args.options,
         settings: settings::prepare_settings(args.set)?,
         addresses: &args.addresses,
-        is_interactive: !args.yes && std::io::stdin().is_terminal(),
     };
     let mut user = node_add::Terminal::new(cx);
     let mut setup = Setup::prepare(&cx.client, &request, &mut user).await?;

@@ -17,7 +17,7 @@ use serde::Serialize;
 pub(crate) use self::source::OwnFiles;
 pub use self::step::{NewCluster, Step};
 use crate::{
-    cluster::{Cluster, Node},
+    cluster::{Cluster, Encryption, Node},
     host::{Docker, Host, Status},
     options::Options,
     package::Format,
@@ -51,6 +51,30 @@ impl HostPlan {
         self.steps.clear();
         self.notes.clear();
         self.blocked = Some(reason);
+    }
+
+    /// Adds the step that sets up Docker, if the host has netd, and a Docker without netd's runtime.
+    pub(crate) fn add_missing_docker_setup(&mut self, host: &Host) {
+        if let Some(netd) = host.netd.as_ref().filter(|_| host.lacks_docker_setup()) {
+            self.add_docker_setup(host, &netd.bin);
+        }
+    }
+
+    /// Adds the step that sets up Docker. It turns live-restore on, unless a note says why not.
+    fn add_docker_setup(&mut self, host: &Host, bin: &str) {
+        let obstacle = if host.is_in_swarm {
+            Some("because swarm mode forbids it")
+        } else if host.refuses_live_restore {
+            Some("as /etc/docker/daemon.json says")
+        } else {
+            None
+        };
+        self.notes
+            .extend(obstacle.map(|reason| format!("Docker's live-restore stays off, {reason}")));
+        self.steps.push(Step::SetUpDocker {
+            bin: bin.to_owned(),
+            live_restore: obstacle.is_none(),
+        });
     }
 }
 
@@ -134,7 +158,7 @@ impl Planner<'_> {
             ..HostPlan::default()
         };
         if !self.options.no_docker {
-            plan.steps.extend(missing_docker_setup(host));
+            plan.add_missing_docker_setup(host);
         }
         if self.options.manager && node.role != Role::Manager {
             plan.steps.push(Step::Promote(node.id));
@@ -154,6 +178,7 @@ impl Planner<'_> {
         let Planner { cluster, options, .. } = *self;
         check_system(host)?;
         self.check_name(&host.name, earlier)?;
+        self.check_encryption(host)?;
         let is_manager = options.manager || self.future_managers.contains(&host.name);
         // An installed netd may have other ports in its settings, and checks them when it joins.
         if host.netd.is_none() {
@@ -174,10 +199,7 @@ impl Planner<'_> {
                 .push("Docker does not run there, so its tasks must be processes".into()),
             // A host on which an earlier setup has failed also looks like `SetUp`. The step tests the runtime, so it
             // runs in both cases.
-            Docker::Plain | Docker::SetUp => plan.steps.push(Step::SetUpDocker {
-                bin: bin.clone(),
-                live_restore: false,
-            }),
+            Docker::Plain | Docker::SetUp => plan.add_docker_setup(host, &bin),
         }
 
         plan.steps.push(Step::Join {
@@ -238,6 +260,41 @@ impl Planner<'_> {
         (theirs != ours).then(|| format!("it keeps netd {theirs}, while the manager runs {ours}"))
     }
 
+    /// Refuses a host that cannot protect its tunnel in the way that the cluster does.
+    fn check_encryption(&self, host: &Host) -> Result<(), String> {
+        let Planner { cluster, options, .. } = *self;
+        let is_founder = cluster.nodes.is_empty() && host.name == cluster.manager_name;
+        let is_on_vpn = host.names_vpn(options.data_path_addr.as_deref(), options.advertise_addr.as_deref());
+
+        let problem = match cluster.encryption {
+            Encryption::On { .. } if !host.has_wireguard => {
+                "it has neither WireGuard's module nor wireguard-go, which an encrypted cluster needs; \
+                 hint: load the module wireguard, run `wireguard-go nw0` as a service"
+            }
+            Encryption::Waived if !is_on_vpn && !is_founder => {
+                "it names no VPN device, and the cluster relies on a VPN to encrypt; \
+                 hint: name its VPN's device with --data-path-addr"
+            }
+            _ => return Ok(()),
+        };
+        Err(format!("{problem}, or accept plain traffic with {}", self.opt_out()))
+    }
+
+    /// Returns what the user must type to decline encryption.
+    fn opt_out(&self) -> &'static str {
+        match self.cluster.encryption {
+            _ if self.cluster.nodes.is_empty() => {
+                "--no-encryption, or with `encrypt = false` under [cluster] in the first host's /etc/netd/config.toml \
+                 and a restart of its netd"
+            }
+            // During the switch, each tunnel needs a port of its own.
+            Encryption::On { port } if port == self.cluster.data_path_port => {
+                "`netctl cluster update encryption=off encryption-port=7947`"
+            }
+            _ => "`netctl cluster update encryption=off`",
+        }
+    }
+
     /// Refuses a hostname that is already taken, because commands, constraints and volumes find a node by its name.
     fn check_name(&self, name: &str, earlier: &[Observed]) -> Result<(), String> {
         let rename = "rename the host with hostnamectl";
@@ -256,15 +313,6 @@ impl Planner<'_> {
             None => Ok(()),
         }
     }
-}
-
-/// Returns the step that sets up Docker, if the host has netd, and a Docker without netd's runtime.
-pub(crate) fn missing_docker_setup(host: &Host) -> Option<Step> {
-    let bin = host.netd.as_ref()?.bin.clone();
-    (host.docker == Docker::Plain).then_some(Step::SetUpDocker {
-        bin,
-        live_restore: false,
-    })
 }
 
 fn check_system(host: &Host) -> Result<(), String> {

@@ -5,7 +5,7 @@
 use model::Proto;
 
 use crate::{
-    cluster::{Cluster, DEFAULT_GOSSIP_PORT, DEFAULT_MANAGER_PORT, manager_port_in},
+    cluster::{Cluster, DEFAULT_GOSSIP_PORT, DEFAULT_MANAGER_PORT, Encryption, manager_port_in},
     host::Host,
     options::Options,
 };
@@ -48,9 +48,11 @@ fn needed_ports(cluster: &Cluster, options: &Options, is_manager: bool) -> Vec<N
             "`netctl cluster update data-path-port=14789`"
         },
     });
-    if let Some(number) = cluster.encryption_port() {
+    if let Encryption::On { port } = cluster.encryption
+        && port != cluster.data_path_port
+    {
         ports.push(NeededPort {
-            number,
+            number: port,
             proto: Proto::Udp,
             alternative: "the setting encryption-port=17947",
         });

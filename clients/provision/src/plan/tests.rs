@@ -36,6 +36,7 @@ fn plan_with(hosts: &[&str], flags: &str, change: fn(&mut Cluster, &mut OwnFiles
         id: "ours".into(),
         nodes: vec![node("1", "n1", Role::Manager), node("3", "n3", Role::Worker)],
         settings: Default::default(),
+        encryption: Encryption::Off,
         annotations: Default::default(),
         data_path_port: 4789,
         manager_name: "n1".into(),
@@ -82,14 +83,16 @@ fn assert_says(plan: &Plan, text: &str) {
 fn a_host_gets_only_the_missing_steps() {
     #[rustfmt::skip]
     let rows = [
-        ("", "", "install this host's netd in /usr/local, enable and start netd, set up Docker, join as a worker"),
-        ("INSTALLED idle_units=yes", "", "enable and start netd, set up Docker, join as a worker"),
-        ("RUNNING systemd=", "--manager", "set up Docker, join as a manager"),
+        ("", "", "install this host's netd in /usr/local, enable and start netd, set up Docker with live-restore, join as a worker"),
+        ("INSTALLED idle_units=yes", "", "enable and start netd, set up Docker with live-restore, join as a worker"),
+        ("RUNNING systemd=", "--manager", "set up Docker with live-restore, join as a manager"),
         ("RUNNING release=0.10.0", "--no-docker", "join as a worker"),
         ("RUNNING docker=", "--no-docker --behind-nat", "join as a worker with --behind-nat"),
         ("MEMBER", "", ""),
         ("MEMBER release=0.3.0", "", ""),
-        ("MEMBER docker=plain", "", "set up Docker"),
+        ("MEMBER docker=plain", "", "set up Docker with live-restore"),
+        ("MEMBER docker=plain swarm=yes", "", "set up Docker"),
+        ("RUNNING live_restore=false", "", "set up Docker, join as a worker"),
         ("MEMBER docker=plain", "--no-docker", ""),
         ("MEMBER", "--manager", "promote to a manager"),
         (r#"MEMBER status={"me":1,"cluster":"ours"}"#, "--manager", ""),
@@ -167,6 +170,30 @@ fn an_unfit_host_gets_a_reason_and_no_step() {
         assert_eq!(plan.hosts[0].steps, [], "{facts}");
     }
     assert_says(&plan_with(&["", ""], "", |_, _| {}), "blocked: host is named n2 too");
+}
+
+#[test]
+fn a_new_host_must_protect_its_tunnel_as_the_cluster_does() {
+    let encrypted = |facts| {
+        plan_with(&[facts], "", |cluster, _| {
+            cluster.encryption = Encryption::On { port: 4789 }
+        })
+    };
+    assert_says(
+        &encrypted(""),
+        "blocked: it has neither WireGuard's module nor wireguard-go",
+    );
+    assert_says(&encrypted(""), "cluster update encryption=off encryption-port=7947");
+    assert_says(&encrypted("wireguard=yes"), "join as a worker");
+    assert_says(&encrypted("MEMBER"), "nothing to do");
+
+    let on_vpn = |flags| {
+        plan_with(&["vpn=wg0"], flags, |cluster, _| {
+            cluster.encryption = Encryption::Waived
+        })
+    };
+    assert_says(&on_vpn(""), "blocked: it names no VPN device");
+    assert_says(&on_vpn("--data-path-addr wg0"), "join as a worker");
 }
 
 #[test]

@@ -2,11 +2,15 @@
 set +e
 exec 2>/dev/null
 has() { command -v "$1" >/dev/null; }
+# Prints the value of the key $2 under [$1] in netd's configuration.
+configured() {
+    tr -d " \t\r\"'" <"${NETD_CONFIG:-/etc/netd/config.toml}" | sed -n "s/#.*//; /^\[$1\]/,/^\[/s/^$2=//p"
+}
 
 echo "system=$(uname -s)"
 echo "kernel=$(uname -r)"
 echo "arch=$(uname -m)"
-name=$(sed -n 's/^name *= *"\([^"]*\)".*/\1/p' /etc/netd/config.toml)
+name=$(configured node name)
 echo "name=${name:-$(uname -n)}"
 echo "boot_id=$(cat /proc/sys/kernel/random/boot_id)"
 for manager in dnf yum zypper apt-get; do
@@ -21,6 +25,11 @@ if [ -d /sys/module/wireguard ] || modprobe -nv wireguard | grep -q '^insmod .*/
     [ -S /run/wireguard/nw0.sock ]; then
     echo wireguard=yes
 fi
+echo "encrypt=$(configured cluster encrypt)"
+echo "advertise=$(configured cluster advertise)"
+echo "data_path=$(configured datapath address)"
+# WireGuard, tun and xfrm devices have the type ARPHRD_NONE.
+grep -lx 65534 /sys/class/net/*/type | sed 's,^/sys/class/net/\(.*\)/type$,vpn=\1,'
 # The states are LISTEN and, for UDP, unconnected.
 cat /proc/net/tcp /proc/net/tcp6 | sed -n 's/^ *[0-9]*: [^:]*:\(....\) [^ ]* 0A .*/tcp=\1/p'
 cat /proc/net/udp /proc/net/udp6 | sed -n 's/^ *[0-9]*: [^:]*:\(....\) [^ ]* 07 .*/udp=\1/p'

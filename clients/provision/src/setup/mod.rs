@@ -1,4 +1,4 @@
-//! Drives one run of `netctl setup`, which makes a cluster with safe settings from this host and further ones.
+//! Drives one run of `netctl setup`, which makes a cluster from this host and further ones.
 //!
 //! netctl calls [`Setup::prepare`], shows the plan, asks the user, and calls [`Setup::apply`]. It adds the floating
 //! addresses itself, as `netctl address add` does. The hosts' steps are those of `netctl node add`.

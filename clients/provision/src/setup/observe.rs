@@ -71,7 +71,7 @@ async fn observe_first_host(
     };
 
     let mut host = Host::observe(&mut shell).await?;
-    let needs_docker_setup = !options.no_docker && crate::plan::missing_docker_setup(&host).is_some();
+    let needs_docker_setup = !options.no_docker && host.lacks_docker_setup();
     if !host.is_member() || needs_docker_setup {
         shell.become_root(user).await?;
         // Root sees more, such as the membership in a swarm.

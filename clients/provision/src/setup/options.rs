@@ -7,9 +7,9 @@ use std::{
 
 use ::cluster::settings::SettingsChange;
 use model::{ApiError, Code, fields::ClusterFields};
-use netd_doctor::safety::ENCRYPTION;
 
 use crate::{
+    cluster::ENCRYPTION_KEY,
     destination::{Destination, HostArgument},
     options::Options,
     package::Package,
@@ -26,7 +26,7 @@ pub struct SetupOptions {
     /// Your contact at Let's Encrypt, which HTTPS needs. With it you accept their terms.
     #[arg(long, value_name = "ADDRESS", value_parser = parse_email)]
     pub(super) email: Option<String>,
-    /// Leave the tasks' traffic between nodes unencrypted, which saves CPU.
+    /// Leave the tasks' traffic between nodes unencrypted, which saves CPU and needs no WireGuard.
     #[arg(long)]
     pub(super) no_encryption: bool,
     /// Leave Docker alone, and accept hosts without it.
@@ -68,6 +68,10 @@ fn literal_address(text: &str) -> Option<IpAddr> {
     with_port.or_else(|_| text.parse()).ok()
 }
 
+fn is_loopback(text: &str) -> bool {
+    text == "lo" || literal_address(text).is_some_and(|ip| ip.is_loopback())
+}
+
 /// Keeps a flag's value if it can hold on every host: a device, or the address 0.0.0.0.
 fn if_valid_everywhere(value: Option<&String>) -> Option<String> {
     let is_valid_everywhere = |text: &&String| literal_address(text).is_none_or(|ip| ip.is_unspecified());
@@ -77,12 +81,10 @@ fn if_valid_everywhere(value: Option<&String>) -> Option<String> {
 /// What the user asks for. netctl parses the flags that `cluster init` and `address add` have too.
 pub struct Request<'a> {
     pub options: &'a SetupOptions,
-    /// The values of `--set`, which override setup's own choices.
+    /// The values of `--set`.
     pub settings: BTreeMap<String, String>,
     /// The floating addresses that the cluster is to have.
     pub addresses: &'a [IpAddr],
-    /// Whether a person at a terminal confirms the plan.
-    pub is_interactive: bool,
 }
 
 impl Request<'_> {
@@ -92,10 +94,10 @@ impl Request<'_> {
         settings.extend(self.options.settings_of_flags());
 
         // The plan depends on this value, and netd accepts several words for it.
-        if let Some(value) = settings.get_mut(ENCRYPTION.key)
+        if let Some(value) = settings.get_mut(ENCRYPTION_KEY)
             && ["on", "true", "yes"].contains(&value.trim().to_ascii_lowercase().as_str())
         {
-            *value = ENCRYPTION.value.to_owned();
+            *value = "on".to_owned();
         }
         settings
     }
@@ -138,7 +140,7 @@ impl SetupOptions {
             settings.insert(DATA_PATH_PORT_KEY.into(), port.to_string());
         }
         if self.no_encryption {
-            settings.insert(ENCRYPTION.key.into(), "off".into());
+            settings.insert(ENCRYPTION_KEY.into(), "off".into());
         }
         settings
     }
@@ -175,11 +177,16 @@ impl SetupOptions {
         flags
     }
 
+    /// Whether the first host is to advertise a loopback address. It advertises the one it listens on by default.
+    pub(super) fn is_on_loopback(&self) -> bool {
+        let advertised = self.advertise_addr.as_ref().or(self.listen_addr.as_ref());
+        advertised.is_some_and(|value| is_loopback(value))
+    }
+
     /// Refuses further hosts that could never reach the first one, and packages that cannot be read.
     fn check(&self) -> Result<(), ApiError> {
         for value in [&self.advertise_addr, &self.listen_addr].into_iter().flatten() {
-            let is_loopback = value == "lo" || literal_address(value).is_some_and(|ip| ip.is_loopback());
-            if is_loopback && !self.destinations().is_empty() {
+            if is_loopback(value) && !self.destinations().is_empty() {
                 return Err(ApiError::new(
                     Code::Invalid,
                     format!("other hosts cannot reach this one at {value}"),

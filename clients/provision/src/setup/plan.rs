@@ -2,26 +2,27 @@
 //!
 //! The planner of `netctl node add` decides each host's steps. This module adds to them, and plans the cluster.
 //!
+//! The daemon gives a new cluster its defaults, as for `netctl cluster init`. Setup passes on only the user's settings.
+//!
 //! A repeated run must not undo what the operator has chosen since the first one. So each choice is made at a moment
 //! that never comes again: the settings when the cluster is created, and Docker's options before a host joins. For
 //! the managers, see [`choose_managers`].
 
 use std::{collections::BTreeMap, net::IpAddr};
 
+use ::cluster::settings::{Founder, NewCluster as FirstSettings};
 use model::{
+    ApiError, ClusterSettings, TunnelAbilities,
     api::{DoctorVerdict, Finding},
     hint::inline,
     intent::Role,
 };
-use netd_doctor::{
-    Check,
-    safety::{ENCRYPTION, PROTECTION, SAFE_MANAGERS, SETTINGS},
-};
+use netd_doctor::{Check, safety::SAFE_MANAGERS};
 use serde::Serialize;
 
 use super::options::{DATA_PATH_PORT_KEY, EMAIL_KEY, Request, SetupOptions};
 use crate::{
-    cluster::{Cluster, DEFAULT_DATA_PATH_PORT, DEFAULT_GOSSIP_PORT, Node, manager_port_in},
+    cluster::{Cluster, DEFAULT_DATA_PATH_PORT, DEFAULT_GOSSIP_PORT, Encryption, Node, manager_port_in},
     host::{Docker, DockerSocket, Host},
     plan::{HostPlan, NewCluster, Observed, OwnFiles, Planner, Step},
     release::Release,
@@ -31,12 +32,10 @@ use crate::{
 /// The cluster has this annotation from before its third node joins until setup has promoted the managers.
 pub(super) const PROMOTION_PENDING: &str = "netd.setup.promotion-pending";
 
-/// Every stack has a network, and the default /17 divides the pool into only 64. A /20 gives 512.
-pub(super) const SMALLER_NETWORKS: (&str, &str) = ("default-addr-pool-mask-length", "20");
-
 /// The ratios are those of "Counted instructions" in docs/reference/benchmarks.md.
 const ENCRYPTION_COST: &str = "between nodes, encryption about doubles the CPU cost of a request, and multiplies that \
     of a download by up to 18; --no-encryption declines it";
+const EMAIL_NEEDED: &str = "certificates from Let's Encrypt need --email, which a later run can add";
 const LOOPBACK_PORTS: &str = "with netctl, a stack's port such as 127.0.0.1:5432:5432 stays private. `docker stack \
     deploy` drops the address before netd sees it, and so opens the port, unless the service has the label \
     netd.publish.address";
@@ -58,7 +57,7 @@ pub(super) struct Observation {
 pub struct SetupPlan {
     /// The first host, and then the further ones in the order of the command line.
     pub hosts: Vec<HostPlan>,
-    /// The settings of a new cluster, or those that an existing one gets.
+    /// The user's settings for a new cluster, or those that an existing one gets.
     pub settings: BTreeMap<String, String>,
     /// The names of the nodes that become managers once they have joined.
     pub promotions: Vec<String>,
@@ -91,14 +90,24 @@ pub(super) fn plan(observed: &Observation, request: &Request<'_>, own_files: &Ow
     hosts.extend(observed.further_hosts.iter().cloned());
 
     let mut plan = SetupPlan::default();
+    let mut refused_settings = None;
     let mut cluster = match &observed.cluster {
         Some(cluster) => {
             plan_existing_settings(cluster, request, &mut plan);
             cluster.clone()
         }
         None => {
-            plan_new_settings(&hosts, request, &mut plan);
-            future_cluster(observed, request.options, &plan.settings, own_files)
+            plan.settings = request.all_settings();
+            let predicted = predict_settings(first_host, request.options, &plan.settings);
+            let cluster = future_cluster(observed, request.options, predicted.as_ref().ok(), own_files);
+            refused_settings = predicted.err();
+            if matches!(cluster.encryption, Encryption::On { .. }) {
+                plan.notes.push(ENCRYPTION_COST.into());
+            }
+            if !plan.settings.contains_key(EMAIL_KEY) {
+                plan.notes.push(EMAIL_NEEDED.into());
+            }
+            cluster
         }
     };
     // In a young cluster the runner may not have described its engine yet.
@@ -117,8 +126,7 @@ pub(super) fn plan(observed: &Observation, request: &Request<'_>, own_files: &Ow
 
     for (host_plan, (_, host)) in plan.hosts.iter_mut().zip(&hosts) {
         if let Ok(host) = host {
-            add_docker_choices(host, own_files, host_plan);
-            require_wireguard(host, &cluster, host_plan);
+            add_docker_socket(host, own_files, host_plan);
         }
     }
     if observed.cluster.is_none() {
@@ -129,6 +137,10 @@ pub(super) fn plan(observed: &Observation, request: &Request<'_>, own_files: &Ow
         }
     }
 
+    if let Some(refusal) = refused_settings {
+        plan.hosts[0].block(inline(&refusal.message, &refusal.hint));
+    }
+
     // Adding an address again would replace the constraints that it may have got since.
     for address in request.addresses {
         if !observed.addresses.contains(address) && !plan.addresses.contains(address) {
@@ -136,44 +148,6 @@ pub(super) fn plan(observed: &Observation, request: &Request<'_>, own_files: &Ow
         }
     }
     plan
-}
-
-fn plan_new_settings(hosts: &[Observed], request: &Request<'_>, plan: &mut SetupPlan) {
-    plan.settings = request.all_settings();
-
-    let reachable = hosts.iter().filter_map(|(_, host)| host.as_ref().ok());
-    let lacking = Vec::from_iter(reachable.filter(|host| !host.has_wireguard).map(|host| &*host.name));
-    if !lacking.is_empty() && !plan.settings.contains_key(ENCRYPTION.key) {
-        plan.settings.insert(ENCRYPTION.key.into(), "off".into());
-        plan.notes.push(format!(
-            "the tasks' traffic between nodes stays unencrypted, because WireGuard is missing on {}",
-            lacking.join(", ")
-        ));
-    }
-
-    for setting in &SETTINGS {
-        plan.settings.entry(setting.key.into()).or_insert(setting.value.into());
-    }
-    // A cluster in an older format admits nodes that would not enforce it.
-    let format = plan
-        .settings
-        .get("format")
-        .and_then(|format| model::Release::read(format));
-    if request.is_interactive && format.is_none_or(|format| format >= model::Release(0, 6)) {
-        plan.settings
-            .entry(PROTECTION.key.into())
-            .or_insert(PROTECTION.value.into());
-    }
-    let (key, value) = SMALLER_NETWORKS;
-    plan.settings.entry(key.into()).or_insert(value.into());
-
-    if plan.settings[ENCRYPTION.key] == ENCRYPTION.value {
-        plan.notes.push(ENCRYPTION_COST.into());
-    }
-    if !plan.settings.contains_key(EMAIL_KEY) {
-        plan.notes
-            .push("certificates from Let's Encrypt need --email, which a later run can add".into());
-    }
 }
 
 /// Plans the only setting that an existing cluster can get, which is its first mail address.
@@ -203,20 +177,50 @@ fn plan_existing_settings(cluster: &Cluster, request: &Request<'_>, plan: &mut S
     }
 }
 
+/// Computes what the daemon will make of `settings` on the first host, with the daemon's own function.
+fn predict_settings(
+    host: &Host,
+    options: &SetupOptions,
+    settings: &BTreeMap<String, String>,
+) -> Result<FirstSettings, ApiError> {
+    let is_on_loopback = options.is_on_loopback();
+    let founder = Founder {
+        hostname: &host.name,
+        settings: ClusterSettings::default(),
+        encrypt: !host.declines_encryption,
+        abilities: TunnelAbilities {
+            // Off loopback, WireGuard changes no setting. The planner then names every host that lacks it.
+            has_wireguard: host.has_wireguard || !is_on_loopback,
+            is_on_named_vpn: host.names_vpn(options.data_path_addr.as_deref(), options.advertise_addr.as_deref()),
+            is_on_loopback,
+        },
+    };
+    FirstSettings::plan(settings.clone(), &founder)
+}
+
 /// Describes the cluster as it will be once it is created, so that the hosts can be planned before that.
+///
+/// `predicted` is `None` if the daemon would refuse the settings.
 fn future_cluster(
     observed: &Observation,
     options: &SetupOptions,
-    settings: &BTreeMap<String, String>,
+    predicted: Option<&FirstSettings>,
     own_files: &OwnFiles,
 ) -> Cluster {
-    let data_path_port = settings.get(DATA_PATH_PORT_KEY).and_then(|port| port.parse().ok());
+    let encryption = match predicted.map(|first| &first.fields) {
+        Some(fields) if fields.encryption => Encryption::On {
+            port: fields.encryption_port.unwrap_or(model::encryption::DEFAULT_PORT),
+        },
+        Some(fields) if fields.encryption_waived => Encryption::Waived,
+        _ => Encryption::Off,
+    };
     Cluster {
         id: String::new(),
         nodes: Vec::new(),
-        settings: settings.clone(),
+        settings: BTreeMap::new(),
+        encryption,
         annotations: BTreeMap::new(),
-        data_path_port: data_path_port.unwrap_or(DEFAULT_DATA_PATH_PORT),
+        data_path_port: predicted.map_or(DEFAULT_DATA_PATH_PORT, |first| first.settings.data_path_port),
         manager_name: observed.first_host.name.clone(),
         // The planner reads only the port.
         manager: ([0, 0, 0, 0], manager_port_in(options.listen_addr.as_deref())).into(),
@@ -257,22 +261,12 @@ fn choose_managers(observed: &Observation) -> Vec<String> {
     candidates.get(..missing).unwrap_or_default().to_vec()
 }
 
-/// Adds live-restore and netd's Docker socket, if the host's Docker is about to be set up.
-fn add_docker_choices(host: &Host, own_files: &OwnFiles, plan: &mut HostPlan) {
+/// Adds netd's Docker socket, if the host's Docker is about to be set up.
+fn add_docker_socket(host: &Host, own_files: &OwnFiles, plan: &mut HostPlan) {
     let is_docker_step = |step: &Step| matches!(step, Step::SetUpDocker { .. });
     let Some(position) = plan.steps.iter().position(is_docker_step) else {
         return;
     };
-
-    if host.is_in_swarm {
-        plan.notes
-            .push("Docker's live-restore stays off, because swarm mode forbids it".into());
-    } else if host.refuses_live_restore {
-        plan.notes
-            .push("Docker's live-restore stays off, as /etc/docker/daemon.json says".into());
-    } else if let Step::SetUpDocker { live_restore, .. } = &mut plan.steps[position] {
-        *live_restore = true;
-    }
 
     let gets_docker_programs = plan.steps.iter().any(|step| match step {
         Step::Install { package, .. } => package.is_some() || own_files.has_docker_programs,
@@ -288,18 +282,6 @@ fn add_docker_choices(host: &Host, own_files: &OwnFiles, plan: &mut HostPlan) {
                 .into(),
         ),
         DockerSocket::NoUnits | DockerSocket::Off => plan.steps.insert(position + 1, Step::EnableDockerSocket),
-    }
-}
-
-/// Blocks a host without WireGuard that is to enter an encrypted cluster.
-fn require_wireguard(host: &Host, cluster: &Cluster, plan: &mut HostPlan) {
-    let enters = plan.node.is_none() && plan.blocked.is_none();
-    if enters && cluster.encryption_port().is_some() && !host.has_wireguard {
-        plan.block(
-            "it lacks WireGuard, and the cluster is encrypted; hint: use a kernel with the module wireguard, \
-             or turn the setting encryption off"
-                .into(),
-        );
     }
 }
 

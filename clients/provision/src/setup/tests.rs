@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use clap::Parser;
 use model::intent::Role;
-use netd_doctor::{Check, safety::SETTINGS};
+use netd_doctor::Check;
 
 use super::{
     PROMOTION_PENDING, Request, SetupOptions, SetupPlan,
     plan::{self, Observation},
 };
 use crate::{
-    cluster::{Cluster, Node},
+    cluster::{Cluster, Encryption, Node},
     host::Host,
     plan::{OwnFiles, Step},
     release::Release,
@@ -67,15 +67,15 @@ fn existing(roles: &str) -> Observation {
         role: if letter == 'M' { Role::Manager } else { Role::Worker },
         is_promotable: letter == 'W',
     });
-    let settings = SETTINGS.iter().map(|setting| (setting.key, setting.value));
-    let settings = settings.chain([("acme-email", "none")]);
+    let settings = [("encryption", "on"), ("acme-email", "none")];
 
     Observation {
         first_host: member(1),
         cluster: Some(Cluster {
             id: "ours".into(),
             nodes: nodes.collect(),
-            settings: settings.map(|(key, value)| (key.into(), value.into())).collect(),
+            settings: settings.map(|(key, value)| (key.into(), value.into())).into(),
+            encryption: Encryption::On { port: 7947 },
             annotations: BTreeMap::new(),
             data_path_port: 4789,
             manager_name: "n1".into(),
@@ -93,17 +93,13 @@ fn change_setting(observed: &mut Observation, key: &str, value: &str) {
     cluster.settings.insert(key.into(), value.into());
 }
 
-/// Plans with `flags`, among which `KEY=VALUE` stands for `--set`, and an IP address for `--address`. The word
-/// `interactive` stands for a terminal.
+/// Plans with `flags`, among which `KEY=VALUE` stands for `--set`, and an IP address for `--address`.
 fn plan(observed: &Observation, flags: &str) -> SetupPlan {
     let mut words = vec!["setup"];
     let mut settings = BTreeMap::new();
     let mut addresses = Vec::new();
-    let mut is_interactive = false;
     for word in flags.split_whitespace() {
-        if word == "interactive" {
-            is_interactive = true;
-        } else if word.starts_with("--") {
+        if word.starts_with("--") {
             words.push(word);
         } else if let Some((key, value)) = word.split_once('=') {
             settings.insert(key.to_owned(), value.to_owned());
@@ -116,7 +112,6 @@ fn plan(observed: &Observation, flags: &str) -> SetupPlan {
         options: &Line::parse_from(words).options,
         settings,
         addresses: &addresses,
-        is_interactive,
     };
     let own_files = OwnFiles {
         release: Some(Release(0, 5, 0)),
@@ -138,23 +133,16 @@ fn assert_says(plan: &SetupPlan, text: &str) {
 
 #[test]
 fn the_manual_shows_the_real_plan() {
-    let plan = plan(&no_cluster("", &["", ""]), "interactive --email=me@example.com");
+    let plan = plan(&no_cluster("", &["", ""]), "--email=me@example.com");
     let indented = String::from_iter(plan.to_string().lines().map(|line| format!("    {line}\n")));
     let manual = include_str!("../../../../docs/reference/setup.md");
     assert!(manual.contains(&indented), "the manual lacks:\n{indented}");
 }
 
 #[test]
-fn only_a_person_gets_strict_protection_without_asking_for_it() {
-    for (flags, expected) in [
-        ("interactive", Some("strict")),
-        ("interactive protection=standard", Some("standard")),
-        ("interactive format=0.5", None),
-        ("", None),
-        ("protection=strict", Some("strict")),
-    ] {
-        let plan = plan(&no_cluster("", &[]), flags);
-        assert_eq!(plan.settings.get("protection").map(String::as_str), expected, "{flags}");
+fn setup_chooses_no_setting() {
+    for first_host in ["", "wireguard= encrypt=false"] {
+        assert_eq!(plan(&no_cluster(first_host, &["", ""]), "").settings, BTreeMap::new());
     }
 }
 
@@ -181,24 +169,56 @@ fn the_first_host_is_prepared_before_it_creates_the_cluster() {
 }
 
 #[test]
-fn the_cluster_is_encrypted_unless_a_host_cannot_or_the_user_declines() {
-    for (second_host, flags, expected, note) in [
-        ("", "", "on", "doubles the CPU cost"),
-        ("wireguard=", "", "off", "WireGuard is missing on n2"),
-        ("", "--no-encryption", "off", ""),
-        ("", "encryption=off", "off", ""),
-        ("wireguard=", "encryption=on", "on", "blocked: it lacks WireGuard"),
-        ("wireguard=", "encryption=Yes", "on", "blocked: it lacks WireGuard"),
-        ("udp=1F0B", "", "on", "another program holds 7947/udp"),
-    ] {
-        let plan = plan(&no_cluster("", &[second_host]), flags);
-        assert_eq!(plan.settings["encryption"], expected, "{second_host} {flags}");
-        assert_says(&plan, note);
+fn a_host_needs_wireguard_unless_the_cluster_does_without() {
+    #[rustfmt::skip]
+    let rows = [
+        ("", "", "", ""),
+        ("", "wireguard=", "", "root@n2"),
+        ("wireguard=", "", "", "n1"),
+        ("wireguard=", "wireguard=", "--no-encryption", ""),
+        ("wireguard=", "wireguard=", "encryption=off", ""),
+        ("wireguard= encrypt=false", "wireguard=", "", ""),
+        ("", "wireguard= encrypt=false", "", "root@n2"),
+        ("encrypt=false", "wireguard=", "encryption=Yes", "root@n2"),
+        ("wireguard= vpn=ts0", "wireguard= vpn=ts0", "--advertise-addr=ts0:2377", ""),
+        ("wireguard= vpn=ts0", "wireguard= vpn=ts0", "--data-path-addr=ts0", ""),
+        ("wireguard= vpn=ts0 advertise=ts0", "wireguard= vpn=ts0 data_path=ts0", "", ""),
+        ("vpn=ts0", "wireguard= vpn=ts0", "", "root@n2"),
+        ("vpn=ts0", "", "--advertise-addr=ts0", "root@n2"),
+        ("vpn=ts0", "wireguard= vpn=ts0", "--advertise-addr=ts0 --data-path-addr=eth1", "root@n2"),
+    ];
+    for (first, second, flags, expected) in rows {
+        let plan = plan(&no_cluster(first, &[second]), flags);
+        let blocked = plan.hosts.iter().filter(|host| host.blocked.is_some());
+        let names = Vec::from_iter(blocked.map(|host| host.host.as_str())).join(" ");
+        assert_eq!(names, expected, "{first}, {second}, {flags}");
+        if !expected.is_empty() {
+            assert_says(&plan, "with --no-encryption, or with `encrypt = false` under [cluster]");
+        }
     }
+
+    let alone = plan(&no_cluster("wireguard=", &[]), "--advertise-addr=127.0.0.1");
+    assert_eq!(alone.hosts[0].blocked, None);
+    let insisting = plan(
+        &no_cluster("wireguard=", &[]),
+        "--advertise-addr=127.0.0.1 encryption=on",
+    );
+    assert_says(&insisting, "blocked: n1 has no WireGuard");
 
     let mut encrypted = existing("M");
     add_host(&mut encrypted, host("n2", "wireguard="));
-    assert_says(&plan(&encrypted, ""), "blocked: it lacks WireGuard");
+    assert_says(&plan(&encrypted, ""), "`netctl cluster update encryption=off`");
+}
+
+#[test]
+fn a_new_cluster_encrypts_on_the_port_of_its_data_path() {
+    for (facts, flags, expected) in [
+        ("firewall=ufw", "", "must accept 7946/tcp, 7946/udp, 4789/udp from"),
+        ("udp=1F0B", "", "join as a worker"),
+        ("udp=1F0B", "encryption-port=7947", "another program holds 7947/udp"),
+    ] {
+        assert_says(&plan(&no_cluster("", &[facts]), flags), expected);
+    }
 }
 
 #[test]
@@ -210,7 +230,6 @@ fn the_cluster_is_created_with_the_settings_that_the_plan_shows() {
     assert_eq!(cluster.settings, plan.settings);
     assert_says(&plan, "  set volumes=move\n");
     assert_says(&plan, "  set data-path-port=14789\n");
-    assert_says(&plan, "  set worker-access=read: ");
 }
 
 #[test]
@@ -318,14 +337,13 @@ fn contradictions_are_refused_before_any_login() {
         ("setup --no-encryption", "encryption", "given twice"),
         ("setup --email me@example.com", "acme-email", "given twice"),
         ("setup", "foo", "is no setting"),
-        ("setup", "volumes", "is not move, stay or stay-all"),
+        ("setup", "volumes", "is not"),
         ("setup", "autolock", "does not set autolock"),
     ] {
         let request = Request {
             options: &Line::parse_from(line.split(' ')).options,
             settings: BTreeMap::from([(key.to_owned(), "on".to_owned())]),
             addresses: &[],
-            is_interactive: false,
         };
         let message = request.check().unwrap_err().message;
         assert!(message.contains(expected), "{line}: {message}");

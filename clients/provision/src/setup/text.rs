@@ -2,12 +2,7 @@
 
 use std::fmt;
 
-use netd_doctor::safety::{PROTECTION, SETTINGS};
-
-use super::{
-    options::EMAIL_KEY,
-    plan::{SMALLER_NETWORKS, SetupPlan},
-};
+use super::{options::EMAIL_KEY, plan::SetupPlan};
 
 impl fmt::Display for SetupPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -32,20 +27,12 @@ impl fmt::Display for SetupPlan {
 }
 
 fn describe_setting(key: &str, value: &str) -> String {
-    let safe = SETTINGS
-        .iter()
-        .chain([&PROTECTION])
-        .find(|safe| safe.key == key && safe.value == value);
-    match safe {
-        Some(safe) => format!("set {key}={value}: {}", safe.benefit),
-        None if key == EMAIL_KEY => {
-            format!("set {key}={value}: you accept the terms of the CA, by default Let's Encrypt")
-        }
-        None if (key, value) == SMALLER_NETWORKS => {
-            format!("set {key}={value}: smaller networks leave room for more stacks")
-        }
+    if key == EMAIL_KEY {
+        format!("set {key}={value}: you accept the terms of the CA, by default Let's Encrypt")
+    } else if value.contains('\n') {
         // A certificate has many lines.
-        None if value.contains('\n') => format!("set {key}=..."),
-        None => format!("set {key}={value}"),
+        format!("set {key}=...")
+    } else {
+        format!("set {key}={value}")
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! netd-runc is the wrapper around Docker's runtime that puts containers into netd's networks. Docker reaches it
 //! through a link in containerd's PATH (from release 23 on), or through an entry in daemon.json.
+//!
+//! The command also turns on Docker's live-restore, which keeps containers running while dockerd restarts.
 
 use std::{
     fs,
@@ -24,6 +26,7 @@ use tokio::{
 };
 
 use super::{
+    engine_settings::read_settings,
     runtime::{EngineInfo, RUNTIME, SHIM, SHIM_PROGRAM},
     runtime_trial::reaches_wrapper,
 };
@@ -40,7 +43,8 @@ pub(crate) struct EngineSetup {
     /// Docker's configuration file. A running engine of release 23 or newer needs no entry there.
     #[arg(long, default_value = "/etc/docker/daemon.json", value_name = "FILE")]
     daemon_json: PathBuf,
-    /// Also set live-restore, so that containers keep running while dockerd restarts.
+    /// Turn live-restore on even if Docker's configuration says false, or Docker is down. Otherwise it is on by
+    /// default outside a swarm, so that containers keep running while dockerd restarts.
     #[arg(long)]
     live_restore: bool,
 }
@@ -66,8 +70,9 @@ impl EngineSetup {
 
         // dockerd refuses to start with a setting both in a flag and in the file, so only missing ones are added.
         let register = !can_find_wrapper(&info, linked);
-        let live_restore = self.live_restore && !info.live_restore_enabled;
         let pid = dockerd_pid(socket).await;
+        let wants_live_restore = info.live_restore_enabled || self.choose_live_restore(&docker, pid).await?;
+        let live_restore = wants_live_restore && !info.live_restore_enabled;
         if let Some(pid) = pid {
             check_flags(pid, &[("--add-runtime", register), ("--live-restore", live_restore)])?;
         }
@@ -89,7 +94,20 @@ impl EngineSetup {
                 Signal::SIGHUP,
             )?;
         }
-        self.wait_until_applied(&docker, linked).await
+        self.wait_until_applied(&docker, linked, wants_live_restore).await
+    }
+
+    /// Decides whether to turn live-restore on, and prints the reason if not.
+    async fn choose_live_restore(&self, docker: &Docker, dockerd: Option<Pid>) -> anyhow::Result<bool> {
+        let is_in_swarm = read_settings(docker).await.ok().map(|engine| engine.is_in_swarm);
+        let daemon_json = fs::read_to_string(&self.daemon_json).unwrap_or_default();
+        let is_declined = declines_live_restore(&daemon_json, &dockerd.map(command_line).unwrap_or_default());
+
+        let obstacle = find_live_restore_obstacle(self.live_restore, is_in_swarm, is_declined)?;
+        if let Some(obstacle) = obstacle {
+            println!("note: live-restore stays off, so a restart of dockerd stops netd's tasks: {obstacle}");
+        }
+        Ok(obstacle.is_none())
     }
 
     /// Creates or atomically replaces the link under which containerd finds `wrapper`.
@@ -142,17 +160,14 @@ impl EngineSetup {
     }
 
     /// Waits until dockerd shows the new settings, and then tries the runtime.
-    async fn wait_until_applied(&self, docker: &Docker, linked: bool) -> anyhow::Result<()> {
+    async fn wait_until_applied(&self, docker: &Docker, linked: bool, live_restore: bool) -> anyhow::Result<()> {
         let deadline = Instant::now() + RELOAD_TIMEOUT;
         while Instant::now() < deadline {
             let info: EngineInfo = docker.get("/info").await?;
-            if can_find_wrapper(&info, linked) && (info.live_restore_enabled || !self.live_restore) {
+            if can_find_wrapper(&info, linked) && (info.live_restore_enabled || !live_restore) {
                 self.try_runtime(docker, info.wrapper_runtime().map_err(anyhow::Error::msg)?)
                     .await?;
                 println!("Docker can run netd's tasks");
-                if !info.live_restore_enabled {
-                    println!("note: a restart of dockerd stops them; try: netd-run setup-docker --live-restore");
-                }
                 return Ok(());
             }
             sleep(Duration::from_millis(100)).await;
@@ -180,9 +195,38 @@ pub(super) async fn dockerd_pid(socket: &Path) -> Option<Pid> {
     pids.find(is_dockerd).map(Pid::from_raw)
 }
 
+fn command_line(process: Pid) -> String {
+    fs::read_to_string(format!("/proc/{process}/cmdline")).unwrap_or_default()
+}
+
+/// Whether the operator has turned live-restore off, in the text of daemon.json or on dockerd's command line.
+fn declines_live_restore(daemon_json: &str, command_line: &str) -> bool {
+    let settings: Value = serde_json::from_str(daemon_json).unwrap_or_default();
+    settings["live-restore"] == false || command_line.contains("--live-restore=false")
+}
+
+/// Returns why live-restore must stay off, or `None` if it is to be turned on.
+///
+/// `is_demanded` is the flag `--live-restore`. `is_in_swarm` is `None` while Docker is down. The setting could then keep
+/// dockerd from starting, because a swarm or a flag of dockerd conflicts with it.
+fn find_live_restore_obstacle(
+    is_demanded: bool,
+    is_in_swarm: Option<bool>,
+    is_declined: bool,
+) -> anyhow::Result<Option<&'static str>> {
+    Ok(match is_in_swarm {
+        Some(true) if is_demanded => bail!("swarm mode forbids live-restore; try: netd-run setup-docker"),
+        Some(true) => Some("swarm mode forbids it; repeat this command once the host has left the swarm"),
+        _ if is_demanded => None,
+        _ if is_declined => Some("Docker's configuration says so; try: netd-run setup-docker --live-restore"),
+        None => Some("Docker is down, and may be in a swarm; repeat this command once it runs"),
+        Some(false) => None,
+    })
+}
+
 /// Fails if dockerd runs with a flag whose setting must go into daemon.json, as the `bool` beside it says.
 fn check_flags(dockerd: Pid, settings: &[(&str, bool)]) -> anyhow::Result<()> {
-    let line = fs::read_to_string(format!("/proc/{dockerd}/cmdline")).unwrap_or_default();
+    let line = command_line(dockerd);
     match settings.iter().find(|(flag, needed)| *needed && line.contains(flag)) {
         Some((flag, _)) => {
             bail!("dockerd runs with {flag}, which excludes that setting from daemon.json; hint: move it there")
@@ -210,6 +254,30 @@ fn merge_settings(text: &str, wrapper: Option<&Path>, live_restore: bool) -> any
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn live_restore_is_turned_on_outside_a_swarm_unless_it_is_declined() {
+        const DECLINED: &str = r#"{"live-restore": false}"#;
+        for (is_demanded, is_in_swarm, daemon_json, flags, turns_on) in [
+            (false, Some(false), "", "", Some(true)),
+            (false, Some(false), r#"{"mtu": 1400}"#, "", Some(true)),
+            (false, Some(false), DECLINED, "", Some(false)),
+            (false, Some(false), "", "dockerd\0--live-restore=false", Some(false)),
+            (false, Some(true), "", "", Some(false)),
+            (false, None, "", "", Some(false)),
+            (true, Some(false), DECLINED, "", Some(true)),
+            (true, None, "", "", Some(true)),
+            (true, Some(true), "", "", None),
+        ] {
+            let is_declined = declines_live_restore(daemon_json, flags);
+            let obstacle = find_live_restore_obstacle(is_demanded, is_in_swarm, is_declined);
+            assert_eq!(
+                obstacle.ok().map(|obstacle| obstacle.is_none()),
+                turns_on,
+                "{is_demanded} {is_in_swarm:?} {daemon_json} {flags}"
+            );
+        }
+    }
 
     #[test]
     fn other_settings_stay_and_a_broken_file_is_refused() {
