@@ -43,8 +43,8 @@ checks! {
     /// route to a peer has another source than the data-path address. Warns if a floating address has no standby.
     ADDRESS = "address";
     /// Fails if a chain drops by default and lacks rules for netd, and netd cannot add them. Warns if an input chain
-    /// drops by default on a host that is in no cluster yet. With eBPF, it also warns if a service without
-    /// `--allow-from` bypasses a forwarding rule of the host.
+    /// drops by default on a host that is in no cluster yet. With eBPF, it also warns if a forwarding rule
+    /// seems meant for a port without `--allow-from`, but matches none of its clients.
     FIREWALL = "firewall";
     /// Fails if the port of the tunnel, of gossip or of a manager is closed in one direction, or if NAT changes the
     /// tunnel's source.
@@ -85,13 +85,11 @@ checks! {
     /// Fails if a runner that tasks need has been missing for 10 s, or reports a problem. Warns if an active node has
     /// no runner, or if its Docker does not reach netd's runtime.
     RUNNER = "runner";
-    /// Warns if `worker-access` leaves workers unconfined. It also warns if `--egress` treats a confined worker's
-    /// data-path address as outside, or if strict protection leaves that address out of the rules for `nodes`.
+    /// Warns if an older release has left `worker-access=read` incomplete. It also warns if `--egress` treats a confined worker's
+    /// data-path address as outside, or if the rules for `nodes` leave that address out.
     WORKERS = "workers";
-    /// Warns if the cluster or a node lacks one of the choices of `netctl setup`, and gives the command that makes it.
-    /// It asks for encryption from two nodes on, for live-restore only outside a swarm, and for `nat64` only until that
-    /// has a value. It also says what `protection=strict` would change, and names second writers of a service's data
-    /// that no rule holds back.
+    /// Warns if the cluster could have three managers and has fewer, if Docker's live-restore is off outside a swarm, or
+    /// if a node with Docker lacks netd's Docker socket. It gives the command for each.
     SAFETY = "safety";
     /// Warns if a database's port is published to everybody.
     DATABASES = "databases";

@@ -16,7 +16,7 @@ pub(crate) fn run(host: &Host, flags: &str) -> Result<(i32, Vec<Finding>)> {
 }
 
 /// The findings that blame something. The machine's own disk and neighbour table may earn a warning, and a
-/// lab's cluster lacks the choices of `netctl setup`.
+/// lab's cluster has only one manager.
 fn complaints(findings: &[Finding]) -> Vec<&Finding> {
     let complains = |f: &&Finding| match f.verdict {
         DoctorVerdict::Warning => !["disk", "neighbours", "safety"].contains(&&*f.check),

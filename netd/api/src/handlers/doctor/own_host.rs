@@ -40,11 +40,11 @@ const RUNTIME_CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Runs all checks of this host.
 pub(super) async fn examine(daemon: ApiState) -> Result<Vec<Finding>, ApiError> {
-    let (engine, unsafe_choices) = tokio::join!(check_container_runtime(&daemon), safety::examine_engine(&daemon));
+    let (engine, engine_warnings) = tokio::join!(check_container_runtime(&daemon), safety::examine_engine(&daemon));
     blocking(move || {
         let cluster = daemon.cluster();
         let mut findings = match &cluster {
-            Ok(member) => [examine_member(&daemon, member), unsafe_choices].concat(),
+            Ok(member) => [examine_member(&daemon, member), engine_warnings].concat(),
             Err(why) => examine_standalone(&daemon, why),
         };
         findings.extend(engine);
@@ -87,6 +87,7 @@ fn check_required_ports(config: &netd_config::Config) -> Finding {
         gossip: config.cluster.gossip_port,
         vxlan: Some(config.datapath.port),
         sandboxes: config.netns_dir(),
+        wireguard_namespace: config.tunnel_namespace(),
     };
     match check_ports_free(&ports) {
         Ok(()) => listeners::no_conflict(),
@@ -167,7 +168,7 @@ fn check_own_addresses(member: &ClusterMember) -> Vec<Finding> {
     distinct.into_iter().map(address::examine).collect()
 }
 
-/// Finds firewall rules that the eBPF data path bypasses, and checks the source address of its tunnel.
+/// Finds firewall rules that miss a published port, and checks the source address of the eBPF data path's tunnel.
 fn check_ebpf_limits(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
     let intent = member.intent();
     let facts = member.facts();

@@ -1,29 +1,24 @@
-//! Gathers the facts for the doctor's check `safety`, which lists the choices of `netctl setup` that a cluster lacks.
+//! Gathers the facts for the doctor's check `safety`: the number of managers, and each node's Docker.
 
 use std::{path::Path, time::Duration};
 
 use model::{
     NodeId,
     api::{EngineSettings, Finding, NodeHealth, RunnerRequest},
-    format,
     intent::Role,
 };
 use netd_agent::runner_socket;
 use netd_doctor::{
     assign_to_node,
-    safety::{self, ClusterFacts, DOCKER_SOCKET},
+    safety::{self, DOCKER_SOCKET},
 };
 use netd_lifecycle::{ClusterMember, Daemon};
 
 /// Time for netd-run to ask dockerd.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Checks the cluster's settings and its number of managers. Does not repeat a warning of `other_findings`.
-pub(super) fn examine_cluster(
-    member: &ClusterMember,
-    effects_of_strict: Vec<String>,
-    other_findings: &[Finding],
-) -> Vec<Finding> {
+/// Checks the cluster's number of managers.
+pub(super) fn examine_cluster(member: &ClusterMember) -> Vec<Finding> {
     let intent = member.intent();
     let facts = member.facts();
 
@@ -39,19 +34,7 @@ pub(super) fn examine_cluster(
         }
     }
 
-    let cluster = ClusterFacts {
-        // An older format stores `worker-access` elsewhere. Then only the check `workers` reports it.
-        settings: cluster::settings::views(&intent, intent.fields.cluster.worker_access),
-        has_chosen_nat64: intent.fields.cluster.nat64.is_some(),
-        format: format::of(&intent),
-        effects_of_strict,
-        nodes: intent.nodes.len(),
-        managers,
-        promotable,
-    };
-    let mut findings = safety::judge_cluster(&cluster, other_findings);
-    let writers = cluster::volumes::unguarded_writers(&intent);
-    findings.extend(safety::judge_unguarded_writers(&writers));
+    let findings = vec![safety::judge_managers(managers, &promotable)];
 
     // A finding's node is where its commands are to be typed, and a confined worker would refuse them.
     if member.manager_now().is_none() {

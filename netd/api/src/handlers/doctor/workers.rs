@@ -1,6 +1,4 @@
-//! The doctor's check `workers`, which warns if root on a worker can take over other nodes.
-//!
-//! That depends on the cluster's setting `worker-access`, unless a worker was given its own access.
+//! The doctor's check `workers`, which warns if workers are less confined than the setting `worker-access` says.
 
 use model::{
     api::{CallerRole, Finding},
@@ -28,13 +26,7 @@ pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
                 "worker-access=read was set while a node ran an older release, so a worker can still take any name",
                 FIX,
             ),
-            Some(role) => Check::WORKERS.warning(
-                format!(
-                    "worker-access is {}, so root on a worker can run commands as root on all nodes",
-                    role.name()
-                ),
-                FIX,
-            ),
+            Some(role) => Check::WORKERS.ok(format!("workers have the access {}, as the setting says", role.name())),
             None => Check::WORKERS.skipped("no manager is reached", "netctl cluster members"),
         }
     };
