@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use lab::{Host, eventually};
-use tests::in_lab;
+use tests::{encryption::kernel_has_wireguard, in_lab};
 
 /// Everything on the machine that a lab could leave changed.
 fn footprint(machine: &Host) -> anyhow::Result<String> {
@@ -38,7 +38,9 @@ fn the_manual_works_beside_another_lab() {
         // No other program is in the PATH, and the caller's settings are not the lab's.
         let alone =
             "PATH=/nowhere NETD_DATAPATH__MODE=none $(command -v netctl) lab up --name other --nodes 2 --managers 2";
-        machine.script(alone, &[])?;
+        let said = machine.script(alone, &[])?.stderr;
+        let has_opted_out = said.contains("lacks WireGuard, so the lab's cluster has encryption=off");
+        ensure!(has_opted_out != kernel_has_wireguard(machine)?, "{said}");
         refused(machine, "netctl lab up --name other", "is up already")?;
         refused(
             machine,

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use lab::Lab;
+use lab::{Lab, wireguard::kernel_has_wireguard};
 
 use super::show::Show;
 use xtask::ui;
@@ -10,6 +10,7 @@ use xtask::ui;
 pub(super) fn form(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     let mut slowest = Duration::ZERO;
     for node in lab.nodes() {
+        node.use_default_encryption()?;
         slowest = slowest.max(ui::during(&format!("netd on {}", node.name()), || node.start_netd())?);
     }
     show.expect(
@@ -20,7 +21,12 @@ pub(super) fn form(lab: &Lab, show: &mut Show) -> anyhow::Result<()> {
     );
 
     let n1 = lab.host("n1")?;
-    show.output(&n1.init_cluster()?);
+    let mut init = format!("netctl cluster init --advertise-addr {}", n1.address());
+    if !kernel_has_wireguard(n1)? {
+        println!("  This kernel lacks WireGuard, so the demo declines encryption.");
+        init += " --no-encryption";
+    }
+    show.run(n1, &init)?.ok()?;
     let token = n1.join_token()?;
     let start = Instant::now();
     for node in lab.nodes().iter().skip(1) {

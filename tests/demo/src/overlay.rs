@@ -86,15 +86,18 @@ fn forged(lab: &Lab, show: &mut Show, n1: &Host, t2: &Attached) -> anyhow::Resul
         show.expect("5 pings from a foreign source", "0 answered", ping, !ping);
         return Ok(());
     }
-    let before = counter(n2, "drop_vxlan_from_stranger")?;
-    show.output(&send_vxlan(lab.client()?, n2, 20)?);
-    let grown = grows(n2, "drop_vxlan_from_stranger", before, 20)?;
-    show.expect(
-        "20 VXLAN packets from a stranger",
-        "20 dropped and counted",
-        grown,
-        grown == 20,
-    );
+    // In an encrypted cluster, WireGuard has the port, and drops a stranger's packets without counting them.
+    if tests::status(n2)?.encryption.is_none() {
+        let before = counter(n2, "drop_vxlan_from_stranger")?;
+        show.output(&send_vxlan(lab.client()?, n2, 20)?);
+        let grown = grows(n2, "drop_vxlan_from_stranger", before, 20)?;
+        show.expect(
+            "20 VXLAN packets from a stranger",
+            "20 dropped and counted",
+            grown,
+            grown == 20,
+        );
+    }
 
     let before = counter(n1, "drop_task_source_not_its_own")?;
     let answered = ping_from_foreign_source(n1, "t1", &t2.v4, 5)?;

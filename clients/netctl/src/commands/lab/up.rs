@@ -23,7 +23,9 @@ use netd_client::Client;
 use serde_json::{Value, json};
 
 use super::folder::{self, Host, Lab, MAX_NODES};
-use crate::{CommandResult, context::Context, interrupt::cancel_on_ctrl_c, progress::Progress, wait::Poller};
+use crate::{
+    CommandResult, context::Context, interrupt::cancel_on_ctrl_c, output::stderr, progress::Progress, wait::Poller,
+};
 
 /// The time that each node gets for each step of the start.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -62,9 +64,15 @@ pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> CommandResult
 
     // An interrupted start leaves its files.
     lab.remove_hosts()?;
-    if let Err(e) = cancel_on_ctrl_c(start_lab(lab, args, &mut Progress::new(cx.out))).await {
-        lab.remove()?;
-        return Err(e);
+    let is_encrypted = match cancel_on_ctrl_c(start_lab(lab, args, &mut Progress::new(cx.out))).await {
+        Ok(is_encrypted) => is_encrypted,
+        Err(e) => {
+            lab.remove()?;
+            return Err(e);
+        }
+    };
+    if !is_encrypted {
+        stderr("note: this kernel lacks WireGuard, so the lab's cluster has encryption=off\n");
     }
 
     let hosts: Vec<String> = lab.hosts().map(|host| host.name).collect();
@@ -83,7 +91,8 @@ pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> CommandResult
         .print_result(&sentence, name, &json!({ "lab": name, "hosts": hosts }))
 }
 
-async fn start_lab(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> CommandResult {
+/// Starts the hosts and their cluster. Returns whether that is encrypted.
+async fn start_lab(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Result<bool, ApiError> {
     let hosts: Vec<Host> = (0..=args.nodes).map(|number| lab.host(number)).collect();
     progress.set_status("starting the hosts");
     let mut init_pipes = Vec::new();
@@ -92,13 +101,16 @@ async fn start_lab(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> Command
         init_pipes.push(started.map_err(|e| start_error(host, &kernel::explain(&*e).to_string()))?);
     }
 
-    form_cluster(lab, args, progress).await?;
+    let first = await_netd(&lab.host(1)).await?;
+    let (cluster, is_encrypted) = create_cluster(&first).await?;
+    join_nodes(lab, args, &first, &cluster, progress).await?;
+
     // This second line tells each PID 1 that the lab is complete. Without it, a host ends when its pipe
     // closes.
     for (host, mut init_pipe) in hosts.iter().zip(init_pipes) {
         writeln!(init_pipe).map_err(|_| start_error(host, "it has ended"))?;
     }
-    Ok(())
+    Ok(is_encrypted)
 }
 
 /// Creates a host's directory, with its `hosts`, `resolv.conf` and netd configuration.
@@ -157,12 +169,28 @@ fn start_host(host: &Host, client: &Host) -> Result<ChildStdin, Box<dyn Error>> 
     Ok(init_pipe)
 }
 
-/// Creates the cluster on node 1, joins the others, and waits until each sees all as ready.
-async fn form_cluster(lab: &Lab, args: &UpArgs, progress: &mut Progress) -> CommandResult {
-    let first = await_netd(&lab.host(1)).await?;
-    let init = json!({ "settings": { "worker-access": "read" } });
-    let cluster: Value = first.post("/v1/cluster/init", &init).await?;
+/// Creates the default cluster, and returns netd's response and whether the cluster is encrypted.
+///
+/// A lab's traffic never leaves the machine, so a lab declines encryption if netd cannot provide it.
+async fn create_cluster(first: &Client) -> Result<(Value, bool), ApiError> {
+    const INIT: &str = "/v1/cluster/init";
+    match first.post(INIT, &json!({})).await {
+        Err(e) if e.code == Code::Unsupported => {
+            let unencrypted = json!({ "settings": { "encryption": "off" } });
+            Ok((first.post(INIT, &unencrypted).await?, false))
+        }
+        created => Ok((created?, true)),
+    }
+}
 
+/// Joins the other nodes to the cluster of `first`, and waits until each node sees all as ready.
+async fn join_nodes(
+    lab: &Lab,
+    args: &UpArgs,
+    first: &Client,
+    cluster: &Value,
+    progress: &mut Progress,
+) -> CommandResult {
     for number in 2..=args.nodes {
         progress.set_status(&format!("joining node {number} of {}", args.nodes));
         let role = if number <= args.managers { "manager" } else { "worker" };
