@@ -64,7 +64,7 @@ field_set! {
         /// The setting `worker-access`. Default: the value that the cluster stored in an older format.
         #[since(0, 4)]
         pub worker_access: Option<CallerRole>,
-        /// The setting `volumes`: the policy of the services that name none. Default: `move`.
+        /// The setting `volumes`: the policy of the services that name none. A new cluster stores `stay`; none means `move`.
         #[since(0, 4)]
         pub volumes: Option<VolumePolicy>,
         #[since(0, 4)]
@@ -98,7 +98,8 @@ field_set! {
         /// Finishing the upgrade sets it, for the nodes that join later.
         #[since(0, 5)]
         pub older_sharers: BTreeMap<Name, u32>,
-        /// Whether the setting `volumes` is `stay-all`. The field `volumes` then says `stay`.
+        /// Whether the setting `volumes` is `stay-all`, which differs from `stay` only before format 7. The field
+        /// `volumes` then says `stay`.
         #[since(0, 5)]
         pub stay_all: bool,
         /// The unnamed volumes that netd keeps, by service. Only the log writes it, as it does `register`.
@@ -144,7 +145,8 @@ field_set! {
         /// Their holders, which the leader chooses.
         #[since(0, 5)]
         pub address_moves: BTreeMap<IpAddr, MoveProgress>,
-        /// Whether the setting `protection` is `strict`.
+        /// Whether the setting `protection` is `strict`, as it always is from format 7 on. Without it, the rules for data
+        /// do not hold in full, and netd's traffic passes a final `DROP` in `DOCKER-USER`.
         #[since(0, 6)]
         pub strict_protection: bool,
         /// Whether the setting `https-access-log` is `off`.
@@ -162,6 +164,9 @@ field_set! {
         /// The setting `acme-dns-wait`, ms.
         #[since(0, 6)]
         pub acme_dns_wait_ms: Option<u64>,
+        /// Encryption is off without an opt-out, because all nodes use a named VPN device, or the only one is on loopback.
+        #[since(0, 7)]
+        pub encryption_waived: bool,
     }
 }
 

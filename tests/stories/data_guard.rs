@@ -17,8 +17,8 @@ const WRITER: &str = "exec 9>/mnt/lock; flock -n 9 || touch /mnt/overlap
 const SEND: &str =
     r#"curl -sS --fail-with-body --unix-socket /run/netd/netd.sock -A $1 -X $2 "http://netd/v1/services/$3" -d "$4""#;
 
-/// Twins in a stack wait under every setting.
-const IN_STACK: &str = "--label com.docker.stack.namespace=shop";
+/// Twins in a stack wait even under the policy `move`, with which a drain takes them to another node.
+const IN_STACK: &str = "--label com.docker.stack.namespace=shop --volumes move";
 
 /// Creates the directory `data` and the link `link` to it, and returns their parent.
 fn create_directory(host: &Host) -> Result<String> {
@@ -93,8 +93,7 @@ fn a_copy_waits_over_restarts_and_starts_when_the_other_has_ended() {
         let n1 = lab.host("n1")?;
         let parent = create_directory(n1)?;
 
-        start_twins_with_a_warning(n1, &parent)?;
-        n1.netctl("cluster update volumes=stay-all")?.ok()?;
+        twins_that_may_move_run_together(n1, &parent)?;
 
         // The names are in the opposite order of the ages.
         create_writer(n1, "old", &format!("{parent}/data"), "")?;
@@ -132,28 +131,17 @@ fn a_copy_waits_over_restarts_and_starts_when_the_other_has_ended() {
         create_writer(n1, "twin", &format!("{parent}/data"), "--env A=1")?;
         runs(n1, "twin")?;
 
-        n1.netctl("cluster update protection=strict")?.ok()?;
         hand_over(n1, &parent)
     });
 }
 
-/// With the default settings, a script may run one program twice on the same files.
-fn start_twins_with_a_warning(host: &Host, parent: &str) -> Result<()> {
+/// With the policy `move`, a script may run one program twice on the same files.
+fn twins_that_may_move_run_together(host: &Host, parent: &str) -> Result<()> {
     host.script("mkdir $1/spool", &[parent])?;
     for name in ["first", "second"] {
-        create_writer(host, name, &format!("{parent}/spool"), "")?;
+        create_writer(host, name, &format!("{parent}/spool"), "--volumes move")?;
         runs(host, name)?;
     }
-
-    eventually("status to warn, and to succeed", SETTLED, || {
-        Ok(host
-            .netctl("status")?
-            .ok()?
-            .all()
-            .contains("second.1 runs beside first.1"))
-    })?;
-    let report = host.netctl("doctor -o json")?.all();
-    ensure!(report.contains("second writes to the same files"), "{report}");
 
     host.netctl("service rm first second --detach")?.ok().map(drop)
 }
@@ -219,7 +207,7 @@ fn a_pair_from_before_the_upgrade_keeps_starting() {
         n1.netctl("service restart two")?.ok()?;
 
         // A node that joins later learns of the pair from the cluster, but not of the newer copy.
-        n1.netctl("cluster upgrade --finish")?.ok()?;
+        n1.netctl("cluster upgrade --finish --set encryption=off")?.ok()?;
         join(lab, n2)?;
         n1.netctl("service scale three=0")?.ok()?;
         n1.netctl("node drain n1 --detach")?.ok()?;

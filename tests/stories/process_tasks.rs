@@ -39,7 +39,7 @@ const FIELDS: &[(&str, &str, &str)] = &[
     ("--mount type=bind,src=/run/site/index,dst=/netd-test --mount type=tmpfs,dst=/etc/netd-test", "cat /netd-test; access / /etc /etc/netd-test /var/tmp; grep -c 127.0.0.11 /etc/resolv.conf", "hello ro ro rw rw 1"),
     ("--mount type=tmpfs,dst=/run/site,tmpfs-size=1M,tmpfs-mode=750", "ls /run/site; stat -c %a /run/site; df -k --output=size /run/site", "750 1K-blocks 1024"),
     ("--mount type=tmpfs,dst=/run/a/b --mount type=bind,src=/run/site,dst=/run/a", "ls /run/a", "b index"),
-    ("-u 4321 --mount dst=/run/data -w /run/data", "touch file; stat -c %u:%g . file", "4321:4321 4321:4321"),
+    ("-u 4321 --mount dst=/run/data --volumes move -w /run/data", "touch file; stat -c %u:%g . file", "4321:4321 4321:4321"),
     ("--read-only --mount type=bind,src=/run/site,dst=/run/out", "access / /etc /run /run/site /run/out /dev/null", "ro ro ro ro rw rw"),
     ("--cap-drop ALL --cap-add chown --no-new-privileges", "status CapEff; status CapBnd; status NoNewPrivs", "1 1 1"),
     ("--cap-drop CHOWN", "echo $((0x$(status CapEff) & 3))", "2"),

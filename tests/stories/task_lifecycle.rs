@@ -292,8 +292,8 @@ fn drained_writer(lab: &Lab, n1: &Host) -> anyhow::Result<()> {
         ("seed", "none", "echo seeded >>/mnt/writers"),
         ("writer", "any", writer),
     ] {
-        let line =
-            format!("netctl service create {name} --network app --restart-condition {condition} --mount {mount}");
+        let flags = format!("--restart-condition {condition} --mount {mount} --volumes move");
+        let line = format!("netctl service create {name} --network app {flags}");
         let words: Vec<&str> = line.split(' ').chain(["--", "sh", "-c", script]).collect();
         n1.run(&words)?.ok()?;
     }

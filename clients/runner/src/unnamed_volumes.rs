@@ -1,24 +1,18 @@
 //! Chooses the volumes for a task's mounts without a source, and for the `VOLUME`s of its image.
 //!
 //! Such a volume ordinarily ends with its container or process. It outlives them if it is mounted by name: the name
-//! that netd has recorded for the slot, or else a derived one if the service's policy is `stay-all`.
+//! that netd has recorded for the slot, or else a derived one if the service's policy is `stay`.
 
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
 };
 
 use model::{
     api::Assignment,
     spec::Mount,
-    task_data::{is_random_name, is_unnamed_data, is_unnamed_volume, mount_at, normalize_target},
+    task_data::{is_unnamed_data, is_unnamed_volume, mount_at, normalize_target},
 };
-use serde_json::Value;
-
-/// The *mark* that spares a volume when its container is removed: an empty file beside the volume's `_data`.
-/// It survives a reboot, and Docker removes it with the volume.
-const MARK: &str = "netd-keep";
 
 /// Labels of a volume with a derived name. They tell whose it is when no container has it.
 pub(crate) const TASK_LABEL: &str = "netd.unnamed.task";
@@ -98,51 +92,6 @@ fn volume_name(task: &Assignment, target: &str) -> Option<String> {
     is_kept.then(|| derived_name(task, target))
 }
 
-/// Where the [`MARK`] of the volume with this mount point is.
-pub(crate) fn mark_path(mountpoint: &Path) -> PathBuf {
-    mountpoint.with_file_name(MARK)
-}
-
-/// Which of a container's unnamed volumes are removed with it.
-pub(crate) enum VolumeRemoval {
-    /// Docker removes them all by itself.
-    All,
-    /// These are removed one by one, and the others stay.
-    Only(Vec<String>),
-    KeepAll,
-}
-
-/// Chooses the unnamed volumes to remove with a container: those without the mark.
-///
-/// `inspected` is Docker's description of the container.
-pub(crate) fn plan_removal(inspected: &Value) -> VolumeRemoval {
-    let mounted_by_name = inspected["HostConfig"]["Mounts"].as_array().into_iter().flatten();
-    let mounted_by_name = BTreeSet::from_iter(mounted_by_name.filter_map(|mount| mount["Source"].as_str()));
-
-    let mut has_mark = false;
-    let mut unmarked = Vec::new();
-    for mount in inspected["Mounts"].as_array().into_iter().flatten() {
-        let Some(name) = mount["Name"]
-            .as_str()
-            .filter(|name| is_random_name(name) && !mounted_by_name.contains(name))
-        else {
-            continue;
-        };
-        let source = mount["Source"].as_str().filter(|source| !source.is_empty());
-        // If the mark cannot be read, the volume may have it.
-        if source.is_some_and(|source| mark_path(Path::new(source)).try_exists().unwrap_or(true)) {
-            has_mark = true;
-        } else {
-            unmarked.push(name.to_owned());
-        }
-    }
-    if has_mark {
-        VolumeRemoval::Only(unmarked)
-    } else {
-        VolumeRemoval::All
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -167,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn stay_all_names_all_unnamed_volumes_but_the_caches_of_the_image() {
+    fn stay_names_all_unnamed_volumes_but_the_caches_of_the_image() {
         let mounts = json!([{"target": "/a"}, {"source": "rows", "target": "/b"}, {"type": "tmpfs", "target": "/c"}]);
         let declared = ["/b/", "/c", "data/", "/var/cache/db"];
 

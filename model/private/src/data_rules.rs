@@ -10,6 +10,7 @@ use std::{collections::BTreeMap, fmt};
 use netd_util::shell::quote_word;
 use released_model::{
     Intent, Name, Release, ServiceSpec,
+    fields::ClusterFields,
     replica_files::{DirectoryId, Expectation, ExpectedFiles},
     spec::{Mount, VolumePolicy},
 };
@@ -28,33 +29,72 @@ pub const RELEASE: Release = Release(0, 6);
 /// netd cuts a task's message to this many characters.
 pub const MAX_MESSAGE_CHARS: usize = 300;
 
-/// The protection of a service's data. Each level includes the earlier ones.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The first format in which the policy `stay` always means all rules, for all data.
+pub const TWO_LEVELS_RELEASE: Release = Release(0, 7);
+
+/// The protection of a service's data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataRules {
     /// A replica goes on without files that are out of reach.
     Move,
-    /// Rule 1 holds, and every writer is updated stop-first.
+    /// All four rules hold, for named volumes, unnamed ones and binds.
     Stay,
-    /// Binds and unnamed volumes count too. Rule 2 holds for the unnamed volumes of a service that changes its name or mode.
-    StayAll,
-    /// `stay-all` with `protection=strict`: all rules hold in full.
-    Strict,
+    /// What `stay` may mean before format 7: rule 1 holds, and every writer is updated stop-first.
+    OfOlderFormat {
+        /// Binds and unnamed volumes count too. Rule 2 holds for the unnamed volumes of a service that changes its name
+        /// or mode.
+        covers_all_data: bool,
+    },
 }
 
 impl DataRules {
-    /// Returns the level in effect. A service's own policy overrides the cluster's.
+    /// Returns the rules for a service. Its own policy overrides the cluster's.
     pub fn of(intent: &Intent, spec: &ServiceSpec) -> DataRules {
         let cluster = &intent.fields.cluster;
-        let (policy, covers_all) = match spec.fields.volumes {
-            Some(own) => (Some(own), spec.fields.stay_all),
-            None => (cluster.volumes, cluster.stay_all),
-        };
+        match spec.fields.volumes {
+            Some(own) => DataRules::of_policy(cluster, Some(own), spec.fields.stay_all),
+            None => DataRules::of_cluster(cluster),
+        }
+    }
 
+    /// Returns the rules for the services that have no policy of their own.
+    pub fn of_cluster(cluster: &ClusterFields) -> DataRules {
+        DataRules::of_policy(cluster, cluster.volumes, cluster.stay_all)
+    }
+
+    fn of_policy(cluster: &ClusterFields, policy: Option<VolumePolicy>, stay_all: bool) -> DataRules {
         match policy {
-            Some(VolumePolicy::Stay) if covers_all && cluster.strict_protection => DataRules::Strict,
-            Some(VolumePolicy::Stay) if covers_all => DataRules::StayAll,
-            Some(VolumePolicy::Stay) => DataRules::Stay,
+            Some(VolumePolicy::Stay) if cluster.format >= Some(TWO_LEVELS_RELEASE) => DataRules::Stay,
+            Some(VolumePolicy::Stay) => DataRules::of_stay_in_older_format(cluster, stay_all),
             _ => DataRules::Move,
+        }
+    }
+
+    /// Decides as release 0.6 does, which may apply the same log. There, all rules need `stay-all` and `protection=strict`.
+    fn of_stay_in_older_format(cluster: &ClusterFields, stay_all: bool) -> DataRules {
+        if stay_all && cluster.strict_protection {
+            DataRules::Stay
+        } else {
+            DataRules::OfOlderFormat {
+                covers_all_data: stay_all,
+            }
+        }
+    }
+
+    /// Whether a service of this cluster can have [`DataRules::Stay`].
+    ///
+    /// The cluster then follows the writers of every service, since any of them may come to the files of such a one.
+    pub fn can_hold_in_full(cluster: &ClusterFields) -> bool {
+        let stay_all = true;
+        DataRules::of_policy(cluster, Some(VolumePolicy::Stay), stay_all) == DataRules::Stay
+    }
+
+    /// Whether a replica also stays with its binds and unnamed volumes.
+    pub fn covers_all_data(self) -> bool {
+        match self {
+            DataRules::Move => false,
+            DataRules::Stay => true,
+            DataRules::OfOlderFormat { covers_all_data } => covers_all_data,
         }
     }
 }
@@ -340,6 +380,43 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn stay_means_all_rules_from_format_7_on() {
+        use DataRules::{Move, Stay};
+        const NAMED: DataRules = DataRules::OfOlderFormat { covers_all_data: false };
+        const ALL: DataRules = DataRules::OfOlderFormat { covers_all_data: true };
+
+        let stored = |policy| match policy {
+            "" => (None, false),
+            "move" => (Some(VolumePolicy::Move), false),
+            policy => (Some(VolumePolicy::Stay), policy == "stay-all"),
+        };
+        // The last column has the rules in format 6, in format 6 with `protection=strict`, and in format 7.
+        for (of_cluster, of_service, expected) in [
+            ("", "", [Move, Move, Move]),
+            ("stay", "", [NAMED, NAMED, Stay]),
+            ("stay-all", "", [ALL, Stay, Stay]),
+            ("", "stay", [NAMED, NAMED, Stay]),
+            ("", "stay-all", [ALL, Stay, Stay]),
+            ("stay-all", "stay", [NAMED, NAMED, Stay]),
+            ("stay-all", "move", [Move, Move, Move]),
+        ] {
+            let mut spec = ServiceSpec::default();
+            (spec.fields.volumes, spec.fields.stay_all) = stored(of_service);
+
+            let found = [(6, false), (6, true), (7, true)].map(|(minor, is_strict)| {
+                let mut intent = Intent::default();
+                let cluster = &mut *intent.fields.cluster;
+                cluster.format = Some(Release(0, minor));
+                cluster.strict_protection = is_strict;
+                (cluster.volumes, cluster.stay_all) = stored(of_cluster);
+                assert_eq!(DataRules::can_hold_in_full(cluster), is_strict);
+                DataRules::of(&intent, &spec)
+            });
+            assert_eq!(found, expected, "cluster {of_cluster:?}, service {of_service:?}");
+        }
+    }
 
     /// The recorded directory was born at 1. Each source is named after what has become of it.
     fn look(source: &str) -> Option<Directory> {

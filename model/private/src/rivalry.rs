@@ -88,14 +88,14 @@ pub enum RivalryKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rivalry {
     pub kind: RivalryKind,
-    /// Whether one of them waits under the present settings. Otherwise netd only warns.
+    /// Whether one of them waits under the policies of the two.
     pub is_enforced: bool,
     /// The service that should probably go. Its removal ends the wait.
     pub leftover: Name,
 }
 
 impl Rivalry {
-    /// Judges two accesses of different services to overlapping files. The stricter settings of the two count.
+    /// Judges two accesses of different services to overlapping files. The stricter policy of the two counts.
     pub fn find(ours: &Access<'_>, theirs: &Access<'_>, overlap: Overlap) -> Option<Rivalry> {
         if ours.allows(theirs) || theirs.allows(ours) {
             return None;
@@ -121,7 +121,7 @@ impl Rivalry {
         })
     }
 
-    /// Completes "waits for OTHER, " or "runs beside OTHER, ", with a hint.
+    /// Completes "waits for OTHER, " with a hint.
     pub fn explain(&self, source: impl Display) -> String {
         self.explain_in_clauses(source).join("; ")
     }
@@ -134,8 +134,8 @@ impl Rivalry {
             RivalryKind::Twins => vec![
                 format!("which runs the same program on {source}"),
                 format!("hint: after a rename, run `netctl service rm {leftover}`"),
-                format!("if both may write there, {label}"),
                 "otherwise give each its own files".to_owned(),
+                format!("if both may write there, {label}"),
             ],
             RivalryKind::LeftFile => vec![
                 format!("which still writes to {source}"),
@@ -161,7 +161,7 @@ fn are_twins(ours: &Access<'_>, theirs: &Access<'_>) -> bool {
     ours.program == theirs.program && !are_two_roles && !is_older_pair
 }
 
-/// The part of both rules that holds without `protection=strict`: an exact twin, or what looks like a rename.
+/// The part of both rules that also holds under the policy `move`: an exact twin, or what looks like a rename.
 fn is_evident_copy(ours: &Access<'_>, theirs: &Access<'_>) -> bool {
     if Path::new(&ours.mount.target) != Path::new(&theirs.mount.target) {
         return false;

@@ -12,7 +12,10 @@ use released_model::{
     spec::{Mount, MountKind},
 };
 
-use crate::{api::NodeData, format};
+use crate::{
+    api::{DataStore, NodeData},
+    format,
+};
 
 /// The first cluster format that can record unnamed volumes, and that has the volume policy `stay-all`.
 pub const RELEASE: Release = Release(0, 5);
@@ -106,6 +109,20 @@ pub fn is_unnamed_data(mounts: &[Mount], target: &str) -> bool {
 /// The targets at which the running tasks of a service have files in unnamed volumes. `data` must list all volumes of
 /// their node.
 pub fn unnamed_targets_with_files(service: &Name, spec: &ServiceSpec, data: &NodeData) -> BTreeSet<String> {
+    find_unnamed_targets(service, spec, data, |store| !store.empty)
+}
+
+/// Like [`unnamed_targets_with_files`], but also for the volumes that are still empty.
+pub fn unnamed_targets(service: &Name, spec: &ServiceSpec, data: &NodeData) -> BTreeSet<String> {
+    find_unnamed_targets(service, spec, data, |_| true)
+}
+
+fn find_unnamed_targets(
+    service: &Name,
+    spec: &ServiceSpec,
+    data: &NodeData,
+    counts: impl Fn(&DataStore) -> bool,
+) -> BTreeSet<String> {
     let mounts = &spec.run().mounts;
     if spec.run().image.is_none() {
         // Nodes do not report the unnamed volumes of processes, so each may have files.
@@ -115,7 +132,7 @@ pub fn unnamed_targets_with_files(service: &Name, spec: &ServiceSpec, data: &Nod
 
     data.volumes
         .iter()
-        .filter(|(name, store)| is_random_name(name) && !store.empty)
+        .filter(|(name, store)| is_random_name(name) && counts(store))
         .flat_map(|(_, store)| &store.users)
         .filter(|user| user.running && !user.nested && user.service.as_ref() == Some(service))
         .map(|user| normalize_target(&user.target))

@@ -34,10 +34,10 @@ pub struct DataWriter {
     /// Whether the service is a job.
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub is_job: bool,
-    /// Whether a copy of the task waits only if both belong to stacks, as with `volumes=move` and `stay`.
+    /// Whether a copy of the task waits only if both belong to stacks, as with the policy `move`.
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub guards_only_stacks: bool,
-    /// Whether all rules for data hold, as with `volumes=stay-all` and `protection=strict`.
+    /// Whether all rules for data hold, as with the policy `stay`.
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub is_strict: bool,
     /// The source of each of `run.mounts`, with its subpath, before its templates were expanded.

@@ -126,7 +126,8 @@ fn readers_of_changed_files(before: &Intent, now: &Intent, node: NodeId) -> Vec<
         let spec = &service.spec;
         let expects_files = DataRules::of(now, spec) != DataRules::Move && stacks.contains(stack_of(spec));
         // A rival on shared storage may be of any stack.
-        let may_have_rival = cluster.strict_protection && templates(service).any(|spec| !spec.run().mounts.is_empty());
+        let may_have_rival =
+            DataRules::can_hold_in_full(cluster) && templates(service).any(|spec| !spec.run().mounts.is_empty());
         (expects_files || may_have_rival) && now.slots(name, node).is_some()
     });
     readers.map(|(name, _)| name.clone()).collect()

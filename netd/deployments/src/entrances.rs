@@ -122,14 +122,6 @@ impl EarlyEntrance {
             .about("service", service)
     }
 
-    pub fn to_warning(&self, service: &Name) -> String {
-        format!(
-            "until the tasks of {service} are replaced, its new {} leads to {}",
-            self.entrance,
-            self.describe_tasks()
-        )
-    }
-
     fn describe_tasks(&self) -> String {
         let tasks = match &self.dead_node {
             Some(node) => format!("a task on the unreachable node {node}"),

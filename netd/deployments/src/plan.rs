@@ -332,7 +332,7 @@ fn regains_files_of(intent: &Intent, name: &Name, restored: &ServiceSpec, other:
         let is_mounted = written_sources(restored).any(|own| own == source);
         match spec_of(intent, name) {
             Some(current) => is_mounted && written_sources(current).all(|own| own != source),
-            // The volumes that `stay-all` keeps are in no specification.
+            // The volumes that `stay` keeps are in no specification.
             None => is_mounted || may_be_kept_for(name, source),
         }
     })

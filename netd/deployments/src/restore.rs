@@ -3,7 +3,7 @@
 //! How the tasks run returns as a whole, since a mixture of two versions has never run. Later changes stay if they
 //! concern the service's surroundings: how many tasks it has, where they run, and who may reach them.
 
-use model::{Intent, Name, ServiceSpec, intent::Rollout, spec::DockerHealth};
+use model::{Intent, Name, ServiceSpec, intent::Rollout, spec::DockerHealth, spec::VolumePolicy};
 use netd_guards::labels::keep_label_of_allow_list;
 
 use crate::{
@@ -81,9 +81,10 @@ pub fn restored_spec(
 
 /// Keeps the service on its data, even if it was the deployment that moved or protected that data.
 fn keep_data(restored: &mut ServiceSpec, current: &ServiceSpec) {
-    // Without `stay-all`, the unnamed volumes would end with the tasks.
-    if current.fields.stay_all && !restored.fields.stay_all {
-        restored.fields.stay_all = true;
+    // Under a weaker policy, the unnamed volumes would end with the tasks.
+    let strength = |spec: &ServiceSpec| (spec.fields.volumes == Some(VolumePolicy::Stay), spec.fields.stay_all);
+    if strength(current) > strength(restored) {
+        restored.fields.stay_all = current.fields.stay_all;
         restored.fields.volumes = current.fields.volumes;
         copy_label(restored, current, VOLUMES_LABEL);
     }

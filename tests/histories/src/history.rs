@@ -21,13 +21,16 @@ pub(crate) enum Client {
     Docker,
 }
 
-/// The rows of the manual's table of rules. Each includes the earlier ones.
+/// The cluster's policy for data. Each includes the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Settings {
     Move,
+    /// `volumes=stay` in a cluster that has not finished its upgrade to format 7.
+    NamedInFormat6,
+    /// `volumes=stay-all` in such a cluster.
+    AllDataInFormat6,
+    /// The default.
     Stay,
-    StayAll,
-    Strict,
 }
 
 /// What a deployment removes before it writes its services.
@@ -82,7 +85,7 @@ pub struct History {
 
 impl History {
     pub fn generate(seed: u64) -> History {
-        use Settings::{Move, Stay, StayAll, Strict};
+        use Settings::{AllDataInFormat6, Move, NamedInFormat6, Stay};
 
         let draw_edit: DrawEdit = if seed < FIRST_SEED_WITH_SHARED_SOURCES {
             Edit::random
@@ -92,7 +95,7 @@ impl History {
         let rng = &mut Rng::new(seed);
         let mut project = Project::random(rng);
         let mut history = History {
-            settings: *rng.pick(&[Move, Stay, StayAll, Strict, Strict]),
+            settings: *rng.pick(&[Move, NamedInFormat6, AllDataInFormat6, Stay, Stay]),
             confines_workers: rng.percent(25),
             project: project.clone(),
             steps: Vec::new(),

@@ -23,13 +23,13 @@
 //!
 //! # Invariants
 //!
-//! 1. No two databases overlap on one directory. Without `protection=strict`, this holds only for the pairs that the
-//!    weaker settings separate.
+//! 1. No two databases overlap on one directory. Under `move`, and under the weaker levels of format 6, this holds
+//!    only for the pairs that those separate.
 //! 2. A replica sees its last row, unless its files were released, as far as rules 1 and 2 hold.
 //! 3. Ordinary sharing and routine edits need no command, also after a reboot of all nodes.
 //! 4. Each wait names a command that ends it, and the waits come to an end.
 //! 5. The client and its order of calls do not matter, and deploying the same file again changes nothing.
-//! 6. Each abandoned copy is named, and `stay-all` deletes none.
+//! 6. Each abandoned copy is named, and `stay` deletes none.
 //! 7. Old logs replay to the same placements.
 
 mod disk;

@@ -224,15 +224,15 @@ impl Oracle {
         let created_at = self.creation_times[&writer.service];
         for other in databases_beside(writer, nodes).filter(|other| !writer.looks_like_worker_of(other)) {
             let holds_from = if other.service == writer.service {
-                Settings::Stay
+                Settings::NamedInFormat6
             } else if self.rows_of(&other.service).any(|last| {
                 last.removed_at.is_some_and(|at| at <= created_at) && last.writer.identity == other.identity
             }) {
                 Settings::Move
             } else if other.stack != writer.stack && self.has_room_elsewhere(writer, &other, nodes) {
-                Settings::StayAll
+                Settings::AllDataInFormat6
             } else {
-                Settings::Strict
+                Settings::Stay
             };
             if self.settings >= holds_from {
                 self.fail(1, format!("{writer} starts while {other} runs"));
@@ -294,7 +294,7 @@ impl Oracle {
         // "gone" once their directory has other files.
         let is_forgotten = last.removed_at.is_some()
             || last.was_dropped
-            || (is_second_service && self.settings < Settings::Strict)
+            || (is_second_service && self.settings < Settings::Stay)
             || has_files;
         // A successor that existed before such a takeover still has to wait.
         let is_of_another_stack = last
@@ -318,15 +318,15 @@ impl Oracle {
 
         let disk = &nodes[&writer.node].disk;
         let finds_database = self.database_rows.iter().any(|row| disk.has_row(&writer.source, *row));
-        // Only the strict rules tell a database's files from others.
-        let finds_data = finds_database || (has_files && self.settings < Settings::Strict);
+        // Only rule 2 tells a database's files from others.
+        let finds_data = finds_database || (has_files && self.settings < Settings::Stay);
         let starts_empty = writer.path == earlier.path && !finds_data;
         let has_lapsed = databases_beside(earlier, nodes).any(|other| other.path == earlier.path)
             || is_about_to_be_taken_over(earlier, &nodes[&earlier.node]);
         let holds_from = if is_renamed && earlier.is_volume_of_image {
-            Settings::StayAll
+            Settings::AllDataInFormat6
         } else {
-            Settings::Strict
+            Settings::Stay
         };
         starts_empty && !has_lapsed && !last.was_dropped && self.settings >= holds_from
     }
@@ -334,17 +334,17 @@ impl Oracle {
     /// Whether `writer` is a database for whose source rule 1 holds.
     pub(crate) fn follows_files(&self, writer: &Writer) -> bool {
         let holds_from = if is_bind(&writer.source) {
-            Settings::StayAll
+            Settings::AllDataInFormat6
         } else {
-            Settings::Stay
+            Settings::NamedInFormat6
         };
         writer.dataset.is_some() && self.settings >= holds_from
     }
 
     fn acknowledge_row(&mut self, writer: &Writer, since: Duration) {
-        // As on Swarm, an image's volume ends with its container, unless `stay-all` keeps it.
+        // As on Swarm, an image's volume ends with its container, unless the policy keeps it.
         if writer.source.is_empty() {
-            if self.settings >= Settings::StayAll {
+            if self.settings >= Settings::AllDataInFormat6 {
                 self.fail(6, format!("the files of {writer} will be deleted with its container"));
             }
             return;
@@ -423,7 +423,7 @@ impl Oracle {
 
     /// Without rule 2, a replica drops a source as soon as the update reaches it, even if it cannot start.
     pub(crate) fn note_updates(&mut self, intent: &Intent) {
-        if self.settings == Settings::Strict {
+        if self.settings == Settings::Stay {
             return;
         }
         for last in self.last_rows.iter_mut().filter(|last| last.removed_at.is_none()) {

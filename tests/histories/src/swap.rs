@@ -33,11 +33,11 @@ impl Swap {
 
     /// Deploys `count` databases, whose first replicas are on different nodes.
     pub fn with_replicas(count: u32, replicas: u32, seed: u64) -> Swap {
-        Swap::with_settings(Settings::Strict, count, replicas, seed)
+        Swap::with_settings(Settings::Stay, count, replicas, seed)
     }
 
-    /// Deploys two databases under the default settings.
-    pub fn with_defaults(replicas: u32, seed: u64) -> Swap {
+    /// Deploys two databases under the policy `move`.
+    pub fn with_policy_move(replicas: u32, seed: u64) -> Swap {
         Swap::with_settings(Settings::Move, 2, replicas, seed)
     }
 
@@ -58,8 +58,8 @@ impl Swap {
 
         for number in 0..count {
             let mut database = new_database(number, replicas);
-            // Under weaker settings, only exact twins wait for each other.
-            if settings != Settings::Strict {
+            // Under `move`, only exact twins wait for each other.
+            if settings != Settings::Stay {
                 database.variables.remove("NUMBER");
             }
 

@@ -7,20 +7,20 @@
 //! file. Compare a new failure with these cases and their seeds:
 //!
 //! - Within seconds of a replica's start on another node, it goes back to its data (`move`): 7341, 322285, 1070760.
-//! - No note names the files of a replica that scaling has removed (`stay`, `stay-all`): 422317, 1073757.
-//! - A database returns to a bind that another stack has taken meanwhile, and both write to it (`stay-all`): 325008.
-//! - A disk is wiped, or an update comes, before the leader can hear of a replica's first start (even with strict
-//!   protection): 400841, 1045273, 1071879.
+//! - No note names the files of a replica that scaling has removed (format 6): 422317, 1073757.
+//! - A database returns to a bind that another stack has taken meanwhile, and both write to it (format 6): 325008.
+//! - A disk is wiped, or an update comes, before the leader can hear of a replica's first start (even with
+//!   `stay`): 400841, 1045273, 1071879.
 //! - A global service becomes a replicated one, and a slot gets another copy than the oracle expects, even a wiped one
-//!   (`stay-all`): 1000651, 1023583, 1071717.
-//! - Rule 2 has lapsed, since a twin, a successor or a sidecar gets the files at the same path (strict protection):
+//!   (format 6): 1000651, 1023583, 1071717.
+//! - Rule 2 has lapsed, since a twin, a successor or a sidecar gets the files at the same path (`stay`):
 //!   407460, 1020768, 1025152, 1061047.
-//! - A major upgrade comes before a replica's first start on its files, and then waits (strict protection):
+//! - A major upgrade comes before a replica's first start on its files, and then waits (`stay`):
 //!   521327, 528745.
-//! - A sidecar waits for its twin in another stack, or for the files of a removed sidecar (strict protection):
+//! - A sidecar waits for its twin in another stack, or for the files of a removed sidecar (`stay`):
 //!   1009776, 1037356.
 //! - The clients' timing decides which task waits, or where a second stack goes. An updated replica may stop and wait
-//!   for its pasted twin, if that shares its files already (even with strict protection): 311845, 429181, 620135.
+//!   for its pasted twin, if that shares its files already (even with `stay`): 311845, 429181, 620135.
 //!
 //! # What the seeds guard
 //!

@@ -62,10 +62,10 @@ fn replicas_follow_their_new_volumes_to_other_nodes() {
 }
 
 #[test]
-fn twins_swap_under_the_default_settings() {
+fn twins_swap_under_the_policy_move() {
     for replicas in 1..=3 {
         for seed in 0..3 {
-            let mut swap = Swap::with_defaults(replicas, seed);
+            let mut swap = Swap::with_policy_move(replicas, seed);
             for _ in 0..2 {
                 swap.rotate_volumes();
                 swap.deploy();

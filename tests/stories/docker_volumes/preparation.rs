@@ -13,7 +13,6 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     let n1 = lab.host("n1")?;
     let n2 = lab.host("n2")?;
     form_docker_cluster(lab, false)?;
-    n1.netctl("cluster update volumes=stay-all protection=strict")?.ok()?;
 
     let registry = lab.client()?.start_registry()?;
     let image = format!("{registry}/db:1");
@@ -46,7 +45,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
 fn a_deployment_stops_nothing_without_its_node(lab: &Lab, image: &str) -> Result<()> {
     let n1 = lab.host("n1")?;
     let n2 = lab.host("n2")?;
-    n1.netctl("cluster update volumes=move protection=standard")?.ok()?;
+    n1.netctl("cluster update volumes=move")?.ok()?;
     n1.netctl("node pause n1")?.ok()?;
     n1.netctl(&write_stack(lab, image, "old", "move")?)?.ok()?;
     prints_on(n1, "shop_old", "n2", "echo row | tee /mnt/rows", "row")?;
@@ -71,8 +70,8 @@ fn a_deployment_stops_nothing_without_its_node(lab: &Lab, image: &str) -> Result
 
     n2.kill_runner()?;
     says(n1, &format!("{rename} --dry-run"), "shop_new would wait for n2")?;
-    let stay_all = write_stack(lab, image, "old", "stay-all")?;
-    fails_with(n1, &format!("{stay_all} --dry-run"), "stay-all is not turned on")?;
+    let stay = write_stack(lab, image, "old", "stay")?;
+    fails_with(n1, &format!("{stay} --dry-run"), "stay is not turned on")?;
 
     let mut deployment = n1.spawn("rename", &["sh", "-c", &format!("netctl {rename}")])?;
     deployment.line("waiting, since", SETTLED)?;

@@ -98,7 +98,6 @@ pub(super) fn whole(lab: &Lab) -> Result<()> {
 
 /// An empty directory takes the place of the current copy, as if its disk were not mounted.
 fn source_stays_while_moved_files_are_gone(n1: &Host, n3: &Host) -> Result<()> {
-    n1.netctl("cluster update volumes=stay")?.ok()?;
     n3.script("mv $1 $1.aside; mkdir $1", &[&folder(n3, "db")])?;
     refuses(
         n1,
@@ -106,8 +105,7 @@ fn source_stays_while_moved_files_are_gone(n1: &Host, n3: &Host) -> Result<()> {
         "n2 may have the last copy of db: the files of db in db on n3 are gone",
     )?;
 
-    n3.script("mv -T $1.aside $1", &[&folder(n3, "db")])?;
-    n1.netctl("cluster update volumes=move")?.ok().map(drop)
+    n3.script("mv -T $1.aside $1", &[&folder(n3, "db")]).map(drop)
 }
 
 pub(super) fn interrupted(lab: &Lab) -> Result<()> {

@@ -9,7 +9,7 @@ use super::scene::{create, folder, refuses, runs_on, says, status_passes};
 pub(super) fn story(lab: &Lab) -> Result<()> {
     let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
     tests::create_app_network(n1)?;
-    n1.netctl("cluster update volumes=stay node-grace=1s")?.ok()?;
+    n1.netctl("cluster update node-grace=1s")?.ok()?;
     for name in ["stays", "moves"] {
         n2.script("mkdir -p $1; echo row >$1/rows", &[&folder(n2, name)])?;
     }

@@ -1,4 +1,4 @@
-//! Steps of the story `placement` that show the rules "stay" and "no empty start". The cluster has `volumes=stay`.
+//! Steps of the story `placement` that show the rules "stay" and "no empty start".
 
 use anyhow::{Result, ensure};
 use lab::{Host, Lab};
@@ -62,13 +62,14 @@ fn gone_files_are_awaited(n1: &Host, n2: &Host) -> Result<()> {
 
 fn renamed_volume_holds_the_update(n1: &Host, n2: &Host) -> Result<()> {
     let mount = "service update db --detach --mount-rm /mnt --mount-add type=volume,target=/mnt,source";
-    n1.netctl(&format!("{mount}=second"))?.ok()?;
+    // Only the policy `move` lets an update start empty.
+    n1.netctl(&format!("{mount}=second --volumes move"))?.ok()?;
     prints_on(n1, "db", "n2", "ls /mnt", "")?;
     says(n1, "status", "had at /mnt are left behind in db on n2")?;
     status_passes(n1)?;
 
     in_task(n1, "db.1", "echo row >/mnt/rows")?;
-    n1.netctl("cluster update volumes=stay-all protection=strict")?.ok()?;
+    n1.netctl("service update db --volumes default")?.ok()?;
     std::fs::create_dir_all(folder(n2, "third/no/file"))?;
     n1.netctl(&format!("{mount}=third"))?.ok()?;
     says(n1, "service ps db", "would start without the files in second on n2")?;
@@ -132,7 +133,7 @@ fn files_of_a_sidecar_end_no_hold(n1: &Host, n2: &Host) -> Result<()> {
     says(
         n1,
         "node drain n2 --detach",
-        "warning: db.1 waits for n2, which has its volume third",
+        "warning: a replica of db will stop and wait for n2, which has its volume third; it starts again after",
     )?;
     refuses(n1, "volume rm third --node n2", "db has its data in the volume third")?;
     n1.netctl("node activate n2")?.ok()?;

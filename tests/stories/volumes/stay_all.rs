@@ -1,8 +1,12 @@
 //! Process tasks with an unnamed volume, a bind of data, and a bind of a socket.
 
 use anyhow::{Context, Result, ensure};
-use lab::{Host, Lab};
-use tests::{containers::in_task, tasks_of};
+use lab::{Host, Lab, eventually};
+use tests::{
+    containers::in_task,
+    managers::{SETTLED, fresh},
+    tasks_of,
+};
 
 use super::scene::{pause_all_but_n2, prints_on, refuses, says, status_passes};
 
@@ -29,7 +33,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     }
 
     format_4_refuses_what_it_cannot_keep(n1).context("an unfinished upgrade")?;
-    running_tasks_keep_their_data(n1).context("turning it on")?;
+    running_tasks_keep_their_data(n1).context("finishing the upgrade")?;
     only_data_waits_for_its_node(n1, lab.host("n2")?).context("an outage")?;
     a_drain_moves_all_data_or_stops_nothing(n1).context("a drain")?;
     status_passes(n1)
@@ -68,14 +72,19 @@ fn format_4_refuses_what_it_cannot_keep(n1: &Host) -> Result<()> {
         refuses(n1, "node drain n2 --move-volumes", words)?;
     }
 
-    n1.netctl("node activate n2")?.ok()?;
-    n1.netctl(finish)?.ok().map(drop)
+    n1.netctl("node activate n2")?.ok().map(drop)
 }
 
 fn running_tasks_keep_their_data(n1: &Host) -> Result<()> {
     let before = pid_of(n1, "unnamed")?;
-    n1.netctl("cluster update volumes=stay-all")?.ok()?;
-    ensure!(pid_of(n1, "unnamed")? == before, "the setting has restarted the task");
+    says(n1, "cluster upgrade", "unnamed will keep its unnamed volume at /mnt")?;
+    n1.netctl("cluster upgrade --finish --set encryption=off")?.ok()?;
+
+    // Format 4 has no place for the volume, so the leader records it only now.
+    eventually("the unnamed volume to be recorded", SETTLED, || {
+        Ok(fresh(n1, "/v1/volumes/register")?.contains(r#""unnamed_target":"/mnt""#))
+    })?;
+    ensure!(pid_of(n1, "unnamed")? == before, "the upgrade has restarted the task");
 
     for name in ["unnamed", "bound"] {
         for change in [
@@ -102,6 +111,11 @@ fn only_data_waits_for_its_node(n1: &Host, n2: &Host) -> Result<()> {
         "service ps bound",
         &format!("waits for n2, which has its folder {DISK}/rows"),
     )?;
+    says(
+        n1,
+        "service ps unnamed",
+        "only a cache, add the label netd.volumes=move",
+    )?;
     prints_on(n1, "piped", "n1", "echo runs", "runs")?;
 
     n2.power_on()?;
@@ -124,7 +138,6 @@ fn a_drain_moves_all_data_or_stops_nothing(n1: &Host) -> Result<()> {
     // The bind's former node must not call the task back from its new files.
     prints_on(n1, "bound", "n1", READ, "copy")?;
     n1.netctl("node activate n2")?.ok()?;
-    n1.netctl("service update bound --volumes stay-all --env-add B=1")?
-        .ok()?;
+    n1.netctl("service update bound --volumes stay --env-add B=1")?.ok()?;
     prints_on(n1, "bound", "n1", READ, "copy")
 }

@@ -4,7 +4,7 @@
 //! *availability* says whether it gets tasks: an active node does, a paused one keeps those that it has,
 //! and a drained one gives them up.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use model::{
@@ -247,6 +247,14 @@ async fn apply_change(
         crate::output::stderr(&format!("note: {note}\n"));
     }
 
+    let drains = change.availability == Some(Availability::Drain);
+    let mut stranded = BTreeSet::new();
+    if drains {
+        for node in nodes {
+            stranded.extend(volume::warn_of_stranded_replicas(cx, node).await);
+        }
+    }
+
     let mut answers: Vec<ChangeAnswer> = Vec::new();
     batch::change_each(nodes, async |node| {
         let path = node_path(node)?;
@@ -263,7 +271,6 @@ async fn apply_change(
     })
     .await?;
 
-    let drains = change.availability == Some(Availability::Drain);
     if !args.detach {
         if drains {
             wait::warn_of_stale_nodes(cx).await;
@@ -280,7 +287,7 @@ async fn apply_change(
 
     for (node, answer) in nodes.iter().zip(&answers) {
         if drains {
-            volume::warn_of_kept_volumes(cx, node).await;
+            volume::warn_of_kept_volumes(cx, node, &stranded).await;
         }
         let sentence = if drains && !args.detach {
             format!("{node} is drained: no task is left on it")

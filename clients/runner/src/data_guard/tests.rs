@@ -4,7 +4,6 @@ use std::{fs, os::unix::net::UnixListener};
 
 use model::{
     api::{Assignment, DataWriter},
-    data_rules::DataRules,
     spec::Mount,
 };
 use proptest::prelude::*;
@@ -243,39 +242,46 @@ fn take_over(old: &Assignment, new: &mut Assignment) {
 
 #[test]
 fn each_rule_holds_from_its_setting_on() {
-    use DataRules::{Move, StayAll, Strict};
+    /// Each level includes the earlier ones. `OlderStayAll` is `stay-all` without all rules, before format 7.
+    #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
+    enum Level {
+        Move,
+        OlderStayAll,
+        Stay,
+    }
+    use Level::{Move, OlderStayAll, Stay};
 
     // Both services begin as twins in one stack.
-    let cases: &[(&str, Option<DataRules>, Change)] = &[
+    let cases: &[(&str, Option<Level>, Change)] = &[
         ("twins in a stack", Some(Move), |_, _| {}),
         ("a renamed stack", Some(Move), |_, new| {
             description(new).stack = Some("store".into())
         }),
         ("a renamed service", Some(Move), replace_with_other_environment),
-        ("one twin outside stacks", Some(StayAll), |_, new| {
+        ("one twin outside stacks", Some(OlderStayAll), |_, new| {
             description(new).stack = None
         }),
-        ("twins outside stacks", Some(StayAll), |old, new| {
+        ("twins outside stacks", Some(OlderStayAll), |old, new| {
             description(old).stack = None;
             description(new).stack = None;
         }),
-        ("twins at two paths", Some(Strict), |_, new| {
+        ("twins at two paths", Some(Stay), |_, new| {
             new.run.mounts[0].target = "/db".into()
         }),
-        ("staging beside production", Some(Strict), |_, new| {
+        ("staging beside production", Some(Stay), |_, new| {
             description(new).stack = Some("staging".into());
             description(new).environment = "other".into();
         }),
-        ("a rename with another repository", Some(Strict), |old, new| {
+        ("a rename with another repository", Some(Stay), |old, new| {
             new.run.image = Some("postgis".into());
             take_over(old, new);
         }),
-        ("a rename that mounts the parent directory", Some(Strict), |old, new| {
+        ("a rename that mounts the parent directory", Some(Stay), |old, new| {
             old.run.mounts = vec![bind("/srv/db/data")];
             new.run.mounts = vec![bind("/srv/db")];
             take_over(old, new);
         }),
-        ("a rename with a volume for each slot", Some(Strict), |old, new| {
+        ("a rename with a volume for each slot", Some(Stay), |old, new| {
             new.run.image = Some("postgis".into());
             new.run.mounts[0].source = "data{{.Task.Slot}}".into();
             take_over(old, new);
@@ -293,13 +299,13 @@ fn each_rule_holds_from_its_setting_on() {
     ];
 
     for (name, holds_from, change) in cases {
-        for rules in [Move, StayAll, Strict] {
+        for rules in [Move, OlderStayAll, Stay] {
             let mut old = postgres("db", 1);
             let mut new = postgres("postgres", 2);
             for task in [&mut old, &mut new] {
                 description(task).stack = Some("shop".into());
                 description(task).guards_only_stacks = rules == Move;
-                description(task).is_strict = rules == Strict;
+                description(task).is_strict = rules == Stay;
             }
             change(&mut old, &mut new);
 

@@ -198,8 +198,8 @@ json! {
         /// `swarm` with an image, `ports_optional` and `monitor_overlaps`, which is how clients before 0.4 ask for it.
         #[since(0, 4)]
         pub behaviour: Option<spec::Behaviour>,
-        /// Whether a task waits for the node that has its local volume. `stay` also covers its writable binds. Default:
-        /// the cluster's setting `volumes`.
+        /// Whether a task waits for the node that has its volumes and writable binds. Default: the
+        /// cluster's setting `volumes`.
         #[since(0, 4)]
         pub volumes: Option<spec::VolumePolicy>,
         /// A node stops its tasks when it has heard from no leader for so many ms, 1 s to 1 h. Their successors wait
@@ -235,8 +235,8 @@ json! {
         /// mode of their networks.
         #[since(0, 4)]
         pub policy_out: Option<spec::PolicyMode>,
-        /// The policy `stay-all`: a task also keeps its unnamed volumes and those that its image declares, and is not
-        /// held by a bind of a socket, a system path or shared storage. It implies that `volumes` is `stay`.
+        /// The policy `stay-all`. It implies that `volumes` is `stay`, and from format 7 on it means no more than that.
+        /// In an older format, a task keeps its unnamed volumes and those of its image only with this field.
         #[since(0, 5)]
         pub stay_all: bool,
         /// Whether the tasks forward for others: tasks may route through them, and they may send from addresses outside
@@ -257,7 +257,7 @@ json! {
         /// The way by which the tasks' connections leave the cluster. Without one, each leaves from its task's node.
         #[since(0, 5)]
         pub egress: Option<spec::Egress>,
-        /// The clouds' IPv6 metadata addresses that the tasks may reach under `protection=strict`. Default: none.
+        /// The clouds' IPv6 metadata addresses that the tasks may reach. Default: none.
         #[since(0, 6)]
         pub allow_link_local_v6: BTreeSet<std::net::Ipv6Addr>,
     }

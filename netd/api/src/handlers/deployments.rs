@@ -131,7 +131,7 @@ fn check_entrances(
     if !has_dormant_labels(&spec, stored) {
         follow_labels(&mut spec, stored)?;
     }
-    early_entrances::check_change(member, name, &spec).map(drop)
+    early_entrances::check_change(member, name, &spec)
 }
 
 /// Runs the checks that need the stack's secrets or the hosts: the image, the binds, the hosts' ports and the routes' secrets.

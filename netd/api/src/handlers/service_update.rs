@@ -203,7 +203,7 @@ async fn prepare_replacement(
     let manager = &*member.manager()?;
     stay_all::complete_policy(&mut spec, Some(&stored.spec));
     warnings.extend(admission::admit(LeaderState::of_log(manager), name, &mut spec, &stored.spec, query).await?);
-    warnings.extend(early_entrances::check_change(member, name, &spec)?);
+    early_entrances::check_change(member, name, &spec)?;
     task_check::before_update(member, name, &mut spec, &stored.spec, query).await?;
 
     spec.fields.behaviour =

@@ -93,7 +93,7 @@ async fn add_task_failures(member: &ClusterMember, intent: &Intent, views: &mut 
     // The old tasks stay ready while their nodes hold an update back for its files.
     let may_hold_update = views.iter().any(|view| {
         let is_updating = view.service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
-        is_updating && DataRules::of(intent, &view.service.spec) >= DataRules::StayAll
+        is_updating && DataRules::of(intent, &view.service.spec).covers_all_data()
     });
     if !lacks_tasks && !may_hold_update {
         return;
@@ -386,7 +386,6 @@ pub(crate) async fn rollback(
     let member = daemon.cluster()?;
 
     let mut warnings = Vec::new();
-    let mut entrance_warning = None;
     let prepare = async {
         let manager = member.manager()?;
         let state = LeaderState::of_log(&manager);
@@ -399,7 +398,7 @@ pub(crate) async fn rollback(
             https::admit_rollback(state, &name, previous).await?;
             super::egress::admit_rollback(state, &name, &service.spec, previous).await?;
             manager.check_new_ports_free(&name, previous, &service.spec).await?;
-            entrance_warning = early_entrances::check_change(&member, &name, previous)?;
+            early_entrances::check_change(&member, &name, previous)?;
             stay_all::prepare_service(&daemon, &name, service, previous).await?;
             warnings = netd_guards::admission::admit_rollback(&intent, &name, previous);
         }
@@ -407,8 +406,7 @@ pub(crate) async fn rollback(
     };
 
     let Changed { revision, .. } = commit(&member, &condition, prepare).await?;
-    let mut warnings = admission::warn_of_rollback(&member.intent(), &name, revision).unwrap_or(warnings);
-    warnings.extend(entrance_warning);
+    let warnings = admission::warn_of_rollback(&member.intent(), &name, revision).unwrap_or(warnings);
 
     // A client of an older release reads only the message.
     let mut message = format!("service {name} is rolling back");

@@ -6,6 +6,7 @@
 use model::{
     ApiError, Code, Intent, Release,
     api::{CallerRole, worker_access},
+    data_rules::TWO_LEVELS_RELEASE,
     encryption::DEFAULT_PORT,
     fields::ClusterFields,
     https::{DEFAULT_CONSTRAINT, DEFAULT_DIRECTORY, DEFAULT_DNS_IMAGE, DEFAULT_IMAGE, DEFAULT_IMAGE_BEFORE_0_5},
@@ -43,20 +44,28 @@ pub(super) const TABLE: &[Setting] = &[
     Setting {
         key: "encryption",
         range: "on or off",
-        default: "off",
+        default: "on",
         example: "on",
-        help: "whether WireGuard encrypts the tunnel between nodes",
+        help: "whether WireGuard encrypts the tunnel between nodes; shown as waived while a VPN or loopback replaces it",
         set: |fields, value| {
             fields.encryption = parse_switch(value)?;
+            fields.encryption_waived = false;
             Some(())
         },
-        show: |fields| Some(if fields.encryption { "on" } else { "off" }.to_owned()),
+        show: |fields| {
+            let value = match (fields.encryption, fields.encryption_waived) {
+                (true, _) => "on",
+                (false, true) => "waived",
+                (false, false) => "off",
+            };
+            Some(value.to_owned())
+        },
         check: check_encryption,
     },
     Setting {
         key: "encryption-port",
         range: "1024 to 65535",
-        default: "7947",
+        default: "data-path-port if the cluster was created encrypted, else 7947",
         example: "7947",
         help: "UDP port of WireGuard; a change interrupts an encrypted data path for a moment",
         set: |fields, value| {
@@ -65,7 +74,8 @@ pub(super) const TABLE: &[Setting] = &[
             Some(())
         },
         show: |fields| Some(fields.encryption_port.unwrap_or(DEFAULT_PORT).to_string()),
-        check: check_encryption_port,
+        // `State::gained_ports` checks it together with `data-path-port`.
+        check: |_, _| Ok(()),
     },
     Setting {
         key: "nat64",
@@ -100,10 +110,10 @@ pub(super) const TABLE: &[Setting] = &[
     },
     Setting {
         key: "protection",
-        range: "standard or strict",
-        default: "standard",
+        range: "strict",
+        default: "strict",
         example: "strict",
-        help: "whether netd also closes the ways past a guard that working programs may rely on",
+        help: "every guard holds; only a cluster whose upgrade to 0.7 is not finished can still show standard",
         set: |fields, value| {
             fields.strict_protection = match value.to_ascii_lowercase().as_str() {
                 "standard" | "off" => false,
@@ -117,14 +127,14 @@ pub(super) const TABLE: &[Setting] = &[
     },
     Setting {
         key: "volumes",
-        range: "move, stay or stay-all",
-        default: "move",
+        range: "stay or move",
+        default: "stay",
         example: "stay",
-        help: "whether a task waits for the node that has its local volume, unless its service says otherwise",
+        help: "whether a task stays with its data under all rules for data, unless its service says otherwise",
         set: |fields, value| {
             (fields.volumes, fields.stay_all) = match value.to_ascii_lowercase().as_str() {
                 "move" => (None, false),
-                "stay" => (Some(VolumePolicy::Stay), false),
+                "stay" => (Some(VolumePolicy::Stay), fields.format >= Some(TWO_LEVELS_RELEASE)),
                 "stay-all" => (Some(VolumePolicy::Stay), true),
                 _ => return None,
             };
@@ -132,7 +142,7 @@ pub(super) const TABLE: &[Setting] = &[
         },
         show: |fields| {
             let value = match fields.volumes {
-                _ if fields.stay_all => "stay-all",
+                _ if fields.stay_all && fields.format < Some(TWO_LEVELS_RELEASE) => "stay-all",
                 Some(VolumePolicy::Stay) => "stay",
                 _ => "move",
             };
@@ -143,8 +153,8 @@ pub(super) const TABLE: &[Setting] = &[
     Setting {
         key: "site-update-order",
         range: "start-first or stop-first",
-        default: "stop-first",
-        example: "start-first",
+        default: "start-first",
+        example: "stop-first",
         help: "order of updates for services with an HTTPS route and without writable data, unless they name one",
         set: |fields, value| {
             fields.sites_start_first = match value.to_ascii_lowercase().as_str() {
@@ -169,7 +179,7 @@ pub(super) const TABLE: &[Setting] = &[
     Setting {
         key: worker_access::KEY,
         range: "read, operate or administer",
-        default: "operate",
+        default: "read",
         example: "operate",
         help: "highest role of a request that comes through a worker",
         set: |fields, value| {
@@ -429,19 +439,16 @@ fn check_encryption(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiEr
     }
 }
 
-fn check_encryption_port(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {
-    let taken = intent.settings.data_path_port;
-    if fields.encryption_port.unwrap_or(DEFAULT_PORT) != taken {
-        return Ok(());
-    }
-    let message = format!("encryption-port must differ from data-path-port, {taken}");
-    Err(ApiError::new(Code::Invalid, message, "choose another port"))
-}
-
-/// Refuses `protection=strict` while a node may run release 0.5, which would not enforce it.
+/// Refuses `protection=standard`, and `strict` while a node may run release 0.5, which would not enforce it.
 fn check_protection(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {
     if !fields.strict_protection {
-        return Ok(());
+        return Err(ApiError::new(
+            Code::Invalid,
+            "protection=standard no longer exists: every guard holds in every cluster",
+            "allow the one thing that you need: a task's call with `netctl policy allow CLIENT SERVER`, a client with \
+             a rule in the host's DOCKER-USER, a metadata address with the service's --allow-link-local, or a second \
+             writer with the label netd.share-data",
+        ));
     }
     crate::upgrade::require(intent, Release(0, 6), "protection=strict")
 }

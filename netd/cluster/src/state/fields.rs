@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use model::{
     Release,
+    data_rules::TWO_LEVELS_RELEASE,
     fields::{Fields, ObjectPatch},
     intent::ObjectKey,
 };
@@ -107,7 +108,10 @@ impl State {
 
     fn place_after_field_change(&mut self, index: u64, key: &ObjectKey, before: &Fields) {
         let cluster = &self.intent.fields.cluster;
-        if before.cluster.volumes != cluster.volumes {
+        if before.cluster.format < Some(TWO_LEVELS_RELEASE) && cluster.format >= Some(TWO_LEVELS_RELEASE) {
+            // The rules change for the cluster and for the services that say `stay`. An upgrade must stop no task.
+            self.place_sparing_files(index, self.waiting_services());
+        } else if before.cluster.volumes != cluster.volumes {
             self.place_waiting(index);
         } else if before.cluster.stay_all != cluster.stay_all {
             self.place_sparing_files(index, self.waiting_services());

@@ -1,13 +1,12 @@
 //! Records the unnamed volumes of slots, and which of their bind mounts are on a node's own disk.
 //!
 //! An *unnamed volume* comes from an image's `VOLUME`, or from a mount without a source, so only the node knows its
-//! name. To keep a task with such data (`--volumes stay-all`), the leader writes the node's *inventory* to the log.
+//! name. To keep a task with such data (the policy `stay`), the leader writes the node's *inventory* to the log.
 //! From then on the volume counts as a named one of that slot. A copy is *unbound* if it is on a server or in memory,
 //! and so ties no task to its node. See "Unnamed volumes" in docs/design/volumes.md.
 //!
 //! Only a random or derived name that no other service uses is accepted, and an entry is never replaced. An entry goes
-//! with the volume's last copy, or when a service of that name is created without `stay-all`. That policy is stored as
-//! `volumes: stay` with the field `stay_all`, because a released field can gain no new value.
+//! with the volume's last copy, or when a service of that name is created under the policy `move`.
 
 use std::collections::BTreeSet;
 
@@ -182,7 +181,7 @@ impl State {
 
     /// Forgets the unnamed volumes of a removed service when a new one takes its name.
     ///
-    /// A new service gets the unnamed volumes of an earlier one of its name only with `stay-all`. Otherwise it starts
+    /// A new service gets the unnamed volumes of an earlier one of its name only with `stay`. Otherwise it starts
     /// with empty ones, as on Swarm, and the earlier ones remain as ordinary volumes.
     pub(super) fn drop_inherited_unnamed(&mut self, index: u64, service: &Name, spec: &ServiceSpec) {
         let has_some = self.intent.fields.cluster.unnamed_volumes.contains_key(service);

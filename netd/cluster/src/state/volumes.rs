@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Name, NodeId, ServiceSpec,
+    data_rules::DataRules,
     reasons::v0_4,
     register::{CopyState, Register, Users, VolumeCopy, VolumeRecord},
     replica_files::DirectoryWriter,
@@ -274,7 +275,7 @@ impl State {
 
     /// Until its node reports otherwise, a copy counts as begun by a job. No replica then leaves its files for it.
     fn writers_of_new_copy(&self) -> Option<Vec<DirectoryWriter>> {
-        self.intent.fields.cluster.strict_protection.then(Vec::new)
+        DataRules::can_hold_in_full(&self.intent.fields.cluster).then(Vec::new)
     }
 
     /// Each record keeps its revision, since no data changes. After a restore, a survivor's record must still be newer.

@@ -7,27 +7,26 @@
 //! Finishing an upgrade also records the *older sharers*: services that may have shared their files before release 0.5.
 //! They are exempt from that release's rule which keeps two copies of one program off the same files.
 
+mod data_notices;
+mod finish;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
-use std::collections::BTreeMap;
-
+pub use data_notices::data_notices;
 use model::{
-    ApiError, Code, Intent, Name, NodeId, Release,
+    ApiError, Code, Intent, NodeId, Release,
     api::{NodeHealth, UpgradeView},
-    fields::{ClusterFields, ObjectPatch, Patch},
+    fields::{ClusterFields, ObjectPatch},
     format::{self, CURRENT, FINISH_COMMAND, PREVIOUS},
 };
+
+pub use finish::{Finish, Readiness};
 
 use crate::{
     rows::Facts,
     state::{Command, State, listed},
     view::node_row,
 };
-
-/// Maximum entries in [`ClusterFields::older_sharers`]. With the longest names they take 150 KiB of the 256 KiB that
-/// the cluster's fields may have. Only nodes that join later need the field; the present ones keep complete lists.
-const MAX_OLDER_SHARERS: usize = 2000;
 
 /// Refuses `what`, which came with the release `needed`, while the cluster has an older format.
 pub fn require(intent: &Intent, needed: Release, what: &str) -> Result<(), ApiError> {
@@ -130,6 +129,7 @@ pub fn view(intent: &Intent, facts: &Facts, me: NodeId) -> UpgradeView {
         let others = intent.nodes.iter().filter(|(id, _)| **id != me);
         let obstacles = others.filter_map(|(id, node)| reason_to_wait(facts, *id, &node.hostname));
         view.waits_for = obstacles.collect();
+        view.missing_protections = finish::missing_protections(intent);
     }
     view
 }
@@ -142,28 +142,6 @@ fn reason_to_wait(facts: &Facts, node: NodeId, hostname: &str) -> Option<String>
         // Its row proves nothing: the node may be in the middle of a downgrade.
         _ => Some(format!("{hostname} does not answer")),
     }
-}
-
-/// The command that finishes the upgrade. Refuses while it could lock a member out.
-///
-/// `older_sharers` is the leader's value for [`ClusterFields::older_sharers`].
-pub fn finish(
-    intent: &Intent,
-    facts: &Facts,
-    me: NodeId,
-    older_sharers: BTreeMap<Name, u32>,
-) -> Result<Command, ApiError> {
-    refuse_obstacles(view(intent, facts, me).waits_for)?;
-
-    let mut fields = ClusterFields::default();
-    fields.format = Some(CURRENT);
-    if format::of(intent) < Release(0, 5) {
-        fields.older_sharers = older_sharers.into_iter().take(MAX_OLDER_SHARERS).collect();
-    }
-    Ok(Command::SetFields {
-        patch: ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields)),
-        command: None,
-    })
 }
 
 /// Refuses to finish the upgrade if it waits for any node.

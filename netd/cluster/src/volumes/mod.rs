@@ -31,6 +31,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use data_locations::{NOWHERE, Seeded, place_by_data};
 pub use group::Group;
 pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses, writers_to_record};
+pub(crate) use mounts::holds_data;
 pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, needs_source, slot_mounts};
 pub use notices::{
     Hold, LeftDataNotice, all_left_behind, describe_chosen_copy, hold_reason, left_behind, recorded_binds,
@@ -46,8 +47,8 @@ pub use shared_storage::find_shared_writer;
 pub(crate) use surge::{has_data_for_surge, must_stop_first};
 pub use swaps::slots_in_circle;
 pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};
-pub(crate) use writers::describe_directory_writer;
-pub use writers::{describe_writer, is_on_shared_storage, unguarded_writers};
+pub(crate) use writers::{describe_directory_writer, describe_source, find_rival_pairs};
+pub use writers::{describe_writer, is_on_shared_storage};
 
 /// A change of the register. Add variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

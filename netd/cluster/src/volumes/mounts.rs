@@ -1,7 +1,6 @@
 //! Resolves the mounts in which a slot (a service's replica) keeps data, and looks them up in the register.
 //!
 //! The *register* in the Raft log lists, for each volume name or bind path, the nodes that have a *copy* of it.
-//! `stay` and `stay-all` are the policies under which a slot waits for the node with its data.
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
@@ -24,11 +23,12 @@ pub fn is_bind(source: &str) -> bool {
     source.starts_with('/')
 }
 
-fn holds_data(intent: &Intent, spec: &ServiceSpec, mount: &Mount) -> bool {
+/// Whether `mount` counts as data under the service's policy.
+pub(crate) fn holds_data(intent: &Intent, spec: &ServiceSpec, mount: &Mount) -> bool {
     match mount.kind {
         MountKind::Volume => !mount.source.is_empty(),
         MountKind::Bind if stays_with_all(intent, spec) => is_data_bind(mount),
-        // `stay` does not ask whether a bind is on shared storage, so the cluster's default does not apply to binds.
+        // Before format 7, `stay` does not ask whether a bind is on shared storage, so only a service's own counts.
         MountKind::Bind => {
             is_bind(&mount.source) && !mount.read_only && spec.fields.volumes == Some(VolumePolicy::Stay)
         }

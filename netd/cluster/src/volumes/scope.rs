@@ -1,10 +1,9 @@
 //! Volume policies, and the limits of what the cluster tracks about volumes.
 //!
 //! A policy says what a slot (a service's replica) does if the node with its data cannot run it. With `move` it
-//! starts elsewhere without the data, and with `stay` it waits. `stay-all` also counts unnamed volumes and more bind
-//! mounts as data. A service's own policy overrides the cluster's.
+//! starts elsewhere without the data, and with `stay` it waits. A service's own policy overrides the cluster's.
 
-use model::{Intent, ServiceSpec, intent::Service, spec::VolumePolicy};
+use model::{Intent, ServiceSpec, data_rules::DataRules, intent::Service};
 
 /// Maximum replicas of a service whose data is tracked. Unlike other placement, tracking costs time for each slot.
 pub const MAX_SLOTS: u32 = 1000;
@@ -18,17 +17,14 @@ pub struct DataMount {
     pub writes: bool,
 }
 
-/// Whether the policy in effect is `stay-all`, which is stored as `stay` and the flag `stay_all`.
-pub fn stays_with_all(intent: &Intent, spec: &ServiceSpec) -> bool {
-    match spec.fields.volumes {
-        Some(_) => spec.fields.stay_all,
-        None => intent.fields.cluster.stay_all,
-    }
+/// Whether the service's slots wait for the node with their data.
+pub fn stays(intent: &Intent, spec: &ServiceSpec) -> bool {
+    DataRules::of(intent, spec) != DataRules::Move
 }
 
-/// Whether the policy in effect is `stay` or `stay-all`.
-pub fn stays(intent: &Intent, spec: &ServiceSpec) -> bool {
-    spec.fields.volumes.or(intent.fields.cluster.volumes) == Some(VolumePolicy::Stay)
+/// Whether that data includes unnamed volumes and binds. It differs from [`stays`] only before format 7.
+pub fn stays_with_all(intent: &Intent, spec: &ServiceSpec) -> bool {
+    DataRules::of(intent, spec).covers_all_data()
 }
 
 /// Whether a slot is the additional one of a start-first update. It has no data of its own.

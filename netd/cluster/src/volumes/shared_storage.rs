@@ -39,7 +39,7 @@ use crate::{
 
 /// Returns why a new task in this slot must wait for another service's task on shared storage, if it must.
 pub fn find_shared_writer(intent: &Intent, facts: &Facts, name: &Name, slot: u32, node: NodeId) -> Option<Hold> {
-    if !intent.fields.cluster.strict_protection {
+    if !DataRules::can_hold_in_full(&intent.fields.cluster) {
         return None;
     }
 
@@ -101,7 +101,7 @@ impl Search<'_> {
             .filter(|(other, _)| *other != self.ours.service);
         others
             .filter(|(_, service)| {
-                self.ours.writer.is_strict || DataRules::of(self.intent, &service.spec) == DataRules::Strict
+                self.ours.writer.is_strict || DataRules::of(self.intent, &service.spec) == DataRules::Stay
             })
             .find_map(|(other, service)| {
                 self.find_giving_up(other, service)

@@ -66,7 +66,7 @@ impl Exchange {
 
         let mut exchange = Exchange {
             name: name.clone(),
-            is_strict: DataRules::of(intent, &service.spec) == DataRules::Strict,
+            is_strict: DataRules::of(intent, &service.spec) == DataRules::Stay,
             gained: BTreeMap::new(),
             given_up: BTreeMap::new(),
         };

@@ -1,4 +1,4 @@
-//! Describes the tasks that write to volumes and binds, and finds those that break a rule which does not hold.
+//! Describes the tasks that write to volumes and binds, and finds those that must not run together.
 //!
 //! netd-run decides from such a description whether a task may start. This module sees only the intent, so it takes
 //! files for the same if their names say so. netd-run's module `data_guard` explains that decision.
@@ -10,11 +10,10 @@ use std::{
 
 use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
-    api::{DataWriter, LeftBehind},
+    api::DataWriter,
     data_rules::DataRules,
     data_sharing::{
-        Program, Relation, device_of, has_share_label, holds_data, source_of, user_variables, written_mounts,
-        written_sources,
+        Program, Relation, device_of, has_share_label, source_of, user_variables, written_mounts, written_sources,
     },
     handover,
     intent::{ObjectKey, Service, object_id},
@@ -30,10 +29,6 @@ use super::{
     unnamed::unnamed_of_slot,
 };
 use crate::{files::TaskContext, job::logged_end};
-
-/// With how many others a notice compares a service, if they all run one program on one source. Docker's clients ask
-/// for the notices every second, so their cost must not grow with the square of the services.
-const MAX_COMPARED: usize = 16;
 
 /// Describes the task of a slot. Returns `None` if it writes to no named or kept volume, and to no bind.
 ///
@@ -62,8 +57,8 @@ pub fn describe_writer(
     // The rest comes from the newest specification, so that it also frees a task that an update has not reached.
     let newest = &service.spec;
     let rules = DataRules::of(intent, newest);
-    writer.guards_only_stacks = rules < DataRules::StayAll;
-    writer.is_strict = rules == DataRules::Strict;
+    writer.guards_only_stacks = !rules.covers_all_data();
+    writer.is_strict = rules == DataRules::Stay;
     writer.stack = newest.labels.get(STACK_LABEL).cloned();
     writer.replaces = Relation::Replaces.read(newest);
     writer.shares_with = Relation::SharesWith.read(newest);
@@ -107,7 +102,6 @@ fn hash_environment(spec: &ServiceSpec) -> String {
 /// A task that writes data, as the intent has it.
 pub(super) struct PlacedWriter<'a> {
     name: &'a Name,
-    slot: u32,
     node: NodeId,
     program: Program<'a>,
     mounts: Vec<Mount>,
@@ -131,7 +125,6 @@ impl<'a> PlacedWriter<'a> {
         let (spec, _) = service.template(slot);
         Some(PlacedWriter {
             name,
-            slot,
             node,
             program: Program::of(spec),
             mounts: expand_mounts(intent, name, spec, slot, node),
@@ -212,99 +205,61 @@ pub fn is_on_shared_storage(intent: &Intent, mount: &Mount, node: NodeId) -> boo
     }
 }
 
-pub(super) fn describe_source(mount: &Mount) -> String {
+pub(crate) fn describe_source(mount: &Mount) -> String {
     match mount.kind {
         MountKind::Bind => mount.source.clone(),
         _ => format!("the volume {}", mount.source),
     }
 }
 
-/// Returns a notice for each service that runs beside a rival, because the rule against that does not hold.
-pub fn unguarded_writers(intent: &Intent) -> Vec<LeftBehind> {
+/// Returns the pairs of services whose placed tasks a rule keeps from writing to the same files at once.
+pub(crate) fn find_rival_pairs(intent: &Intent) -> BTreeSet<(Name, Name)> {
     // Only twins and the two sides of a handover can be rivals, so no other pairs are compared.
     let mut by_program_and_files: BTreeMap<_, Vec<&Name>> = BTreeMap::new();
-    let mut notices = Vec::new();
+    let mut pairs = BTreeSet::new();
 
     for (name, service) in &intent.services {
         let spec = &service.spec;
-        if written_mounts(spec.run()).next().is_none()
-            || has_share_label(spec)
-            || DataRules::of(intent, spec) == DataRules::Strict
-        {
-            continue;
-        }
-
         let mut siblings = Relation::Replaces.read(spec);
         siblings.extend(handover::read(spec).into_keys());
         let mut others = BTreeSet::from_iter(&siblings);
         for mount in written_mounts(spec.run()) {
             let files = name_files(mount).trim_end_matches('/').to_owned();
             let group = by_program_and_files.entry((Program::of(spec), files)).or_default();
-            others.extend(group.iter().rev().take(MAX_COMPARED).copied());
+            others.extend(group.iter().copied());
             group.push(name);
         }
 
         others.remove(name);
-        notices.extend(
-            others
-                .into_iter()
-                .find_map(|other| find_unguarded_pair(intent, name, other)),
-        );
+        others.retain(|other| are_rivals(intent, name, other));
+        pairs.extend(others.into_iter().map(|other| (name.clone(), other.clone())));
     }
-    notices
+    pairs
 }
 
 /// Compares one task of each service: on a node that has both, or else anywhere.
-fn find_unguarded_pair(intent: &Intent, name: &Name, other: &Name) -> Option<LeftBehind> {
-    let our_nodes = intent.placements.get(name)?;
-    let common_node = our_nodes
-        .keys()
-        .copied()
-        .find(|node| intent.slots(other, *node).is_some());
-    let (slot, node) = first_task(intent, name, common_node)?;
-    let (other_slot, other_node) = first_task(intent, other, common_node)?;
+fn are_rivals(intent: &Intent, name: &Name, other: &Name) -> bool {
+    let mut our_nodes = intent.placements.get(name).into_iter().flat_map(|placed| placed.keys());
+    let common_node = our_nodes.find(|node| intent.slots(other, **node).is_some()).copied();
+    let [Some(task), Some(other_task)] = [name, other].map(|service| {
+        let (slot, node) = first_task(intent, service, common_node)?;
+        PlacedWriter::new(intent, service, slot, node)
+    }) else {
+        return false;
+    };
 
-    // Describing a task parses a handover for each of its siblings, most of which have no files in common with it.
-    let their_mounts = data_mounts(intent, other, other_slot, other_node)?;
-    let has_common_files = data_mounts(intent, name, slot, node)?
-        .iter()
-        .any(|ours| their_mounts.iter().any(|theirs| compare_names(ours, theirs).is_some()));
-    if !has_common_files {
-        return None;
-    }
-
-    let task = PlacedWriter::new(intent, name, slot, node)?;
-    let other_task = PlacedWriter::new(intent, other, other_slot, other_node)?;
-
-    let mut notice = None;
-    for ours in task.accesses() {
-        if common_node.is_none() && !is_on_shared_storage(intent, ours.mount, task.node) {
-            continue;
-        }
-        for theirs in other_task.accesses() {
+    let their_accesses = other_task.accesses();
+    task.accesses().iter().any(|ours| {
+        their_accesses.iter().any(|theirs| {
+            // Between nodes, only the policy `stay` separates writers, and only shared storage brings them together.
+            let is_checked = common_node.is_some()
+                || ((ours.writer.is_strict || theirs.writer.is_strict)
+                    && is_on_shared_storage(intent, ours.mount, task.node));
             let overlap = compare_names(ours.mount, theirs.mount);
-            let Some(rivalry) = overlap.and_then(|overlap| Rivalry::find(&ours, &theirs, overlap)) else {
-                continue;
-            };
-            // One of them waits, and says so itself. Between nodes, that takes strict protection.
-            if rivalry.is_enforced && (common_node.is_some() || theirs.writer.is_strict) {
-                return None;
-            }
-
-            let explanation = rivalry.explain(describe_source(ours.mount));
-            notice.get_or_insert(LeftBehind {
-                service: name.clone(),
-                slot: task.slot,
-                node: task.node,
-                message: format!(
-                    "{name}.{} runs beside {other}.{}, {explanation}",
-                    task.slot, other_task.slot
-                ),
-                accepted: true,
-            });
-        }
-    }
-    notice
+            let rivalry = overlap.and_then(|overlap| Rivalry::find(ours, theirs, overlap));
+            is_checked && rivalry.is_some_and(|rivalry| rivalry.is_enforced)
+        })
+    })
 }
 
 /// The slot and node of the service's first task that has not ended for good, on `node` or else on its first node.
@@ -313,12 +268,4 @@ fn first_task(intent: &Intent, name: &Name, node: Option<NodeId>) -> Option<(u32
     let slots = intent.slots(name, node)?;
     let slot = slots.iter().find(|slot| logged_end(intent, name, *slot).is_none())?;
     Some((slot, node))
-}
-
-/// The expanded mounts of a task that hold data.
-fn data_mounts(intent: &Intent, name: &Name, slot: u32, node: NodeId) -> Option<Vec<Mount>> {
-    let (spec, _) = intent.services.get(name)?.template(slot);
-    let mut mounts = expand_mounts(intent, name, spec, slot, node);
-    mounts.retain(holds_data);
-    Some(mounts)
 }

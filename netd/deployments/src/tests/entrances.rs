@@ -82,11 +82,11 @@ fn a_new_entrance_must_not_lead_to_files_that_are_given_up() {
             None,
         );
 
-        let warning = found.map(|early| early.to_warning(&name));
-        let context = format!("{current} to {next}, with a task of {task}: {warning:?}");
-        assert_eq!(warning.is_some(), expected.is_some(), "{context}");
-        if let Some((warning, entrance)) = warning.zip(expected) {
-            assert!(warning.contains(entrance) && warning.contains("a, which"), "{context}");
+        let refusal = found.map(|early| early.to_refusal(&name, &parse_spec(current).unwrap()).message);
+        let context = format!("{current} to {next}, with a task of {task}: {refusal:?}");
+        assert_eq!(refusal.is_some(), expected.is_some(), "{context}");
+        if let Some((refusal, entrance)) = refusal.zip(expected) {
+            assert!(refusal.contains(entrance) && refusal.contains("a, which"), "{context}");
         }
     }
 }

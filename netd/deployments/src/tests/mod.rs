@@ -67,6 +67,7 @@ fn parse_spec(text: &str) -> Option<ServiceSpec> {
             }
             ("job", _) => spec["job"] = json!({}),
             ("global", _) => spec["mode"] = "global".into(),
+            ("stay", _) => spec["volumes"] = "stay".into(),
             (flag @ ("stay_all" | "gateway"), _) => spec[flag] = true.into(),
             ("egress", gateway) => spec["egress"] = json!(model::spec::Egress::parse_or_none(gateway).unwrap()),
             (image, _) => spec["run"]["image"] = image.into(),
@@ -178,6 +179,7 @@ fn one_service_returns_and_keeps_its_later_surroundings() {
         "freed-by-file | v1 home=n1 | v2 home=any | | v1 home=n1",
         "lost-its-data | v1 home=n1 volume=a | v2 | | v1 home=n1 volume=a",
         "kept-volumes | v1 | v2 stay_all | | v1 stay_all",
+        "own-policy | v1 | v2 stay | | v1 stay",
     ] {
         check_rollback(&[row]);
     }

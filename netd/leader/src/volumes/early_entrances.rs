@@ -15,15 +15,19 @@ use model::{
 use netd_deployments::{EarlyEntrance, PresentTask};
 use netd_lifecycle::ClusterMember;
 
-/// Checks `next` as the new specification of the service `name`.
-///
-/// With `stay-all` and `protection=strict`, an early entrance is refused. Under other settings it yields a warning.
-pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> Result<Option<String>, ApiError> {
+/// Refuses `next` as the new specification of the service `name` if it opens an early entrance under the policy `stay`.
+pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> Result<(), ApiError> {
     let manager = member.manager()?;
     let intent = manager.store.intent().borrow().clone();
     let Some(service) = intent.services.get(name) else {
-        return Ok(None);
+        return Ok(());
     };
+    if [&service.spec, next]
+        .iter()
+        .all(|spec| DataRules::of(&intent, spec) != DataRules::Stay)
+    {
+        return Ok(());
+    }
 
     let facts = member.facts();
     let reports = manager.dispatcher.snapshot();
@@ -59,14 +63,10 @@ pub fn check_change(member: &ClusterMember, name: &Name, next: &ServiceSpec) -> 
         Some(PresentTask { spec, files })
     });
 
-    let Some(early) = EarlyEntrance::find(&service.spec, next, tasks, on_dead_node) else {
-        return Ok(None);
-    };
-    let rules = DataRules::of(&intent, &service.spec).max(DataRules::of(&intent, next));
-    if rules == DataRules::Strict {
-        return Err(early.to_refusal(name, &service.spec));
+    match EarlyEntrance::find(&service.spec, next, tasks, on_dead_node) {
+        Some(early) => Err(early.to_refusal(name, &service.spec)),
+        None => Ok(()),
     }
-    Ok(Some(early.to_warning(name)))
 }
 
 /// Returns the specification that a slot's task runs.

@@ -1,4 +1,4 @@
-//! Schedules an inventory of each new task that has the policy `stay-all`, as part of the volume controller.
+//! Schedules an inventory of each new task that has the policy `stay`, as part of the volume controller.
 //!
 //! Under that policy a task stays with all its data, including unnamed volumes and binds. Only its node can tell
 //! which volumes the image declares and what a bind's source is; `task_inventory` asks it. The leader does that
@@ -10,7 +10,7 @@ use std::{
 };
 
 use cluster::{view::is_forwarding, volumes};
-use model::{Intent, Name, NodeId, api::TaskState, intent::Service};
+use model::{Intent, Name, NodeId, api::TaskState, data_rules::DataRules, format, intent::Service};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::{
@@ -101,7 +101,9 @@ impl InventoryRounds {
         let mut changed = BTreeSet::from_iter(before.services.diff(&intent.services).map(|(name, ..)| name));
         changed.extend(before.placements.diff(&intent.placements).map(|(name, ..)| name));
         changed.extend(before.leaving.diff(&intent.leaving).map(|(name, ..)| name));
-        if before.fields.cluster.stay_all != intent.fields.cluster.stay_all {
+        // A new format may also change what the own policy of a service covers.
+        let rules = |intent: &Intent| (DataRules::of_cluster(&intent.fields.cluster), format::of(intent));
+        if rules(&before) != rules(intent) {
             changed.extend(intent.services.keys());
         }
 
@@ -169,12 +171,12 @@ fn start_inventory(
 ) -> Job {
     let queries = Vec::from_iter(tasks.iter().filter_map(|task| {
         let service = intent.services.get(&task.service)?;
-        TaskQuery::for_stay_all(
+        TaskQuery::for_all_data(
             intent,
             &task.service,
             service,
             task.run.slot,
-            service.spec.fields.stay_all,
+            service.spec.fields.volumes.is_some(),
         )
     }));
 
@@ -203,7 +205,7 @@ fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run
     // A task may start on a node that it is leaving, as after a drain during the pull of its image.
     let held = [&intent.placements, &intent.leaving].map(|by_service| by_service.get(name));
     // A job keeps its unnamed volumes only if it sets the policy itself, and not by the cluster's default.
-    let job_progress = if service.spec.fields.stay_all {
+    let job_progress = if service.spec.fields.volumes.is_some() {
         intent.jobs.get(name)
     } else {
         None
@@ -230,6 +232,8 @@ mod tests {
         register::UnnamedVolume,
     };
 
+    use model::spec::VolumePolicy;
+
     use super::*;
     use crate::fixtures::{intent_with, rollout, service_with_image};
 
@@ -239,11 +243,12 @@ mod tests {
         "db".parse().unwrap()
     }
 
-    /// Returns a cluster with the policy `stay-all`, in which `db` has the slots 1 and 2, and one unnamed volume.
+    /// Returns a cluster with the policy `stay`, in which `db` has the slots 1 and 2, and one unnamed volume.
     fn initial_intent() -> Intent {
         let mut intent = intent_with("db", &service_with_image("db:1"), &[1, 2]);
         intent.revision = 1;
-        intent.fields.cluster.stay_all = true;
+        intent.fields.cluster.format = Some(format::CURRENT);
+        intent.fields.cluster.volumes = Some(VolumePolicy::Stay);
         record_volumes(&mut intent, &[1]);
         intent
     }
@@ -335,7 +340,7 @@ mod tests {
     fn a_run_stays_pending_only_while_its_service_needs_an_inventory() {
         let cases: [(&str, Edit, &[u32]); 4] = [
             ("no change", |_| {}, &[2]),
-            ("policy is off", |intent| intent.fields.cluster.stay_all = false, &[]),
+            ("policy is off", |intent| intent.fields.cluster.volumes = None, &[]),
             ("service is gone", |intent| intent.services = Default::default(), &[]),
             (
                 "process without data",
@@ -365,9 +370,9 @@ mod tests {
 
     #[test]
     fn ended_slots_count_only_if_the_service_itself_has_the_policy() {
-        for (stay_all, expected) in [(false, vec![1, 2]), (true, vec![1, 2, 3])] {
+        for (own_policy, expected) in [(None, vec![1, 2]), (Some(VolumePolicy::Stay), vec![1, 2, 3])] {
             let mut intent = initial_intent();
-            service(&mut intent).spec.fields.stay_all = stay_all;
+            service(&mut intent).spec.fields.volumes = own_policy;
             let mut progress = JobProgress::default();
             progress.ran_on.insert(NodeId(1), [3].into_iter().collect());
             intent.jobs.insert(db(), progress);

@@ -6,7 +6,7 @@
 //! - [`controller`] is the leader's loop, `plan` has its decisions, and `polling` paces its requests to nodes.
 //! - `node_inventory` compares the register with the volumes that nodes have.
 //! - [`task_inventory`] records the unnamed volumes and binds of tasks. `inventory_rounds` does that for each new
-//!   task under the policy `stay-all`, and [`stay_all`] for running tasks when the policy is turned on.
+//!   task under the policy `stay`, and [`stay_all`] for running tasks when the policy is turned on.
 //! - `file_rounds` keeps the record of each replica's files up to date.
 //! - [`early_entrances`] keeps a new port, route or alias away from files that a service gives up.
 //! - [`move_plan`] checks a move, and [`target_check`] gets its target ready for the tasks. It waits in

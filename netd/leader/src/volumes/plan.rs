@@ -8,6 +8,7 @@ use cluster::volumes::{self, Use, VolumeChange, is_bind};
 use model::{
     Intent, NodeId,
     api::{DataStore, NodeData, TaskState},
+    data_rules::DataRules,
     register::{CopyState, Register, VolumeMove},
 };
 
@@ -108,7 +109,7 @@ pub(super) fn compare_writers(
     names: &BTreeSet<String>,
     data: &NodeData,
 ) -> Option<VolumeChange> {
-    if !intent.fields.cluster.strict_protection {
+    if !DataRules::can_hold_in_full(&intent.fields.cluster) {
         return None;
     }
 

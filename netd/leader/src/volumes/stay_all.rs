@@ -1,22 +1,32 @@
-//! Turns the volume policy `stay-all` on for running tasks, without losing what they have in unnamed volumes.
+//! Turns the volume policy `stay` on for running tasks, without losing what they have in unnamed volumes.
 //!
-//! Under `stay-all`, a task stays on the node with its data, including unnamed volumes and binds. The API calls
+//! Under `stay`, a task stays on the node with its data, including unnamed volumes and binds. The API calls
 //! this module before it commits the policy for a service or the cluster. The data must be recorded first, since
 //! the same change may also replace the tasks.
+//!
+//! Before format 7, only `stay-all` covers those two kinds of data. So finishing that upgrade turns the policy on too.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use cluster::{upgrade, volumes};
 use futures_util::{StreamExt, stream};
 use model::{
-    ApiError, Code, Intent, Name, NodeId, ServiceSpec, api::DataSearch, fields::ClusterFields, intent::Service,
-    spec::VolumePolicy, task_data::RELEASE,
+    ApiError, Code, Intent, Name, NodeId, ServiceSpec,
+    api::{DataSearch, NodeData},
+    fields::ClusterFields,
+    format,
+    intent::Service,
+    spec::VolumePolicy,
+    task_data::{self, RELEASE},
 };
 use netd_lifecycle::Daemon;
 
 use super::{
-    leader::Leader,
-    task_inventory::{self, TaskQuery},
+    leader::{Leader, search_for},
+    task_inventory::{self, ALL_VOLUMES, TaskQuery},
 };
 
 const MAX_CONCURRENT_NODES: usize = 32;
@@ -25,7 +35,7 @@ type QueriesByNode = BTreeMap<NodeId, Vec<TaskQuery>>;
 
 /// Makes the fields `volumes` and `stay_all` agree, where a request has changed only one of them.
 ///
-/// The policy is stored as `volumes: stay` with `stay_all: true`, because a released field can gain no value.
+/// `stay-all` is stored as `volumes: stay` with `stay_all: true`, because a released field can gain no value.
 pub fn complete_policy(spec: &mut ServiceSpec, current: Option<&ServiceSpec>) {
     let fields = &mut spec.fields;
     if !fields.stay_all || fields.volumes == Some(VolumePolicy::Stay) {
@@ -100,37 +110,105 @@ fn queries_for_change(
 
     let leader = Leader::of(daemon)?;
     let mut queries = QueriesByNode::new();
-    add_queries(&mut queries, &leader.intent(), name, current, spec.fields.stay_all);
+    add_queries(
+        &mut queries,
+        &leader.intent(),
+        name,
+        current,
+        spec.fields.volumes.is_some(),
+    );
     Ok(Some((leader, queries)))
 }
 
-/// Records the data of all services without a policy of their own, if `fields` makes `stay-all` the cluster's
-/// default. Call it before those settings enter the log.
+/// Records the data of the services that begin to stay with all of it once the cluster has `fields`. Call it before
+/// those settings, or that format, enter the log.
 pub async fn prepare_cluster(daemon: &Arc<Daemon>, fields: &ClusterFields) -> Result<(), ApiError> {
     let intent = daemon.cluster()?.intent();
-    if !fields.stay_all || intent.fields.cluster.stay_all {
-        return Ok(());
+    if format::of(&intent) < RELEASE {
+        // This log has no place for the data yet. If `fields` finishes an upgrade, the volume controller records it then.
+        let needs_format = fields.stay_all && fields.format < Some(RELEASE);
+        return if needs_format { require_format(&intent) } else { Ok(()) };
     }
-    require_format(&intent)?;
 
     let leader = Leader::of(daemon)?;
     let intent = leader.intent();
     let mut queries = QueriesByNode::new();
-    for (name, service) in intent
-        .services
-        .iter()
-        .filter(|(_, service)| service.spec.fields.volumes.is_none())
-    {
-        add_queries(&mut queries, &intent, name, service, false);
+    for (name, service) in newly_covered_services(&intent, fields) {
+        add_queries(
+            &mut queries,
+            &intent,
+            name,
+            service,
+            service.spec.fields.volumes.is_some(),
+        );
     }
     record_all(leader, queries).await
+}
+
+/// The services whose unnamed volumes and binds begin to count once the cluster has `fields`.
+fn newly_covered_services<'a>(intent: &'a Intent, fields: &ClusterFields) -> Vec<(&'a Name, &'a Service)> {
+    let mut after = intent.clone();
+    after.fields.cluster = fields.clone().into();
+
+    let services = intent.services.iter().filter(|(_, service)| {
+        volumes::stays_with_all(&after, &service.spec) && !volumes::stays_with_all(intent, &service.spec)
+    });
+    services.collect()
+}
+
+/// Returns [`upgrade::data_notices`] for `fields`, after asking the nodes for the volumes of images. Changes nothing.
+///
+/// A node that cannot be asked is no error. The last line then names it.
+pub async fn list_notices(daemon: &Arc<Daemon>, fields: &ClusterFields) -> Result<Vec<String>, ApiError> {
+    let intent = daemon.cluster()?.intent();
+    let mut services_by_node = BTreeMap::<NodeId, Vec<_>>::new();
+    for (name, service) in newly_covered_services(&intent, fields) {
+        if volumes::can_keep_unnamed(&service.spec) && service.spec.run().image.is_some() {
+            for (node, _) in intent.placements.get(name).into_iter().flatten() {
+                services_by_node.entry(*node).or_default().push((name, &service.spec));
+            }
+        }
+    }
+
+    let mut reports = BTreeMap::new();
+    if let Ok(leader) = Leader::of(daemon) {
+        let search = leader.search(&search_for(&[ALL_VOLUMES.to_owned()].into()));
+        reports.extend(
+            search
+                .on_each::<NodeData>(services_by_node.keys().copied().collect())
+                .await,
+        );
+    }
+
+    let mut unnamed = BTreeMap::<Name, BTreeSet<String>>::new();
+    let mut unchecked = Vec::new();
+    for (node, services) in services_by_node {
+        let Some(Ok(data)) = reports.get(&node) else {
+            unchecked.extend(intent.nodes.get(&node).map(|node| node.hostname.as_str()));
+            continue;
+        };
+        for (name, spec) in services {
+            let targets = task_data::unnamed_targets(name, spec, data);
+            unnamed.entry(name.clone()).or_default().extend(targets);
+        }
+    }
+
+    let mut lines = upgrade::data_notices(&intent, fields, &unnamed);
+    if !unchecked.is_empty() {
+        lines.push(format!(
+            "netd could not list the volumes on {}; a service there whose image has a VOLUME will keep it and wait for \
+             its node, unless it has the label netd.volumes=move",
+            unchecked.join(", ")
+        ));
+    }
+    Ok(lines)
 }
 
 /// Adds a query for each placed task of `service` that has data to record.
 fn add_queries(queries: &mut QueriesByNode, intent: &Intent, name: &Name, service: &Service, is_own_policy: bool) {
     for (&node, slots) in intent.placements.get(name).into_iter().flatten() {
         for slot in slots.iter() {
-            if let Some(query) = TaskQuery::for_stay_all(intent, name, service, slot, is_own_policy) {
+            if let Some(query) = TaskQuery::for_all_data(intent, name, service, slot, is_own_policy) {
                 queries.entry(node).or_default().push(query);
             }
         }
@@ -158,7 +236,7 @@ async fn record_all(leader: Leader, queries: QueriesByNode) -> Result<(), ApiErr
 fn refuse_unsecured(results: Vec<Result<(), ApiError>>) -> Result<(), ApiError> {
     results.into_iter().collect::<Result<(), _>>().map_err(|e| {
         let message = format!(
-            "stay-all is not turned on, since netd cannot secure the data of running tasks: {}",
+            "the policy stay is not turned on, since netd cannot secure the data of running tasks: {}",
             e.message
         );
         ApiError::new(Code::Conflict, message, e.hint)
@@ -170,6 +248,43 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fixtures::service_with_image;
+
+    #[test]
+    fn the_upgrade_records_each_service_whose_policy_begins_to_cover_all_data() {
+        let mut intent = Intent::default();
+        for (name, spec) in [
+            ("all", json!({"volumes": "stay", "stay_all": true})),
+            ("moves", json!({"volumes": "move"})),
+            ("plain", json!({})),
+            ("stays", json!({"volumes": "stay"})),
+        ] {
+            let mut service = service_with_image("db:1");
+            service.spec = serde_json::from_value(spec).unwrap();
+            intent.services.insert(name.parse().unwrap(), service);
+        }
+
+        let stay_all = json!({"volumes": "stay", "stay_all": true});
+        for (before, after, next_format, expected) in [
+            (json!({}), stay_all.clone(), 7, vec!["plain", "stays"]),
+            (json!({}), json!({}), 7, vec!["stays"]),
+            (json!({"volumes": "stay"}), stay_all.clone(), 7, vec!["plain", "stays"]),
+            (stay_all.clone(), stay_all.clone(), 7, vec!["stays"]),
+            (json!({}), stay_all.clone(), 6, vec!["plain"]),
+            (json!({}), json!({"volumes": "stay"}), 6, vec![]),
+        ] {
+            let [present, next] = [(&before, 6), (&after, next_format)].map(|(fields, minor)| {
+                let mut fields: ClusterFields = serde_json::from_value(fields.clone()).unwrap();
+                fields.format = Some(model::Release(0, minor));
+                fields
+            });
+            intent.fields.cluster = present.into();
+
+            let covered = newly_covered_services(&intent, &next);
+            let names = Vec::from_iter(covered.iter().map(|(name, _)| name.as_str()));
+            assert_eq!(names, expected, "from {before} to {after} in format {next_format}");
+        }
+    }
 
     #[test]
     fn a_request_that_changes_one_field_of_the_policy_gets_the_other() {

@@ -3,7 +3,7 @@
 //!
 //! An *unnamed volume* comes from an image's `VOLUME` or from a mount without a source, and is normally deleted
 //! with its task. To *keep* it, the node's netd-run spares it, and the log lists it as a volume of the task's
-//! slot. The leader does that under the policy `stay-all`, and before a move or a drain stops a task.
+//! slot. The leader does that under the policy `stay`, and before a move or a drain stops a task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ use super::{
 /// The number of tasks whose data fits into one search and one command of the log.
 const BATCH_SIZE: usize = 100;
 /// The pattern of a search that matches every volume.
-const ALL_VOLUMES: &str = "*";
+pub(super) const ALL_VOLUMES: &str = "*";
 
 /// What a node is asked about one of its tasks.
 #[derive(Clone)]
@@ -40,11 +40,11 @@ pub(super) struct TaskQuery {
 }
 
 impl TaskQuery {
-    /// Builds the query for all that `stay-all` covers, even if that policy is not in effect yet. Returns `None` if
+    /// Builds the query for all that `stay` covers, even if that policy is not in effect yet. Returns `None` if
     /// the task has no such data.
     ///
     /// `is_own_policy` says that the service sets the policy itself. A job's unnamed volumes are kept only then.
-    pub(super) fn for_stay_all(
+    pub(super) fn for_all_data(
         intent: &Intent,
         name: &Name,
         service: &Service,

@@ -77,22 +77,21 @@ impl World {
             self.commit(Command::AddNode(new_node(*node, Role::Worker)))?;
         }
 
-        let mut fields = ClusterFields::default();
-        fields.format = Some(model::format::CURRENT);
-        fields.worker_access = history.confines_workers.then_some(model::api::CallerRole::Read);
-        let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
-        self.commit(Command::SetFields { patch, command: None })?;
-
-        let settings: &[_] = match history.settings {
-            Settings::Move => return Ok(()),
-            Settings::Stay => &[("volumes", "stay")],
-            Settings::StayAll => &[("volumes", "stay-all")],
-            Settings::Strict => &[("volumes", "stay-all"), ("protection", "strict")],
+        let (format, volumes) = match history.settings {
+            Settings::Move => (model::format::CURRENT, "move"),
+            Settings::NamedInFormat6 => (model::Release(0, 6), "stay"),
+            Settings::AllDataInFormat6 => (model::Release(0, 6), "stay-all"),
+            Settings::Stay => (model::format::CURRENT, "stay"),
         };
-        let settings = settings.iter().map(|&(key, value)| (key.into(), value.into()));
-        let intent = self.intent();
-        let change = SettingsChange::parse(settings.collect(), &intent.fields.cluster).expect("the settings exist");
-        self.commit(change.command(&intent).expect("the settings are valid"))
+        let mut fields = ClusterFields::default();
+        fields.format = Some(format);
+        fields.strict_protection = format == model::format::CURRENT;
+        fields.worker_access = history.confines_workers.then_some(model::api::CallerRole::Read);
+
+        let change = SettingsChange::parse([("volumes".into(), volumes.into())].into(), &fields);
+        let fields = change.expect("the setting exists").fields;
+        let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
+        self.commit(Command::SetFields { patch, command: None })
     }
 
     pub(crate) fn intent(&self) -> Arc<Intent> {

@@ -243,9 +243,9 @@ pub(super) const OF_SERVICES: &[Label] = &[
     },
     Label {
         key: "netd.volumes",
-        values: "`move`, `stay`, `stay-all`",
+        values: "`stay`, `move`",
         flag: Some("--volumes"),
-        effect: "Says whether a task [waits for the node with its data](volumes.md).",
+        effect: "Says whether a task [waits for the node with its data](volumes.md). `stay-all` is another name for `stay`.",
     },
 ];
 

@@ -137,7 +137,7 @@ fn set_field(spec: &mut ServiceSpec, key: &str, text: &str) -> Result<(), &'stat
                 "" => None,
                 "move" => Some(VolumePolicy::Move),
                 "stay" | "stay-all" => Some(VolumePolicy::Stay),
-                _ => return Err("move, stay or stay-all"),
+                _ => return Err("stay or move"),
             };
             fields.stay_all = text == "stay-all";
         }

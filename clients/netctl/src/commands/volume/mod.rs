@@ -4,6 +4,7 @@
 //! which copies hold a service's data. It exists once the cluster stores its state in the *format* of
 //! release 0.4 or later.
 
+mod drains;
 mod list;
 mod moves;
 mod older_format;
@@ -11,13 +12,17 @@ mod older_format;
 use std::time::Duration;
 
 use clap::Subcommand;
+pub(super) use drains::{warn_of_kept_volumes, warn_of_stranded_replicas};
 use model::{
-    ApiError, Code, Name, Release,
+    ApiError, Code, Name, Release, ServiceSpec,
     api::{
-        ChangeAnswer, LeftBehind, RecordedCopy, ReleaseFiles, RemoveVolume, UpgradeView, UseVolume, check_volume_name,
+        ChangeAnswer, ClusterView, LeftBehind, RecordedCopy, ReleaseFiles, RemoveVolume, UpgradeView, UseVolume,
+        check_volume_name,
     },
+    data_rules::TWO_LEVELS_RELEASE,
+    spec::VolumePolicy,
 };
-pub(super) use moves::{move_all_from, prepare_drain, warn_of_kept_volumes};
+pub(super) use moves::{move_all_from, prepare_drain};
 use netd_client::Client;
 
 use crate::{
@@ -27,6 +32,8 @@ use crate::{
     progress::Progress,
     wait,
 };
+
+pub(super) const REGISTER_WITH_BINDS: &str = "/v1/volumes/register?binds=true";
 
 /// netd responds to a removal only once the files are deleted.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -109,6 +116,38 @@ even if the move then fails.")]
 fn parse_volume_name(text: &str) -> Result<String, String> {
     check_volume_name(text.trim()).map_err(|e| e.message)?;
     Ok(text.trim().to_owned())
+}
+
+/// What decides the rules for a service's data, besides its own policy.
+#[derive(Clone, Copy)]
+pub(super) struct ClusterPolicy {
+    stays_by_default: bool,
+    /// The cluster has format 7, in which `stay` always means all rules.
+    has_two_levels: bool,
+}
+
+impl ClusterPolicy {
+    pub(super) async fn fetch(netd: &Client) -> Result<ClusterPolicy, ApiError> {
+        let settings = netd.get::<ClusterView>("/v1/cluster").await?.table;
+        Ok(ClusterPolicy {
+            stays_by_default: settings
+                .iter()
+                .any(|setting| setting.key == "volumes" && setting.value != "move"),
+            has_two_levels: has_format(netd, TWO_LEVELS_RELEASE).await?,
+        })
+    }
+
+    /// Whether the service's replicas wait for the node with their data.
+    pub(super) fn stays(self, spec: &ServiceSpec) -> bool {
+        spec.fields
+            .volumes
+            .map_or(self.stays_by_default, |own| own == VolumePolicy::Stay)
+    }
+
+    /// Whether all rules for data are certain to hold for the service.
+    pub(super) fn has_all_rules(self, spec: &ServiceSpec) -> bool {
+        self.has_two_levels && self.stays(spec)
+    }
 }
 
 /// Whether the cluster's format records where volumes are.

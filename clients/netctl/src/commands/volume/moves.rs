@@ -1,4 +1,4 @@
-//! `netctl volume move`, and the handling of volumes in `netctl node drain`.
+//! `netctl volume move`, and `netctl node drain --move-volumes`.
 //!
 //! The leader does the work: it stops the volume's tasks, copies the data, and starts them on the target.
 //! netctl starts a move and follows it. The *register* is the managers' record of which node has the
@@ -13,9 +13,8 @@ use clap::Args;
 use indicatif::HumanBytes;
 use model::{
     ApiError, Code, Name,
-    api::{ChangeAnswer, Done, MoveView, MoveVolume, NodeView, PrepareDrain, RecordedCopy, ServiceInfo, ServiceView},
+    api::{ChangeAnswer, Done, MoveView, MoveVolume, NodeView, PrepareDrain, RecordedCopy, ServiceView},
     intent::Availability,
-    reasons::v0_4,
     register::CopyState,
     spec::Mode,
     task_data,
@@ -235,12 +234,12 @@ async fn await_tasks(cx: &Context, moved: &MoveView, services: &BTreeSet<Name>, 
     Ok(())
 }
 
-async fn node_view(cx: &Context, node: &str) -> Result<NodeView, ApiError> {
+pub(super) async fn node_view(cx: &Context, node: &str) -> Result<NodeView, ApiError> {
     cx.client.get(&format!("/v1/nodes/{}", node_path_segment(node)?)).await
 }
 
 /// The node's copies that services have their data in, or have left.
-async fn copies_on(cx: &Context, node: &str) -> Result<Vec<RecordedCopy>, ApiError> {
+pub(super) async fn copies_on(cx: &Context, node: &str) -> Result<Vec<RecordedCopy>, ApiError> {
     let view = node_view(cx, node).await?;
     let mut copies: Vec<RecordedCopy> = cx.client.get("/v1/volumes/register").await?;
     copies.retain(|copy| {
@@ -296,38 +295,5 @@ pub(crate) async fn move_all_from(cx: &Context, node: &str, ignore_binds: bool, 
         let moved = run_move(cx, &copy.name, &request, args).await?;
         await_tasks(cx, &moved, &(&moved.services & &healthy), args).await?;
         stderr(&format!("{}\n", describe_move(&copy.name, &moved, Stage::Finished)));
-    }
-}
-
-/// Warns of the data that stays on a drained node, and says what its services do without it.
-///
-/// Failed requests are ignored, since a missing warning must not fail the drain.
-pub(crate) async fn warn_of_kept_volumes(cx: &Context, node: &str) {
-    let mut warned = BTreeSet::new();
-    // An older netd has no register.
-    for copy in copies_on(cx, node).await.unwrap_or_default() {
-        for name in copy.services.union(&copy.left_by) {
-            let view = cx.client.get::<ServiceView>(&format!("/v1/services/{name}")).await;
-            // The service's own problem is the better warning, but only if it names this volume.
-            let trouble = view
-                .ok()
-                .and_then(|view| view.trouble())
-                .filter(|text| v0_4::mentions_volume(text, &copy.name));
-            let plain = || format!("the volume {} of {name} stays on {}", copy.name, copy.hostname);
-            stderr(&format!("warning: {}\n", trouble.unwrap_or_else(plain)));
-            warned.insert(name.clone());
-        }
-    }
-
-    // The list of volumes has no binds, but a slot can wait for one too.
-    let services = cx.client.list::<ServiceInfo>("/v1/services").await;
-    for info in services.map(|list| list.items).unwrap_or_default() {
-        let has_data_bind = info.service.spec.run().mounts.iter().any(task_data::is_data_bind);
-        if has_data_bind
-            && !warned.contains(&info.name)
-            && let Some(problem) = info.service.problem
-        {
-            stderr(&format!("warning: {problem}\n"));
-        }
     }
 }

@@ -8,7 +8,7 @@ use cluster::{files::TaskContext, volumes};
 use model::{
     EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{Assignment, DockerNetwork, EngineDescription, GenericResource, TaskDetails},
-    data_rules::may_hold_update,
+    data_rules::{DataRules, may_hold_update},
     intent::{ObjectKey, Service},
     replica_files::Expectation,
     spec::{DockerHealth, RestartBackoff},
@@ -74,8 +74,8 @@ fn build_task(me: NodeId, intent: &Intent, slot: &Slot<'_>, older_sharers: &BTre
     let mut details = build_details(&task);
     add_unnamed_volumes(&task, service, &mut details);
     details.expected_files = volumes::expected_files(intent, name, service, slot, me);
-    // Whatever this service's own policy is, it may fill the new directory of one under the strict rules.
-    details.records_origins = intent.fields.cluster.strict_protection && !run.mounts.is_empty();
+    // Whatever this service's own policy is, it may fill the new directory of one that stays with its data.
+    details.records_origins = DataRules::can_hold_in_full(&intent.fields.cluster) && !run.mounts.is_empty();
     details.data_writer = volumes::describe_writer(intent, name, service, slot, older_sharers);
 
     Assignment {

@@ -30,7 +30,7 @@ const CONCURRENT_REQUESTS: usize = 16;
 
 /// Lists the files for which the tasks of a service would wait if it were updated to `spec` now. It changes no service.
 ///
-/// Only the strict rules hold an update, so the list is empty under all others.
+/// Only the policy `stay` holds an update, so the list is empty under `move`.
 pub(crate) async fn list_file_waits(
     State(daemon): State<ApiState>,
     path: Path<String>,
@@ -44,7 +44,7 @@ pub(crate) async fn list_file_waits(
     };
 
     stay_all::complete_policy(&mut spec, Some(&stored.spec));
-    if DataRules::of(&intent, &spec) != DataRules::Strict {
+    if DataRules::of(&intent, &spec) != DataRules::Stay {
         return Ok(Answer(Vec::new()));
     }
     // A slot follows its new volume to another node only once the register has that copy.

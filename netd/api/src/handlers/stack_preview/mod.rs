@@ -10,7 +10,7 @@
 //! state machine or in `admission`, and the preview then has it too. A check that asks the nodes belongs in one of
 //! these routes below `POST /v1/services/NAME/`:
 //!
-//! - `preflight` gets the whole service before any write. It checks volumes, the nodes that `stay-all` needs, and that
+//! - `preflight` gets the whole service before any write. It checks volumes, the nodes that `stay` needs, and that
 //!   no port opens before its files. It also returns the guards that the service inherits.
 //! - `check` gets the service once its networks and secrets exist, and so not in a dry run. It checks images, binds,
 //!   the hosts' ports and the routes' secrets.

@@ -57,12 +57,10 @@ pub(crate) async fn register(
     Ok(Answer(copies))
 }
 
-/// Lists the tasks that run without their data, which is on another node, or beside a second writer.
+/// Lists the tasks that run without their data, which is on another node.
 pub(crate) async fn left_behind(State(daemon): State<ApiState>) -> Result<Answer<Vec<LeftBehind>>, Fail> {
     let intent = daemon.cluster()?.intent();
-    let mut notices = volumes::all_left_behind(&intent);
-    notices.extend(volumes::unguarded_writers(&intent));
-    Ok(Answer(notices))
+    Ok(Answer(volumes::all_left_behind(&intent)))
 }
 
 /// Records the node on which each replica of a service has its data.

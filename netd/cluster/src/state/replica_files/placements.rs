@@ -102,7 +102,7 @@ impl State {
             self.forget_removed_nodes(index);
         }
 
-        if before.cluster.strict_protection || intent.fields.cluster.strict_protection {
+        if DataRules::can_hold_in_full(&before.cluster) || DataRules::can_hold_in_full(&intent.fields.cluster) {
             let records = before.cluster.replica_files.diff(&intent.fields.cluster.replica_files);
             changed.extend(records.filter_map(|(_, old, new)| Some(&new.or(old)?.service)));
             // Most commands concern no files, and need no visit of the record.
@@ -334,7 +334,7 @@ fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesS
         }
         // Nothing holds this update, and a later change of the settings must not stop the task that it starts.
         (FilesState::Current, Some(new))
-            if DataRules::of(intent, &new.spec) != DataRules::Strict && !keeps_source(intent, entry, new) =>
+            if DataRules::of(intent, &new.spec) != DataRules::Stay && !keeps_source(intent, entry, new) =>
         {
             Some(FilesState::Left)
         }

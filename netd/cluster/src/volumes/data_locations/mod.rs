@@ -2,12 +2,12 @@
 //!
 //! The *register* in the Raft log lists the *copies* of each volume, one for each node, and the slots that use them. A
 //! slot goes to the copy that lists it. A slot without one may adopt a copy that something else has made, such as the
-//! same service under an earlier name. If that node cannot run the slot, the policies `stay` and `stay-all` make it
+//! same service under an earlier name. If that node cannot run the slot, the policy `stay` makes it
 //! wait, and `move` lets it start without its data.
 //!
 //! A slot's *data location* is the node whose copy lists it as a user.
 //!
-//! | the slot has | `move` | `stay`, `stay-all` |
+//! | the slot has | `move` | `stay` |
 //! |---|---|---|
 //! | a data location that can run it | goes there | goes there |
 //! | a data location that cannot | goes elsewhere, and the service names the copy | waits, and says why |
@@ -21,7 +21,7 @@
 //! gains no task by its claim. A copy attracts one new slot of a service. Further replicas spread, and each gets its
 //! node's volume of that name. A rebalance never moves a slot away from its recorded data.
 //!
-//! The copy of a bind attracts a new slot only with `stay-all`. The node with most of the slot's mounts then comes
+//! The copy of a bind attracts a new slot only with `stay`. The node with most of the slot's mounts then comes
 //! first, and next a copy of a service that may be this one under an earlier name. If that leaves the choice open, the
 //! slot waits until the user adds a constraint.
 //!
@@ -408,17 +408,21 @@ impl<'a> Seeder<'a> {
         self.narrow_adoptable(slot, &mut adoptable);
 
         // Release 0.4 has only `move` and `stay`, and ranks without `mounts_on_node` and `rename_likelihood`. Its logs
-        // must replay alike, so these two count only under `stay-all`.
-        let is_stay_all = stays_with_all(self.intent, &self.service.spec);
+        // must replay alike, so these two count only where the policy covers all data.
+        let covers_all_data = stays_with_all(self.intent, &self.service.spec);
         let copies_by_node = count_by_node(&adoptable);
 
         adoptable.sort_by_cached_key(|location| {
-            let mounts_on_node = if is_stay_all { copies_by_node[&location.node] } else { 0 };
+            let mounts_on_node = if covers_all_data {
+                copies_by_node[&location.node]
+            } else {
+                0
+            };
             AdoptionRank {
                 is_unconfirmed: location.copy.state != CopyState::Current,
                 is_unused: location.copy.users.is_empty(),
                 mounts_on_node: Reverse(mounts_on_node),
-                rename_likelihood: is_stay_all.then(|| self.rename_likelihood(location)),
+                rename_likelihood: covers_all_data.then(|| self.rename_likelihood(location)),
                 is_bind: is_bind(location.volume),
                 has_obstacle: self.obstacle(location.node).is_some(),
             }
@@ -492,7 +496,7 @@ impl<'a> Seeder<'a> {
             return false;
         }
 
-        // Every node may have a bind's path, so only `stay-all` takes a task's use of it as a sign of data. No command
+        // Every node may have a bind's path, so only a task's use of it is a sign of data. No command
         // forgets a bind, so a slot would wait for a removed node for ever.
         let bind_has_data = stays_with_all(self.intent, &self.service.spec)
             && !location.copy.users.is_empty()

@@ -68,7 +68,7 @@ impl<'a> Seeder<'a> {
         let mut candidates = Vec::from_iter(volumes.iter().flat_map(|volume| self.free_copies(slot, volume)));
         // The old task would stop for the move, and the new one would then wait. That ends once all files are released.
         let may_be_held = dropped.iter().any(Entry::is_protected);
-        if may_be_held && DataRules::of(self.intent, &self.service.spec) == DataRules::Strict {
+        if may_be_held && DataRules::of(self.intent, &self.service.spec) == DataRules::Stay {
             candidates.retain(|location| self.would_start_on(slot, location.node, &dropped));
         }
         (!candidates.is_empty()).then(|| self.adopt_first(slot, &candidates))

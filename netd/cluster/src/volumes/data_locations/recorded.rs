@@ -149,7 +149,7 @@ impl<'a> RecordedData<'a> {
 ///
 /// Only rule 2 ties it to a source that it has dropped, or to one that is named after the node.
 fn ties_replica_to_node(intent: &Intent, service: &Service, entry: &Entry<'_>) -> bool {
-    DataRules::of(intent, &service.spec) == DataRules::Strict
+    DataRules::of(intent, &service.spec) == DataRules::Stay
         || old_and_new_mounts(intent, &entry.replica.service, service, entry.replica.slot)
             .iter()
             .any(|mount| mount.source == entry.files.source)
@@ -493,7 +493,7 @@ impl<'a> Seeder<'a> {
         let [first, _second, ..] = alternatives else {
             return Ok(());
         };
-        let is_in_force = has_record(self.intent) && DataRules::of(self.intent, &self.service.spec) >= DataRules::Stay;
+        let is_in_force = has_record(self.intent) && DataRules::of(self.intent, &self.service.spec) != DataRules::Move;
         let all_qualify = alternatives
             .iter()
             .all(|location| has_user_with_number(location, slot) && !self.is_in_use(location.copy));

@@ -2,7 +2,9 @@
 //!
 //! These messages are part of the state, so their wording in an older format must not change.
 
-use model::{Name, intent::Availability, register::CopyState, replica_files::FilesState};
+use model::{
+    Name, data_rules::TWO_LEVELS_RELEASE, format, intent::Availability, register::CopyState, replica_files::FilesState,
+};
 
 use super::{DataLocation, Seeder, Slot};
 use crate::{
@@ -21,6 +23,10 @@ const AWAIT_NODE: &str = "it starts when that node is back; if the node is lost 
 const WITHOUT_BIND: &str = "to start without it, create that folder on the other nodes, then";
 
 impl Seeder<'_> {
+    fn has_wording_of_format_7(&self) -> bool {
+        format::of(self.intent) >= TWO_LEVELS_RELEASE
+    }
+
     /// Why a slot waits until the operator says which of the `candidates` has its files.
     pub(super) fn ask_for_constraint(&self, path: &str, candidates: &[&DataLocation<'_>], slots: usize) -> String {
         let places = Vec::from_iter(candidates.iter().map(|location| {
@@ -106,6 +112,8 @@ impl Seeder<'_> {
             let name = self.name;
             let activate = if is_unavailable {
                 format!("to run it there: netctl node activate {host}; ")
+            } else if !matches!(filter, Filter::Health) && self.has_wording_of_format_7() {
+                "let it run there; or, ".to_owned()
             } else {
                 await_node.to_owned()
             };
@@ -124,9 +132,15 @@ impl Seeder<'_> {
             && let Some((target, _)) = unnamed.find(|(_, unnamed)| unnamed.name == volume)
         {
             let name = self.name;
+            // A flag alone would be missing from the next cluster that the stack's file is deployed to.
+            let by_label = if self.has_wording_of_format_7() {
+                ", add the label netd.volumes=move, or run"
+            } else {
+                ""
+            };
             return format!(
                 "waits for {awaited}, which has its unnamed volume at {target} and {state}; {remedy}; \
-                 if that is only a cache: netctl service update {name} --volumes move"
+                 if that is only a cache{by_label}: netctl service update {name} --volumes move"
             );
         }
         format!("waits for {awaited}, which has its volume {volume} and {state}; {remedy}")

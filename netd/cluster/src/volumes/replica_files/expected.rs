@@ -191,13 +191,13 @@ impl Task<'_> {
     fn is_rule_2_in_force(&self, entry: &Entry<'_>) -> bool {
         match DataRules::of(self.intent, self.spec) {
             _ if !is_recorded(self.spec) => false,
-            DataRules::Strict => true,
-            DataRules::StayAll => {
+            DataRules::Stay => true,
+            DataRules::OfOlderFormat { covers_all_data: true } => {
                 // A kept volume is named after its service and slot, and a change of mode numbers the slots anew.
                 let is_of_other_service = entry.replica.service != *self.name || !entry.has_mode_of(self.spec);
                 is_of_other_service && entry.files.kept_for.as_deref() == Some(program_name(self.spec))
             }
-            DataRules::Move | DataRules::Stay => false,
+            DataRules::Move | DataRules::OfOlderFormat { .. } => false,
         }
     }
 

@@ -90,12 +90,11 @@ pub(crate) fn writes_files(intent: &Intent, name: &Name, spec: &ServiceSpec) -> 
         || unnamed::has_unnamed(intent, name, spec)
 }
 
-/// Whether the service's replicas wait for `source`. The cluster's setting `stay` covers no binds.
+/// Whether the service's replicas wait for `source`. Before format 7, the cluster's setting `stay` covers no binds.
 pub(crate) fn stays_with(intent: &Intent, spec: &ServiceSpec, source: &str) -> bool {
     match DataRules::of(intent, spec) {
         DataRules::Move => false,
-        DataRules::Stay => !is_bind(source) || spec.fields.volumes.is_some(),
-        DataRules::StayAll | DataRules::Strict => true,
+        rules => rules.covers_all_data() || !is_bind(source) || spec.fields.volumes.is_some(),
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use model::{
     Intent, Name, NodeId,
     api::{DataStore, TaskState},
-    data_rules::{Directory, is_gone},
+    data_rules::{DataRules, Directory, is_gone},
     directory_origin::has_written,
     replica_files::{DirectoryId, FilesState},
 };
@@ -109,8 +109,8 @@ impl FileQuestion {
         let is_taking_over = template.is_none() && is_taking_over(intent, entry, sharers);
         // Files that a sibling hands to the replica are its data even before it has started on them.
         let is_in_handover = is_taking_over || (entry.is_specified(intent) && was_left_by_sibling(entry, sharers));
-        // A node lists writers only under strict protection, and not for the volumes that netd keeps for an image.
-        let would_be_listed = intent.fields.cluster.strict_protection && files.kept_for.is_none();
+        // A node lists no writers for the volumes that netd keeps for an image.
+        let would_be_listed = DataRules::can_hold_in_full(&intent.fields.cluster) && files.kept_for.is_none();
 
         FileQuestion {
             service: replica.service.clone(),

@@ -53,7 +53,7 @@ pub fn refuse_held_update(intent: &Intent, node: NodeId, group: &Group) -> Resul
             && !files.is_global
             && (group.volumes.contains(&files.source) || contains_slot(&group.slots, &replica.service, replica.slot))
             && intent.holds(&replica.service, node, replica.slot)
-            && is_strict(intent, entry)
+            && has_all_rules(intent, entry)
             && !entry.is_specified(intent)
     });
     let Some(entry) = held else {
@@ -209,7 +209,7 @@ impl<'a> FilesToLeave<'a> {
             Some(found) if is_gone(found, entry.files.directory) => false,
             // A spool that is empty on both nodes loses nothing.
             Some(Some(found)) if found.is_empty => true,
-            _ => !is_strict(intent, entry),
+            _ => !has_all_rules(intent, entry),
         };
         if is_allowed {
             return Ok(());
@@ -233,9 +233,9 @@ fn is_awaited(intent: &Intent, entry: &Entry<'_>) -> bool {
     entry.has_held_files() && service.is_some_and(|service| stays_with(intent, &service.spec, &entry.files.source))
 }
 
-fn is_strict(intent: &Intent, entry: &Entry<'_>) -> bool {
+fn has_all_rules(intent: &Intent, entry: &Entry<'_>) -> bool {
     let service = entry.service(intent);
-    service.is_some_and(|service| DataRules::of(intent, &service.spec) == DataRules::Strict)
+    service.is_some_and(|service| DataRules::of(intent, &service.spec) == DataRules::Stay)
 }
 
 fn find_directory(data: &NodeData, entry: &Entry<'_>) -> Option<Directory> {

@@ -38,8 +38,8 @@ pub(super) struct PolicyFlags {
     /// Whether a task that must leave its node runs on while no other node can take it; default: keep.
     #[arg(long, value_name = "ACTION")]
     unplaced: Option<UnplacedArg>,
-    /// Whether a task waits for the node with its named volumes and binds (stay), also keeps its unnamed volumes and
-    /// those of its image (stay-all), or goes on elsewhere without the data (move); default: the cluster's setting volumes.
+    /// Whether a task keeps its volumes and binds, and waits for the node that has them (stay, or its other name
+    /// stay-all), or goes on elsewhere without the data (move); default: the cluster's setting volumes.
     #[arg(long, value_name = "POLICY")]
     volumes: Option<VolumesArg>,
     /// Let the tasks run beside another service that runs the same program on the same volume or bind mount; sets the

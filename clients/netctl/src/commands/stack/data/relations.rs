@@ -139,9 +139,7 @@ pub(in crate::commands::stack) fn note_renames(plan: &Plan<'_>, deployment: &Dep
             } else if always_waits {
                 format!("{name} does not start while {former} runs on the same data")
             } else {
-                format!(
-                    "{name} writes to the same data; it waits for {former} only with volumes=stay-all and protection=strict"
-                )
+                format!("with the policy stay, {name} does not start while {former} writes to the same data")
             };
             notes.push(format!(
                 "{former} has left the file, and {outcome}; if you have renamed the service, add --prune"

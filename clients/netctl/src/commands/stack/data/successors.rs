@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use model::{
     ApiError, Code, Name, NodeId, Outage, ServiceSpec,
-    api::{ClusterView, DataSearch, NodeHealth, NodeOutage, NodeView, RecordedCopy, SettingView},
+    api::{DataSearch, NodeHealth, NodeOutage, NodeView, RecordedCopy},
     data_rules::release_command,
     data_sharing::written_mounts,
     intent::Availability,
     register::CopyState,
-    spec::{Mount, Resources, VolumePolicy},
+    spec::{Mount, Resources},
 };
 use netd_client::Client;
 
@@ -23,14 +23,15 @@ use super::{
 };
 use crate::{
     CommandResult,
-    commands::stack::plan::{Plan, PlannedService, Planner},
+    commands::{
+        stack::plan::{Plan, PlannedService, Planner},
+        volume::{ClusterPolicy, REGISTER_WITH_BINDS},
+    },
     context::WaitArgs,
     interrupt,
     output::stderr,
     wait::{self, Poller},
 };
-
-const REGISTER_WITH_BINDS: &str = "/v1/volumes/register?binds=true";
 
 /// A volume or bind of a pruned service, and the mount of a new service that takes it over or replaces it.
 pub(super) struct Succession<'a> {
@@ -49,11 +50,11 @@ pub(in crate::commands::stack) async fn check_successors(netd: &Client, plan: &P
     }
 
     let register: Vec<RecordedCopy> = netd.get(REGISTER_WITH_BINDS).await?;
-    let settings = netd.get::<ClusterView>("/v1/cluster").await?.table;
+    let policy = ClusterPolicy::fetch(netd).await?;
     let mut successions = Vec::new();
     for copy in register.iter().filter(|copy| copy.state == CopyState::Current) {
         for planned in &created {
-            successions.extend(find_succession(plan, planned, copy, &settings));
+            successions.extend(find_succession(plan, planned, copy, policy));
         }
     }
 
@@ -170,16 +171,16 @@ fn find_succession<'a>(
     plan: &'a Plan<'_>,
     planned: &'a PlannedService<'_>,
     copy: &'a RecordedCopy,
-    settings: &[SettingView],
+    policy: ClusterPolicy,
 ) -> Option<Succession<'a>> {
     // Under `move`, the successor starts without a dead node. `wait_for_nodes_of_successors` covers a living one.
-    if !stays_with_files(settings, planned.spec()) {
+    if !policy.stays(planned.spec()) {
         return None;
     }
 
     // Unrelated services share paths, so a bind is a weak sign of a rename.
     let is_bind = matches!(Source::parse(&copy.name), Some(Source::Path(_)));
-    if is_bind && !forbids_empty_start(settings, planned.spec()) {
+    if is_bind && !policy.has_all_rules(planned.spec()) {
         return None;
     }
 
@@ -189,8 +190,8 @@ fn find_succession<'a>(
     let mount = find_written_mount(planned.spec(), &copy.name).or_else(|| {
         let old = find_written_mount(&former.service.spec, &copy.name)?;
         let new = written_mounts(planned.spec().run()).find(|new| new.target == old.target)?;
-        let would_wait = forbids_empty_start(settings, &former.service.spec)
-            && forbids_empty_start(settings, planned.spec())
+        let would_wait = policy.has_all_rules(&former.service.spec)
+            && policy.has_all_rules(planned.spec())
             && !may_get_files(plan, planned, old);
         would_wait.then_some(new)
     })?;
@@ -204,27 +205,6 @@ fn find_succession<'a>(
 
 fn find_written_mount<'a>(spec: &'a ServiceSpec, volume: &str) -> Option<&'a Mount> {
     written_mounts(spec.run()).find(|mount| names_volume(&mount.source, volume))
-}
-
-/// Whether the service is under `stay` or `stay-all`.
-fn stays_with_files(settings: &[SettingView], spec: &ServiceSpec) -> bool {
-    match spec.fields.volumes {
-        Some(policy) => policy == VolumePolicy::Stay,
-        None => is_set(settings, "volumes", "stay") || is_set(settings, "volumes", "stay-all"),
-    }
-}
-
-fn is_set(settings: &[SettingView], key: &str, value: &str) -> bool {
-    settings
-        .iter()
-        .any(|setting| setting.key == key && setting.value == value)
-}
-
-/// Whether the service is under `stay-all` with `protection=strict`.
-fn forbids_empty_start(settings: &[SettingView], spec: &ServiceSpec) -> bool {
-    let follows_cluster = spec.fields.volumes.is_none();
-    is_set(settings, "protection", "strict")
-        && (spec.fields.stay_all || (follows_cluster && is_set(settings, "volumes", "stay-all")))
 }
 
 /// Whether the new mount may be on a server, or another service takes the `old` one over. What a job or a sidecar writes

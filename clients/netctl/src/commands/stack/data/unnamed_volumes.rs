@@ -127,7 +127,7 @@ pub(super) fn note_unkept<'a>(
 fn data_loss_note(body: &Value, target: &str) -> String {
     format!(
         "the files in {target} of {} are in an unnamed volume, and are lost when its task is replaced; \
-         copy them to a named volume, or set the label netd.volumes: stay-all",
+         copy them to a named volume, or set the label netd.volumes: stay",
         name_of(body)
     )
 }

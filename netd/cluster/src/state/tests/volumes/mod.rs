@@ -5,9 +5,14 @@ mod homes;
 mod moves;
 mod replica_files;
 mod stay_all;
+mod upgrade_to_7;
 mod writers;
 
-use model::{intent::SlotSet, register::CopyState};
+use model::{
+    fields::{ClusterFields, ObjectPatch, Patch},
+    intent::SlotSet,
+    register::CopyState,
+};
 use serde_json::{Value, json};
 
 use super::*;
@@ -110,6 +115,24 @@ fn setting(log: &Log, key: &str, value: &str) -> Command {
     change.unwrap().command(&intent).unwrap()
 }
 
+/// Changes the cluster's fields in one command, without the checks of the settings.
+fn edit_cluster(log: &mut Log, edit: impl FnOnce(&mut ClusterFields)) {
+    let before = ClusterFields::clone(&log.state.intent.fields.cluster);
+    let mut after = before.clone();
+    edit(&mut after);
+    let patch = ObjectPatch::Cluster(Patch::between(&before, &after));
+    log.ok(Command::SetFields { patch, command: None });
+}
+
+/// Sets the fields that finishing the upgrade to format 7 sets, with the cluster's policy `volumes`.
+fn set_format_7(fields: &mut ClusterFields, volumes: &str) {
+    let stays = volumes == "stay";
+    fields.format = Some(model::Release(0, 7));
+    fields.strict_protection = true;
+    fields.volumes = stays.then_some(model::spec::VolumePolicy::Stay);
+    fields.stay_all = stays;
+}
+
 fn node_of(log: &Log, service: &str, slot: u32) -> Option<NodeId> {
     let placed = log.state.intent.placements.get(&name(service))?;
     placed
@@ -159,7 +182,7 @@ fn the_register_waits_for_format_4() {
     for command in &commands {
         assert_eq!(gate(&log, command).unwrap_err().hint, "netctl cluster upgrade --finish");
     }
-    log.ok(upgrade::finish(&log.state.intent(), &Facts::default(), N1, [].into()).unwrap());
+    log.ok(upgrade::tests::finish_command(&log.state.intent()));
     for command in &commands {
         gate(&log, command).unwrap();
     }

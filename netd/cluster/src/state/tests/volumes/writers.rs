@@ -1,4 +1,4 @@
-//! Two services on the same files: notices, confirmations, and shared storage.
+//! Two services on the same files: confirmations, and shared storage.
 
 use model::{EndpointId, EndpointRow, Release, Row, RowBody, RowKey, ServiceSpec, handover};
 
@@ -18,8 +18,7 @@ fn twins_on_shared_storage() -> Log {
 }
 
 fn add_twins(mut log: Log) -> Log {
-    set_format(&mut log, Release(0, 6));
-    set(&mut log, "volumes", "stay-all");
+    edit_cluster(&mut log, |fields| set_format_7(fields, "stay"));
     for service in ["db", "pg"] {
         log.ok(mounting(service, &["data"], json!({})));
         for (node, uses) in volumes::unrecorded_uses(&log.state.intent()) {
@@ -61,13 +60,14 @@ fn waiting(log: &Log, facts: &Facts) -> Vec<&'static str> {
 }
 
 #[test]
-fn twins_on_shared_storage_are_named_or_take_turns() {
+fn twins_on_shared_storage_take_turns_unless_they_may_move() {
     let mut log = twins_on_shared_storage();
+    set(&mut log, "volumes", "move");
     assert!(waiting(&log, &attached(&log, "db")).is_empty());
-    assert_eq!(volumes::unguarded_writers(&log.state.intent).len(), 1);
+    assert_eq!(volumes::find_rival_pairs(&log.state.intent), BTreeSet::new());
 
-    set(&mut log, "protection", "strict");
-    assert_eq!(volumes::unguarded_writers(&log.state.intent), []);
+    set(&mut log, "volumes", "stay");
+    assert_eq!(volumes::find_rival_pairs(&log.state.intent).len(), 1);
     assert_eq!(waiting(&log, &Facts::default()), ["pg"]);
     assert!(waiting(&log, &attached(&log, "pg")).contains(&"db"));
 
@@ -89,31 +89,8 @@ fn a_twin_that_has_ended_for_good_is_no_rival() {
         },
     };
     log.ok(end);
-    assert_eq!(volumes::unguarded_writers(&log.state.intent), []);
-
-    set(&mut log, "protection", "strict");
+    assert_eq!(volumes::find_rival_pairs(&log.state.intent), BTreeSet::new());
     assert!(waiting(&log, &Facts::default()).is_empty());
-}
-
-#[test]
-fn a_twin_outside_stacks_is_named_unless_it_waits() {
-    let mut log = Log::new(0);
-    log.ok(mounting("db", &["data"], json!({})));
-    log.ok(mounting("worker", &["data"], json!({"env": {"ROLE": "worker"}})));
-    log.ok(mounting("elsewhere", &["other"], json!({})));
-    assert_eq!(volumes::unguarded_writers(&log.state.intent), []);
-
-    // A restart changes no variable of the user.
-    log.ok(mounting("pg", &["data"], json!({"env": {ServiceSpec::RESTART: "7"}})));
-    let notices = volumes::unguarded_writers(&log.state.intent);
-    assert!(
-        notices[0].accepted && notices[0].message.starts_with("pg.1 runs beside db.1"),
-        "{notices:?}"
-    );
-
-    set_format(&mut log, Release(0, 5));
-    set(&mut log, "volumes", "stay-all");
-    assert_eq!(volumes::unguarded_writers(&log.state.intent), []);
 }
 
 #[test]
@@ -140,7 +117,6 @@ fn a_confirmation_keeps_the_target_of_a_rollback_from_format_6_on() {
 #[test]
 fn a_twin_that_waits_in_the_runner_does_not_hold_the_service_that_runs() {
     let mut log = add_twins(Log::new(0));
-    set(&mut log, "protection", "strict");
     let node = N1;
     let shared = model::data_rules::Directory {
         is_shared: true,
@@ -167,21 +143,18 @@ fn a_twin_that_waits_in_the_runner_does_not_hold_the_service_that_runs() {
 #[test]
 fn only_a_circle_of_updates_takes_slots_out_of_turn() {
     // `db` goes from the volume `left` to `right`, which `pg` leaves.
-    for (rules, is_shared, next_of_pg, expected) in [
-        ("strict", false, "left", 1),
-        ("strict", true, "left", 2),
-        ("strict", true, "third", 0),
-        // Twins outside stacks wait for each other only from `stay-all` on, and only on one node.
-        ("stay-all", true, "left", 1),
-        ("stay", true, "left", 0),
+    for (format, rules, is_shared, next_of_pg, expected) in [
+        (7, "stay", false, "left", 1),
+        (7, "stay", true, "left", 2),
+        (7, "stay", true, "third", 0),
+        (7, "move", true, "left", 0),
+        // In format 6, twins outside stacks wait for each other only with `stay-all`, and only on one node.
+        (6, "stay-all", true, "left", 1),
+        (6, "stay", true, "left", 0),
     ] {
-        let is_strict = rules == "strict";
         let mut log = Log::new(2);
-        set_format(&mut log, Release(0, 6));
-        set(&mut log, "volumes", if is_strict { "stay-all" } else { rules });
-        if is_strict {
-            set(&mut log, "protection", "strict");
-        }
+        set_format(&mut log, Release(0, format));
+        set(&mut log, "volumes", rules);
 
         for (service, old) in [("db", "left"), ("pg", "right")] {
             log.ok(mounting(service, &[old], json!({"replicas": 3})));
@@ -204,7 +177,11 @@ fn only_a_circle_of_updates_takes_slots_out_of_turn() {
 
         for service in ["db", "pg"] {
             let slots = volumes::slots_in_circle(&log.state.intent, &name(service));
-            assert_eq!(slots.len(), expected, "{service}: {rules}, {is_shared}, {next_of_pg}");
+            assert_eq!(
+                slots.len(),
+                expected,
+                "{service}: {format}, {rules}, {is_shared}, {next_of_pg}"
+            );
         }
 
         // A paused `pg` keeps its old tasks, so `db` would stop its own in vain.

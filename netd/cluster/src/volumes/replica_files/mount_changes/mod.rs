@@ -1,4 +1,4 @@
-//! Keeps a replica serving while an update that changes its mounts cannot go on. This needs strict protection.
+//! Keeps a replica serving while an update that changes its mounts cannot go on. This needs the policy `stay`.
 //!
 //! Such an update is *held* if its task would start empty, or if a *rival* has its new files: a twin, or the other side
 //! of a handover. Until the update has passed, the replica has a [`MountChange`], and the service's rollout keeps the
@@ -27,7 +27,7 @@ pub(crate) use rivals::OtherUsers;
 use super::{Entry, entries_of, is_recorded, mounts_by_spec, service_entries, stack_of};
 use crate::replica_record::{find_record, former_template};
 
-/// A replica under strict protection that has run on files.
+/// A replica under all rules for data that has run on files.
 pub(crate) struct Replica<'a> {
     intent: &'a Intent,
     record: &'a ReplicaFiles,
@@ -40,7 +40,7 @@ impl<'a> Replica<'a> {
     pub(crate) fn new(intent: &'a Intent, record: &'a ReplicaFiles) -> Option<Replica<'a>> {
         let home = current_entries(intent, record).last()?;
         let service = home.service(intent)?;
-        let is_protected = is_recorded(&service.spec) && DataRules::of(intent, &service.spec) == DataRules::Strict;
+        let is_protected = is_recorded(&service.spec) && DataRules::of(intent, &service.spec) == DataRules::Stay;
         is_protected.then_some(Replica {
             intent,
             record,

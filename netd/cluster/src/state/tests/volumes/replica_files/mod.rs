@@ -7,7 +7,7 @@ mod successors;
 
 use model::{
     STACK_LABEL, ServiceSpec,
-    data_rules::{Directory, NodeSources, check_files},
+    data_rules::{DataRules, Directory, NodeSources, check_files},
     replica_files::{DirectoryId, DirectoryWriter},
 };
 
@@ -43,12 +43,13 @@ fn release_of(service: &str, node: Option<NodeId>, source: Option<&str>) -> Comm
 }
 
 impl Cluster {
-    /// `rules` is a value of the setting `volumes`, or `strict`.
+    /// `rules` is `strict` for all rules in format 7, or else a value of the setting `volumes` in format 6.
     fn new(rules: &str) -> Cluster {
         let mut cluster = Cluster::before_upgrade(rules);
-        cluster.set_format(6);
         if rules == "strict" {
-            cluster.log.ok(setting(&cluster.log, "protection", "strict"));
+            edit_cluster(&mut cluster.log, |fields| set_format_7(fields, "stay"));
+        } else {
+            cluster.set_format(6);
         }
         cluster
     }
@@ -71,11 +72,7 @@ impl Cluster {
     }
 
     fn set_format(&mut self, minor: u32) {
-        let old = &*self.log.state.intent.fields.cluster;
-        let mut new = old.clone();
-        new.format = Some(model::Release(0, minor));
-        let patch = model::fields::ObjectPatch::Cluster(model::fields::Patch::between(old, &new));
-        self.log.ok(Command::SetFields { patch, command: None });
+        set_format(&mut self.log, model::Release(0, minor));
     }
 
     /// Creates or replaces a service. An update reaches no slot yet.
@@ -156,7 +153,7 @@ impl Cluster {
 
     /// Records the writers of a volume on all nodes that have it, as the search before a service's change does.
     fn report_writers(&mut self, volume: &str) {
-        if !self.log.state.intent.fields.cluster.strict_protection {
+        if !DataRules::can_hold_in_full(&self.log.state.intent.fields.cluster) {
             return;
         }
         for key in self.disks.keys().filter(|(_, source)| source == volume) {

@@ -94,7 +94,7 @@ fn a_release_of_stale_files_spares_the_latest_ones() {
         let mut cluster = Cluster::new("stay-all").with_db(store("stale"));
         cluster.update("db", store("data"));
         cluster.run();
-        cluster.log.ok(setting(&cluster.log, "protection", "strict"));
+        edit_cluster(&mut cluster.log, |fields| set_format_7(fields, "stay"));
         if waiter == "pg" {
             cluster.log.ok(remove_db());
         }

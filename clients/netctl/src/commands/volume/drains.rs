@@ -1,0 +1,159 @@
+//! Tells the user what a drain does to the services with data on the node.
+//!
+//! Failed requests are ignored here, since a missing warning must not fail the drain.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use model::{
+    ApiError, Name, ServiceSpec,
+    api::{RecordedCopy, ServiceInfo, ServiceView},
+    reasons::v0_4,
+    register::CopyState,
+    spec::Mode,
+};
+
+use super::{
+    ClusterPolicy, REGISTER_WITH_BINDS,
+    moves::{copies_on, node_view},
+};
+use crate::{context::Context, output::stderr};
+
+/// Warns of each service that would wait for `node` after its drain, and returns their names. Call it before the drain.
+pub(crate) async fn warn_of_stranded_replicas(cx: &Context, node: &str) -> BTreeSet<Name> {
+    let warnings = find_stranded(cx, node).await.unwrap_or_default();
+    for warning in warnings.values() {
+        stderr(&format!("warning: {warning}\n"));
+    }
+    warnings.into_keys().collect()
+}
+
+async fn find_stranded(cx: &Context, node: &str) -> Result<BTreeMap<Name, String>, ApiError> {
+    let node = node_view(cx, node).await?.id;
+    let mut copies: Vec<RecordedCopy> = cx.client.get(REGISTER_WITH_BINDS).await?;
+    copies.retain(|copy| copy.node == node && copy.state == CopyState::Current && !copy.services.is_empty());
+    if copies.is_empty() {
+        return Ok(BTreeMap::new());
+    }
+
+    let policy = ClusterPolicy::fetch(&cx.client).await?;
+    let services = cx.client.list::<ServiceInfo>("/v1/services").await?.items;
+    let warnings = services.into_iter().filter_map(|info| {
+        let warning = describe_stranding(&info.name, &info.service.spec, policy, &copies)?;
+        Some((info.name, warning))
+    });
+    Ok(warnings.collect())
+}
+
+/// Returns the warning for a service that stays with one of the `copies` on the drained node.
+fn describe_stranding(
+    name: &Name,
+    spec: &ServiceSpec,
+    policy: ClusterPolicy,
+    copies: &[RecordedCopy],
+) -> Option<String> {
+    let runs_replicas = spec.mode == Mode::Replicated && spec.job.is_none() && spec.replicas > 0;
+    if !runs_replicas || !policy.stays(spec) {
+        return None;
+    }
+
+    // A service that also has a named volume or a bind is no mere cache.
+    let used = copies.iter().filter(|copy| copy.services.contains(name));
+    let copy = used.min_by_key(|copy| copy.unnamed_target.is_some())?;
+    let source = &copy.name;
+    let host = &copy.hostname;
+
+    let activate = format!("it starts again after: netctl node activate {host}");
+    let take_along = format!("to take it along: netctl volume move {source} NODE");
+    let (data, remedies) = match &copy.unnamed_target {
+        Some(target) => (
+            format!("unnamed volume at {target}"),
+            format!("{activate}; {take_along}; if that is only a cache, add the label netd.volumes=move"),
+        ),
+        // netd copies no binds.
+        None if source.starts_with('/') => (format!("folder {source}"), activate),
+        None => (format!("volume {source}"), format!("{activate}; {take_along}")),
+    };
+    Some(format!(
+        "a replica of {name} will stop and wait for {host}, which has its {data}; {remedies}"
+    ))
+}
+
+/// Warns of the volumes that stay on a drained node, and says what their services do without them.
+///
+/// It leaves out the `stranded` services, of which the user knows already.
+pub(crate) async fn warn_of_kept_volumes(cx: &Context, node: &str, stranded: &BTreeSet<Name>) {
+    // An older netd has no register.
+    for copy in copies_on(cx, node).await.unwrap_or_default() {
+        for name in copy
+            .services
+            .union(&copy.left_by)
+            .filter(|name| !stranded.contains(*name))
+        {
+            let view = cx.client.get::<ServiceView>(&format!("/v1/services/{name}")).await;
+            // The service's own problem is the better warning, but only if it names this volume.
+            let trouble = view
+                .ok()
+                .and_then(|view| view.trouble())
+                .filter(|text| v0_4::mentions_volume(text, &copy.name));
+            let plain = || format!("the volume {} of {name} stays on {}", copy.name, copy.hostname);
+            stderr(&format!("warning: {}\n", trouble.unwrap_or_else(plain)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_drain_names_each_replica_that_will_wait_and_the_safe_remedy_first() {
+        let copy = |name: &str, unnamed_target: Option<&str>| RecordedCopy {
+            name: name.to_owned(),
+            node: model::NodeId(2),
+            hostname: "n2".to_owned(),
+            state: CopyState::Current,
+            services: ["db".parse().unwrap()].into(),
+            left_by: BTreeSet::new(),
+            former_users: None,
+            unnamed_target: unnamed_target.map(str::to_owned),
+        };
+        let named = || copy("data", None);
+        let unnamed = || copy("db_9ztnk37i_1", Some("/data"));
+
+        for (stays_by_default, spec, copies, ending) in [
+            (true, json!({}), vec![named()], Some("volume move data NODE")),
+            (true, json!({}), vec![unnamed()], Some("label netd.volumes=move")),
+            (true, json!({}), vec![unnamed(), named()], Some("volume move data NODE")),
+            (true, json!({}), vec![copy("/srv/db", None)], Some("node activate n2")),
+            (
+                false,
+                json!({"volumes": "stay"}),
+                vec![named()],
+                Some("volume move data NODE"),
+            ),
+            (false, json!({}), vec![named()], None),
+            (true, json!({"volumes": "move"}), vec![named()], None),
+            (true, json!({"replicas": 0}), vec![named()], None),
+            (true, json!({"mode": "global"}), vec![named()], None),
+            (true, json!({}), vec![], None),
+        ] {
+            let policy = ClusterPolicy {
+                stays_by_default,
+                has_two_levels: true,
+            };
+            let parsed = serde_json::from_value(spec.clone()).unwrap();
+            let warning = describe_stranding(&"db".parse().unwrap(), &parsed, policy, &copies);
+
+            assert_eq!(warning.is_some(), ending.is_some(), "{spec}: {warning:?}");
+            if let Some((warning, ending)) = warning.zip(ending) {
+                let (_, commands) = warning.split_once("netctl ").unwrap();
+                assert!(
+                    commands.starts_with("node activate n2") && warning.ends_with(ending),
+                    "{warning}"
+                );
+            }
+        }
+    }
+}
