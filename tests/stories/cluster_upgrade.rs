@@ -7,7 +7,57 @@ use serde_json::{Value, json};
 use tests::managers::{SETTLED, http};
 use tests::{in_lab, inspect_service, status};
 
-const FINISH: &str = "cluster upgrade --finish";
+const REMINDER: &str = "cluster upgrade --finish";
+/// The lab's kernel has no WireGuard.
+const FINISH: &str = "cluster upgrade --finish --set encryption=off";
+
+#[test]
+fn finishing_lists_who_will_notice_and_then_turns_the_protections_on() {
+    in_lab("protections", 3, |lab| {
+        lab.form_cluster_with("--set format=0.6 --set volumes=move --set worker-access=operate")?;
+        let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
+        n1.netctl("service create db --mount type=volume,source=rows,target=/mnt -- sleep 600")?
+            .ok()?;
+        n1.netctl("network create app")?.ok()?;
+        n1.netctl("service create own --network app")?.ok()?;
+        let netns = n3.make_netns("box")?;
+        n3.netctl(&format!("endpoint add box --netns {netns} --network app --service own"))?
+            .ok()?;
+        let settings = || anyhow::Ok(n1.netctl("cluster inspect -o json")?.json::<Value>()?["table"].take());
+
+        let reminder = n2.netctl("status")?.stdout;
+        for risk in ["without its data", "root on a worker", "does not encrypt", REMINDER] {
+            ensure!(reminder.contains(risk), "{risk}: {reminder}");
+        }
+        let list = n2.netctl("cluster upgrade")?.ok()?.stdout;
+        for (subject, way) in [
+            ("db will", "netd.volumes=move"),
+            ("n2: a worker will be confined", "--access operate"),
+            ("n3 keeps the access operate", "attached by hand"),
+            ("n1, n2, n3", "--set encryption=off"),
+        ] {
+            let is_listed = list.lines().any(|line| line.contains(subject) && line.contains(way));
+            ensure!(is_listed, "{subject}: {list}");
+        }
+
+        let before = settings()?;
+        let refused = n1.netctl(REMINDER)?;
+        ensure!(refused.code == 1 && refused.stderr.contains(FINISH), "{refused:?}");
+        ensure!(settings()? == before, "a refused finish has changed a setting");
+
+        let finished = n1.netctl(FINISH)?.ok()?.stdout;
+        ensure!(finished.contains("n3 keeps the access operate"), "{finished}");
+        ensure!(setting(&settings()?, "volumes") == Some("stay"));
+        ensure!(!n2.netctl("network create x")?.success(), "n2 is not confined");
+        n3.netctl("network create x")?.ok()?;
+
+        n1.netctl("cluster update volumes=move")?.ok()?;
+        let chosen = settings()?;
+        ensure!(n1.netctl(REMINDER)?.ok()?.stdout.contains("already"));
+        ensure!(settings()? == chosen, "a repeated finish has undone a choice");
+        Ok(())
+    });
+}
 
 #[test]
 fn only_the_operator_raises_the_format() {
@@ -16,11 +66,11 @@ fn only_the_operator_raises_the_format() {
         let n1 = lab.host("n1")?;
         let n2 = lab.host("n2")?;
         eventually("a reminder that is no failure", SETTLED, || {
-            Ok(n2.netctl("status")?.ok()?.stdout.contains(FINISH))
+            Ok(n2.netctl("status")?.ok()?.stdout.contains(REMINDER))
         })?;
         let newer = "service create new --behaviour swarm";
         let refused = n1.netctl(newer)?;
-        ensure!(refused.code == 1 && refused.stderr.contains(FINISH), "{refused:?}");
+        ensure!(refused.code == 1 && refused.stderr.contains(REMINDER), "{refused:?}");
         ensure!(put_as_older_client(n1, "before")?.is_none());
 
         n2.stop_netd()?;
@@ -33,7 +83,7 @@ fn only_the_operator_raises_the_format() {
         n1.sees_ready(2, SETTLED)?;
         n1.netctl(FINISH)?.ok()?;
         ensure!(n1.netctl(FINISH)?.ok()?.stdout.contains("already"));
-        ensure!(!n1.netctl("status")?.stdout.contains(FINISH));
+        ensure!(!n1.netctl("status")?.stdout.contains(REMINDER));
 
         n1.netctl(newer)?.ok()?;
         ensure!(put_as_older_client(n1, "before")?.is_none(), "a repeat has changed it");
@@ -72,6 +122,10 @@ fn an_older_format_keeps_its_features_and_one_step_finishes_all_upgrades() {
     }
 }
 
+fn setting<'a>(table: &'a Value, key: &str) -> Option<&'a str> {
+    table.as_array()?.iter().find(|row| row["key"] == key)?["value"].as_str()
+}
+
 /// Creates a service as Docker's API of 0.3 does. Returns the stored field.
 fn put_as_older_client(host: &Host, name: &str) -> anyhow::Result<Option<Behaviour>> {
     put_with_both_flags(
@@ -103,7 +157,7 @@ fn a_new_cluster_needs_no_step_and_takes_two_flags_for_what_they_say() {
     in_lab("no-step", 1, |lab| {
         lab.form_cluster()?;
         let n1 = lab.host("n1")?;
-        ensure!(status(n1)?.problems.is_empty() && !n1.netctl("status")?.stdout.contains(FINISH));
+        ensure!(status(n1)?.problems.is_empty() && !n1.netctl("status")?.stdout.contains(REMINDER));
         n1.netctl("service create db")?.ok()?;
         put_with_both_flags(n1, "web", json!({"command": ["sleep", "600"]}))?;
         let lookup = || anyhow::Ok(n1.netctl("exec web.1 -- getent hosts db")?.code);

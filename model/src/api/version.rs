@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Version of the API. The second number grows with each release that adds to `/v1`; release 0.1 has `1.0`.
-pub const API_VERSION: &str = "1.5";
+pub const API_VERSION: &str = "1.6";
 
 /// Header of every answer: the release of netd.
 pub const VERSION_HEADER: &str = "netd-version";

@@ -6,7 +6,7 @@
 use cluster::rows::names::NameCheck;
 use model::{
     ApiError, EndpointRow, EndpointState, Intent, Mac, Name, NodeId,
-    api::worker_access::confined,
+    api::{CallerRole, worker_access::confined},
     problem::{Cause, Explain, Problem},
     row::{Aliases, EndpointExtras},
 };
@@ -60,6 +60,29 @@ pub(crate) fn check_aliases(
 }
 
 impl Agent {
+    /// Names something on this node for which a worker needs the access `operate`, if there is any.
+    pub fn find_need_for_operate(&self) -> Option<String> {
+        if self.tasks.runners().has_other_than_netd_run() {
+            return Some("another runner".to_owned());
+        }
+
+        let mut confining = (*self.intent()).clone();
+        confining.fields.cluster.worker_access = Some(CallerRole::Read);
+        let names = NameCheck::default();
+        self.endpoints().all().iter().find_map(|(id, endpoint)| {
+            if endpoint.runner.is_some() {
+                Some("another runner".to_owned())
+            } else if endpoint.attachment.is_some() {
+                Some("containers that were attached by CNI".to_owned())
+            } else if endpoint.service.is_some() && endpoint.slot.is_none() {
+                Some("backends that were attached by hand".to_owned())
+            } else {
+                let refusal = check_aliases(&confining, &names, self.me, endpoint, &endpoint.extras.aliases).err();
+                refusal.map(|_| format!("the endpoint {id}, with a name that a confined worker may not announce"))
+            }
+        })
+    }
+
     /// Lists the host name, backends and aliases that this node announces, and that its peers ignore.
     pub(crate) fn confinement_problems(&self) -> Vec<Problem> {
         let intent = self.intent();

@@ -136,6 +136,13 @@ impl Runners {
         self.states.borrow().values().any(|state| state.connections > 0)
     }
 
+    /// Whether a runner with a name of its own is connected, or may be restarting.
+    pub(crate) fn has_other_than_netd_run(&self) -> bool {
+        let states = self.states.borrow();
+        let mut named = states.iter().filter(|(runner, _)| runner.is_some());
+        named.any(|(_, state)| !state.is_missing(Instant::now()))
+    }
+
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let states = self.states.borrow();
         let all = states

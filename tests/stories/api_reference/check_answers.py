@@ -182,6 +182,7 @@ def read_everything():
             nodes/@1 nodes/n1/tasks networks services services/web/tasks tasks endpoints endpoints/web.1
             watch?resource=assignments&runner=mine watch?resource=nodes watch?resource=endpoints
             flows flows/local?service=web metrics encryption cluster/encryption cluster/upgrade volumes volumes/local
+            cluster/upgrade/preview
             datapath cluster/outages cluster/bypassed-rules collisions cluster/collisions images images/local https https/proxy
             watch/task-history watch/jobs watch/secrets watch/configs?revisions=true
             watch/services watch/networks watch/nodes watch/tasks watch/endpoints watch/events""".split():

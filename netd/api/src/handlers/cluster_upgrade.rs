@@ -1,25 +1,39 @@
 //! Handles `/v1/cluster/upgrade`, the last step of a rolling upgrade.
 //!
-//! A cluster keeps the previous release's data format until an administrator finishes the upgrade. After that,
-//! older releases can no longer run in it.
+//! A cluster keeps the previous release's data format and defaults until an administrator finishes the upgrade. After
+//! that, older releases can no longer run in it. [`cluster::upgrade::Finish`] decides what changes.
+
+use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{Extension, extract::State};
-use cluster::{state::Applied, upgrade};
+use cluster::{
+    state::{Applied, Command},
+    upgrade::{self, Finish, Readiness},
+};
+use kernel::firewall::foreign_chains::{self, FinalDrop};
 use model::{
-    ApiError, Intent, Release,
-    api::{ChangeAnswer, UpgradeView},
+    ApiError, Intent, NodeId,
+    api::{ChangeAnswer, FinishUpgrade, UpgradePreview, UpgradeView},
     format::{self, CURRENT},
 };
+use netd_leader::volumes::stay_all;
+use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Condition};
 use netd_peer::{Caller, NodeCall};
+use serde::Serialize;
 
 use crate::{
     ApiState,
     forward::change::commit,
-    http::answer::{Answer, Fail},
+    http::{
+        answer::{Answer, Fail},
+        body::Body,
+    },
 };
 
-const PATH: &str = "/v1/cluster/upgrade";
+/// The route by which the leader asks a node for its [`Readiness`]. An answer also proves that the node runs this
+/// release, so the next release needs another path.
+pub(crate) const READINESS_PATH: &str = "/internal/readiness-for-0.7";
 
 /// Shows this node's release, and the nodes that the upgrade still waits for.
 pub(crate) async fn inspect(State(daemon): State<ApiState>) -> Result<Answer<UpgradeView>, Fail> {
@@ -27,42 +41,132 @@ pub(crate) async fn inspect(State(daemon): State<ApiState>) -> Result<Answer<Upg
     Ok(Answer(upgrade::view(&member.intent(), &member.facts(), member.me)))
 }
 
-/// Raises the cluster's format to that of this release, if every node runs it.
+/// Lists the services and nodes that will notice the end of the upgrade. Changes nothing.
+pub(crate) async fn preview(
+    State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Answer<UpgradePreview>, Fail> {
+    let member = daemon.cluster()?;
+    let intent = member.intent();
+    if format::of(&intent) >= CURRENT {
+        return Ok(Answer(UpgradePreview::default()));
+    }
+
+    let nodes = ask_all_nodes(&daemon, &caller, &member, &intent).await?;
+    let finish = Finish::plan(&intent, &nodes, BTreeMap::new())?;
+    let mut notices = stay_all::list_notices(&daemon, &finish.fields).await?;
+    notices.extend(finish.operating_workers.values().cloned());
+    notices.extend(finish.notices.iter().cloned());
+    if let Err(refusal) = finish.check() {
+        notices.push(format!("{}; {}", refusal.message, refusal.hint.replace('\n', "; ")));
+    }
+    Ok(Answer(UpgradePreview { notices }))
+}
+
+/// Raises the cluster's format to that of this release if every node runs it, and turns the protections on.
 pub(crate) async fn finish(
     State(daemon): State<ApiState>,
     Extension(caller): Extension<Caller>,
+    Body(FinishUpgrade { set }): Body<FinishUpgrade>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let member = daemon.cluster()?;
-    let prepare = async {
-        let intent = member.intent();
-        let older_sharers = member.tasks().older_sharers(&intent);
-        let command = upgrade::finish(&intent, &member.facts(), member.me, older_sharers)?;
-        if format::of(&intent) < CURRENT {
-            verify_all_upgraded(&daemon, &caller, &intent).await?;
-        }
-        Ok(command)
+    let intent = member.intent();
+    let is_unfinished = format::of(&intent) < CURRENT;
+    let nodes = if is_unfinished {
+        ask_all_nodes(&daemon, &caller, &member, &intent).await?
+    } else {
+        BTreeMap::new()
     };
-    let Changed { revision, applied, .. } = commit(&member, &Condition::None, prepare).await?;
+    let finish = Finish::plan(&intent, &nodes, set)?;
+    finish.check()?;
 
-    let message = match applied {
+    stay_all::prepare_cluster(&daemon, &finish.fields).await?;
+    propose_all(&member, finish.access_commands()).await?;
+    let command = finish.command(&intent, member.tasks().older_sharers(&intent));
+    let Changed { revision, applied, .. } = commit(&member, &Condition::None, async { Ok(command) }).await?;
+
+    let mut lines = vec![match applied {
         Applied::Unchanged => format!("the cluster has the format of {CURRENT} already"),
         _ => format!("the upgrade to {CURRENT} is finished; older releases can no longer run in this cluster"),
-    };
+    }];
+    lines.extend(finish.operating_workers.into_values());
+    if finish.fields.encryption && !intent.fields.wants_encryption() {
+        let port = intent.fields.encryption_port();
+        lines.push(format!(
+            "traffic is encrypted once all nodes reach each other on {port}/udp; to check that: netctl status"
+        ));
+    }
+    let message = lines.join("\n");
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
-/// Asks every node for its release, and fails if one is older or silent.
+/// The handler of [`READINESS_PATH`].
+pub(crate) async fn readiness(State(daemon): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
+    let member = daemon.cluster()?;
+    let final_drop = netd_sync::spawn_blocking(foreign_chains::find_pending_final_drop)
+        .await
+        .map_err(|e| ApiError::internal("reading DOCKER-USER", e))?
+        .map_err(|e| ApiError::internal("reading DOCKER-USER", e))?;
+
+    Ok(Answer(Readiness {
+        tunnel: netd_agent::encryption::observe_abilities(&member.addresses()).await?,
+        needs_operate_for: member.find_need_for_operate(),
+        firewall_notice: final_drop.map(describe_final_drop),
+    }))
+}
+
+fn describe_final_drop(final_drop: FinalDrop) -> String {
+    let mut notice =
+        "the last DROP in DOCKER-USER will close published ports to all clients that the chain does not accept"
+            .to_owned();
+    if final_drop.stops_tasks {
+        notice += &format!(
+            ", and stop the tasks' own connections; to exempt the tasks: {}",
+            FinalDrop::REMEDY
+        );
+    }
+    notice
+}
+
+/// Asks every node what finishing means for it, and fails if one is older or silent.
 ///
 /// Gossip is not enough for a step that cannot be undone: it takes seconds to miss a node that has stopped,
 /// perhaps for a downgrade.
-async fn verify_all_upgraded(daemon: &ApiState, caller: &Caller, intent: &Intent) -> Result<(), ApiError> {
-    let nodes = intent.nodes.keys().copied().collect();
-    let answers = NodeCall::get(daemon, caller, PATH).on_each::<UpgradeView>(nodes).await;
+async fn ask_all_nodes(
+    daemon: &ApiState,
+    caller: &Caller,
+    member: &ClusterMember,
+    intent: &Intent,
+) -> Result<BTreeMap<NodeId, Readiness>, ApiError> {
+    upgrade::refuse_obstacles(upgrade::view(intent, &member.facts(), member.me).waits_for)?;
 
-    let obstacles = intent.nodes.iter().filter_map(|(id, node)| match answers.get(id)? {
-        Ok(view) if Release::read(&view.release) >= Some(CURRENT) => None,
-        Ok(view) => Some(format!("{} runs {}", node.hostname, view.release)),
-        Err(e) => Some(format!("{} does not answer ({})", node.hostname, e.message)),
-    });
-    upgrade::refuse_obstacles(obstacles.collect())
+    let nodes = intent.nodes.keys().copied().collect();
+    let answers = NodeCall::get(daemon, caller, READINESS_PATH).on_each(nodes).await;
+    let mut ready = BTreeMap::new();
+    let mut obstacles = Vec::new();
+    for (id, answer) in answers {
+        match answer {
+            Ok(readiness) => drop(ready.insert(id, readiness)),
+            Err(e) => obstacles.push(format!(
+                "{} does not answer ({})",
+                intent.nodes[&id].hostname, e.message
+            )),
+        }
+    }
+    upgrade::refuse_obstacles(obstacles)?;
+    Ok(ready)
+}
+
+/// Proposes `commands` in turn. The client's request id is task-local, and spawning keeps them from using it.
+async fn propose_all(member: &Arc<ClusterMember>, commands: Vec<Command>) -> Result<(), ApiError> {
+    let manager = member.manager()?;
+    let proposals = async move {
+        for command in commands {
+            manager.propose(command).await?;
+        }
+        Ok(())
+    };
+    netd_sync::spawn(proposals)
+        .await
+        .map_err(|e| ApiError::internal("giving workers their access", e))?
 }

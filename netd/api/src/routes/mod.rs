@@ -84,6 +84,9 @@ const FEATURES: &[(&str, &str, &[&str])] = &[
     ("1.5", "0.6", &[
         "guards", "volume-release", "awaited-nodes", "problem-details", "stack-preview",
     ]),
+    ("1.6", "0.7", &[
+        "upgrade-preview",
+    ]),
 ];
 
 /// Lists the public routes. The columns are: request, answering node, required role, handler and summary.
@@ -106,7 +109,7 @@ fn socket_routes() -> Vec<Route> {
         route("PUT /v1/log-level", Here, Administer, diagnosis::set_log_level, "Change the log level").on_any_node(),
         route("GET /v1/datapath", Here, Read, datapath::choice, "This node's data path, and why").on_any_node(),
         route("GET /v1/cluster/outages", Here, Read, diagnosis::outages, "Nodes that lack netd or netd-run"),
-        route("GET /v1/cluster/bypassed-rules", Reports, Read, datapath::bypassed, "Hosts' rules that eBPF bypasses"),
+        route("GET /v1/cluster/bypassed-rules", Reports, Read, datapath::bypassed, "Forwarding rules of the hosts with eBPF"),
         route("GET /v1/collisions", Here, Read, datapath::collisions, "Outside machines in subnets").on_any_node(),
         route("GET /v1/cluster/collisions", Reports, Read, datapath::all_collisions, "All nodes' collisions"),
         route("GET /v1/doctor", Here, Read, doctor::examine, "Check the hosts and the network between them"),
@@ -138,7 +141,9 @@ fn socket_routes() -> Vec<Route> {
         route("GET /v1/cluster", View, Read, settings::inspect, "Settings of the cluster"),
         route("POST /v1/cluster/update", Leader(ConfirmedBySetting), Administer, settings::update, "Change settings"),
         route("GET /v1/cluster/upgrade", Here, Read, cluster_upgrade::inspect, "State of an upgrade").on_any_node(),
-        route("POST /v1/cluster/upgrade", Leader(Assumed), Administer, cluster_upgrade::finish, "Finish an upgrade"),
+        route("GET /v1/cluster/upgrade/preview", Leader(Assumed), Read, cluster_upgrade::preview,
+            "Who will notice the end of an upgrade"),
+        route("POST /v1/cluster/upgrade", Leader(Confirmed), Administer, cluster_upgrade::finish, "Finish an upgrade"),
         route("GET /v1/cluster/encryption", Reports, Read, encryption::progress, "Progress of a switch of encryption"),
         route("GET /v1/encryption", Here, Read, encryption::local, "This node's encrypted tunnels").on_any_node(),
         route("POST /v1/trace", Here, Operate, trace::trace, "Send a probe and follow it"),
@@ -318,6 +323,7 @@ fn internal_routes() -> Vec<(&'static str, AnsweredBy, MethodRouter<ApiState>)> 
         (task_files::PATH, AnyManager, get(task_files::for_node)),
         (worker_access::PATH, AnyManager, get(worker_access::get)),
         (feed::TASK_CHANGES, Reports, get(feed::handlers::task_changes)),
+        (cluster_upgrade::READINESS_PATH, Here, get(cluster_upgrade::readiness)),
         (doctor::step::PATH, Here, post(doctor::step::perform)),
         (https_traffic::LOCAL_LOG_PATH, Here, post(https_traffic::local_log)),
         (
@@ -398,6 +404,7 @@ mod tests {
             [
                 "POST /v1/cluster/transfer: Confirmed",
                 "POST /v1/cluster/update: ConfirmedBySetting",
+                "POST /v1/cluster/upgrade: Confirmed",
                 "POST /v1/nodes/{id}/rekey: Confirmed",
                 "DELETE /v1/addresses/{address}: Confirmed",
                 "PUT /v1/addresses/{address}: Confirmed",

@@ -258,7 +258,7 @@ fn a_field_waits_for_the_format_of_its_release() {
     assert!(gate(&log, &of_0_3).is_ok());
     assert_eq!(gate(&log, &of_0_4).unwrap_err().hint, "netctl cluster upgrade --finish");
 
-    let finish = upgrade::finish(&log.state.intent(), &Facts::default(), NodeId(1), [].into()).unwrap();
+    let finish = upgrade::tests::finish_command(&log.state.intent());
     assert!(gate(&log, &finish).is_ok());
     log.ok(finish);
     assert!(gate(&log, &of_0_4).is_ok());
