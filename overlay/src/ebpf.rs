@@ -39,9 +39,7 @@ pub fn wanted_objects(desired: &DesiredOverlay, abilities: Abilities) -> WantedO
         nat64::add_translator(&mut objects.host, abilities);
         crate::ipvs::route_marked_replies(&mut objects.host, node);
     }
-    if desired.filters_ports {
-        ebpf_filter::add_veth(&mut objects.host, abilities);
-    }
+    ebpf_filter::add_veth(&mut objects.host, abilities);
     ebpf_exit::add_exit(&mut objects.host, &desired.egress, node, abilities);
     vpn_routes::add_routes(&mut objects.host, node, &desired.protection);
     for kind in desired.protection.receiving() {
@@ -76,11 +74,10 @@ pub fn packet_filter(desired: &DesiredOverlay) -> Option<Filter> {
         pools: IpNet::aggregate(&desired.networks.values().flat_map(OverlayNetwork::subnets).collect()),
         claimed: desired.aggregate_claimed_prefixes(),
         outside: IpNet::aggregate(&with_outside_access.flat_map(OverlayNetwork::subnets).collect()),
-        tunnel: Some((node.vtep, node.vxlan_port)),
+        tunnel: desired.protection.guarded_tunnel(node),
         tunnel_device: desired.protection.device.clone(),
-        untracked_wireguard: desired.protection.untracked,
+        untracked_wireguard: desired.protection.untracked.map(|untracked| (node.vtep, untracked)),
         nat64: desired.nat64,
-        filters_ports: desired.filters_ports,
         foreign_devices: named_like_veths.cloned().collect(),
     })
 }

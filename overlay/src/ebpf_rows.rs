@@ -211,7 +211,7 @@ fn node_config(desired: &DesiredOverlay, node: &OverlayNode, observed: &Observed
     }
     if protection.device.is_some() {
         flags |= CFG_ONE_DEVICE;
-        if protection.vpn.is_some() {
+        if protection.vpn.is_some() && !protection.gives_port_to_wireguard(node.vxlan_port) {
             flags |= CFG_VPN_ONLY;
         }
     }

@@ -283,12 +283,10 @@ pub struct Filter {
     pub tunnel: Option<(IpAddr, u16)>,
     /// The only device that carries packets for that port.
     pub tunnel_device: Option<String>,
-    /// The packets of WireGuard that are exempt from conntrack too.
-    pub untracked_wireguard: Option<crate::UntrackedWireguard>,
+    /// The data-path address, and those of WireGuard's packets that are exempt from conntrack too.
+    pub untracked_wireguard: Option<(IpAddr, crate::UntrackedWireguard)>,
     /// Whether new flows may enter the translator, whose own table judges them.
     pub nat64: bool,
-    /// Whether new flows may enter the veth of filtered ports.
-    pub filters_ports: bool,
     /// The host's own devices whose names begin like those of tasks' veths.
     pub foreign_devices: BTreeSet<String>,
 }

@@ -33,8 +33,7 @@ pub(crate) fn build(filter: &Filter) -> NftTable {
         port,
         device: filter.tunnel_device.clone(),
     });
-    let wireguard = filter.tunnel.zip(filter.untracked_wireguard);
-    let wireguard = wireguard.map(|((address, _), untracked)| WireguardRules {
+    let wireguard = filter.untracked_wireguard.map(|(address, untracked)| WireguardRules {
         address,
         port: untracked.port,
         only_udp_length: untracked.only_udp_length,
@@ -50,7 +49,7 @@ pub(crate) fn build(filter: &Filter) -> NftTable {
             outside: filter.outside.clone(),
         },
         nat64_device: filter.nat64.then(|| names::NAT64.to_owned()),
-        filter_device: filter.filters_ports.then(|| names::FILTER.to_owned()),
+        filter_device: names::FILTER.to_owned(),
     };
     rules.table()
 }

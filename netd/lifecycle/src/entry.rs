@@ -46,6 +46,7 @@ impl Daemon {
             gossip: config.cluster.gossip_port,
             vxlan: extra.vxlan,
             sandboxes: config.netns_dir(),
+            wireguard_namespace: config.tunnel_namespace(),
         };
         netd_sync::spawn_blocking(move || address::check_ports_free(&ports))
             .await

@@ -28,10 +28,12 @@ pub struct RequiredPorts {
     pub rpc: Option<SocketAddr>,
     /// Gossip (TCP and UDP) on all addresses.
     pub gossip: u16,
-    /// VXLAN (UDP), when the cluster's port is known.
+    /// The tunnel (UDP), when the cluster's `data-path-port` is known.
     pub vxlan: Option<u16>,
     /// Directory of the networks' namespaces, which hold the VXLAN devices of the IPVS data path.
     pub sandboxes: PathBuf,
+    /// The namespace of netd's WireGuard device. If an earlier membership has left it, that device may hold the port.
+    pub wireguard_namespace: PathBuf,
 }
 
 /// A required port that another program holds.
@@ -67,6 +69,7 @@ pub fn check_ports_free(ports: &RequiredPorts) -> Result<(), ApiError> {
     }
 
     if let Some(port) = ports.vxlan
+        && !ports.wireguard_namespace.is_file()
         && let Some(holder) = vxlan_holder(port, &ports.sandboxes)?
     {
         let alternative = alternative_port(port);

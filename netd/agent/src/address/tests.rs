@@ -425,6 +425,7 @@ fn whoever_holds_a_port_is_named() {
         gossip: 7946,
         vxlan: Some(4789),
         sandboxes: folder.clone(),
+        wireguard_namespace: folder.join("tunnel"),
     }) {
         Ok(()) => String::new(),
         Err(e) => format!("{}\n{}", e.message, e.hint),

@@ -30,16 +30,17 @@ pub fn no_conflict() -> Finding {
 
 /// Returns a failure if another program listens on `port`. `setting` names the option that changes the port.
 ///
-/// Ignores sockets without a process, since netd's own tunnel is one.
+/// Ignores sockets without a process, since netd's own tunnel is one, and wireguard-go, which may serve that tunnel.
 pub fn find_conflict(proto: Proto, port: u16, setting: &str) -> Option<Finding> {
     let holders = match sockdiag::find_listening_processes(proto, port) {
         Ok(holders) => holders,
         Err(e) => return Some(Check::LISTENERS.unobserved(e.explain())),
     };
 
+    let is_foreign = |name: &str| !["netd", "wireguard-go"].contains(&name);
     let holder = holders
         .iter()
-        .find(|holder| holder.command.as_ref().is_some_and(|name| name != "netd"))?;
+        .find(|holder| holder.command.as_deref().is_some_and(is_foreign))?;
     Some(Check::LISTENERS.failed(
         format!("netd's port {port}/{proto} is held by {holder}"),
         format!("stop that program, or change {setting}"),

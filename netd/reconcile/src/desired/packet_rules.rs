@@ -47,7 +47,10 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
     });
 
     rules::HostRules {
-        tunnel: desired.node.as_ref().map(|node| (node.vtep, node.vxlan_port)),
+        tunnel: desired
+            .node
+            .as_ref()
+            .and_then(|node| desired.protection.guarded_tunnel(node)),
         tunnel_device: desired.protection.device.clone(),
         wireguard: desired.protection.untracked.map(|untracked| rules::WireguardRules {
             address: host.vtep,
