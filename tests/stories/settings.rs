@@ -123,19 +123,24 @@ fn a_cluster_begins_as_configured() {
     in_lab("begins", 1, |lab| {
         let n1 = lab.host("n1")?;
         n1.start_netd()?;
-        n1.netctl("cluster init --advertise-addr eth0 --default-addr-pool 172.30.0.0/16 --default-addr-pool-mask-length 20 --set drain-ack-timeout=7s --set daemon-grace=1h")?
+        n1.netctl("cluster init --advertise-addr eth0 --default-addr-pool 172.30.0.0/16 --default-addr-pool-mask-length 22 --set drain-ack-timeout=7s --set daemon-grace=1h")?
             .ok()?;
         for (key, wanted) in [
             ("default-addr-pool", "172.30.0.0/16"),
-            ("default-addr-pool-mask-length", "20"),
+            ("default-addr-pool-mask-length", "22"),
             ("drain-ack-timeout", "7s"),
             ("daemon-grace", "1h"),
             ("node-grace", "10s"),
+            ("worker-access", "read"),
+            ("site-update-order", "start-first"),
+            // The lab's configuration has `encrypt = false`.
+            ("encryption", "off"),
+            ("encryption-port", "7947"),
         ] {
             ensure!(value(n1, key)? == wanted, "{key}");
         }
         let said = n1.netctl("network ls")?.ok()?.stdout;
-        ensure!(said.contains("172.30.0.0/20"), "the network default: {said}");
+        ensure!(said.contains("172.30.0.0/22"), "the network default: {said}");
         Ok(())
     });
 }

@@ -28,10 +28,12 @@ pub mod rivalry;
 pub mod row;
 pub mod task_data;
 pub mod text;
+mod tunnel_abilities;
 pub mod verdict;
 
 pub use released_model::*;
 pub use row::{EndpointRow, NodeRow, Row, RowBody};
+pub use tunnel_abilities::TunnelAbilities;
 
 /// The label by which Docker marks the services, networks, secrets and configs of a stack. Its value is the stack's name.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";

@@ -13,7 +13,7 @@ use crate::{
 /// The key, and the name among the secrets.
 pub const KEY: &str = WORKER_ACCESS;
 /// The value in a new cluster.
-pub const DEFAULT: CallerRole = CallerRole::Operate;
+pub const DEFAULT: CallerRole = CallerRole::Read;
 
 const RANGE: &str = "read, operate or administer";
 

@@ -61,8 +61,8 @@ pub struct ClusterSettings {
     ///  172.31.0.0/16), Docker (172.17.0.0/12, 192.168.0.0/16).
     #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub default_addr_pool: Ipv4Net,
-    /// Prefix length of the subnets cut from the pool; a smaller pool is used whole. 8 to 29, default 17. The default
-    /// gives 64 networks, each with room for 2,000 nodes and 2,047 services.
+    /// Prefix length of the subnets cut from the pool; a smaller pool is used whole. 8 to 29. A new cluster has
+    /// 20, which gives 512 networks. One from before release 0.7 may have 17.
     pub default_addr_pool_mask_length: u8,
     /// Pool for IPv6 subnets, a /48 that is cut into /64s. Always set in a cluster; default: a random ULA prefix (RFC
     /// 4193).

@@ -5,31 +5,52 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use kernel::{
+    rtnl::Rtnl,
+    wireguard::{self, WireguardError},
+};
 use model::{
-    ApiError, Code, Name,
+    ApiError, Code, Name, TunnelAbilities,
     api::{EncryptedPeer, EncryptionProgress, EncryptionView},
     problem::{Cause, Explain, Problem},
     reasons::v0_5,
 };
+use netd_rpc::NodeAddresses;
 use netd_util::clock::unix_secs;
 
-use crate::Agent;
+use crate::{Agent, host};
 
 /// Interval between questions to the leader during a switch.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a new endpoint waits for a switch. It covers two lost handshakes, and is below the clients' timeouts.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Fails if this host's kernel lacks WireGuard.
-pub async fn check_host(hostname: &str) -> Result<(), ApiError> {
-    let checked = netd_sync::spawn_blocking(kernel::wireguard::check_available).await;
-    checked
-        .map_err(|e| ApiError::internal("looking for WireGuard", e))?
-        .map_err(|e| {
-            e.explain()
-                .context(format_args!("{hostname} cannot be in an encrypted cluster"))
-                .into_error(Code::Unsupported)
+/// Observes how this host can protect its tunnel when it has `addresses`. Loads WireGuard's module if the host allows that.
+pub async fn observe_abilities(addresses: &NodeAddresses) -> Result<TunnelAbilities, ApiError> {
+    let is_on_loopback = addresses.loopback().is_some();
+    let named_device = addresses.named_device.clone();
+    let observe = move || {
+        let has_wireguard = match wireguard::check_available() {
+            Ok(()) => true,
+            Err(WireguardError::Missing) => false,
+            // This must not keep a host out of a cluster that needs no WireGuard.
+            Err(e) => {
+                tracing::warn!("cannot look for WireGuard: {}", e.explain());
+                false
+            }
+        };
+        let is_on_named_vpn = Rtnl::open()
+            .and_then(|mut rtnl| host::is_named_vpn(&mut rtnl, named_device.as_ref()))
+            .map_err(|e| ApiError::internal("devices of this host", e.explain()))?;
+        Ok(TunnelAbilities {
+            has_wireguard,
+            is_on_named_vpn,
+            is_on_loopback,
         })
+    };
+    netd_sync::spawn_blocking(observe)
+        .await
+        .map_err(|e| ApiError::internal("looking for WireGuard", e))?
 }
 
 /// During a switch, polls the leader for what the switch is waiting for. The node's status and its waiting

@@ -240,6 +240,16 @@ pub fn tunnel_device(
     Ok(must_bind.then(|| name.clone()))
 }
 
+/// Whether the user has named a VPN's device for the tunnel. A missing device counts, since the tunnel stays bound to it.
+///
+/// A device that merely holds the advertised address does not count, because routes decide whether it binds the tunnel.
+pub fn is_named_vpn(rtnl: &mut Rtnl, named: Option<&NamedDevice>) -> Result<bool, RtnlError> {
+    let Some(NamedDevice::DataPath(name) | NamedDevice::Advertised(name)) = named else {
+        return Ok(false);
+    };
+    Ok(rtnl.link(name)?.as_ref().is_none_or(is_vpn))
+}
+
 /// Rules out loopback and dummy devices, which only hold an address for a routed fabric.
 fn carries_packets(link: &Link) -> bool {
     !link.loopback && link.kind.as_deref() != Some("dummy")

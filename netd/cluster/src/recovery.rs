@@ -224,10 +224,13 @@ impl Survivor {
             let before = &*intent.fields.cluster;
             let mut after = before.clone();
             after.encryption = true;
+            after.encryption_waived = false;
             after.encryption_phase = tunnel.phase;
+            let has_plain_tunnel = tunnel.phase != EncryptionPhase::On;
+            let is_taken = |port: u16| has_plain_tunnel && port == intent.settings.data_path_port;
             after.encryption_port = tunnel
                 .port
-                .filter(|port| *port >= FIRST_UNPRIVILEGED_PORT && *port != intent.settings.data_path_port);
+                .filter(|port| *port >= FIRST_UNPRIVILEGED_PORT && !is_taken(*port));
             patches.push(ObjectPatch::Cluster(Patch::between(before, &after)));
         }
         patches

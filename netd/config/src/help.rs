@@ -110,6 +110,12 @@ const KEYS: &[Key] = &[
         meaning: "The first value of `drain-ack-timeout` in a cluster that this node creates.",
     },
     Key {
+        name: "cluster.encrypt",
+        takes: "true or false",
+        default: None,
+        meaning: "Whether a cluster that this node creates encrypts the traffic between nodes. It has no effect on a join.",
+    },
+    Key {
         name: "datapath.mode",
         takes: "\"auto\", \"ebpf\" or \"ipvs\"",
         default: None,

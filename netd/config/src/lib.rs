@@ -108,6 +108,9 @@ pub struct ClusterSection {
     pub advertise: Option<AddressName>,
     /// UDP and TCP port of gossip. Default 7946.
     pub gossip_port: u16,
+    /// Whether a cluster created on this node encrypts the traffic between nodes, unless the request says otherwise.
+    /// Default true.
+    pub encrypt: bool,
     /// Makes every join one with `--behind-nat`. Default false.
     pub behind_nat: bool,
     /// Managers to join at first boot, using `token_file`: addresses, or URLs as for `netctl discover`. netd keeps
@@ -203,6 +206,7 @@ impl Default for ClusterSection {
             token_file: None,
             announce: None,
             gossip_port: 7946,
+            encrypt: true,
             behind_nat: false,
             log_dir: None,
             node_grace: Duration::from_secs(10),

@@ -2,13 +2,18 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use cluster::view::node_row;
+use cluster::{encryption, state::Command, view::node_row};
 use futures_util::{StreamExt, stream};
 use model::{
     ApiError, NodeId,
     api::{AdvertiseAnswer, ClusterAdvertise},
+    encryption::EncryptionPhase,
+    fields::{ClusterFields, ObjectPatch, Patch},
 };
-use netd_agent::address::{AddressFlags, NodeAddress};
+use netd_agent::{
+    address::{AddressFlags, NodeAddress},
+    datapath::Reconciled,
+};
 use tokio::time::timeout;
 
 use crate::{ClusterMember, Daemon, join, resolve};
@@ -17,6 +22,8 @@ use crate::{ClusterMember, Daemon, join, resolve};
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for contact with the leader afterwards.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest wait for a pass of the reconciler. After it, WireGuard retries its port until that is free.
+const PASS_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_CONCURRENT_NOTIFICATIONS: usize = 64;
 
 impl Daemon {
@@ -39,6 +46,10 @@ impl Daemon {
             join::ensure_not_loopback(&addresses)?;
         }
         let managers = resolve::resolve(request.manager.as_slice(), self.config.cluster.listen.port()).await?;
+        let abilities = netd_agent::encryption::observe_abilities(&addresses).await?;
+        if encryption::must_encrypt_before_move(&member.intent(), &self.hostname, abilities)? {
+            member.encrypt_alone().await?;
+        }
 
         self.suspend_member(member).await?;
         let member = match self.resume_at(&new).await {
@@ -70,6 +81,37 @@ impl Daemon {
 }
 
 impl ClusterMember {
+    /// Turns encryption on in a cluster of this node alone, with the port that a new cluster would have.
+    async fn encrypt_alone(&self) -> Result<(), ApiError> {
+        self.change_fields(|fields| {
+            fields.encryption = true;
+            fields.encryption_waived = false;
+            // The intermediate phases only keep several nodes in step.
+            fields.encryption_phase = EncryptionPhase::On;
+        })
+        .await?;
+
+        // WireGuard can take the plain tunnel's port only after a pass has removed that tunnel.
+        let is_encrypted = |pass: &Arc<Reconciled>| {
+            let status = pass.encryption.as_ref();
+            status.is_some_and(|status| status.report.phase == EncryptionPhase::On)
+        };
+        let _ = timeout(PASS_TIMEOUT, self.reconcile_changes().wait_for(is_encrypted)).await;
+
+        let data_path_port = self.intent().settings.data_path_port;
+        self.change_fields(|fields| fields.encryption_port = fields.encryption_port.or(Some(data_path_port)))
+            .await
+    }
+
+    async fn change_fields(&self, change: impl FnOnce(&mut ClusterFields)) -> Result<(), ApiError> {
+        let before = self.intent().fields.cluster.clone();
+        let mut after = (*before).clone();
+        change(&mut after);
+        let patch = ObjectPatch::Cluster(Patch::between(&before, &after));
+        let command = Command::SetFields { patch, command: None };
+        self.manager()?.propose(command).await.map(drop)
+    }
+
     /// Gossips with every node, since those that took this one for dead still call its old address. Returns the host
     /// names of the nodes that did not answer in time.
     async fn notify_members(&self, managers: Vec<SocketAddr>) -> Vec<String> {

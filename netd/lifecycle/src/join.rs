@@ -5,7 +5,7 @@
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
-use cluster::{nat, outside_peers, view};
+use cluster::{encryption, nat, outside_peers, view};
 use futures_util::StreamExt;
 use model::{
     ApiError, Code, Intent,
@@ -217,9 +217,8 @@ impl Daemon {
             self.ensure_ports_free(&config, ExtraPorts { rpc: None, vxlan }).await?;
             ensure_outside_networks(&intent, &addresses)?;
             let peer_warning = check_peers(&intent, config.dns.resolv_conf.clone()).await?;
-            if intent.fields.cluster.encryption_phase.receives_encrypted() {
-                netd_agent::encryption::check_host(&self.hostname).await?;
-            }
+            let abilities = netd_agent::encryption::observe_abilities(&addresses).await?;
+            encryption::check_join(&intent, &self.hostname, abilities)?;
 
             addressing.save(&self.config)?;
             let member = self

@@ -42,7 +42,7 @@ pub(crate) async fn open_log(
     let (transport, send) = deferred_transport();
 
     let opened = netd_sync::spawn_blocking(move || match first {
-        Some(first) => Store::create(&dir, key, first.command, send).map(Some),
+        Some(first) => Store::create_with(&dir, key, first.commands, send).map(Some),
         None => Store::open(&dir, key, send).or_else(|e| match e {
             StoreError::Manager(RaftNodeError::Log(LogError::Damaged { .. })) if has_other_managers(&state_dir) => {
                 tracing::error!("{e}; continuing without it: the other managers have the same log, and will send it");

@@ -1,18 +1,26 @@
 //! Prepares a new cluster in memory, for `netctl cluster init`: its id, its secrets, the founding manager's
-//! certificate, and the first log entry.
+//! certificate, and the first log entries.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use cluster::state::{InitCluster, NewNode, Secret, wall_clock};
+use cluster::{
+    settings::NewCluster,
+    state::{Command, InitCluster, NewNode, Secret, wall_clock},
+};
 use ipnet::{IpNet, Ipv6Net};
-use model::{ApiError, ClusterSettings, NetworkSpec, NodeId, intent::Role};
+use model::{
+    ApiError, NetworkSpec, NodeId,
+    fields::{ClusterFields, ObjectPatch, Patch},
+    intent::Role,
+};
 use netd_identity::{ClusterSecrets, Credentials, Csr, NodeKey, Subject, UnlockKey};
 use netd_util::clock::unix_ms;
 
 /// What the founding manager needs to create its log.
 pub struct FirstCommand {
-    /// The first entry of the log.
-    pub command: InitCluster,
+    /// The first entries of the log. No part of the node starts before all are applied, so an encrypted cluster never
+    /// opens the plain tunnel, whose port WireGuard needs.
+    pub commands: Vec<Command>,
     /// The key that unlocks the managers' disks, if the setting `autolock` is on.
     pub unlock: Option<UnlockKey>,
 }
@@ -22,7 +30,7 @@ pub fn prepare_cluster(
     hostname: &str,
     key: &NodeKey,
     rpc: SocketAddr,
-    mut settings: ClusterSettings,
+    NewCluster { mut settings, fields }: NewCluster,
     avoid: BTreeSet<IpNet>,
 ) -> Result<(Credentials, FirstCommand), ApiError> {
     let id: [u8; 16] = netd_identity::random()?;
@@ -75,8 +83,13 @@ pub fn prepare_cluster(
             .chain([wall_clock(unix_ms())])
             .collect(),
     };
+    let mut commands = vec![Command::InitCluster(command)];
+    if fields != ClusterFields::default() {
+        let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
+        commands.push(Command::SetFields { patch, command: None });
+    }
     let unlock = secrets.unlock;
-    Ok((credentials, FirstCommand { command, unlock }))
+    Ok((credentials, FirstCommand { commands, unlock }))
 }
 
 /// A random /48 of fd00::/8 (RFC 4193 3.2).

@@ -11,13 +11,11 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::wait::eventually;
 
-const CONFINED: &str = "--set worker-access=read";
-
 impl Lab {
     /// Starts netd and netd-run on every node, initialises the cluster on the first, and joins the others. Fails unless
     /// all see each other ready within 40 s. Workers have the access `read`.
     pub fn form_cluster(&self) -> anyhow::Result<()> {
-        self.form_cluster_with(CONFINED)
+        self.form_cluster_with("")
     }
 
     /// Lets all workers change services, run commands in other nodes' tasks, and announce any name.
@@ -28,7 +26,7 @@ impl Lab {
             .map(drop)
     }
 
-    /// Like [`Lab::form_cluster`], with only these flags of `cluster init`.
+    /// Like [`Lab::form_cluster`], with these flags of `cluster init`.
     pub fn form_cluster_with(&self, flags: &str) -> anyhow::Result<()> {
         let (first, others) = self.nodes().split_first().context("a cluster needs a node")?;
         for node in self.nodes() {
@@ -52,7 +50,7 @@ impl Lab {
 impl Host {
     /// Makes a cluster of this node, at its address on the underlay.
     pub fn init_cluster(&self) -> anyhow::Result<Output> {
-        self.init_cluster_with(CONFINED)
+        self.init_cluster_with("")
     }
 
     pub fn init_cluster_with(&self, flags: &str) -> anyhow::Result<Output> {

@@ -32,6 +32,8 @@ pub struct Host {
     /// The manager that this node has joined.
     pub(crate) manager: Mutex<Option<HostEntry>>,
     pub(crate) data_path: Mutex<Option<String>>,
+    /// Whether its configuration lacks the lab's `encrypt = false`.
+    pub(crate) has_default_encryption: std::sync::atomic::AtomicBool,
     pub(crate) v4: Ipv4Addr,
     pub(crate) v6: Ipv6Addr,
     /// The underlay has IPv4.

@@ -248,6 +248,7 @@ fn make(options: &Options, bin_dir: &Path, folder: &RunFolder) -> anyhow::Result
             more_config: Mutex::default(),
             manager: Mutex::default(),
             data_path: Mutex::default(),
+            has_default_encryption: false.into(),
             v4,
             v6,
             has_v4: options.ipv4,

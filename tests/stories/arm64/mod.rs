@@ -39,7 +39,7 @@ fn serves(lab: &Lab, mode: &str, datapath: &str) -> Result<()> {
     arm.start(&netd)?;
     arm.wait_for("netctl status")?;
     let made = arm.run(&format!(
-        "netctl cluster init --advertise-addr {} --set node-grace=10m --timeout 3m",
+        "netctl cluster init --advertise-addr {} --no-encryption --set node-grace=10m --timeout 3m",
         ADDRESSES[0]
     ))?;
     ensure!(made.contains(&format!("the data path is {datapath}")), "{made}");

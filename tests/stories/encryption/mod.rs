@@ -9,3 +9,4 @@ mod scene;
 mod senders;
 mod switch;
 mod tracking;
+mod waivers;

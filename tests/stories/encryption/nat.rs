@@ -61,11 +61,8 @@ fn form(lab: &Lab) -> Result<()> {
         )?;
     }
     start_daemons(lab)?;
-    n1.netctl(&format!(
-        "cluster init --encrypt --set worker-access=read --advertise-addr {}",
-        cloud.v4()
-    ))?
-    .ok()?;
+    n1.netctl(&format!("cluster init --encrypt --advertise-addr {}", cloud.v4()))?
+        .ok()?;
     join_with(n2, n1, cloud, "")?.ok()?;
     for node in [n3, n4, n5] {
         join_with(node, n1, cloud, "--behind-nat")?.ok()?;

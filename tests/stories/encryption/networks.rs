@@ -2,17 +2,20 @@
 
 use anyhow::{Result, ensure};
 use lab::{Host, eventually};
-use model::{api::TaskState, encryption::EncryptionPhase};
+use model::{
+    api::{DoctorReport, DoctorVerdict, TaskState},
+    encryption::EncryptionPhase,
+};
 use serde_json::json;
 use tests::{
-    answers_ping, desired_tasks,
-    encryption::{SWITCHED, encryption_of, kernel_has_wireguard, provide_wireguard},
+    desired_tasks,
+    encryption::{SWITCHED, encryption_of, kernel_has_wireguard, provide_wireguard, set_encryption},
     in_cluster, in_lab,
     managers::http,
     running,
 };
 
-use super::scene::{TUNNEL, listens_for_plain_vxlan};
+use super::scene::{Scene, TUNNEL, listens_for_plain_vxlan, refused, setting};
 
 fn tasks_wait_because(n1: &Host, reason: &str) -> Result<()> {
     eventually("the tasks to give the reason", SWITCHED, || {
@@ -23,12 +26,6 @@ fn tasks_wait_because(n1: &Host, reason: &str) -> Result<()> {
         ensure!(waiting.count() == 2, "{tasks:?}");
         Ok(true)
     })?;
-    Ok(())
-}
-
-fn refused(host: &Host, line: &str, text: &str) -> Result<()> {
-    let said = host.netctl(line)?;
-    ensure!(!said.success() && said.all().contains(text), "{line}: {said:?}");
     Ok(())
 }
 
@@ -77,12 +74,12 @@ fn tasks_wait_until_every_node_encrypts() {
             provide_wireguard(n2)?;
         }
         tasks_wait_because(n1, "n1 gets no answer from n2 through WireGuard on 7947/udp")?;
-        refused(n1, "cluster update encryption=on --timeout 1s", "phase receive")?;
-        refused(n1, "doctor", "the firewall of n2 drops 7947/udp")?;
+        refused(n1, "cluster update encryption=on --timeout 1s", &["phase receive"])?;
+        refused(n1, "doctor", &["the firewall of n2 drops 7947/udp"])?;
         refused(
             n1,
             "cluster update encryption=off",
-            "network secure requires encryption",
+            &["network secure requires encryption"],
         )?;
         let early = early.wait(SWITCHED)?;
         ensure!(
@@ -97,27 +94,61 @@ fn tasks_wait_until_every_node_encrypts() {
     });
 }
 
+/// Starts netd without the lab's opt-out, and enters a cluster by `line`. Without WireGuard that must fail at first.
+fn enter(host: &Host, line: &str, ways_out: &[&str]) -> Result<()> {
+    host.use_default_encryption()?;
+    host.start_netd()?;
+    if !kernel_has_wireguard(host)? {
+        refused(host, line, &[&["no WireGuard", "wireguard-go"], ways_out].concat())?;
+        ensure!(tests::status(host)?.me.is_none(), "{} has entered", host.name());
+        provide_wireguard(host)?;
+    }
+    host.netctl(line)?.ok().map(drop)
+}
+
+fn wireguard_listens_on(host: &Host, port: &str) -> Result<()> {
+    let listens = host.sh_in(Some(TUNNEL), "wg show nw0 listen-port")?.ok()?.stdout;
+    ensure!(listens.trim() == port, "{}: {listens}", host.name());
+    Ok(())
+}
+
 #[test]
 fn a_cluster_begins_encrypted() {
+    const TURN_OFF: &str = "cluster update encryption=off encryption-port=7947";
+
     in_lab("begun", 2, |lab| {
         let n1 = lab.host("n1")?;
         let n2 = lab.host("n2")?;
-        let enter = |host: &Host, line: &str| {
-            host.start_netd()?;
-            if !kernel_has_wireguard(host)? {
-                refused(host, line, "no WireGuard")?;
-                provide_wireguard(host)?;
-            }
-            host.netctl(line)?.ok()?;
-            let task = host.attach("task", "default", None)?;
-            ensure!(!listens_for_plain_vxlan(host)?);
-            Ok(task.v4)
-        };
-        let first = enter(n1, "cluster init --encrypt")?;
-        enter(n2, &format!("cluster join {} {}", n1.join_token()?, n1.at(2377)))?;
-        eventually("the tasks to meet", SWITCHED, || {
-            answers_ping(n2, "task", &first).map(|_| true)
-        })?;
+        enter(n1, "cluster init", &["--no-encryption", "encrypt = false"])?;
+        let join = format!("cluster join {} {}", n1.join_token()?, n1.at(2377));
+        enter(n2, &join, &[TURN_OFF])?;
+
+        let scene = Scene::with_wireguard(lab)?;
+        scene.stays_secret("on the port of VXLAN", || scene.send(n1, "t1").map(drop))?;
+        wireguard_listens_on(n2, "4789")?;
+        let report: DoctorReport = serde_json::from_str(&n1.netctl("doctor -o json")?.stdout)?;
+        for check in ["listeners", "ports", "mtu", "encryption"] {
+            let mut findings = report.findings.iter().filter(|finding| finding.check == check);
+            ensure!(
+                findings.all(|finding| finding.verdict == DoctorVerdict::Ok),
+                "{report:#?}"
+            );
+        }
+
+        n1.netctl("cluster update data-path-port=4790")?.ok()?;
+        scene.stays_secret("on a new port", || Ok(()))?;
+        wireguard_listens_on(n2, "4790")?;
+
+        refused(n1, "cluster update encryption=off", &[TURN_OFF])?;
+        n1.netctl(TURN_OFF)?.ok()?;
+        ensure!(scene.markers_during(|| scene.connected())? > 0);
+
+        // Once the switch is over, WireGuard may return to the shared port.
+        set_encryption(n1, "on")?;
+        n1.netctl("cluster update encryption-port=4790")?.ok()?;
+        ensure!(setting(n2, "encryption-port")? == "4790");
+        scene.stays_secret("after the way back", || Ok(()))?;
+
         n2.netctl("cluster leave")?.ok()?;
         n2.script("test ! -e $1; ! ip link | grep netd:", &[TUNNEL])?;
         ensure!(!n2.folder().join("state/identity/wireguard.json").exists());

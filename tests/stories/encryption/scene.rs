@@ -2,9 +2,9 @@
 
 use std::{cell::Cell, net::Ipv4Addr};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, Process, eventually};
-use model::api::NetworkView;
+use model::api::{ClusterView, NetworkView};
 use tests::{
     by_ipvs, create_app_network,
     encryption::{MARKER, SWITCHED, Wire, provide_wireguard, send_bytes},
@@ -50,6 +50,11 @@ fn start_receiver(n2: &Host) -> Result<Process> {
 impl<'a> Scene<'a> {
     pub(super) fn new(lab: &'a Lab) -> Result<Scene<'a>> {
         lab.nodes().iter().try_for_each(provide_wireguard)?;
+        Scene::with_wireguard(lab)
+    }
+
+    /// Like [`Scene::new`], for nodes that have WireGuard already.
+    pub(super) fn with_wireguard(lab: &'a Lab) -> Result<Scene<'a>> {
         let n1 = lab.host("n1")?;
         let n2 = lab.host("n2")?;
         create_app_network(n1)?;
@@ -178,8 +183,24 @@ impl<'a> Scene<'a> {
     }
 }
 
+/// WireGuard may have that port too, so this suits only a cluster whose `encryption-port` is another.
 pub(super) fn listens_for_plain_vxlan(host: &Host) -> Result<bool> {
     Ok(host.sh("ss -Hlun")?.ok()?.stdout.contains(":4789"))
+}
+
+/// Fails unless netctl refuses `line`, with all of `texts`.
+pub(super) fn refused(host: &Host, line: &str, texts: &[&str]) -> Result<()> {
+    let said = host.netctl(line)?;
+    let says_all = texts.iter().all(|text| said.all().contains(text));
+    ensure!(!said.success() && says_all, "{line}: expected {texts:?}: {said:?}");
+    Ok(())
+}
+
+/// Returns the value of a setting of the cluster.
+pub(super) fn setting(host: &Host, key: &str) -> Result<String> {
+    let view: ClusterView = serde_json::from_str(&tests::managers::fresh(host, "/v1/cluster")?)?;
+    let row = view.table.into_iter().find(|row| row.key == key);
+    Ok(row.with_context(|| format!("no setting {key}"))?.value)
 }
 
 pub(super) fn flush_firewall() -> &'static str {

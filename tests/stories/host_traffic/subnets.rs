@@ -45,7 +45,7 @@ pub(super) fn form_cluster_around_peers(lab: &Lab) -> Result<()> {
     add_machine(lab, "10.64.3.7")?;
     let _administrator = peer::start(n1, None, "hold any 10.64.3.7 7000")?;
     n1.init_cluster()?;
-    expect_subnet(n1, "default", "10.64.128.0/17")?;
+    expect_subnet(n1, "default", "10.64.16.0/20")?;
 
     n1.netctl("network create app --subnet 10.77.0.0/16 --subnet6 fd00:77::/64")?
         .ok()?;
@@ -70,10 +70,10 @@ pub(super) fn form_cluster_around_peers(lab: &Lab) -> Result<()> {
     lab.trust_workers()?;
 
     // Only the worker's conntrack remembers this peer.
-    add_machine(lab, "10.65.3.7")?;
-    peer::call(n2, None, "tcp any 10.65.3.7 7000 1")?;
+    add_machine(lab, "10.64.35.7")?;
+    peer::call(n2, None, "tcp any 10.64.35.7 7000 1")?;
     n1.netctl("network create next")?.ok()?;
-    expect_subnet(n1, "next", "10.65.128.0/17")
+    expect_subnet(n1, "next", "10.64.48.0/20")
 }
 
 /// `web` is the server in `task`, and `outside` that of the outside machines.

@@ -19,7 +19,7 @@ fn the_deb_is_upgraded_downgraded_and_removed_without_loss() {
         for node in lab.nodes() {
             sh(node, OLDER)?;
         }
-        n1.init_cluster_with("")?;
+        n1.init_cluster_with(super::UNENCRYPTED)?;
         n2.join(n1, &n1.join_token()?)?.ok()?;
         n1.sees_ready(2, LIMIT)?;
         publish_web(n1, 2)?;
@@ -237,7 +237,7 @@ const PLUGINS: &str = r#"
 fn serve_after<'a>(lab: &'a Lab, install: &str) -> anyhow::Result<&'a Host> {
     let n1 = lab.host("n1")?;
     sh(n1, install)?;
-    n1.init_cluster_with("")?;
+    n1.init_cluster_with(super::UNENCRYPTED)?;
     publish_web(n1, 1)?;
     sh(n1, PLUGINS)?;
     Ok(n1)

@@ -15,6 +15,8 @@ use lab::Host;
 use tests::{create_app_network, running};
 
 const INSTALL: &str = "dpkg -i /packages/netd_*.deb";
+/// The flags of `cluster init`. These hosts keep the packaged configuration, and may lack WireGuard.
+const UNENCRYPTED: &str = "--set encryption=off";
 /// The script with which `netctl node add` installs a package.
 const INSTALL_SCRIPT: &str = concat!(
     include_str!("../../../clients/provision/src/scripts/rpm_lock.sh"),

@@ -114,7 +114,7 @@ fn installs_only_what_is_signed(method: &Method) {
             n1,
             &format!("grep '^rustls ' {}/share/doc/netd/THIRD-PARTY-NOTICES", method.prefix),
         )?;
-        n1.init_cluster_with("")?;
+        n1.init_cluster_with(super::UNENCRYPTED)?;
         publish_web(n1, 1)?;
 
         let before = sh(n1, PROCESSES)?;
@@ -141,7 +141,7 @@ fn the_script_respects_what_is_installed() {
             sh(n1, &script)
         };
 
-        for (release, cause) in [("0.5.0", "by hand"), ("0.4.0", "skip a release"), ("9.0.0", "newer")] {
+        for (release, cause) in [("0.6.0", "by hand"), ("0.5.0", "skip a release"), ("9.0.0", "newer")] {
             pretend("/usr/local/bin/netd", release)?;
             refuses(cause)?;
         }
@@ -154,18 +154,25 @@ fn the_script_respects_what_is_installed() {
             n1,
             &format!("chmod o-w /opt; {INSTALL}; systemctl is-active netd; umount -l /usr"),
         )?;
-        n1.init_cluster_with("")?;
+        n1.init_cluster_with(super::UNENCRYPTED)?;
         publish_web(n1, 1)?;
 
         // An older tarball is upgraded in its place, although apt could be used now.
         let task = sh(n1, "pidof lab-tool")?;
-        pretend("/opt/netd/bin/netd", "0.5.0")?;
+        pretend("/opt/netd/bin/netd", "0.6.0")?;
         // Also after a failed attempt, that is an upgrade, and so enables no unit.
         sh(n1, "systemctl disable netd-run; chmod o+w /opt")?;
         refuses("another user can change /opt")?;
         sh(n1, "chmod o-w /opt")?;
         let said = sh(n1, &format!("{INSTALL}; test ! -e /usr/bin/netd; netctl status"))?;
-        ensure!(said.contains("netd 0.6.0 is installed in /opt/netd/bin"), "{said}");
+        ensure!(
+            said.contains(concat!(
+                "netd ",
+                env!("CARGO_PKG_VERSION"),
+                " is installed in /opt/netd/bin"
+            )),
+            "{said}"
+        );
         sh(n1, "fails systemctl is-enabled netd-run")?;
         ensure!(sh(n1, "pidof lab-tool")? == task, "the upgrade has replaced the task");
         Ok(())

@@ -14,7 +14,7 @@ fn netd_is_a_service_of_the_system() {
         let n1 = lab.host("n1")?;
         sh(n1, INSTALL)?;
         // No wait: the installation has waited for netd's notification.
-        n1.init_cluster()?;
+        n1.init_cluster_with(super::UNENCRYPTED)?;
         publish_web(n1, 1)?;
         no_problems(n1, LIMIT)?;
         let checks = [

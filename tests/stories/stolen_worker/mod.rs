@@ -8,13 +8,13 @@ use anyhow::{Result, ensure};
 use lab::{Host, Lab, eventually};
 use model::{
     NodeId,
-    api::{DoctorReport, DoctorVerdict, TaskState, TaskStatus},
+    api::{TaskState, TaskStatus},
 };
 use netd_rpc::message::NodeReport;
 use serde_json::{Value, json};
 use tests::{
-    create_app_network, in_cluster, in_lab, inspect_node, inspect_service, known, managers::http, resolve,
-    start_resolver, tasks_of, vip_of,
+    create_app_network, in_cluster, inspect_node, inspect_service, known, managers::http, resolve, start_resolver,
+    tasks_of, vip_of,
 };
 use thief::{SOON, Thief, node_row};
 
@@ -265,31 +265,5 @@ fn it_speaks_for_no_other_node() {
         shows_version(n1, STOLEN, None)?;
         set_access(n1, "operate")?;
         shows_version(n1, STOLEN, Some(&marked_version(93)))
-    });
-}
-
-#[test]
-fn a_bare_init_says_that_workers_are_trusted_and_doctor_warns() {
-    in_lab("trusted", 2, |lab| {
-        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-        n1.start_netd()?;
-        n2.start_netd()?;
-        let remedy = "cluster update worker-access=read";
-        ensure!(n1.init_cluster_with("")?.stdout.contains(remedy));
-        n2.join(n1, &n1.join_token()?)?.ok()?;
-        shows_version(n1, HONEST, Some(env!("CARGO_PKG_VERSION")))?;
-        start_resolver(lab)?;
-        for verdict in [DoctorVerdict::Warning, DoctorVerdict::Ok] {
-            let report: DoctorReport = serde_json::from_str(&n1.netctl("doctor -o json")?.stdout)?;
-            ensure!(
-                report
-                    .findings
-                    .iter()
-                    .any(|f| f.check == "workers" && f.verdict == verdict),
-                "{report:?}"
-            );
-            n1.netctl(remedy)?.ok()?;
-        }
-        refused(n2, "network create x")
     });
 }

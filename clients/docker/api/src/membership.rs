@@ -131,15 +131,11 @@ async fn recover(api: &Api, body: &MembershipRequest) -> Result<()> {
 
 async fn create_cluster(api: &Api, body: &MembershipRequest) -> Result<()> {
     let availability = body.availability()?;
-    let mut settings = body.settings()?;
-    // Swarm's workers have no say in the cluster.
-    settings.insert(model::api::worker_access::KEY.to_owned(), "read".to_owned());
-
     let init = ClusterInit {
         advertise_addr: non_empty(&body.advertise_addr),
         listen_addr: body.listen_addr(),
         data_path_addr: non_empty(&body.data_path_addr),
-        settings,
+        settings: body.settings()?,
         ..ClusterInit::default()
     };
     let created: ClusterInitAnswer = netd_with_long_timeout(api)

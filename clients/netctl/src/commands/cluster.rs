@@ -34,22 +34,25 @@ pub(crate) enum Verb {
         force_new: bool,
         #[command(flatten)]
         addresses: AddressArgs,
-        /// UDP port of VXLAN on all nodes; default: 4789.
+        /// UDP port of the tunnel between nodes; default: 4789.
         #[arg(long, value_name = "PORT")]
         data_path_port: Option<u16>,
         /// Address pool for networks created without --subnet; may be repeated; default: 10.64.0.0/11.
         #[arg(long, value_name = "CIDR", alias = "default-pool", value_delimiter = ',')]
         default_addr_pool: Vec<Ipv4Net>,
-        /// Prefix length of the subnets taken from the pool; default: 17.
+        /// Prefix length of the subnets taken from the pool; default: 20.
         #[arg(long, value_name = "LENGTH")]
         default_addr_pool_mask_length: Option<u8>,
         /// Encrypt the managers' keys on disk. A restarted manager then needs the unlock key that this command prints.
         #[arg(long)]
         autolock: bool,
-        /// Encrypt the traffic between nodes with WireGuard; same as --set encryption=on.
+        /// Encrypt even on a VPN's device, or with encrypt = false in the configuration; same as --set encryption=on.
         #[arg(long, conflicts_with = "force_new")]
         encrypt: bool,
-        /// Initial cluster setting, as for netctl cluster update; may be repeated. format=0.5 lets nodes of 0.5 join.
+        /// Leave the tasks' traffic between nodes unencrypted, which needs no WireGuard; same as --set encryption=off.
+        #[arg(long, conflicts_with_all = ["force_new", "encrypt"])]
+        no_encryption: bool,
+        /// Initial cluster setting, as for netctl cluster update; may be repeated. format=0.6 lets nodes of 0.6 join.
         #[arg(long, value_name = "KEY=VALUE", value_parser = settings::parse_setting)]
         set: Vec<(String, String)>,
         /// How long to wait for netd.
@@ -230,6 +233,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             default_addr_pool_mask_length,
             autolock,
             encrypt,
+            no_encryption,
             mut set,
             timeout,
         } => {
@@ -249,6 +253,9 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             }
             if encrypt {
                 set.push(("encryption".into(), "on".into()));
+            }
+            if no_encryption {
+                set.push(("encryption".into(), "off".into()));
             }
 
             let body = ClusterInit {
@@ -356,12 +363,6 @@ async fn init_cluster(cx: &Context, body: &ClusterInit, timeout: Duration) -> Co
         "cluster {} is made; this node is {}, its {role}",
         answer.cluster, answer.node
     );
-    // The warning comes first, because scripts take the join command from the last line.
-    if !body.settings.contains_key(model::api::worker_access::KEY) {
-        sentence.push_str(
-            "\nroot on any worker can run commands on all nodes; to prevent that: netctl cluster update worker-access=read",
-        );
-    }
     if is_loopback {
         sentence.push_str(
             "\nbefore you add a node, give this one an address that others reach:\n  netctl cluster advertise ADDR",

@@ -7,6 +7,8 @@
 //! Public keys are in the log and not in gossip, so that they depend on no tunnel. To change its key, a node reports a
 //! second one and keeps using the first. The node and its peers switch at the revision that records the second.
 
+mod ports;
+mod requirement;
 #[cfg(test)]
 mod tests;
 
@@ -21,6 +23,12 @@ use model::{
     reasons::v0_5,
 };
 use serde::{Deserialize, Serialize};
+
+pub(crate) use self::{ports::SHARED_PORT_RELEASE, requirement::no_wireguard_error};
+pub use self::{
+    ports::{check_ports, turn_off_command},
+    requirement::{check_join, encrypt_or_waive, is_waived, must_encrypt_before_move, outside_vpn},
+};
 
 /// Maximum characters of a node's own error text in a message.
 const MAX_PROBLEM_CHARS: usize = 600;
@@ -189,5 +197,6 @@ pub fn advance_phase(intent: &Intent, reports: &Reports) -> Option<ObjectPatch> 
     after.encryption_phase = next;
     // Once on, encryption outlasts the network that asked for it.
     after.encryption |= next == EncryptionPhase::On;
+    after.encryption_waived &= !after.encryption;
     Some(ObjectPatch::Cluster(Patch::between(before, &after)))
 }

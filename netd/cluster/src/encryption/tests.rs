@@ -102,3 +102,66 @@ fn a_network_turns_encryption_on_for_good() {
     intent.fields.apply(&patch);
     assert!(intent.fields.cluster.encryption && !intent.fields.awaits_encryption(&name));
 }
+
+#[test]
+fn both_tunnels_share_a_port_only_while_one_exists() {
+    for (phase, wanted, hint) in [
+        (On, true, None),
+        (Off, false, None),
+        (On, false, Some("encryption=off encryption-port=7947")),
+        (Off, true, Some("encryption=on encryption-port=7947")),
+        (Send, true, Some("encryption=on encryption-port=7947")),
+    ] {
+        let (mut intent, _) = cluster(phase, wanted);
+        intent.fields.cluster.format = Some(model::format::CURRENT);
+        assert!(check_ports(&intent.fields, 4789).is_ok());
+
+        intent.fields.cluster.encryption_port = Some(4789);
+        let found = check_ports(&intent.fields, 4789).err().map(|error| error.hint);
+        assert_eq!(found, hint.map(|words| format!("netctl cluster update {words}")));
+    }
+}
+
+/// `words` may have `wireguard`, `vpn` and `loopback`.
+fn abilities(words: &str) -> model::TunnelAbilities {
+    model::TunnelAbilities {
+        has_wireguard: words.contains("wireguard"),
+        is_on_named_vpn: words.contains("vpn"),
+        is_on_loopback: words.contains("loopback"),
+    }
+}
+
+#[test]
+fn a_waiver_needs_every_node() {
+    for (first, second, expected) in [
+        ("wireguard", "wireguard", Ok((true, false))),
+        ("vpn", "vpn wireguard", Ok((false, true))),
+        ("vpn wireguard", "wireguard", Ok((true, false))),
+        ("vpn", "wireguard", Err(vec!["n1".to_owned()])),
+    ] {
+        let mut fields = model::fields::ClusterFields::default();
+        fields.format = Some(model::format::CURRENT);
+        let decided = encrypt_or_waive(&mut fields, &[("n1", abilities(first)), ("n2", abilities(second))]);
+        let found = decided.map(|()| (fields.encryption, fields.encryption_waived));
+        assert_eq!(found, expected, "{first}, {second}");
+    }
+}
+
+#[test]
+fn no_host_makes_traffic_plain_without_an_opt_out() {
+    for (setting, host, may_join, may_move) in [
+        ("off", "", true, true),
+        ("on", "wireguard", true, true),
+        // A member is never refused for lacking WireGuard: it loses packets, and sends no plain ones.
+        ("on", "vpn", false, true),
+        ("waived", "vpn", true, true),
+        ("waived", "wireguard", false, false),
+        ("waived", "", false, false),
+    ] {
+        let (mut intent, _) = cluster(if setting == "on" { On } else { Off }, setting == "on");
+        intent.fields.cluster.encryption_waived = setting == "waived";
+        let joins = check_join(&intent, "n3", abilities(host)).is_ok();
+        let moves = must_encrypt_before_move(&intent, "n2", abilities(host)).is_ok();
+        assert_eq!((joins, moves), (may_join, may_move), "{setting}, {host}");
+    }
+}

@@ -4,6 +4,7 @@
 //! are stored in [`ClusterFields`], and described in `table`. This module presents both as one list.
 
 mod dns_resolvers;
+mod new_cluster;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use model::{
     fields::{ClusterFields, ObjectPatch, Patch},
     settings::{Change, Key, take_further_pools},
 };
+pub use new_cluster::{Founder, NewCluster, safe_defaults};
 use table::{Setting, TABLE};
 
 use crate::state::Command;
@@ -82,13 +84,34 @@ impl SettingsChange {
     }
 
     /// Checks the new values against the cluster, and builds one command that changes them atomically.
-    pub fn command(self, intent: &Intent) -> Result<Command, ApiError> {
+    pub fn command(mut self, intent: &Intent) -> Result<Command, ApiError> {
+        self.move_shared_port(intent)?;
         for setting in &self.table_settings {
             (setting.check)(&self.fields, intent)?;
         }
 
         let patch = Patch::between(&self.before, &self.fields);
         Ok(Command::UpdateSettings(self.changes).with_fields(ObjectPatch::Cluster(patch)))
+    }
+
+    /// Lets WireGuard follow a new `data-path-port` if it uses the old one, so that the change shows on the network.
+    fn move_shared_port(&mut self, intent: &Intent) -> Result<(), ApiError> {
+        let is_shared = self.fields.encryption && intent.fields.encryption_port() == intent.settings.data_path_port;
+        let names_port = self
+            .table_settings
+            .iter()
+            .any(|setting| setting.key == "encryption-port");
+        let change = self.changes.iter().find(|change| change.key == Key::DataPathPort);
+        if let Some(change) = change
+            && self.before.encryption
+            && is_shared
+            && !names_port
+        {
+            let mut settings = intent.settings.clone();
+            settings.set(change)?;
+            self.fields.encryption_port = Some(settings.data_path_port);
+        }
+        Ok(())
     }
 }
 
@@ -101,16 +124,6 @@ pub fn named_secrets(fields: &ClusterFields) -> impl Iterator<Item = (&'static s
     settings
         .into_iter()
         .filter_map(|(key, secret)| Some((key, secret.as_deref()?)))
-}
-
-/// Refuses the settings of a new cluster if one names a secret, since that cluster has none yet.
-pub fn check_no_secret_is_named(fields: &ClusterFields) -> Result<(), ApiError> {
-    let Some((key, _)) = named_secrets(fields).next() else {
-        return Ok(());
-    };
-    let message = format!("{key} names a secret, and a new cluster has none yet");
-    let hint = format!("create the cluster and the secret first, and then: netctl cluster update {key}=SECRET");
-    Err(ApiError::new(Code::Invalid, message, hint))
 }
 
 fn unknown_setting(key: &str) -> ApiError {
@@ -132,7 +145,10 @@ pub fn views(intent: &Intent, worker_access: Option<CallerRole>) -> Vec<SettingV
     let keys = intent.settings.list().into_iter().map(|(key, value)| SettingView {
         key: key.name().to_owned(),
         value: with_pools(key, value, &fields),
-        default: key.default_text(),
+        default: match key {
+            Key::DefaultAddrPoolMaskLength => new_cluster::MASK_LENGTH.to_string(),
+            _ => key.default_text(),
+        },
         range: key.range(),
         help: key.help().to_owned(),
     });

@@ -1,9 +1,88 @@
-use model::api::worker_access;
+use model::{ClusterSettings, Release, TunnelAbilities, api::worker_access, fields::FieldSet, format::CURRENT};
 
 use super::*;
 
 fn parse(key: &str, value: &str) -> Result<SettingsChange, ApiError> {
     SettingsChange::parse([(key.to_owned(), value.to_owned())].into(), &ClusterFields::default())
+}
+
+const BARE: TunnelAbilities = TunnelAbilities {
+    has_wireguard: false,
+    is_on_named_vpn: false,
+    is_on_loopback: false,
+};
+const CAPABLE: TunnelAbilities = TunnelAbilities {
+    has_wireguard: true,
+    ..BARE
+};
+
+/// `requested` has words such as `encryption=off`, and `encrypt` is the key of the founder's file.
+fn new_cluster(requested: &[&str], encrypt: bool, abilities: TunnelAbilities) -> Result<NewCluster, ApiError> {
+    let pairs = requested.iter().map(|text| text.split_once('=').unwrap());
+    let founder = Founder {
+        hostname: "n1",
+        settings: ClusterSettings::default(),
+        encrypt,
+        abilities,
+    };
+    NewCluster::plan(pairs.map(|(key, value)| (key.into(), value.into())).collect(), &founder)
+}
+
+#[test]
+fn a_new_cluster_is_plain_only_by_an_opt_out_or_a_waiver() {
+    let on_vpn = TunnelAbilities {
+        is_on_named_vpn: true,
+        ..CAPABLE
+    };
+    let on_loopback = |has_wireguard| TunnelAbilities {
+        has_wireguard,
+        is_on_loopback: true,
+        ..BARE
+    };
+    for (requested, encrypt, abilities, expected) in [
+        ("", true, CAPABLE, "on 4789"),
+        ("", true, BARE, "refused"),
+        ("", false, BARE, "off 7947"),
+        ("", false, on_vpn, "off 7947"),
+        ("encryption=off", true, BARE, "off 7947"),
+        ("encryption=on", false, CAPABLE, "on 4789"),
+        ("encryption=on", false, BARE, "refused"),
+        ("data-path-port=14789", true, CAPABLE, "on 14789"),
+        ("encryption-port=7947", true, CAPABLE, "on 7947"),
+        ("", true, on_vpn, "waived 7947"),
+        ("encryption=on", true, on_vpn, "on 4789"),
+        ("", true, on_loopback(false), "waived 7947"),
+        ("", true, on_loopback(true), "on 4789"),
+        ("encryption=on", true, on_loopback(false), "refused"),
+        // Nodes of 0.6 know neither a shared port nor a waiver.
+        ("format=0.6", true, CAPABLE, "on 7947"),
+        ("format=0.6 encryption-port=4789", true, CAPABLE, "refused"),
+        ("format=0.6", true, on_loopback(false), "refused"),
+    ] {
+        let words = Vec::from_iter(requested.split_whitespace());
+        let outcome = new_cluster(&words, encrypt, abilities).map_or("refused".to_owned(), |cluster| {
+            let show = |key| (TABLE.iter().find(|row| row.key == key).unwrap().show)(&cluster.fields).unwrap();
+            format!("{} {}", show("encryption"), show("encryption-port"))
+        });
+        assert_eq!(outcome, expected, "{requested:?}, encrypt = {encrypt}, {abilities:?}");
+    }
+}
+
+#[test]
+fn a_new_cluster_stores_only_what_its_format_has() {
+    for minor in 3..=CURRENT.1 {
+        let mut fields = new_cluster(&[&format!("format=0.{minor}")], true, CAPABLE)
+            .unwrap()
+            .fields;
+        assert_eq!(fields.format, (minor > 3).then_some(Release(0, minor)));
+        // The format of 0.3 stores this setting outside of the fields.
+        assert_eq!(fields.worker_access.take(), Some(CallerRole::Read));
+        assert!(fields.requirement().unwrap().release <= Release(0, minor));
+    }
+    for refused in ["0.2", &format!("0.{}", CURRENT.1 + 1), "1.0", "new", ""] {
+        let planned = new_cluster(&[&format!("format={refused}")], true, CAPABLE);
+        assert_eq!(planned.map_err(|error| error.code), Err(Code::Invalid), "{refused}");
+    }
 }
 
 #[test]
@@ -60,12 +139,22 @@ fn settings_are_read_as_people_type_them() {
 
 #[test]
 fn a_new_cluster_has_the_defaults_of_the_table() {
-    // `init` stores these, since an upgraded cluster must not get them.
-    let mut intent = Intent::default();
-    intent.fields.cluster.nat64 = Some(true);
-    intent.fields.cluster.https_image = Some(model::https::DEFAULT_IMAGE.to_owned());
+    let cluster = new_cluster(&[], true, CAPABLE).unwrap();
+    let mut intent = Intent {
+        settings: cluster.settings,
+        ..Intent::default()
+    };
+    *intent.fields.cluster = cluster.fields;
 
-    let views = views(&intent, Some(worker_access::DEFAULT));
+    let mut views = views(&intent, intent.fields.cluster.worker_access);
+    for view in &mut views {
+        // The default of this setting is a sentence.
+        if view.key == "encryption-port" {
+            view.default = "4789".to_owned();
+        }
+    }
+    let mask = views.iter().find(|view| view.key == "default-addr-pool-mask-length");
+    assert_eq!(mask.map(|view| (&*view.value, &*view.default)), Some(("20", "20")));
     for setting in TABLE {
         let view = views.iter().find(|view| view.key == setting.key).unwrap();
         assert_eq!(view.value, view.default);
@@ -80,7 +169,6 @@ fn a_value_must_fit_the_cluster() {
     for (key, value, fits) in [
         ("encryption", "off", false),
         ("encryption", "on", true),
-        ("encryption-port", "4789", false),
         ("node-grace", "20s", true),
         // The upgrade of this cluster is not finished.
         ("acme-dns-wait", "2m", false),
@@ -91,6 +179,19 @@ fn a_value_must_fit_the_cluster() {
             fits,
             "{key}={value}"
         );
+    }
+}
+
+#[test]
+fn protection_can_only_be_strict() {
+    assert!(parse("protection", "strict").unwrap().fields.strict_protection);
+
+    let refusal = parse("protection", "standard")
+        .unwrap()
+        .command(&Intent::default())
+        .unwrap_err();
+    for way in ["policy allow", "DOCKER-USER", "--allow-link-local", "netd.share-data"] {
+        assert!(format!("{refusal:?}").contains(way), "{refusal:?}");
     }
 }
 

@@ -8,6 +8,7 @@ use model::{
 };
 
 use super::{Command, State};
+use crate::encryption;
 
 fn udp_port(port: u16) -> PortRange {
     PortRange {
@@ -46,7 +47,8 @@ fn may_change_ports(command: &Command) -> bool {
 }
 
 impl State {
-    /// Returns the ports that a command would newly reserve for netd. Fails if a service publishes one of them.
+    /// Returns the ports that a command would newly reserve for netd. Fails if a service publishes one of them, or if
+    /// both tunnels would need the same.
     pub fn gained_ports(&self, command: &Command) -> Result<Vec<(&'static str, PortRange)>, ApiError> {
         if !may_change_ports(command) {
             return Ok(Vec::new());
@@ -58,6 +60,12 @@ impl State {
             return Ok(Vec::new());
         }
 
+        // A conflict that is there already must not block unrelated changes.
+        let check_ports = |intent: &Intent| encryption::check_ports(&intent.fields, intent.settings.data_path_port);
+        if check_ports(&self.intent).is_ok() {
+            check_ports(&after.intent)?;
+        }
+
         let before = own_ports(&self.intent);
         let mut gained = own_ports(&after.intent);
         // A new port for WireGuard counts even while encryption is off.
@@ -66,7 +74,7 @@ impl State {
             gained.push(("encryption-port", udp_port(encryption_port)));
         }
         gained.dedup();
-        gained.retain(|port| !before.contains(port));
+        gained.retain(|(_, port)| before.iter().all(|(_, reserved)| reserved != port));
 
         for (setting, port) in &gained {
             if let Some((service, published)) = self.holders_of(*port).next() {

@@ -129,35 +129,49 @@ impl Store {
         init: InitCluster,
         transport: RaftSender,
     ) -> Result<Store, StoreError> {
+        Store::create_with(dir, log_key, vec![Command::InitCluster(init)], transport)
+    }
+
+    /// Like [`Store::create`], but applies all `commands` before anything can read the state. The first one must be
+    /// [`Command::InitCluster`].
+    pub fn create_with(
+        dir: &Path,
+        log_key: [u8; 32],
+        commands: Vec<Command>,
+        transport: RaftSender,
+    ) -> Result<Store, StoreError> {
         if Store::open_initialised(dir, &log_key, discarding_sender())?.is_some() {
             return Err(StoreError::Exists(dir.display().to_string()));
         }
 
         let mut driver = StoreThread::create(Store::files(dir)?, &log_key, transport)?;
-        let (answer, mut answered) = oneshot::channel();
-        driver.shared().queued.fetch_add(1, Ordering::Relaxed);
-        driver.accept(StoreRequest::Propose {
-            request: random_request_id()?,
-            command: Box::new(Command::InitCluster(init)),
-            answer,
-        });
-        driver.process_ready()?;
+        for command in commands {
+            let (answer, mut answered) = oneshot::channel();
+            driver.shared().queued.fetch_add(1, Ordering::Relaxed);
+            driver.accept(StoreRequest::Propose {
+                request: random_request_id()?,
+                command: Box::new(command),
+                answer,
+            });
+            driver.process_ready()?;
 
-        let refused = match answered.try_recv() {
-            Ok(Ok(Ok(_))) => return Store::spawn(driver),
-            Ok(Ok(Err(refusal)) | Err(ProposeError::Refused(refusal))) => refusal,
-            Ok(Err(e)) => CommandRefusal::new(Code::Internal, e.to_string(), "netctl cluster init"),
-            Err(_) => CommandRefusal::new(
-                Code::Internal,
-                "the first command was not applied",
-                "netctl cluster init",
-            ),
-        };
+            let refused = match answered.try_recv() {
+                Ok(Ok(Ok(_))) => continue,
+                Ok(Ok(Err(refusal)) | Err(ProposeError::Refused(refusal))) => refusal,
+                Ok(Err(e)) => CommandRefusal::new(Code::Internal, e.to_string(), "netctl cluster init"),
+                Err(_) => CommandRefusal::new(
+                    Code::Internal,
+                    "the first command was not applied",
+                    "netctl cluster init",
+                ),
+            };
 
-        drop(driver);
-        let mut files = Store::files(dir)?;
-        files.wipe().map_err(|e| directory_error(dir, e))?;
-        Err(StoreError::Refused(refused))
+            drop(driver);
+            let mut files = Store::files(dir)?;
+            files.wipe().map_err(|e| directory_error(dir, e))?;
+            return Err(StoreError::Refused(refused));
+        }
+        Store::spawn(driver)
     }
 
     /// Opens the existing log. Returns `None` if this node is not a manager. Blocks on the disk.

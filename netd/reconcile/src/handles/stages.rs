@@ -70,6 +70,16 @@ impl Parts {
             protection.vpn = host::vpn_state(&mut self.rtnl, device)?;
         }
 
+        // A join or a move without the VPN is refused, but a member starts with whatever its configuration says.
+        if cluster::encryption::is_waived(&pass.intent.fields)
+            && pass.intent.nodes.len() > 1
+            && !host::is_named_vpn(&mut self.rtnl, named_device.as_ref())?
+        {
+            outcome
+                .lasting_problems
+                .push(cluster::encryption::outside_vpn("this node"));
+        }
+
         if pass.host.datapath == Datapath::Ipvs
             && let Some(device) = protection.stamping_device()
             && self.rtnl.has_foreign_ingress(device)?
@@ -189,18 +199,18 @@ impl Parts {
         Ok(())
     }
 
-    /// Under `protection=strict`, finds out which ports the host's forwarding rules concern.
+    /// Finds out which ports the host's forwarding rules concern.
     fn read_forwarding_rules(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
         // eBPF forwards published ports at a device's ingress, before the host's firewall sees the packets.
         if pass.host.datapath == Datapath::Ebpf {
-            self.foreign_chains.set_bypassing(&pass.observed_host.ingress_devices);
+            self.foreign_chains
+                .set_client_devices(&pass.observed_host.ingress_devices);
         }
 
         // With IPVS and nf_tables, every client passes those rules anyway.
         let always_hold = pass.host.datapath == Datapath::Ipvs && !self.datapath.uses_shared_chains();
-        self.foreign_chains
-            .set_strict(pass.intent.fields.cluster.strict_protection && !always_hold);
-        if self.foreign_chains.is_strict() {
+        self.foreign_chains.set_finds_concerned_ports(!always_hold);
+        if self.foreign_chains.finds_concerned_ports() {
             outcome.writes += self.foreign_chains.sync(self.required_traffic(pass))?;
         }
         Ok(())
@@ -315,7 +325,7 @@ impl Parts {
     fn open_foreign_chains(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
         // Otherwise `read_forwarding_rules` has synced them. A second sync in this pass could consume a change of which
         // the data path would never hear.
-        if !self.foreign_chains.is_strict() {
+        if !self.foreign_chains.finds_concerned_ports() {
             outcome.writes += self.foreign_chains.sync(self.required_traffic(pass))?;
         }
         outcome
@@ -334,11 +344,9 @@ impl Parts {
     /// Describes the traffic that other programs' firewall chains must let through.
     fn required_traffic(&self, pass: &PassInputs<'_>) -> RequiredTraffic {
         let PassInputs { intent, host, .. } = pass;
-        let is_strict = intent.fields.cluster.strict_protection;
-        let filters_ports = host.datapath == Datapath::Ebpf && is_strict;
 
         let mut devices = veth_prefixes(host.datapath, &host.ingress_devices);
-        if filters_ports && !devices.iter().any(|prefix| overlay::names::FILTER.starts_with(prefix)) {
+        if host.datapath == Datapath::Ebpf && !devices.iter().any(|prefix| overlay::names::FILTER.starts_with(prefix)) {
             devices.push(overlay::names::FILTER.to_owned());
         }
         // In a shared chain, our own rules already come first.
@@ -359,8 +367,7 @@ impl Parts {
             devices,
             tunnels: tunnels.collect(),
             uplink,
-            yields_to_user_chain: is_strict,
-            forwards_ports: host.datapath == Datapath::Ipvs || filters_ports,
+            yields_to_user_chain: intent.fields.cluster.strict_protection,
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -277,6 +278,23 @@ impl Host {
         Ok(())
     }
 
+    /// Leaves `encrypt = false` out of this host's configuration from the next start, so that it needs WireGuard to
+    /// create a cluster.
+    pub fn use_default_encryption(&self) -> anyhow::Result<()> {
+        self.has_default_encryption.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Whether this host's netd is older than 0.7, and so refuses the key `encrypt`.
+    fn runs_netd_before_0_7(&self) -> anyhow::Result<bool> {
+        let netd = self.entry.own_bin_dir().join("netd");
+        if !netd.exists() {
+            return Ok(false);
+        }
+        let version = self.sh("netd --version")?.ok()?.stdout;
+        Ok((1..7).any(|minor| version.contains(&format!(" 0.{minor}."))))
+    }
+
     /// From their next start on, takes netd, netctl and netd-run from an absolute `folder`. `None` restores the lab's.
     pub fn use_programs(&self, folder: Option<&Path>) -> anyhow::Result<()> {
         let own = self.entry.own_bin_dir();
@@ -325,13 +343,17 @@ impl Host {
                 format!("[cluster]\nlisten = \"{listen}\"\n{cluster}\n[datapath]\naddress = \"{own}\"\n{datapath}\n")
             }
         };
-        let text = format!(
+        let mut text = format!(
             "[node]\nname = \"{name}\"\nstate_dir = \"{state}\"\n\n{addresses}\
              [log]\nlevel = \"{level}\"\n{more}",
             name = self.name(),
             state = state.display(),
             more = format_args!("{}\n{}", self.daemon_options.config, more),
         );
+        // Most machines that run labs have no WireGuard.
+        if !self.has_default_encryption.load(Ordering::Relaxed) && !self.runs_netd_before_0_7()? {
+            text = with_setting(&text, "[cluster]\n", "encrypt = false\n");
+        }
         fs::write(&path, with_data_path(&text, &self.data_path()?))
             .with_context(|| format!("writing {}", path.display()))?;
         Ok(path)
@@ -340,15 +362,18 @@ impl Host {
 
 /// Adds the data path to a configuration that has none.
 fn with_data_path(text: &str, mode: &str) -> String {
-    const SECTION: &str = "[datapath]\n";
     // No other section has a setting of this name.
     if text.lines().any(|line| line.trim_start().starts_with("mode")) {
         return text.to_owned();
     }
-    let setting = format!("mode = \"{mode}\"\n");
-    match text.split_once(SECTION) {
-        Some((before, after)) => format!("{before}{SECTION}{setting}{after}"),
-        None => format!("{text}\n{SECTION}{setting}"),
+    with_setting(text, "[datapath]\n", &format!("mode = \"{mode}\"\n"))
+}
+
+/// Adds the line `setting` below the line `section`, which is appended if the configuration lacks it.
+fn with_setting(text: &str, section: &str, setting: &str) -> String {
+    match text.split_once(section) {
+        Some((before, after)) => format!("{before}{section}{setting}{after}"),
+        None => format!("{text}\n{section}{setting}"),
     }
 }
 

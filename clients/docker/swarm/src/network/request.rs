@@ -88,8 +88,8 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
     spec.encrypted = has_encrypted_option(&spec.annotations);
     if spec.encrypted {
         warnings.push(format!(
-            "network {name} makes the whole cluster encrypt, \
-             which needs WireGuard and its port (7947/udp by default) on every node"
+            "network {name} makes the whole cluster encrypt; \
+             if it does not yet, every node needs WireGuard and its port (7947/udp by default)"
         ));
     }
 

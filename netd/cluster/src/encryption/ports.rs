@@ -1,0 +1,58 @@
+//! Decides when WireGuard may use the port of the plain tunnel.
+//!
+//! While encryption is on, the host has no socket for plain VXLAN, so both settings may name one port. A switch in
+//! either direction needs both sockets.
+
+use model::{
+    ApiError, Code, Release,
+    encryption::{DEFAULT_PORT, EncryptionPhase},
+    fields::Fields,
+};
+
+/// The first release whose nodes do not treat WireGuard's packets on that port as VXLAN.
+pub(crate) const SHARED_PORT_RELEASE: Release = Release(0, 7);
+
+/// Refuses `fields` if they give WireGuard the `data_path_port` while the plain tunnel needs it too.
+pub fn check_ports(fields: &Fields, data_path_port: u16) -> Result<(), ApiError> {
+    let wanted = fields.wants_encryption();
+    let phase = fields.cluster.encryption_phase;
+    let has_one_socket = match phase {
+        EncryptionPhase::Off => !wanted,
+        EncryptionPhase::On => wanted && fields.cluster.format >= Some(SHARED_PORT_RELEASE),
+        _ => false,
+    };
+    if has_one_socket || fields.encryption_port() != data_path_port {
+        return Ok(());
+    }
+
+    let value = if wanted { "on" } else { "off" };
+    let reason = if wanted && phase == EncryptionPhase::On {
+        "nodes of an older release need two ports"
+    } else {
+        "a switch of encryption needs both tunnels"
+    };
+    let message = format!("encryption-port and data-path-port are both {data_path_port}, and {reason}");
+    let hint = format!(
+        "netctl cluster update encryption={value} encryption-port={}",
+        spare_port(data_path_port)
+    );
+    Err(ApiError::new(Code::Invalid, message, hint))
+}
+
+/// Returns the command that turns encryption off. It moves WireGuard aside if that has the plain tunnel's port.
+pub fn turn_off_command(fields: &Fields, data_path_port: u16) -> String {
+    let command = "netctl cluster update encryption=off";
+    if fields.encryption_port() != data_path_port {
+        return command.to_owned();
+    }
+    format!("{command} encryption-port={}", spare_port(data_path_port))
+}
+
+/// The port to suggest for WireGuard. The plain tunnel keeps its own, which firewalls pass.
+fn spare_port(data_path_port: u16) -> u16 {
+    if data_path_port == DEFAULT_PORT {
+        DEFAULT_PORT + 1
+    } else {
+        DEFAULT_PORT
+    }
+}
