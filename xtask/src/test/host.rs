@@ -19,8 +19,8 @@ use crate::{old_release, package, packages, suite};
 /// Names a folder with the output of `cargo xtask package`, to use instead of release programs.
 pub(super) const PACKAGE_DIR: &str = "NETD_PACKAGE_DIR";
 
-/// The commit of release 0.5, from which the form `release` upgrades.
-const PREVIOUS_RELEASE: &str = "cbc2dacd";
+/// The commit of release 0.6, from which the form `release` upgrades.
+const PREVIOUS_RELEASE: &str = "c980e5f5";
 
 pub(super) fn run(filter: Option<&str>, report: &Report) -> anyhow::Result<()> {
     let form = match filter {

@@ -32,7 +32,7 @@ pub(crate) enum Verb {
 Examples:
   netctl node add --manager root@n2 root@n3
   netctl node add me@198.51.100.4:2222 --dry-run
-  netctl node add pi@n5 --package netd_0.6.0-1_arm64.deb
+  netctl node add pi@n5 --package netd_0.7.0-1_arm64.deb
 
 It restarts no Docker. After a failure, repeat it.
 

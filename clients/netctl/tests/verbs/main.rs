@@ -566,3 +566,12 @@ fn settings_are_changed_by_key_and_value() {
     assert_eq!(netd.run("cluster join TOKEN").code, 2);
     assert_eq!(netd.run("cluster join TOKEN a --discover nodes://a").code, 2);
 }
+
+/// netd-client has its own version, so it names netd's release in a constant.
+#[test]
+fn the_client_names_this_release() {
+    assert_eq!(
+        netd_client::USER_AGENT,
+        concat!("netd-client/", env!("CARGO_PKG_VERSION"))
+    );
+}

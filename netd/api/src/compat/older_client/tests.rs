@@ -111,6 +111,7 @@ fn a_leader_of_0_3_takes_no_client_of_0_3_for_an_older_one() {
         ("netd-client/0.2.0", Some(2), true),
         ("netd-client/0.3.1", Some(3), false),
         ("netd-client/0.5.0", Some(5), false),
+        ("netd-client/0.6.0", Some(6), false),
         (concat!("netd-client/", env!("CARGO_PKG_VERSION")), None, false),
         ("curl/0.2", None, false),
     ] {
