@@ -21,10 +21,15 @@ use std::{
 use cluster::{
     fences::FenceId,
     gossip::ROWS_TAG,
+    settings::safe_defaults,
     state::{Command, InitCluster, NewNode, Secret, TOKEN_WORKER},
 };
 use ipnet::{Ipv4Net, Ipv6Net};
-use model::{ClusterSettings, NetworkSpec, NodeId, intent::Role};
+use model::{
+    ClusterSettings, NetworkSpec, NodeId,
+    fields::{ClusterFields, ObjectPatch, Patch},
+    intent::Role,
+};
 use netd_raft::node::Input;
 
 use self::{
@@ -291,6 +296,7 @@ impl World {
             secrets,
         };
         self.order(ADMIN, Command::InitCluster(init), Purpose::Join(0));
+        self.order(ADMIN, set_fields_of_new_cluster(), Purpose::Other);
         for host in 1..self.hosts.len() {
             let role = match host < usize::from(self.script.shape.managers) {
                 true => Role::Manager,
@@ -484,5 +490,16 @@ impl World {
             }
         }
         Ok(())
+    }
+}
+
+/// The second command of a new cluster, which stores the current format and the defaults.
+fn set_fields_of_new_cluster() -> Command {
+    let mut fields = ClusterFields::default();
+    fields.format = Some(model::format::CURRENT);
+    safe_defaults(&mut fields);
+    Command::SetFields {
+        patch: ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields)),
+        command: None,
     }
 }
