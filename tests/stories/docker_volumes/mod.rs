@@ -2,6 +2,12 @@
 
 mod image_volumes;
 mod preparation;
+mod prunes;
+
+#[test]
+fn a_volume_that_is_kept_late_survives_a_prune() {
+    tests::in_lab("volumes-prunes", 1, prunes::story);
+}
 
 #[test]
 #[ignore = "lane docker"]

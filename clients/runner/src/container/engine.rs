@@ -27,11 +27,12 @@ use tokio::{
     time::Instant,
 };
 
-use super::{forgotten, runtime::EngineInfo};
-use crate::{
-    docker::{Docker, DockerError},
-    unnamed_volumes::{self, VolumeRemoval},
+use super::{
+    forgotten,
+    kept_volumes::{self, VolumeLock, VolumeRemoval},
+    runtime::EngineInfo,
 };
+use crate::docker::{Docker, DockerError};
 
 /// The label that marks this netd-run's containers. Its value is the state folder.
 pub(super) const OWNER_LABEL: &str = "netd.runner";
@@ -73,6 +74,7 @@ pub(super) struct Shared {
     pub(super) start_permits: Semaphore,
     /// Wakes the sweep when a container may have become removable.
     pub(super) released: Notify,
+    pub(super) volume_lock: VolumeLock,
     state: Mutex<EngineState>,
     /// Reports that Docker does not answer, or refuses the sweep.
     pub(super) maintenance_failure: Reporter,
@@ -146,6 +148,7 @@ impl Engine {
             paused: watch::Sender::default(),
             start_permits: Semaphore::new(MAX_CONCURRENT_STARTS),
             released: Notify::new(),
+            volume_lock: VolumeLock::default(),
             state: Mutex::default(),
             maintenance_failure: Reporter::new(Cause::Runner),
             container_failures: Reporter::new(Cause::Tasks),
@@ -235,7 +238,7 @@ impl Engine {
         }
 
         let removal = match inspected {
-            Some(inspected) => unnamed_volumes::plan_removal(&inspected),
+            Some(inspected) => kept_volumes::plan_removal(&inspected),
             // Any of its volumes may be one to keep.
             None => VolumeRemoval::KeepAll,
         };

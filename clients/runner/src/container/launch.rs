@@ -302,6 +302,10 @@ impl Engine {
         let (info, image) = prepared?;
         let start = &with_named_volumes(start, &image);
 
+        let sources = Vec::from_iter(start.order.task.run.mounts.iter().map(|mount| mount.source.as_str()));
+        let in_use = self.use_volumes_named(&sources).await;
+        let _in_use = in_use.map_err(|e| StartError::Unavailable(process::format_error(e.as_ref())))?;
+
         prepare_files(start.order.task.clone()).await.map_err(|e| match e {
             FilesNotReady::Held(why) => StartError::AwaitsFiles(why),
             FilesNotReady::Unavailable(why) => StartError::Unavailable(why),

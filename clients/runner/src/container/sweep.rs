@@ -21,7 +21,10 @@ use super::{
     history::Candidate,
     own_files,
 };
-use crate::docker::{DockerError, Method, escape, with_timeout};
+use crate::{
+    data::DockerVolume,
+    docker::{DockerError, Method, escape, with_timeout},
+};
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,6 +48,8 @@ pub(super) struct ListedContainer {
 struct ListedMount {
     #[serde(default)]
     source: PathBuf,
+    /// The name, if it is a volume.
+    name: Option<String>,
 }
 
 impl ListedContainer {
@@ -53,6 +58,11 @@ impl ListedContainer {
         let name = self.labels.as_ref()?.get("com.docker.swarm.task.name")?;
         let named = !name.contains('/') && self.names.as_ref()?.contains(&format!("/{name}"));
         named.then(|| name.clone())
+    }
+
+    fn has_volume(&self, volume: &str) -> bool {
+        let mut mounts = self.mounts.iter().flatten();
+        mounts.any(|mount| mount.name.as_deref() == Some(volume))
     }
 
     /// Returns `None` unless this is a task's container that counts towards a history.
@@ -87,7 +97,7 @@ impl Engine {
                 match self.refresh_reachability().await {
                     Ok(()) if needs_sweep => match self.sweep().await {
                         Ok(()) => needs_sweep = false,
-                        Err(e) => problem = Some(Problem::from(format!("cannot remove an old container: {e}"))),
+                        Err(e) => problem = Some(Problem::from(format!("cannot remove an old container: {e:#}"))),
                     },
                     Err(e) if in_use && !self.is_absent() => {
                         problem = Some(Problem::new(
@@ -126,7 +136,7 @@ impl Engine {
     /// Removes all unclaimed containers of this netd-run but those of the history, after copying their last output.
     ///
     /// If Docker refuses a removal, the others are still tried, and the last refusal is returned.
-    pub(crate) async fn sweep(&self) -> Result<(), DockerError> {
+    pub(crate) async fn sweep(&self) -> anyhow::Result<()> {
         // A container that ends during the listing may be listed as running. Its release starts another sweep.
         let mut claimed: BTreeSet<String> = self.state().claimed.iter().cloned().collect();
         let listed = self.list_labelled_containers(&claimed).await?;
@@ -136,7 +146,10 @@ impl Engine {
         claimed.extend(self.state().claimed.iter().cloned());
         names.retain(|name| !claimed.contains(name));
 
-        let kept = self.retire_into_history(&listed, &claimed).await;
+        let mut marked = self.list_marked_volumes().await?;
+        let holders = select_idle_volumes(&mut marked, &listed, &claimed);
+
+        let kept = self.retire_into_history(&listed, &claimed, &holders).await;
         let mut result = Ok(());
         for name in names {
             self.finish_log(&name).await;
@@ -150,11 +163,13 @@ impl Engine {
                     drop(EtcFiles(&self.folder(&name)).remove());
                     drop(fs::remove_dir_all(self.folder(&name)));
                 }
-                Err(e @ DockerError::Unreachable(_)) => return Err(e),
+                Err(e @ DockerError::Unreachable(_)) => return Err(e.into()),
                 Err(e) => result = Err(e),
             }
         }
-        result
+
+        self.recreate_volumes(&marked, &holders).await?;
+        Ok(result?)
     }
 
     /// Lists the containers with this netd-run's label, newest first.
@@ -190,13 +205,18 @@ impl Engine {
     }
 
     /// Selects the ended containers that stay, cuts them off from their tasks' files, and returns their names.
-    /// `listed` must have the newest first.
-    async fn retire_into_history(&self, listed: &[ListedContainer], claimed: &BTreeSet<String>) -> BTreeSet<String> {
+    /// `listed` must have the newest first. The `holders` of marked volumes stay in any case.
+    async fn retire_into_history(
+        &self,
+        listed: &[ListedContainer],
+        claimed: &BTreeSet<String>,
+        holders: &BTreeSet<String>,
+    ) -> BTreeSet<String> {
         let candidates: Vec<Candidate> = listed
             .iter()
             .filter_map(|container| container.history_candidate(claimed))
             .collect();
-        let mut kept = self.select_history(&candidates).await;
+        let mut kept = &self.select_history(&candidates).await | holders;
 
         for container in listed {
             let Some(name) = container.task_name().filter(|name| kept.contains(name)) else {
@@ -210,6 +230,26 @@ impl Engine {
         }
         kept
     }
+}
+
+/// Narrows the `marked` volumes to those that no task has, and returns their *holders*: the ended containers that
+/// protect them from a prune until [`Engine::recreate_volumes`] has done its work.
+fn select_idle_volumes(
+    marked: &mut Vec<DockerVolume>,
+    listed: &[ListedContainer],
+    claimed: &BTreeSet<String>,
+) -> BTreeSet<String> {
+    let mut holders = BTreeSet::new();
+    marked.retain(|volume| {
+        let users = listed.iter().filter(|container| container.has_volume(&volume.name));
+        let users = Vec::from_iter(users.filter_map(|user| Some((user.task_name()?, user.state == "exited"))));
+        let is_idle = users.iter().all(|(name, _)| !claimed.contains(name));
+        if is_idle {
+            holders.extend(users.into_iter().filter(|(_, ended)| *ended).map(|(name, _)| name));
+        }
+        is_idle
+    });
+    holders
 }
 
 /// The name without Docker's slash, if [`Engine::claim_new`] could have made it.

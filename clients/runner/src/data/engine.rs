@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::MountUse;
 use crate::{
-    container::Engine,
+    container::{Engine, VolumesInUse},
     docker::{Docker, DockerError, escape},
 };
 
@@ -22,6 +22,8 @@ use crate::{
 pub(super) struct Contents {
     pub(super) volumes: Vec<Volume>,
     pub(super) mounts: Vec<MountUse>,
+    /// Keeps the directories of the volumes in place.
+    _in_use: Option<VolumesInUse>,
 }
 
 #[derive(Deserialize)]
@@ -32,16 +34,22 @@ struct VolumeList {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Volume {
-    pub(super) name: String,
+pub(crate) struct Volume {
+    pub(crate) name: String,
     pub(super) driver: String,
     #[serde(default)]
-    pub(super) mountpoint: PathBuf,
+    pub(crate) mountpoint: PathBuf,
     options: Option<BTreeMap<String, String>>,
-    pub(super) labels: Option<BTreeMap<String, String>>,
+    pub(crate) labels: Option<BTreeMap<String, String>>,
 }
 
 impl Volume {
+    /// Lists Docker's volumes. `query` is empty, or begins with `?`.
+    pub(crate) async fn list(docker: &Docker, query: &str) -> Result<Vec<Volume>, DockerError> {
+        let list: VolumeList = docker.get(&format!("/volumes{query}")).await?;
+        Ok(list.volumes.unwrap_or_default())
+    }
+
     /// Describes the volume that Docker would create for `mount`, if that is only a name for a directory or a device.
     pub(super) fn for_device(mount: &model::spec::Mount) -> Option<Volume> {
         mount.driver_options.contains_key("device").then(|| Volume {
@@ -61,7 +69,7 @@ impl Volume {
     }
 
     /// Whether it is an ordinary folder among Docker's data.
-    pub(super) fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         self.driver == "local" && self.options.as_ref().is_none_or(BTreeMap::is_empty)
     }
 
@@ -107,13 +115,14 @@ struct Mount {
 }
 
 /// Takes the snapshot. It is empty on a host without Docker.
-pub(super) async fn read_contents(engine: &Engine) -> Result<Contents, DockerError> {
+pub(super) async fn read_contents(engine: &Engine) -> anyhow::Result<Contents> {
     if engine.is_absent() {
         return Ok(Contents::default());
     }
 
     let docker = engine.docker();
-    let volumes = docker.get::<VolumeList>("/volumes").await?.volumes.unwrap_or_default();
+    let in_use = engine.use_volumes().await?;
+    let volumes = Volume::list(docker, "").await?;
     let folders = BTreeMap::from_iter(
         volumes
             .iter()
@@ -148,7 +157,11 @@ pub(super) async fn read_contents(engine: &Engine) -> Result<Contents, DockerErr
             });
         }
     }
-    Ok(Contents { volumes, mounts })
+    Ok(Contents {
+        volumes,
+        mounts,
+        _in_use: Some(in_use),
+    })
 }
 
 /// The paths that these images declare as volumes. An image that the engine lacks has no entry.

@@ -198,6 +198,7 @@ impl TaskFiles<'_> {
 }
 
 async fn examine_volume(engine: &Engine, name: &str, mounts: &[Mount]) -> anyhow::Result<Option<DataStore>> {
+    let _in_use = engine.use_volumes_named(&[name]).await?;
     let volume = match engine
         .docker()
         .get::<engine::Volume>(&format!("/volumes/{}", escape(name)))

@@ -1,12 +1,9 @@
 //! Makes the unnamed volumes of running tasks outlive them, without stopping or copying anything.
 //!
-//! Docker cannot rename a volume. So a container's volume keeps its random name, and gets a mark that spares it when
-//! the container is removed. A process's volume is renamed, which its mount does not notice.
+//! Docker cannot rename a volume. So a container's volume keeps its random name, and gets the mark of
+//! `container::kept_volumes`. A process's volume is renamed, which its mount does not notice.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs::File,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, ensure};
 use model::{
@@ -17,10 +14,10 @@ use model::{
 
 use super::engine::{self, Contents};
 use crate::{
-    container::Engine,
+    container::{self, Engine},
     process::{Processes, format_error},
     record::RecordStore,
-    unnamed_volumes::{TARGET_LABEL, TASK_LABEL, covered_volumes, derived_name, mark_path},
+    unnamed_volumes::{TARGET_LABEL, TASK_LABEL, covered_volumes, derived_name},
 };
 
 /// Returns the names of the tasks' unnamed volumes, all of which now outlive their tasks.
@@ -31,7 +28,8 @@ pub(crate) async fn keep_unnamed_volumes(
     tasks: BTreeSet<EndpointId>,
 ) -> Result<KeptVolumes, ApiError> {
     let contents = engine::read_contents(engine).await;
-    let contents = contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
+    let contents =
+        contents.map_err(|e| ApiError::new(Code::Unavailable, format!("{e:#}"), "systemctl status docker"))?;
 
     let kept = netd_sync::spawn_blocking(move || keep_on_disk(&contents, &processes, &records, tasks));
     let kept = kept
@@ -102,13 +100,7 @@ fn mark_volume(contents: &Contents, name: &str) -> anyhow::Result<()> {
     let volume = contents.volumes.iter().find(|volume| volume.name == name);
     let volume = volume.context("Docker does not list it")?;
     ensure!(volume.driver == "local", "it has the driver {}", volume.driver);
-
-    let mark = mark_path(&volume.mountpoint);
-    File::create(&mark).with_context(|| format!("cannot create {}", mark.display()))?;
-    if let Some(directory) = mark.parent() {
-        File::open(directory)?.sync_all()?;
-    }
-    Ok(())
+    container::mark_volume(&volume.mountpoint)
 }
 
 /// Finds the kept volumes of a task that has ended or is between two containers. Returns their names by target.

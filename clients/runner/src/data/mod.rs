@@ -22,6 +22,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
+pub(crate) use engine::Volume as DockerVolume;
 pub(crate) use expected::TaskFiles;
 use model::{
     ApiError, Code,
@@ -64,12 +65,10 @@ pub(crate) async fn find(
     records: RecordStore,
     search: DataSearch,
 ) -> Result<NodeData, ApiError> {
-    let contents = tokio::try_join!(
-        engine::read_contents(engine),
-        engine::image_volumes(engine, &search.images)
-    );
+    let images = async { Ok(engine::image_volumes(engine, &search.images).await?) };
+    let contents = tokio::try_join!(engine::read_contents(engine), images);
     let (contents, images) =
-        contents.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
+        contents.map_err(|e| ApiError::new(Code::Unavailable, format!("{e:#}"), "systemctl status docker"))?;
 
     let folder = processes.volume_folder();
     let permit = THREADS.acquire().await;

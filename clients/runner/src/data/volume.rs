@@ -26,7 +26,11 @@ use tokio::{
 
 use super::{MountUse, archive, arrival::Arrival, engine, mounts_of_processes};
 use crate::reply::reply;
-use crate::{container::Engine, process::format_error, record::RecordStore};
+use crate::{
+    container::{ANONYMOUS_LABEL, Engine},
+    process::format_error,
+    record::RecordStore,
+};
 
 /// The volumes that a request is changing.
 static LOCKED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -62,6 +66,16 @@ impl Volume {
         if let Err(e) = model::api::check_volume_name(&self.name) {
             return reply::<Done>(&mut stream, Err(e)).await;
         }
+
+        let docker_names = if self.is_docker_volume {
+            &[self.name.as_str()][..]
+        } else {
+            &[]
+        };
+        let _in_use = match self.engine.use_volumes_named(docker_names).await {
+            Ok(in_use) => in_use,
+            Err(e) => return reply::<Done>(&mut stream, Err(to_api_error(e))).await,
+        };
 
         match action {
             VolumeAction::Examine => reply(&mut stream, self.examine().await.map_err(to_api_error)).await,
@@ -276,6 +290,9 @@ impl Volume {
         self.check_unused().await?;
 
         if self.is_docker_volume {
+            // With this label of its source, a prune would delete the copy.
+            let mut labels = labels.clone();
+            labels.remove(ANONYMOUS_LABEL);
             let volume = json!({"Name": self.name, "Labels": labels});
             self.engine.docker().post::<Value>("/volumes/create", &volume).await?;
         }

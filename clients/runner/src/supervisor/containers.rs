@@ -193,6 +193,15 @@ impl Supervisor {
             return;
         };
 
+        if let Some(order) = &slot.order {
+            let (engine, task) = (self.engine.clone(), order.task.clone());
+            netd_sync::spawn(async move {
+                if let Err(e) = engine.mark_mounted_volumes(&task).await {
+                    tracing::warn!("{}: a prune may delete its volume once it has stopped: {e:#}", task.id);
+                }
+            });
+        }
+
         let name = container.record.name.clone();
         let stop = container.stop.subscribe();
         let leader = slot.process.as_ref().map(|process| (process.pid(), process.start()));
