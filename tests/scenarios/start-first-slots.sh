@@ -1,5 +1,6 @@
 # In a start-first update every task has the volume and the host name of a slot, and no slot is ever without a task.
-create "$NAME" --replicas 2 --constraint node.hostname==n1 --update-order start-first --update-monitor 1s \
+# Without the label, netd would stop each writer first.
+create "$NAME" --replicas 2 --constraint node.hostname==n1 --label netd.volumes=move --update-order start-first --update-monitor 1s \
     --hostname 'db{{.Task.Slot}}' --mount "src=$NAME-{{.Task.Slot}},dst=/data" --mount "type=bind,src=$DIR,dst=/d" "$IMAGE" \
     sh -c 'trap "echo $(hostname) -1 >>/d/log; exit" TERM; echo $(hostname) 1 >>/d/log; sleep 999 & wait'
 wait_for is 2 lines log

@@ -199,10 +199,10 @@ fn idler(role: &str) -> Value {
 #[ignore = "lane docker"]
 fn similar_services_share_a_volume_if_the_file_or_a_flag_says_so() {
     tests::in_lab("renames-sharing", 1, |lab| {
-        form_cluster(lab)?;
         let n1 = lab.host("n1")?;
-
-        n1.netctl("cluster update volumes=stay-all protection=strict")?.ok()?;
+        // A restart of dockerd is to stop the containers.
+        n1.configure_docker(json!({"live-restore": false}))?;
+        form_cluster(lab)?;
 
         // Docker's client writes services in any order. Each round has a chance to create the new one before it has
         // updated the others, which are then thought to have left the file for a moment.
@@ -338,9 +338,6 @@ fn files_are_handed_over_on_one_node_and_on_shared_storage() {
     tests::in_lab("renames-handover", 2, |lab| {
         form_cluster(lab)?;
         let manager = lab.host("n1")?;
-        manager
-            .netctl("cluster update volumes=stay-all protection=strict")?
-            .ok()?;
 
         for (tool, stack, file_system, other_node) in [
             (Tool::Netctl, "local", "none", "n1"),

@@ -35,6 +35,7 @@ mod docker_behaviours;
 mod docker_cni;
 mod docker_compose;
 mod docker_data_rules;
+mod docker_defaults;
 mod docker_deployments;
 mod docker_devices;
 mod docker_egress;

@@ -92,6 +92,8 @@ fn files_in_a_volume_of_the_image_are_not_hidden(scene: &Scene) -> Result<()> {
         "image": "plain", "init": true, "entrypoint": ["/bin/sleep", "86400"], "network_mode": "none",
         "deploy": {"placement": {"constraints": ["node.hostname==n1"]}, "update_config": {"monitor": "500ms"}},
     }}});
+    // Otherwise netd-run keeps the image's volume by itself.
+    project["services"]["db"]["deploy"]["labels"] = json!({"netd.volumes": "move"});
     scene.deploy_resolved(&project, "--resolve-image never")?.ok()?;
     // Only a new service gets names for them.
     project["services"]["db"]["image"] = "store".into();

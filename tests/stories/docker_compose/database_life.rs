@@ -49,7 +49,9 @@ fn story(lab: &Lab) -> Result<()> {
     is_refused_at_once(&scene.deploy("")?, "docker compose")?;
     let refused = n1.netctl("volume move shop_data n2")?;
     ensure!(refused.stderr.contains("which netd does not run"), "{refused:?}");
-    let refused = n1.netctl(&format!("service create two --image {image} --with-registry-auth --volumes stay --mount type=volume,source=shop_data,target=/data"))?;
+    let refused = n1.netctl(&format!(
+        "service create two --image {image} --with-registry-auth --mount type=volume,source=shop_data,target=/data"
+    ))?;
     ensure!(refused.stderr.contains("writes to the volume"), "{refused:?}");
     // The steps of docs/guides/compose.md, "Moving from Compose".
     scene.deploy("--dry-run --share-data")?.ok()?;

@@ -175,7 +175,6 @@ fn set_up(lab: &Lab) -> Result<String> {
 
     let site = self_signed(n1, "site", "DNS:shop.test")?;
     n1.script("cat $1.pem $1.key | netctl secret create site -", &[&site])?;
-    netctl(n1, "cluster update volumes=stay-all protection=strict")?;
     Ok(registry)
 }
 

@@ -34,9 +34,6 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     let image = format!("{}-db", scene.image);
     scene.manager.import_image(&image, &[], &[])?;
     scene.manager.script("docker push $1", &[&image])?;
-    scene
-        .shell("netctl cluster update volumes=stay-all protection=strict")?
-        .ok()?;
 
     let database = Database {
         worker: lab.host("n2")?,

@@ -108,8 +108,6 @@ fn the_data_of_a_sibling_refuses_no_hotfix(scene: &Scene) -> Result<()> {
 }
 
 fn no_step_stops_a_database_that_could_not_start_again(scene: &Scene) -> Result<()> {
-    let set_rules = |settings: &str| scene.manager.netctl(&format!("cluster update {settings}"))?.ok();
-    set_rules("volumes=stay-all protection=strict")?;
     let project = PROJECT.replace("volumes: [/data]", "volumes: ['fresh:/data']") + "volumes: {fresh: }";
     scene.write("fresh.yaml", &project)?;
     scene.prints("shop_db.1", "echo row >/data/log", "")?;
@@ -119,8 +117,7 @@ fn no_step_stops_a_database_that_could_not_start_again(scene: &Scene) -> Result<
         "has changed no service",
     ];
     says(&scene.deploy("-c fresh.yaml")?, &refusal)?;
-    scene.prints("shop_db.1", LOG, "row")?;
-    set_rules("volumes=move protection=standard").map(drop)
+    scene.prints("shop_db.1", LOG, "row")
 }
 
 fn a_running_step_is_not_cut_short(scene: &Scene) -> Result<()> {

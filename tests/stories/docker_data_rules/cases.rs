@@ -1,7 +1,7 @@
 //! Edits and accidents that endanger a database. Each runs with both clients.
 
 use anyhow::{Context, Result, ensure};
-use lab::{Host, Lab, eventually};
+use lab::{Engine, Host, Lab, eventually};
 use serde_json::{Value, json};
 use tests::containers::{crash, wait_for_containers};
 use tests::docker_api::Tool;
@@ -9,12 +9,10 @@ use tests::half_alive::HalfFault;
 use tests::managers::all_reached;
 use tests::stores::Store;
 
-use super::cluster::{Cluster, LIMIT, RELEASE, REMOVE, STRICT, VOLUMES};
+use super::cluster::{Cluster, LIMIT, RELEASE, REMOVE, VOLUMES};
 use super::rollbacks;
 use super::stack::{HOME, NEW_PORT, OLD_PORT, SERVER, Stack, expand, stack_file, store_with};
 
-const DEFAULT: &str = "volumes=move protection=standard";
-const STAY: &str = "volumes=stay protection=standard";
 const IMAGE_WITH_VOLUME: &str = "STORE-with-volume:1";
 
 /// Before release 23, Docker prunes named volumes unasked, and lacks the flag `-a`.
@@ -22,36 +20,28 @@ const PRUNE_ALL: &str = "docker container prune -f; docker volume prune -af || d
 
 type Case = fn(&mut Stack<'_>) -> Result<()>;
 
-/// Each case with its title and the cluster's settings.
-const CASES: &[(&str, &str, Case)] = &[
-    ("default-demotion", DEFAULT, demotion_leaves_the_stores_running),
-    ("default-twins", DEFAULT, twins_of_a_script_start),
-    ("stay-lost-tunnel", STAY, |stack| {
-        lost_tunnel_during_an_update(stack, false)
-    }),
-    ("global-start-first", STRICT, global_start_first_update),
-    ("scale-and-rename", STRICT, rename_after_scaling),
-    ("boot-without-volumes", STRICT, boot_without_volumes),
-    ("pruned-volume", STRICT, pruned_volume),
-    ("pruned-compose-volume", STRICT, pruned_volume_of_compose),
-    ("rename-with-path", STRICT, rename_with_another_path),
-    ("rename-with-repository", STRICT, rename_with_another_repository),
-    ("major-upgrade", STRICT, major_upgrade),
-    ("undone-upgrade", STRICT, rollbacks::major_upgrade),
-    ("swap-and-port", STRICT, rollbacks::swap_with_new_port),
-    ("undone-swap", STRICT, rollbacks::swap_of_volumes),
-    ("undone-twice", STRICT, rollbacks::repeated_with_absent_node),
-    ("staging", STRICT, second_stack_with_the_same_bind),
-    ("renamed-volume", STRICT, renamed_volume),
-    ("sidecar-first", STRICT, renamed_volume_after_its_sidecar),
-    ("rename-with-image-volume", STRICT, rename_with_a_volume_of_the_image),
-    ("back-as-global", STRICT, removed_stack_returns_as_global),
-    ("global-with-image-volume", STRICT, image_volume_returns_as_global),
-    ("strict-lost-tunnel", STRICT, |stack| {
-        lost_tunnel_during_an_update(stack, true)
-    }),
-    ("strict-demotion", STRICT, update_after_a_demotion),
-    ("strict-twins", STRICT, twins_of_a_script_wait),
+const CASES: &[(&str, Case)] = &[
+    ("global-start-first", global_start_first_update),
+    ("scale-and-rename", rename_after_scaling),
+    ("boot-without-volumes", boot_without_volumes),
+    ("pruned-volume", pruned_volume),
+    ("pruned-compose-volume", pruned_volume_of_compose),
+    ("rename-with-path", rename_with_another_path),
+    ("rename-with-repository", rename_with_another_repository),
+    ("major-upgrade", major_upgrade),
+    ("undone-upgrade", rollbacks::major_upgrade),
+    ("swap-and-port", rollbacks::swap_with_new_port),
+    ("undone-swap", rollbacks::swap_of_volumes),
+    ("undone-twice", rollbacks::repeated_with_absent_node),
+    ("staging", second_stack_with_the_same_bind),
+    ("renamed-volume", renamed_volume),
+    ("sidecar-first", renamed_volume_after_its_sidecar),
+    ("rename-with-image-volume", rename_with_a_volume_of_the_image),
+    ("back-as-global", removed_stack_returns_as_global),
+    ("global-with-image-volume", image_volume_returns_as_global),
+    ("lost-tunnel", lost_tunnel_during_an_update),
+    ("demotion", update_after_a_demotion),
+    ("twins", twins_of_a_script_wait),
 ];
 
 pub(super) fn run_all(lab: &Lab) -> Result<()> {
@@ -68,7 +58,7 @@ pub(super) fn run_all(lab: &Lab) -> Result<()> {
     let mut runs = 0;
     let mut failed = Vec::new();
     for tool in [Tool::Docker, Tool::Netctl] {
-        for (title, settings, case) in CASES {
+        for (title, case) in CASES {
             let title = format!("{title}/{tool:?}").to_lowercase();
             if !filter.split(',').any(|text| title.contains(text)) {
                 continue;
@@ -76,7 +66,7 @@ pub(super) fn run_all(lab: &Lab) -> Result<()> {
 
             runs += 1;
             println!("{title}");
-            cluster.netctl(&format!("cluster update node-grace=10s {settings}"))?;
+            cluster.netctl("cluster update node-grace=10s")?;
             let mut stack = Stack::new(&cluster, format!("shop{runs}"), tool)?;
             let result = case(&mut stack);
             stack.stop_clients();
@@ -170,7 +160,7 @@ fn boot_without_volumes(stack: &mut Stack<'_>) -> Result<()> {
 
 fn pruned_volume(stack: &mut Stack<'_>) -> Result<()> {
     stack.begin(&store_with(json!({})))?;
-    restore_and_release(stack, stack.cluster.lab.host(HOME)?, PRUNE_ALL)
+    restore_and_release(stack, stack.cluster.lab.host(HOME)?)
 }
 
 /// Only netctl deploys Compose projects, so the two runs of this case differ in where the unnamed volume comes from.
@@ -197,37 +187,50 @@ fn pruned_volume_of_compose(stack: &mut Stack<'_>) -> Result<()> {
     takeover?;
     stack.check_rows()?;
 
-    restore_and_release(stack, manager, "docker system prune --volumes -f")
+    // A prune without `-a` spares the volumes, although Docker has made them for one container each.
+    if Engine::of_environment()? == Engine::V28 {
+        drain(stack.cluster, manager)?;
+        manager.docker("volume prune -f")?.ok()?;
+        stack.cluster.netctl(&format!("node activate {}", manager.name()))?;
+        stack.check_rows()?;
+    }
+    restore_and_release(stack, manager)
 }
 
 /// Deletes the volumes twice, and tries both ways out: a backup, and a new beginning.
-fn restore_and_release(stack: &mut Stack<'_>, node: &Host, prune: &str) -> Result<()> {
+fn restore_and_release(stack: &mut Stack<'_>, node: &Host) -> Result<()> {
     // The files appear at once, since a task starts as soon as its directory has any.
     const RESTORE: &str = "cd $1.backup
         for volume in */; do docker volume create ${volume%/}; mv -T $volume/_data $1/$volume/_data; done";
 
-    prune_while_drained(stack.cluster, node, prune)?;
+    prune_while_drained(stack.cluster, node)?;
     stack.expect_wait("STORE", RELEASE)?;
     node.script(RESTORE, &[VOLUMES])?;
     stack.check_rows()?;
 
     stack.stop_clients();
-    prune_while_drained(stack.cluster, node, PRUNE_ALL)?;
+    prune_while_drained(stack.cluster, node)?;
     let messages = stack.expect_wait("STORE", RELEASE)?;
     stack.follow_hints(&messages, RELEASE)?;
     stack.expect_empty_starts(1)
 }
 
-fn prune_while_drained(cluster: &Cluster<'_>, node: &Host, prune: &str) -> Result<()> {
+/// Waits until the stores have stopped, and netd-run has finished its work on their volumes.
+fn drain(cluster: &Cluster<'_>, node: &Host) -> Result<()> {
     cluster.netctl(&format!("node drain --detach {}", node.name()))?;
     eventually("the stores to stop", LIMIT, || {
-        Ok(node.docker("ps -q")?.ok()?.stdout.is_empty())
-    })?;
+        let find = "docker ps -q; find $1 -maxdepth 2 -name 'netd-keep' -o -name 'netd-parked*'";
+        Ok(node.script(find, &[VOLUMES])?.stdout.is_empty())
+    })
+    .map(drop)
+}
 
+fn prune_while_drained(cluster: &Cluster<'_>, node: &Host) -> Result<()> {
+    drain(cluster, node)?;
     node.script("rm -rf $1.backup; cp -a $1 $1.backup", &[VOLUMES])?;
-    node.script(prune, &[])?;
+    node.script(PRUNE_ALL, &[])?;
     let left = node.docker("volume ls -q")?.ok()?.stdout;
-    ensure!(left.is_empty(), "`{prune}` has left {left}");
+    ensure!(left.is_empty(), "the prune has left {left}");
 
     cluster.netctl(&format!("node activate {}", node.name())).map(drop)
 }
@@ -416,7 +419,7 @@ fn image_volume_returns_as_global(stack: &mut Stack<'_>) -> Result<()> {
     stack.check_rows()
 }
 
-fn lost_tunnel_during_an_update(stack: &mut Stack<'_>, is_strict: bool) -> Result<()> {
+fn lost_tunnel_during_an_update(stack: &mut Stack<'_>) -> Result<()> {
     let cluster = stack.cluster;
     let service = store_with(json!({"volumes": [stack.create_bind("")?], "ports": host_port()}));
     stack.begin(&service)?;
@@ -434,10 +437,8 @@ fn lost_tunnel_during_an_update(stack: &mut Stack<'_>, is_strict: bool) -> Resul
     let deploy = json!({"replicas": 2, "update_config": {"delay": "1h"}});
     let without_bind = store_with(json!({"volumes": [], "ports": host_port(), "deploy": deploy}));
     stack.deploy(&json!({"STORE": without_bind}), "")?;
-    if is_strict {
-        let messages = stack.expect_wait("STORE", RELEASE)?;
-        stack.follow_hints(&messages, RELEASE)?;
-    }
+    let messages = stack.expect_wait("STORE", RELEASE)?;
+    stack.follow_hints(&messages, RELEASE)?;
     stack.expect_empty_starts(1)?;
 
     let heal = HalfFault::BlockedPort(4789).begin(cluster.lab, cluster.lab.host("n3")?, cluster.manager)?;
@@ -493,7 +494,7 @@ fn update_after_a_demotion(stack: &mut Stack<'_>) -> Result<()> {
 }
 
 /// Creates `service` outside any stack, on the volume `STORE`. Its host name is its own name.
-fn create_by_script(stack: &Stack<'_>, service: &str, port: &str, script: &str) -> Result<()> {
+fn create_by_script(stack: &Stack<'_>, service: &str, port: &str) -> Result<()> {
     let name = format!("{}_{service}", stack.name);
     let flags = format!(
         "--detach --hostname {service} --constraint node.hostname=={HOME} --publish {port} \
@@ -512,29 +513,16 @@ fn create_by_script(stack: &Stack<'_>, service: &str, port: &str, script: &str) 
         stack
             .cluster
             .manager
-            .script(&format!(r#"{} sh -c "$1""#, expand(&line, store)), &[script])?;
+            .script(&format!(r#"{} sh -c "$1""#, expand(&line, store)), &[SERVER])?;
     }
     Ok(())
 }
 
-/// The two services look alike to netd, but each keeps to a subdirectory.
-fn twins_of_a_script_start(stack: &mut Stack<'_>) -> Result<()> {
-    let script = format!("DATA=/data/$(hostname); mkdir -p $DATA; {SERVER}");
-    create_by_script(stack, "STORE", OLD_PORT, &script)?;
-    stack.expect_empty_starts(1)?;
-    stack.start_clients(HOME)?;
-
-    create_by_script(stack, "new-STORE", "3PORT:PORT", &script)?;
-    stack.expect_empty_starts(1)?;
-    stack.wait_until_updated("new-STORE")?;
-    stack.check_rows()
-}
-
 fn twins_of_a_script_wait(stack: &mut Stack<'_>) -> Result<()> {
-    create_by_script(stack, "STORE", OLD_PORT, SERVER)?;
+    create_by_script(stack, "STORE", OLD_PORT)?;
     stack.expect_empty_starts(1)?;
     stack.start_clients(HOME)?;
 
-    create_by_script(stack, "new-STORE", NEW_PORT, SERVER)?;
+    create_by_script(stack, "new-STORE", NEW_PORT)?;
     take_over_by_hint(stack)
 }

@@ -12,7 +12,6 @@ use tests::docker_api::{Tool, form_cluster, get};
 use tests::managers::http;
 
 pub(super) const LIMIT: Duration = Duration::from_secs(120);
-pub(super) const STRICT: &str = "volumes=stay-all protection=strict";
 pub(super) const VOLUMES: &str = "/run/docker-data/volumes";
 /// Each node has its own directory here, for the sources of binds.
 pub(super) const BINDS: &str = "/srv";

@@ -12,7 +12,7 @@ use stack_edits::{Change, Edit, Mode, Program, Project, Rng, Role, Service, Sour
 use tests::containers::crash;
 use tests::docker_api::Tool;
 
-use super::cluster::{BINDS, Cluster, LIMIT, RELEASE, REMOVE, REPORTS_MOUNT, STRICT, VOLUMES, find_command};
+use super::cluster::{BINDS, Cluster, LIMIT, RELEASE, REMOVE, REPORTS_MOUNT, VOLUMES, find_command};
 use super::ledger::{DATABASE, Ledger, hostname_template};
 
 /// Each history has the next seed and new stacks, so that a failed one can be repeated alone.
@@ -34,7 +34,6 @@ pub(super) fn run_all(lab: &Lab) -> Result<()> {
     let edits = read_number("NETD_LAB_EDITS", 200)?;
 
     let cluster = Cluster::form(lab)?;
-    cluster.netctl(&format!("cluster update {STRICT}"))?;
     for node in lab.nodes() {
         node.import_image("database", &["flock"], &["VOLUME /data"])?;
         let tag_all = "for end in 0:0 0:1 1:0 1:1; do

@@ -32,7 +32,7 @@ fn the_real_caddy_keeps_its_tasks_and_streams_while_stacks_are_added() {
         let websocket = start_client(lab, &root, "websocket")?;
 
         let load = start_client(lab, &root, "load")?;
-        ok(n1, "cluster upgrade --finish")?;
+        ok(n1, "cluster upgrade --finish --set encryption=off")?;
         expect_answer(lab, &root, "https://shop.test/[1-50]", "web")?;
         expect_no_loss("the end of the upgrade", load)?;
 

@@ -10,7 +10,7 @@ mod one_task;
 mod releases;
 mod routes;
 pub(crate) mod traffic;
-mod under_load;
+pub(crate) mod under_load;
 mod wildcard;
 
 use std::time::Duration;

@@ -96,7 +96,9 @@ fn expect_order(host: &Host, order: &str, after: &str) -> Result<()> {
 fn the_real_caddy_and_the_real_node_lose_nothing_when_the_only_task_stops_first() {
     tests::in_lab("https-stop", 2, |lab| {
         let pebble = start_site(lab)?;
-        expect_order(lab.host("n1")?, "stop-first", "the deployment")?;
+        let n1 = lab.host("n1")?;
+        ok(n1, "cluster update site-update-order=stop-first")?;
+        expect_order(n1, "stop-first", "the setting")?;
 
         // The first version ignores SIGTERM. It serves through its drain, and through half of its grace period.
         let update = format!("service update {SERVICE} --env VERSION=2 --env ON_SIGTERM=close");
@@ -115,8 +117,7 @@ fn the_real_caddy_and_the_real_node_keep_nobody_waiting_when_sites_start_first()
     tests::in_lab("https-start", 2, |lab| {
         let pebble = start_site(lab)?;
         let n1 = lab.host("n1")?;
-        ok(n1, "cluster update site-update-order=start-first")?;
-        expect_order(n1, "start-first", "the setting")?;
+        expect_order(n1, "start-first", "the deployment")?;
 
         // Stop-first would hold requests for 5 s and the start of Node.js.
         for (command, version) in [

@@ -61,7 +61,7 @@ fn the_real_caddy_follows_a_release_and_its_rollback() {
         deploy("blue", &old, "me:one")?.ok()?;
         expect("hostname", &old, "me:one", "blue\n200")?;
         ensure!(n1.netctl("stack rollback shop")?.stderr.contains("upgrade --finish"));
-        ok(n1, "cluster upgrade --finish")?;
+        ok(n1, "cluster upgrade --finish --set encryption=off")?;
         ensure!(
             n1.netctl("stack rollback shop")?
                 .stderr

@@ -13,7 +13,7 @@ use super::{QUARTER, SOON, cluster, expect_answer, ok, script, view};
 const ADDRESS: &str = "198.18.0.84";
 
 /// Starts `client.py`, which trusts the certificates in the file `root`.
-pub(super) fn start(lab: &Lab, root: &str, kind: &str) -> Result<Process> {
+pub(crate) fn start(lab: &Lab, root: &str, kind: &str) -> Result<Process> {
     let mut client = lab.client()?.spawn(kind, &["python3", &script("client"), root, kind])?;
     client.line("ready", SOON)?;
     Ok(client)
@@ -28,7 +28,7 @@ fn finish(what: &str, mut client: Process) -> Result<Value> {
     Ok(report)
 }
 
-pub(super) fn lost_nothing(what: &str, client: Process) -> Result<Value> {
+pub(crate) fn lost_nothing(what: &str, client: Process) -> Result<Value> {
     let report = finish(what, client)?;
     ensure!(report["failed"] == 0, "{what}: {report}");
     Ok(report)

@@ -41,6 +41,8 @@ impl Stage<'_> {
     pub(super) fn prepare<'a>(lab: &'a Lab, orchestrator: Orchestrator, owner: Option<&Scenario>) -> Result<Stage<'a>> {
         for node in lab.nodes() {
             node.install_docker(Engine::V28)?;
+            // Swarm forbids it, so a restart of the engine stops the containers there.
+            node.configure_docker(json!({"live-restore": false}))?;
             node.configure_docker(owner.and_then(|owner| owner.engine.clone()).unwrap_or(json!({})))?;
         }
         let has_cluster = owner.is_none_or(|owner| owner.needs != Needs::OwnHosts);

@@ -234,9 +234,6 @@ impl<'a> Shop<'a> {
     }
 
     fn doubts_about_data_stop_nothing(&self) -> Result<()> {
-        self.host
-            .netctl("cluster update volumes=stay-all protection=strict")?
-            .ok()?;
         let stranger = "run -d --name stranger --network none -v shop_busy:/busy";
         self.host.docker(&format!("{stranger} {}:1", self.image))?.ok()?;
 
@@ -257,11 +254,7 @@ impl<'a> Shop<'a> {
 
         self.host
             .script("docker rm -f stranger; docker volume rm shop_busy", &[])?;
-        self.a_mistyped_bind_stops_nothing()?;
-        self.host
-            .netctl("cluster update volumes=move protection=standard")?
-            .ok()
-            .map(drop)
+        self.a_mistyped_bind_stops_nothing()
     }
 
     fn a_mistyped_bind_stops_nothing(&self) -> Result<()> {

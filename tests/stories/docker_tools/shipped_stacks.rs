@@ -17,7 +17,6 @@ fn with_stack(tool: Tool, story: impl FnOnce(&Lab, &Host) -> anyhow::Result<()>)
     tests::in_lab(&format!("{name}-stack"), 3, |lab| {
         docker_api::form_cluster(lab)?;
         let manager = lab.host("n1")?;
-        manager.netctl("cluster update worker-access=read")?.ok()?;
         manager.import_image("tool:1", &[&tool.find()?], &[&format!(r#"ENTRYPOINT ["/bin/{name}"]"#)])?;
         let deploy = format!("netctl stack deploy --detach --resolve-image never -c {STACKS}/{name}.yml tool");
         manager

@@ -16,9 +16,9 @@ x-task: &task
   command: [sleep, '86400']
   stop_grace_period: 1s
 services:
-  new: {<<: *task, image: store, deploy: {labels: {netd.volumes: stay-all}}}
-  cache: {<<: *task, image: cache, deploy: {labels: {netd.volumes: stay-all}}}
-  running: {<<: *task, image: store}
+  new: {<<: *task, image: store}
+  cache: {<<: *task, image: cache}
+  running: {<<: *task, image: store, deploy: {labels: {netd.volumes: move}}}
   named: {<<: *task, image: cache, volumes: ['rows:/data'], deploy: {labels: {netd.volumes: move}}}
 volumes:
   rows:
@@ -59,7 +59,7 @@ fn updates_keep_the_data(n1: &Host, n2: &Host) -> Result<()> {
     // One change both sets the policy and replaces the task.
     docker(
         n1,
-        "service update -d --label-add netd.volumes=stay-all --env-add A=1 s_running",
+        "service update -d --label-add netd.volumes=stay --env-add A=1 s_running",
     )?;
     docker(n1, "service update -d --env-add A=1 s_new")?;
     for name in ["s_new", "s_running"] {
@@ -109,7 +109,7 @@ fn only_data_waits_for_its_node(n1: &Host, n2: &Host) -> Result<()> {
 
 fn a_drain_moves_the_volumes_of_every_policy(lab: &Lab, n1: &Host) -> Result<()> {
     pause_all_but_n2(lab)?;
-    n1.netctl("service create plain --network app --image store --stop-grace-period 1s -- sleep 86400")?
+    n1.netctl("service create plain --network app --image store --volumes move --stop-grace-period 1s -- sleep 86400")?
         .ok()?;
     in_task(n1, "plain.1", "echo row >/data/rows")?;
     n1.netctl("node activate n1")?.ok()?;
