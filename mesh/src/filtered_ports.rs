@@ -3,8 +3,8 @@
 //! A port number is *concerned* if one of those rules may apply to it. A published port with such a number is
 //! *filtered*.
 //!
-//! The programs normally take a client's packet before netfilter sees it. Under `protection=strict`, they leave the
-//! packets of a filtered port to the host, and take them back once the host has accepted them. `concerned_ports` in
+//! The programs normally take a client's packet before netfilter sees it. But they leave the packets
+//! of a filtered port to the host, and take them back once the host has accepted them. `concerned_ports` in
 //! `kernel/src/firewall/foreign_chains` reads the host's rules, and `mesh/src/rules/nft/filtered_ports.rs` has netd's.
 //!
 //! # Path of a packet
@@ -29,8 +29,6 @@
 //! An ICMP error that the program sends in step 6 crosses the veth backwards. A client's error goes straight to the
 //! backend. With `br_netfilter`, a bridge translates that error before the program sees it, so a rule in `netd-detour`
 //! first copies it to `lo`.
-//!
-//! `cargo xtask bench mesh --lane kernel61 --contenders ebpf --strict` counts what all this costs.
 //!
 //! # Rejected alternatives
 //!

@@ -33,10 +33,8 @@ pub struct DesiredOverlay {
     pub protection: Protection,
     /// Whether this node translates for IPv6 clients of published ports.
     pub nat64: bool,
-    /// The clouds' IPv6 metadata addresses, if they are closed like 169.254.0.0/16.
+    /// The clouds' IPv6 metadata addresses, which are closed like 169.254.0.0/16.
     pub closed_metadata: BTreeSet<IpAddr>,
-    /// Whether the eBPF data path may lead the clients of published ports through the host's forwarding rules.
-    pub filters_ports: bool,
 }
 
 impl DesiredOverlay {
@@ -51,13 +49,11 @@ impl DesiredOverlay {
             egress,
             nat64,
             closed_metadata,
-            filters_ports,
             remotes: _,
         } = self;
         (node, networks, endpoints, protection) == (&other.node, &other.networks, &other.endpoints, &other.protection)
             && *closed_metadata == other.closed_metadata
             && (egress, *nat64) == (&other.egress, other.nat64)
-            && *filters_ports == other.filters_ports
     }
 
     /// The networks that have both a gateway and an endpoint of this node.

@@ -1,8 +1,8 @@
 //! Judges *calls*: the connections of tasks to published ports, at the addresses of nodes.
 //!
-//! A call reaches the server from a node's address, so the server's guard cannot tell the task. Under
-//! `protection=strict`, the caller's guard therefore denies a call if the task could reach the port's target on none of
-//! the networks that it shares with the server. A task that shares none is a client from outside.
+//! A call reaches the server from a node's address, so the server's guard cannot tell the task. The caller's guard
+//! therefore denies a call if the task could reach the port's target on none of the networks that it shares with the
+//! server. A task that shares none is a client from outside.
 //!
 //! The *sides* of a task are its [`Party`]s, one for each of its networks.
 //!
@@ -67,15 +67,6 @@ impl Publication<'_> {
         let is_covered = self.target.protocol == port.protocol && self.ports.numbers().contains(&port.number);
         is_covered.then(|| self.part(port.number, port.number))
     }
-
-    /// The part that leads to `target`.
-    pub(crate) fn leading_to(self, target: Port) -> Option<Self> {
-        let number = target
-            .number
-            .checked_sub(self.target.number)?
-            .checked_add(self.ports.first)?;
-        self.published_as(Port { number, ..target })
-    }
 }
 
 /// The ports and ranges of a service, except those on the hosts' loopback.
@@ -127,11 +118,9 @@ fn inward_modes<'a>(intent: &'a Intent, server: Publication<'a>) -> impl Iterato
 /// The networks whose tasks have their calls judged, each with the strictest mode that may apply.
 pub fn judged_networks(intent: &Intent) -> BTreeMap<&Name, PolicyMode> {
     let mut networks = BTreeMap::new();
-    if intent.fields.cluster.strict_protection {
-        for (network, mode) in guarded_publications(intent).flat_map(|server| inward_modes(intent, server)) {
-            let strictest = networks.entry(network).or_insert(mode);
-            *strictest = mode.max(*strictest);
-        }
+    for (network, mode) in guarded_publications(intent).flat_map(|server| inward_modes(intent, server)) {
+        let strictest = networks.entry(network).or_insert(mode);
+        *strictest = mode.max(*strictest);
     }
     networks
 }
@@ -148,8 +137,8 @@ pub(crate) fn sides_of(name: &Name, service: &Service) -> Vec<Party> {
 }
 
 impl<'a> RuleSet<'a> {
-    /// Judges a task's call of `port` at `address`, as `protection=strict` does. Returns `None` if no published port
-    /// with a mode answers there, or if the task is a client from outside.
+    /// Judges a task's call of `port` at `address`. Returns `None` if no published port with a mode answers there,
+    /// or if the task is a client from outside.
     pub fn judge_call_at(&self, sides: &[Party], address: IpAddr, port: Port) -> Option<Verdict> {
         let publications = self.publications_at(Some(address), port).into_iter();
         publications

@@ -116,8 +116,6 @@ impl RuleSet<'_> {
         }
         if answer.passes {
             self.add_call_verdict(&mut answer, &sides, best, port);
-        } else {
-            self.mention_bypass(&mut answer, best);
         }
         if let Some(guard) = frozen
             .iter()
@@ -176,13 +174,13 @@ impl RuleSet<'_> {
             .is_some_and(|service| link_local::opened(&service.spec.fields).any(|opened| opened == *address));
         (link_local::closed_metadata(self.intent).contains(address) && !is_opened).then(|| {
             unreachable_answer(format!(
-                "protection=strict closes {address}, a cloud's metadata address; no rule opens it, but a service's \
+                "{address} is closed as a cloud's metadata address; no rule opens it, but a service's \
                  --allow-link-local does"
             ))
         })
     }
 
-    pub(crate) fn is_on_internal_network(&self, party: &Party) -> bool {
+    fn is_on_internal_network(&self, party: &Party) -> bool {
         let network = party.network.as_ref().and_then(|name| self.intent.networks.get(name));
         network.is_some_and(|network| network.internal)
     }

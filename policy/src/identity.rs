@@ -57,9 +57,8 @@ pub fn encode_address(address: IpAddr) -> Addr {
 pub fn node_addresses(intent: &Intent) -> impl Iterator<Item = IpAddr> {
     let own = intent.nodes.iter().flat_map(|(id, node)| {
         let rpc = node.rpc.as_ref().and_then(|text| text.parse::<SocketAddr>().ok());
-        let is_distrusted = intent.fields.cluster.strict_protection && has_unconfirmed_address(intent, *id);
         [
-            node.machine.address.filter(|_| !is_distrusted),
+            node.machine.address.filter(|_| !has_unconfirmed_address(intent, *id)),
             rpc.map(|socket| socket.ip()),
         ]
     });

@@ -32,7 +32,6 @@
 #![forbid(unsafe_code)]
 
 pub mod admission;
-mod bypasses;
 pub mod calls;
 mod check;
 pub mod coverage;
@@ -55,7 +54,6 @@ mod tests;
 mod verdict;
 mod warnings;
 
-pub use bypasses::{Bypass, all_bypass_warnings, bypass_warnings};
 pub use check::{asked_address, asked_client, asks_for_outside};
 pub use gateways::Route;
 pub use party::{ClientFacts, Party};

@@ -509,7 +509,7 @@ fn a_gateway_beside_a_bound_port_gets_a_warning() {
 }
 
 #[test]
-fn strict_protection_distrusts_a_confined_workers_unconfirmed_address() {
+fn a_confined_workers_unconfirmed_address_is_distrusted() {
     let worker = model::NodeId(2);
     let claimed = "203.0.113.9".parse().unwrap();
     let node = model::intent::Node {
@@ -532,12 +532,7 @@ fn strict_protection_distrusts_a_confined_workers_unconfirmed_address() {
     intent.fields.cluster.worker_access = Some(model::api::CallerRole::Read);
 
     let other_source = "192.0.2.2".parse().ok();
-    for (is_strict, source, is_covered) in [
-        (false, other_source, true),
-        (true, None, true),
-        (true, other_source, false),
-    ] {
-        intent.fields.cluster.strict_protection = is_strict;
+    for (source, is_covered) in [(None, true), (other_source, false)] {
         intent.fields.nodes.or_default(worker).connects_from = source;
         assert_eq!(
             crate::identity::node_addresses(&intent).any(|address| address == claimed),

@@ -249,13 +249,9 @@ impl RuleSet<'_> {
         let has_open_port = spec.traffic.allow_from.is_empty() && published_targets(service).next().is_some();
         // netd's own HTTPS proxy is meant to be reached by every client.
         if enforces_inward && has_open_port && name.as_str() != PROXY {
-            let clients = if self.intent.fields.cluster.strict_protection {
-                "every client from outside its networks"
-            } else {
-                "every client and task"
-            };
             warnings.push(format!(
-                "{name} publishes a port without --allow-from, so {clients} reaches it through a node"
+                "{name} publishes a port without --allow-from, so every client from outside its networks reaches it \
+                 through a node"
             ));
         }
 

@@ -1,4 +1,5 @@
-//! A worker's rule in DOCKER-USER, which eBPF bypasses. Each command says so, and its advice restores the guard.
+//! A worker's rule in DOCKER-USER that names Swarm's bridge, and so misses its port.
+//! Each command says so, and its advice restores the guard.
 
 use std::time::Duration;
 
@@ -30,20 +31,20 @@ fn init_and_join_name_the_data_path() {
 
 #[test]
 fn a_bypassed_rule_is_shown_with_its_replacement() {
-    assert!(!by_ipvs(), "only eBPF bypasses rules");
+    assert!(!by_ipvs(), "only a node with eBPF reports its rules");
     in_lab("bypass", 2, |lab| {
         let (n1, n2, client) = (lab.host("n1")?, lab.host("n2")?, lab.client()?);
         lab.form_cluster_with("")?;
         create_app_network(n1)?;
         create_web(lab, "app", 1)?;
         let rules = "iptables -N DOCKER-USER || true; iptables -I FORWARD -j DOCKER-USER
-            iptables -I DOCKER-USER -i eth0 -p tcp --dport 8080 ! -s $1 -j DROP";
+            iptables -I DOCKER-USER -o docker_gwbridge -p tcp --dport 8080 ! -s $1 -j DROP";
         n2.script(rules, &[&client.v4().to_string()])?;
         eventually("the leader to know the rule", SOON, || {
             Ok(fresh(n1, "/v1/cluster/bypassed-rules")?.contains("DOCKER-USER"))
         })?;
 
-        let advice = format!("netctl service update web --allow-from {}/32", client.v4());
+        let advice = "netctl service update web --allow-from SUBNET";
         let other_port = n1.netctl("service publish web 9090:80")?.ok()?;
         ensure!(!other_port.all().contains("--allow-from"), "{other_port:?}");
         for (node, line) in [
@@ -54,13 +55,13 @@ fn a_bypassed_rule_is_shown_with_its_replacement() {
         ] {
             let said = node.netctl(line)?.all();
             ensure!(
-                said.contains("8080/tcp on n2") && said.contains(&advice) && said.contains("protection=strict"),
+                said.contains("8080/tcp on n2") && said.contains(advice) && said.contains("docker_gwbridge"),
                 "{line}: {said}"
             );
         }
         let knock = format!("--to {} -n 2 --timeout-ms 2000", n2.at(8080));
         all_answered(lab.switch(), None, &knock).context("the rule holds after all")?;
-        n1.sh(&advice)?.ok()?;
+        n1.sh(&advice.replace("SUBNET", &format!("{}/32", client.v4())))?.ok()?;
         all_answered(client, None, &knock)?;
         ensure!(tally(lab.switch(), None, &knock)?.ok() == 0, "a stranger still gets in");
         ensure!(!n1.netctl("status")?.all().contains("--allow-from"));

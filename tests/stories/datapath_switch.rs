@@ -114,8 +114,10 @@ fn under_tasks(lab: &Lab) -> anyhow::Result<()> {
     // The other node still uses IPVS, and forwards to the task here.
     address_kept(lab.client()?, None, &format!("--to {} -n 20", n2.at(80)))?;
     let links = KernelObjects::of(n1)?.links;
+    // The pair `nvh0` and `nvhp` belongs to eBPF, and every other name with that prefix to a network of IPVS.
+    let is_of_ipvs = |name: &str| name.starts_with("nvh") && !["nvh0", "nvhp"].contains(&name);
     ensure!(
-        links.contains("nx0") && !links.contains("nvh"),
+        links.contains("nx0") && !links.split_whitespace().any(is_of_ipvs),
         "of IPVS nothing is left: {links}"
     );
     ensure!(n1.processes("lab-tool serve --port 80")? == tasks, "the same tasks");

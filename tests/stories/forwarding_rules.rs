@@ -1,4 +1,4 @@
-//! The host's rules in DOCKER-USER hold for published ports under `protection=strict`, alike on both data paths.
+//! The host's rules in DOCKER-USER hold for published ports, alike on both data paths.
 
 use std::{fs, time::Duration};
 
@@ -45,11 +45,10 @@ chain = DOCKER-USER
 port = 2222,8080
 END";
 
-/// Forms a strict cluster whose service `web` has the ports 8080 and 9090. n1 has Docker's chain in each of `tools`.
+/// Forms a cluster whose service `web` has the ports 8080 and 9090. n1 has Docker's chain in each of `tools`.
 fn set_up(lab: &Lab, tools: &[&str]) -> anyhow::Result<()> {
     let n1 = lab.host("n1")?;
     lab.form_cluster()?;
-    n1.netctl("cluster update protection=strict")?.ok()?;
     create_app_network(n1)?;
     create_web(lab, "app", 2)?;
     for port in ["8080:80", "9090:80", "8080:80/udp"] {
@@ -156,5 +155,39 @@ fn rules_match_in_both_families_and_kinds_of_iptables() {
         n1.stop_netd()?;
         wait_until_closed(client, &n1.at(8080))?;
         ensure_open(lab.switch(), &n1.at(8080))
+    });
+}
+
+#[test]
+fn a_final_drop_spares_the_tasks_that_are_exempt_as_under_swarm() {
+    in_lab("final-drop", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        let outside = lab.switch();
+        lab.form_cluster()?;
+        create_app_network(n1)?;
+        n1.netctl("service create job --network app --replicas 0")?.ok()?;
+        let task = n1.attach("job", "app", Some("job"))?;
+        outside.serve("outside", &[&outside.tool(), "serve", "--port", "80"])?;
+        let call = format!("--to {} -n 2 --timeout-ms 500", outside.at(80));
+        let wait_for_answers = |count| {
+            eventually(&format!("{count} answers to the task"), SOON, || {
+                Ok(tally(n1, Some(&task.netns), &call)?.ok() == count)
+            })
+        };
+        wait_for_answers(2)?;
+
+        let final_drop = "iptables-nft -N DOCKER-USER; iptables-nft -I FORWARD -j DOCKER-USER
+            iptables-nft -P FORWARD DROP; iptables-nft -A DOCKER-USER -j DROP";
+        n1.script(final_drop, &[])?;
+        // netd's rules stay behind the chain.
+        eventually("netd's rules", SOON, || {
+            Ok(n1.sh("iptables-nft -S FORWARD")?.stdout.contains("netd: "))
+        })?;
+        wait_for_answers(0)?;
+
+        let exemption = "iptables-nft -I DOCKER-USER -i docker_gwbridge -j ACCEPT
+            iptables-nft -I DOCKER-USER -o docker_gwbridge -m conntrack --ctstate ESTABLISHED -j ACCEPT";
+        n1.script(exemption, &[])?;
+        wait_for_answers(2).map(drop)
     });
 }

@@ -180,9 +180,6 @@ pub struct Extra {
     /// mesh --lane: afterwards enforce policy at the server with so many rules, and compare with no policy.
     #[arg(long, requires = "lane", value_delimiter = ',', value_name = "COUNT")]
     pub rules: Vec<u16>,
-    /// mesh --lane: afterwards add rules to DOCKER-USER under protection=strict, and compare with the standard protection.
-    #[arg(long, requires = "lane", conflicts_with = "rules")]
-    pub strict: bool,
     /// dense: a full node for each of these, one after the other.
     #[arg(long, value_delimiter = ',', default_value = "fifty,small,one")]
     pub layouts: Vec<Layout>,

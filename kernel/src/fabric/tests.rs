@@ -138,7 +138,6 @@ impl World {
             egress: Default::default(),
             nat64: false,
             closed_metadata: Default::default(),
-            filters_ports: false,
             protection: Default::default(),
             node: Some(node),
             networks: [

@@ -70,28 +70,12 @@ impl AddressSet {
         }
         AddressSet(gaps)
     }
-
-    /// The fewest subnets that cover exactly this set.
-    pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
-        self.0.iter().flat_map(|&(first, last)| {
-            std::iter::successors(largest_subnet(first, last), move |subnet| {
-                largest_subnet(checked_offset(subnet.broadcast(), 1)?, last)
-            })
-        })
-    }
 }
 
 impl From<IpNet> for AddressSet {
     fn from(subnet: IpNet) -> AddressSet {
         AddressSet(vec![(subnet.network(), subnet.broadcast())])
     }
-}
-
-/// Returns the largest subnet that begins at `start` and does not extend beyond `last`.
-fn largest_subnet(start: IpAddr, last: IpAddr) -> Option<IpNet> {
-    (0..=128)
-        .filter_map(|prefix_len| IpNet::new(start, prefix_len).ok())
-        .find(|subnet| subnet.network() == start && subnet.broadcast() <= last)
 }
 
 /// Adds `by` to an address. Returns `None` beyond the ends of its family.
@@ -107,9 +91,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_difference_is_written_with_the_fewest_subnets() {
+    fn a_difference_keeps_the_rest_of_both_families() {
         let set = |text: &str| {
-            text.split(' ').fold(AddressSet::default(), |all, net| {
+            text.split_whitespace().fold(AddressSet::default(), |all, net| {
                 all.union(&net.parse::<IpNet>().unwrap().into())
             })
         };
@@ -123,8 +107,7 @@ mod tests {
             ),
             ("10.0.0.0/8", "0.0.0.0/0", ""),
         ] {
-            let subnets = Vec::from_iter(set(whole).without(&set(part)).subnets().map(|net| net.to_string()));
-            assert_eq!(subnets.join(" "), rest);
+            assert_eq!(set(whole).without(&set(part)), set(rest));
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Parses and validates the link-local addresses that a service *opens* for its tasks.
 //!
 //! Tasks cannot reach 169.254.0.0/16 by default. A service lists the single addresses that they need there, such
-//! as that of a cloud's metadata service. Under `protection=strict`, the same holds for [`IPV6_METADATA`].
+//! as that of a cloud's metadata service. The same holds for [`IPV6_METADATA`].
 
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use crate::{Intent, Name, fields::ServiceFields};
+use crate::{Intent, fields::ServiceFields};
 
 /// The unique local addresses at which clouds serve a host's metadata. `ebpf_abi::metadata` has the same list.
 pub const IPV6_METADATA: [Ipv6Addr; 6] = [
@@ -78,7 +78,7 @@ pub fn check(addresses: &BTreeSet<IpAddr>) -> Result<(), String> {
     })
 }
 
-/// Whether `address` is closed to tasks under some value of the setting `protection`.
+/// Whether `address` is of a kind that tasks reach only if their service opens it.
 pub fn can_be_closed(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_link_local(),
@@ -106,10 +106,6 @@ pub fn set(fields: &mut ServiceFields, addresses: &BTreeSet<IpAddr>) {
 
 /// The IPv6 metadata addresses that are closed now. One in the subnet of a network is an ordinary address there.
 pub fn closed_metadata(intent: &Intent) -> BTreeSet<IpAddr> {
-    if !intent.fields.cluster.strict_protection {
-        return BTreeSet::new();
-    }
-
     let mut closed = BTreeSet::from(IPV6_METADATA.map(IpAddr::V6));
     closed.retain(|address| {
         intent
@@ -118,19 +114,6 @@ pub fn closed_metadata(intent: &Intent) -> BTreeSet<IpAddr> {
             .all(|network| network.subnet_of(*address).is_none())
     });
     closed
-}
-
-/// The services that have a way out over IPv6, and have opened no IPv6 metadata address.
-pub fn services_losing_metadata(intent: &Intent) -> Vec<&Name> {
-    let mut names = Vec::new();
-    for (name, service) in &intent.services {
-        let mut networks = service.networks().filter_map(|network| intent.networks.get(network));
-        let has_way_out = networks.any(|network| network.subnet6.is_some() && !network.internal);
-        if has_way_out && !service.spec.run().host_network && service.spec.fields.allow_link_local_v6.is_empty() {
-            names.push(name);
-        }
-    }
-    names
 }
 
 #[cfg(test)]

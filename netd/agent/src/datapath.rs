@@ -62,7 +62,7 @@ pub struct Reconciled {
     pub held: BTreeMap<NodeId, u64>,
     pub writes: KernelWrites,
     pub problems: Vec<Problem>,
-    /// The rules of the host that published ports bypass.
+    /// With eBPF, the host's forwarding rules that refuse clients of published ports.
     pub bypassed: Vec<model::api::PortGuard>,
     /// The outside machines in the networks' subnets.
     pub peers: cluster::outside_peers::PeerReport,

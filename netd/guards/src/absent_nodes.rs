@@ -205,7 +205,6 @@ impl Workload {
                 self.has_endpoints && policy::coverage::is_enforced_anywhere(current)
             }
             Guard::Egress(_) | Guard::ClosedLinkLocal(_) | Guard::DisabledOption(_) => runs_service,
-            Guard::StrictProtection => true,
         }
     }
 }

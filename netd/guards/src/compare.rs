@@ -236,12 +236,6 @@ fn lost_settings(before: &Intent, after: &Intent) -> Vec<LostGuard> {
     let new = &after.fields.cluster;
 
     let mut losses = Vec::new();
-    if old.strict_protection && !new.strict_protection {
-        losses.push(LostGuard::new(
-            GuardOwner::Setting("protection".into()),
-            Guard::StrictProtection,
-        ));
-    }
     for range in &new.trusted_proxies {
         if !old.trusted_proxies.iter().any(|trusted| trusted.contains(range)) {
             let owner = GuardOwner::Setting("trusted-proxies".into());

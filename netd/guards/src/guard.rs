@@ -51,7 +51,6 @@ pub enum Guard {
     ClosedLinkLocal(IpAddr),
     /// The option with this name is off.
     DisabledOption(&'static str),
-    StrictProtection,
     /// A proxy in this range may not name its clients.
     UntrustedProxy(IpNet),
 }
@@ -126,7 +125,6 @@ impl fmt::Display for LostGuard {
             Guard::Egress(egress) => write!(f, "the option --egress {egress} of {owner}"),
             Guard::ClosedLinkLocal(address) => write!(f, "the closing of {address} to {owner}"),
             Guard::DisabledOption(option) => write!(f, "the removal of the option {option} from {owner}"),
-            Guard::StrictProtection => f.write_str("the setting protection=strict"),
             Guard::UntrustedProxy(range) => write!(f, "the removal of {range} from trusted-proxies"),
         }
     }

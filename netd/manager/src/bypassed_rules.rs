@@ -1,4 +1,4 @@
-//! Gathers the host firewall rules that published ports bypass. Each node reports its own as [`PortGuard`]s.
+//! Gathers the hosts' forwarding rules, which may miss a port. Each node with eBPF reports its own as [`PortGuard`]s.
 
 use std::collections::BTreeMap;
 

@@ -41,10 +41,10 @@ pub(crate) struct ForeignChains {
     legacy_in_use: bool,
     /// Chains that still block our traffic.
     obstacles: Vec<Problem>,
-    /// The devices on which published ports bypass the chains.
-    bypassing: BTreeSet<String>,
-    bypassed: Vec<PortGuard>,
-    /// The ports that the chains concern. It is `None` unless they must hold, under `protection=strict`.
+    /// With eBPF, the devices on which clients arrive.
+    client_devices: BTreeSet<String>,
+    port_guards: Vec<PortGuard>,
+    /// The ports that the chains concern. It is `None` if every client passes the chains anyway.
     concerned: Option<ConcernedPorts>,
 }
 
@@ -57,20 +57,20 @@ impl ForeignChains {
     /// Whether [`Self::recheck`] must be called periodically.
     pub(crate) fn needs_polling(&self) -> bool {
         // No event announces the first rule in iptables-legacy either.
-        self.legacy_in_use || self.is_strict()
+        self.legacy_in_use || self.finds_concerned_ports()
     }
 
-    /// Chooses whether the chains must hold, so that a check finds [`Self::concerned`].
-    pub(crate) fn set_strict(&mut self, is_strict: bool) {
-        if is_strict != self.is_strict() {
+    /// Chooses whether a check finds [`Self::concerned`].
+    pub(crate) fn set_finds_concerned_ports(&mut self, is_needed: bool) {
+        if is_needed != self.finds_concerned_ports() {
             // Until the chains have been read, they may concern any port.
-            self.concerned = is_strict.then(ConcernedPorts::all);
-            self.bypassed.clear();
+            self.concerned = is_needed.then(ConcernedPorts::all);
+            self.port_guards.clear();
             self.last_sync.clear();
         }
     }
 
-    pub(crate) fn is_strict(&self) -> bool {
+    pub(crate) fn finds_concerned_ports(&self) -> bool {
         self.concerned.is_some()
     }
 
@@ -78,23 +78,23 @@ impl ForeignChains {
         self.concerned.clone().unwrap_or_default()
     }
 
-    /// Names the devices on which published ports bypass the chains.
-    pub(crate) fn set_bypassing(&mut self, devices: &BTreeSet<String>) {
-        if self.bypassing != *devices {
-            self.bypassing.clone_from(devices);
+    /// Names the devices on which the eBPF programs take the packets of clients.
+    pub(crate) fn set_client_devices(&mut self, devices: &BTreeSet<String>) {
+        if self.client_devices != *devices {
+            self.client_devices.clone_from(devices);
             self.last_sync.clear();
         }
     }
 
-    /// The effect that the chains would have on those ports.
-    pub(crate) fn bypassed(&self) -> &[PortGuard] {
-        &self.bypassed
+    /// The clients that the chains refuse on those devices.
+    pub(crate) fn port_guards(&self) -> &[PortGuard] {
+        &self.port_guards
     }
 
     /// Updates the chains if a check is due. Returns the number of writes.
     pub(crate) fn sync(&mut self, required: RequiredTraffic) -> Result<u64, FirewallError> {
         let changed = self.changed.swap(false, Ordering::AcqRel);
-        let interval = if self.legacy_in_use || (self.is_strict() && foreign_chains::is_legacy_used()) {
+        let interval = if self.legacy_in_use || (self.finds_concerned_ports() && foreign_chains::is_legacy_used()) {
             LEGACY_POLL_INTERVAL
         } else {
             RESYNC_INTERVAL
@@ -110,14 +110,11 @@ impl ForeignChains {
         // After a failure below, the next call tries again.
         self.last_sync.clear();
         if let Some(concerned) = &mut self.concerned {
-            *concerned = foreign_chains::find_concerned_ports(&self.bypassing)?;
+            *concerned = foreign_chains::find_concerned_ports(&self.client_devices)?;
         }
-        if !self.bypassing.is_empty() {
-            // Rules that are applied are reported too, since one may be meant for a port that it does not match.
-            self.bypassed = foreign_chains::port_guards(&self.bypassing)?;
-            for guard in &mut self.bypassed {
-                guard.is_applied = self.concerned.is_some();
-            }
+        if !self.client_devices.is_empty() {
+            // A rule may be meant for a port that it does not match, which earns a warning.
+            self.port_guards = foreign_chains::port_guards(&self.client_devices)?;
         }
         let (writes, obstacles) = foreign_chains::ensure_accept_rules(&required)?;
         self.obstacles = obstacles.iter().map(Obstacle::to_problem).collect();
@@ -133,11 +130,11 @@ impl ForeignChains {
             return true;
         };
         let obstacles = self.obstacles.clone();
-        let bypassed = self.bypassed.clone();
+        let port_guards = self.port_guards.clone();
         let concerned = self.concerned.clone();
         self.sync(required).is_err()
             || self.obstacles != obstacles
-            || self.bypassed != bypassed
+            || self.port_guards != port_guards
             || self.concerned != concerned
     }
 

@@ -43,7 +43,7 @@ pub struct PassOutcome {
     pub lasting_problems: Vec<Problem>,
     /// Gives the problems of the load balancer the names of their services.
     pub index_owners: IndexOwners,
-    /// The rules of the host that published ports bypass.
+    /// With eBPF, the host's forwarding rules that refuse clients of published ports.
     pub bypassed: Vec<model::api::PortGuard>,
     /// Problems by endpoint.
     pub endpoints: BTreeMap<EndpointId, Problem>,

@@ -150,7 +150,7 @@ pub struct NodeReport {
     /// Absent while encryption is off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionReport>,
-    /// The rules of the host that published ports bypass.
+    /// With eBPF, the host's forwarding rules that refuse clients of published ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bypassed: Vec<model::api::PortGuard>,
     /// The outside machines in the networks' subnets. Release 0.4 does not report them.

@@ -393,7 +393,7 @@ impl<N: Nodes> Lookup<'_, N> {
     }
 }
 
-/// Refuses the IPv6 addresses that `protection=strict` treats like link-local ones.
+/// Refuses the clouds' IPv6 metadata addresses, which are closed like link-local ones.
 pub(crate) fn refuse_closed_metadata(intent: &model::Intent, address: IpAddr) -> Result<(), ApiError> {
     if !model::link_local::closed_metadata(intent).contains(&address) {
         return Ok(());
@@ -401,7 +401,7 @@ pub(crate) fn refuse_closed_metadata(intent: &model::Intent, address: IpAddr) ->
     Err(ApiError::new(
         Code::Invalid,
         format!(
-            "cannot trace {address}: under protection=strict netd sends no probe to a cloud's metadata address, and a \
+            "cannot trace {address}: netd sends no probe to a cloud's metadata address, and a \
              task reaches one only with --allow-link-local"
         ),
         "name another destination",

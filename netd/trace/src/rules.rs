@@ -30,7 +30,7 @@ enum Direction {
     Outward,
     /// The outward check of a gateway, for a client behind it or one that it masquerades.
     Forwarded,
-    /// The server's inward mode, which the client's guard applies to a published port under `protection=strict`.
+    /// The server's inward mode, which the client's guard applies to a published port.
     Call,
     Inward,
 }
@@ -119,7 +119,7 @@ fn judge_call(view: View<'_>, observations: &Observations) -> Option<Verdict> {
     let Source::Task(node, task) = &plan.source else {
         return None;
     };
-    if !view.intent.fields.cluster.strict_protection || plan.network.is_some() {
+    if plan.network.is_some() {
         return None;
     }
 
@@ -268,7 +268,7 @@ fn insert_verdict(hops: &mut Vec<Hop>, direction: Direction, verdict: &Verdict, 
         Direction::Outward | Direction::Forwarded => ("policy_out", format!("policy-out {mode}")),
         Direction::Call => (
             "policy_in",
-            format!("policy-in {mode} of {}, by protection=strict", needed.to),
+            format!("policy-in {mode} of {}, at its published port", needed.to),
         ),
         Direction::Inward => ("policy_in", format!("policy-in {mode}")),
     };

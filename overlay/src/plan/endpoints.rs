@@ -224,7 +224,6 @@ fn subset_in_same_namespaces(applied: &DesiredOverlay, affected: &[&OverlayEndpo
         closed_metadata: applied.closed_metadata.clone(),
         protection: applied.protection.clone(),
         nat64: applied.nat64,
-        filters_ports: applied.filters_ports,
     }
 }
 

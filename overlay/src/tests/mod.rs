@@ -59,7 +59,6 @@ pub(crate) fn cluster() -> DesiredOverlay {
         egress: Default::default(),
         nat64: false,
         closed_metadata: Default::default(),
-        filters_ports: false,
         protection: Default::default(),
         node: Some(node),
         networks: [

@@ -25,6 +25,7 @@ fn an_endpoint_from_nothing() {
     let expected = [
         "[host] create vxlan nx0 external port 4789 mac 06:6e:00:00:00:01 mtu 65000",
         "[host] create veth NV mtu 1450 peer eth0 mac 02:6e:0a:00:10:05 in /t",
+        "[host] create veth nvh0 mtu 65535 peer nvhp mac 0e:6e:66:00:00:01 in host",
         "[host] set net/ipv4/conf/lo/accept_local = 1",
         "[host] set net/ipv4/conf/lo/route_localnet = 1",
         "[host] set net/ipv4/conf/NV/forwarding = 1",
@@ -34,12 +35,15 @@ fn an_endpoint_from_nothing() {
         "[host] set net/ipv6/conf/NV/accept_ra = 0",
         "[host] set net/ipv6/conf/NV/disable_ipv6 = 0",
         "[host] set net/ipv6/conf/NV/forwarding = 1",
+        "[host] set net/ipv6/conf/nvh0/disable_ipv6 = 0",
         "[host] set net/ipv6/conf/nx0/accept_ra = 0",
         "[host] set net/ipv6/conf/nx0/disable_ipv6 = 0",
         "[host] set net/ipv6/conf/nx0/forwarding = 1",
         "[host] set net/ipv6/conf/up0/accept_ra = 2",
         "[host] set net/ipv6/conf/all/forwarding = 1",
         "[host] change link NV addrgenmode none up",
+        "[host] change link nvh0 addrgenmode none up",
+        "[host] change link nvhp alias netd:filter addrgenmode none up",
         "[host] change link nx0 addrgenmode none up",
         "[/t] set net/ipv4/conf/eth0/promote_secondaries = 1",
         "[/t] set net/ipv6/conf/eth0/accept_dad = 0",
@@ -63,8 +67,12 @@ fn an_endpoint_from_nothing() {
         "[/t] add rule 32762 from ::/0 iif lo table 1845493760",
         "[host] set neighbour 10.77.16.5 dev NV mac 02:6e:0a:00:10:05",
         "[host] set neighbour fd00:77::1005 dev NV mac 02:6e:0a:00:10:05",
+        "[host] set neighbour 240.80.0.2 dev nvh0 mac 0e:6e:66:00:00:00",
+        "[host] set neighbour fe80::1 dev nvh0 mac 0e:6e:66:00:00:00",
         "[host] add route 10.77.16.5/32 dev NV table 254",
         "[host] add route fd00:77::1005/128 dev NV table 254",
+        "[host] add route 240.80.0.1/32 via 240.80.0.2 dev nvh0 table 255",
+        "[host] add route 100::6e:6574:64:3/128 via fe80::1 dev nvh0 table 255",
         "[host] set table inet netd: 3 pools, 2 of them reach outside",
     ];
     let mut got = texts(&plan(&wanted_objects(&d, FULL), &k.seen));
@@ -182,7 +190,8 @@ fn what_cannot_be_is_refused_with_its_name() {
     let w = wanted_objects(&d, FULL);
     let refused: Vec<&str> = w.refused.keys().map(EndpointId::as_str).collect();
     assert_eq!(refused, ["b", "c", "e", "f", "g"]);
-    assert_eq!(w.host.links.len(), 2);
+    // The tunnel, the veth of `a`, and both ends of the veth for filtered ports.
+    assert_eq!(w.host.links.len(), 4);
 }
 
 #[test]
@@ -203,7 +212,13 @@ fn a_foreign_device_is_named_and_left() {
         text[0].contains("nx0") && text[1].contains("/t") && text.iter().all(|t| t.contains("hint:")),
         "{text:?}"
     );
-    assert!(p.steps.iter().all(|s| !matches!(
+    // The veth for filtered ports depends on neither device.
+    let is_of_filter = |step: &&OverlayStep| {
+        [names::FILTER, names::FILTER_PEER]
+            .iter()
+            .any(|name| step.to_string().contains(name))
+    };
+    assert!(p.steps.iter().filter(|s| !is_of_filter(s)).all(|s| !matches!(
         s,
         OverlayStep::DeleteLink { .. }
             | OverlayStep::ChangeLink { .. }

@@ -6,10 +6,9 @@ use model::api::PolicyAnswer;
 
 use super::{Judgement, explain_verdict};
 use crate::{
-    bypasses::STRICT_COMMAND,
-    calls::{Publication, publications_of},
+    calls::Publication,
     party::{ClientFacts, Party},
-    rule::{Port, Ports},
+    rule::Port,
     rule_set::RuleSet,
 };
 
@@ -22,7 +21,6 @@ impl RuleSet<'_> {
         }
 
         let sides = [sides, &self.client_facts.sides].concat();
-        let is_strict = self.intent.fields.cluster.strict_protection;
         for server in self.publications_at(address, port) {
             let at_caller = self.judge_call(&sides, server);
             let at_server = self
@@ -30,9 +28,9 @@ impl RuleSet<'_> {
                 .filter(|_| self.keeps_address(way.client, server, address));
 
             let name = server.name;
-            if let Some(verdict) = at_caller.as_ref().filter(|verdict| is_strict && !verdict.passes()) {
+            if let Some(verdict) = at_caller.as_ref().filter(|verdict| !verdict.passes()) {
                 *answer = explain_verdict(verdict);
-                answer.why += "; protection=strict applies that to its published port";
+                answer.why += "; the same holds at its published port";
             } else if let Some(verdict) = at_server.filter(|verdict| !verdict.passes()) {
                 *answer = explain_verdict(&verdict);
                 answer.why += &format!("; {name} publishes that port, and judges a task that calls its own node");
@@ -46,9 +44,6 @@ impl RuleSet<'_> {
                 };
             }
 
-            if at_caller.is_some_and(|verdict| !verdict.passes()) && self.admits_unjudged_calls(server) {
-                answer.why += &describe_bypass(server);
-            }
             if !answer.passes {
                 return;
             }
@@ -70,35 +65,4 @@ impl RuleSet<'_> {
         let is_own_node = address.is_none_or(|address| !self.port_hosts.nodes_at(address.into()).is_disjoint(nodes));
         is_own_node && !is_translated && !calls_itself
     }
-
-    /// Completes a denial within a network, if the client can reach the same target by a published port.
-    pub(super) fn mention_bypass(&self, answer: &mut PolicyAnswer, denied: &Judgement<'_>) {
-        let Judgement {
-            verdict,
-            client,
-            server,
-        } = denied;
-        let Some((name, service)) = server.service.as_ref().zip(self.service_of(server)) else {
-            return;
-        };
-        let Some(target) = verdict.needed.ports.and_then(Ports::single) else {
-            return;
-        };
-
-        let mut ways = publications_of(name, service).filter_map(|whole| whole.leading_to(target));
-        let open = ways.find(|way| {
-            let is_denied = self
-                .judge_at_target(client, *way)
-                .is_some_and(|verdict| !verdict.passes());
-            is_denied && self.admits_unjudged_calls(*way) && self.may_call(client, *way)
-        });
-        answer.why.extend(open.map(describe_bypass));
-    }
-}
-
-fn describe_bypass(server: Publication<'_>) -> String {
-    format!(
-        "; but at another node, the published port {} is a way past policy, until you run `{STRICT_COMMAND}`",
-        server.ports.key()
-    )
 }

@@ -13,9 +13,8 @@ const STRANGER: &str = "192.0.2.9";
 
 /// `db` enforces and runs on the other node. It publishes 8080:80, the range 70-90, 9000 in host mode, and 7000:81 at
 /// one address.
-fn guarded_cluster(is_strict: bool, rules: &[&str]) -> (Intent, PortHosts) {
+fn guarded_cluster(rules: &[&str]) -> (Intent, PortHosts) {
     let mut intent = publishing_cluster("8080:80", &[], false);
-    intent.fields.cluster.strict_protection = is_strict;
     intent.fields.cluster.policy_rules = rules.iter().map(ToString::to_string).collect();
 
     let db = intent.services.get_mut(&name("db")).unwrap();
@@ -82,7 +81,7 @@ proptest! {
 }
 
 fn compare_calls(rules: &[&str]) {
-    let (intent, hosts) = guarded_cluster(true, rules);
+    let (intent, hosts) = guarded_cluster(rules);
     let sides = sides_of(&name("web"), &intent.services[&name("web")]);
     let web = Local {
         service: Some(name("web")),
@@ -113,7 +112,7 @@ fn compare_calls(rules: &[&str]) {
 
 #[test]
 fn a_call_is_judged_on_the_networks_that_both_share() {
-    let (intent, hosts) = guarded_cluster(true, &[]);
+    let (intent, hosts) = guarded_cluster(&[]);
     let set = RuleSet::new(&intent).with_port_hosts(hosts);
     for (networks, passes) in [(&["front"][..], None), (&["front", "app"], Some(false))] {
         let sides = Vec::from_iter(
@@ -127,73 +126,35 @@ fn a_call_is_judged_on_the_networks_that_both_share() {
 }
 
 #[test]
-fn a_check_follows_the_setting() {
-    // Whether it passes under standard and under strict, and whether the answer under standard names the setting.
-    for (from, host, port, expected, names_setting) in [
-        ("web", OTHER_NODE, 8080, [true, false], true),
-        ("web", OWN_NODE, 8080, [false, false], true),
-        ("web", "db", 80, [false, false], true),
-        ("web", "db", 22, [false, false], false),
-        ("web", OTHER_NODE, 7000, [true, true], false),
-        ("web", OTHER_NODE, 81, [true, true], false),
-        ("web", OTHER_NODE, 82, [true, false], true),
-        ("web", OTHER_NODE, 9000, [true, false], true),
-        ("web", OWN_NODE, 9000, [true, true], false),
-        ("web", STRANGER, 8080, [true, true], false),
-        ("shop_db", OTHER_NODE, 7000, [true, false], true),
-        ("shop_db", OWN_NODE, 7000, [true, true], false),
-        ("db", "db", 80, [true, true], false),
-        ("db", OWN_NODE, 8080, [true, true], false),
+fn a_check_judges_a_call_at_any_node() {
+    for (from, host, port, passes) in [
+        ("web", OTHER_NODE, 8080, false),
+        ("web", OWN_NODE, 8080, false),
+        ("web", "db", 80, false),
+        ("web", "db", 22, false),
+        ("web", OTHER_NODE, 7000, true),
+        ("web", OTHER_NODE, 81, true),
+        ("web", OTHER_NODE, 82, false),
+        ("web", OTHER_NODE, 9000, false),
+        ("web", OWN_NODE, 9000, true),
+        ("web", STRANGER, 8080, true),
+        ("shop_db", OTHER_NODE, 7000, false),
+        ("shop_db", OWN_NODE, 7000, true),
+        ("db", "db", 80, true),
+        ("db", OWN_NODE, 8080, true),
     ] {
         let question = PolicyQuestion {
             from: from.to_owned(),
             to: format!("{host}:{port}"),
         };
-        let [standard, strict] = [false, true].map(|is_strict| {
-            let (intent, hosts) = guarded_cluster(is_strict, &["web db:81"]);
-            let client = ClientFacts {
-                nodes: [NodeId(1)].into(),
-                is_only_task: true,
-                ..ClientFacts::default()
-            };
-            let set = RuleSet::new(&intent).with_port_hosts(hosts).with_client_facts(client);
-            set.check(&question, |_| None, &[], &Route::Unknown).unwrap()
-        });
-
-        assert_eq!([standard.passes, strict.passes], expected, "{question:?}");
-        assert_eq!(
-            standard.why.contains("protection=strict"),
-            names_setting,
-            "{question:?}: {standard:?}"
-        );
-        assert!(!strict.why.contains("way past"), "{strict:?}");
-    }
-}
-
-#[test]
-fn a_warning_needs_a_client_that_gets_past() {
-    type Change = fn(&mut Intent);
-    let cases: [(Change, bool); 5] = [
-        (|_| {}, true),
-        (|intent| intent.fields.cluster.strict_protection = true, false),
-        (|intent| add(intent, "web", &[("netd.allow.to", "db")]), false),
-        (|intent| add(intent, "web", &[(labels::OUT, "enforce")]), false),
-        (
-            |intent| {
-                let db = intent.services.get_mut(&name("db")).unwrap();
-                db.spec.traffic.allow_from = ["203.0.113.0/24".parse().unwrap()].into();
-            },
-            false,
-        ),
-    ];
-    for (index, (change, is_warned)) in cases.into_iter().enumerate() {
-        let (mut intent, _) = guarded_cluster(false, &["shop_db db"]);
-        change(&mut intent);
-        let warnings = crate::all_bypass_warnings(&intent);
-        assert_eq!(warnings.len(), usize::from(is_warned), "case {index}: {warnings:?}");
-
-        let web = intent.services[&name("web")].spec.clone();
-        intent.services.remove(&name("web"));
-        assert_eq!(crate::bypass_warnings(&intent, &name("web"), &web), warnings);
+        let (intent, hosts) = guarded_cluster(&["web db:81"]);
+        let client = ClientFacts {
+            nodes: [NodeId(1)].into(),
+            is_only_task: true,
+            ..ClientFacts::default()
+        };
+        let set = RuleSet::new(&intent).with_port_hosts(hosts).with_client_facts(client);
+        let answer = set.check(&question, |_| None, &[], &Route::Unknown).unwrap();
+        assert_eq!(answer.passes, passes, "{question:?}: {answer:?}");
     }
 }

@@ -244,15 +244,18 @@ fn forward_policy_drop(lab: &Lab) -> Result<()> {
     if by_ipvs() {
         return Ok(());
     }
-    let fault = faults::drop_rule(n2, &format!("FORWARD -s {}", lab.client()?.address()))?;
+    let fault = faults::drop_rule(
+        n2,
+        &format!("FORWARD -o docker_gwbridge -s {}", lab.client()?.address()),
+    )?;
     n1.netctl("service create open --publish 8099 --detach")?.ok()?;
-    eventually("a warning of the rule that eBPF bypasses", doctor::SOON, || {
+    eventually("a warning of the rule that misses the port", doctor::SOON, || {
         let (_, findings) = doctor::run(n2, "--node n2")?;
         doctor::has(
             &findings,
             "n2",
             DoctorVerdict::Warning,
-            "every client reaches 8099/tcp on n2",
+            "may be meant for 8099/tcp on n2",
         )
         .map(|()| true)
     })?;

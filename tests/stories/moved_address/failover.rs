@@ -77,22 +77,23 @@ fn clients_are_served_again_after_the_death_of_a_holder_that_leads() {
         planned_moves_lose_nothing(lab, n2)?;
         leaves_from_the_addresses()?;
         outside.saw_no_other()?;
-        translated_addresses_share_their_only_node(n2, worker)?;
+        translated_addresses_do_not_share_their_only_node(n2, worker)?;
         a_removal_leaves_nothing(lab, n2)
     });
 }
 
-fn translated_addresses_share_their_only_node(manager: &Host, node: &Host) -> Result<()> {
+fn translated_addresses_do_not_share_their_only_node(manager: &Host, node: &Host) -> Result<()> {
     let flags = format!(
         "--moved-by move-ip --translated --constraint node.hostname=={}",
         node.name()
     );
     manager.netctl(&format!("address add 203.0.113.31 {flags}"))?.ok()?;
-    let second = manager.netctl(&format!("address add 203.0.113.32 {flags}"))?.ok()?;
-
-    let warning = "warning: the address 203.0.113.32 shares its node with 203.0.113.31";
-    ensure!(second.stderr.contains(warning), "{second:?}");
-    shows(manager, "status", warning)?;
+    manager
+        .netctl(&format!("address add 203.0.113.32 {flags} --detach"))?
+        .ok()?;
+    eventually("the second address to wait", WAIT, || {
+        shows(manager, "status", "it has the translated address 203.0.113.31").map(|()| true)
+    })?;
     manager.netctl("address rm 203.0.113.31 203.0.113.32")?.ok().map(drop)
 }
 

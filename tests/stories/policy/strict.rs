@@ -1,4 +1,4 @@
-//! What `protection=strict` closes to tasks: published ports whose targets policy denies, and IPv6 metadata.
+//! What is closed to tasks beyond their own networks: published ports whose targets policy denies, and IPv6 metadata.
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab};
@@ -52,25 +52,13 @@ fn published_ports_are_no_way_past_policy() {
         let cron = Client::attach(n1, "cron")?;
         let port = n2.at(8080);
 
-        cron.expect(&calls_at(n2, "passes"))?;
-        says(n1, "policy check cron db:80", false, "protection=strict")?;
-        says(n1, &format!("policy check cron {port}"), true, "way past policy")?;
-        says(n1, &format!("policy check cron {}", n1.at(8080)), false, "own node")?;
-        says(
-            n1,
-            "service create late --network app --replicas 0",
-            true,
-            "way past its policy",
-        )?;
-        ensure!(n1.netctl("status")?.all().contains("way past its policy"));
-
-        run_all(n1, &["cluster update protection=strict"])?;
         for (client, result) in [(&web, "passes"), (&cron, "refused")] {
             client.expect(&calls_at(n2, result))?;
             client.expect(&[("tcp", ROUTED.to_owned(), 8080, result)])?;
         }
         expect(lab.client()?, None, &calls_at(n2, "passes"))?;
         says(n1, &format!("policy check cron {port}"), false, "cron db:80")?;
+        says(n1, "cluster update protection=standard", false, "netctl policy allow")?;
         says(
             n1,
             &format!("trace cron-n1 {port} --timeout 500ms"),
@@ -136,8 +124,6 @@ fn ipv6_metadata_is_closed_until_a_service_opens_it() {
                 .iter()
                 .try_for_each(|client| client.expect(&[("tcp", METADATA.to_owned(), 80, result)]))
         };
-        expect_all(&[&web, &mail, &plain], "passes")?;
-        run_all(n1, &["cluster update protection=strict"])?;
         expect_all(&[&web, &mail, &plain], "dropped")?;
         says(
             n1,
@@ -164,7 +150,7 @@ fn ipv6_metadata_is_closed_until_a_service_opens_it() {
             tests::status(n1)?.writes.total == 0,
             "netd did not recognise its own rules"
         );
-        run_all(n1, &["cluster update protection=standard"])?;
+        run_all(n1, &[&format!("service update web --allow-link-local {METADATA}")])?;
         expect_all(&[&web], "passes")
     });
 }

@@ -181,19 +181,12 @@ pub(super) async fn wait_for_holder(
             .as_ref()
             .filter(|holder| holder.state == AddressState::Holding && view.moving_to().is_none())
         {
-            if let Some(warning) = provider_warning(&view) {
-                output::stderr(&format!("warning: {warning}\n"));
-            }
             return Ok(format!("address {address} is held by {}", holder.hostname));
         }
         if has_failing_job(&view) || !poller.wait().await {
             return Err(not_settled_error(&view));
         }
     }
-}
-
-pub(super) fn provider_warning(view: &AddressView) -> Option<String> {
-    view.moved_by.as_ref()?.warning.clone()
 }
 
 fn has_failing_job(view: &AddressView) -> bool {

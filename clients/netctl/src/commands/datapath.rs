@@ -1,8 +1,6 @@
-//! Notes on a node's data path, and warnings about the firewall rules that it bypasses.
+//! Notes on a node's data path, and warnings about firewall rules that miss a published port.
 //!
-//! The *data path* is the way in which a node forwards traffic: eBPF or IPVS. With eBPF, packets for
-//! published ports do not pass the host's `FORWARD` and `DOCKER-USER` chains, so rules there no longer
-//! guard them, unless the cluster has `protection=strict`.
+//! The *data path* is the way in which a node forwards traffic: eBPF or IPVS.
 
 use std::time::Duration;
 
@@ -12,7 +10,6 @@ use model::{
     bypass::Bypass,
     hint,
     reasons::v0_5,
-    row::Datapath,
 };
 
 use crate::{context::Context, output::stderr};
@@ -34,11 +31,6 @@ pub(super) async fn print_choice(cx: &Context) {
         datapath.title(),
         v0_5::decode_line(&why).message
     ));
-    if datapath == Datapath::Ebpf {
-        stderr(
-            "note: with eBPF, rules in FORWARD and DOCKER-USER guard published ports only under protection=strict; a service's --allow-from always does\n",
-        );
-    }
 }
 
 /// Fetches each host's bypassed firewall rules. The list is empty under a leader before 0.4, which cannot
@@ -61,7 +53,7 @@ pub(super) fn bypass_warning(view: &ServiceView, hosts: &[BypassedRules]) -> Opt
     let bypass = Bypass::of_service(&view.service, hosts)?;
     Some(hint::inline(
         &format!("{}: {bypass}", view.name),
-        &bypass.command(&view.name),
+        &Bypass::command(&view.name),
     ))
 }
 

@@ -299,7 +299,6 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
         .iter()
         .filter_map(|view| datapath::bypass_warning(view, &extras.bypassed))
         .chain(extras.collisions.iter().cloned())
-        .chain(extras.addresses.iter().filter_map(address::provider_warning))
         .chain(open_paths)
         .chain(open_databases)
     {

@@ -70,8 +70,6 @@ pub(super) fn admits<E>(
             output: uplink,
             ..inbound
         },
-        // Without forwarded ports, only replies travel towards the tasks.
-        AllowedTraffic::To(_) if !required.forwards_ports => return Ok(true),
         AllowedTraffic::To(task_devices) => Packet {
             output: task_devices,
             translated: true,

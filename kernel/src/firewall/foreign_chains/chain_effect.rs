@@ -132,6 +132,14 @@ pub(super) fn analyze_chain<E>(
     Ok(analysis)
 }
 
+/// Whether the chain `name` refuses every packet that it does not accept, so that none returns.
+pub(super) fn refuses_all_the_rest<E>(
+    name: &str,
+    read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
+) -> Result<bool, E> {
+    Ok(chain_outcome(name, read_chain, MAX_JUMP_DEPTH)? == ChainOutcome::Refuses)
+}
+
 /// Analyses one rule, with the chains that it leads to. The caller accounts for packets that leave the rule's
 /// own chain through a return or a goto.
 fn rule_outcome<E>(

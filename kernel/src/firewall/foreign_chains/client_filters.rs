@@ -15,12 +15,13 @@ use model::{Proto, address_set::AddressSet, api::PortGuard};
 use super::{
     chain_effect::{ForeignRule, MAX_JUMP_DEPTH, RuleEffect},
     condition::Condition,
+    user_chain::{SWARM_BRIDGE, is_copy},
 };
 
 /// Docker and ufw leave these chains to the administrator.
 const USER_CHAINS: [&str; 3] = ["DOCKER-USER", "ufw-user-forward", "ufw6-user-forward"];
 /// A published port's packets leave through these under netd, and under Swarm. The devices of IPVS have the same prefix.
-const OUTPUTS: [&str; 2] = [overlay::names::FILTER, "docker_gwbridge"];
+const OUTPUTS: [&str; 2] = [overlay::names::FILTER, SWARM_BRIDGE];
 /// Name prefixes of the devices behind which this host's own guests are, and no clients.
 const INNER_DEVICES: [&str; 5] = ["docker", "veth", "cni", "podman", "virbr"];
 /// Bounds the work for a list of thousands of banned addresses, whose result would be too long anyway.
@@ -40,7 +41,7 @@ pub(super) struct Forwarding {
 }
 
 impl Forwarding {
-    /// Reads the chain `base` and all chains that it reaches. Leaves out netd's own rules.
+    /// Reads the chain `base` and all chains that it reaches. Leaves out netd's own accept rules.
     pub(super) fn read<E>(base: &str, read: &mut dyn FnMut(&str) -> Result<Chain, E>) -> Result<Forwarding, E> {
         let mut chains = BTreeMap::new();
         let mut pending = vec![base.to_owned()];
@@ -51,7 +52,7 @@ impl Forwarding {
             let (name, mut rules) = read(&key)?;
             rules.retain(|rule| {
                 // The parsers keep a comment only if it is netd's mark.
-                let is_foreign = rule.comment.is_none();
+                let is_foreign = rule.comment.is_none() || is_copy(rule);
                 is_foreign && !rule.conditions.iter().any(names_other_output)
             });
             for rule in &rules {
@@ -152,7 +153,7 @@ impl Forwarding {
                         refused: clients.ranges().to_vec(),
                         exact: false,
                         names_swarm_bridge: false,
-                        is_applied: false,
+                        is_applied: true,
                     });
                     break;
                 }
@@ -168,7 +169,7 @@ impl Forwarding {
                         refused: walk.refused.ranges().to_vec(),
                         exact: !walk.is_uncertain,
                         names_swarm_bridge: walk.refused != walk.refused_under_netd,
-                        is_applied: false,
+                        is_applied: true,
                     },
                 );
             }

@@ -223,7 +223,7 @@ pub(super) fn parse_expressions(expressions: Attrs<'_>) -> Vec<Condition> {
     conditions
 }
 
-fn data_value(data: Attrs<'_>, attribute: u16) -> &[u8] {
+pub(super) fn data_value(data: Attrs<'_>, attribute: u16) -> &[u8] {
     let nested = data
         .get(attribute)
         .and_then(|nested| Attrs(nested).get(NFTA_DATA_VALUE));

@@ -29,6 +29,7 @@ use super::{
     client_filters::Forwarding,
     condition::{self, Condition, DeviceName},
     legacy_name_of, mark_of, nft,
+    user_chain::{FinalDrop, RuleCopy, plan_copies, selects_swarm_bridge},
 };
 use crate::firewall::{
     iptables::{LOCK_SECONDS, lock_path},
@@ -119,6 +120,13 @@ struct LegacyTable {
     entries: BTreeMap<usize, Vec<u8>>,
 }
 
+/// A change of a table, in terms of its present offsets.
+struct TableEdit {
+    removed: Vec<u64>,
+    /// New entries, each with the offset of the entry before which it goes.
+    inserted: Vec<(usize, Vec<u8>)>,
+}
+
 /// Makes every chain allow `required`, and adds failures to `obstacles`. Returns the number of writes.
 pub(super) fn ensure_accept_rules(required: &RequiredTraffic, obstacles: &mut Vec<Obstacle>) -> u64 {
     let mut writes = 0;
@@ -127,12 +135,19 @@ pub(super) fn ensure_accept_rules(required: &RequiredTraffic, obstacles: &mut Ve
         if !is_used(family) {
             continue;
         }
+        let mut apply = |hook, plan: &dyn Fn(&LegacyTable) -> Option<TableEdit>| match edit_table(family, plan) {
+            Ok(wrote) => writes += u64::from(wrote),
+            Err(e) => obstacles.push(Obstacle::of_legacy(
+                family,
+                hook,
+                &required.required_at(hook, Some(family)),
+                e,
+            )),
+        };
+        // The copies come first, so that they are in place before a final drop begins to hold.
+        apply(FORWARD, &|table| table.plan_copies(&required.devices));
         for hook in [INPUT, FORWARD] {
-            let wanted = required.required_at(hook, Some(family));
-            match update_chain(family, hook, &wanted, required.yields_to_user_chain) {
-                Ok(wrote) => writes += u64::from(wrote),
-                Err(e) => obstacles.push(Obstacle::of_legacy(family, hook, &wanted, e)),
-            }
+            apply(hook, &|table| table.plan_accept_rules(hook, required));
         }
     }
     writes
@@ -148,6 +163,16 @@ pub(super) fn chains_refusing_by_default() -> impl Iterator<Item = (Family, u32)
                 .then_some((table.family, hook))
         };
         [INPUT, FORWARD].into_iter().filter_map(refuses)
+    })
+}
+
+/// Lists the final drops in `DOCKER-USER` that netd's rules precede.
+pub(super) fn pending_final_drops() -> impl Iterator<Item = FinalDrop> {
+    read_tables().filter_map(|table| {
+        let forward = table.analyze_chain(FORWARD as usize, false);
+        let user_chain = table.find_user_chain()?.to_string();
+        let Ok(found) = FinalDrop::find_pending(&forward, &user_chain, &mut |id| table.read_chain(id));
+        found
     })
 }
 
@@ -202,27 +227,21 @@ pub(super) fn is_used(family: Family) -> bool {
     names.lines().any(|table| table == TableName::Filter.as_str())
 }
 
-/// Gives the chain at `hook` the `wanted` rules if it refuses by default, and none otherwise. Returns
-/// whether it wrote.
-fn update_chain(family: Family, hook: u32, wanted: &[AllowedTraffic], yields_to_user_chain: bool) -> io::Result<bool> {
+/// Applies the edit that `plan` finds for the table, if any. Returns whether it wrote.
+fn edit_table(family: Family, plan: &dyn Fn(&LegacyTable) -> Option<TableEdit>) -> io::Result<bool> {
     // Most calls find nothing to change, so check without the lock first.
     let socket = raw_socket(family)?;
-    let analysis = LegacyTable::read(socket.as_fd(), family)?.analyze_chain(hook as usize, yields_to_user_chain);
-    if analysis.has(analysis.needed(wanted)) {
+    if plan(&LegacyTable::read(socket.as_fd(), family)?).is_none() {
         return Ok(false);
     }
 
     // The iptables programs serialise on this lock. The kernel detects a race only if the rule count changed.
     let _lock = take_xtables_lock()?;
     let table = LegacyTable::read(socket.as_fd(), family)?;
-    let analysis = table.analyze_chain(hook as usize, yields_to_user_chain);
-    let needed = analysis.needed(wanted);
-    if analysis.has(needed) {
+    let Some(edit) = plan(&table) else {
         return Ok(false);
-    }
-    table
-        .with_rules(hook as usize, &analysis, needed)
-        .write(socket.as_fd(), &table)?;
+    };
+    table.edited(&edit).write(socket.as_fd(), &table)?;
     Ok(true)
 }
 
@@ -444,18 +463,98 @@ impl LegacyTable {
         Some(rule)
     }
 
-    /// Builds a copy of the table with netd's rules replaced by `wanted`.
-    fn with_rules(&self, hook: usize, analysis: &ForeignChain, wanted: &[AllowedTraffic]) -> TableReplacement {
-        let first = self.info.hook_entry[hook] as usize;
-        let insert_at = match analysis.after {
-            // Insert before the next entry. There always is one: the policy.
-            Some(offset) => self
-                .entries
-                .range(offset as usize + 1..)
-                .next()
-                .map_or(first, |(offset, _)| *offset),
-            None => first,
+    fn read_chain(&self, id: &str) -> Result<Vec<ForeignRule>, Infallible> {
+        Ok(self.forwarding_chain(chain_start(id)).1)
+    }
+
+    /// The offset of the first rule of `DOCKER-USER`.
+    fn find_user_chain(&self) -> Option<usize> {
+        self.entries.iter().find_map(|(offset, entry)| {
+            let target = entry.get(u16_at(entry, layout(self.family).target)?..)?;
+            let name = c_string(target.get(EXTENSION_HEADER_LEN..)?)?;
+            (extension_name(target) == "ERROR" && name == USER_CHAIN).then_some(offset + entry.len())
+        })
+    }
+
+    /// The offset of the entry behind `rule`. There always is one, since a policy or a return ends each chain.
+    fn offset_behind(&self, rule: u64) -> usize {
+        rule as usize + self.entries[&(rule as usize)].len()
+    }
+
+    /// Gives the chain at `hook` the required rules if it refuses by default, and none otherwise.
+    fn plan_accept_rules(&self, hook: u32, required: &RequiredTraffic) -> Option<TableEdit> {
+        let wanted = required.required_at(hook, Some(self.family));
+        let analysis = self.analyze_chain(hook as usize, required.yields_to_user_chain);
+        let needed = analysis.needed(&wanted);
+        if analysis.has(needed) {
+            return None;
+        }
+
+        let first = self.info.hook_entry[hook as usize] as usize;
+        let position = analysis.after.map_or(first, |rule| self.offset_behind(rule));
+        let entries = needed
+            .iter()
+            .map(|traffic| (position, accept_entry(self.family, traffic)));
+        Some(TableEdit {
+            inserted: entries.collect(),
+            removed: analysis.ours,
+        })
+    }
+
+    /// Gives `DOCKER-USER` its copies for the devices with these `prefixes`.
+    fn plan_copies(&self, prefixes: &[String]) -> Option<TableEdit> {
+        let rules = self.rules_in(self.find_user_chain()?..usize::MAX);
+        let content = |rule: &ForeignRule| {
+            let (conditions, target) = self.split_entry(rule);
+            match &rule.verdict {
+                // A jump's offset changes with every edit of the table, so the chain's name stands for it.
+                RuleEffect::Jump(id) | RuleEffect::Goto(id) => {
+                    [conditions, self.forwarding_chain(chain_start(id)).0.into_bytes()].concat()
+                }
+                _ => [&conditions, target].concat(),
+            }
         };
+        let Ok(plan) = plan_copies(&rules, prefixes, content, &mut |id| self.read_chain(id));
+        let plan = plan?;
+
+        let copies = plan.added.iter();
+        let entries = copies.map(|copy| (self.offset_behind(copy.original.handle), self.copy_entry(copy)));
+        Some(TableEdit {
+            inserted: entries.collect(),
+            removed: plan.removed,
+        })
+    }
+
+    /// Returns a rule's header with its matches, and its target. The kernel's notes and counters in the header are zero.
+    fn split_entry(&self, rule: &ForeignRule) -> (Vec<u8>, &[u8]) {
+        let layout = layout(self.family);
+        let entry = &self.entries[&(rule.handle as usize)];
+        // `parse_rule` has checked these offsets.
+        let (conditions, target) = entry.split_at(u16_at(entry, layout.target).unwrap_or_default());
+        let mut conditions = conditions.to_vec();
+        conditions[layout.target + 4..layout.length].fill(0);
+        (conditions, target)
+    }
+
+    fn copy_entry(&self, copy: &RuleCopy<'_>) -> Vec<u8> {
+        let layout = layout(self.family);
+        let (mut entry, target) = self.split_entry(copy.original);
+        for condition in &copy.original.conditions {
+            match condition {
+                Condition::Input(device) if selects_swarm_bridge(device) => {
+                    write_device(&mut entry, layout.devices, copy.prefix);
+                }
+                Condition::Output(device) if selects_swarm_bridge(device) => {
+                    write_device(&mut entry, layout.devices + IFNAMSIZ, copy.prefix);
+                }
+                _ => {}
+            }
+        }
+        finish_entry(&layout, entry, &copy.comment, target)
+    }
+
+    /// Builds a copy of the table with `edit` applied.
+    fn edited(&self, edit: &TableEdit) -> TableReplacement {
         let mut replacement = TableReplacement {
             hook_entry: self.info.hook_entry,
             underflow: self.info.underflow,
@@ -465,15 +564,16 @@ impl LegacyTable {
         // For each old offset: the new offset including rules inserted there, and the new offset of the entry itself.
         let mut offsets_including_inserted = BTreeMap::new();
         let mut entry_offsets = BTreeMap::new();
+        let mut jumps = Vec::new();
         for ((offset, entry), index) in self.entries.iter().zip(0..) {
             offsets_including_inserted.insert(*offset, replacement.bytes.len());
-            if *offset == insert_at {
-                for traffic in wanted {
-                    replacement.push(&accept_entry(self.family, traffic), None);
-                }
+            for (_, new) in edit.inserted.iter().filter(|(before, _)| before == offset) {
+                jumps.extend(self.find_jump(new, replacement.bytes.len(), None));
+                replacement.push(new, None);
             }
             entry_offsets.insert(*offset, replacement.bytes.len());
-            if !analysis.ours.contains(&(*offset as u64)) {
+            if !edit.removed.contains(&(*offset as u64)) {
+                jumps.extend(self.find_jump(entry, replacement.bytes.len(), Some(*offset)));
                 replacement.push(entry, Some(index));
             }
         }
@@ -487,36 +587,38 @@ impl LegacyTable {
         for entry in replacement.underflow.iter_mut().filter(|entry| **entry != u32::MAX) {
             *entry = relocate(&entry_offsets, *entry as usize) as u32;
         }
-        self.relocate_jumps(&mut replacement.bytes, &offsets_including_inserted, &entry_offsets);
+        for jump in jumps {
+            // A rule without a target leads to the next one, which may be ours.
+            let map = if jump.is_to_next {
+                &offsets_including_inserted
+            } else {
+                &entry_offsets
+            };
+            let to = relocate(map, jump.to) as u32;
+            write_at(&mut replacement.bytes, jump.field, &to.to_ne_bytes());
+        }
         replacement
     }
 
-    /// Points the jumps in the new block `bytes` at the new offsets of their destinations.
-    fn relocate_jumps(
-        &self,
-        bytes: &mut [u8],
-        offsets_including_inserted: &BTreeMap<usize, usize>,
-        entry_offsets: &BTreeMap<usize, usize>,
-    ) {
-        for (old, entry) in &self.entries {
-            let target = u16_at(entry, layout(self.family).target).unwrap_or_default();
-            let to = entry
-                .get(target..)
-                .and_then(standard_verdict)
-                .and_then(|to| usize::try_from(to).ok());
-            let (Some(to), Some(new)) = (to, entry_offsets.get(old)) else {
-                continue;
-            };
-            // A rule without a target leads to the next one, which may be ours.
-            let map = if to == old + entry.len() {
-                offsets_including_inserted
-            } else {
-                entry_offsets
-            };
-            let to = map.get(&to).copied().unwrap_or(to) as u32;
-            write_at(bytes, new + target + EXTENSION_HEADER_LEN, &to.to_ne_bytes());
-        }
+    /// Finds the jump of an entry that goes to the offset `new`. `old` is its present offset, unless it is inserted.
+    fn find_jump(&self, entry: &[u8], new: usize, old: Option<usize>) -> Option<Jump> {
+        let target = u16_at(entry, layout(self.family).target)?;
+        let to = usize::try_from(standard_verdict(entry.get(target..)?)?).ok()?;
+        Some(Jump {
+            field: new + target + EXTENSION_HEADER_LEN,
+            to,
+            is_to_next: old.is_some_and(|old| to == old + entry.len()),
+        })
     }
+}
+
+/// An entry's jump, which must follow its destination to a new offset.
+struct Jump {
+    /// Where the new block has the destination.
+    field: usize,
+    /// The destination's old offset.
+    to: usize,
+    is_to_next: bool,
 }
 
 /// The new contents of a table, with the offsets of each built-in chain and of its policy (`underflow`).
@@ -576,17 +678,9 @@ impl TableReplacement {
 fn accept_entry(family: Family, traffic: &AllowedTraffic) -> Vec<u8> {
     let layout = layout(family);
     let mut entry = vec![0u8; layout.length];
-    let mut match_device = |at: usize, prefix: &str| {
-        write_at(&mut entry, layout.devices + at, prefix.as_bytes());
-        write_at(
-            &mut entry,
-            layout.devices + NAME_TO_MASK + at,
-            &vec![0xff; prefix.len()],
-        );
-    };
     match traffic {
-        AllowedTraffic::From(prefix) => match_device(0, prefix),
-        AllowedTraffic::To(prefix) => match_device(IFNAMSIZ, prefix),
+        AllowedTraffic::From(prefix) => write_device(&mut entry, layout.devices, prefix),
+        AllowedTraffic::To(prefix) => write_device(&mut entry, layout.devices + IFNAMSIZ, prefix),
         AllowedTraffic::Tunnel(port) => {
             write_at(&mut entry, layout.protocol, &(libc::IPPROTO_UDP as u16).to_ne_bytes());
             if family == Family::V6 {
@@ -596,16 +690,37 @@ fn accept_entry(family: Family, traffic: &AllowedTraffic) -> Vec<u8> {
         }
     }
 
-    let mut comment = [0u8; COMMENT_LEN];
-    write_at(&mut comment, 0, traffic.mark().as_bytes());
-    entry.extend(encode_extension("comment", &comment));
-
-    let target = entry.len() as u16;
     // The standard target, padded to 8 bytes.
     let accept = [VERDICT_ACCEPT.to_ne_bytes(), [0; 4]];
-    entry.extend(encode_extension("", accept.as_flattened()));
+    finish_entry(
+        &layout,
+        entry,
+        &traffic.mark(),
+        &encode_extension("", accept.as_flattened()),
+    )
+}
+
+/// Makes the device name at `offset` match all names with `prefix`.
+fn write_device(entry: &mut [u8], offset: usize, prefix: &str) {
+    for (field, bytes) in [
+        (offset, prefix.as_bytes()),
+        (offset + NAME_TO_MASK, &vec![0xff; prefix.len()]),
+    ] {
+        write_at(entry, field, &[0; IFNAMSIZ]);
+        write_at(entry, field, bytes);
+    }
+}
+
+/// Appends a comment and the encoded `target` to an entry's header and matches.
+fn finish_entry(layout: &Layout, mut entry: Vec<u8>, mark: &str, target: &[u8]) -> Vec<u8> {
+    let mut comment = [0u8; COMMENT_LEN];
+    write_at(&mut comment, 0, mark.as_bytes());
+    entry.extend(encode_extension("comment", &comment));
+
+    let target_offset = entry.len() as u16;
+    entry.extend_from_slice(target);
     let next = entry.len() as u16;
-    write_at(&mut entry, layout.target, &target.to_ne_bytes());
+    write_at(&mut entry, layout.target, &target_offset.to_ne_bytes());
     write_at(&mut entry, layout.target + 2, &next.to_ne_bytes());
     entry
 }

@@ -7,7 +7,8 @@
 //! comments begin with [`MARK`]. netd removes them once they are not needed.
 //!
 //! `nft` and `legacy` read and edit the two kinds of tables. `condition` parses their rules, and
-//! `chain_effect`, `admission`, `client_filters` and `concerned_ports` analyse them.
+//! `chain_effect`, `admission`, `client_filters` and `concerned_ports` analyse them. `user_chain` extends the rules
+//! for Swarm's tasks to those of netd.
 
 mod admission;
 mod chain_effect;
@@ -17,6 +18,7 @@ mod condition;
 mod firewalld;
 mod legacy;
 mod nft;
+mod user_chain;
 
 use std::{collections::BTreeSet, error::Error};
 
@@ -29,6 +31,8 @@ use nix::errno::Errno;
 
 use super::{FirewallError, nft::read::BaseChain};
 use crate::netlink::NetlinkError;
+
+pub use user_chain::FinalDrop;
 
 /// Comment prefix of netd's rules in foreign chains.
 pub const MARK: &str = "netd: ";
@@ -50,9 +54,8 @@ pub struct RequiredTraffic {
     pub tunnels: Vec<(Family, u16)>,
     /// The device of the tunnel's packets.
     pub uplink: String,
-    /// Whether the host forwards connections to published ports, after it has translated their destination.
-    pub forwards_ports: bool,
-    /// Whether netd's rules stay behind `DOCKER-USER` even if that chain ends by refusing everything.
+    /// Whether netd's rules stay behind `DOCKER-USER` even if that chain ends by refusing everything. It is false
+    /// only until the upgrade to release 0.7 is finished, so that a node's restart alone cuts no task off.
     pub yields_to_user_chain: bool,
 }
 
@@ -133,6 +136,15 @@ pub fn refusing_chains() -> Result<Vec<RefusingChain>, FirewallError> {
         });
     }
     Ok(chains)
+}
+
+/// Finds a final drop in `DOCKER-USER` that will begin to hold with [`RequiredTraffic::yields_to_user_chain`]. Changes
+/// nothing.
+pub fn find_pending_final_drop() -> Result<Option<FinalDrop>, FirewallError> {
+    let found = nft::pending_final_drops()?
+        .into_iter()
+        .chain(legacy::pending_final_drops());
+    Ok(found.max_by_key(|drop| drop.stops_tasks))
 }
 
 /// The clients that forwarding rules keep from published ports, if they arrive on one of `devices`.

@@ -3,7 +3,7 @@
 //! This includes the tables of iptables-nft, whose rules embed iptables matches and targets. The parent
 //! module explains why netd adds accept rules to them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesh::rules::{
     Transport,
@@ -20,20 +20,23 @@ use super::{
     admission::admits,
     chain_effect::{ForeignChain, ForeignRule, RuleEffect, analyze_chain, hide_catch_all},
     client_filters::Forwarding,
-    condition, mark_of, nft_name_beside,
+    condition::{self, Condition, DeviceName},
+    mark_of, nft_name_beside,
+    user_chain::{FinalDrop, plan_copies, selects_swarm_bridge},
 };
 use crate::{
     firewall::{
         FirewallError, OwnTable,
         nft::{
             batch::{open, transact},
-            encode::{AcceptRule, delete_rule, insert_rule},
+            encode::{AcceptRule, EncodedRule, delete_rule, insert_encoded_rule, insert_rule},
+            expression::{write_counter, write_expression},
             message::{attrs, comment_of},
             read::{BaseChain, base_chains},
             uapi::*,
         },
     },
-    netlink::{Answer, Attrs, NetlinkError, Socket},
+    netlink::{Answer, Attrs, NetlinkError, Socket, Writer},
 };
 
 /// Makes every chain allow `required`, and adds failures to `obstacles`. Returns the number of writes.
@@ -48,6 +51,14 @@ pub(super) fn ensure_accept_rules(
     let mut writes = 0;
     for chain in chains {
         let mut wanted = required.required_at(chain.hook, chain.family());
+        // The copies come first, so that they are in place before a final drop begins to hold.
+        if chain.hook == FORWARD {
+            match update_copies(&mut socket, &chain, &required.devices) {
+                Ok(wrote) => writes += u64::from(wrote),
+                Err(e) if e.is(Errno::ENOENT) && !chain.exists(&mut socket) => {}
+                Err(e) => obstacles.push(Obstacle::of_nft(&chain, &wanted, e)),
+            }
+        }
         match update_chain(&mut socket, &chain, &wanted, required.yields_to_user_chain) {
             Ok(wrote) => writes += u64::from(wrote),
             // The chain was deleted meanwhile. An event will announce any replacement.
@@ -73,6 +84,26 @@ pub(super) fn chains_refusing_by_default() -> Result<Vec<BaseChain>, FirewallErr
     };
     chains.retain(|chain| analyze_base_chain(&mut socket, chain, false).is_ok_and(|analysis| analysis.refuses));
     Ok(chains)
+}
+
+/// Lists the final drops in `DOCKER-USER` that netd's rules precede.
+pub(super) fn pending_final_drops() -> Result<Vec<FinalDrop>, FirewallError> {
+    let Some((mut socket, chains)) = filter_chains([FORWARD])? else {
+        return Ok(Vec::new());
+    };
+
+    let mut drops = Vec::new();
+    for base in &chains {
+        let found = analyze_base_chain(&mut socket, base, false).and_then(|forward| {
+            FinalDrop::find_pending(&forward, USER_CHAIN, &mut |name| read_rules(&mut socket, base, name))
+        });
+        drops.extend(found.map_err(|source| FirewallError::Netlink {
+            doing: "read",
+            what: nft_name_beside(base, &base.name),
+            source,
+        })?);
+    }
+    Ok(drops)
 }
 
 /// Returns the clients that foreign chains keep from published ports, if they arrive on one of `devices`.
@@ -121,7 +152,7 @@ fn read_chain_tree(socket: &mut Socket, base: &BaseChain) -> Result<Forwarding, 
 }
 
 /// Other programs' filter chains at these hooks; `None` on a kernel without nf_tables.
-fn filter_chains(hooks: [u32; 2]) -> Result<Option<(Socket, Vec<BaseChain>)>, FirewallError> {
+fn filter_chains<const N: usize>(hooks: [u32; N]) -> Result<Option<(Socket, Vec<BaseChain>)>, FirewallError> {
     let Ok(mut socket) = open() else { return Ok(None) };
     let mut chains = match base_chains(&mut socket) {
         Err(FirewallError::Netlink { source, .. }) if source.refusal().is_some() => return Ok(None),
@@ -148,7 +179,10 @@ fn update_chain(
             return Ok(Vec::new());
         }
 
-        let deletions = analysis.ours.iter().map(|handle| delete_rule(chain, *handle));
+        let deletions = analysis
+            .ours
+            .iter()
+            .map(|handle| delete_rule(chain, &chain.name, *handle));
         // Reversed, because each rule is inserted at the same position.
         let insertions = wanted
             .iter()
@@ -156,6 +190,73 @@ fn update_chain(
             .map(|traffic| insert_rule(chain, &accept_rule(chain, traffic), analysis.after));
         Ok(deletions.chain(insertions).collect())
     })
+}
+
+/// Gives `DOCKER-USER` in the table of `base` its copies for the devices with these `prefixes`. Returns whether it wrote.
+fn update_copies(socket: &mut Socket, base: &BaseChain, prefixes: &[String]) -> Result<bool, NetlinkError> {
+    transact(socket, |socket, _| {
+        let mut rules = Vec::new();
+        let mut expressions = BTreeMap::new();
+        let answers = base.rules_of(socket, USER_CHAIN)?;
+        for (rule, answer) in answers.iter().filter_map(|answer| Some((parse_rule(answer)?, answer))) {
+            expressions.insert(
+                rule.handle,
+                attrs(answer).get(NFTA_RULE_EXPRESSIONS).unwrap_or_default(),
+            );
+            rules.push(rule);
+        }
+
+        let copy_for = |rule: &ForeignRule, prefix: &str| copy_expressions(Attrs(expressions[&rule.handle]), prefix);
+        let mut read = |name: &str| read_rules(socket, base, name);
+        let Some(plan) = plan_copies(&rules, prefixes, |rule| copy_for(rule, ""), &mut read)? else {
+            return Ok(Vec::new());
+        };
+
+        let deletions = plan.removed.iter().map(|handle| delete_rule(base, USER_CHAIN, *handle));
+        // Reversed, because the copies of one rule are inserted at the same position.
+        let insertions = plan.added.iter().rev().map(|copy| {
+            let protocol = copy.original.conditions.iter().find_map(|condition| match condition {
+                Condition::Protocol(number) => Some(*number),
+                _ => None,
+            });
+            let rule = EncodedRule {
+                expressions: copy_for(copy.original, copy.prefix),
+                protocol,
+                comment: &copy.comment,
+            };
+            insert_encoded_rule(base, USER_CHAIN, &rule, Some(copy.original.handle))
+        });
+        Ok(deletions.chain(insertions).collect())
+    })
+}
+
+/// Copies a rule's expressions with `prefix` in place of Swarm's bridge, a new counter, and no comment.
+fn copy_expressions(expressions: Attrs<'_>, prefix: &str) -> Vec<u8> {
+    let mut copy = Writer::default();
+    let mut has_loaded_device = false;
+    for (kind, bytes) in expressions {
+        let expression = Attrs(bytes);
+        let name = expression.string(NFTA_EXPR_NAME).unwrap_or_default();
+        let data = Attrs(expression.get(NFTA_EXPR_DATA).unwrap_or_default());
+        let device = DeviceName {
+            prefix: condition::data_value(data, NFTA_CMP_DATA).to_vec(),
+            negated: data.be32(NFTA_CMP_OP) != Some(NFT_CMP_EQ),
+        };
+
+        match name.as_str() {
+            "counter" => write_counter(&mut copy),
+            "match" if data.string(NFTA_MATCH_NAME).as_deref() == Some("comment") => {}
+            "cmp" if has_loaded_device && selects_swarm_bridge(&device) => {
+                write_expression(&mut copy, &equal(prefix.as_bytes()));
+            }
+            _ => {
+                copy.nest(kind, |writer| writer.0.extend_from_slice(bytes));
+            }
+        }
+        has_loaded_device =
+            name == "meta" && matches!(data.be32(NFTA_META_KEY), Some(NFT_META_IIFNAME | NFT_META_OIFNAME));
+    }
+    copy.0
 }
 
 fn analyze_base_chain(

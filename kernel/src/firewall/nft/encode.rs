@@ -3,6 +3,7 @@
 //! Each message is a [`Part`] of a transaction. It names the kernel option that it needs, so that a refusal can suggest
 //! that option.
 
+use mesh::rules::Transport;
 use mesh::rules::nft::{
     DYNAMIC_SET_SIZE, DYNAMIC_SET_TIMEOUT, Elements, Expression, Field, NftChain, NftRule, NftSet, NftTable, SetChange,
     Verdict,
@@ -264,11 +265,11 @@ pub(super) fn new_rule(table: &str, chain: &str, rule: &NftRule) -> Part {
     part
 }
 
-pub(in crate::firewall) fn delete_rule(chain: &BaseChain, handle: u64) -> Part {
-    let request = request_of(chain.protocol, kind::DEL_RULE, 0, |writer| {
+pub(in crate::firewall) fn delete_rule(base: &BaseChain, chain: &str, handle: u64) -> Part {
+    let request = request_of(base.protocol, kind::DEL_RULE, 0, |writer| {
         writer
-            .string(NFTA_RULE_TABLE, &chain.table)
-            .string(NFTA_RULE_CHAIN, &chain.name)
+            .string(NFTA_RULE_TABLE, &base.table)
+            .string(NFTA_RULE_CHAIN, chain)
             .bytes(NFTA_RULE_HANDLE, &handle.to_be_bytes());
     });
     Part::new(request, "a rule")
@@ -284,33 +285,59 @@ pub(in crate::firewall) struct AcceptRule {
 
 /// Inserts `rule` behind the rule with the handle `after`, or at the start of the chain.
 pub(in crate::firewall) fn insert_rule(chain: &BaseChain, rule: &AcceptRule, after: Option<u64>) -> Part {
+    let mut writer = Writer::default();
+    for expression in &rule.matches {
+        write_expression(&mut writer, expression);
+    }
+    if let Some(port) = rule.xt_udp_port {
+        write_udp_match(&mut writer, port);
+    }
+    write_counter(&mut writer);
+    write_expression(&mut writer, &Expression::Verdict(Verdict::Accept));
+
+    let encoded = EncodedRule {
+        expressions: writer.0,
+        protocol: rule.xt_udp_port.map(|_| Transport::Udp.number()),
+        comment: &rule.comment,
+    };
+    insert_encoded_rule(chain, &chain.name, &encoded, after)
+}
+
+/// Any rule for another program's chain.
+pub(in crate::firewall) struct EncodedRule<'a> {
+    /// The contents of `NFTA_RULE_EXPRESSIONS`.
+    pub(in crate::firewall) expressions: Vec<u8>,
+    /// The transport protocol that the rule is about. Matches and targets of iptables ask for it.
+    pub(in crate::firewall) protocol: Option<u8>,
+    pub(in crate::firewall) comment: &'a str,
+}
+
+/// Like [`insert_rule`], for any `chain` in the table of `base`.
+pub(in crate::firewall) fn insert_encoded_rule(
+    base: &BaseChain,
+    chain: &str,
+    rule: &EncodedRule<'_>,
+    after: Option<u64>,
+) -> Part {
     let flags = NLM_F_CREATE | after.map_or(0, |_| NLM_F_APPEND);
-    let request = request_of(chain.protocol, kind::NEW_RULE, flags, |writer| {
+    let request = request_of(base.protocol, kind::NEW_RULE, flags, |writer| {
         writer
-            .string(NFTA_RULE_TABLE, &chain.table)
-            .string(NFTA_RULE_CHAIN, &chain.name)
+            .string(NFTA_RULE_TABLE, &base.table)
+            .string(NFTA_RULE_CHAIN, chain)
             .nest(NFTA_RULE_EXPRESSIONS, |writer| {
-                rule.matches
-                    .iter()
-                    .for_each(|expression| write_expression(writer, expression));
-                if let Some(port) = rule.xt_udp_port {
-                    write_udp_match(writer, port);
-                }
-                write_counter(writer);
-                write_expression(writer, &Expression::Verdict(Verdict::Accept));
+                writer.0.extend_from_slice(&rule.expressions)
             });
-        if rule.xt_udp_port.is_some() {
-            // The iptables match asks which protocol the rule is about.
+        if let Some(protocol) = rule.protocol {
             writer.nest(NFTA_RULE_COMPAT, |writer| {
                 writer
-                    .be32(NFTA_RULE_COMPAT_PROTO, libc::IPPROTO_UDP.cast_unsigned())
+                    .be32(NFTA_RULE_COMPAT_PROTO, protocol.into())
                     .be32(NFTA_RULE_COMPAT_FLAGS, 0);
             });
         }
         if let Some(handle) = after {
             writer.bytes(NFTA_RULE_POSITION, &handle.to_be_bytes());
         }
-        writer.bytes(NFTA_RULE_USERDATA, &comment(&rule.comment));
+        writer.bytes(NFTA_RULE_USERDATA, &comment(rule.comment));
     });
     Part::new(request, "a rule")
 }

@@ -67,7 +67,7 @@ fn nfproto(family: Family) -> u32 {
     }
 }
 
-pub(super) fn write_expression(writer: &mut Writer, expression: &Expression) {
+pub(in crate::firewall) fn write_expression(writer: &mut Writer, expression: &Expression) {
     match expression {
         Expression::Meta(key, to) => write_named(writer, "meta", |writer| {
             writer
@@ -283,7 +283,7 @@ fn write_route_mss(writer: &mut Writer, register: u32) {
     });
 }
 
-pub(super) fn write_counter(writer: &mut Writer) {
+pub(in crate::firewall) fn write_counter(writer: &mut Writer) {
     write_named(writer, "counter", |_| {});
 }
 

@@ -3,6 +3,7 @@
 use std::{io::Write, process::Stdio, time::Duration};
 
 use mesh::Family;
+use model::address_set::AddressSet;
 
 use super::{
     super::foreign_chains::{self, RequiredTraffic},
@@ -91,8 +92,7 @@ fn ways() -> RequiredTraffic {
         devices: vec!["nv".into()],
         tunnels: vec![(Family::V4, 4789)],
         uplink: "up0".into(),
-        forwards_ports: true,
-        yields_to_user_chain: false,
+        yields_to_user_chain: true,
     }
 }
 
@@ -194,6 +194,127 @@ fn a_rule_that_is_added_later_holds_too() {
     }
 }
 
+/// Loads Docker's rules, with `rules` in `DOCKER-USER`. Its chain `tasks` accepts all but one address.
+fn load_user_chain(w: &World, tool: &str, rules: &str) {
+    run(w, &format!("{tool}-restore"), rules!("docker.v4"));
+    let tasks = ["-N tasks", "-A tasks ! -d 198.18.0.10 -j ACCEPT"].map(str::to_owned);
+    let user = rules.split("; ").map(|rule| format!("-A DOCKER-USER {rule}"));
+    for words in tasks.into_iter().chain(user) {
+        iptables(&w.node, &w.folder, &format!("{tool} {words}"));
+    }
+}
+
+const REPLIES: &str = "-o docker_gwbridge -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT";
+
+#[test]
+fn an_exemption_of_swarms_tasks_from_a_final_drop_covers_those_of_netd() {
+    for tool in backends() {
+        let w = world("fw-exempt");
+        let save = || run(&w, &format!("{tool}-save -t filter"), "");
+        // The rules between `REPLIES` and the final drop, and whether a task reaches each of two outside addresses.
+        for (rules, expected) in [
+            ("-i docker0 -j ACCEPT", [false, false]),
+            ("-i docker_gwbridge -j ACCEPT", [true, true]),
+            ("-i docker+ -m comment --comment tasks -j RETURN", [true, true]),
+            ("-i docker_gwbridge ! -o docker_gwbridge -j ACCEPT", [true, true]),
+            (
+                "-i docker_gwbridge -p tcp -m multiport ! --dports 1,2 -j ACCEPT",
+                [true, true],
+            ),
+            ("-i docker_gwbridge -d 198.18.0.9 -j ACCEPT", [true, false]),
+            ("-i docker_gwbridge -j tasks", [true, false]),
+            ("-d 198.18.0.10 -j DROP; -i docker_gwbridge -j ACCEPT", [true, false]),
+            (
+                "-i docker_gwbridge -d 198.18.0.10 -j DROP; -i docker_gwbridge -j ACCEPT",
+                [true, false],
+            ),
+        ] {
+            load_user_chain(&w, tool, &format!("{REPLIES}; {rules}; -j DROP"));
+            let before = save();
+            keep(&w, &ways());
+            for (to, is_open) in ["198.18.0.9", "198.18.0.10"].into_iter().zip(expected) {
+                let limit = Duration::from_millis(if is_open { 20_000 } else { 300 });
+                assert_eq!(reaches(&w, to, limit), is_open, "{tool} {rules}: {to}\n{}", save());
+            }
+            assert_eq!(keep(&w, &ways()), 0, "{tool} {rules}: twice");
+
+            run(&w, &format!("{tool}-restore"), &save());
+            keep(&w, &ways());
+            assert_eq!(keep(&w, &ways()), 0, "{tool} {rules}: after a restore");
+            keep(&w, &RequiredTraffic::default());
+            assert_eq!(save(), before, "{tool} {rules}: without netd");
+        }
+    }
+}
+
+#[test]
+fn a_copy_follows_its_original_and_needs_a_final_drop() {
+    for tool in backends() {
+        let w = world("fw-copies");
+        load_user_chain(&w, tool, "-i docker_gwbridge -d 198.18.0.9 -j ACCEPT");
+        // An edit of the chain, and the destination of its copy afterwards.
+        for (edit, copied) in [
+            ("-A DOCKER-USER -p udp -j DROP", None),
+            ("-A DOCKER-USER -j DROP", Some("198.18.0.9")),
+            (
+                "-R DOCKER-USER 1 -i docker_gwbridge -d 198.18.0.10 -j ACCEPT",
+                Some("198.18.0.10"),
+            ),
+            ("-D DOCKER-USER 1", None),
+        ] {
+            iptables(&w.node, &w.folder, &format!("{tool} {edit}"));
+            keep(&w, &ways());
+            let listing = iptables(&w.node, &w.folder, &format!("{tool} -S DOCKER-USER"));
+            let copies = listing.lines().filter(|line| line.contains("netd: "));
+            let destinations = copies.filter_map(|line| line.split_once("-d ")?.1.split('/').next());
+            assert_eq!(
+                Vec::from_iter(destinations),
+                Vec::from_iter(copied),
+                "{tool} {edit}: {listing}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_final_drop_is_announced_until_it_holds() {
+    let before_finish = RequiredTraffic {
+        yields_to_user_chain: false,
+        ..ways()
+    };
+    for tool in backends() {
+        let w = world("fw-pending");
+        let find = || {
+            let found = netns::run_in(&w.node, foreign_chains::find_pending_final_drop);
+            found.unwrap().unwrap().map(|drop| drop.stops_tasks)
+        };
+        for (rules, stops_tasks) in [
+            ("-s 192.0.2.1 -j DROP".to_owned(), None),
+            ("-s 192.0.2.1 -j ACCEPT; -j DROP".to_owned(), Some(true)),
+            ("-i docker_gwbridge -j ACCEPT; -j DROP".to_owned(), Some(true)),
+            (format!("{REPLIES}; -i docker_gwbridge -j ACCEPT; -j DROP"), Some(false)),
+            ("-o nv+ -j ACCEPT; -i nv+ -j ACCEPT; -j REJECT".to_owned(), Some(false)),
+        ] {
+            load_user_chain(&w, tool, &rules);
+            keep(&w, &before_finish);
+            assert!(passes(&w), "{tool} {rules}");
+            assert_eq!(find(), stops_tasks, "{tool} {rules}");
+
+            keep(&w, &ways());
+            assert_eq!(find(), None, "{tool} {rules}");
+            let is_stopped = stops_tasks == Some(true);
+            assert!(
+                if is_stopped {
+                    is_refused(&w, "198.18.0.9")
+                } else {
+                    passes(&w)
+                },
+                "{tool} {rules}"
+            );
+        }
+    }
+}
+
 fn port_guards(w: &World) -> Vec<model::api::PortGuard> {
     let devices = ["up0", "br-lan", "docker0"].map(str::to_owned).into();
     netns::run_in(&w.node, || foreign_chains::port_guards(&devices))
@@ -249,11 +370,11 @@ fn allow_lists_and_rules_before_routing_guard_ports_too() {
 }
 
 #[test]
-fn rules_against_clients_become_an_allow_list() {
+fn rules_against_clients_are_summarized_by_whom_they_admit() {
     let office = "192.0.2.0/24";
     for tool in backends() {
         let w = world("fw-allow");
-        // Rules of DOCKER-USER, and the list for the port 8080:80/tcp. "?" marks a list that may be too strict.
+        // Rules of DOCKER-USER, and the IPv4 clients that may reach both 8080/tcp and 80/tcp. "?" marks a guess.
         for (rules, list) in [
             ("-i up0 ! -s 192.0.2.0/24 -j DROP", office),
             (
@@ -275,35 +396,43 @@ fn rules_against_clients_become_an_allow_list() {
                 office,
             ),
             ("-o docker_gwbridge ! -s 192.0.2.0/24 -j DROP", office),
-            ("-s 64.0.0.0/2 -j REJECT", "0.0.0.0/2,128.0.0.0/1,::/0"),
+            ("-s 64.0.0.0/2 -j REJECT", "0.0.0.0/2,128.0.0.0/1"),
             ("-d 172.16.0.0/12 ! -s 192.0.2.0/24 -j DROP", "192.0.2.0/24?"),
             ("! -o docker_gwbridge -j RETURN; ! -s 192.0.2.0/24 -j DROP", office),
             (
                 "-s 203.0.113.7 -j DROP; -p tcp --dport 80:81 ! -s 192.0.2.0/24 -j DROP",
                 office,
             ),
-            ("-i br-lan -j DROP", "no list"),
-            ("-p tcp -m conntrack --ctorigdstport 8080 -j RETURN; -j DROP", "open"),
-            ("-p tcp --dport 5432 -j DROP; -p udp -j DROP", "open"),
-            ("-i docker0 -j DROP; -m conntrack --ctstate INVALID -j DROP", "open"),
+            ("-i br-lan -j DROP", ""),
+            ("-p tcp -m multiport --dports 80,8080 -j RETURN; -j DROP", "0.0.0.0/0"),
+            ("-p tcp --dport 5432 -j DROP; -p udp -j DROP", "0.0.0.0/0"),
+            (
+                "-i docker0 -j DROP; -m conntrack --ctstate INVALID -j DROP",
+                "0.0.0.0/0",
+            ),
         ] {
             run(&w, &format!("{tool}-restore"), rules!("docker.v4"));
             for rule in rules.rsplit("; ") {
                 iptables(&w.node, &w.folder, &format!("{tool} -I DOCKER-USER {rule}"));
             }
-            let hosts = [model::api::BypassedRules {
-                nodes: vec!["n1".to_owned()],
-                guards: port_guards(&w),
-            }];
-            let found = model::bypass::Bypass::of_ports(&"8080:80".parse().unwrap(), &hosts).map(|bypass| {
-                let doubt = if bypass.to_string().contains("check it") {
-                    "?"
-                } else {
-                    ""
-                };
-                bypass.allow_list().unwrap_or_else(|| "no list".to_owned()) + doubt
+            let mut guards = port_guards(&w);
+            guards.retain(|guard| {
+                guard.proto == model::Proto::Tcp
+                    && [80, 8080].iter().any(|port| (guard.first..=guard.last).contains(port))
             });
-            assert_eq!(found.as_deref().unwrap_or("open"), list, "{tool} {rules}");
+            let refused = AddressSet::of_ranges(guards.iter().flat_map(|guard| guard.refused.clone()));
+            let subnets = list.trim_end_matches('?').split_terminator(',');
+            let admitted = subnets.fold(AddressSet::default(), |all, subnet| {
+                all.union(&subnet.parse::<ipnet::IpNet>().unwrap().into())
+            });
+
+            let [all_v4, _] = AddressSet::families();
+            assert_eq!(all_v4.without(&refused), admitted, "{tool} {rules}");
+            assert_eq!(
+                guards.iter().any(|guard| !guard.exact),
+                list.ends_with('?'),
+                "{tool} {rules}"
+            );
         }
     }
 }

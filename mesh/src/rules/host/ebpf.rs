@@ -27,8 +27,8 @@ pub struct EbpfHostRules {
     pub subnets: SubnetRules,
     /// The device that leads to the translator between IPv6 and IPv4, if this node has one.
     pub nat64_device: Option<String>,
-    /// The device that leads the clients of filtered ports back to the programs, if this node has one.
-    pub filter_device: Option<String>,
+    /// The device that leads the clients of filtered ports back to the programs.
+    pub filter_device: String,
 }
 
 impl EbpfHostRules {
@@ -66,14 +66,8 @@ impl EbpfHostRules {
     /// Tasks are reachable only through the programs. The host forwards their own flows to the outside.
     fn filter_forwarding(&self, rules: &mut Rules) {
         self.accept_translated_clients(rules);
-        if let Some(device) = &self.filter_device {
-            rules.add(
-                Filter,
-                Forward,
-                [Out(Device::named(device)), Translated],
-                Action::Accept,
-            );
-        }
+        let to_filter = Out(Device::named(&self.filter_device));
+        rules.add(Filter, Forward, [to_filter, Translated], Action::Accept);
 
         mss::clamp_to_route(rules, &self.veths());
         rules.add(Filter, Forward, [Out(self.veths()), Established], Action::Accept);

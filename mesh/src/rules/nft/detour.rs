@@ -39,21 +39,21 @@ const ICMPV6_ECHO_REQUEST: u8 = 128;
 
 /// Builds the table of one family.
 ///
-/// With `filters_ports`, it also returns the ICMP errors about filtered ports (`mesh/src/filtered_ports.rs`).
-pub fn detour_table(family: Family, filters_ports: bool) -> NftTable {
+/// It also returns the ICMP errors about filtered ports (`mesh/src/filtered_ports.rs`).
+pub fn detour_table(family: Family) -> NftTable {
     let mut table = NftTable::default();
     // With br_netfilter, a bridge runs the prerouting hooks before the programs see its packets, and never again.
     for (name, hook) in [("prerouting", Hook::Prerouting), ("input", Hook::Input)] {
         let chain = NftChain {
             priority: PRIORITY,
-            ..NftChain::new(TableName::Filter, hook, build_rules(family, filters_ports))
+            ..NftChain::new(TableName::Filter, hook, build_rules(family))
         };
         table.chains.insert(name.to_owned(), chain);
     }
     table
 }
 
-fn build_rules(family: Family, filters_ports: bool) -> Vec<NftRule> {
+fn build_rules(family: Family) -> Vec<NftRule> {
     let accept = [Expression::Verdict(Verdict::Accept)];
     let is_unmarked = [
         Expression::Meta(MetaKey::Mark, 0),
@@ -96,11 +96,10 @@ fn build_rules(family: Family, filters_ports: bool) -> Vec<NftRule> {
             ],
         ),
     ];
-    if filters_ports {
-        // With br_netfilter, a bridge translates such an error before the programs can take it.
-        let text = format!("icmp ct status dnat ct direction original dup to {loopback} device lo");
-        rules.insert(0, rule(&text, &[&is_error_from_client(family), &copy_to_loopback]));
-    }
+
+    // With br_netfilter, a bridge translates such an error before the programs can take it.
+    let text = format!("icmp ct status dnat ct direction original dup to {loopback} device lo");
+    rules.insert(0, rule(&text, &[&is_error_from_client(family), &copy_to_loopback]));
     rules
 }
 

@@ -24,7 +24,7 @@ fn plain_node() -> EbpfHostRules {
             outside: Vec::from_iter(nets(&["10.128.0.0/16", "fd00:80::/64"])),
         },
         nat64_device: None,
-        filter_device: None,
+        filter_device: "nvh0".to_owned(),
     }
 }
 
@@ -44,7 +44,6 @@ fn the_rules_of_a_node_with_every_option() {
     });
     node.subnets.devices = veths();
     node.nat64_device = Some("nv64".to_owned());
-    node.filter_device = Some("nvh0".to_owned());
     insta::assert_snapshot!("every_option", node.table().to_string());
 }
 
@@ -62,8 +61,8 @@ fn the_rules_for_egress_addresses() {
 
 #[test]
 fn the_rules_for_the_detour() {
-    insta::assert_snapshot!("detour", nft::detour_table(Family::V4, false).to_string());
-    insta::assert_snapshot!("detour_with_filter", nft::detour_table(Family::V6, true).to_string());
+    insta::assert_snapshot!("detour", nft::detour_table(Family::V4).to_string());
+    insta::assert_snapshot!("detour_v6", nft::detour_table(Family::V6).to_string());
 }
 
 #[test]

@@ -75,7 +75,4 @@ pub struct AddressMoveView {
     pub moving_to: Option<String>,
     /// The number of runs in a row that have failed.
     pub failures: u32,
-    /// Why the provider may not deliver the address although the job has succeeded, with a hint.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub warning: Option<String>,
 }

@@ -1,7 +1,7 @@
 //! API responses about a node's *data path*, the mechanism that forwards its packets: eBPF or IPVS.
 //!
-//! eBPF bypasses the forwarding rules of the host's firewall. Nodes report those rules as [`PortGuard`]s, from
-//! which [`crate::bypass`] derives warnings.
+//! Nodes with eBPF report their host's forwarding rules as [`PortGuard`]s, from which [`crate::bypass`] derives
+//! warnings.
 
 use std::net::IpAddr;
 
@@ -69,7 +69,7 @@ pub struct PortGuard {
     /// Whether some clients are refused only on their way to `docker_gwbridge`, which no packet takes under netd.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_swarm_bridge: bool,
-    /// Whether the host leads published ports through these rules, as under `protection=strict`.
+    /// Whether the host leads published ports through these rules. It is false only on a node before release 0.7.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_applied: bool,
 }

@@ -38,11 +38,6 @@ pub(super) async fn admit(
         SideEffects::Refuse
     };
     warnings.extend(admission::admit_service(&intent, name, spec, side_effects)?);
-    warnings.extend(
-        policy::bypass_warnings(&intent, name, spec)
-            .iter()
-            .map(ToString::to_string),
-    );
     warnings.extend(https::password_warnings(state, name, spec));
     warnings.extend(open_paths::warnings_for_change(&intent, name, spec));
     Ok(warnings)

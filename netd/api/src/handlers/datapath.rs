@@ -18,7 +18,7 @@ pub(crate) async fn choice(State(daemon): State<ApiState>) -> Result<Answer<Data
     }))
 }
 
-/// Handles `GET /v1/cluster/bypassed-rules`: the hosts' firewall rules that the eBPF data path bypasses.
+/// Handles `GET /v1/cluster/bypassed-rules`: the forwarding rules of the hosts with eBPF, which may miss a port.
 pub(crate) async fn bypassed(State(daemon): State<ApiState>) -> Result<Answer<Vec<BypassedRules>>, Fail> {
     let member = daemon.cluster()?;
     Ok(Answer(member.manager()?.bypassed_rules(&member.intent())))

@@ -1,7 +1,7 @@
 //! The check `firewall`: finds conflicts between netd and the host's own packet filter.
 //!
-//! Another program's chain that drops by default may block netd's traffic. Conversely, the eBPF data path
-//! bypasses forwarding rules, so a rule that is meant to guard a published port has no effect.
+//! Another program's chain that drops by default may block netd's traffic. Conversely, a rule that is meant to guard
+//! a published port may match none of its clients.
 
 use kernel::firewall::foreign_chains::{RefusingChain, refusing_chains};
 use model::{
@@ -36,7 +36,7 @@ pub fn bypassed_rules(intent: &Intent, hostname: &str, guards: &[PortGuard]) -> 
     }];
     let warnings = intent.services.iter().filter_map(|(name, service)| {
         let bypass = Bypass::of_service(service, &hosts)?;
-        Some(Check::FIREWALL.warning(format!("service {name}: {bypass}"), bypass.command(name)))
+        Some(Check::FIREWALL.warning(format!("service {name}: {bypass}"), Bypass::command(name)))
     });
     warnings.take(MAX_WARNINGS).collect()
 }

@@ -97,7 +97,6 @@ pub fn desired_overlay(
         protection: host.protection.clone(),
         closed_metadata: model::link_local::closed_metadata(intent),
         nat64: super::nat64::is_active(intent, host),
-        filters_ports: intent.fields.cluster.strict_protection,
     }
 }
 

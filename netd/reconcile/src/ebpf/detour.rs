@@ -65,22 +65,16 @@ use crate::{
 
 pub(super) struct DetourRules {
     writers: [(Family, TableWriter); 2],
-    tables: KernelCache<TablesInput>,
+    /// Whether the tables exist.
+    tables: KernelCache<bool>,
     /// Set if the last write has failed.
     failure: Option<FailedWrite>,
     /// When that write is repeated. A kernel that lacks a module would refuse it in every pass.
     retry: Expiry,
 }
 
-#[derive(Clone, Copy, PartialEq)]
-struct TablesInput {
-    is_wanted: bool,
-    /// Whether the rules also serve filtered ports.
-    filters_ports: bool,
-}
-
 struct FailedWrite {
-    input: TablesInput,
+    is_wanted: bool,
     extent: Extent,
     problem: Problem,
 }
@@ -103,36 +97,37 @@ impl DetourRules {
         extent: Extent,
         outcome: &mut PassOutcome,
     ) -> Result<(), BpfError> {
-        let input = TablesInput {
-            // Like the packet filter, the rules turn conntrack on, which a node without networks does not need.
-            is_wanted: !desired.networks.is_empty(),
-            filters_ports: desired.filters_ports,
-        };
-        match (input.is_wanted, extent) {
+        // Like the packet filter, the rules turn conntrack on, which a node without networks does not need.
+        let is_wanted = !desired.networks.is_empty();
+        match (is_wanted, extent) {
             (true, _) => {}
             // Stop the programs before their rules go.
             (false, Extent::All) => outcome.writes += set_ready(datapath, false)?,
             (false, Extent::Additions) => return Ok(()),
         }
 
-        self.ensure_tables(input, extent, outcome);
-        outcome.writes += set_ready(datapath, input.is_wanted && self.failure.is_none())?;
+        self.ensure_tables(is_wanted, extent, outcome);
+        outcome.writes += set_ready(datapath, is_wanted && self.failure.is_none())?;
         Ok(())
     }
 
     /// Writes the tables, unless the kernel has them or has just refused the same write. A failure goes to `outcome`.
-    fn ensure_tables(&mut self, input: TablesInput, extent: Extent, outcome: &mut PassOutcome) {
+    fn ensure_tables(&mut self, is_wanted: bool, extent: Extent, outcome: &mut PassOutcome) {
         let is_retry_due = self.retry.take_due();
         self.failure
-            .take_if(|failed| is_retry_due || failed.input != input || failed.extent != extent);
+            .take_if(|failed| is_retry_due || failed.is_wanted != is_wanted || failed.extent != extent);
 
         if self.failure.is_none() {
-            let write = |input: &TablesInput| write_tables(&mut self.writers, *input, extent);
-            match self.tables.ensure(input, extent, write) {
+            let write = |is_wanted: &bool| write_tables(&mut self.writers, *is_wanted, extent);
+            match self.tables.ensure(is_wanted, extent, write) {
                 Ok(writes) => outcome.writes += writes,
                 Err(error) => {
-                    let problem = describe_failure(&error, input);
-                    self.failure = Some(FailedWrite { input, extent, problem });
+                    let problem = describe_failure(&error, is_wanted);
+                    self.failure = Some(FailedWrite {
+                        is_wanted,
+                        extent,
+                        problem,
+                    });
                 }
             }
         }
@@ -146,15 +141,11 @@ impl DetourRules {
 /// Returns the number of writes.
 ///
 /// If the kernel refuses the table for IPv6, the one for IPv4 stays. The programs then start no detour in either family.
-fn write_tables(
-    writers: &mut [(Family, TableWriter)],
-    input: TablesInput,
-    extent: Extent,
-) -> Result<u64, FirewallError> {
+fn write_tables(writers: &mut [(Family, TableWriter)], is_wanted: bool, extent: Extent) -> Result<u64, FirewallError> {
     let mut writes = 0;
     for (family, writer) in writers {
-        let table = if input.is_wanted && (*family == Family::V4 || host::has_ipv6()) {
-            detour_table(*family, input.filters_ports)
+        let table = if is_wanted && (*family == Family::V4 || host::has_ipv6()) {
+            detour_table(*family)
         } else {
             NftTable::default()
         };
@@ -169,8 +160,8 @@ fn set_ready(datapath: &mut DataPath, is_ready: bool) -> Result<u64, BpfError> {
     Ok(datapath.detour_ready.sync(&cells)?.writes())
 }
 
-fn describe_failure(error: &FirewallError, input: TablesInput) -> Problem {
-    let consequence = if input.is_wanted {
+fn describe_failure(error: &FirewallError, is_wanted: bool) -> Problem {
+    let consequence = if is_wanted {
         "this node loses fragments that arrive out of order, and the replies of flows that it masquerades as a \
          published port"
     } else {
@@ -207,12 +198,8 @@ mod tests {
             let rechecks = Rechecks::default();
             let mut rules = DetourRules::new(&rechecks);
             let mut run_pass = || {
-                let input = TablesInput {
-                    is_wanted: true,
-                    filters_ports: false,
-                };
                 let mut outcome = PassOutcome::default();
-                rules.ensure_tables(input, Extent::All, &mut outcome);
+                rules.ensure_tables(true, Extent::All, &mut outcome);
                 outcome
             };
             let problems = run_pass().lasting_problems;

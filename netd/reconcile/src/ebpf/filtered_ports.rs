@@ -217,5 +217,7 @@ fn describe_failure(error: &FirewallError) -> Problem {
             "this node cannot lead clients through the host's firewall, so the ports that its rules concern may be \
              closed",
         )
-        .or_remedy("netctl cluster update protection=standard")
+        .or_remedy(
+            "replace the host's forwarding rules for these ports by: netctl service update NAME --allow-from SUBNET",
+        )
 }

@@ -1,7 +1,7 @@
 //! Loads the eBPF program that enforces network policy, and keeps its maps up to date. Runs after either data path.
 //!
 //! An endpoint whose policy mode is not `off` gets a guard: the program on its veth, with the endpoint's own settings.
-//! With `protection=strict`, an endpoint also gets a guard that checks its connections to published ports.
+//! An endpoint also gets a guard that checks its connections to published ports.
 //! Guards are keyed by [`Endpoint::guard_number`]. A node without such an endpoint loads nothing.
 //!
 //! A pass first plans: it derives the tables of rules from the intent (the cluster's configuration). Then it

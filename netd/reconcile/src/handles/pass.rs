@@ -132,7 +132,7 @@ impl KernelHandles {
             collisions::READ_INTERVAL,
             &mut outcome.lasting_problems,
         );
-        outcome.bypassed = self.parts.foreign_chains.bypassed().to_vec();
+        outcome.bypassed = self.parts.foreign_chains.port_guards().to_vec();
 
         let mut tunnel = TunnelKind::Plain;
         if let Some(status) = &mut outcome.encryption {

@@ -30,7 +30,6 @@
 
 pub(super) mod clock;
 mod profile;
-mod strict;
 
 use std::path::Path;
 use std::time::Duration;
@@ -93,9 +92,6 @@ pub(super) fn inside(
                     .inspect_err(|_| eprintln!("{}", side.lab.tail(20)))?;
                 for &rules in extra.rules.iter().filter(|_| is_netd(contender)) {
                     figures.extend(with_policy(&side, &plain, tunnel, effort, rules)?);
-                }
-                if extra.strict && is_netd(contender) {
-                    figures.extend(strict::compare_rules(&side, contender, tunnel, effort)?);
                 }
                 Ok(plain)
             })?);

@@ -190,7 +190,6 @@ impl Cluster {
             egress: Default::default(),
             nat64: false,
             closed_metadata: Default::default(),
-            filters_ports: false,
             protection: Default::default(),
             node: Some(OverlayNode {
                 singles: Default::default(),

@@ -34,7 +34,6 @@ fn filter(pools: &[&str], outside: &[&str]) -> Filter {
     let nets = |l: &[&str]| IpNet::aggregate(&l.iter().map(|n| n.parse().unwrap()).collect());
     Filter {
         nat64: false,
-        filters_ports: false,
         pools: nets(pools),
         claimed: nets(pools),
         foreign_devices: Default::default(),

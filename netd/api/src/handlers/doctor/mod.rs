@@ -9,7 +9,6 @@ mod floating;
 mod nat64;
 mod networks;
 mod own_host;
-mod protection;
 mod safety;
 mod services;
 pub(crate) mod step;
@@ -73,15 +72,14 @@ pub(crate) async fn examine(
     let size = netd_doctor::size::examine(member.intent().nodes.len(), endpoints);
 
     let examination = Examination::begin(&daemon, &caller, &nodes).await?;
-    let (links, hosts, workers, services, effects_of_strict) = tokio::join!(
+    let (links, hosts, workers, services) = tokio::join!(
         examination.links(),
         examination.hosts(),
         workers::examine(&member),
-        services::examine(&member),
-        protection::list_effects(&member)
+        services::examine(&member)
     );
 
-    let mut findings = [
+    let findings = [
         examination.members(),
         links,
         hosts,
@@ -90,9 +88,9 @@ pub(crate) async fn examine(
         workers,
         networks::examine(&member),
         services,
+        safety::examine_cluster(&member),
     ]
     .concat();
-    findings.extend(safety::examine_cluster(&member, effects_of_strict, &findings));
     Ok(Answer(netd_doctor::report(findings)))
 }
 

@@ -2,11 +2,13 @@
 //! with pushed images, and its warnings about open databases and about workers' unconfirmed addresses.
 
 use model::{
+    Intent,
     api::Finding,
     problem::{Cause, Explain},
 };
 use netd_doctor::{Check, assign_to_node, databases};
 use netd_lifecycle::ClusterMember;
+use policy::{End, RuleSet, identity::has_unconfirmed_address};
 
 use crate::handlers::problems::leader;
 
@@ -43,10 +45,37 @@ pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
             "if that address is not the worker's own, remove the node; otherwise let such tasks call services by name";
         findings.push(Check::WORKERS.warning(reason, fix));
     }
-    for reason in super::protection::describe_uncovered_addresses(&member.intent()) {
+    for reason in describe_uncovered_addresses(&member.intent()) {
         let fix = "if that address is not the worker's own, remove the node; otherwise add rules that name the address";
         findings.push(Check::WORKERS.warning(reason, fix));
     }
 
     assign_to_node(findings, &member.hostname, Some(member.me))
+}
+
+/// Describes each worker's address that does not count among `nodes`, if a rule of policy names those.
+///
+/// A node behind NAT is left out, because other nodes do not reach its address anyway.
+fn describe_uncovered_addresses(intent: &Intent) -> Vec<String> {
+    let rules = RuleSet::new(intent).rules;
+    if !rules
+        .iter()
+        .any(|(rule, _)| rule.from == End::Nodes || rule.to == End::Nodes)
+    {
+        return Vec::new();
+    }
+
+    let mut lines = Vec::new();
+    for (id, node) in intent.nodes.iter().filter(|(id, _)| !intent.fields.is_behind_nat(**id)) {
+        if let Some(claimed) = node.machine.address
+            && let Some(source) = intent.fields.node(*id).connects_from
+            && has_unconfirmed_address(intent, *id)
+        {
+            lines.push(format!(
+                "the confined worker {} names {claimed} as its address but connects from {source}, so the rules for `nodes` do not cover {claimed}",
+                node.hostname
+            ));
+        }
+    }
+    lines
 }

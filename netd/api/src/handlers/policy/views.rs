@@ -186,7 +186,7 @@ pub(crate) async fn check(
         let client = describe_client(&intent, &facts, &question);
         let mut hosts = view::port_hosts::find_port_hosts(&intent, &facts);
         // Only a task's own node judges its calls at the addresses that the node has by a route.
-        if intent.fields.cluster.strict_protection && client.nodes.contains(&me) {
+        if client.nodes.contains(&me) {
             let routes =
                 netd_agent::host::local_routes().map_err(|e| ApiError::internal("the host's routes", e.explain()))?;
             hosts.add(me, routes.into_keys());

@@ -29,7 +29,6 @@ pub(super) async fn list(member: &ClusterMember, progress: Option<&Convergence>)
         .extend(upgrade::refused_nodes(&intent, &facts).map(|refusal| refusal.explain().caused_by(Cause::Membership)));
     problems.extend(volumes::moves::failures(&intent));
     problems.extend(frozen_policy(&intent, &facts));
-    problems.extend(policy::all_bypass_warnings(&intent));
     problems.extend(member.encryption_switch_problem());
 
     if progress.is_some() {

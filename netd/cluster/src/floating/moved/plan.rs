@@ -167,20 +167,14 @@ impl MovePlanner {
         self.last_fault.retain(|_, at| now.saturating_sub(*at) < CALM_PERIOD);
     }
 
-    /// Prefers the healthiest node, then one without a rival address, then the one whose last fault lies furthest back.
-    /// So a flapping node comes last.
+    /// Prefers the healthiest node, then the one whose last fault lies furthest back. So a flapping node comes last.
     fn best_successor(&self, situation: &Situation, trouble: Trouble) -> Option<NodeId> {
         let chosen = situation.chosen();
         let candidates = standbys(situation)
             .filter(|node| trouble != Trouble::Outdone || chosen.is_some_and(|chosen| outdoes(node, chosen)));
         let best = candidates.min_by_key(|node| {
             let last_fault = self.last_fault.get(&node.id);
-            (
-                node.penalties.len(),
-                node.has_rival,
-                last_fault,
-                node.is_needed_for_majority,
-            )
+            (node.penalties.len(), last_fault, node.is_needed_for_majority)
         });
         best.map(|node| node.id)
     }

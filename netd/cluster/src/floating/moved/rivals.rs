@@ -3,8 +3,8 @@
 //! AWS translates only one public address to a host's own. It drops the first when it gets a second, and the job
 //! succeeds all the same. So two translated public IPv4 addresses are *rivals* for a node.
 //!
-//! Other providers deliver both, and netd cannot tell which kind it has. So an address that must move only prefers a
-//! node without a rival. Under `protection=strict`, rivals exclude each other.
+//! Other providers deliver both, but netd cannot tell which kind it has. So rivals exclude each other: an address goes
+//! without a holder rather than share a node, and leaves a node that it shares.
 //!
 //! All addresses plan at once, so the leader drops a choice whose node has got a rival since the plan. When two rivals
 //! on one node part, the job runs for both, because netd cannot know which of them the provider has kept.
@@ -21,7 +21,6 @@ pub struct Rivals<'a> {
     /// The node that is chosen for the given address.
     chosen: Option<NodeId>,
     others: Vec<(IpAddr, &'a MoveProgress)>,
-    are_exclusive: bool,
 }
 
 impl<'a> Rivals<'a> {
@@ -36,20 +35,7 @@ impl<'a> Rivals<'a> {
         }
 
         let chosen = cluster.address_moves.get(&address).and_then(|progress| progress.chosen);
-        Rivals {
-            chosen,
-            others,
-            are_exclusive: cluster.strict_protection,
-        }
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.others.is_empty()
-    }
-
-    /// Whether the address goes without a holder rather than share a node, and leaves a node that it shares.
-    pub(in crate::floating) fn are_exclusive(&self) -> bool {
-        self.are_exclusive
+        Rivals { chosen, others }
     }
 
     /// Returns the rival that the address would meet by moving to `node`. During its own move, a rival occupies two nodes.

@@ -49,8 +49,6 @@ pub(super) struct Standing {
     /// It reports that it serves the address.
     pub(super) is_prepared: bool,
     pub(super) penalties: BTreeSet<AddressPenalty>,
-    /// It is occupied by one of the [`Rivals`].
-    pub(super) has_rival: bool,
     /// After its death, no leader could move the address.
     pub(super) is_needed_for_majority: bool,
 }
@@ -85,7 +83,7 @@ pub struct Situation {
     /// Some living node has not said yet whether it could hold the address.
     pub(super) awaits_reports: bool,
     pub(super) run: Option<OpenRun>,
-    /// The same node is chosen for one of the [`Rivals`], and they exclude each other.
+    /// The same node is chosen for one of the [`Rivals`].
     pub(super) must_separate: bool,
     /// An earlier run may not have ended yet.
     pub(super) is_fenced: bool,
@@ -116,9 +114,9 @@ impl Situation {
         let all = with_rows.chain(silent.iter().map(|id| (*id, None)));
 
         let rivals = Rivals::of(cluster, address);
-        let mut nodes = observer.rate_nodes(all, eligibility, &rivals);
+        let mut nodes = observer.rate_nodes(all, eligibility);
         for node in &mut nodes {
-            if node.fitness == Fitness::Fit && node.has_rival && rivals.are_exclusive() {
+            if node.fitness == Fitness::Fit && rivals.occupant(node.id).is_some() {
                 node.fitness = Fitness::KeepsOnly;
             }
         }
@@ -127,7 +125,7 @@ impl Situation {
         Some(Situation {
             timeout: Duration::from_millis(mover.timeout_ms),
             nodes,
-            must_separate: rivals.are_exclusive() && !rivals.on_same_node().is_empty(),
+            must_separate: !rivals.on_same_node().is_empty(),
             awaits_reports: silent.iter().any(|id| observer.health(*id) == NodeHealth::Ready),
             run: observer.find_run(address, mover),
             is_fenced: writers.is_some_and(|writers| !writers.fences.is_empty()),
@@ -161,7 +159,6 @@ impl Observer<'_> {
         &self,
         nodes: impl Iterator<Item = (NodeId, Option<&'a AddressRow>)>,
         eligibility: &Eligibility,
-        rivals: &Rivals<'_>,
     ) -> Vec<Standing> {
         let managers = self.intent.nodes.values().filter(|node| node.role == Role::Manager);
         let needs_all_managers = managers.count() < MANAGERS_THAT_SURVIVE_A_DEATH;
@@ -173,7 +170,6 @@ impl Observer<'_> {
                 fitness: self.fitness(id, row, eligibility.availability(id)),
                 is_prepared: row.is_some_and(has_address),
                 penalties: v0_4::decode_penalties(row.and_then(|row| row.obstacle.as_deref())),
-                has_rival: rivals.occupant(id).is_some(),
                 is_needed_for_majority: is_manager && needs_all_managers,
             })
         });

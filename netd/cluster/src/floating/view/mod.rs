@@ -40,7 +40,7 @@ pub fn view(intent: &Intent, facts: &Facts, address: IpAddr) -> Option<AddressVi
         let health = facts.health.get(&id);
         let is_holder = holder == Some(id);
         let is_down = matches!(health, Some(NodeHealth::Down | NodeHealth::DaemonDown));
-        let rival = rivals.occupant(id).filter(|_| rivals.are_exclusive());
+        let rival = rivals.occupant(id);
         let is_excluded = is_down || rival.is_some() || !eligibility.may_take(id);
         let violates_constraints = eligibility.availability(id).is_none();
 

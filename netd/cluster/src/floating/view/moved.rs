@@ -1,7 +1,5 @@
 //! Describes for the API how far a job has come with its address.
 
-use std::net::IpAddr;
-
 use model::{
     Intent,
     api::{AddressMoveView, AddressView},
@@ -37,36 +35,19 @@ pub(super) fn complete_view(intent: &Intent, facts: &Facts, mover: &AddressMover
         holder_address: holder_row.map(|(_, row)| row.own),
         moving_to: target.and_then(|node| Some(intent.nodes.get(&node)?.hostname.clone())),
         failures: progress.failures,
-        warning: warn_of_shared_node(intent, view.address),
     });
     view.problem = find_problem(intent, view, mover, &progress);
-}
-
-/// A shared node works at some providers, so it is no problem unless the rivals exclude each other.
-fn warn_of_shared_node(intent: &Intent, address: IpAddr) -> Option<String> {
-    let rivals = Rivals::of(&intent.fields.cluster, address);
-    if rivals.are_exclusive() {
-        return None;
-    }
-
-    let rival = *rivals.on_same_node().first()?;
-    Some(model::hint::inline(
-        &format!(
-            "the address {address} shares its node with {rival}, and a provider such as AWS then delivers only one"
-        ),
-        "if yours does, separate them with --constraint, or with the setting protection=strict",
-    ))
 }
 
 fn find_problem(intent: &Intent, view: &AddressView, mover: &AddressMover, progress: &MoveProgress) -> Option<Problem> {
     let address = view.address;
     let job = &mover.job;
     let rivals = Rivals::of(&intent.fields.cluster, address);
-    if rivals.are_exclusive()
-        && let Some(rival) = rivals.on_same_node().first()
-    {
+    if let Some(rival) = rivals.on_same_node().first() {
         let problem = Problem::new(
-            format!("the address {address} shares its node with {rival}, which protection=strict forbids"),
+            format!(
+                "the address {address} shares its node with {rival}, and a provider such as AWS then delivers only one"
+            ),
             "add a node that may hold one of them, or widen their constraints",
         );
         return Some(problem);

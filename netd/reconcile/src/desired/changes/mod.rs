@@ -84,7 +84,6 @@ impl ViewInputs {
     pub(crate) fn has_same_devices(&self, before: &ViewInputs) -> bool {
         self.has_same_host(before)
             && self.host.egress == before.host.egress
-            && self.intent.fields.cluster.strict_protection == before.intent.fields.cluster.strict_protection
             && self.opens_same_link_local(before)
             && self.has_same_gateways(before)
     }
@@ -124,7 +123,6 @@ impl ViewInputs {
         (self.host.same(&before.host) || stripped(&self.host) == stripped(&before.host))
             && self.intent.networks == before.intent.networks
             && model::format::of(&self.intent) == model::format::of(&before.intent)
-            && self.intent.fields.cluster.strict_protection == before.intent.fields.cluster.strict_protection
             && super::nat64::has_same_settings(&before.intent, &self.intent)
             && proxy_reach::is_on(&before.intent) == proxy_reach::is_on(&self.intent)
     }

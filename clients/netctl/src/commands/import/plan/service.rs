@@ -385,10 +385,9 @@ fn is_copy_of(spec: &ServiceSpec, original: &Original) -> bool {
 fn firewall_notes(inputs: Inputs, original: &Original, spec: &ServiceSpec) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some(bypass) = Bypass::of_ports(&PortList::of(spec), &inputs.cluster.bypassed) {
-        let list = bypass.allow_list().unwrap_or_else(|| "SUBNET".to_owned());
         notes.push(format!(
-            "after the import, {bypass}. Its trial ports are open at once. To give the copy --allow-from {list} from \
-             its start, first run in the swarm: docker service update --label-add netd.allow-from={list} {}",
+            "after the import, {bypass}. Its trial ports are open at once. To give the copy an allow list from \
+             its start, first run in the swarm: docker service update --label-add netd.allow-from=SUBNET {}",
             original.name
         ));
     }

@@ -205,8 +205,10 @@ fn each_slot_keeps_its_node_after_any_interruption() {
 #[test]
 fn the_plan_names_a_bypassed_rule_until_its_label_replaces_it() {
     let refused = [["0.0.0.0", "192.0.1.255"], ["192.0.3.0", "255.255.255.255"]];
-    let guard =
-        json!({"chains": "DOCKER-USER", "proto": "tcp", "first": 0, "last": 65535, "refused": refused, "exact": true});
+    let guard = json!({
+        "chains": "DOCKER-USER", "proto": "tcp", "first": 0, "last": 65535, "refused": refused, "exact": true,
+        "names_swarm_bridge": true,
+    });
     let bypassed = serde_json::from_value(json!([{"nodes": ["beta"], "guards": [guard]}])).unwrap();
     let (mut swarm, cluster) = (
         shop(),
@@ -217,7 +219,7 @@ fn the_plan_names_a_bypassed_rule_until_its_label_replaces_it() {
     );
     let notes = |swarm: &Swarm| Plan::new(swarm, &cluster, &hand_over()).unwrap().notes.join("\n");
     assert!(
-        notes(&swarm).contains("--label-add netd.allow-from=192.0.2.0/24 web"),
+        notes(&swarm).contains("--label-add netd.allow-from=SUBNET web"),
         "{}",
         notes(&swarm)
     );

@@ -55,7 +55,6 @@ impl World {
             fitness: Fitness::Fit,
             is_prepared: false,
             penalties: BTreeSet::new(),
-            has_rival: false,
             is_needed_for_majority: false,
         });
         World {

@@ -49,18 +49,13 @@ impl Cloud {
         cloud
     }
 
-    /// Both addresses are settled on node 2, as release 0.5 would leave them. The provider has dropped the first.
+    /// Both addresses are settled on node 2, as an earlier release could leave them. The provider has dropped the first.
     fn with_shared_node() -> Cloud {
         let mut cloud = Cloud::with(PAIR, false);
         for mover in cloud.intent.fields.cluster.address_movers.values_mut() {
             mover.translated = true;
         }
         cloud
-    }
-
-    fn under_strict_protection(mut self) -> Cloud {
-        self.intent.fields.cluster.strict_protection = true;
-        self
     }
 
     fn settle(&mut self) {
@@ -90,13 +85,6 @@ impl Cloud {
             .map(|address| Some(holder(&self.intent, &self.facts, address)?.0))
     }
 
-    fn count_warnings(&self) -> usize {
-        views(&self.intent, &self.facts)
-            .into_iter()
-            .filter_map(|view| view.moved_by?.warning)
-            .count()
-    }
-
     fn problems(&self) -> String {
         views(&self.intent, &self.facts)
             .into_iter()
@@ -123,39 +111,8 @@ fn only_translated_public_ipv4_addresses_avoid_each_other() {
 }
 
 #[test]
-fn an_upgrade_leaves_a_shared_node_alone_and_warns() {
-    let mut cloud = Cloud::with_shared_node();
-    let before = cloud.intent.fields.cluster.address_moves.clone();
-    cloud.translations.clear();
-    cloud.settle();
-
-    assert_eq!(cloud.intent.fields.cluster.address_moves, before);
-    assert!(cloud.translations.is_empty(), "a job has run");
-    assert_eq!(cloud.problems(), "");
-    assert_eq!(cloud.count_warnings(), 2);
-}
-
-#[test]
-fn the_last_node_takes_both_addresses_after_a_death_or_a_drain() {
-    for dies in [true, false] {
-        for mut cloud in [Cloud::with(PAIR, true), Cloud::with_shared_node()] {
-            if dies {
-                cloud.facts.health.insert(NodeId(2), NodeHealth::Down);
-            } else {
-                cloud.intent.nodes.get_mut(&NodeId(2)).unwrap().availability = Availability::Drain;
-            }
-            cloud.settle();
-
-            assert_eq!(cloud.holders(), [Some(1), Some(1)], "dies: {dies}");
-            assert_eq!(cloud.problems(), "");
-            assert_eq!(cloud.count_warnings(), 2);
-        }
-    }
-}
-
-#[test]
-fn a_strict_failover_displaces_no_other_address() {
-    let mut cloud = Cloud::with(PAIR, true).under_strict_protection();
+fn a_failover_displaces_no_other_address() {
+    let mut cloud = Cloud::with(PAIR, true);
     cloud.facts.health.insert(NodeId(2), NodeHealth::Down);
     cloud.settle();
 
@@ -169,7 +126,7 @@ fn a_strict_failover_displaces_no_other_address() {
 
 #[test]
 fn addresses_on_one_node_part_and_both_reach_the_provider() {
-    let mut cloud = Cloud::with_shared_node().under_strict_protection();
+    let mut cloud = Cloud::with_shared_node();
     // The address that the provider has kept moves first, so the other needs a run although it stays.
     cloud.addresses.reverse();
     cloud.settle();
@@ -180,11 +137,10 @@ fn addresses_on_one_node_part_and_both_reach_the_provider() {
 
 #[test]
 fn addresses_that_cannot_part_are_a_problem_until_one_is_removed() {
-    let mut cloud = Cloud::with_shared_node().under_strict_protection();
+    let mut cloud = Cloud::with_shared_node();
     cloud.intent.nodes.get_mut(&NodeId(1)).unwrap().availability = Availability::Pause;
     cloud.settle();
     assert_eq!(cloud.problems().matches("shares its node").count(), 2);
-    assert_eq!(cloud.count_warnings(), 0);
 
     let [dropped, kept] = cloud.addresses;
     apply(&mut cloud.intent, |intent| remove_command(intent, kept));
