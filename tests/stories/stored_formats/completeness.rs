@@ -62,8 +62,9 @@ fn read_archived_intent(archive: &str) -> anyhow::Result<Intent> {
 
 #[test]
 fn the_current_fixture_sets_every_new_named_field() {
-    // Only a restored cluster has the fields of a recovery.
-    let intents = ["state.tar.gz", "restored.tar.gz"].map(|archive| read_archived_intent(archive).unwrap());
+    // Only a restored cluster has the fields of a recovery, and only one that does not encrypt has the waiver.
+    let intents =
+        ["state.tar.gz", "restored.tar.gz", "loopback.tar.gz"].map(|archive| read_archived_intent(archive).unwrap());
     let clusters = intents.iter().map(|intent| &*intent.fields.cluster);
     let networks = intents.iter().flat_map(|intent| intent.fields.networks.values());
     let nodes = intents.iter().flat_map(|intent| intent.fields.nodes.values());

@@ -30,7 +30,10 @@ pub(super) fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
     fs::remove_file(host.folder().join("state/older-sharers.json"))?;
     host.start_netd()?;
     eventually("the upgrade to finish", Duration::from_secs(20), || {
-        Ok(host.netctl("cluster upgrade --finish")?.success())
+        Ok(host
+            .netctl("cluster upgrade --finish --set encryption=off")?
+            .ok()?
+            .success())
     })?;
 
     host.netctl("cluster update nat64=on")?.ok()?;
@@ -46,7 +49,6 @@ pub(super) fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
 
 /// Records the files of the services `diary` and `drafts`, and who has written to the volume of `diary`.
 pub(super) fn record_files(host: &Host) -> anyhow::Result<()> {
-    host.netctl("cluster update protection=strict --detach")?.ok()?;
     host.start_runner()?;
     for name in ["diary", "drafts"] {
         host.script(
@@ -65,10 +67,7 @@ pub(super) fn record_files(host: &Host) -> anyhow::Result<()> {
     wait_for_text_in_intent(host, VOLUME_WRITERS)?;
     host.netctl("service scale diary=0")?.ok()?;
 
-    host.stop_runner()?;
-    host.netctl("cluster update protection=standard --detach")?
-        .ok()
-        .map(drop)
+    host.stop_runner().map(drop)
 }
 
 /// Stops a worker's netd while it enforces policy on `app`, and waits until the manager has stored the consequences.
@@ -335,10 +334,9 @@ pub(super) fn record_released_guards(host: &Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sets `protection=strict`, and lets an update roll back with its guards.
+/// Lets an update roll back with its guards.
 pub(super) fn set_guards(host: &Host) -> anyhow::Result<()> {
     for line in [
-        "cluster update protection=strict",
         "service create guarded --runner mine --constraint node.hostname==n1 --update-failure-action rollback",
         "service update guarded --allow-from 192.0.2.0/24 --env RELEASE=2",
     ] {

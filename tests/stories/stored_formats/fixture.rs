@@ -102,6 +102,8 @@ pub(super) const VOLUME_WRITERS: &str = r#""writers":[{"service":"diary","target
 /// Since format 6: the image that a rollback of the stack `album` needs.
 pub(super) const PUSHED_IMAGE: &str =
     "netd.invalid/album:0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a";
+/// Since format 7: the text in the stored intent of a cluster that needs no encryption.
+pub(super) const WAIVED_ENCRYPTION: &str = r#""encryption_waived":true"#;
 pub(super) const NODE_FIELDS: &[Asked] = &[
     ("node inspect n2 -o json", &["/access"]),
     (

@@ -39,7 +39,7 @@ use lab::{Host, eventually};
 use model::api::TaskFiles;
 use serde_json::Value;
 use tests::encryption::provide_wireguard;
-use tests::{in_lab, inspect_service, managers::http};
+use tests::{in_lab, in_lab_with, inspect_service, managers::http, without_addresses};
 
 use fixture::{
     ADDRESS_MOVES, ALL_DATA, Asked, CLUSTER, CONNECTS_FROM, FIELDS, FILES_AND_JOBS, KEY, NAMED_ANSWERS, NAMED_FACTS,
@@ -89,6 +89,20 @@ fn keeps_all_data(format: &Path) -> bool {
 
 fn is_format_6_or_later(format: &Path) -> bool {
     keeps_all_data(format) && !format.ends_with("5")
+}
+
+fn is_format_7_or_later(format: &Path) -> bool {
+    is_format_6_or_later(format) && !format.ends_with("6")
+}
+
+fn has_setting(host: &Host, key: &str, value: &str) -> anyhow::Result<()> {
+    let cluster: model::api::ClusterView = host.netctl("cluster inspect -o json")?.json()?;
+    let row = cluster.table.iter().find(|row| row.key == key);
+    ensure!(
+        row.is_some_and(|row| row.value == value),
+        "{key}={value} is lost: {row:?}"
+    );
+    Ok(())
 }
 
 fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
@@ -141,6 +155,13 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
         );
     }
     if keeps_all_data(format) {
+        // Format 7 has one policy that stays, and calls it `stay`.
+        let policy = if is_format_7_or_later(format) {
+            "stay"
+        } else {
+            "stay-all"
+        };
+        has_setting(host, "volumes", policy)?;
         has_fields_of_format_5(host)?;
     }
     if is_format_6_or_later(format) {
@@ -165,12 +186,9 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
 }
 
 fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
-    let setting = host.netctl("cluster inspect -f key=volumes")?.ok()?.stdout;
-    ensure!(setting.contains(" stay-all "), "{setting}");
     let register = tests::managers::fresh(host, "/v1/volumes/register")?;
     ensure!(register.contains(r#""unnamed_target":"/mnt""#), "{register}");
 
-    let cluster: model::api::ClusterView = host.netctl("cluster inspect -o json")?.json()?;
     for (key, value) in [
         ("nat64", "on"),
         ("trusted-proxies", "192.0.2.0/24"),
@@ -181,8 +199,7 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
         ("acme-dns-resolvers", "192.0.2.53:53"),
         ("acme-eab-secret", "account"),
     ] {
-        let is_kept = cluster.table.iter().any(|row| row.key == key && row.value == value);
-        ensure!(is_kept, "{key} is lost");
+        has_setting(host, key, value)?;
     }
 
     wait_for_text_in_intent(host, ADDRESS_MOVES)?;
@@ -289,6 +306,18 @@ fn the_state_of_a_restored_cluster_opens_whole() {
             let now: Value = serde_json::from_str(&tests::managers::fresh(n1, RECOVERY)?)?;
             ensure!(holds(&now, &then[RECOVERY]), "{now} is not {}", then[RECOVERY]);
             same_answers(n1, format, &[CLUSTER])
+        });
+    }
+}
+
+#[test]
+fn the_state_of_a_cluster_on_loopback_keeps_its_waiver() {
+    for format in formats().unwrap().iter().filter(|format| is_format_7_or_later(format)) {
+        in_lab_with("formats-lo", without_addresses(1), |lab| {
+            let n1 = lab.host("n1")?;
+            unpack_state(n1, &format.join("loopback.tar.gz"))?;
+            n1.start_netd()?;
+            has_setting(n1, "encryption", "waived")
         });
     }
 }

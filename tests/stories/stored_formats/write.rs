@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use lab::{Host, eventually};
 use serde_json::json;
-use tests::{in_lab, managers::http};
+use tests::{in_lab, in_lab_with, managers::http, without_addresses};
 
 use super::fields::{
     annotate, begin_job, record_deployment, record_files, record_outage, record_released_guards, record_rollback_image,
@@ -16,7 +16,7 @@ use super::fields::{
 };
 use super::fixture::{
     ALL_DATA, CLUSTER, CONNECTS_FROM, FIELDS, FILES_AND_JOBS, KEY, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD,
-    RECORDS, RECOVERY, WORKER_DATA_PATH, back_up, restore, tar, told, wait_for_text_in_intent,
+    RECORDS, RECOVERY, WAIVED_ENCRYPTION, WORKER_DATA_PATH, back_up, restore, tar, told, wait_for_text_in_intent,
 };
 
 /// The folder that a release writes into.
@@ -98,7 +98,6 @@ fn write() {
         n1.netctl("volume release drafts /mnt")?.ok()?;
         set_container_fields(n1)?;
         n1.netctl("service update device --gateway --detach")?.ok()?;
-        n1.netctl("cluster update volumes=stay-all")?.ok()?;
         set_guards(n1)?;
         record_deployment(n1)?;
         record_rollback_image(n1)?;
@@ -136,5 +135,22 @@ fn write() {
         tar("-czf", &folder.join("restored.tar.gz"), n1.folder())?;
         fs::write(folder.join("told.json"), serde_json::to_string_pretty(&said)? + "\n")?;
         Ok(())
+    });
+}
+
+/// Only a cluster that does not encrypt has the waiver. On loopback, it gets one if the kernel lacks WireGuard.
+#[test]
+#[ignore = "writes into the folder that NETD_WRITE_FORMAT names"]
+fn write_on_loopback() {
+    let folder = PathBuf::from(std::env::var(WRITE).expect(WRITE));
+    in_lab_with("formats-write-lo", without_addresses(1), |lab| {
+        let n1 = lab.host("n1")?;
+        n1.use_default_encryption()?;
+        n1.start_netd()?;
+        n1.netctl("cluster init --advertise-addr lo --listen-addr 127.0.0.1 --set cert-expiry=87600h")?
+            .ok()?;
+        wait_for_text_in_intent(n1, WAIVED_ENCRYPTION)?;
+        n1.stop_netd()?;
+        tar("-czf", &folder.join("loopback.tar.gz"), n1.folder())
     });
 }
