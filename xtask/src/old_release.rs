@@ -4,19 +4,29 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
+use lab::{Engine, Tool};
 
 use crate::build::{self, Profile, git};
-use crate::process;
 use crate::suite::{self, Suite};
 use crate::test_kernels::ipvs;
+use crate::{engines, packages, process, tools};
 
 const STORY: &str = "two_releases";
+/// Part of the names of its tests that need Docker, Caddy and the databases.
+const WITH_CONTAINERS: &str = "::containers::";
 /// cargo's arguments for the programs of a node.
 pub const PROGRAMS: &[&str] = &["--bin", "netd", "--bin", "netctl", "--bin", "netd-run"];
 
 pub(crate) fn test(revision: &str, filter: Option<&str>) -> anyhow::Result<()> {
     let story = matching(&suite::stories()?, filter)?;
-    let old = build_revision(revision, Profile::Debug)?;
+    let mut programs = PROGRAMS.to_vec();
+    if story.select(|test| test.contains(WITH_CONTAINERS)).is_some() {
+        packages::ensure(&[packages::POSTGRESQL, packages::REDIS])?;
+        engines::ensure(&Engine::ALL)?;
+        tools::ensure(Tool::Caddy)?;
+        programs.extend(["--bin", "netd-runc"]);
+    }
+    let old = build_targets(revision, Profile::Debug, &programs)?;
     process::succeed(
         Command::new(&story.program)
             .args(["--ignored", "--test-threads=1", "--exact"])
@@ -26,9 +36,11 @@ pub(crate) fn test(revision: &str, filter: Option<&str>) -> anyhow::Result<()> {
     )
 }
 
-/// The same on the IPVS data path, in User-Mode Linux.
+/// The same on the IPVS data path, in User-Mode Linux, which runs no containers.
 pub(crate) fn test_with_ipvs(revision: &str, filter: Option<&str>) -> anyhow::Result<()> {
-    let story = matching(&suite::stories_alone()?, filter)?;
+    let story = matching(&suite::stories_alone()?, filter)?
+        .select(|test| !test.contains(WITH_CONTAINERS))
+        .context("the chosen tests need containers; hint: leave out --lane ipvs")?;
     ipvs::run_with_old_programs(&story, &build_revision(revision, Profile::Release)?)
 }
 

@@ -1,11 +1,10 @@
 //! A gateway that the old release has set up keeps working during the upgrade, and its clients keep their connections.
 
 use anyhow::Context;
-use lab::eventually;
 use tests::managers::SETTLED;
 use tests::{all_answered, answers_ping, in_lab};
 
-use super::{form, upgrade};
+use super::{UNENCRYPTED, finish, form, upgrade};
 
 /// Addresses that only the gateway leads to.
 const BEHIND_V4: &str = "192.168.9.1";
@@ -68,9 +67,7 @@ fn a_gateway_serves_throughout_the_upgrade() {
             all_answered(n2, Some("task"), &format!("--to {BEHIND_V4}:80 -n 2"))?;
             all_answered(n2, Some("task"), &format!("--to [{BEHIND_V6}]:80 -n 2"))?;
         }
-        eventually("the upgrade to finish", SETTLED, || {
-            Ok(n1.netctl("cluster upgrade --finish")?.success())
-        })?;
+        finish(n1, UNENCRYPTED)?;
 
         std::fs::write(done, "")?;
         client.line("kept", SETTLED).map(drop)

@@ -2,6 +2,7 @@
 //!
 //! `NETD_OLD_BIN_DIR` names the folder of the old programs. `cargo xtask test --old-release REV` builds and sets it.
 
+mod containers;
 mod forward;
 mod gateways;
 mod older_format;
@@ -19,9 +20,11 @@ use tests::{
     SERVICE, address_kept, create_app_network, desired_tasks, in_lab, known, list_nodes, running, status, tally,
 };
 
-/// The flag with which a new cluster admits the old programs.
-const OLD_FORMAT: &str = "--set format=0.5";
-/// A command that needs the format of the old release.
+/// The flags with which a new cluster admits the old programs, and lets workers do what the old release lets them.
+const OLD_FORMAT: &str = "--set format=0.6 --set worker-access=operate";
+/// The flag for `cluster upgrade --finish` on hosts that may lack WireGuard.
+const UNENCRYPTED: &str = "--set encryption=off";
+/// A command that needs the format of release 0.5 or a later one.
 const FEATURE_OF_0_5: &str = "service create new --volumes stay-all";
 
 #[test]
@@ -75,7 +78,7 @@ fn a_new_worker_works_with_old_managers() {
         n3.netctl("network create x")?.ok()?;
         let refused = n3.netctl("cluster upgrade --finish")?;
         ensure!(
-            refused.code == 1 && refused.stderr.contains("n1 runs 0.5"),
+            refused.code == 1 && refused.stderr.contains("n1 runs 0.6"),
             "{refused:?}"
         );
         n3.netctl(FEATURE_OF_0_5)?.ok()?;
@@ -192,6 +195,15 @@ fn upgrade(node: &Host) -> anyhow::Result<()> {
     start_netd(node, false)?;
     node.start_runner()?;
     node.sees_ready(2, SETTLED).map(drop)
+}
+
+/// Runs `cluster upgrade --finish` with `flags`, as soon as the leader has heard that every node is upgraded.
+fn finish(manager: &Host, flags: &str) -> anyhow::Result<()> {
+    let line = format!("cluster upgrade --finish {flags}");
+    eventually("the upgrade to finish", SETTLED, || {
+        manager.netctl(line.trim_end())?.ok().map(|_| true)
+    })
+    .map(drop)
 }
 
 /// Forms a cluster whose first nodes are managers. n1 leads, and the workers join through the follower n2.

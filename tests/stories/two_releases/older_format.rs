@@ -1,11 +1,11 @@
-//! A cluster still has the format of 0.4 when its upgrade from 0.5 begins. Both releases treat its requests alike.
+//! A cluster still has the format of 0.4 when its upgrade from 0.6 begins. Both releases treat its requests alike.
 
 use anyhow::ensure;
 use lab::{Host, eventually};
 use tests::in_lab;
 use tests::managers::{SETTLED, http, leader};
 
-use super::{FEATURE_OF_0_5, form_with, upgrade};
+use super::{FEATURE_OF_0_5, UNENCRYPTED, finish, form_with, upgrade};
 use crate::egress::is_refused;
 
 const NEED_FORMAT_0_5: [&str; 4] = [
@@ -38,9 +38,7 @@ fn the_features_of_0_5_wait_for_the_end_of_the_upgrade() {
         }
 
         upgrade(n1)?;
-        eventually("the upgrade to finish", SETTLED, || {
-            Ok(n1.netctl("cluster upgrade --finish")?.success())
-        })?;
+        finish(n1, UNENCRYPTED)?;
         for line in NEED_FORMAT_0_5 {
             n2.netctl(line)?.ok()?;
         }

@@ -10,7 +10,8 @@ use tests::managers::{SETTLED, all_reached, http, leader};
 use tests::{SERVICE, address_kept, create_app_network, desired_tasks, in_lab, inspect_service};
 
 use super::{
-    FEATURE_OF_0_5, OLD_FORMAT, change_and_remove, create_and_publish, form, old_programs, read_everywhere, start_netd,
+    FEATURE_OF_0_5, OLD_FORMAT, UNENCRYPTED, change_and_remove, create_and_publish, finish, form, old_programs,
+    read_everywhere, start_netd,
 };
 
 /// Long enough for both rounds through four nodes with debug programs.
@@ -42,18 +43,15 @@ fn an_upgrade_and_a_downgrade_keep_tasks_and_connections() {
         for name in ["once", "2048", "new"] {
             n1.netctl(&format!("service rm {name}"))?.ok()?;
         }
-        n1.netctl("cluster update worker-access=operate")?.ok()?;
         install_everywhere(lab, None)?;
-        eventually("the upgrade to finish", SETTLED, || {
-            Ok(n1.netctl("cluster upgrade --finish")?.ok()?.success())
-        })?;
+        finish(n1, &format!("{UNENCRYPTED} --set worker-access=operate"))?;
         read_everywhere(lab, leader(lab, n1)?)?;
         change_and_remove(lab, n1)?;
         let late = lab.client()?;
         late.use_programs(Some(&old_programs()?))?;
         start_netd(late, true)?;
         let refused = late.join(n1, &n1.join_token()?)?;
-        ensure!(refused.stderr.contains("needs 0.6 or newer"), "{refused:?}");
+        ensure!(refused.stderr.contains("needs 0.7 or newer"), "{refused:?}");
         Ok(())
     });
 }
@@ -88,9 +86,7 @@ fn a_cluster_that_never_finished_its_last_upgrade_is_upgraded_too() {
             let refused = n1.netctl(line)?;
             ensure!(refused.stderr.contains("cluster upgrade --finish"), "{refused:?}");
         }
-        eventually("the upgrade to finish", SETTLED, || {
-            Ok(n1.netctl("cluster upgrade --finish")?.ok()?.success())
-        })?;
+        finish(n1, UNENCRYPTED)?;
         n1.netctl(needs_format_4)?.ok()?;
         n1.netctl(FEATURE_OF_0_5)?.ok()?;
         change_and_remove(lab, n1)
@@ -108,12 +104,9 @@ fn a_backup_leads_back_from_a_finished_upgrade() {
         create_app_network(n1)?;
         std::fs::write(lab.folder().join("key"), "seals the backup of a test")?;
         let files = format!("{0}/backup --key-file {0}/key", lab.folder().display());
-        for line in [
-            &*format!("cluster backup {files}"),
-            "cluster upgrade --finish",
-            FEATURE_OF_0_5,
-            "cluster leave --force",
-        ] {
+        n1.netctl(&format!("cluster backup {files}"))?.ok()?;
+        finish(n1, UNENCRYPTED)?;
+        for line in [FEATURE_OF_0_5, "cluster leave --force"] {
             n1.netctl(line)?.ok()?;
         }
         install(n1, Some(&old_programs()?))?;
@@ -139,7 +132,7 @@ fn the_old_release_is_refused_after_the_upgrade_and_loses_nothing() {
             eventually(&format!("the refusal of {}", node.name()), SETTLED, || {
                 let status = node.netctl("status")?;
                 ensure!(
-                    !status.success() && status.all().contains("needs 0.6 or newer"),
+                    !status.success() && status.all().contains("needs 0.7 or newer"),
                     "{status:?}"
                 );
                 Ok(true)
@@ -152,7 +145,7 @@ fn the_old_release_is_refused_after_the_upgrade_and_loses_nothing() {
 }
 
 /// In the order of docs/guides/upgrades.md: the runner first.
-fn install(node: &Host, programs: Option<&Path>) -> anyhow::Result<()> {
+pub(super) fn install(node: &Host, programs: Option<&Path>) -> anyhow::Result<()> {
     node.use_programs(programs)?;
     ensure!(node.stop_runner()? == 0, "netd-run failed on SIGTERM");
     node.start_runner()?;
