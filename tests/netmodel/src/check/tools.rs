@@ -13,8 +13,8 @@ use crate::rig::api::{self, PolicyAnswer, Trace};
 use crate::rig::{MANAGER, Rig};
 use crate::spec::machines::{INTERNET, METADATA, OUTSIDE_PORTS};
 use crate::spec::{
-    Connection, Family, GATEWAY_IS_CLOSED, Model, Node, Outcome, Place, Prediction, Probe, Protocol,
-    REFUSED_BY_STRICT_PROTECTION, ServiceId, Source,
+    Connection, DENIED_AT_PUBLISHED_PORT, Family, GATEWAY_IS_CLOSED, Model, Node, Outcome, Place, Prediction, Probe,
+    Protocol, ServiceId, Source,
 };
 
 /// A node takes part in 8 traces at a time.
@@ -184,13 +184,15 @@ fn questions(model: &Model) -> Vec<Question> {
     questions
 }
 
-/// Only the calls that all tasks of `client` may make, or that strict protection refuses. `policy check` does not
+/// Only the calls that all tasks of `client` may make, or that the server's policy denies. `policy check` does not
 /// claim to know the other guards of a port.
 fn questions_about_published_ports(model: &Model, client: ServiceId) -> Vec<Question> {
     let mut questions = Vec::new();
+    // It answers for a task on any node, so these addresses are ones that every node counts among `nodes`.
+    let addresses = [Node(2).first_addresses().v4, MANAGER.first_addresses().v6];
     let others = model.cluster.services.iter().filter(|(id, _)| **id != client);
     for ports in others.flat_map(|(_, service)| &service.ports) {
-        for address in Node(2).first_addresses().iter() {
+        for address in addresses.iter().flatten().copied() {
             let question = Question {
                 client,
                 server: Server::Node(address),
@@ -199,7 +201,7 @@ fn questions_about_published_ports(model: &Model, client: ServiceId) -> Vec<Ques
             };
             let is_decided = question
                 .predictions(model, SocketAddr::new(address, question.port))
-                .all(|prediction| prediction.outcome.is_answered() || prediction.rule == REFUSED_BY_STRICT_PROTECTION);
+                .all(|prediction| prediction.outcome.is_answered() || prediction.rule == DENIED_AT_PUBLISHED_PORT);
             questions.extend(is_decided.then_some(question));
         }
     }
@@ -231,16 +233,8 @@ impl Question {
 
     /// If `answer` is wrong, returns what it should have said.
     fn find_fault(&self, model: &Model, answer: &PolicyAnswer) -> Option<&'static str> {
-        let passes = self.passes_directly(model);
-        if answer.passes != passes {
-            return Some(if passes { "it passes" } else { "it is denied" });
-        }
-
-        let mut strict = model.clone();
-        strict.cluster.strict = true;
-        let evades_policy = self.passes_by_published_port(model) && !self.passes_by_published_port(&strict);
-        (evades_policy && !answer.why.contains("protection=strict"))
-            .then_some("it is denied, but a published port stays open without protection=strict")
+        let passes = self.passes(model);
+        (answer.passes != passes).then_some(if passes { "it passes" } else { "it is denied" })
     }
 
     /// Predicts the connection from each task of the client to `to`, except that of a task to its own address.
@@ -265,7 +259,7 @@ impl Question {
     }
 
     /// Two services may share several networks. `policy check` calls a connection denied if one of them denies it.
-    fn passes_directly(&self, model: &Model) -> bool {
+    fn passes(&self, model: &Model) -> bool {
         let is_answered = |address| self.is_answered(model, SocketAddr::new(address, self.port));
         let service = match self.server {
             Server::Outside(address) | Server::Node(address) => return is_answered(address),
@@ -283,23 +277,5 @@ impl Question {
                 .any(is_answered)
         }));
         !verdicts.is_empty() && !verdicts.contains(&false)
-    }
-
-    fn passes_by_published_port(&self, model: &Model) -> bool {
-        let Server::Service(service) = self.server else {
-            return false;
-        };
-        // A task that reaches itself at its own node evades no policy.
-        if service == self.client {
-            return false;
-        }
-
-        let ports = model.cluster.services[&service].ports.iter();
-        let mut ports = ports.filter(|ports| ports.protocol == self.protocol && ports.targets().contains(&self.port));
-        ports.any(|ports| {
-            let published = ports.published.start() + (self.port - ports.first_target);
-            let mut addresses = Node::ALL.into_iter().flat_map(|node| node.addresses(Family::V4));
-            addresses.any(|address| self.is_answered(model, SocketAddr::new(address, published)))
-        })
     }
 }

@@ -42,7 +42,7 @@ pub struct Args {
     /// Build the cluster that the walk has after so many operations at once, and go on from there.
     #[arg(long, default_value_t = 0)]
     pub skip: usize,
-    /// Make most operations stopped daemons, rollbacks, and changes of the setting protection.
+    /// Make most operations stopped daemons, rollbacks, and changes of a host's rules in DOCKER-USER.
     #[arg(long)]
     pub guards: bool,
 }

@@ -104,11 +104,6 @@ impl Script {
                 cluster: self.cluster.clone(),
             });
         }
-        if self.cluster.strict != to.strict {
-            self.cluster.strict = to.strict;
-            let protection = if to.strict { "strict" } else { "standard" };
-            self.push(format!("cluster update protection={protection}"));
-        }
     }
 
     fn add_floating_addresses(&mut self, to: &Cluster) {

@@ -98,9 +98,6 @@ pub enum Feature {
     NetworkPolicyIn,
     NetworkPolicyOut,
 
-    StandardProtection,
-    StrictProtection,
-
     NoBan,
     /// A host has rules in `DOCKER-USER`.
     Ban,
@@ -155,7 +152,6 @@ const WAYS_OUT: Group = &[
 ];
 const GATEWAYS: Group = &[NoGateway, Gateway];
 const NETWORK_POLICIES: Group = &[NoNetworkPolicy, NetworkPolicyIn, NetworkPolicyOut];
-const PROTECTIONS: Group = &[StandardProtection, StrictProtection];
 
 pub(super) const SERVICE_GROUPS: &[Group] = &[
     NETWORKS,
@@ -182,7 +178,6 @@ pub(super) const CLUSTER_GROUPS: &[Group] = &[
     &[Nat64, NoNat64],
     &[NoFloatingAddresses, FloatingAddresses],
     NETWORK_POLICIES,
-    PROTECTIONS,
     &[NoBan, Ban],
 ];
 
@@ -200,7 +195,7 @@ pub(super) const SERVICE_GUARDS: &[Group] = &[
     WAYS_OUT,
     GATEWAYS,
 ];
-pub(super) const CLUSTER_GUARDS: &[Group] = &[NETWORK_POLICIES, PROTECTIONS];
+pub(super) const CLUSTER_GUARDS: &[Group] = &[NETWORK_POLICIES];
 
 /// The groups that change what a service does as a client.
 pub(super) const CLIENT_GROUPS: &[Group] = &[NETWORKS, POLICIES_OUT, WAYS_OUT];

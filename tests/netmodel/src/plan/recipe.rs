@@ -69,7 +69,6 @@ impl Recipe {
         let mut cluster = Cluster {
             encryption: self.settings.has(Encryption),
             nat64: self.settings.has(Nat64),
-            strict: self.settings.has(StrictProtection),
             has_ban: self.settings.has(Ban),
             ..Cluster::default()
         };

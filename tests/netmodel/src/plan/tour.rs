@@ -1,4 +1,4 @@
-//! The tour: a short walk through rollbacks, a stopped daemon and strict protection, with a fixed placement.
+//! The tour: a short walk through rollbacks, a stopped daemon and a host's ban, with a fixed placement.
 
 use super::Feature::{self, *};
 use super::walk::{Operation, Walk};
@@ -33,7 +33,6 @@ pub fn start() -> Walk {
     ];
 
     let mut walk = Walk::default();
-    walk.recipe.settings = walk.recipe.settings.with(Ban);
     for (id, node, features) in services {
         let features = Features::of_plain_service().with_all(features.iter().copied().collect());
         walk.recipe.services.insert(id, features);
@@ -45,7 +44,7 @@ pub fn start() -> Walk {
 /// `with_removal` adds the removal of a client that the stopped node trusts.
 pub fn operations(with_removal: bool) -> Vec<Operation> {
     let mut operations = vec![
-        Operation::Set(StrictProtection),
+        Operation::Set(Ban),
         Operation::FailUpdate(
             SITE,
             Features::from_iter([Ipv4AllowList, TcpPorts, PolicyInByService, ClosedMetadata]),

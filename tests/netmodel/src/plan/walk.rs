@@ -38,7 +38,7 @@ pub struct Walk {
     pub drained: Option<Node>,
     /// The node whose netd is stopped. No node is drained meanwhile, for the same reason.
     pub stopped: Option<Node>,
-    /// Whether most operations are about guards: stopped daemons, rollbacks and the setting `protection`.
+    /// Whether most operations are about guards: stopped daemons, rollbacks and a host's ban.
     pub prefers_guards: bool,
 }
 
@@ -130,12 +130,7 @@ impl Walk {
         groups.retain(|_| random.random_bool(0.3));
         let changes = Features::random(&groups, random).without(self.recipe.services[&id]);
 
-        let settings = [
-            Feature::StandardProtection,
-            Feature::StrictProtection,
-            Feature::NoBan,
-            Feature::Ban,
-        ];
+        let settings = [Feature::NoBan, Feature::Ban];
         let signal = *[Signal::Terminate, Signal::Kill].choose(random)?;
         Some(match random.random_range(0..100) {
             0..20 => self
@@ -290,7 +285,7 @@ mod tests {
             "start",
             "fail",
             "undo",
-            "set StrictProtection",
+            "set Ban",
         ] {
             let is_of_kind = |operation: &Operation| operation.to_string().starts_with(kind);
             assert!(walk.iter().any(is_of_kind), "no {kind}");

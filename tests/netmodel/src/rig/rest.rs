@@ -95,7 +95,7 @@ fn check_addresses(agents: &Agents, placement: &Placement) -> Result<()> {
 fn read_view(host: &Host, cluster: &Cluster, revision: u64) -> Result<(Placement, u64)> {
     let node = host.name();
     let mut status: Status = api::get(host, "/v1/status")?;
-    if cluster.strict && cluster.has_ban {
+    if cluster.has_ban {
         // A node rightly reports that its kernel cannot apply the ban. With nf_tables, the probes demand that it does.
         status
             .problems

@@ -14,8 +14,6 @@ pub use super::machines::{Addresses, ByFamily, Family, Node};
 pub struct Cluster {
     pub encryption: bool,
     pub nat64: bool,
-    /// `protection=strict`.
-    pub strict: bool,
     /// Whether [one host](super::machines::FIREWALL_HOST) bans the neighbour in `DOCKER-USER`.
     pub has_ban: bool,
     pub floating: BTreeSet<IpAddr>,
@@ -25,12 +23,11 @@ pub struct Cluster {
 }
 
 impl Default for Cluster {
-    /// The cluster that `netctl cluster init` makes.
+    /// The cluster that `netctl cluster init` makes on a host with `encrypt = false`.
     fn default() -> Cluster {
         Cluster {
             encryption: false,
             nat64: true,
-            strict: false,
             has_ban: false,
             floating: BTreeSet::new(),
             networks: BTreeMap::new(),

@@ -4,9 +4,12 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::machines::{CONTAINER, CONTAINER_HOST, HOST_PORT, INTERNET, METADATA, NEIGHBOUR, OUTSIDE_PORTS};
+use super::machines::{CONTAINER, CONTAINER_HOST, HOST_PORT, INTERNET, MANAGER, METADATA, NEIGHBOUR, OUTSIDE_PORTS};
 use super::policy::{End, Flow};
-use super::{Arrival, Connection, Family, Model, NetworkId, Node, Place, Prediction, Source, TaskId};
+use super::{
+    Arrival, Connection, DENIED_AT_PUBLISHED_PORT, Egress, Family, Model, NetworkId, Node, Place, Prediction, Source,
+    TaskId,
+};
 
 impl Model {
     pub(super) fn predict_connection(&self, connection: &Connection) -> Prediction {
@@ -37,15 +40,73 @@ impl Model {
         found.map(|(name, _)| *name)
     }
 
-    /// The addresses of nodes are inside the cluster, so `--egress` does not apply to them.
+    /// The addresses of nodes are inside the cluster, so `--egress` applies only to the unconfirmed ones.
     fn predict_at_node(&self, connection: &Connection, node: Node) -> Prediction {
-        if let Place::Task(task) = connection.client
-            && let Err(rule) = self.leave_towards_node(task, connection)
-        {
-            return Prediction::blocked(rule);
+        if let Place::Task(task) = connection.client {
+            if self.takes_way_out(task, connection.to.ip()) {
+                return self.predict_by_way_out(task, connection, node);
+            }
+            if let Err(rule) = self.leave_towards_node(task, connection) {
+                return Prediction::blocked(rule);
+            }
         }
+        self.predict_arrival_at_node(connection, node, self.sources_at_node(connection, node))
+    }
 
-        let sources = self.sources_at_node(connection, node);
+    /// Whether the node of `task` has only a worker's word for `address`. All workers are confined, and the leader
+    /// confirms only the address from which each connects.
+    fn is_unconfirmed(&self, task: TaskId, address: IpAddr) -> bool {
+        let mut workers = Node::ALL
+            .into_iter()
+            .filter(|node| ![MANAGER, self.task(task).node].contains(node));
+        workers.any(|worker| {
+            let mut addresses = worker.addresses(Family::of(address));
+            addresses.any(|own| own == address) && worker.first_addresses().v4 != Some(address)
+        })
+    }
+
+    /// How policy sees an address outside the networks that `task` calls.
+    pub(super) fn external_end(&self, task: TaskId, address: IpAddr) -> End {
+        if self.is_unconfirmed(task, address) {
+            End::Unconfirmed(address)
+        } else {
+            End::External(address)
+        }
+    }
+
+    /// Whether `--egress` applies to a node's address. One that a service has as its egress address is the user's word.
+    fn takes_way_out(&self, task: TaskId, address: IpAddr) -> bool {
+        let mut services = self.cluster.services.values();
+        let is_named =
+            services.any(|service| matches!(service.egress, Egress::Addresses(own) if own.contains(address)));
+        self.service(task.service).egress != Egress::Node && self.is_unconfirmed(task, address) && !is_named
+    }
+
+    /// Predicts a connection that leaves the cluster by `--egress`, and comes back to `node`.
+    fn predict_by_way_out(&self, task: TaskId, connection: &Connection, node: Node) -> Prediction {
+        let (to, protocol) = (connection.to, connection.protocol);
+        let Egress::Gateway(gateway) = self.service(task.service).egress else {
+            return match self.way_out(task, to, protocol) {
+                Ok(way) => self.predict_arrival_at_node(connection, node, way.sources),
+                Err(rule) => Prediction::blocked(rule),
+            };
+        };
+
+        let forwarder = self
+            .leave_networks(task, to, protocol)
+            .and_then(|_| self.enter_gateway(task, gateway, to, protocol));
+        match forwarder {
+            Err(rule) => Prediction::blocked(rule),
+            Ok(_) if self.is_call_denied(connection) => Prediction::blocked(DENIED_AT_PUBLISHED_PORT),
+            // The gateway's program masquerades, so from here on the connection is the gateway's own.
+            Ok(forwarder) => {
+                let client = Place::Task(forwarder);
+                self.predict_at_node(&Connection { client, ..*connection }, node)
+            }
+        }
+    }
+
+    fn predict_arrival_at_node(&self, connection: &Connection, node: Node, sources: Vec<IpNet>) -> Prediction {
         if connection.to.port() != HOST_PORT {
             return self.predict_at_published_port(connection, node, sources);
         }
@@ -68,7 +129,7 @@ impl Model {
 
         let flow = Flow {
             client: End::Member(task.service, network),
-            server: End::External(connection.to.ip()),
+            server: self.external_end(task, connection.to.ip()),
             protocol: connection.protocol,
             port: connection.to.port(),
         };

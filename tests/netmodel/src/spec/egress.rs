@@ -39,31 +39,33 @@ impl Model {
 
     /// Follows a connection of `task` to the outside address `to`. Fails with the rule that blocks it.
     pub(super) fn way_out(&self, task: TaskId, to: SocketAddr, protocol: Protocol) -> Result<WayOut, &'static str> {
-        let family = Family::of(to.ip());
-        let network = self.default_network(task.service, family);
+        let network = self.leave_networks(task, to, protocol)?;
+        if METADATA.contains(to.ip()) {
+            return self.way_to_metadata(task, network, Family::of(to.ip()));
+        }
+        self.way_out_after_policy(task, to, protocol)
+    }
+
+    /// Returns the network of the task's default route, unless there is none or `--policy-out` denies the connection.
+    pub(super) fn leave_networks(
+        &self,
+        task: TaskId,
+        to: SocketAddr,
+        protocol: Protocol,
+    ) -> Result<NetworkId, &'static str> {
+        let network = self.default_network(task.service, Family::of(to.ip()));
         let network = network.ok_or("a task needs a network with that family that is not internal")?;
 
         let flow = Flow {
             client: End::Member(task.service, network),
-            server: End::External(to.ip()),
+            server: self.external_end(task, to.ip()),
             protocol,
             port: to.port(),
         };
-        let is_metadata = METADATA.contains(to.ip());
-        if is_metadata && (family == Family::V4 || self.cluster.strict) {
-            return self.way_to_metadata(task, network, family);
-        }
-
-        let is_opened = is_metadata && self.service(task.service).opens_metadata;
-        if !is_opened && !self.may_leave(task.service, flow) {
+        if !METADATA.contains(to.ip()) && !self.may_leave(task.service, flow) {
             return Err("policy-out needs a rule for the outside address");
         }
-
-        let mut way = self.way_out_after_policy(task, to, protocol)?;
-        if is_metadata {
-            way.rule = "without strict protection, the metadata service's IPv6 address is like any outside one";
-        }
-        Ok(way)
+        Ok(network)
     }
 
     /// An opened address needs no rule of policy, and `--egress` does not apply to it. `network` has the task's
@@ -75,7 +77,7 @@ impl Model {
                 "--allow-link-local opens a link-local address",
             ),
             Family::V6 => (
-                "strict protection closes the metadata service over IPv6",
+                "the metadata service is closed over IPv6",
                 "--allow-link-local opens the metadata service over IPv6",
             ),
         };
@@ -124,6 +126,22 @@ impl Model {
         to: SocketAddr,
         protocol: Protocol,
     ) -> Result<WayOut, &'static str> {
+        // The gateway's program masquerades, so from here on the connection is the gateway's own.
+        let way = self.way_out(self.enter_gateway(task, gateway, to, protocol)?, to, protocol);
+        Ok(WayOut {
+            rule: "a task leaves through its gateway's task with the lowest slot",
+            sources: way.map_err(|_| GATEWAY_IS_CLOSED)?.sources,
+        })
+    }
+
+    /// Returns the task of `gateway` that forwards the connection.
+    pub(super) fn enter_gateway(
+        &self,
+        task: TaskId,
+        gateway: ServiceId,
+        to: SocketAddr,
+        protocol: Protocol,
+    ) -> Result<TaskId, &'static str> {
         let network = self.default_network(task.service, Family::of(to.ip()));
         let network = network.filter(|network| self.service(gateway).networks.contains(network));
         let network = network.ok_or("a task shares no network of that family with its gateway")?;
@@ -139,13 +157,8 @@ impl Model {
             return Err("the gateway's policy-in needs a rule for the client");
         }
 
-        // The gateway's program masquerades, so from here on the connection is the gateway's own.
         let lowest_slot = self.placement.tasks_of(gateway).next();
         let (forwarder, _) = lowest_slot.ok_or("a gateway without a task is closed")?;
-        let way = self.way_out(forwarder, to, protocol);
-        Ok(WayOut {
-            rule: "a task leaves through its gateway's task with the lowest slot",
-            sources: way.map_err(|_| GATEWAY_IS_CLOSED)?.sources,
-        })
+        Ok(forwarder)
     }
 }

@@ -38,7 +38,7 @@ pub use placement::*;
 pub use prediction::*;
 pub use probe::*;
 pub use promises::{Exit, Promises};
-pub use published::REFUSED_BY_STRICT_PROTECTION;
+pub use published::DENIED_AT_PUBLISHED_PORT;
 
 /// A cluster at rest: every task is ready, and every node has applied the last change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

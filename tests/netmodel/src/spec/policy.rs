@@ -13,6 +13,8 @@ pub(super) enum End {
     Group(NetworkId),
     /// An address that is in no network.
     External(IpAddr),
+    /// An address for which the client's node has only the word of a confined worker.
+    Unconfirmed(IpAddr),
 }
 
 /// A connection, as policy sees it. `port` is the one on which the server listens, not a published one.
@@ -75,8 +77,8 @@ impl Model {
             // `network:NAME` matches the addresses of that network, and not the other addresses of its tasks.
             (Party::Network(named), End::Member(_, network) | End::Group(network)) => named == network,
             (Party::Nodes, End::External(address)) => self.placement.node_at(address).is_some(),
-            (Party::Outside, End::External(_)) => true,
-            (Party::Range(range), End::External(address)) => range.contains(&address),
+            (Party::Outside, End::External(_) | End::Unconfirmed(_)) => true,
+            (Party::Range(range), End::External(address) | End::Unconfirmed(address)) => range.contains(&address),
             _ => false,
         }
     }

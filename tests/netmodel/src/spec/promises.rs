@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use super::machines::{INTERNET, NEIGHBOUR};
 use super::overlay::{DENIED_AT_CLIENT, DENIED_AT_SERVER};
-use super::published::{BOUND_ELSEWHERE, NOT_LISTED, NOT_PUBLISHED, REFUSED_BY_STRICT_PROTECTION};
+use super::published::{BOUND_ELSEWHERE, DENIED_AT_PUBLISHED_PORT, NOT_LISTED, NOT_PUBLISHED};
 use super::{Cluster, Connection, Egress, Model, Name, Node, Outcome, Party, Place, Prediction, Probe, ServiceId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -165,7 +165,7 @@ impl Promises {
 
         let can_backend_refuse = !has_server && heard.is_some_and(|(_, source)| self.is_recognisable(source));
         match self.latest().predict(probe).rule {
-            DENIED_AT_CLIENT | REFUSED_BY_STRICT_PROTECTION => has_client,
+            DENIED_AT_CLIENT | DENIED_AT_PUBLISHED_PORT => has_client,
             DENIED_AT_SERVER => has_server,
             NOT_PUBLISHED => has_entrance && (!can_backend_refuse || self.at_rest.uses_ipvs),
             NOT_LISTED => has_entrance && !can_backend_refuse,

@@ -15,8 +15,7 @@ use super::{
 pub(super) const NOT_PUBLISHED: &str = "the port is not published";
 pub(super) const BOUND_ELSEWHERE: &str = "a port that is published on one address or device answers only there";
 pub(super) const NOT_LISTED: &str = "--allow-from excludes the client";
-pub const REFUSED_BY_STRICT_PROTECTION: &str =
-    "under strict protection, a neighbour needs a rule for a published port of any node";
+pub const DENIED_AT_PUBLISHED_PORT: &str = "a neighbour needs a rule for a published port of any node";
 
 /// The addresses under which tasks see the clients that NAT64 has translated.
 const TRANSLATED_CLIENTS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(240, 64, 0, 0), 12);
@@ -81,8 +80,8 @@ impl Model {
         if backends.is_empty() {
             return Prediction::blocked("a port of mode host answers only on a node with a task");
         }
-        if self.is_refused_by_strict_protection(&request) {
-            return Prediction::blocked(REFUSED_BY_STRICT_PROTECTION);
+        if self.is_denied_at_caller(connection, id, target) {
+            return Prediction::blocked(DENIED_AT_PUBLISHED_PORT);
         }
 
         let choices = backends
@@ -91,15 +90,26 @@ impl Model {
         self.apply_ban(&request, ports.mode, Prediction::one_of(choices.collect()))
     }
 
+    /// Whether the client's own node denies it a port that some service publishes at the destination.
+    pub(super) fn is_call_denied(&self, connection: &Connection) -> bool {
+        let port = connection.to.port();
+        self.cluster.services.iter().any(|(id, service)| {
+            service.publication_of(connection.protocol, port).is_some_and(|ports| {
+                is_bound_to(ports.binding, connection.to.ip())
+                    && self.is_denied_at_caller(connection, *id, ports.target_of(port))
+            })
+        })
+    }
+
     /// Whether the client is a task that the server's policy denies on each network that they share. A task that shares
     /// none stays a client from outside.
-    fn is_refused_by_strict_protection(&self, request: &Request<'_>) -> bool {
-        let Place::Task(client) = request.connection.client else {
+    fn is_denied_at_caller(&self, connection: &Connection, id: ServiceId, target: u16) -> bool {
+        let Place::Task(client) = connection.client else {
             return false;
         };
-        let server = self.service(request.service);
-        let calls_itself = client.service == request.service && server.replicas == 1;
-        if !self.cluster.strict || calls_itself {
+        let server = self.service(id);
+        let calls_itself = client.service == id && server.replicas == 1;
+        if calls_itself {
             return false;
         }
 
@@ -109,11 +119,11 @@ impl Model {
             && shared.all(|network| {
                 let flow = Flow {
                     client: End::Member(client.service, network),
-                    server: End::Member(request.service, network),
-                    protocol: request.connection.protocol,
-                    port: request.target,
+                    server: End::Member(id, network),
+                    protocol: connection.protocol,
+                    port: target,
                 };
-                !self.may_enter(request.service, network, flow)
+                !self.may_enter(id, network, flow)
             })
     }
 
@@ -139,15 +149,8 @@ impl Model {
         } else if self.lacks_nf_tables {
             let arrivals = unbanned.outcome.arrivals().to_vec();
             ("DOCKER-USER need not hold without nf_tables", Outcome::Open(arrivals))
-        } else if self.uses_ipvs || request.is_translated {
-            (
-                "DOCKER-USER holds with IPVS, and for translated clients",
-                Outcome::Blocked,
-            )
-        } else if self.cluster.strict {
-            ("under strict protection, DOCKER-USER holds with eBPF", Outcome::Blocked)
         } else {
-            ("without strict protection, eBPF bypasses DOCKER-USER", unbanned.outcome)
+            ("DOCKER-USER holds at published ports", Outcome::Blocked)
         };
         Prediction { rule, outcome }
     }

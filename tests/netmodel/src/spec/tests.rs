@@ -208,16 +208,15 @@ fn call(client: Place, to: &str) -> Probe {
 }
 
 #[test]
-fn strict_protection_closes_three_holes_and_nothing_else() {
+fn guards_hold_at_published_ports_and_over_ipv6() {
     let services: &[&[Feature]] = &[
         &[DualStackNetwork, IngressPorts, PolicyInByService],
         &[DualStackNetwork, OpenMetadata],
         &[DualStackNetwork],
     ];
-    let standard = model(&recipe(&[Ban], services));
-    let strict = model(&recipe(&[Ban, StrictProtection], services));
+    let model = model(&recipe(&[Ban], services));
 
-    for (client, to, passes_strict) in [
+    for (client, to, passes) in [
         (task(2), "198.18.0.12:8001", false),
         (task(2), "198.18.0.12:8000", true),
         (Place::Neighbour, "198.18.0.13:8000", false),
@@ -227,8 +226,7 @@ fn strict_protection_closes_three_holes_and_nothing_else() {
         (task(1), "[fd00:ec2::254]:80", true),
     ] {
         let probe = call(client, to);
-        assert!(standard.predict(&probe).outcome.is_answered(), "{probe}");
-        assert_eq!(strict.predict(&probe).outcome.is_answered(), passes_strict, "{probe}");
+        assert_eq!(model.predict(&probe).outcome.is_answered(), passes, "{probe}");
     }
 }
 
