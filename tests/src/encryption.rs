@@ -66,6 +66,23 @@ impl Wire<'_> {
 
     /// Ends the recording, and counts [`MARKER`] in it.
     pub fn markers(self) -> anyhow::Result<usize> {
+        Ok(self.read_complete()?.matches(MARKER).count())
+    }
+
+    /// Counts the recorded packets that match a filter of tcpdump. Call it after the traffic has ended.
+    pub fn packets(&self, filter: &str) -> anyhow::Result<usize> {
+        self.read_complete()?;
+        // tcpdump fails at a last packet that is half written, but has listed all others by then.
+        let file = self.file.display().to_string();
+        let listed = self
+            .lab
+            .switch()
+            .run(&["tcpdump", "-Z", "root", "-nqr", &file, filter])?;
+        Ok(listed.stdout.lines().count())
+    }
+
+    /// Waits until the file has all packets so far, and returns it as text.
+    fn read_complete(&self) -> anyhow::Result<String> {
         const END: &str = "end-of-recording";
         let mut text = String::new();
         eventually("the recording to be complete", SWITCHED, || {
@@ -73,6 +90,6 @@ impl Wire<'_> {
             text = String::from_utf8_lossy(&std::fs::read(&self.file)?).into_owned();
             Ok(text.contains(END))
         })?;
-        Ok(text.matches(MARKER).count())
+        Ok(text)
     }
 }

@@ -1,5 +1,7 @@
 //! The main job of netd on the data path that a stock kernel gets: IPVS with nf_tables.
 //!
+//! The cluster is made without flags, so it is encrypted. Its firewalls pass only the ports that a swarm needs.
+//!
 //! `cargo xtask test --e2e default_datapath` boots Debian's kernel for it. All steps share one cluster, because the
 //! boot and the cluster cost more than a step.
 //!
@@ -8,6 +10,7 @@
 //! run below five minutes.
 
 pub(crate) mod balancing;
+mod firewall;
 mod https_proxy;
 mod kernel_objects;
 mod killed_daemon;
@@ -22,14 +25,12 @@ use scene::Scene;
 
 type Step = fn(&Scene<'_>) -> Result<()>;
 
-/// A step leaves the scene as it found it, and removes what it has added. Only the last three need not.
+/// A step leaves the scene as it found it, and removes what it has added. Only the last two need not.
 const STEPS: &[(&str, Step)] = &[
     ("IPVS with nf_tables", kernel_objects::are_ipvs_and_nf_tables),
     ("a name", balancing::the_name_resolves_to_the_vips),
-    ("a VIP", balancing::the_vips_reach_both_tasks),
-    ("a published port", balancing::the_port_reaches_both_tasks),
+    ("a VIP and a published port, encrypted", wireguard::hides_the_traffic),
     ("a kill of netd", killed_daemon::traffic_goes_on),
-    ("the kernel's WireGuard", wireguard::hides_the_traffic),
     ("a way out", way_out::leaves_from_another_node),
     ("the HTTPS proxy", https_proxy::reaches_only_the_routed_port),
 ];
@@ -39,6 +40,10 @@ const STEPS: &[(&str, Step)] = &[
 fn two_nodes_serve_on_ipvs_with_nf_tables() {
     in_lab("default", 2, |lab| {
         println!("step: two nodes and a service");
+        firewall::pass_only_the_ports_of_swarm(lab)?;
+        for node in lab.nodes() {
+            node.use_default_encryption()?;
+        }
         let scene = Scene::new(lab)?;
         for (name, step) in STEPS {
             println!("step: {name}");

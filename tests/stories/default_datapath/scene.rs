@@ -32,7 +32,7 @@ impl<'a> Scene<'a> {
         for node in lab.nodes() {
             node.use_data_path("auto")?;
         }
-        lab.form_cluster().context("forming the cluster")?;
+        lab.form_cluster_with("").context("forming the cluster")?;
         let n1 = lab.host("n1")?;
         create_app_network(n1)?;
         // Each answer has the task's name, so a recording of the wire shows the marker unless it is encrypted.
