@@ -69,10 +69,7 @@ pub(super) const NEWEST: Stock = Stock {
     // breakpoint that has been removed already.
     has_two_cpus: false,
 };
-const LACKING_IN_ALL: &[Feature] = &[
-    features::COMPARABLE_MAPS,
-    features::KERNEL_WITHOUT_IPVS,
-];
+const LACKING_IN_ALL: &[Feature] = &[features::COMPARABLE_MAPS, features::KERNEL_WITHOUT_IPVS];
 /// Name prefixes of the tests in `kernel`, with their options. Each part gets its own guests.
 const KERNEL: [(&str, &str, &str); 5] = [
     ("bpf", "bpf::", ""),
