@@ -49,7 +49,7 @@ pub struct VolumeCopy {
     #[serde(skip_serializing_if = "is_default")]
     pub left_by: Users,
     /// The services that have written to it, as of the last search for it. `None` if its node does not know who has
-    /// begun it, as for a restored backup or a moved volume. Only `protection=strict` sets this.
+    /// begun it, as for a restored backup or a moved volume. Before format 7, it needs `protection=strict`.
     #[serde(skip_serializing_if = "is_default")]
     pub writers: Option<Vec<DirectoryWriter>>,
 }

@@ -50,7 +50,11 @@ pub enum DataRules {
 impl DataRules {
     /// Returns the rules for a service. Its own policy overrides the cluster's.
     pub fn of(intent: &Intent, spec: &ServiceSpec) -> DataRules {
-        let cluster = &intent.fields.cluster;
+        DataRules::in_cluster(&intent.fields.cluster, spec)
+    }
+
+    /// Like [`DataRules::of`], for a caller that has only the cluster's fields.
+    pub fn in_cluster(cluster: &ClusterFields, spec: &ServiceSpec) -> DataRules {
         match spec.fields.volumes {
             Some(own) => DataRules::of_policy(cluster, Some(own), spec.fields.stay_all),
             None => DataRules::of_cluster(cluster),

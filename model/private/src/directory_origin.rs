@@ -5,7 +5,7 @@
 //! keeps an [`Origin`] for that directory. A directory without one got its files from outside netd, as a restored backup does.
 //!
 //! The leader could not keep this record: it hears of a start only after the task has written, and it records no files
-//! of jobs. Origins are kept only with `protection=strict`. The files in a directory end a hold in these cases:
+//! of jobs. Origins are kept only where all rules for data can hold. The files in a directory end a hold in these cases:
 //!
 //! - The directory has no origin, or only that of an earlier directory with its name.
 //! - The task's own service has written to it at the same path. That is a return to earlier files.

@@ -3,7 +3,7 @@
 //! How the tasks run returns as a whole, since a mixture of two versions has never run. Later changes stay if they
 //! concern the service's surroundings: how many tasks it has, where they run, and who may reach them.
 
-use model::{Intent, Name, ServiceSpec, intent::Rollout, spec::DockerHealth, spec::VolumePolicy};
+use model::{Intent, Name, ServiceSpec, data_rules::DataRules, intent::Rollout, spec::DockerHealth};
 use netd_guards::labels::keep_label_of_allow_list;
 
 use crate::{
@@ -64,7 +64,7 @@ pub fn restored_spec(
 
     keep_later_changes(&mut restored, &deployed, current);
     keep_label_of_allow_list(&mut restored, current);
-    keep_data(&mut restored, current);
+    keep_data(intent, &mut restored, current);
 
     // These say whose files the service has taken over, which a rollback does not undo.
     let is_about_siblings = |key: &str| key.starts_with("netd.stack.");
@@ -80,10 +80,10 @@ pub fn restored_spec(
 }
 
 /// Keeps the service on its data, even if it was the deployment that moved or protected that data.
-fn keep_data(restored: &mut ServiceSpec, current: &ServiceSpec) {
+fn keep_data(intent: &Intent, restored: &mut ServiceSpec, current: &ServiceSpec) {
     // Under a weaker policy, the unnamed volumes would end with the tasks.
-    let strength = |spec: &ServiceSpec| (spec.fields.volumes == Some(VolumePolicy::Stay), spec.fields.stay_all);
-    if strength(current) > strength(restored) {
+    let keeps_them = |spec: &ServiceSpec| DataRules::of(intent, spec).covers_all_data();
+    if keeps_them(current) && !keeps_them(restored) {
         restored.fields.stay_all = current.fields.stay_all;
         restored.fields.volumes = current.fields.volumes;
         copy_label(restored, current, VOLUMES_LABEL);

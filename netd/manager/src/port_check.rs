@@ -91,7 +91,7 @@ impl Manager {
     }
 
     /// Refuses a command that would move a tunnel to a port in use. A node that cannot say reports the conflict later.
-    pub(crate) async fn check_tunnel_ports_free(&self, command: &Command) -> Result<(), ApiError> {
+    pub async fn check_tunnel_ports_free(&self, command: &Command) -> Result<(), ApiError> {
         for (setting, range) in self.store.with(|state| state.gained_ports(command))? {
             let deadline = Instant::now() + TUNNEL_RELEASE_TIMEOUT;
             loop {

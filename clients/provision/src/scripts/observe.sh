@@ -28,8 +28,12 @@ fi
 echo "encrypt=$(configured cluster encrypt)"
 echo "advertise=$(configured cluster advertise)"
 echo "data_path=$(configured datapath address)"
-# WireGuard, tun and xfrm devices have the type ARPHRD_NONE.
-grep -lx 65534 /sys/class/net/*/type | sed 's,^/sys/class/net/\(.*\)/type$,vpn=\1,'
+# WireGuard, tun and xfrm devices have the type ARPHRD_NONE. A tap has Ethernet's.
+for device in /sys/class/net/*; do
+    if grep -qsx 65534 "$device/type" || [ -e "$device/tun_flags" ]; then
+        echo "vpn=${device##*/}"
+    fi
+done
 # The states are LISTEN and, for UDP, unconnected.
 cat /proc/net/tcp /proc/net/tcp6 | sed -n 's/^ *[0-9]*: [^:]*:\(....\) [^ ]* 0A .*/tcp=\1/p'
 cat /proc/net/udp /proc/net/udp6 | sed -n 's/^ *[0-9]*: [^:]*:\(....\) [^ ]* 07 .*/udp=\1/p'

@@ -4,7 +4,7 @@
 //! A task waits in three cases:
 //!
 //! 1. A task of a removed service still runs on its data.
-//! 2. It is new to the files, and their writer is stopping or giving them up. This needs strict protection.
+//! 2. It is new to the files, and their writer is stopping or giving them up. This needs the policy `stay`.
 //! 3. It has a *rival* that runs or comes first: a twin, or the other side of a handover. [`Rivalry`] judges that.
 //!
 //! The caller first gets [`list_questions`] answered, and then calls [`find_conflict`].

@@ -118,7 +118,7 @@ pub struct DataStore {
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub directory: Option<DirectoryId>,
     /// The services that have written to it since a task found it empty, without jobs. Absent if the node does not know
-    /// who has begun it. It records that only with `protection=strict`.
+    /// who has begun it. It records that only where all rules for data can hold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub writers: Option<Vec<DirectoryWriter>>,

@@ -15,7 +15,7 @@
 //!   `old` waits for the old task of `db`, and a rollback of `db` waits for `old`.
 //!
 //! The handovers are stored in the annotation `netd.stack.takes-over`. Jobs take no part in them. Without
-//! `protection=strict`, the annotation `netd.stack.replaces` decides instead. It lists the departed siblings that the
+//! `DataRules::Stay`, the annotation `netd.stack.replaces` decides instead. It lists the departed siblings that the
 //! service resembles. A wider rule would stop deployments that work, and a narrower one would drop protection that they
 //! have.
 

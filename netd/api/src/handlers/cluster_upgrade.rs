@@ -25,6 +25,7 @@ use serde::Serialize;
 use crate::{
     ApiState,
     forward::change::commit,
+    handlers::doctor::describe_distrusted_addresses,
     http::{
         answer::{Answer, Fail},
         body::Body,
@@ -57,7 +58,13 @@ pub(crate) async fn preview(
     let mut notices = stay_all::list_notices(&daemon, &finish.fields).await?;
     notices.extend(finish.operating_workers.values().cloned());
     notices.extend(finish.notices.iter().cloned());
-    if let Err(refusal) = finish.check() {
+    let distrusted_already = describe_distrusted_addresses(&intent);
+    for found @ (reason, remedy) in &describe_distrusted_addresses(&finish.outcome(&intent)) {
+        if !distrusted_already.contains(found) {
+            notices.push(format!("afterwards, {reason}; first {remedy}"));
+        }
+    }
+    if let Err(refusal) = check_finish(&member, &intent, &finish).await {
         notices.push(format!("{}; {}", refusal.message, refusal.hint.replace('\n', "; ")));
     }
     Ok(Answer(UpgradePreview { notices }))
@@ -78,7 +85,7 @@ pub(crate) async fn finish(
         BTreeMap::new()
     };
     let finish = Finish::plan(&intent, &nodes, set)?;
-    finish.check()?;
+    check_finish(&member, &intent, &finish).await?;
 
     stay_all::prepare_cluster(&daemon, &finish.fields).await?;
     propose_all(&member, finish.access_commands()).await?;
@@ -98,6 +105,13 @@ pub(crate) async fn finish(
     }
     let message = lines.join("\n");
     Ok(Answer(ChangeAnswer { revision, message }))
+}
+
+/// Fails if the cluster cannot have these changes, for example because another program holds WireGuard's port.
+async fn check_finish(member: &ClusterMember, intent: &Intent, finish: &Finish) -> Result<(), ApiError> {
+    finish.check()?;
+    let command = finish.command(intent, BTreeMap::new());
+    member.manager()?.check_tunnel_ports_free(&command).await
 }
 
 /// The handler of [`READINESS_PATH`].

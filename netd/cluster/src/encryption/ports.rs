@@ -31,11 +31,12 @@ pub fn check_ports(fields: &Fields, data_path_port: u16) -> Result<(), ApiError>
     } else {
         "a switch of encryption needs both tunnels"
     };
-    let message = format!("encryption-port and data-path-port are both {data_path_port}, and {reason}");
-    let hint = format!(
-        "netctl cluster update encryption={value} encryption-port={}",
-        spare_port(data_path_port)
+    let spare = spare_port(data_path_port);
+    let message = format!(
+        "encryption-port and data-path-port are both {data_path_port}, and {reason}; \
+         first open {spare}/udp between all nodes, and make sure that netd runs on each"
     );
+    let hint = format!("netctl cluster update encryption={value} encryption-port={spare}");
     Err(ApiError::new(Code::Invalid, message, hint))
 }
 

@@ -23,6 +23,11 @@ use table::{Setting, TABLE};
 
 use crate::state::Command;
 
+/// The hint for whoever asks for less than `protection=strict`.
+const WAYS_TO_ALLOW: &str = "allow the one thing that you need: a task's call with `netctl policy allow CLIENT SERVER`, \
+                             a client with a rule in the host's DOCKER-USER, a metadata address with the service's \
+                             --allow-link-local, or a second writer with the label netd.share-data";
+
 /// The parsed settings of one request.
 pub struct SettingsChange {
     /// New values of `ClusterSettings`.
@@ -64,6 +69,13 @@ impl SettingsChange {
         self.table_settings.push(setting);
         (setting.set)(&mut self.fields, value.trim()).ok_or_else(|| {
             let message = format!("{key}: \"{value:.80}\" is not {range}");
+            if *key == "protection" {
+                return ApiError::new(
+                    Code::Invalid,
+                    message + ", and every guard holds in every cluster",
+                    WAYS_TO_ALLOW,
+                );
+            }
             ApiError::new(Code::Invalid, message, format!("{key}={example}"))
         })
     }

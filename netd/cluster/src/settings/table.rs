@@ -115,12 +115,8 @@ pub(super) const TABLE: &[Setting] = &[
         example: "strict",
         help: "every guard holds; only a cluster whose upgrade to 0.7 is not finished can still show standard",
         set: |fields, value| {
-            fields.strict_protection = match value.to_ascii_lowercase().as_str() {
-                "standard" | "off" => false,
-                "strict" => true,
-                _ => return None,
-            };
-            Some(())
+            fields.strict_protection = true;
+            value.eq_ignore_ascii_case("strict").then_some(())
         },
         show: |fields| Some(if fields.strict_protection { "strict" } else { "standard" }.to_owned()),
         check: check_protection,
@@ -439,17 +435,8 @@ fn check_encryption(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiEr
     }
 }
 
-/// Refuses `protection=standard`, and `strict` while a node may run release 0.5, which would not enforce it.
-fn check_protection(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {
-    if !fields.strict_protection {
-        return Err(ApiError::new(
-            Code::Invalid,
-            "protection=standard no longer exists: every guard holds in every cluster",
-            "allow the one thing that you need: a task's call with `netctl policy allow CLIENT SERVER`, a client with \
-             a rule in the host's DOCKER-USER, a metadata address with the service's --allow-link-local, or a second \
-             writer with the label netd.share-data",
-        ));
-    }
+/// Refuses `protection=strict` while a node may run release 0.5, which would not enforce it.
+fn check_protection(_: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {
     crate::upgrade::require(intent, Release(0, 6), "protection=strict")
 }
 

@@ -186,12 +186,12 @@ fn a_value_must_fit_the_cluster() {
 fn protection_can_only_be_strict() {
     assert!(parse("protection", "strict").unwrap().fields.strict_protection);
 
-    let refusal = parse("protection", "standard")
-        .unwrap()
-        .command(&Intent::default())
-        .unwrap_err();
-    for way in ["policy allow", "DOCKER-USER", "--allow-link-local", "netd.share-data"] {
-        assert!(format!("{refusal:?}").contains(way), "{refusal:?}");
+    let of_update = parse("protection", "standard").err();
+    let of_init = new_cluster(&["protection=standard"], true, CAPABLE).err();
+    for refusal in [of_update, of_init].map(Option::unwrap) {
+        for way in ["policy allow", "DOCKER-USER", "--allow-link-local", "netd.share-data"] {
+            assert!(refusal.hint.contains(way), "{refusal:?}");
+        }
     }
 }
 

@@ -107,6 +107,18 @@ impl Finish {
         self.refusal.clone().map_or(Ok(()), Err)
     }
 
+    /// Returns `intent` with the fields that it has afterwards.
+    pub fn outcome(&self, intent: &Intent) -> Intent {
+        let mut after = intent.clone();
+        let commands = self.access_commands().into_iter();
+        for command in commands.chain([self.command(intent, BTreeMap::new())]) {
+            if let Command::SetFields { patch, .. } = command {
+                after.fields.apply(&patch);
+            }
+        }
+        after
+    }
+
     /// The commands that give workers their own access. They come first, and change no worker's present rights.
     pub fn access_commands(&self) -> Vec<Command> {
         let mut operate = NodeFields::default();

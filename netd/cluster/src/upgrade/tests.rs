@@ -50,18 +50,7 @@ fn nodes_with(tunnels: [TunnelAbilities; 3]) -> BTreeMap<NodeId, Readiness> {
 
 fn finished(intent: &Intent, finish: &Finish) -> Intent {
     finish.check().unwrap();
-    let mut after = intent.clone();
-    for command in finish
-        .access_commands()
-        .into_iter()
-        .chain([finish.command(intent, [].into())])
-    {
-        let Command::SetFields { patch, .. } = command else {
-            panic!("{command:?} sets no fields");
-        };
-        after.fields.apply(&patch);
-    }
-    after
+    finish.outcome(intent)
 }
 
 fn setting(intent: &Intent, key: &str) -> String {

@@ -1,4 +1,4 @@
-//! Applies the rules *hand over* and *no twins* between nodes, to files on a server. Needs `protection=strict`.
+//! Applies the rules *hand over* and *no twins* between nodes, to files on a server. Needs [`DataRules::Stay`].
 //!
 //! netd-run sees only its own node. The leader's placements say who may write elsewhere, and the nodes' endpoints say
 //! who still does: a task has its endpoint from before its start until after its end.

@@ -82,6 +82,7 @@ fn parse_spec(text: &str) -> Option<ServiceSpec> {
 /// Reads rows of the form `NAME | BEFORE | DEPLOYED | CURRENT | EXPECTED`. An empty cell repeats the one on its left.
 fn parse_rows(rows: &[&str]) -> (Intent, DeploymentRecord, Vec<(Name, Option<ServiceSpec>)>) {
     let mut intent = netd_guards::intent_of([]);
+    intent.fields.cluster.format = Some(model::format::CURRENT);
     let mut record = DeploymentRecord::default();
     let mut outcome = Vec::new();
     for row in rows {
@@ -178,7 +179,7 @@ fn one_service_returns_and_keeps_its_later_surroundings() {
         "freed-from-dead-home | v1 home=n1 | v2 | | v1",
         "freed-by-file | v1 home=n1 | v2 home=any | | v1 home=n1",
         "lost-its-data | v1 home=n1 volume=a | v2 | | v1 home=n1 volume=a",
-        "kept-volumes | v1 | v2 stay_all | | v1 stay_all",
+        "kept-volumes | v1 | v2 stay stay_all | | v1 stay stay_all",
         "own-policy | v1 | v2 stay | | v1 stay",
     ] {
         check_rollback(&[row]);

@@ -7,13 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     ApiError, Name, ServiceSpec,
     api::{RecordedCopy, ServiceInfo, ServiceView},
+    data_rules::DataRules,
+    fields::ClusterFields,
     reasons::v0_4,
     register::CopyState,
     spec::Mode,
 };
 
 use super::{
-    ClusterPolicy, REGISTER_WITH_BINDS,
+    REGISTER_WITH_BINDS, fetch_data_settings,
     moves::{copies_on, node_view},
 };
 use crate::{context::Context, output::stderr};
@@ -35,10 +37,10 @@ async fn find_stranded(cx: &Context, node: &str) -> Result<BTreeMap<Name, String
         return Ok(BTreeMap::new());
     }
 
-    let policy = ClusterPolicy::fetch(&cx.client).await?;
+    let cluster = fetch_data_settings(&cx.client).await?;
     let services = cx.client.list::<ServiceInfo>("/v1/services").await?.items;
     let warnings = services.into_iter().filter_map(|info| {
-        let warning = describe_stranding(&info.name, &info.service.spec, policy, &copies)?;
+        let warning = describe_stranding(&info.name, &info.service.spec, &cluster, &copies)?;
         Some((info.name, warning))
     });
     Ok(warnings.collect())
@@ -48,11 +50,11 @@ async fn find_stranded(cx: &Context, node: &str) -> Result<BTreeMap<Name, String
 fn describe_stranding(
     name: &Name,
     spec: &ServiceSpec,
-    policy: ClusterPolicy,
+    cluster: &ClusterFields,
     copies: &[RecordedCopy],
 ) -> Option<String> {
     let runs_replicas = spec.mode == Mode::Replicated && spec.job.is_none() && spec.replicas > 0;
-    if !runs_replicas || !policy.stays(spec) {
+    if !runs_replicas || DataRules::in_cluster(cluster, spec) == DataRules::Move {
         return None;
     }
 
@@ -139,12 +141,10 @@ mod tests {
             (true, json!({"mode": "global"}), vec![named()], None),
             (true, json!({}), vec![], None),
         ] {
-            let policy = ClusterPolicy {
-                stays_by_default,
-                has_two_levels: true,
-            };
+            let mut cluster = ClusterFields::default();
+            cluster.volumes = stays_by_default.then_some(model::spec::VolumePolicy::Stay);
             let parsed = serde_json::from_value(spec.clone()).unwrap();
-            let warning = describe_stranding(&"db".parse().unwrap(), &parsed, policy, &copies);
+            let warning = describe_stranding(&"db".parse().unwrap(), &parsed, &cluster, &copies);
 
             assert_eq!(warning.is_some(), ending.is_some(), "{spec}: {warning:?}");
             if let Some((warning, ending)) = warning.zip(ending) {

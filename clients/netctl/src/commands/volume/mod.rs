@@ -14,12 +14,12 @@ use std::time::Duration;
 use clap::Subcommand;
 pub(super) use drains::{warn_of_kept_volumes, warn_of_stranded_replicas};
 use model::{
-    ApiError, Code, Name, Release, ServiceSpec,
+    ApiError, Code, Name, Release,
     api::{
         ChangeAnswer, ClusterView, LeftBehind, RecordedCopy, ReleaseFiles, RemoveVolume, UpgradeView, UseVolume,
         check_volume_name,
     },
-    data_rules::TWO_LEVELS_RELEASE,
+    fields::ClusterFields,
     spec::VolumePolicy,
 };
 pub(super) use moves::{move_all_from, prepare_drain};
@@ -118,36 +118,17 @@ fn parse_volume_name(text: &str) -> Result<String, String> {
     Ok(text.trim().to_owned())
 }
 
-/// What decides the rules for a service's data, besides its own policy.
-#[derive(Clone, Copy)]
-pub(super) struct ClusterPolicy {
-    stays_by_default: bool,
-    /// The cluster has format 7, in which `stay` always means all rules.
-    has_two_levels: bool,
-}
+/// Fetches the cluster's fields that [`model::data_rules::DataRules`] reads. The others keep their defaults.
+pub(super) async fn fetch_data_settings(netd: &Client) -> Result<ClusterFields, ApiError> {
+    let settings = netd.get::<ClusterView>("/v1/cluster").await?.table;
+    let is_set = |key: &str, value: &str| settings.iter().any(|row| row.key == key && row.value == value);
 
-impl ClusterPolicy {
-    pub(super) async fn fetch(netd: &Client) -> Result<ClusterPolicy, ApiError> {
-        let settings = netd.get::<ClusterView>("/v1/cluster").await?.table;
-        Ok(ClusterPolicy {
-            stays_by_default: settings
-                .iter()
-                .any(|setting| setting.key == "volumes" && setting.value != "move"),
-            has_two_levels: has_format(netd, TWO_LEVELS_RELEASE).await?,
-        })
-    }
-
-    /// Whether the service's replicas wait for the node with their data.
-    pub(super) fn stays(self, spec: &ServiceSpec) -> bool {
-        spec.fields
-            .volumes
-            .map_or(self.stays_by_default, |own| own == VolumePolicy::Stay)
-    }
-
-    /// Whether all rules for data are certain to hold for the service.
-    pub(super) fn has_all_rules(self, spec: &ServiceSpec) -> bool {
-        self.has_two_levels && self.stays(spec)
-    }
+    let mut cluster = ClusterFields::default();
+    cluster.format = fetch_format(netd).await?;
+    cluster.stay_all = is_set("volumes", "stay-all");
+    cluster.volumes = (cluster.stay_all || is_set("volumes", "stay")).then_some(VolumePolicy::Stay);
+    cluster.strict_protection = is_set("protection", "strict");
+    Ok(cluster)
 }
 
 /// Whether the cluster's format records where volumes are.
@@ -157,9 +138,13 @@ pub(super) async fn has_register(cx: &Context) -> Result<bool, ApiError> {
 
 /// Whether the cluster has finished its upgrade to `needed`, or to a later release.
 pub(super) async fn has_format(netd: &Client, needed: Release) -> Result<bool, ApiError> {
+    Ok(fetch_format(netd).await? >= Some(needed))
+}
+
+async fn fetch_format(netd: &Client) -> Result<Option<Release>, ApiError> {
     match netd.get::<UpgradeView>("/v1/cluster/upgrade").await {
-        Err(e) if e.code == Code::NotFound => Ok(false),
-        view => Ok(Release::read(&view?.format) >= Some(needed)),
+        Err(e) if e.code == Code::NotFound => Ok(None),
+        view => Ok(Release::read(&view?.format)),
     }
 }
 

@@ -32,6 +32,7 @@ use crate::{
 };
 
 pub(crate) use examination::Examination;
+pub(crate) use services::describe_distrusted_addresses;
 
 /// Examinations that this node leads at a time. Further requests wait.
 static EXAMINATION_SLOTS: Semaphore = Semaphore::const_new(2);

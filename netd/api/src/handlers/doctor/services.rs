@@ -40,17 +40,22 @@ pub(super) async fn examine(member: &ClusterMember) -> Vec<Finding> {
             findings.push(Check::DATABASES.problem(&warning));
         }
     }
-    for reason in cluster::address_claims::describe_unconfirmed(&member.intent()) {
-        let fix =
-            "if that address is not the worker's own, remove the node; otherwise let such tasks call services by name";
-        findings.push(Check::WORKERS.warning(reason, fix));
-    }
-    for reason in describe_uncovered_addresses(&member.intent()) {
-        let fix = "if that address is not the worker's own, remove the node; otherwise add rules that name the address";
+    for (reason, remedy) in describe_distrusted_addresses(&member.intent()) {
+        let fix = format!("if that address is not the worker's own, remove the node; otherwise {remedy}");
         findings.push(Check::WORKERS.warning(reason, fix));
     }
 
     assign_to_node(findings, &member.hostname, Some(member.me))
+}
+
+/// Describes each address of a confined worker that `--egress` or policy does not take for a node's, with the remedy.
+pub(crate) fn describe_distrusted_addresses(intent: &Intent) -> Vec<(String, &'static str)> {
+    let by_egress = cluster::address_claims::describe_unconfirmed(intent).into_iter();
+    let by_policy = describe_uncovered_addresses(intent).into_iter();
+    by_egress
+        .map(|reason| (reason, "let such tasks call services by name"))
+        .chain(by_policy.map(|reason| (reason, "add rules that name the address")))
+        .collect()
 }
 
 /// Describes each worker's address that does not count among `nodes`, if a rule of policy names those.

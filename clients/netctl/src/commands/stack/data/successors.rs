@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use model::{
     ApiError, Code, Name, NodeId, Outage, ServiceSpec,
     api::{DataSearch, NodeHealth, NodeOutage, NodeView, RecordedCopy},
-    data_rules::release_command,
+    data_rules::{DataRules, release_command},
     data_sharing::written_mounts,
+    fields::ClusterFields,
     intent::Availability,
     register::CopyState,
     spec::{Mount, Resources},
@@ -25,7 +26,7 @@ use crate::{
     CommandResult,
     commands::{
         stack::plan::{Plan, PlannedService, Planner},
-        volume::{ClusterPolicy, REGISTER_WITH_BINDS},
+        volume::{REGISTER_WITH_BINDS, fetch_data_settings},
     },
     context::WaitArgs,
     interrupt,
@@ -50,11 +51,11 @@ pub(in crate::commands::stack) async fn check_successors(netd: &Client, plan: &P
     }
 
     let register: Vec<RecordedCopy> = netd.get(REGISTER_WITH_BINDS).await?;
-    let policy = ClusterPolicy::fetch(netd).await?;
+    let cluster = fetch_data_settings(netd).await?;
     let mut successions = Vec::new();
     for copy in register.iter().filter(|copy| copy.state == CopyState::Current) {
         for planned in &created {
-            successions.extend(find_succession(plan, planned, copy, policy));
+            successions.extend(find_succession(plan, planned, copy, &cluster));
         }
     }
 
@@ -171,16 +172,17 @@ fn find_succession<'a>(
     plan: &'a Plan<'_>,
     planned: &'a PlannedService<'_>,
     copy: &'a RecordedCopy,
-    policy: ClusterPolicy,
+    cluster: &ClusterFields,
 ) -> Option<Succession<'a>> {
+    let rules = DataRules::in_cluster(cluster, planned.spec());
     // Under `move`, the successor starts without a dead node. `wait_for_nodes_of_successors` covers a living one.
-    if !policy.stays(planned.spec()) {
+    if rules == DataRules::Move {
         return None;
     }
 
     // Unrelated services share paths, so a bind is a weak sign of a rename.
     let is_bind = matches!(Source::parse(&copy.name), Some(Source::Path(_)));
-    if is_bind && !policy.has_all_rules(planned.spec()) {
+    if is_bind && rules != DataRules::Stay {
         return None;
     }
 
@@ -190,8 +192,8 @@ fn find_succession<'a>(
     let mount = find_written_mount(planned.spec(), &copy.name).or_else(|| {
         let old = find_written_mount(&former.service.spec, &copy.name)?;
         let new = written_mounts(planned.spec().run()).find(|new| new.target == old.target)?;
-        let would_wait = policy.has_all_rules(&former.service.spec)
-            && policy.has_all_rules(planned.spec())
+        let would_wait = DataRules::in_cluster(cluster, &former.service.spec) == DataRules::Stay
+            && rules == DataRules::Stay
             && !may_get_files(plan, planned, old);
         would_wait.then_some(new)
     })?;
