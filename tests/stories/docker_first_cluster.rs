@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use lab::{Engine, Host, Lab, eventually};
 use tests::docker_api::start_daemons;
-use tests::{in_lab, ssh::allow_ssh, start_resolver};
+use tests::{encryption::provide_wireguard, in_lab, ssh::allow_ssh, start_resolver};
 
 const README: &str = include_str!("../../README.md");
 const IMAGE: &str = "nginx:1.27";
@@ -80,6 +80,7 @@ fn story(lab: &Lab) -> Result<()> {
     let (_, rest) = README.split_once("```yaml\n").context("the README has no stack file")?;
     let (stack, _) = rest.split_once("```").context("the stack file has no end")?;
     for node in lab.nodes() {
+        provide_wireguard(node)?;
         node.import_image(IMAGE, &[], &[r#"CMD ["lab-tool", "serve", "--port", "80"]"#])?;
         std::fs::write(node.folder().join("shop.yml"), stack)?;
     }

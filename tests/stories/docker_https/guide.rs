@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use lab::Lab;
+use tests::encryption::provide_wireguard;
 use tests::https::{Pebble, import_caddy, set_names};
 
 use super::{QUARTER, ok};
@@ -25,6 +26,7 @@ fn story(lab: &Lab) -> Result<()> {
     tests::start_resolver(lab)?;
     lab.start_docker()?;
     for node in lab.nodes() {
+        provide_wireguard(node)?;
         node.start_netd()?;
         node.start_runner()?;
         import_caddy(node)?;

@@ -184,7 +184,7 @@ mod tests {
         let stories = crate::suite::tests::stories_of(&[
             "policy::the_kernel_enforces_the_rules",
             "policy::the_rules_hold_for_sctp",
-            "map_sizes::any",
+            "two_datapaths::any",
         ]);
         let mut sieve = Sieve::new(&[SCTP, UNALIGNED_PACKET_ACCESS]);
 

@@ -104,7 +104,7 @@ fn a_chain_that_takes_no_rule_is_named_with_its_cure() {
         "{said}"
     );
     assert!(
-        said.ends_with(" --change-interface=nv+; firewall-cmd --reload"),
+        said.contains(" --change-interface=nv+; ") && said.ends_with("; firewall-cmd --reload"),
         "{said}"
     );
     // The table goes with its owner's socket. A child that another test has forked holds that until its exec.
