@@ -38,6 +38,12 @@ pub struct DesiredOverlay {
 }
 
 impl DesiredOverlay {
+    /// The address and port of the plain tunnel that the host's packet rules must guard, if any.
+    pub fn guarded_tunnel(&self) -> Option<(IpAddr, u16)> {
+        let node = self.node.as_ref()?;
+        (!self.protection.gives_port_to_wireguard(node.vxlan_port)).then_some((node.vtep, node.vxlan_port))
+    }
+
     /// Whether all fields other than `remotes` are equal. It ignores `gateways`, on which no packet rule depends.
     pub fn differs_in_remotes_alone(&self, other: &DesiredOverlay) -> bool {
         let DesiredOverlay {

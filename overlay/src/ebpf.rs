@@ -74,7 +74,7 @@ pub fn packet_filter(desired: &DesiredOverlay) -> Option<Filter> {
         pools: IpNet::aggregate(&desired.networks.values().flat_map(OverlayNetwork::subnets).collect()),
         claimed: desired.aggregate_claimed_prefixes(),
         outside: IpNet::aggregate(&with_outside_access.flat_map(OverlayNetwork::subnets).collect()),
-        tunnel: desired.protection.guarded_tunnel(node),
+        tunnel: desired.guarded_tunnel(),
         tunnel_device: desired.protection.device.clone(),
         untracked_wireguard: desired.protection.untracked.map(|untracked| (node.vtep, untracked)),
         nat64: desired.nat64,

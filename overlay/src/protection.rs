@@ -34,7 +34,7 @@ use std::{
 
 use model::{Mac, NodeId, Vni, encryption::EncryptionPhase};
 
-use crate::{desired::OverlayNode, names};
+use crate::names;
 
 /// The settings that protect this node's tunnel. The default is no protection.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -104,11 +104,6 @@ impl Protection {
     /// alone: they may come from behind NAT or by any device, and a firewall may need them tracked.
     pub fn gives_port_to_wireguard(&self, vxlan_port: u16) -> bool {
         self.phase == EncryptionPhase::On && self.wireguard_port == Some(vxlan_port)
-    }
-
-    /// The address and port of the plain tunnel that the host's packet rules must guard, if any.
-    pub fn guarded_tunnel(&self, node: &OverlayNode) -> Option<(IpAddr, u16)> {
-        (!self.gives_port_to_wireguard(node.vxlan_port)).then_some((node.vtep, node.vxlan_port))
     }
 
     /// The kinds of VXLAN devices that exist and accept packets in the current phase.

@@ -21,6 +21,7 @@ mod data;
 mod data_guard;
 mod dns_stand_in;
 mod docker;
+mod docker_volume;
 mod exec;
 mod files;
 pub mod fuzz;

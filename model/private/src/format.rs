@@ -23,6 +23,14 @@ pub fn of(intent: &Intent) -> Release {
     intent.fields.cluster.format.unwrap_or(UNNAMED)
 }
 
+/// Refuses `what`, which came with the release `needed`, while the cluster has an older format.
+pub fn require(intent: &Intent, needed: Release, what: &str) -> Result<(), ApiError> {
+    match of(intent) {
+        format if format < needed => Err(upgrade_unfinished_error(what, needed, format)),
+        _ => Ok(()),
+    }
+}
+
 /// Returns the error for a feature, `what`, that requires the format `needed` while the cluster has `format`.
 pub fn upgrade_unfinished_error(what: &str, needed: Release, format: Release) -> ApiError {
     let message = format!(

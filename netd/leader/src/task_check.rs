@@ -3,10 +3,7 @@
 //! Images, commands and mounts exist on the nodes, so the leader sends them a [`TaskCheck`]. The API calls this
 //! module for clients' services, and the HTTPS controller for the proxy.
 
-use cluster::{
-    state::{check_host_access, check_run, extended_syntax},
-    upgrade,
-};
+use cluster::state::{check_host_access, check_run, extended_syntax};
 use model::{ApiError, Intent, Name, Release, ServiceSpec, api::TaskCheck, pushed_image};
 use netd_https::check::TakenRoutes;
 use netd_lifecycle::ClusterMember;
@@ -236,5 +233,5 @@ fn is_pinned_form(pinned: &str, spec: &ServiceSpec) -> bool {
 /// Refuses a name below `netd.invalid` that no node could ever get.
 pub fn check_pushed_image(intent: &Intent, image: &str) -> Result<(), ApiError> {
     pushed_image::require_digest(image)?;
-    upgrade::require(intent, Release(0, 4), "a pushed image")
+    model::format::require(intent, Release(0, 4), "a pushed image")
 }

@@ -31,8 +31,8 @@ use tokio::{
 
 use super::{engine::Engine, sweep::ListedContainer};
 use crate::{
-    data::DockerVolume,
     docker::{DockerError, escape},
+    docker_volume::DockerVolume,
     unnamed_volumes::named_mounts,
 };
 

@@ -22,8 +22,8 @@ use super::{
     own_files,
 };
 use crate::{
-    data::DockerVolume,
     docker::{DockerError, Method, escape, with_timeout},
+    docker_volume::DockerVolume,
 };
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);

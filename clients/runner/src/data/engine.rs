@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use model::api::DataUser;
@@ -15,83 +15,16 @@ use super::MountUse;
 use crate::{
     container::{Engine, VolumesInUse},
     docker::{Docker, DockerError, escape},
+    docker_volume::DockerVolume,
 };
 
 /// A snapshot of Docker's volumes and mounts.
 #[derive(Default)]
 pub(super) struct Contents {
-    pub(super) volumes: Vec<Volume>,
+    pub(super) volumes: Vec<DockerVolume>,
     pub(super) mounts: Vec<MountUse>,
     /// Keeps the directories of the volumes in place.
     _in_use: Option<VolumesInUse>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct VolumeList {
-    volumes: Option<Vec<Volume>>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct Volume {
-    pub(crate) name: String,
-    pub(super) driver: String,
-    #[serde(default)]
-    pub(crate) mountpoint: PathBuf,
-    options: Option<BTreeMap<String, String>>,
-    pub(crate) labels: Option<BTreeMap<String, String>>,
-}
-
-impl Volume {
-    /// Lists Docker's volumes. `query` is empty, or begins with `?`.
-    pub(crate) async fn list(docker: &Docker, query: &str) -> Result<Vec<Volume>, DockerError> {
-        let list: VolumeList = docker.get(&format!("/volumes{query}")).await?;
-        Ok(list.volumes.unwrap_or_default())
-    }
-
-    /// Describes the volume that Docker would create for `mount`, if that is only a name for a directory or a device.
-    pub(super) fn for_device(mount: &model::spec::Mount) -> Option<Volume> {
-        mount.driver_options.contains_key("device").then(|| Volume {
-            name: mount.source.clone(),
-            driver: mount.driver.clone().unwrap_or_else(|| "local".to_owned()),
-            mountpoint: PathBuf::new(),
-            options: Some(mount.driver_options.clone()),
-            labels: None,
-        })
-    }
-
-    fn option(&self, key: &str) -> &str {
-        self.options
-            .as_ref()
-            .and_then(|options| options.get(key))
-            .map_or("", String::as_str)
-    }
-
-    /// Whether it is an ordinary folder among Docker's data.
-    pub(crate) fn is_plain(&self) -> bool {
-        self.driver == "local" && self.options.as_ref().is_none_or(BTreeMap::is_empty)
-    }
-
-    pub(super) fn is_remote(&self) -> bool {
-        netd_compose::is_remote_volume(&self.driver, self.option("type"))
-    }
-
-    pub(super) fn is_in_memory(&self) -> bool {
-        self.option("type") == "tmpfs"
-    }
-
-    /// Returns the host's directory with the volume's files, or `None` for a remote volume or a mounted device.
-    ///
-    /// Docker mounts a `device` only while a container runs, so the mount point says nothing about its files.
-    pub(super) fn folder(&self) -> Option<&Path> {
-        let is_bind = self.option("o").split(',').any(|flag| matches!(flag, "bind" | "rbind"));
-        match self.option("device") {
-            _ if self.is_remote() => None,
-            "" => Some(&self.mountpoint),
-            device => is_bind.then(|| Path::new(device)),
-        }
-    }
 }
 
 #[derive(Deserialize)]
@@ -122,7 +55,7 @@ pub(super) async fn read_contents(engine: &Engine) -> anyhow::Result<Contents> {
 
     let docker = engine.docker();
     let in_use = engine.use_volumes().await?;
-    let volumes = Volume::list(docker, "").await?;
+    let volumes = DockerVolume::list(docker, "").await?;
     let folders = BTreeMap::from_iter(
         volumes
             .iter()

@@ -21,7 +21,9 @@ use model::{
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{disk, engine, examine_docker_volume, network_file_systems, origins::OriginFile};
-use crate::{container::Engine, docker::escape, task::FilesObstacle, unnamed_volumes::named_mounts};
+use crate::{
+    container::Engine, docker::escape, docker_volume::DockerVolume, task::FilesObstacle, unnamed_volumes::named_mounts,
+};
 
 /// Time limit of a whole check.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -201,13 +203,13 @@ async fn examine_volume(engine: &Engine, name: &str, mounts: &[Mount]) -> anyhow
     let _in_use = engine.use_volumes_named(&[name]).await?;
     let volume = match engine
         .docker()
-        .get::<engine::Volume>(&format!("/volumes/{}", escape(name)))
+        .get::<DockerVolume>(&format!("/volumes/{}", escape(name)))
         .await
     {
         Err(e) if e.has_status(404) => mounts
             .iter()
             .find(|mount| mount.source == name)
-            .and_then(engine::Volume::for_device),
+            .and_then(DockerVolume::for_device),
         inspected => Some(inspected?),
     };
     on_thread(move || volume.as_ref().map(examine_docker_volume).transpose()).await

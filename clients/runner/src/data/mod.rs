@@ -22,7 +22,6 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-pub(crate) use engine::Volume as DockerVolume;
 pub(crate) use expected::TaskFiles;
 use model::{
     ApiError, Code,
@@ -34,6 +33,7 @@ pub(crate) use volume::Volume;
 
 use crate::{
     container::Engine,
+    docker_volume::DockerVolume,
     process::{Processes, anonymous_volume, format_error},
     record::RecordStore,
 };
@@ -142,7 +142,7 @@ fn is_used_by_searched_project(volume: &str, search: &DataSearch, mounts: &[Moun
 }
 
 /// Describes a volume of Docker. A tmpfs, or a volume whose directory is missing, counts as empty.
-fn examine_docker_volume(volume: &engine::Volume) -> anyhow::Result<DataStore> {
+fn examine_docker_volume(volume: &DockerVolume) -> anyhow::Result<DataStore> {
     let mut store = match volume.folder() {
         Some(folder) => disk::examine(folder)?.unwrap_or_default(),
         None => DataStore::default(),

@@ -28,6 +28,7 @@ use super::{MountUse, archive, arrival::Arrival, engine, mounts_of_processes};
 use crate::reply::reply;
 use crate::{
     container::{ANONYMOUS_LABEL, Engine},
+    docker_volume::DockerVolume,
     process::format_error,
     record::RecordStore,
 };
@@ -101,7 +102,7 @@ impl Volume {
         }
     }
 
-    async fn inspect_in_docker(&self) -> anyhow::Result<Option<engine::Volume>> {
+    async fn inspect_in_docker(&self) -> anyhow::Result<Option<DockerVolume>> {
         match self.engine.docker().get(&format!("/volumes/{}", self.name)).await {
             Err(e) if e.has_status(404) => Ok(None),
             volume => Ok(Some(volume?)),

@@ -3,7 +3,6 @@
 //! The log's gate refuses the stored field. But a preview never reaches the gate, and a request may remove the
 //! label without the field, or name one way out in each.
 
-use cluster::upgrade;
 use model::{
     ApiError, Code, Intent, Name, Release, ServiceSpec,
     egress::{LABEL, resolve_gateway_in_stack},
@@ -18,7 +17,7 @@ pub(crate) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
     let old_label = stored.and_then(label_of);
     let is_label_changed = label != old_label;
     if spec.fields.egress.is_some() || (is_label_changed && label.is_some()) {
-        upgrade::require(intent, Release(0, 5), "--egress")?;
+        model::format::require(intent, Release(0, 5), "--egress")?;
     }
 
     // Once `--egress` has chosen another way out than the label, the label's removal is not meant to change anything.

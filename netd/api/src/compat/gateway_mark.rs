@@ -3,7 +3,6 @@
 //! The log's gate refuses the stored field. But a preview never reaches the gate, and a client of release 0.4 sends
 //! the label without the field.
 
-use cluster::upgrade;
 use model::{ApiError, Code, Intent, Name, Release, ServiceSpec};
 
 const LABEL: &str = "netd.gateway";
@@ -14,7 +13,7 @@ pub(crate) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
     let had_label = intent.services.get(name).is_some_and(|stored| has_label(&stored.spec));
     let adds_label = has_label(spec) && !had_label;
     if spec.fields.gateway || adds_label {
-        upgrade::require(intent, Release(0, 5), "a gateway")?;
+        model::format::require(intent, Release(0, 5), "a gateway")?;
     }
 
     if adds_label && !spec.fields.gateway {

@@ -53,7 +53,7 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
     if req.path == "/v1/cluster/update"
         && let Some(key) = find_setting(&req.body, &SETTINGS_OF_0_6)
     {
-        upgrade::require(&intent, Release(0, 6), &format!("the setting {key}"))?;
+        format::require(&intent, Release(0, 6), &format!("the setting {key}"))?;
     }
     // Only leaders before 0.5 need this check. A later one knows these features, and judges them better itself: for
     // example, it accepts a newer field that has its default value.
@@ -66,15 +66,15 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
 /// Fails if `req` uses a feature of release 0.4 or 0.5 that the cluster's format lacks.
 fn check_features_up_to_0_5(intent: &Intent, req: &Repeatable) -> Result<(), ApiError> {
     if uses_policy(req) {
-        upgrade::require(intent, policy::modes::RELEASE, "policy")?;
+        format::require(intent, policy::modes::RELEASE, "policy")?;
     }
     if req.path == "/v1/cluster/update"
         && let Some(key) = find_setting(&req.body, &SETTINGS_OF_0_5)
     {
-        upgrade::require(intent, Release(0, 5), &format!("the setting {key}"))?;
+        format::require(intent, Release(0, 5), &format!("the setting {key}"))?;
     }
     if req.path == "/v1/cluster/update" && sets_stay_all(&req.body) {
-        upgrade::require(intent, model::task_data::RELEASE, "the policy stay-all")?;
+        format::require(intent, model::task_data::RELEASE, "the policy stay-all")?;
     }
     if req.path.starts_with("/v1/addresses/")
         && serde_json::from_slice::<Value>(&req.body).is_ok_and(|body| body.get("moved_by").is_some())
@@ -86,7 +86,7 @@ fn check_features_up_to_0_5(intent: &Intent, req: &Repeatable) -> Result<(), Api
         let spec = body.get("spec").unwrap_or(&body);
         for (key, _) in spec.as_object().into_iter().flatten() {
             if let Some(since) = ServiceFields::since(key) {
-                upgrade::require(intent, since, &format!("the field {key}"))?;
+                format::require(intent, since, &format!("the field {key}"))?;
             }
         }
         if let Some(Ok(name)) = rest.split(['/', '?']).next().map(str::parse)
@@ -95,7 +95,7 @@ fn check_features_up_to_0_5(intent: &Intent, req: &Repeatable) -> Result<(), Api
             super::gateway_mark::check(intent, &name, &spec)?;
             super::egress_label::check(intent, &name, &spec)?;
             if has_new_route_labels(intent, &name, &spec) {
-                upgrade::require(intent, Release(0, 5), "a path or option in the labels of HTTPS")?;
+                format::require(intent, Release(0, 5), "a path or option in the labels of HTTPS")?;
             }
         }
     }

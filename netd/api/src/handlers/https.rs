@@ -134,10 +134,10 @@ async fn check_routes(
         return check::validate_service(&intent, name, spec, taken);
     }
 
-    cluster::upgrade::require(&intent, Release(0, 4), "HTTPS")?;
+    model::format::require(&intent, Release(0, 4), "HTTPS")?;
     if let Some(key) = spec.fields.https_routes.keys().next() {
         let what = format!("the path or option of https://{key:.300}");
-        cluster::upgrade::require(&intent, Release(0, 5), &what)?;
+        model::format::require(&intent, Release(0, 5), &what)?;
     }
     check::validate_service(&intent, name, spec, taken)?;
 

@@ -323,7 +323,7 @@ pub(super) const TABLE: &[Setting] = &[
         },
         show: |fields| Some(fields.acme_dns_wait_ms.map_or_else(|| "auto".to_owned(), show_time)),
         check: |fields, intent| match fields.acme_dns_wait_ms {
-            Some(_) => crate::upgrade::require(intent, Release(0, 6), "the setting acme-dns-wait"),
+            Some(_) => model::format::require(intent, Release(0, 6), "the setting acme-dns-wait"),
             None => Ok(()),
         },
     },
@@ -437,7 +437,7 @@ fn check_encryption(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiEr
 
 /// Refuses `protection=strict` while a node may run release 0.5, which would not enforce it.
 fn check_protection(_: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {
-    crate::upgrade::require(intent, Release(0, 6), "protection=strict")
+    model::format::require(intent, Release(0, 6), "protection=strict")
 }
 
 /// Refuses `https-access-log=off` while a node may run release 0.5, which would go on storing requests.
@@ -445,5 +445,5 @@ fn check_access_log(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiEr
     if !fields.access_log_off {
         return Ok(());
     }
-    crate::upgrade::require(intent, Release(0, 6), "https-access-log=off")
+    model::format::require(intent, Release(0, 6), "https-access-log=off")
 }

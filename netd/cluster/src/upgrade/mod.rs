@@ -28,14 +28,6 @@ use crate::{
     view::node_row,
 };
 
-/// Refuses `what`, which came with the release `needed`, while the cluster has an older format.
-pub fn require(intent: &Intent, needed: Release, what: &str) -> Result<(), ApiError> {
-    match format::of(intent) {
-        format if format < needed => Err(format::upgrade_unfinished_error(what, needed, format)),
-        _ => Ok(()),
-    }
-}
-
 /// Refuses a command that some member could not read, now or after a downgrade.
 pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<(), ApiError> {
     let needed = command.requirement();

@@ -123,7 +123,7 @@ pub fn problems(manager: &Manager) -> Vec<Problem> {
 /// A leader of release 0.5 would leave a record unchanged, and a later rollback would undo the wrong deployment.
 fn require_format(manager: &Manager) -> Result<(), ApiError> {
     let intent = manager.store.intent().borrow().clone();
-    cluster::upgrade::require(&intent, DeploymentRecord::RELEASE, "the record of a deployment")
+    model::format::require(&intent, DeploymentRecord::RELEASE, "the record of a deployment")
 }
 
 async fn store(manager: &Manager, edits: Edits) -> Result<(), ApiError> {

@@ -7,7 +7,6 @@ use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
 use cluster::{
     state::{Command, State},
-    upgrade,
     volumes::{VolumeChange, is_bind, refuse_gone_files},
 };
 use model::{
@@ -78,7 +77,7 @@ impl Leader {
             manager: member.manager()?,
             member,
         };
-        upgrade::require(&leader.intent(), Release(0, 4), "a change of volumes")?;
+        model::format::require(&leader.intent(), Release(0, 4), "a change of volumes")?;
         Ok(leader)
     }
 

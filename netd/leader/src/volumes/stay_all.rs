@@ -60,7 +60,7 @@ pub fn preview(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(
 }
 
 fn require_format(intent: &Intent) -> Result<(), ApiError> {
-    upgrade::require(intent, RELEASE, "the policy stay-all")
+    format::require(intent, RELEASE, "the policy stay-all")
 }
 
 /// Records the data of a service's tasks if `spec` turns the policy on. Call it before `spec` replaces `current`.

@@ -47,10 +47,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
     });
 
     rules::HostRules {
-        tunnel: desired
-            .node
-            .as_ref()
-            .and_then(|node| desired.protection.guarded_tunnel(node)),
+        tunnel: desired.guarded_tunnel(),
         tunnel_device: desired.protection.device.clone(),
         wireguard: desired.protection.untracked.map(|untracked| rules::WireguardRules {
             address: host.vtep,

@@ -3,10 +3,7 @@
 use std::collections::BTreeSet;
 
 use axum::extract::State;
-use cluster::{
-    upgrade,
-    volumes::{FilesToRelease, VolumeChange},
-};
+use cluster::volumes::{FilesToRelease, VolumeChange};
 use model::{
     Intent, NodeId,
     api::{ChangeAnswer, ReleaseFiles},
@@ -31,7 +28,7 @@ pub(crate) async fn release(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let leader = Leader::settled(&daemon).await?;
     let intent = leader.intent();
-    upgrade::require(&intent, data_rules::RELEASE, "releasing files")?;
+    model::format::require(&intent, data_rules::RELEASE, "releasing files")?;
     request.path = normalize_target(&request.path);
 
     let before = recorded_files(&intent, &request);

@@ -11,13 +11,13 @@ use model::{
 };
 
 use super::run::eligible_managers;
-use crate::{floating::Eligibility, state::moved_addresses, upgrade};
+use crate::{floating::Eligibility, state::moved_addresses};
 
 const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 5_000..=3_600_000;
 
 /// Refuses while the cluster may have a node of release 0.4, which would run the election on the link.
 pub fn check_release(intent: &Intent) -> Result<(), ApiError> {
-    upgrade::require(intent, Release(0, 5), "--moved-by")
+    model::format::require(intent, Release(0, 5), "--moved-by")
 }
 
 pub(in crate::floating) fn check_mover(

@@ -1,0 +1,78 @@
+//! A volume as Docker describes it.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+};
+
+use serde::Deserialize;
+
+use crate::docker::{Docker, DockerError};
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct VolumeList {
+    volumes: Option<Vec<DockerVolume>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(crate) struct DockerVolume {
+    pub(crate) name: String,
+    pub(crate) driver: String,
+    #[serde(default)]
+    pub(crate) mountpoint: PathBuf,
+    options: Option<BTreeMap<String, String>>,
+    pub(crate) labels: Option<BTreeMap<String, String>>,
+}
+
+impl DockerVolume {
+    /// Lists Docker's volumes. `query` is empty, or begins with `?`.
+    pub(crate) async fn list(docker: &Docker, query: &str) -> Result<Vec<DockerVolume>, DockerError> {
+        let list: VolumeList = docker.get(&format!("/volumes{query}")).await?;
+        Ok(list.volumes.unwrap_or_default())
+    }
+
+    /// Describes the volume that Docker would create for `mount`, if that is only a name for a directory or a device.
+    pub(crate) fn for_device(mount: &model::spec::Mount) -> Option<DockerVolume> {
+        mount.driver_options.contains_key("device").then(|| DockerVolume {
+            name: mount.source.clone(),
+            driver: mount.driver.clone().unwrap_or_else(|| "local".to_owned()),
+            mountpoint: PathBuf::new(),
+            options: Some(mount.driver_options.clone()),
+            labels: None,
+        })
+    }
+
+    fn option(&self, key: &str) -> &str {
+        self.options
+            .as_ref()
+            .and_then(|options| options.get(key))
+            .map_or("", String::as_str)
+    }
+
+    /// Whether it is an ordinary folder among Docker's data.
+    pub(crate) fn is_plain(&self) -> bool {
+        self.driver == "local" && self.options.as_ref().is_none_or(BTreeMap::is_empty)
+    }
+
+    pub(crate) fn is_remote(&self) -> bool {
+        netd_compose::is_remote_volume(&self.driver, self.option("type"))
+    }
+
+    pub(crate) fn is_in_memory(&self) -> bool {
+        self.option("type") == "tmpfs"
+    }
+
+    /// Returns the host's directory with the volume's files, or `None` for a remote volume or a mounted device.
+    ///
+    /// Docker mounts a `device` only while a container runs, so the mount point says nothing about its files.
+    pub(crate) fn folder(&self) -> Option<&Path> {
+        let is_bind = self.option("o").split(',').any(|flag| matches!(flag, "bind" | "rbind"));
+        match self.option("device") {
+            _ if self.is_remote() => None,
+            "" => Some(&self.mountpoint),
+            device => is_bind.then(|| Path::new(device)),
+        }
+    }
+}
