@@ -7,9 +7,11 @@ use ipnet::IpNet;
 use super::machines::{CONTAINER, CONTAINER_HOST, HOST_PORT, INTERNET, MANAGER, METADATA, NEIGHBOUR, OUTSIDE_PORTS};
 use super::policy::{End, Flow};
 use super::{
-    Arrival, Connection, DENIED_AT_PUBLISHED_PORT, Egress, Family, Model, NetworkId, Node, Place, Prediction, Source,
-    TaskId,
+    Arrival, Connection, DENIED_AT_PUBLISHED_PORT, Egress, Family, Model, NetworkId, Node, Outcome, Place, Prediction,
+    Source, TaskId,
 };
+
+const NOT_TO_OWN_NODE: &str = "a way out does not lead to the node that it passes";
 
 impl Model {
     pub(super) fn predict_connection(&self, connection: &Connection) -> Prediction {
@@ -86,7 +88,9 @@ impl Model {
     fn predict_by_way_out(&self, task: TaskId, connection: &Connection, node: Node) -> Prediction {
         let (to, protocol) = (connection.to, connection.protocol);
         let Egress::Gateway(gateway) = self.service(task.service).egress else {
+            let is_held_by_node = |source: &IpNet| self.placement.node_at(source.addr()) == Some(node);
             return match self.way_out(task, to, protocol) {
+                Ok(way) if way.sources.iter().any(is_held_by_node) => Prediction::blocked(NOT_TO_OWN_NODE),
                 Ok(way) => self.predict_arrival_at_node(connection, node, way.sources),
                 Err(rule) => Prediction::blocked(rule),
             };
@@ -101,7 +105,16 @@ impl Model {
             // The gateway's program masquerades, so from here on the connection is the gateway's own.
             Ok(forwarder) => {
                 let client = Place::Task(forwarder);
-                self.predict_at_node(&Connection { client, ..*connection }, node)
+                let prediction = self.predict_at_node(&Connection { client, ..*connection }, node);
+                let arrivals = prediction.outcome.arrivals().to_vec();
+                if self.task(forwarder).node != node || arrivals.is_empty() {
+                    return prediction;
+                }
+                // The request may arrive, but a gateway cannot pass on a reply in the name of its own node.
+                Prediction {
+                    rule: NOT_TO_OWN_NODE,
+                    outcome: Outcome::Open(arrivals),
+                }
             }
         }
     }
