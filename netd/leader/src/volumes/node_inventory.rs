@@ -283,12 +283,18 @@ fn refuse_outdated(intent: &Intent, name: &str, copies: &BTreeMap<NodeId, &Volum
     if copies.values().any(|copy| copy.state == CopyState::Current) {
         return Ok(());
     }
-    let Some((node, copy)) = copies.iter().find(|(_, copy)| copy.state == CopyState::Outdated) else {
+    let outdated = Vec::from_iter(copies.iter().filter(|(_, copy)| copy.state == CopyState::Outdated));
+    let Some((node, _)) = outdated.first() else {
         return Ok(());
     };
 
-    let host = volumes::hostname(intent, *node, copy);
-    let hint = if intent.nodes.contains_key(node) {
+    let hosts = outdated
+        .iter()
+        .map(|(node, copy)| volumes::hostname(intent, **node, copy));
+    let host = Vec::from_iter(hosts).join(", ");
+    let hint = if outdated.len() > 1 {
+        format!("find the newest of these copies, then: netctl volume use {name} NODE")
+    } else if intent.nodes.contains_key(node) {
         format!("to run on it, or before you delete it: netctl volume use {name} {host}")
     } else {
         format!(

@@ -62,15 +62,18 @@ impl Seeder<'_> {
     pub(super) fn explain_wait(&self, slot: &Slot, location: &DataLocation<'_>, filter: Filter) -> String {
         let volume = location.volume;
         let host = hostname(self.intent, location.node, location.copy);
-        let source_of_move = copies(self.intent, volume)
+        let sources_of_moves = copies(self.intent, volume)
             .filter(|(node, _)| self.intent.nodes.contains_key(node) || !has_record(self.intent))
-            .find(|(_, copy)| copy.state == CopyState::Outdated);
-        let give_up = match source_of_move {
-            Some((node, copy)) => format!(
-                "to go back to its state before the move: netctl volume use {volume} {}",
-                hostname(self.intent, node, copy)
+            .filter(|(_, copy)| copy.state == CopyState::Outdated)
+            .map(|(node, copy)| hostname(self.intent, node, copy));
+        let give_up = match &Vec::from_iter(sources_of_moves)[..] {
+            [] => format!("to start without it: netctl volume rm {volume} --node {host} --forget"),
+            // The log does not record which of them is the newest.
+            several @ [_, _, ..] if self.has_wording_of_format_7() => format!(
+                "to go back to an earlier state, find the newest of its copies on {}, then: netctl volume use {volume} NODE",
+                several.join(", ")
             ),
-            None => format!("to start without it: netctl volume rm {volume} --node {host} --forget"),
+            [first, ..] => format!("to go back to its state before the move: netctl volume use {volume} {first}"),
         };
 
         let is_down = matches!(filter, Filter::Health) && self.intent.nodes.contains_key(&location.node);

@@ -67,6 +67,18 @@ fn a_move_stops_the_task_and_starts_it_on_the_target() {
 }
 
 #[test]
+fn a_lost_copy_names_all_earlier_ones_and_chooses_none() {
+    let mut log = written_on_n2(db("stay"));
+    edit_cluster(&mut log, |fields| set_format_7(fields, "stay"));
+    for (from, to) in [(N2, N3), (N3, N1)] {
+        log.ok(begin(&log, from, to));
+        log.ok(end(log.index, None));
+    }
+    log.ok(down(N1, true));
+    assert_waits(&log, "copies on host2, host3, then: netctl volume use data NODE");
+}
+
+#[test]
 fn a_broken_move_leaves_the_task_on_the_source_and_can_be_repeated() {
     let breaks: [fn(u64) -> Command; 3] = [
         |began| end(began, Some("no room")),
