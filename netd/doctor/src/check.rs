@@ -43,8 +43,9 @@ checks! {
     /// route to a peer has another source than the data-path address. Warns if a floating address has no standby.
     ADDRESS = "address";
     /// Fails if a chain drops by default and lacks rules for netd, and netd cannot add them. Warns if an input chain
-    /// drops by default on a host that is in no cluster yet. With eBPF, it also warns if a forwarding rule
-    /// seems meant for a port without `--allow-from`, but matches none of its clients.
+    /// drops by default on a host that is in no cluster yet, or if a final `DROP` in `DOCKER-USER` does not exempt
+    /// the tasks. With eBPF, it also warns if a forwarding rule seems meant for a port without `--allow-from`, but
+    /// matches none of its clients.
     FIREWALL = "firewall";
     /// Fails if the port of the tunnel, of gossip or of a manager is closed in one direction, or if NAT changes the
     /// tunnel's source.

@@ -166,12 +166,12 @@ pub(super) fn chains_refusing_by_default() -> impl Iterator<Item = (Family, u32)
     })
 }
 
-/// Lists the final drops in `DOCKER-USER` that netd's rules precede.
-pub(super) fn pending_final_drops() -> impl Iterator<Item = FinalDrop> {
+/// Lists the final drops in `DOCKER-USER`.
+pub(super) fn final_drops() -> impl Iterator<Item = FinalDrop> {
     read_tables().filter_map(|table| {
         let forward = table.analyze_chain(FORWARD as usize, false);
         let user_chain = table.find_user_chain()?.to_string();
-        let Ok(found) = FinalDrop::find_pending(&forward, &user_chain, &mut |id| table.read_chain(id));
+        let Ok(found) = FinalDrop::find(&forward, &user_chain, &mut |id| table.read_chain(id));
         found
     })
 }

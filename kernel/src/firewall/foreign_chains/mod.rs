@@ -138,13 +138,9 @@ pub fn refusing_chains() -> Result<Vec<RefusingChain>, FirewallError> {
     Ok(chains)
 }
 
-/// Finds a final drop in `DOCKER-USER` that will begin to hold with [`RequiredTraffic::yields_to_user_chain`]. Changes
-/// nothing.
-pub fn find_pending_final_drop() -> Result<Option<FinalDrop>, FirewallError> {
-    let found = nft::pending_final_drops()?
-        .into_iter()
-        .chain(legacy::pending_final_drops());
-    Ok(found.max_by_key(|drop| drop.stops_tasks))
+/// Finds the final drops in `DOCKER-USER` of all families. Changes nothing.
+pub fn find_final_drops() -> Result<Vec<FinalDrop>, FirewallError> {
+    Ok(nft::final_drops()?.into_iter().chain(legacy::final_drops()).collect())
 }
 
 /// The clients that forwarding rules keep from published ports, if they arrive on one of `devices`.

@@ -86,17 +86,16 @@ pub(super) fn chains_refusing_by_default() -> Result<Vec<BaseChain>, FirewallErr
     Ok(chains)
 }
 
-/// Lists the final drops in `DOCKER-USER` that netd's rules precede.
-pub(super) fn pending_final_drops() -> Result<Vec<FinalDrop>, FirewallError> {
+/// Lists the final drops in `DOCKER-USER`.
+pub(super) fn final_drops() -> Result<Vec<FinalDrop>, FirewallError> {
     let Some((mut socket, chains)) = filter_chains([FORWARD])? else {
         return Ok(Vec::new());
     };
 
     let mut drops = Vec::new();
     for base in &chains {
-        let found = analyze_base_chain(&mut socket, base, false).and_then(|forward| {
-            FinalDrop::find_pending(&forward, USER_CHAIN, &mut |name| read_rules(&mut socket, base, name))
-        });
+        let found = analyze_base_chain(&mut socket, base, false)
+            .and_then(|forward| FinalDrop::find(&forward, USER_CHAIN, &mut |name| read_rules(&mut socket, base, name)));
         drops.extend(found.map_err(|source| FirewallError::Netlink {
             doing: "read",
             what: nft_name_beside(base, &base.name),

@@ -102,12 +102,12 @@ fn has_final_drop<E>(
     Ok(analyze_chain(reachable, false, is_copy, read_chain)?.refuses)
 }
 
-/// A final drop in `DOCKER-USER` that netd's traffic still passes, since netd's accept rules precede the chain.
-///
-/// Once it holds, published ports answer only the clients that the chain accepts.
+/// A final drop in `DOCKER-USER`. While it holds, published ports answer only the clients that the chain accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FinalDrop {
-    /// Whether it would also stop the tasks' own connections, because no rule exempts them and their replies.
+    /// Whether netd's traffic still passes it, since netd's accept rules precede the chain.
+    pub is_pending: bool,
+    /// Whether it also stops the tasks' own connections, because no rule exempts them and their replies.
     pub stops_tasks: bool,
 }
 
@@ -117,12 +117,12 @@ impl FinalDrop {
                               iptables -I DOCKER-USER -o nv+ -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT";
 
     /// Examines the chain `user_chain`. `forward` is the analysis of the base chain, with that chain's catch-all.
-    pub(super) fn find_pending<E>(
+    pub(super) fn find<E>(
         forward: &ForeignChain,
         user_chain: &str,
         read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
     ) -> Result<Option<FinalDrop>, E> {
-        if forward.effective.is_empty() || !refuses_all_the_rest(user_chain, read_chain)? {
+        if !refuses_all_the_rest(user_chain, read_chain)? {
             return Ok(None);
         }
 
@@ -136,6 +136,7 @@ impl FinalDrop {
                 .any(|rule| rule.conditions.iter().all(is_met))
         };
         Ok(Some(FinalDrop {
+            is_pending: !forward.effective.is_empty(),
             stops_tasks: !(accepts(is_met_by_request) && accepts(is_met_by_reply)),
         }))
     }

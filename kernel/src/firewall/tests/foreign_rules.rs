@@ -285,8 +285,9 @@ fn a_final_drop_is_announced_until_it_holds() {
     for tool in backends() {
         let w = world("fw-pending");
         let find = || {
-            let found = netns::run_in(&w.node, foreign_chains::find_pending_final_drop);
-            found.unwrap().unwrap().map(|drop| drop.stops_tasks)
+            let found = netns::run_in(&w.node, foreign_chains::find_final_drops);
+            let first = found.unwrap().unwrap().into_iter().next();
+            first.map(|drop| (drop.is_pending, drop.stops_tasks))
         };
         for (rules, stops_tasks) in [
             ("-s 192.0.2.1 -j DROP".to_owned(), None),
@@ -298,10 +299,10 @@ fn a_final_drop_is_announced_until_it_holds() {
             load_user_chain(&w, tool, &rules);
             keep(&w, &before_finish);
             assert!(passes(&w), "{tool} {rules}");
-            assert_eq!(find(), stops_tasks, "{tool} {rules}");
+            assert_eq!(find(), stops_tasks.map(|stops| (true, stops)), "{tool} {rules}");
 
             keep(&w, &ways());
-            assert_eq!(find(), None, "{tool} {rules}");
+            assert_eq!(find(), stops_tasks.map(|stops| (false, stops)), "{tool} {rules}");
             let is_stopped = stops_tasks == Some(true);
             assert!(
                 if is_stopped {

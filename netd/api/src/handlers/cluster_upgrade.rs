@@ -117,15 +117,16 @@ async fn check_finish(member: &ClusterMember, intent: &Intent, finish: &Finish) 
 /// The handler of [`READINESS_PATH`].
 pub(crate) async fn readiness(State(daemon): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
     let member = daemon.cluster()?;
-    let final_drop = netd_sync::spawn_blocking(foreign_chains::find_pending_final_drop)
+    let final_drops = netd_sync::spawn_blocking(foreign_chains::find_final_drops)
         .await
         .map_err(|e| ApiError::internal("reading DOCKER-USER", e))?
         .map_err(|e| ApiError::internal("reading DOCKER-USER", e))?;
+    let pending = final_drops.into_iter().filter(|drop| drop.is_pending);
 
     Ok(Answer(Readiness {
         tunnel: netd_agent::encryption::observe_abilities(&member.addresses()).await?,
         needs_operate_for: member.find_need_for_operate(),
-        firewall_notice: final_drop.map(describe_final_drop),
+        firewall_notice: pending.max_by_key(|drop| drop.stops_tasks).map(describe_final_drop),
     }))
 }
 

@@ -3,7 +3,7 @@
 //! Another program's chain that drops by default may block netd's traffic. Conversely, a rule that is meant to guard
 //! a published port may match none of its clients.
 
-use kernel::firewall::foreign_chains::{RefusingChain, refusing_chains};
+use kernel::firewall::foreign_chains::{FinalDrop, RefusingChain, find_final_drops, refusing_chains};
 use model::{
     Intent,
     api::{BypassedRules, Finding, PortGuard},
@@ -19,8 +19,12 @@ use crate::check::Check;
 /// `obstacles` describes the chains to which netd could not add its accept rules. It is `None` unless netd runs
 /// in a cluster. No probes test the ports then, so a dropping input chain earns a warning.
 pub fn examine(config: &Config, obstacles: Option<&[Problem]>) -> Vec<Finding> {
-    let default_policies = match refusing_chains() {
-        Ok(chains) => judge(config, &chains, obstacles.is_some()),
+    let default_policies = match refusing_chains().and_then(|chains| Ok((chains, find_final_drops()?))) {
+        Ok((_, drops)) if drops.iter().any(|drop| drop.stops_tasks) => Check::FIREWALL.warning(
+            "DOCKER-USER ends with a DROP, and no rule there exempts the tasks' own connections",
+            FinalDrop::REMEDY,
+        ),
+        Ok((chains, _)) => judge(config, &chains, obstacles.is_some()),
         Err(e) => Check::FIREWALL.unobserved(e.explain()),
     };
     Check::FIREWALL.problems(obstacles.unwrap_or_default(), default_policies)
