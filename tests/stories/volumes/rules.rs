@@ -133,7 +133,7 @@ fn files_of_a_sidecar_end_no_hold(n1: &Host, n2: &Host) -> Result<()> {
     says(
         n1,
         "node drain n2 --detach",
-        "warning: a replica of db will stop and wait for n2, which has its volume third; it starts again after",
+        "warning: db will keep running on n2, which has its volume third; to let the drain stop it",
     )?;
     refuses(n1, "volume rm third --node n2", "db has its data in the volume third")?;
     n1.netctl("node activate n2")?.ok()?;

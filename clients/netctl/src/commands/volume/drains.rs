@@ -11,7 +11,7 @@ use model::{
     fields::ClusterFields,
     reasons::v0_4,
     register::CopyState,
-    spec::Mode,
+    spec::{Mode, Unplaced},
 };
 
 use super::{
@@ -64,20 +64,31 @@ fn describe_stranding(
     let source = &copy.name;
     let host = &copy.hostname;
 
-    let activate = format!("it starts again after: netctl node activate {host}");
-    let take_along = format!("to take it along: netctl volume move {source} NODE");
-    let (data, remedies) = match &copy.unnamed_target {
-        Some(target) => (
-            format!("unnamed volume at {target}"),
-            format!("{activate}; {take_along}; if that is only a cache, add the label netd.volumes=move"),
-        ),
-        // netd copies no binds.
-        None if source.starts_with('/') => (format!("folder {source}"), activate),
-        None => (format!("volume {source}"), format!("{activate}; {take_along}")),
+    // netd copies no binds.
+    let is_bind = source.starts_with('/');
+    let data = match &copy.unnamed_target {
+        Some(target) => format!("unnamed volume at {target}"),
+        None if is_bind => format!("folder {source}"),
+        None => format!("volume {source}"),
     };
-    Some(format!(
-        "a replica of {name} will stop and wait for {host}, which has its {data}; {remedies}"
-    ))
+
+    let mut clauses = vec![match spec.policies().unplaced {
+        Unplaced::Stop => format!(
+            "{name} will stop on {host} and wait for that node, which has its {data}; \
+             it starts again after: netctl node activate {host}"
+        ),
+        Unplaced::Keep => format!(
+            "{name} will keep running on {host}, which has its {data}; \
+             to let the drain stop it: netctl service update {name} --unplaced stop"
+        ),
+    }];
+    if !is_bind {
+        clauses.push(format!("to take it along: netctl node drain {host} --move-volumes"));
+    }
+    if is_bind || copy.unnamed_target.is_some() {
+        clauses.push("if it can do without these files, add the label netd.volumes=move".to_owned());
+    }
+    Some(clauses.join("; "))
 }
 
 /// Warns of the volumes that stay on a drained node, and says what their services do without them.
@@ -125,15 +136,20 @@ mod tests {
         let unnamed = || copy("db_9ztnk37i_1", Some("/data"));
 
         for (stays_by_default, spec, copies, ending) in [
-            (true, json!({}), vec![named()], Some("volume move data NODE")),
+            (true, json!({}), vec![named()], Some("n2 --move-volumes")),
             (true, json!({}), vec![unnamed()], Some("label netd.volumes=move")),
-            (true, json!({}), vec![unnamed(), named()], Some("volume move data NODE")),
-            (true, json!({}), vec![copy("/srv/db", None)], Some("node activate n2")),
+            (true, json!({}), vec![unnamed(), named()], Some("n2 --move-volumes")),
+            (
+                true,
+                json!({}),
+                vec![copy("/srv/db", None)],
+                Some("label netd.volumes=move"),
+            ),
             (
                 false,
                 json!({"volumes": "stay"}),
                 vec![named()],
-                Some("volume move data NODE"),
+                Some("n2 --move-volumes"),
             ),
             (false, json!({}), vec![named()], None),
             (true, json!({"volumes": "move"}), vec![named()], None),
@@ -143,16 +159,26 @@ mod tests {
         ] {
             let mut cluster = ClusterFields::default();
             cluster.volumes = stays_by_default.then_some(model::spec::VolumePolicy::Stay);
-            let parsed = serde_json::from_value(spec.clone()).unwrap();
-            let warning = describe_stranding(&"db".parse().unwrap(), &parsed, &cluster, &copies);
+            let mut parsed: ServiceSpec = serde_json::from_value(spec.clone()).unwrap();
+            for (unplaced, effect, remedy) in [
+                (Unplaced::Stop, "db will stop on n2", "node activate n2"),
+                (
+                    Unplaced::Keep,
+                    "db will keep running on n2",
+                    "service update db --unplaced stop",
+                ),
+            ] {
+                parsed.fields.unplaced = Some(unplaced);
+                let warning = describe_stranding(&"db".parse().unwrap(), &parsed, &cluster, &copies);
 
-            assert_eq!(warning.is_some(), ending.is_some(), "{spec}: {warning:?}");
-            if let Some((warning, ending)) = warning.zip(ending) {
-                let (_, commands) = warning.split_once("netctl ").unwrap();
-                assert!(
-                    commands.starts_with("node activate n2") && warning.ends_with(ending),
-                    "{warning}"
-                );
+                assert_eq!(warning.is_some(), ending.is_some(), "{spec}: {warning:?}");
+                if let Some((warning, ending)) = warning.zip(ending) {
+                    let (said, commands) = warning.split_once("netctl ").unwrap();
+                    assert!(
+                        said.starts_with(effect) && commands.starts_with(remedy) && warning.ends_with(ending),
+                        "{warning}"
+                    );
+                }
             }
         }
     }
