@@ -14,6 +14,9 @@ use model::{
 
 use crate::placement::constraint::{Constraint, ENGINE_LABELS};
 
+/// The obstacle of a node that the address's constraints exclude.
+pub(super) const UNMET_CONSTRAINTS: &str = "it does not meet the constraints";
+
 /// The availability of each node that meets an address's constraints.
 #[derive(Debug, Clone, Default)]
 pub struct Eligibility(BTreeMap<NodeId, Availability>);
@@ -60,7 +63,7 @@ impl Eligibility {
             Some(Availability::Active) => None,
             Some(Availability::Pause) => Some("it is paused"),
             Some(Availability::Drain) => Some("it is drained"),
-            None => Some("it does not meet the constraints"),
+            None => Some(UNMET_CONSTRAINTS),
         }
     }
 }

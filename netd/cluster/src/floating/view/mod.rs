@@ -13,7 +13,10 @@ use model::{
     problem::{Cause, Problem, Subject},
 };
 
-use super::{eligibility::Eligibility, moved::Rivals};
+use super::{
+    eligibility::{Eligibility, UNMET_CONSTRAINTS},
+    moved::Rivals,
+};
 use crate::{
     rows::Facts,
     view::holders::{address_rows, has_address, holder},
@@ -103,7 +106,9 @@ fn describe_bad_health(health: Option<&NodeHealth>, row: &AddressRow, is_holder:
 /// Explains why none of `nodes` holds the address.
 fn describe_vacancy(address: IpAddr, nodes: &[AddressNode]) -> Problem {
     let mut nodes = Vec::from_iter(nodes);
-    nodes.sort_by_key(|node| node.state != AddressState::Standby);
+    // Only the first few are named, and the nodes that the constraints exclude explain the least.
+    let is_excluded = |node: &AddressNode| node.why.as_deref() == Some(UNMET_CONSTRAINTS);
+    nodes.sort_by_key(|node| (node.state != AddressState::Standby, is_excluded(node)));
     let describe = |node: &&AddressNode| {
         format!(
             "{}: {}",
