@@ -79,6 +79,7 @@ pub fn form_cluster_over(lab: &Lab, ipv6: bool) -> anyhow::Result<()> {
     let token = first.join_token()?;
     for node in others {
         node.start_netd()?;
+        node.remember_manager(first);
         node.netctl(&format!("cluster join {token} {manager}"))?.ok()?;
     }
     for node in lab.nodes() {

@@ -63,6 +63,7 @@ fn form(lab: &Lab) -> anyhow::Result<()> {
     n1.netctl("cluster init")?.ok()?;
     let token = n1.join_token()?;
     for node in others {
+        node.remember_manager(n1);
         node.netctl(&format!("cluster join {token} {}", n1.at(2377)))?.ok()?;
     }
     for node in lab.nodes() {
@@ -244,6 +245,7 @@ fn nodes_of_two_families_meet_unless_an_address_is_fixed() {
         n2.netctl(&format!("cluster join {token} {}", n1.at_v6(2377)))?.ok()?;
         n3.netctl(&format!("cluster join {token} {}", n1.at(2377)))?.ok()?;
         for node in lab.nodes() {
+            node.remember_manager(n1);
             node.sees_ready(3, Duration::from_secs(40))?;
         }
         complains(n1, "node n3 (@3) is not reached through networks")?;

@@ -60,9 +60,14 @@ impl Host {
 
     /// Asks to join the cluster of `manager`. A refusal is in the output, not an error.
     pub fn join(&self, manager: &Host, token: &str) -> anyhow::Result<Output> {
-        *self.manager.lock().unwrap_or_else(PoisonError::into_inner) = Some(manager.entry.clone());
+        self.remember_manager(manager);
         let (to, own) = (manager.at(2377), self.address());
         self.netctl(&format!("cluster join {token} {to} --advertise-addr {own}"))
+    }
+
+    /// Tells [`Host::ask_for_operate`] whom to ask. A story that joins with a command of its own must call this.
+    pub fn remember_manager(&self, manager: &Host) {
+        *self.manager.lock().unwrap_or_else(PoisonError::into_inner) = Some(manager.entry.clone());
     }
 
     /// The workers' join token. This node must be a manager.

@@ -58,7 +58,7 @@ fn an_older_cluster_opens_nothing_by_itself() {
             "{early:?}"
         );
 
-        n1.netctl("cluster upgrade --finish")?.ok()?;
+        n1.netctl("cluster upgrade --finish --set encryption=off")?.ok()?;
         expect(client, &[n1.at_v6(8080)], REFUSED)?;
         let to = format!("n2 {}", n1.at_v6(8080));
         trace_fails(n1, &to, (HopKind::Port, "n1", "ipv4_only"), "nat64 is off")?;

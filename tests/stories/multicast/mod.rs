@@ -56,7 +56,7 @@ fn waits_for_the_format(scene: &mut Scene<'_>) -> Result<()> {
     scene.ask("old-format", "asker", &[])?;
     trace_fails(scene.n1, TO_MDNS, (HopKind::Source, "n1", "upgrade_unfinished"), "0.5")?;
 
-    scene.netctl("cluster upgrade --finish")?;
+    scene.netctl("cluster upgrade --finish --set encryption=off")?;
     await_listeners(scene, "asker [ff02::fb]:5353", 2)?;
     await_listeners(scene, "insider 10.78.0.255:5353", 2)
 }

@@ -22,6 +22,7 @@ fn form(lab: &Lab) -> anyhow::Result<()> {
     n1.netctl("cluster init")?.ok()?;
     let token = n1.join_token()?;
     for node in others {
+        node.remember_manager(n1);
         node.netctl(&format!("cluster join {token} {}", n1.at(2377)))?.ok()?;
     }
     for node in lab.nodes() {
@@ -369,6 +370,7 @@ fn ipv6_for_control_and_a_node_behind_nat() {
         let (n1, n2, n3) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?);
         for node in lab.nodes() {
             node.start_netd()?;
+            node.remember_manager(n1);
         }
         // Managers and gossip on IPv6, the data path on IPv4.
         n1.netctl(&format!(

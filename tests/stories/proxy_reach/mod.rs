@@ -94,7 +94,7 @@ fn an_older_proxy_keeps_its_networks_until_one_is_to_go() {
             "the format of 0.4 has no such way"
         );
 
-        scene.netctl("cluster upgrade --finish")?;
+        scene.netctl("cluster upgrade --finish --set encryption=off")?;
         scene.wait_for_tasks(&web, 2)?;
         scene.netctl("network create blog")?;
         scene.create_service("blog", "--network blog")?;
