@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use super::{
     MARK,
-    chain_effect::{ForeignChain, ForeignRule, RuleEffect, analyze_chain, refuses_all_the_rest},
+    chain_effect::{ForeignChain, ForeignRule, MAX_JUMP_DEPTH, RuleEffect, analyze_chain, refuses_all_the_rest},
     condition::{Condition, DeviceName},
 };
 
@@ -122,24 +122,39 @@ impl FinalDrop {
         user_chain: &str,
         read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
     ) -> Result<Option<FinalDrop>, E> {
-        if !refuses_all_the_rest(user_chain, read_chain)? {
+        if !forward.refuses || !refuses_all_the_rest(user_chain, read_chain)? {
             return Ok(None);
         }
 
-        let rules = read_chain(user_chain)?;
-        let accepts = |is_met: fn(&Condition) -> bool| {
-            let before_drop = rules
-                .iter()
-                .take_while(|rule| !rule.always || rule.verdict == RuleEffect::Next);
-            before_drop
-                .filter(|rule| rule.verdict == RuleEffect::Accept)
-                .any(|rule| rule.conditions.iter().all(is_met))
-        };
+        let exempts_tasks = accepts(user_chain, is_met_by_request, read_chain, MAX_JUMP_DEPTH)?
+            && accepts(user_chain, is_met_by_reply, read_chain, MAX_JUMP_DEPTH)?;
         Ok(Some(FinalDrop {
             is_pending: !forward.effective.is_empty(),
-            stops_tasks: !(accepts(is_met_by_request) && accepts(is_met_by_reply)),
+            stops_tasks: !exempts_tasks,
         }))
     }
+}
+
+/// Whether `chain` accepts the packets that `is_met` describes, within `depth` nested chains.
+fn accepts<E>(
+    chain: &str,
+    is_met: fn(&Condition) -> bool,
+    read_chain: &mut dyn FnMut(&str) -> Result<Vec<ForeignRule>, E>,
+    depth: usize,
+) -> Result<bool, E> {
+    let Some(depth) = depth.checked_sub(1) else {
+        return Ok(false);
+    };
+    for rule in read_chain(chain)? {
+        match &rule.verdict {
+            _ if !rule.conditions.iter().all(is_met) => {}
+            RuleEffect::Accept => return Ok(true),
+            RuleEffect::Jump(to) | RuleEffect::Goto(to) if accepts(to, is_met, read_chain, depth)? => return Ok(true),
+            RuleEffect::Refuse | RuleEffect::Return if rule.always => break,
+            _ => {}
+        }
+    }
+    Ok(false)
 }
 
 /// Whether every first packet from a task to the outside passes a test. In doubt, it does not.

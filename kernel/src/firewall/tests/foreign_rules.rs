@@ -197,7 +197,13 @@ fn a_rule_that_is_added_later_holds_too() {
 /// Loads Docker's rules, with `rules` in `DOCKER-USER`. Its chain `tasks` accepts all but one address.
 fn load_user_chain(w: &World, tool: &str, rules: &str) {
     run(w, &format!("{tool}-restore"), rules!("docker.v4"));
-    let tasks = ["-N tasks", "-A tasks ! -d 198.18.0.10 -j ACCEPT"].map(str::to_owned);
+    let tasks = [
+        "-N tasks",
+        "-A tasks ! -d 198.18.0.10 -j ACCEPT",
+        "-N own",
+        "-A own -o nv+ -j ACCEPT",
+    ]
+    .map(str::to_owned);
     let user = rules.split("; ").map(|rule| format!("-A DOCKER-USER {rule}"));
     for words in tasks.into_iter().chain(user) {
         iptables(&w.node, &w.folder, &format!("{tool} {words}"));
@@ -294,6 +300,7 @@ fn a_final_drop_is_announced_until_it_holds() {
             ("-s 192.0.2.1 -j ACCEPT; -j DROP".to_owned(), Some(true)),
             ("-i docker_gwbridge -j ACCEPT; -j DROP".to_owned(), Some(true)),
             (format!("{REPLIES}; -i docker_gwbridge -j ACCEPT; -j DROP"), Some(false)),
+            ("-j own; -i nv+ -j ACCEPT; -j DROP".to_owned(), Some(false)),
             ("-o nv+ -j ACCEPT; -i nv+ -j ACCEPT; -j REJECT".to_owned(), Some(false)),
         ] {
             load_user_chain(&w, tool, &rules);

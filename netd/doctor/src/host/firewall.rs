@@ -20,9 +20,10 @@ use crate::check::Check;
 /// in a cluster. No probes test the ports then, so a dropping input chain earns a warning.
 pub fn examine(config: &Config, obstacles: Option<&[Problem]>) -> Vec<Finding> {
     let default_policies = match refusing_chains().and_then(|chains| Ok((chains, find_final_drops()?))) {
-        Ok((_, drops)) if drops.iter().any(|drop| drop.stops_tasks) => Check::FIREWALL.warning(
+        // Outside a cluster, netd has not yet copied the exemptions of Swarm's tasks.
+        Ok((_, drops)) if obstacles.is_some() && drops.iter().any(|drop| drop.stops_tasks) => Check::FIREWALL.warning(
             "DOCKER-USER ends with a DROP, and no rule there exempts the tasks' own connections",
-            FinalDrop::REMEDY,
+            format!("{}  # for IPv6, with ip6tables", FinalDrop::REMEDY),
         ),
         Ok((chains, _)) => judge(config, &chains, obstacles.is_some()),
         Err(e) => Check::FIREWALL.unobserved(e.explain()),

@@ -284,17 +284,19 @@ fn refuse_outdated(intent: &Intent, name: &str, copies: &BTreeMap<NodeId, &Volum
         return Ok(());
     }
     let outdated = Vec::from_iter(copies.iter().filter(|(_, copy)| copy.state == CopyState::Outdated));
-    let Some((node, _)) = outdated.first() else {
+    let hosts = Vec::from_iter(
+        outdated
+            .iter()
+            .map(|(node, copy)| volumes::hostname(intent, **node, copy)),
+    );
+    let Some(host) = hosts.first() else {
         return Ok(());
     };
 
-    let hosts = outdated
-        .iter()
-        .map(|(node, copy)| volumes::hostname(intent, **node, copy));
-    let host = Vec::from_iter(hosts).join(", ");
-    let hint = if outdated.len() > 1 {
+    let is_on_member = outdated.iter().any(|(node, _)| intent.nodes.contains_key(node));
+    let hint = if is_on_member && hosts.len() > 1 {
         format!("find the newest of these copies, then: netctl volume use {name} NODE")
-    } else if intent.nodes.contains_key(node) {
+    } else if is_on_member {
         format!("to run on it, or before you delete it: netctl volume use {name} {host}")
     } else {
         format!(
@@ -304,7 +306,10 @@ fn refuse_outdated(intent: &Intent, name: &str, copies: &BTreeMap<NodeId, &Volum
     };
     Err(ApiError::new(
         Code::Conflict,
-        format!("of the volume {name}, only the source of an earlier move is left, on {host}"),
+        format!(
+            "of the volume {name}, only the source of an earlier move is left, on {}",
+            hosts.join(", ")
+        ),
         hint,
     ))
 }

@@ -58,9 +58,8 @@ fn describe_stranding(
         return None;
     }
 
-    // A service that also has a named volume or a bind is no mere cache.
     let used = copies.iter().filter(|copy| copy.services.contains(name));
-    let copy = used.min_by_key(|copy| copy.unnamed_target.is_some())?;
+    let copy = used.clone().min_by_key(|copy| copy.unnamed_target.is_some())?;
     let source = &copy.name;
     let host = &copy.hostname;
 
@@ -85,7 +84,12 @@ fn describe_stranding(
     if !is_bind {
         clauses.push(format!("to take it along: netctl node drain {host} --move-volumes"));
     }
-    if is_bind || copy.unnamed_target.is_some() {
+    // The label gives up all of the service's data, so the warning must have named all of it.
+    let is_all_data = used.into_iter().all(|other| match &copy.unnamed_target {
+        Some(_) => other.unnamed_target == copy.unnamed_target,
+        None => other.name == *source,
+    });
+    if is_all_data && (is_bind || copy.unnamed_target.is_some()) {
         clauses.push("if it can do without these files, add the label netd.volumes=move".to_owned());
     }
     Some(clauses.join("; "))
@@ -151,6 +155,7 @@ mod tests {
                 vec![named()],
                 Some("n2 --move-volumes"),
             ),
+            (true, json!({}), vec![unnamed(), copy("/srv/init", None)], Some("")),
             (false, json!({}), vec![named()], None),
             (true, json!({"volumes": "move"}), vec![named()], None),
             (true, json!({"replicas": 0}), vec![named()], None),
@@ -173,6 +178,7 @@ mod tests {
 
                 assert_eq!(warning.is_some(), ending.is_some(), "{spec}: {warning:?}");
                 if let Some((warning, ending)) = warning.zip(ending) {
+                    assert_eq!(warning.contains("label"), ending.contains("label"), "{warning}");
                     let (said, commands) = warning.split_once("netctl ").unwrap();
                     assert!(
                         said.starts_with(effect) && commands.starts_with(remedy) && warning.ends_with(ending),
