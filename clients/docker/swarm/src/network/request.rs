@@ -86,12 +86,6 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
 
     let mut warnings = crate::Labelled::Network.warnings(spec.labels.keys());
     spec.encrypted = has_encrypted_option(&spec.annotations);
-    if spec.encrypted {
-        warnings.push(format!(
-            "network {name} makes the whole cluster encrypt; \
-             if it does not yet, every node needs WireGuard and its port (7947/udp by default)"
-        ));
-    }
 
     for pool in annotation.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {
         add_subnet(&mut spec, pool)?;

@@ -37,7 +37,6 @@ fn every_field_comes_back() {
     let creation = from_docker(&body).unwrap();
     assert_eq!((creation.name.as_str(), creation.spec.mtu), ("shop_back", Some(1400)));
     assert!(creation.spec.encrypted);
-    assert!(creation.warnings[0].contains("whole cluster"));
     let ipam = json!({"ip_ranges": ["10.9.0.128/25"], "gateways": ["10.9.0.1", "fd09::1"]});
     assert_eq!(json!(creation.spec.ipam), ipam);
     let answer = to_docker(&stored(creation));
