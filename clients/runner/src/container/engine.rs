@@ -23,14 +23,14 @@ use netd_problems::Reporter;
 use netd_sync::watch;
 use netd_util::IgnorePoison;
 use tokio::{
-    sync::{Notify, Semaphore},
+    sync::{Notify, OnceCell, RwLock, Semaphore},
     time::Instant,
 };
 
 use super::{
     forgotten,
-    kept_volumes::{self, VolumeLock, VolumeRemoval},
     runtime::EngineInfo,
+    volume_mark::{self, VolumeRemoval},
 };
 use crate::docker::{Docker, DockerError};
 
@@ -74,7 +74,8 @@ pub(super) struct Shared {
     pub(super) start_permits: Semaphore,
     /// Wakes the sweep when a container may have become removable.
     pub(super) released: Notify,
-    pub(super) volume_lock: VolumeLock,
+    /// Keeps the users of volumes and the sweep apart. The cell is set while no directory is known to be parked.
+    pub(super) volume_lock: Arc<RwLock<OnceCell<()>>>,
     state: Mutex<EngineState>,
     /// Reports that Docker does not answer, or refuses the sweep.
     pub(super) maintenance_failure: Reporter,
@@ -148,7 +149,7 @@ impl Engine {
             paused: watch::Sender::default(),
             start_permits: Semaphore::new(MAX_CONCURRENT_STARTS),
             released: Notify::new(),
-            volume_lock: VolumeLock::default(),
+            volume_lock: Arc::default(),
             state: Mutex::default(),
             maintenance_failure: Reporter::new(Cause::Runner),
             container_failures: Reporter::new(Cause::Tasks),
@@ -238,7 +239,7 @@ impl Engine {
         }
 
         let removal = match inspected {
-            Some(inspected) => kept_volumes::plan_removal(&inspected),
+            Some(inspected) => volume_mark::plan_removal(&inspected),
             // Any of its volumes may be one to keep.
             None => VolumeRemoval::KeepAll,
         };

@@ -15,21 +15,24 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
-    path::{Path, PathBuf},
-    sync::Arc,
+    fs,
+    path::PathBuf,
     time::Duration,
 };
 
 use anyhow::Context;
 use model::{api::Assignment, task_data::is_random_name};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::{
-    sync::{OnceCell, OwnedRwLockReadGuard, RwLock},
+    sync::{OnceCell, OwnedRwLockReadGuard},
     time::{Instant, sleep},
 };
 
-use super::{engine::Engine, sweep::ListedContainer};
+use super::{
+    engine::Engine,
+    sweep::ListedContainer,
+    volume_mark::{has_mark, mark_volume, sync_parents},
+};
 use crate::{
     docker::{DockerError, escape},
     docker_volume::DockerVolume,
@@ -39,8 +42,6 @@ use crate::{
 /// The label by which Docker 23 and later choose the volumes for a prune without `--all`.
 pub(crate) const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
-/// The mark: an empty file beside the volume's `_data`. It survives a reboot, and Docker removes it with the volume.
-const MARK: &str = "netd-keep";
 /// A helper volume's name is this prefix and the name of the volume that it serves.
 const HELPER_PREFIX: &str = "netd-parked-";
 /// The name of a parked directory, beside the helper's `_data`. It exists only between steps 1 and 4.
@@ -50,31 +51,8 @@ const PARKED: &str = "netd-parked";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_RETRY: Duration = Duration::from_millis(20);
 
-/// Keeps the users of volumes and the sweep apart. The cell is set while no directory is known to be parked.
-pub(super) type VolumeLock = Arc<RwLock<OnceCell<()>>>;
 /// While this exists, every volume has its directory in place.
 pub(crate) type VolumesInUse = OwnedRwLockReadGuard<OnceCell<()>>;
-
-/// Makes the volume with this mount point outlive its containers.
-pub(crate) fn mark_volume(mountpoint: &Path) -> anyhow::Result<()> {
-    let mark = mountpoint.with_file_name(MARK);
-    File::create(&mark).with_context(|| format!("cannot create {}", mark.display()))?;
-    sync_parents(&mark)
-}
-
-/// If the mark cannot be read, the volume may have it.
-fn has_mark(mountpoint: &Path) -> bool {
-    mountpoint.with_file_name(MARK).try_exists().unwrap_or(true)
-}
-
-/// Syncs the directory of the volume that contains `path`, and the directory of all volumes.
-fn sync_parents(path: &Path) -> anyhow::Result<()> {
-    for directory in path.ancestors().skip(1).take(2) {
-        let synced = File::open(directory).and_then(|directory| directory.sync_all());
-        synced.with_context(|| format!("cannot sync {}", directory.display()))?;
-    }
-    Ok(())
-}
 
 /// Fails if `to` has files.
 async fn move_directory(from: PathBuf, to: PathBuf) -> anyhow::Result<()> {
@@ -84,45 +62,6 @@ async fn move_directory(from: PathBuf, to: PathBuf) -> anyhow::Result<()> {
         sync_parents(&from)
     });
     moved.await?
-}
-
-/// Which of a container's unnamed volumes are removed with it.
-pub(super) enum VolumeRemoval {
-    /// Docker removes them all by itself.
-    All,
-    /// These are removed one by one, and the others stay.
-    Only(Vec<String>),
-    KeepAll,
-}
-
-/// Chooses the unnamed volumes to remove with a container: those without the mark.
-///
-/// `inspected` is Docker's description of the container.
-pub(super) fn plan_removal(inspected: &Value) -> VolumeRemoval {
-    let mounted_by_name = inspected["HostConfig"]["Mounts"].as_array().into_iter().flatten();
-    let mounted_by_name = BTreeSet::from_iter(mounted_by_name.filter_map(|mount| mount["Source"].as_str()));
-
-    let mut has_marked = false;
-    let mut unmarked = Vec::new();
-    for mount in inspected["Mounts"].as_array().into_iter().flatten() {
-        let Some(name) = mount["Name"]
-            .as_str()
-            .filter(|name| is_random_name(name) && !mounted_by_name.contains(name))
-        else {
-            continue;
-        };
-        let source = mount["Source"].as_str().filter(|source| !source.is_empty());
-        if source.is_some_and(|source| has_mark(Path::new(source))) {
-            has_marked = true;
-        } else {
-            unmarked.push(name.to_owned());
-        }
-    }
-    if has_marked {
-        VolumeRemoval::Only(unmarked)
-    } else {
-        VolumeRemoval::All
-    }
 }
 
 impl Engine {

@@ -6,11 +6,9 @@ use ipnet::IpNet;
 
 use super::machines::{CONTAINER, CONTAINER_HOST, HOST_PORT, INTERNET, MANAGER, METADATA, NEIGHBOUR, OUTSIDE_PORTS};
 use super::policy::{End, Flow};
-use super::{
-    Arrival, Connection, DENIED_AT_PUBLISHED_PORT, Egress, Family, Model, NetworkId, Node, Outcome, Place, Prediction,
-    Source, TaskId,
-};
+use super::{Arrival, Connection, Egress, Family, Model, NetworkId, Node, Outcome, Place, Prediction, Source, TaskId};
 
+pub const DENIED_AT_PUBLISHED_PORT: &str = "a neighbour needs a rule for a published port of any node";
 const NOT_TO_OWN_NODE: &str = "a way out does not lead to the node that it passes";
 
 impl Model {

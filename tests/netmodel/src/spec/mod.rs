@@ -33,12 +33,12 @@ mod rollback;
 pub(crate) mod tests;
 
 pub use cluster::*;
+pub use connections::DENIED_AT_PUBLISHED_PORT;
 pub use egress::GATEWAY_IS_CLOSED;
 pub use placement::*;
 pub use prediction::*;
 pub use probe::*;
 pub use promises::{Exit, Promises};
-pub use published::DENIED_AT_PUBLISHED_PORT;
 
 /// A cluster at rest: every task is ready, and every node has applied the last change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

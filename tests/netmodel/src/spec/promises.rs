@@ -5,9 +5,10 @@
 
 use std::net::IpAddr;
 
+use super::connections::DENIED_AT_PUBLISHED_PORT;
 use super::machines::{INTERNET, NEIGHBOUR};
 use super::overlay::{DENIED_AT_CLIENT, DENIED_AT_SERVER};
-use super::published::{BOUND_ELSEWHERE, DENIED_AT_PUBLISHED_PORT, NOT_LISTED, NOT_PUBLISHED};
+use super::published::{BOUND_ELSEWHERE, NOT_LISTED, NOT_PUBLISHED};
 use super::{Cluster, Connection, Egress, Model, Name, Node, Outcome, Party, Place, Prediction, Probe, ServiceId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
 
-use super::connections::ranges_of;
+use super::connections::{DENIED_AT_PUBLISHED_PORT, ranges_of};
 use super::machines::{BANNED_TCP_PORTS, CONTAINER_HOST, FIREWALL_HOST};
 use super::policy::{End, Flow};
 use super::{
@@ -15,7 +15,6 @@ use super::{
 pub(super) const NOT_PUBLISHED: &str = "the port is not published";
 pub(super) const BOUND_ELSEWHERE: &str = "a port that is published on one address or device answers only there";
 pub(super) const NOT_LISTED: &str = "--allow-from excludes the client";
-pub const DENIED_AT_PUBLISHED_PORT: &str = "a neighbour needs a rule for a published port of any node";
 
 /// The addresses under which tasks see the clients that NAT64 has translated.
 const TRANSLATED_CLIENTS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(240, 64, 0, 0), 12);
