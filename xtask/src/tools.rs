@@ -47,7 +47,13 @@ pub(crate) fn ensure_for(stories: &[Suite]) -> anyhow::Result<()> {
 fn is_needed_by(tool: Tool, story: &Suite) -> bool {
     // Most tests name their tools. These stories run one in all of theirs.
     let stories: &[&str] = match tool {
-        Tool::Sshd => &["docker_first_cluster", "docker_node_add", "docker_setup", "forward"],
+        Tool::Sshd => &[
+            "docker_first_cluster",
+            "docker_import",
+            "docker_node_add",
+            "docker_setup",
+            "forward",
+        ],
         Tool::SystemdResolved => &["behaviours", "docker_behaviours"],
         _ => &[],
     };

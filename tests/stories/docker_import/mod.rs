@@ -243,8 +243,13 @@ fn copy_with_the_secret(lab: &Lab) -> Result<()> {
     let advice = plan
         .lines()
         .find_map(|line| line.split_once("is missing; on ")?.1.split_once(": "));
-    let (node, command) = advice.context("the plan has no command for the secret")?;
-    lab.host(node)?.script(command, &[])?;
+    let (place, command) = advice.context("the plan has no command for the secret")?;
+    ensure!(
+        place == "a manager",
+        "only workers have the secret, but it is copied on {place}"
+    );
+    tests::ssh::allow_ssh(n1, &lab.nodes()[1..])?;
+    n1.script(command, &[])?;
     import(n1, "--yes", 0, "create service shop_db")?;
     import(n1, "", 0, "Nothing to do")?;
     ensure!(

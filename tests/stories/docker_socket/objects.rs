@@ -14,8 +14,10 @@ use super::{refuses, said, says};
 #[ignore = "lane docker"]
 fn changes_spare_other_objects() {
     in_lab("docker-spared", 1, |lab| {
-        form_cluster(lab)?;
         let n1 = lab.host("n1")?;
+        // dockerd's own swarm excludes live-restore.
+        n1.configure_docker(json!({"live-restore": false}))?;
+        form_cluster(lab)?;
         reused_names(n1).context("reused names")?;
         moving_ports(n1).context("moving ports")?;
         swarm_of_dockerd(n1).context("dockerd's swarm")

@@ -132,7 +132,7 @@ fn losses_of_filters(vni: u32) -> Vec<String> {
 fn power_off(host: &Host) -> Result<()> {
     host.power_cut()?;
     let script = "rm -rf /sys/fs/bpf/netd*
-        for device in $(ip -o link | grep -oE ' n[vx][0-9a-z]+'); do ip link del $device; done
+        for device in $(ip -o link | grep -oE ' n[vx][0-9a-z]+'); do ip link del $device || ! ip link show $device; done
         for namespace in $1 /run/netd/netns/*; do umount $namespace || true; done
         rm -rf /run/netd /run/wireguard";
     host.script(script, &[TUNNEL])?;

@@ -171,10 +171,17 @@ fn command_to_read_secret(inputs: Inputs, service: &Original, secret: &str) -> O
         .map(|id| inputs.node(id))
         .max_by_key(|node| node["Spec"]["Role"] == "manager")?;
     let path = std::path::Path::new("/run/secrets").join(json_str(&reference["File"]["Name"]));
-    Some(format!(
-        "on {}: docker exec -u 0 $(docker ps -qf label=com.docker.swarm.service.id={} | head -1) cat {}",
-        hostname(node),
+    let read = format!(
+        "docker exec -u 0 $(docker ps -qf label=com.docker.swarm.service.id={} | head -1) cat {}",
         service.id,
         quote_words(&[path.display().to_string()])
-    ))
+    );
+
+    let host = hostname(node);
+    if node["Spec"]["Role"] == "manager" {
+        return Some(format!("on {host}: {read}"));
+    }
+    // A worker is confined, so it cannot create the secret itself.
+    let remote = ["ssh".to_owned(), host.to_string(), read];
+    Some(format!("on a manager: {}", quote_words(&remote)))
 }
