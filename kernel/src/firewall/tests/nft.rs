@@ -104,7 +104,10 @@ fn a_chain_that_takes_no_rule_is_named_with_its_cure() {
         "{said}"
     );
     assert!(
-        said.contains(" --change-interface=nv+; ") && said.ends_with("; firewall-cmd --reload"),
+        said.ends_with(
+            " --change-interface=nv+; sed -i /^StrictForwardPorts=/s/yes/no/ /etc/firewalld/firewalld.conf; \
+             firewall-cmd --reload"
+        ),
         "{said}"
     );
     // The table goes with its owner's socket. A child that another test has forked holds that until its exec.
