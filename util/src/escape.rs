@@ -41,7 +41,7 @@ pub fn lines_with_colors(text: &str, is_allowed: impl Fn(&str) -> bool) -> Strin
 }
 
 /// Whether a terminal may act on the character instead of showing it.
-fn is_unsafe(character: char) -> bool {
+pub(crate) fn is_unsafe(character: char) -> bool {
     // Unicode's line separators, and the controls that reverse the direction of the text after them (UAX #9).
     let changes_layout = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     changes_layout || (character.is_control() && character != '\t')

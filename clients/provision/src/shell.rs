@@ -14,7 +14,7 @@ use std::{
 
 use model::{ApiError, Code};
 use netd_client::Target;
-use netd_util::shell::quote_words;
+use netd_util::shell::quote_for_script;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, copy_buf},
     process::{Child, ChildStdin, ChildStdout, Command},
@@ -139,7 +139,8 @@ impl Shell {
     /// Runs a script with `arguments` as `$1` and so on, up to its first failure. Returns its stdout and stderr
     /// together.
     pub(crate) async fn run(&mut self, script: &str, arguments: &[&str]) -> Result<String, ApiError> {
-        let command = format!("(set -e; set -- {}\n{script}\n) </dev/null", quote_words(arguments));
+        let arguments = Vec::from_iter(arguments.iter().map(|argument| quote_for_script(argument))).join(" ");
+        let command = format!("(set -e; set -- {arguments}\n{script}\n) </dev/null");
         self.execute(&command).await
     }
 

@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use netd_util::shell::quote_word;
+use netd_util::shell::Word;
 use released_model::{
     Intent, Name, Release, ServiceSpec,
     fields::ClusterFields,
@@ -246,10 +246,10 @@ pub fn join_clauses(clauses: &[String]) -> String {
 pub fn release_command(service: &Name, target: &str, hostname: &str, source: Option<&str>) -> String {
     let command = format!(
         "netctl volume release {service} {} --node {hostname}",
-        quote_word(target)
+        Word(target)
     );
     match source {
-        Some(source) => format!("{command} --source {}", quote_word(source)),
+        Some(source) => format!("{command} --source {}", Word(source)),
         None => command,
     }
 }

@@ -1,7 +1,7 @@
 //! Describes each route to users: whether it is served, and what is wrong with it or with its certificate.
 
 use model::{Name, api::HttpsView, https::RouteKey, problem::Explain, problem::Problem, reasons::v0_5};
-use netd_util::shell::quote_word;
+use netd_util::shell::Word;
 
 use crate::{Route, Routes, Site, lego, redirects, site::format_time};
 
@@ -77,7 +77,7 @@ impl Routes {
                 ..cause
             },
             None if site.secret.is_some() => {
-                let url = quote_word(&format!("https://{key}"));
+                let url = Word(format!("https://{key}"));
                 Problem::new(
                     expiry,
                     format!("netctl service publish {service} {url} --certificate SECRET"),

@@ -14,7 +14,7 @@ use model::{
     reasons::FailingReason,
     spec::AcmeChallenge,
 };
-use netd_util::{clock::unix_secs, shell::quote_word};
+use netd_util::{clock::unix_secs, shell::Word};
 
 use super::https_logs::{self, AccessLogArgs, format_latency};
 use crate::{
@@ -230,7 +230,7 @@ pub(super) async fn wait_for_labelled_names<'a>(
             } else {
                 stderr(&format!(
                     "warning: the label of https://{name} has no effect; `netctl service publish SERVICE {}` says why\n",
-                    quote_word(&format!("https://{name}"))
+                    Word(format!("https://{name}"))
                 ));
             }
         }

@@ -41,7 +41,7 @@ use std::cmp::Reverse;
 
 use hyper::Uri;
 use model::{ApiError, Code, Name, ServiceSpec};
-use netd_util::shell::quote_word;
+use netd_util::shell::quote_for_script;
 pub use output::{explain_failure, explain_timeout, read_certificate};
 use serde_json::json;
 
@@ -216,7 +216,7 @@ fn provider_environment(code: &str, variables: &Variables) -> String {
 fn export_lines(variables: &Variables) -> String {
     variables
         .iter()
-        .map(|(name, value)| format!("export {name}={}\n", quote_word(value)))
+        .map(|(name, value)| format!("export {name}={}\n", quote_for_script(value)))
         .collect()
 }
 

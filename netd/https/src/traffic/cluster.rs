@@ -10,7 +10,7 @@ use model::{
     problem::{Cause, Problem},
     spec::UpstreamProtocol,
 };
-use netd_util::shell::quote_word;
+use netd_util::shell::Word;
 
 use super::{
     Counts, FAILURES_FOR_PROBLEM, STATUS_CLASSES, Target, TrafficReport, WINDOW_MS, node::RouteReport, probe::Finding,
@@ -126,7 +126,7 @@ fn upstream_hint(service: &Name, spec: &ServiceSpec, key: &RouteKey, value: &str
     if routes_from_labels(spec).is_ok_and(|routes| routes.contains_key(key)) {
         return format!("give {service} the label {LABEL}.upstream.{key}={value}");
     }
-    let url = quote_word(&format!("https://{key}"));
+    let url = Word(format!("https://{key}"));
     format!("netctl service publish {service} {url} --upstream {value}")
 }
 
