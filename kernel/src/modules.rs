@@ -6,6 +6,7 @@
 use std::{fs, path::Path};
 
 use model::problem::Problem;
+use netd_util::shell::Word;
 
 /// A feature that the kernel lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,7 +81,7 @@ impl Installation {
             return other_kernel;
         }
 
-        let load = format!("modprobe -a {}", modules.join(" "));
+        let load = format!("modprobe -a {}", quote_words(&modules));
         let release = &self.release;
         // Distributions mark their kernels in the release string, and ship rare modules in a separate package.
         let is_red_hat_or_fedora = release.contains(".el") || release.contains(".fc");
@@ -94,9 +95,12 @@ impl Installation {
         } else if !options.split(", ").all(|option| self.is_enabled(option)) {
             other_kernel
         } else if is_red_hat_or_fedora {
-            format!("sudo dnf install kernel-modules-{release} kernel-modules-extra-{release}")
+            format!(
+                "sudo dnf install kernel-modules-{release} kernel-modules-extra-{release}",
+                release = Word(&release)
+            )
         } else if is_ubuntu {
-            format!("sudo apt install linux-modules-extra-{release}")
+            format!("sudo apt install linux-modules-extra-{}", Word(&release))
         } else {
             format!("install the package with the further modules of Linux {release}")
         }

@@ -16,6 +16,7 @@ use model::{
     ApiError, Code,
     spec::image::{self, DOCKER_HUB, server},
 };
+use netd_util::shell::Word;
 use serde_json::{Value, json};
 
 use crate::{input, output::stderr};
@@ -123,7 +124,7 @@ fn run_helper(program: &str, address: &str) -> io::Result<Output> {
 /// Returns the value of the header `X-Registry-Auth` for an image, or `None` without a login.
 pub(crate) fn registry_auth(image: &str) -> Result<Option<String>, ApiError> {
     let registry = image::registry(image);
-    let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {registry}"));
+    let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {}", Word(&registry)));
     let login = find(registry).map_err(unreadable)?;
     Ok(login.map(|login| URL_SAFE.encode(login.to_string())))
 }

@@ -108,8 +108,8 @@ fn translate_rejected(e: &clap::Error) -> Result<Cli, ExitCode> {
 fn print_usage(e: &clap::Error) -> ExitCode {
     // There is nowhere to report a failure to print.
     let _ = e.print();
-    if let Some(meant) = suggest_correction(e, typed_arguments().into_iter()) {
-        output::stderr(&format!("try: netctl {meant}\n"));
+    if let Some(arguments) = suggest_correction(e, typed_arguments().into_iter()) {
+        output::stderr(&format!("try: netctl {arguments}\n"));
     }
     // clap's own: 0 for help and version, else 2.
     ExitCode::from(u8::try_from(e.exit_code()).unwrap_or(2))

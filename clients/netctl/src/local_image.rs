@@ -7,6 +7,7 @@ use std::{path::Path, time::Duration};
 
 use model::{ApiError, ServiceSpec, pushed_image, spec::image::without_digest};
 use netd_docker_client::Docker;
+use netd_util::shell::Word;
 use serde_json::Value;
 
 use crate::{docker_credentials::registry_auth, output::stderr};
@@ -64,7 +65,8 @@ fn describe_difference(pinned: &str, local: &Value) -> Option<String> {
     }
     Some(format!(
         "note: {tag} on this host differs from the registry's ({digest:.19}), which the tasks run; \
-             if you have rebuilt it, try: docker push {tag}\n"
+             if you have rebuilt it, try: docker push {tag}\n",
+        tag = Word(&tag)
     ))
 }
 

@@ -14,7 +14,7 @@ use std::{
 
 use model::{ApiError, Code};
 use netd_client::Target;
-use netd_util::shell::quote_for_script;
+use netd_util::shell::{quote_for_script, quote_words};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, copy_buf},
     process::{Child, ChildStdin, ChildStdout, Command},
@@ -69,8 +69,8 @@ impl Shell {
         let mut shell = Shell::spawn(destination.to_string(), &mut ssh)
             .map_err(|e| ApiError::new(e.code, e.message, "install the OpenSSH client"))?;
         shell.execute(PRELUDE).await.map_err(|e| {
-            let login = destination.ssh_arguments().join(" ");
-            let hint = format!("make `ssh {login} true` work; it also asks about an unknown host key");
+            let arguments = quote_words(destination.ssh_arguments());
+            let hint = format!("make `ssh {arguments} true` work; it also asks about an unknown host key");
             ApiError::new(e.code, format!("ssh cannot log in: {}", e.message), hint)
         })?;
         Ok(shell)

@@ -9,6 +9,7 @@ use std::{fs::File, io::Read, net::IpAddr, os::unix::fs::PermissionsExt, path::P
 use axum::http::uri::Authority;
 use model::{ApiError, Code};
 use netd_sync::watch;
+use netd_util::shell::Word;
 use ring::{
     digest::{SHA256, digest},
     rand::{self, SystemRandom},
@@ -58,7 +59,10 @@ impl Access {
             ));
         }
         if mode & OTHERS_READ_WRITE != 0 {
-            return Err(refuse("is open to all users".to_owned(), &format!("chmod 600 {name}")));
+            return Err(refuse(
+                "is open to all users".to_owned(),
+                &format!("chmod 600 {}", Word(&name)),
+            ));
         }
 
         Ok(Access {

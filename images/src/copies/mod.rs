@@ -21,7 +21,7 @@ use model::{
     pushed_image::short_name,
     spec::image::runs_on,
 };
-use netd_util::exponential_delay;
+use netd_util::{exponential_delay, shell::Word};
 
 /// With this many copies, an image survives the loss of a node.
 pub const MIN_COPIES: usize = 2;
@@ -87,7 +87,10 @@ impl LaterUse {
             LaterUse::IdleService(service) => describe_lost_image(service, image),
             LaterUse::Rollback(service) => Problem::new(
                 format!("{service} cannot roll back: no living node lists its previous image {image}"),
-                format!("push it again with netctl image push, or give it up with netctl service restart {service}"),
+                format!(
+                    "push it again with netctl image push, or give it up with netctl service restart {}",
+                    Word(&service)
+                ),
             ),
             LaterUse::StackRollback(service) => Problem::new(
                 format!("the stack of {service} cannot roll back: no living node lists its previous image {image}"),

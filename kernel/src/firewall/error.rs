@@ -4,6 +4,7 @@ use std::{io, path::PathBuf};
 
 use mesh::{Family, rules::TableName};
 use model::problem::Explain;
+use netd_util::shell::Word;
 
 use crate::{netlink::NetlinkError, netns::NetnsError};
 
@@ -92,7 +93,10 @@ impl Explain for FirewallError {
             Self::ForeignTable { .. } => Some("rename or delete it: nft list table inet netd".to_owned()),
             Self::ForeignChain { .. } => Some("find who made it, then rename or delete it".to_owned()),
             Self::NoTool { .. } => Some("a kernel with CONFIG_NF_TABLES_INET, or the package iptables".to_owned()),
-            Self::Locked { lock, .. } => Some(format!("stop that program if it hangs: fuser -v {}", lock.display())),
+            Self::Locked { lock, .. } => Some(format!(
+                "stop that program if it hangs: fuser -v {}",
+                Word(lock.display())
+            )),
             Self::Refused { .. } => Some("load the module of that match or target".to_owned()),
             Self::ReadTable(_) => Some("run as root with CAP_NET_ADMIN".to_owned()),
             Self::Netns(e) => e.remedy(),

@@ -20,6 +20,7 @@ use std::collections::BTreeMap;
 pub use mesh::ipvs::is_refusing_address;
 use mesh::ipvs::{Dest, DestKey, IpvsStep, IpvsTable, Scheduler, ServiceKey};
 use model::problem::Explain;
+use netd_util::shell::Word;
 use nix::errno::Errno;
 
 pub use self::{
@@ -101,7 +102,8 @@ impl Explain for StepError {
         match self {
             Self::NoScheduler(scheduler) => Some(format!(
                 "it is CONFIG_IP_VS_{}; use another --lb, or try: modprobe ip_vs_{scheduler}",
-                scheduler.name().to_uppercase()
+                scheduler.name().to_uppercase(),
+                scheduler = Word(&scheduler)
             )),
             Self::NoIpv6 => Some("a kernel with CONFIG_IP_VS_IPV6 that was not booted with ipv6.disable=1".to_owned()),
             Self::NoService(_) => Some(

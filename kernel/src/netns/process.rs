@@ -19,6 +19,7 @@ use std::{
 };
 
 use model::problem::Explain;
+use netd_util::shell::Word;
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sched::{CloneFlags, setns},
@@ -88,7 +89,7 @@ impl Explain for ProcessError {
     fn remedy(&self) -> Option<String> {
         match self {
             Self::Output { .. } => Some("check the folder and its rights".to_owned()),
-            Self::Cover { over, .. } => Some(format!("touch {over}")),
+            Self::Cover { over, .. } => Some(format!("touch {}", Word(&over))),
             Self::Start { .. } => Some("check that it exists on this node and may be executed".to_owned()),
             Self::Privileges { .. } => {
                 Some("check that this node allows its ulimits, user and capabilities".to_owned())

@@ -244,10 +244,7 @@ pub fn join_clauses(clauses: &[String]) -> String {
 ///
 /// `source` is their volume or bind. Without it, the command is refused if it could mean different files.
 pub fn release_command(service: &Name, target: &str, hostname: &str, source: Option<&str>) -> String {
-    let command = format!(
-        "netctl volume release {service} {} --node {hostname}",
-        Word(target)
-    );
+    let command = format!("netctl volume release {service} {} --node {hostname}", Word(target));
     match source {
         Some(source) => format!("{command} --source {}", Word(source)),
         None => command,

@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use netd_util::shell::Word;
 use released_model::{
     ApiError, Code, Name, Release, ServiceSpec,
     spec::{Mount, MountKind},
@@ -165,8 +166,9 @@ pub fn unrecordable_volume_error(service: &Name, target: &str, host: &str) -> Ap
 pub fn uncopied_bind_error(service: &Name, source: &str, host: &str) -> ApiError {
     let message = format!("{service} may write to {source} on {host}, which netd does not copy");
     let hint = format!(
-        "share that path, or scale the service to 0 and copy it; then: netctl node drain {host} --move-volumes --ignore-binds\n\
-         the drain chooses the node of each volume, so first move them to the node with your copy: netctl volume move VOLUME NODE --ignore-binds"
+        "share that path, or scale the service to 0 and copy it; then: netctl node drain {} --move-volumes --ignore-binds\n\
+         the drain chooses the node of each volume, so first move them to the node with your copy: netctl volume move VOLUME NODE --ignore-binds",
+        Word(host)
     );
     ApiError::new(Code::Conflict, message, hint)
 }

@@ -38,7 +38,7 @@ pub struct AccessChange {
     pub own: Option<CallerRole>,
 }
 
-/// The refusal of something that a confined worker cannot do.
+/// The refusal of something that a confined worker cannot do. `hostname` must be quoted for a shell.
 pub fn confined(hostname: &str, action: &str) -> ApiError {
     ApiError::new(
         Code::Forbidden,

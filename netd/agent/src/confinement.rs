@@ -10,11 +10,13 @@ use model::{
     problem::{Cause, Explain, Problem},
     row::{Aliases, EndpointExtras},
 };
+use netd_util::shell::Word;
 
 use crate::{Agent, endpoints::Endpoint};
 
 fn refusal(intent: &Intent, me: NodeId, action: &str) -> ApiError {
-    confined(intent.nodes.get(&me).map_or("NODE", |node| &node.hostname), action)
+    let hostname = intent.nodes.get(&me).map_or("NODE", |node| &node.hostname);
+    confined(&Word(hostname).to_string(), action)
 }
 
 /// The error for attaching a backend to `service` by hand.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use model::problem::Problem;
+use netd_util::shell::Word;
 use nix::sys::statvfs::statvfs;
 
 /// The log grows by whole segments and needs room for a snapshot, so a disk is full before it reaches zero.
@@ -44,7 +45,7 @@ pub fn find_warning(dirs: &[PathBuf]) -> Option<Problem> {
     Some(
         Problem::new(
             format!("the disk of {dir} {state}"),
-            format!("free some space there: df -h {dir}"),
+            format!("free some space there: df -h {}", Word(&dir)),
         )
         .into_warning(),
     )

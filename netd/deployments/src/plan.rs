@@ -16,6 +16,7 @@ use model::{
     task_data::may_be_kept_for,
 };
 use netd_guards::{Guard, LostGuard, is_moved_port, lost_guards, with_service};
+use netd_util::shell::Word;
 
 use crate::{
     aliases::{has_alias, retain_aliases},
@@ -346,7 +347,7 @@ fn check_ports_and_addresses(outcome: &Intent, name: &Name, spec: &ServiceSpec) 
             let message = format!("{name} needs the port {place}, which {holder} has too");
             let hint = format!(
                 "first take it from one of the two, with: netctl service unpublish SERVICE {}",
-                place.first
+                Word(&place.first)
             );
             return Err(ApiError::new(Code::Conflict, message, hint));
         }
@@ -381,7 +382,7 @@ fn check_later_allow_list(intent: &Intent, record: &DeploymentRecord, loss: &Los
             format!("{successor} would take over from {holder} without {loss}, which was set after the deployment");
         let subnets = Vec::from_iter(list.iter().map(ToString::to_string)).join(",");
         let hint = match spec_of(intent, successor) {
-            Some(_) => format!("netctl service update {successor} --allow-from {subnets}"),
+            Some(_) => format!("netctl service update {successor} --allow-from {}", Word(&subnets)),
             None => format!("deploy the former file, with the label netd.allow-from: {subnets}"),
         };
         return Err(ApiError::new(Code::Conflict, message, hint).because(netd_guards::admission::GUARD_LOST));

@@ -20,6 +20,7 @@ use netd_guards::{
     port_addresses,
     rollback::{keep_allow_list, keep_closed_ports},
 };
+use netd_util::shell::Word;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -187,7 +188,10 @@ pub fn warn_of_unfinished_rollback(spec: &ServiceSpec) -> Option<Problem> {
             "its former ports, routes and aliases are closed until its rollback ends",
             "",
         )
-        .and_remedy(format!("if that was interrupted, run `netctl stack rollback {stack}`"))
+        .and_remedy(format!(
+            "if that was interrupted, run `netctl stack rollback {}`",
+            Word(&stack)
+        ))
         .and_remedy("if you have deployed other services since, deploy the whole file instead")
         .into_warning()
     })

@@ -35,6 +35,7 @@ mod tests;
 mod udp_thread;
 
 use dns::{NameTable, View};
+use netd_util::shell::Word;
 use std::{
     collections::BTreeMap,
     io,
@@ -191,7 +192,7 @@ impl Explain for DnsProblem {
             Self::Namespace(e) => e.remedy(),
             Self::Listen { path, .. } => Some(format!(
                 "look who holds the port inside it: nsenter --net={} ss -lnp 'sport = 53'",
-                path.display()
+                Word(path.display())
             )),
             Self::Bypass(e) => e.remedy(),
             Self::Stopping => None,

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use model::{Intent, Name, NodeId, api::Finding, spec::Locality};
+use netd_util::shell::Word;
 
 use crate::check::{Check, assign_to_node};
 
@@ -28,7 +29,7 @@ pub fn judge(intent: &Intent, nodes: &[NodeId]) -> Vec<Finding> {
             Some(_) => Check::PREFER.ok(format!("has the label {label}")),
             None => Check::PREFER.warning(
                 format!("{host} lacks the label {label}, by which {service} prefers tasks: no task is near it, and its own are far from all"),
-                format!("netctl node label {host} {label}=VALUE"),
+                format!("netctl node label {} {}=VALUE", Word(&host), Word(&label)),
             ),
         });
         findings.extend(assign_to_node(verdicts.collect(), host, Some(*id)));

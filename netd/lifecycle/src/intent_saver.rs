@@ -19,7 +19,7 @@ use model::{
 use netd_manager::Manager;
 use netd_problems::Reporter;
 use netd_sync::watch;
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, shell::Word};
 
 use crate::intent_file::{self, IntentFile};
 
@@ -138,7 +138,7 @@ impl Saver {
             if let Ok(Err(e)) = done.await {
                 self.report(Some(Problem::new(
                     format!("cannot save the cluster's changes, so a restart without managers would miss them: {e}"),
-                    format!("df -h {folder}"),
+                    format!("df -h {}", Word(&folder)),
                 )));
                 tokio::time::sleep(RETRY_AFTER).await;
                 continue;

@@ -18,6 +18,7 @@ use netd_agent::{
 };
 use netd_identity::{Credentials, JoinToken, NodeKey};
 use netd_rpc::NodeAddresses;
+use netd_util::shell::Word;
 
 use crate::{Daemon, discover, entry::ExtraPorts, member::MemberStart, reachability, resolve};
 
@@ -276,7 +277,7 @@ impl Daemon {
             tracing::warn!(
                 "cannot undo the join: {}; hint: on a manager: netctl node rm {}",
                 e.message,
-                credentials.node
+                Word(&credentials.node)
             );
         }
     }

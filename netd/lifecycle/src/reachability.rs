@@ -9,6 +9,7 @@ use std::{
 use cluster::rows::Facts;
 use model::{ApiError, Code, api::NodeHealth, problem::Problem};
 use netd_agent::{Agent, host::local_addresses};
+use netd_util::shell::Word;
 use tokio::time::{sleep, timeout};
 
 /// Covers several lost handshakes, and is below netctl's timeout.
@@ -72,7 +73,10 @@ pub(crate) async fn undeclared_nat_warning(agent: &Agent, observed: IpAddr) -> O
     let alternative = if observed == advertised {
         format!("or forward the cluster's ports from {observed} to this host")
     } else {
-        format!("or, if the ports of {observed} lead to this host: netctl cluster advertise {observed}")
+        format!(
+            "or, if the ports of {observed} lead to this host: netctl cluster advertise {observed}",
+            observed = Word(&observed)
+        )
     };
     Some(Problem::new(
         format!(

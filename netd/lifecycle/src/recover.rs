@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use cluster::state::NewNode;
 use model::{ApiError, Code, Intent, NodeId, api::AloneAnswer, intent::Role};
 use netd_manager::store::{Store, StoreError};
+use netd_util::shell::Word;
 use tokio::time::timeout;
 
 use crate::{Daemon, log_dir};
@@ -37,7 +38,10 @@ async fn run_on_log(step: impl FnOnce() -> Result<(), StoreError> + Send + 'stat
             ..ApiError::internal(OUTCOME, &cause)
         },
         StoreError::ExchangeNotSynced { old_log, .. } => ApiError {
-            hint: format!("check the disk, then: sync -f {old_log}\nonce that succeeds, delete {old_log}"),
+            hint: format!(
+                "check the disk, then: sync -f {old_log}\nonce that succeeds, delete {old_log}",
+                old_log = Word(&old_log)
+            ),
             ..ApiError::internal("the recovery is saved, but a power cut may undo it", &cause)
         },
         _ => ApiError::internal(OUTCOME, &cause),

@@ -19,7 +19,7 @@ use model::{
 };
 use netd_guards::absent_nodes::{AbsentNodes, DETECTION_TIME, Presence, Workload};
 use netd_problems::Reporter;
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, shell::Word};
 use tokio::time::sleep;
 
 use crate::{Manager, node_queries::is_living};
@@ -164,7 +164,7 @@ pub(crate) async fn run(weak: Weak<Manager>) {
                         format!(
                             "cannot write {FILE}, so a restart would forget the guards that stopped nodes lack: {e}"
                         ),
-                        format!("df {}", state_dir.display()),
+                        format!("df {}", Word(state_dir.display())),
                     ));
                 }
             }

@@ -15,6 +15,7 @@ use model::{
 };
 use netd_problems::Reporter;
 use netd_sync::watch;
+use netd_util::shell::Word;
 
 use crate::dispatcher::{Dispatcher, HeldSlots};
 
@@ -58,7 +59,7 @@ pub(crate) async fn save_on_change(
             Ok(Err(e)) => {
                 let problem = Problem::new(
                     format!("cannot write {FILE}, so a restart would lose the history of moved tasks: {e}"),
-                    format!("df {}", state_dir.display()),
+                    format!("df {}", Word(state_dir.display())),
                 );
                 reporter.set(Some(problem));
                 // Retry without waiting for the next change.

@@ -8,6 +8,7 @@ use std::{
 use model::{ApiError, Code, Intent, NodeId, intent::Node};
 use netd_raft::{membership, node::Input};
 use netd_sync::watch;
+use netd_util::shell::Word;
 
 use crate::{Manager, dispatcher::Leader};
 
@@ -129,7 +130,7 @@ impl Manager {
                 ApiError::new(
                     Code::Conflict,
                     format!("{node} is not a voting manager"),
-                    format!("netctl node promote {node}"),
+                    format!("netctl node promote {}", Word(&node)),
                 )
                 .because("wrong_state")
                 .about("node", node)

@@ -11,6 +11,7 @@ use model::{
     intent::{Availability, Service},
     problem::{Cause, Problem},
 };
+use netd_util::shell::Word;
 use policy::{RuleSet, frozen};
 
 use crate::Manager;
@@ -67,7 +68,7 @@ pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, servi
     let advice = format!(
         "{}, or give it up: netctl node drain {}",
         guard.outage.remedy(),
-        guard.host
+        Word(&guard.host)
     );
     Some(Problem::new(message, advice).caused_by(Cause::NodeUnavailable { node: guard.node }))
 }
@@ -82,7 +83,8 @@ pub(crate) fn describe_kept_tasks(intent: &Intent, facts: &Facts, node: NodeId) 
     );
     let advice = format!(
         "{}; or, once no client uses {host}: netctl node drain {host}",
-        outage.remedy()
+        outage.remedy(),
+        host = Word(&host)
     );
     Some(Problem::new(message, advice).caused_by(Cause::NodeUnavailable { node }))
 }

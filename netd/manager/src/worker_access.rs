@@ -9,6 +9,7 @@ use model::{
     api::CallerRole,
     api::worker_access::{KEY, confined, from_stored},
 };
+use netd_util::shell::Word;
 
 use crate::{Changed, Condition, Manager};
 
@@ -43,7 +44,7 @@ impl Manager {
             return Ok(());
         };
 
-        let mut refusal = confined(&node.hostname, action);
+        let mut refusal = confined(&Word(&node.hostname).to_string(), action);
         refusal.hint.insert_str(0, "the same command on a manager\n");
         Err(refusal)
     }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use kernel::sysctl::{self, SysctlError};
 use model::problem::Problem;
+use netd_util::shell::Word;
 
 /// Entries of this namespace, and how many each namespace may have (Documentation/networking/nf_conntrack-sysctl.rst).
 const COUNT: &str = "net/netfilter/nf_conntrack_count";
@@ -62,7 +63,7 @@ impl TableUsage {
         let doubled = max.saturating_mul(2);
         Some(Problem::new(
             format!("the kernel's table of connections {state} ({count} of {max})"),
-            format!("sysctl -w net.netfilter.nf_conntrack_max={doubled}"),
+            format!("sysctl -w net.netfilter.nf_conntrack_max={}", Word(&doubled)),
         ))
     }
 }

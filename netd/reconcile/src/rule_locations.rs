@@ -6,6 +6,7 @@ use kernel::firewall::FirewallKind;
 use mesh::ebpf::Sizes;
 use mesh::ipvs::IpvsTable;
 use model::{Vni, api::DatapathLocation, spec::FlowTimeouts};
+use netd_util::shell::Word;
 use overlay::{TunnelKind, names};
 
 /// Describes the host's rules for published ports on the IPVS data path.
@@ -26,7 +27,7 @@ pub(crate) fn ipvs_network(
     tunnel: TunnelKind,
 ) -> DatapathLocation {
     let path = names::sandbox(folder, vni).display().to_string();
-    let nsenter = format!("nsenter --net={path} ");
+    let nsenter = format!("nsenter --net={} ", Word(&path));
     let timeouts = |table: &IpvsTable| FlowTimeouts {
         tcp_s: table.timeouts.tcp,
         tcp_fin_s: table.timeouts.tcp_fin,
@@ -48,7 +49,7 @@ pub(crate) fn ipvs_network(
     commands.extend(inspect_commands(kind, &nsenter));
     commands.push(format!(
         "{nsenter}tc -s filter show dev {} ingress",
-        tunnel.network_device(vni)
+        Word(tunnel.network_device(vni))
     ));
 
     DatapathLocation {
@@ -78,7 +79,7 @@ pub(crate) fn ebpf(bpffs: &Path, sizes: Sizes, tunnel: TunnelKind) -> DatapathLo
         ),
         look: vec![
             format!("bpftool map dump pinned {folder}/map_services"),
-            format!("ip -details link show {}", tunnel.node_device()),
+            format!("ip -details link show {}", Word(tunnel.node_device())),
         ],
         ..DatapathLocation::default()
     }

@@ -14,7 +14,7 @@ use model::{
     api::{Hop, HopKind},
     intent::Service,
 };
-use netd_util::text::and_more;
+use netd_util::{shell::Word, text::and_more};
 
 use crate::{
     hop::{failed, passed},
@@ -355,7 +355,7 @@ impl<N: Nodes> Lookup<'_, N> {
         match servers.first().filter(|_| self.service().is_none()) {
             None => "netctl doctor".to_owned(),
             Some(&server) if ensure_traceable(server, self.source).is_ok() => {
-                format!("netctl trace {task} {}/udp", SocketAddr::new(server, 53))
+                format!("netctl trace {task} {}/udp", Word(SocketAddr::new(server, 53)))
             }
             Some(server) => format!("check the server at {server}, which the --dns of {task} names"),
         }

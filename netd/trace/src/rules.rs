@@ -15,6 +15,7 @@ use model::{
     reasons::v0_4::POLICY_EVIDENCE,
     spec::PolicyMode,
 };
+use netd_util::shell::Word;
 use policy::{Party, Port, RuleSet, Verdict, frozen};
 
 use crate::{
@@ -84,7 +85,7 @@ pub(crate) fn blame_policy_for_name(view: View<'_>, source: &Source, name: &str)
         "{name} has no record in the cluster, and policy-out lets {client} ask no outside resolver, \
          since none of its rules leads outside"
     );
-    let hint = format!("netctl policy allow {client} ADDRESS:PORT");
+    let hint = format!("netctl policy allow {} ADDRESS:PORT", Word(&client));
     Some(failed(HopKind::Name, &view.hostname(*node), "policy_out", detail, hint))
 }
 
@@ -279,8 +280,8 @@ fn insert_verdict(hops: &mut Vec<Hop>, direction: Direction, verdict: &Verdict, 
             hops.truncate(position + 1);
             let hint = format!(
                 "netctl policy allow {} {}",
-                needed.from,
-                needed.to.with_ports(needed.ports)
+                Word(&needed.from),
+                Word(needed.to.with_ports(needed.ports))
             );
             failed(kind, &node, reason, format!("{title}: no rule allows {needed}"), hint)
         }

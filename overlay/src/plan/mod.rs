@@ -16,6 +16,7 @@ use std::{
 };
 
 use model::problem::Problem;
+use netd_util::shell::Word;
 
 use crate::{
     handover::Handover,
@@ -45,12 +46,15 @@ impl Conflict {
         if link.is_empty() {
             return Problem::new(
                 format!("[{ns}] a namespace exists there that is not netd's (its lo has no alias {wanted_as})"),
-                format!("give it another name, or remove it with `umount {ns} && rm {ns}`"),
+                format!(
+                    "give it another name, or remove it with `umount {ns} && rm {ns}`",
+                    ns = Word(&ns)
+                ),
             );
         }
         Problem::new(
             format!("[{ns}] a device {link} exists that is not netd's (no alias {wanted_as})"),
-            format!("rename it, or remove it with `ip link del {link}`"),
+            format!("rename it, or remove it with `ip link del {}`", Word(&link)),
         )
     }
 }

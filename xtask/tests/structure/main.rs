@@ -1,7 +1,8 @@
 //! Checks the structure of every package: no circle of modules, no unused dependency and none on a higher layer,
-//! nothing compiled twice, no lint switched off by accident.
+//! nothing compiled twice, no lint switched off by accident, no unquoted text in a hint.
 #![cfg(test)]
 
+mod hints;
 mod layers;
 mod lint_guards;
 mod module_circles;

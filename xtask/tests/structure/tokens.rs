@@ -1,4 +1,4 @@
-//! Reads a crate into modules of tokens, without comments, strings and characters.
+//! Reads a crate into modules of tokens, without comments, characters and raw strings.
 
 use std::path::{Path, PathBuf};
 
@@ -71,7 +71,7 @@ fn split(mut rest: &[&str], path: Vec<String>, file: &Path, folder: &Path, tests
 }
 
 /// Counts the tokens of the first item, statement, field or arm.
-fn item_length(tokens: &[&str]) -> usize {
+pub(crate) fn item_length(tokens: &[&str]) -> usize {
     let (mut depth, mut ends_at_comma) = (0, true);
     for (i, token) in tokens.iter().enumerate() {
         match (*token, depth) {
@@ -99,6 +99,9 @@ fn lex(mut text: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     while let Some(first) = text.chars().next() {
         if let Some(rest) = skip_comment_or_literal(text).or(text.strip_prefix(char::is_whitespace)) {
+            if first == '"' {
+                tokens.push(&text[..text.len() - rest.len()]);
+            }
             text = rest;
             continue;
         }

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Context;
 use model::{NodeId, api::CallerRole};
-use netd_util::clock::unix_nanos;
+use netd_util::{clock::unix_nanos, shell::Word};
 use nix::unistd::Group;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -24,7 +24,7 @@ use crate::{api::Api, listen};
 pub(crate) fn parse_group(text: &str) -> Result<u32, String> {
     text.parse().or_else(|_| match Group::from_name(text) {
         Ok(Some(group)) => Ok(group.gid.as_raw()),
-        Ok(None) => Err(format!("there is no such group; try: groupadd --system {text}")),
+        Ok(None) => Err(format!("there is no such group; try: groupadd --system {}", Word(text))),
         Err(e) => Err(format!("cannot look up the group: {e}; try: its gid")),
     })
 }

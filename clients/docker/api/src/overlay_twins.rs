@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use model::api::{DockerNetwork, NetworkInfo};
 use netd_swarm::{Error, Filters, Result, network};
+use netd_util::shell::Word;
 use serde_json::{Map, Value, json};
 use tokio::{sync::Mutex, time::timeout};
 
@@ -122,7 +123,9 @@ pub(crate) async fn allow_fixed_addresses(dockerd: &Dockerd, info: &NetworkInfo)
     if let Some(user) = users[0]["Names"][0].as_str().map(|user| user.trim_start_matches('/')) {
         return Err(Error::invalid(format!(
             "fixed addresses on {name} need this node's containers to leave it once, since they joined under netd 0.2; \
-             try: docker network disconnect {name} {user}"
+             try: docker network disconnect {name} {user}",
+            name = Word(&name),
+            user = Word(&user)
         )));
     }
 

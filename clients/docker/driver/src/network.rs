@@ -14,6 +14,7 @@ use model::{
     },
     row::Aliases,
 };
+use netd_util::shell::Word;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -200,7 +201,7 @@ async fn check_access(driver: &Driver, service: &Name) -> Result<(), ApiError> {
     let access: NodeAccess = with_retries(|| driver.netd.get(&path)).await?;
     if access.confined {
         return Err(confined(
-            &me.hostname,
+            &Word(&me.hostname).to_string(),
             &format!("add a backend to the service {service}"),
         ));
     }

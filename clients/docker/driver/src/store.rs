@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::Context;
 use model::{ApiError, Code, Name, api::Reservation, row::Aliases};
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, shell::Word};
 use serde::{Deserialize, Serialize};
 
 /// The prefix of the ids that the driver's endpoints have in netd.
@@ -107,7 +107,7 @@ impl Store {
             Err(e) if e.kind() == io::ErrorKind::NotFound => State::default(),
             read => read
                 .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
-                .with_context(|| format!("cannot read {0}; try: rm {0}", file.display()))?,
+                .with_context(|| format!("cannot read {file}; try: rm {file}", file = Word(file.display())))?,
         };
         Ok(Store {
             file,
@@ -134,7 +134,7 @@ impl Store {
             ApiError::new(
                 Code::Internal,
                 format!("cannot write {file}: {e}"),
-                format!("df {file}"),
+                format!("df {}", Word(&file)),
             )
         })
     }

@@ -15,6 +15,7 @@ use model::{
     },
     intent::Availability,
 };
+use netd_util::shell::Word;
 
 use crate::{
     CommandResult,
@@ -126,7 +127,7 @@ fn parse_labels(words: &[String]) -> Result<BTreeMap<String, Option<String>>, Ap
             return Err(ApiError::new(
                 Code::Invalid,
                 format!("the label {name} is named twice"),
-                format!("netctl node label NODE {text}"),
+                format!("netctl node label NODE {}", Word(&text)),
             ));
         }
     }
@@ -224,10 +225,11 @@ fn node_path(node: &str) -> Result<String, ApiError> {
 fn with_recovery_hint(mut error: ApiError, node: &str, paused: &[String]) -> ApiError {
     error.message.push_str(&format!(
         "\n{node} takes no new tasks until you run: netctl node activate {}",
-        paused.join(" ")
+        quote_words(&paused)
     ));
     error.hint.push_str(&format!(
-        "\nif its services may stop, or start elsewhere without their data: netctl node drain {node}"
+        "\nif its services may stop, or start elsewhere without their data: netctl node drain {}",
+        Word(node)
     ));
     error
 }
@@ -323,7 +325,7 @@ async fn wait_until_drained(
                         hints.push(format!("start or unlock netd on {node}, or shut that host down"));
                     }
                     pending.push(line);
-                    hints.push(format!("netctl node ps {node}"));
+                    hints.push(format!("netctl node ps {}", Word(&node)));
                 }
                 Ok(_) => {}
                 Err(e) if e.retryable => read_error = Some(e.message),

@@ -12,6 +12,7 @@ use model::api::{
     Discover, Discovered,
 };
 use model::intent::Availability;
+use netd_util::shell::Word;
 
 use crate::{
     CommandResult,
@@ -370,7 +371,8 @@ async fn init_cluster(cx: &Context, body: &ClusterInit, timeout: Duration) -> Co
     } else {
         sentence.push_str(&format!(
             "\nto add a node, run on it:\n  netctl cluster join {} {}",
-            answer.worker_token, answer.addr
+            Word(&answer.worker_token),
+            Word(&answer.addr)
         ));
     }
     if let Some(key) = &answer.unlock_key {

@@ -2,6 +2,8 @@
 //!
 //! It is no error, because `acme-dns-image` may name a lego with further providers.
 
+use netd_util::shell::Word;
+
 /// The image that [`CODES`] describes.
 const IMAGE: &str = "goacme/lego:v4.35.2";
 /// The values that its `--dns` accepts, with their aliases.
@@ -37,7 +39,7 @@ pub(super) fn find_warning(value: &str) -> Option<String> {
         .map(|code| (strsim::damerau_levenshtein(code, &typed), code));
     let hint = match distances.min()? {
         (0, _) => return None,
-        (1..=MAX_TYPING_ERRORS, code) => format!("netctl cluster update acme-dns-provider={code}"),
+        (1..=MAX_TYPING_ERRORS, code) => format!("netctl cluster update acme-dns-provider={}", Word(&code)),
         _ => format!("docker run --rm {IMAGE} dnshelp"),
     };
     Some(model::hint::inline(

@@ -19,6 +19,7 @@ use model::{
     intent::Role,
     text,
 };
+use netd_util::shell::Word;
 use tokio::time::sleep;
 
 use crate::{
@@ -109,7 +110,8 @@ pub(crate) async fn token(cx: &Context, args: Token) -> CommandResult {
     };
     let sentence = format!(
         "{notice}to add a {word}, run on it:\n  netctl cluster join {} {}",
-        answer.token, answer.addr
+        Word(&answer.token),
+        Word(&answer.addr)
     );
     cx.out.print_result(&sentence, &answer.token, &answer)
 }

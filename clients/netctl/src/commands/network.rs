@@ -12,6 +12,7 @@ use model::{
     api::{AddSubnets, ChangeAnswer, NetworkView, PolicyModes},
     spec::{Ipam, PolicyMode},
 };
+use netd_util::shell::Word;
 
 use super::service::Pair;
 use crate::{
@@ -221,7 +222,11 @@ fn build_spec(args: &Create) -> Result<NetworkSpec, ApiError> {
         ApiError::new(
             Code::Invalid,
             format!("{flag} {given} has host bits set"),
-            format!("netctl network create {} {flag} {meant}", args.name),
+            format!(
+                "netctl network create {} {flag} {meant}",
+                args.name,
+                meant = Word(&meant)
+            ),
         )
     };
     if let Some(subnet) = args.subnet.iter().find(|subnet| subnet.trunc() != **subnet) {

@@ -7,6 +7,7 @@ use std::{cmp::Reverse, collections::BTreeMap, io, process::Stdio};
 
 use model::{ApiError, Code};
 use netd_images::{Archive, spool_file};
+use netd_util::shell::Word;
 use tokio::process::Command;
 
 /// Why an export has failed.
@@ -91,7 +92,11 @@ fn describe_failure(name: &str, platforms: &[String], error: &SaveError) -> ApiE
         (SaveError::TemporaryFile(_), _) => (String::new(), "it needs room in /var/tmp, or in $TMPDIR".to_owned()),
         (SaveError::Refused(_) | SaveError::Unreadable(_), Some(platform)) => (
             format!(" for {}", platforms.join(" or ")),
-            format!("docker pull --platform {platform} {name}\nor build it with --platform {platform}"),
+            format!(
+                "docker pull --platform {platform} {name}\nor build it with --platform {platform}",
+                platform = Word(&platform),
+                name = Word(name)
+            ),
         ),
         _ => (String::new(), "docker image ls".to_owned()),
     };

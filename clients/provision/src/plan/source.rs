@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use netd_util::shell::Word;
+
 use crate::{
     host::Host,
     package::{ARCHITECTURES, Format, Package},
@@ -74,7 +76,10 @@ pub(super) fn choose(
 
     let (formats, prefix) = formats_and_prefix(host, release)?;
     let preferred_format = formats.iter().min().ok_or(NO_TAR)?;
-    let hint = format!("hint: use --package {}", preferred_format.file_name(release, arch));
+    let hint = format!(
+        "hint: use --package {}",
+        Word(preferred_format.file_name(release, arch))
+    );
 
     // Prefer a package of the right release, and among those the best format.
     let best_package = packages

@@ -18,6 +18,7 @@ use model::{
     intent::Role,
 };
 use netd_doctor::{Check, safety::SAFE_MANAGERS};
+use netd_util::shell::Word;
 use serde::Serialize;
 
 use super::options::{DATA_PATH_PORT_KEY, EMAIL_KEY, Request, SetupOptions};
@@ -162,7 +163,9 @@ fn plan_existing_settings(cluster: &Cluster, request: &Request<'_>, plan: &mut S
                 // A certificate has many lines.
                 let value = if wanted.contains('\n') { "FILE" } else { &wanted };
                 plan.notes.push(format!(
-                    "the cluster exists and keeps its {key}; to change that: netctl cluster update {key}={value}"
+                    "the cluster exists and keeps its {key}; to change that: netctl cluster update {key}={value}",
+                    key = Word(&key),
+                    value = Word(&value)
                 ));
             }
         }

@@ -10,6 +10,7 @@ use model::{
     problem::Problem,
     spec::{Mount, MountKind, RunSpec},
 };
+use netd_util::shell::Word;
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::engine::{Engine, RETRY_DELAY};
@@ -85,7 +86,7 @@ impl Engine {
                         bound_inode = None;
                         let problem = Problem::new(
                             format!("cannot mount {} in {name}: {e}", socket.display()),
-                            format!("docker stop {name}"),
+                            format!("docker stop {}", Word(name)),
                         );
                         self.set_problem(name, Some(problem));
                     }

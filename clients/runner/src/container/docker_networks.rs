@@ -6,6 +6,7 @@
 
 use ipnet::IpNet;
 use model::api::{Assignment, DockerNetwork, NetworkInfo};
+use netd_util::shell::Word;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -73,7 +74,7 @@ impl Engine {
                 None => {
                     return Err(refusal(format!(
                         "Docker has another of that name; try: docker network rm {}",
-                        network.name()
+                        Word(network.name())
                     )));
                 }
             }
@@ -85,7 +86,8 @@ impl Engine {
                 Some(local) if local["ConfigOnly"] == true => Some(local),
                 _ => {
                     return Err(refusal(format!(
-                        "configuration network {name:?} does not exist; try: docker network create --config-only --subnet CIDR {name}"
+                        "configuration network {name:?} does not exist; try: docker network create --config-only --subnet CIDR {}",
+                        Word(name)
                     )));
                 }
             },

@@ -16,7 +16,7 @@ use model::{
     api::{Assignment, Done, VolumeAction, VolumeFacts, archive_frame},
     spec::MountKind,
 };
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, shell::Word};
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufRead, AsyncWrite, AsyncWriteExt, BufReader},
@@ -161,7 +161,7 @@ impl Volume {
         Err(ApiError::new(
             Code::Conflict,
             message,
-            format!("on that node: docker {verb} {}", user.name),
+            format!("on that node: docker {verb} {}", Word(&user.name)),
         ))
     }
 
@@ -335,7 +335,7 @@ impl Volume {
                 message,
                 format!(
                     "if you need neither the container nor these files, on that node: docker rm {}",
-                    user.name
+                    Word(&user.name)
                 )
             ));
         }

@@ -27,6 +27,7 @@ use model::{
     api::PortGuard,
     problem::{Cause, Problem},
 };
+use netd_util::shell::Word;
 use nix::errno::Errno;
 
 use super::{FirewallError, nft::read::BaseChain};
@@ -208,11 +209,16 @@ pub struct Obstacle {
 
 impl Obstacle {
     fn of_nft(chain: &BaseChain, blocked: &[AllowedTraffic], cause: NetlinkError) -> Self {
-        let location = format!("{} {} {}", chain.family_name(), chain.table, chain.name);
+        // nft joins its arguments and parses them again, so an odd name needs its quotes too.
+        let [table, name] = [&chain.table, &chain.name].map(|name| match Word(name).to_string() {
+            plain if plain == *name => plain,
+            _ => Word(format!("\"{}\"", name.replace('"', "?"))).to_string(),
+        });
+        let arguments = format!("{} {table} {name}", chain.family_name());
         let commands = blocked.iter().map(|traffic| match traffic {
-            AllowedTraffic::From(prefix) => format!("nft insert rule {location} iifname '\"{prefix}*\"' accept"),
-            AllowedTraffic::To(prefix) => format!("nft insert rule {location} oifname '\"{prefix}*\"' accept"),
-            AllowedTraffic::Tunnel(port) => format!("nft insert rule {location} udp dport {port} accept"),
+            AllowedTraffic::From(prefix) => format!("nft insert rule {arguments} iifname '\"{prefix}*\"' accept"),
+            AllowedTraffic::To(prefix) => format!("nft insert rule {arguments} oifname '\"{prefix}*\"' accept"),
+            AllowedTraffic::Tunnel(port) => format!("nft insert rule {arguments} udp dport {port} accept"),
         });
         let mut remedy = commands.collect::<Vec<_>>().join("; ");
         if chain.table == firewalld::TABLE {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use netd_util::shell::Word;
 use released_model::{
     NodeId,
     api::{EncryptionView, IntentTransfers, KernelWrites, NamesStatus, NetworkView, NodeHealth, NodeView},
@@ -78,7 +79,10 @@ impl Status {
         for node in &self.nodes {
             if node.health == NodeHealth::Down {
                 let name = &node.hostname;
-                let down = Problem::new(format!("{name} is down"), format!("netctl node inspect {name}"));
+                let down = Problem::new(
+                    format!("{name} is down"),
+                    format!("netctl node inspect {}", Word(&name)),
+                );
                 problems.push(
                     down.caused_by(Cause::NodeUnavailable { node: node.id })
                         .on_node(node.id),

@@ -17,6 +17,7 @@ use kernel::{
 };
 use model::{ApiError, Code, PortRange, PortSpec, Proto, PublishAddress, problem::Explain};
 use netd_rpc::message::NodeAnswer;
+use netd_util::shell::Word;
 use overlay::names;
 
 use crate::host;
@@ -73,7 +74,10 @@ pub fn check_ports_free(ports: &RequiredPorts) -> Result<(), ApiError> {
         && let Some(holder) = vxlan_holder(port, &ports.sandboxes)?
     {
         let alternative = alternative_port(port);
-        let update_hint = format!("in a cluster that there is: netctl cluster update data-path-port={alternative}");
+        let update_hint = format!(
+            "in a cluster that there is: netctl cluster update data-path-port={}",
+            Word(&alternative)
+        );
         conflicts.push(Conflict {
             message: format!("the data path's port {port}/udp is held by {holder}"),
             hint: format!("--data-path-port {alternative}\n{update_hint}"),

@@ -18,6 +18,7 @@ use cluster::{
 use model::{NodeId, problem::Cause};
 use netd_problems::record_result;
 use netd_sync::watch;
+use netd_util::shell::Word;
 pub(crate) use own_host::daemon_pulse;
 use tokio::{
     task::JoinSet,
@@ -138,7 +139,7 @@ fn log_verdict(agent: &Agent, node: NodeId) {
 
     let span = tracing::debug_span!(target: DECISIONS, "verdict", %node).entered();
     if !findings.is_empty() {
-        tracing::warn!(%node, ?findings, "a verdict against a node; try: netctl node inspect {node}");
+        tracing::warn!(%node, ?findings, "a verdict against a node; try: netctl node inspect {}", Word(node));
     }
     if !span.is_disabled() {
         let verdict = agent.gossip.verdict(node);

@@ -13,6 +13,7 @@ use model::{
 };
 use netd_lifecycle::ClusterMember;
 use netd_peer::Caller;
+use netd_util::shell::Word;
 use serde::Serialize;
 use tokio::time::timeout;
 
@@ -109,12 +110,17 @@ fn refusal(intent: &Intent, node: Option<NodeId>, needs: CallerRole, cap: Caller
 
     let mut hint = format!(
         "the same command on {}\non a manager: netctl node update {name} --access {needs}",
-        managers.join(" or ")
+        managers.join(" or "),
+        name = Word(&name),
+        needs = Word(&needs)
     );
     let setting = if node.is_some_and(|id| intent.fields.node(id).access.is_some()) {
         "its access"
     } else {
-        hint.push_str(&format!("\non a manager: netctl cluster update worker-access={needs}"));
+        hint.push_str(&format!(
+            "\non a manager: netctl cluster update worker-access={}",
+            Word(&needs)
+        ));
         KEY
     };
 

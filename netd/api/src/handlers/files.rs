@@ -23,6 +23,7 @@ use model::{
 };
 use netd_manager::{Changed, Condition};
 use netd_peer::Caller;
+use netd_util::shell::Word;
 
 use crate::{
     ApiState,
@@ -102,7 +103,7 @@ fn refuse_removing_setting_secret(intent: &Intent, command: &Command) -> Result<
             cluster::settings::named_secrets(&intent.fields.cluster).find(|(_, secret)| secret == name)
     {
         let message = format!("the secret {name} is in use by the setting {key}");
-        let hint = format!("netctl cluster update {key}=");
+        let hint = format!("netctl cluster update {}=", Word(&key));
         return Err(ApiError::new(model::Code::Conflict, message, hint)
             .because("in_use")
             .about("secret", name));

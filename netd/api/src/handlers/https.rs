@@ -22,7 +22,7 @@ use netd_https::{
 use netd_leader::https::{controller, orders, stored::Stored};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Condition, Manager};
-use netd_util::clock::unix_secs;
+use netd_util::{clock::unix_secs, shell::Word};
 
 use super::leader_state::LeaderState;
 use crate::{
@@ -187,7 +187,7 @@ pub(super) async fn admit_rollback(
             return Err(ApiError::new(
                 Code::Conflict,
                 format!("https://{key} would get its passwords from the secret {secret}, which has been removed"),
-                format!("netctl secret create {secret} FILE"),
+                format!("netctl secret create {} FILE", Word(&secret)),
             ));
         }
     }

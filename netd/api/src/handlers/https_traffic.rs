@@ -10,7 +10,7 @@ use netd_leader::https::traffic::proxy_nodes;
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeCall};
 use netd_rpc::task_reports::LogFrom;
-use netd_util::clock::unix_ms;
+use netd_util::{clock::unix_ms, shell::Word};
 
 use crate::{
     ApiState,
@@ -111,7 +111,8 @@ pub(crate) async fn local_log(
         .filter(|node| *node != member.me && intent.is_confined(*node))
     {
         let hostname = intent.nodes.get(&reader).map_or("", |node| &node.hostname);
-        return Err(model::api::worker_access::confined(hostname, "read the access log of HTTPS").into());
+        let hostname = Word(hostname).to_string();
+        return Err(model::api::worker_access::confined(&hostname, "read the access log of HTTPS").into());
     }
 
     let traffic = LocalTraffic::of(&daemon, &member);

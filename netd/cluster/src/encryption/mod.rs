@@ -22,6 +22,7 @@ use model::{
     problem::{Cause, Problem},
     reasons::v0_5,
 };
+use netd_util::shell::Word;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{ports::SHARED_PORT_RELEASE, requirement::no_wireguard_error};
@@ -101,7 +102,8 @@ fn reason_to_wait(
 
     let Some(report) = report else {
         return Some(format!(
-            "{name} does not report to the leader; hint: start it, or if it is gone for good: netctl node rm {name}"
+            "{name} does not report to the leader; hint: start it, or if it is gone for good: netctl node rm {name}",
+            name = Word(&name)
         ));
     };
     if report.phase != phase || report.port != port {
@@ -129,7 +131,10 @@ fn reason_to_wait(
     };
     if fields.wireguard != Some(offered) {
         return Some(if is_key_taken(intent, id, &offered) {
-            format!("{name} has the key of another node; try: netctl node rekey {name}")
+            format!(
+                "{name} has the key of another node; try: netctl node rekey {name}",
+                name = Word(&name)
+            )
         } else {
             format!("the key of {name} is not in the log yet")
         });

@@ -8,6 +8,7 @@ use model::{
     encryption::{DEFAULT_PORT, EncryptionPhase},
     fields::Fields,
 };
+use netd_util::shell::Word;
 
 /// The first release whose nodes do not treat WireGuard's packets on that port as VXLAN.
 pub(crate) const SHARED_PORT_RELEASE: Release = Release(0, 7);
@@ -36,7 +37,11 @@ pub fn check_ports(fields: &Fields, data_path_port: u16) -> Result<(), ApiError>
         "encryption-port and data-path-port are both {data_path_port}, and {reason}; \
          first open {spare}/udp between all nodes, and make sure that netd runs on each"
     );
-    let hint = format!("netctl cluster update encryption={value} encryption-port={spare}");
+    let hint = format!(
+        "netctl cluster update encryption={} encryption-port={}",
+        Word(&value),
+        Word(&spare)
+    );
     Err(ApiError::new(Code::Invalid, message, hint))
 }
 

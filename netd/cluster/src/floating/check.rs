@@ -9,6 +9,7 @@ use model::{
     fields::{ClusterFields, ObjectPatch, Patch},
     floating::{AddressMover, AddressSpec, MoveProgress},
 };
+use netd_util::shell::Word;
 
 use super::moved;
 use crate::{
@@ -109,7 +110,7 @@ pub fn remove_command(intent: &Intent, address: IpAddr) -> Result<Command, ApiEr
         let error = ApiError::new(
             Code::Conflict,
             format!("service {name} publishes a port on {address} only"),
-            format!("netctl service unpublish {name} {}", port.key()),
+            format!("netctl service unpublish {name} {}", Word(port.key())),
         );
         return Err(error.because("in_use").about("address", address));
     }

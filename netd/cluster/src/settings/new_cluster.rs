@@ -12,6 +12,7 @@ use model::{
     format::{CURRENT, PREVIOUS, UNNAMED},
     spec::VolumePolicy,
 };
+use netd_util::shell::Word;
 
 use super::{SettingsChange, named_secrets};
 use crate::encryption::{self, SHARED_PORT_RELEASE};
@@ -139,7 +140,10 @@ fn check_no_secret_is_named(fields: &ClusterFields) -> Result<(), ApiError> {
         return Ok(());
     };
     let message = format!("{key} names a secret, and a new cluster has none yet");
-    let hint = format!("create the cluster and the secret first, and then: netctl cluster update {key}=SECRET");
+    let hint = format!(
+        "create the cluster and the secret first, and then: netctl cluster update {}=SECRET",
+        Word(&key)
+    );
     Err(ApiError::new(Code::Invalid, message, hint))
 }
 

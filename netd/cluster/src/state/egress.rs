@@ -8,6 +8,7 @@ use model::{
     Intent, Name, ServiceSpec,
     egress::{self, UnfitGateway},
 };
+use netd_util::shell::Word;
 
 use super::{Cause, CommandRefusal, listed};
 use crate::view::{egress::users, is_routable_unicast, overlay_containing};
@@ -141,7 +142,7 @@ fn check_gateway(intent: &Intent, name: &Name, spec: &ServiceSpec, gateway: &Nam
         UnfitGateway::NoSharedNetwork => {
             let network = find(gateway).and_then(|found| found.networks.first());
             let network = network.map_or("NETWORK", Name::as_str);
-            format!("netctl service update {name} --network-add {network}")
+            format!("netctl service update {name} --network-add {}", Word(&network))
         }
         UnfitGateway::Circle(_) => "give the last gateway an address as its --egress, or none".to_owned(),
     };

@@ -5,6 +5,7 @@
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{Name, NetworkSpec, NodeId, ServiceSpec, Vni, intent::Network, ledger::Ledger, spec::Ipam};
+use netd_util::shell::Word;
 
 use super::{Applied, Cause, CommandRefusal, NetPools, State, listed};
 use crate::{
@@ -32,7 +33,7 @@ impl State {
             return Err(CommandRefusal::conflict(
                 Cause::new("exists", "network", name),
                 format!("the network {name} exists already"),
-                format!("netctl network inspect {name}"),
+                format!("netctl network inspect {}", Word(name)),
             ));
         }
 
@@ -260,7 +261,7 @@ impl State {
         if !users.is_empty() {
             // Never suggest removing the HTTPS proxy: it leaves by itself, and its removal would interrupt every site.
             let hint = match users.iter().find(|user| *user != model::https::PROXY) {
-                Some(user) => format!("netctl service rm {user}"),
+                Some(user) => format!("netctl service rm {}", Word(&user)),
                 None => "repeat this when the proxy has left it\nnetctl service ps netd-proxy".to_owned(),
             };
             return Err(CommandRefusal::conflict(
@@ -287,7 +288,7 @@ impl State {
             let known = self.intent.networks.keys().map(Name::to_string).collect();
             CommandRefusal::not_found(
                 format!("there is no network {name}; networks: {}", listed(known)),
-                format!("netctl network create {name}"),
+                format!("netctl network create {}", Word(name)),
             )
         })
     }
@@ -348,7 +349,7 @@ impl State {
             return Err(CommandRefusal::conflict(
                 Cause::new("exhausted", "network", &name),
                 format!("the network {name} has no free address block: all {total} are assigned or quarantined"),
-                format!("netctl network update {name} --subnet-add 10.78.0.0/24"),
+                format!("netctl network update {} --subnet-add 10.78.0.0/24", Word(&name)),
             ));
         };
 

@@ -3,6 +3,7 @@
 //! Placement depends on both, so each change also places the affected services again.
 
 use model::{NodeId, intent::Machine, spec::Lb};
+use netd_util::shell::Word;
 
 use super::{Applied, CommandRefusal, NodeUpdate, State};
 
@@ -90,7 +91,7 @@ fn check_label(key: &str, value: Option<&str>) -> Result<(), CommandRefusal> {
     if value.is_some_and(|value| value.len() > MAX_LABEL_BYTES || value.chars().any(char::is_control)) {
         return Err(CommandRefusal::invalid(
             format!("the value of the label {key} is longer than {MAX_LABEL_BYTES} bytes or has control characters"),
-            format!("netctl node label NODE {key}=a"),
+            format!("netctl node label NODE {}=a", Word(key)),
         ));
     }
 
@@ -100,7 +101,7 @@ fn check_label(key: &str, value: Option<&str>) -> Result<(), CommandRefusal> {
                 "the label {key} is the weight of a node's tasks in balancing, a number from 0 to {}",
                 Lb::MAX_WEIGHT
             ),
-            format!("netctl node label NODE {key}=2"),
+            format!("netctl node label NODE {}=2", Word(key)),
         ));
     }
     Ok(())

@@ -6,6 +6,7 @@
 use std::ops::RangeInclusive;
 
 use model::{Name, PortRange, PublishMode, ServiceSpec};
+use netd_util::shell::Word;
 
 use super::{Cause, CommandRefusal, State};
 use crate::port_set::PortSet;
@@ -104,7 +105,7 @@ impl State {
             format!(
                 "{}\nnetctl service unpublish {other} {}",
                 overlap_hint(&wanted, &published),
-                shared.key()
+                Word(shared.key())
             ),
         ))
     }

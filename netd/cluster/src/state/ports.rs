@@ -12,6 +12,7 @@ use model::{
     reasons::v0_4,
     spec::{EndpointMode, Order, PortList},
 };
+use netd_util::shell::Word;
 
 use super::{Applied, Cause, CommandRefusal, State, listed};
 use crate::ipam::QUARANTINE_MS;
@@ -43,7 +44,7 @@ impl State {
             return Err(CommandRefusal::conflict(
                 Cause::new("port_held", "port", port.key()),
                 format!("{name} publishes {} already", existing.spec),
-                format!("netctl service unpublish {name} {}", existing.spec),
+                format!("netctl service unpublish {name} {}", Word(&existing.spec)),
             ));
         }
 
@@ -210,7 +211,8 @@ impl State {
             format!("the port {} is published by the service {other}{also}", port.key()),
             format!(
                 "{}\nnetctl service unpublish {other} {held}",
-                v0_4::encode_substitution(&instead, &port)
+                v0_4::encode_substitution(&instead, &port),
+                held = Word(&held)
             ),
         ))
     }

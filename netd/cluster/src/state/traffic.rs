@@ -7,6 +7,7 @@ use model::{
     Name, ServiceSpec,
     spec::{EndpointMode, Locality, Timeouts, Traffic},
 };
+use netd_util::shell::Word;
 
 use super::CommandRefusal;
 
@@ -24,7 +25,7 @@ pub(super) fn check(name: &Name, traffic: &Traffic) -> Result<(), CommandRefusal
         if net.trunc() != *net {
             return Err(CommandRefusal::invalid(
                 format!("the allowed source {net} has host bits set"),
-                format!("netctl service update {name} --allow-from {}", net.trunc()),
+                format!("netctl service update {name} --allow-from {}", Word(net.trunc())),
             ));
         }
         if matches!(net, IpNet::V6(v6) if v6.addr().to_ipv4_mapped().is_some()) {

@@ -8,6 +8,7 @@ use model::{
     Name, NodeId,
     register::{CopyState, Users},
 };
+use netd_util::shell::Word;
 
 use super::{Cause, CommandRefusal, State, listed, volumes::assign};
 use crate::volumes::{self, Group, Use};
@@ -167,7 +168,7 @@ impl State {
                     "tasks use a volume {volume} on each of {}, so it is unclear which are to go to {hostname}",
                     listed(used.iter().map(|copy| copy.hostname.clone()).collect())
                 ),
-                format!("netctl volume move {volume} {hostname} --from NODE"),
+                format!("netctl volume move {} {} --from NODE", Word(volume), Word(&hostname)),
             )),
         }
     }

@@ -12,6 +12,7 @@ use model::{
     register::{CopyState, VolumeMove},
     spec::Mode,
 };
+use netd_util::shell::Word;
 
 use super::{Cause, CommandRefusal, State, volumes::assign};
 use crate::{
@@ -37,7 +38,10 @@ impl State {
             Some(move_name) => Err(CommandRefusal::conflict(
                 Cause::new("wrong_state", "volume", volume),
                 format!("the volume {volume} is being moved"),
-                format!("wait for that, or end it: netctl volume move {move_name} --cancel"),
+                format!(
+                    "wait for that, or end it: netctl volume move {} --cancel",
+                    Word(&move_name)
+                ),
             )),
             None => Ok(()),
         }
@@ -142,7 +146,7 @@ impl State {
         } else if spec.runner.is_some() {
             (
                 "has another runner than netd-run",
-                format!("copy the files yourself, then: netctl volume use {volume} NODE"),
+                format!("copy the files yourself, then: netctl volume use {} NODE", Word(volume)),
             )
         } else if spec.job.is_some() && self.intent.slots(name, from).is_some() {
             (

@@ -14,6 +14,7 @@ use model::{
     register::{CopyState, Register, Users, VolumeCopy, VolumeRecord},
     replica_files::DirectoryWriter,
 };
+use netd_util::shell::Word;
 
 use super::{Applied, Cause, CommandRefusal, State};
 use crate::volumes::{self, Group, MAX_SLOTS, Use, VolumeChange};
@@ -142,7 +143,7 @@ impl State {
         Err(CommandRefusal::conflict(
             Cause::new("wrong_state", "service", name),
             format!("{name} could not run on {host}, so nothing was changed ({why})"),
-            format!("netctl node inspect {host}\nnetctl service inspect {name}"),
+            format!("netctl node inspect {}\nnetctl service inspect {name}", Word(&host)),
         ))
     }
 

@@ -8,7 +8,7 @@ use model::{
     reasons::v0_4::SEEN_BY_LEADER,
     verdict::{Condition, Fault, Verdict},
 };
-use netd_util::text::list_at_most;
+use netd_util::{shell::Word, text::list_at_most};
 
 use crate::{
     outage,
@@ -83,7 +83,7 @@ fn describe_fault(verdict: &Verdict, name: &str) -> Option<Problem> {
 }
 
 fn with_inspection(message: String, name: &str) -> Problem {
-    Problem::new(message, format!("netctl node inspect {name}")).caused_by(Cause::Probes)
+    Problem::new(message, format!("netctl node inspect {}", Word(name))).caused_by(Cause::Probes)
 }
 
 fn describe_condition(condition: Condition, name: &str) -> Problem {

@@ -10,6 +10,7 @@ use model::{
     intent::Service,
     spec::Egress,
 };
+use netd_util::shell::Word;
 
 use super::{
     egress::{address_obstacle, gateway_endpoint, gateway_obstacle, holder, proven_node_addresses, shared_network},
@@ -79,7 +80,7 @@ fn describe_address(intent: &Intent, facts: &Facts, name: &Name, egress: &Egress
         Some(address) => address_obstacle(intent, facts, name, address),
         None => Some((
             format!("its --egress {egress} has no {family} address"),
-            format!("netctl service update {name} --egress {egress},ADDRESS"),
+            format!("netctl service update {name} --egress {},ADDRESS", Word(egress)),
         )),
     };
 

@@ -16,7 +16,7 @@ use model::problem::Cause;
 use netd_config::Config;
 use netd_problems::record_result;
 use netd_sync::watch;
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, shell::Word};
 use tokio::time::sleep;
 
 use super::{
@@ -163,7 +163,7 @@ impl Recorder {
     }
 
     fn report<T>(&self, result: &io::Result<T>) {
-        let hint = format!("df -h {}", self.run_dir.display());
+        let hint = format!("df -h {}", Word(self.run_dir.display()));
         record_result(
             Cause::Dns,
             "prepare netd-run to resolve names while netd is down",

@@ -4,6 +4,7 @@ use std::{error::Error, fs, os::unix::fs::PermissionsExt, path::PathBuf};
 
 use kernel::sysctl;
 use model::api::{DoctorVerdict, Finding};
+use netd_util::shell::Word;
 
 /// A change to the host that resolves a finding.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +52,7 @@ impl Remedy {
             Remedy::RaiseSysctls(limits) => limits.iter().fold("sysctl -w".to_owned(), |line, (key, value)| {
                 format!("{line} {}={value}", key.replace('/', "."))
             }),
-            Remedy::RestrictDirectory(dir) => format!("sudo chmod 700 {}", dir.display()),
+            Remedy::RestrictDirectory(dir) => format!("sudo chmod 700 {}", Word(dir.display())),
         }
     }
 

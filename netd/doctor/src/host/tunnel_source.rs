@@ -7,6 +7,7 @@ use std::net::IpAddr;
 
 use kernel::{bpf::probe::can_set_tunnel_source, rtnl::Rtnl};
 use model::api::Finding;
+use netd_util::shell::Word;
 
 use crate::check::Check;
 
@@ -27,15 +28,13 @@ fn compare_routes(local: IpAddr, peers: &[IpAddr]) -> Option<Finding> {
         let route = rtnl.route_to(*peer).ok()?;
         let source = route.source.filter(|source| *source != local)?;
 
-        let via = route.via.map(|via| format!(" via {via}")).unwrap_or_default();
+        let flags = route.via.map(|via| format!(" via {via}")).unwrap_or_default();
         Some(Check::ADDRESS.failed(
             format!(
                 "this kernel sends tunnel packets to {peer} from the route's source {source}, not from the data-path address {local}, so that node drops them"
             ),
             format!(
-                "ip route replace {peer}{via} dev {} src {local}\nor set datapath.mode = \"ipvs\", or use Linux 6.0",
-                route.link.name
-            ),
+                "ip route replace {peer}{flags} dev {} src {local}\nor set datapath.mode = \"ipvs\", or use Linux 6.0", Word(&route.link.name)),
         ))
     })
 }

@@ -9,7 +9,7 @@ use model::{
     NodeId,
     api::{DoctorVerdict, Finding},
 };
-use netd_util::text::list_at_most;
+use netd_util::{shell::Word, text::list_at_most};
 
 use super::{
     Links,
@@ -184,7 +184,8 @@ fn mtu_fix(node: &Member, needed: u16, passes: u16) -> String {
         Ok(host) if host.device_mtu < needed.into() => {
             format!(
                 "ip link set {} mtu {needed}\nif its network cannot carry that, {lower}",
-                host.device
+                Word(&host.device),
+                needed = Word(&needed)
             )
         }
         _ => format!("raise the MTU of the network between these nodes to {needed}, or {lower}"),

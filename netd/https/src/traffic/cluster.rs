@@ -127,7 +127,7 @@ fn upstream_hint(service: &Name, spec: &ServiceSpec, key: &RouteKey, value: &str
         return format!("give {service} the label {LABEL}.upstream.{key}={value}");
     }
     let url = Word(format!("https://{key}"));
-    format!("netctl service publish {service} {url} --upstream {value}")
+    format!("netctl service publish {service} {url} --upstream {}", Word(value))
 }
 
 /// Quotes Caddy's error, which can hold bytes that a task has sent.

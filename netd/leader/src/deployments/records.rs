@@ -19,6 +19,7 @@ use model::{
     pushed_image,
 };
 use netd_deployments::{differs, restored_spec};
+use netd_util::shell::Word;
 use serde::{Serialize, de::DeserializeOwned};
 
 type Stored = BTreeMap<String, Secret>;
@@ -233,7 +234,8 @@ pub(super) fn warn_of_removed_services(stored: &Stored, intent: &Intent) -> Vec<
                 let warning = Problem::new(
                     format!("{name} was removed by a deployment that has not finished"),
                     format!(
-                        "if that has failed or was interrupted, deploy again, or run `netctl stack rollback {stack}`"
+                        "if that has failed or was interrupted, deploy again, or run `netctl stack rollback {}`",
+                        Word(&stack)
                     ),
                 );
                 warnings.push(warning.into_warning());

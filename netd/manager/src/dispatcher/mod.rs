@@ -42,7 +42,7 @@ use netd_rpc::{
     task_reports::is_valid_transition,
 };
 use netd_sync::watch;
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, shell::Word};
 use report_filter::{ReportFilter, escape_messages};
 use tokio::{
     io::DuplexStream,
@@ -76,7 +76,7 @@ pub enum AskError {
     #[error("{0} is not connected to this manager; try: netctl node ls")]
     NotConnected(NodeId),
     /// It did not answer in time.
-    #[error("{0} did not answer in time; try: netctl node inspect {0}")]
+    #[error("{node} did not answer in time; try: netctl node inspect {node}", node = Word(.0))]
     Timeout(NodeId),
 }
 

@@ -21,7 +21,7 @@ use model::{
     problem::{Explain, Problem},
 };
 use netd_agent::host::{self, Host};
-use netd_util::text::and_more;
+use netd_util::{shell::Word, text::and_more};
 
 use super::AppliedOverlay;
 use crate::{
@@ -106,7 +106,10 @@ pub(super) fn apply_objects(
             );
             Problem::new(
                 message,
-                format!("give that filter a priority above 1: tc filter show dev {name} ingress"),
+                format!(
+                    "give that filter a priority above 1: tc filter show dev {} ingress",
+                    Word(&name)
+                ),
             )
         }));
     }

@@ -11,6 +11,7 @@ use model::{
     row::Datapath,
 };
 use netd_agent::{datapath_choice, endpoints::Endpoint, host};
+use netd_util::shell::Word;
 
 use super::{DatapathHandles, Parts};
 use crate::{
@@ -88,9 +89,10 @@ impl Parts {
                 "another program filters the ingress of {device}, so only the firewall keeps tunnel packets from \
                  other devices out"
             );
-            outcome
-                .lasting_problems
-                .push(Problem::new(message, format!("tc filter show dev {device} ingress")));
+            outcome.lasting_problems.push(Problem::new(
+                message,
+                format!("tc filter show dev {} ingress", Word(&device)),
+            ));
             protection.vpn_has_foreign_filters = true;
         }
 

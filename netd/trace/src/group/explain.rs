@@ -8,6 +8,7 @@ use model::{
     api::{Hop, HopKind, HopState},
     spec::PolicyMode,
 };
+use netd_util::shell::Word;
 use overlay::multicast::{COPIES_PER_SECOND, COPIES_PER_SECOND_FOR_NODE, PACKETS_PER_SECOND, is_dhcp_port};
 use policy::{Party, Port, RuleSet, Verdict};
 
@@ -213,8 +214,8 @@ fn describe_denial(kind: HopKind, host: &str, direction: &str, verdict: &Verdict
     let detail = format!("policy-{direction} enforce: no rule allows {needed}");
     let hint = format!(
         "netctl policy allow {} {}",
-        needed.from,
-        needed.to.with_ports(needed.ports)
+        Word(&needed.from),
+        Word(needed.to.with_ports(needed.ports))
     );
     mark_as_policy(failed(kind, host, &format!("policy_{direction}"), detail, hint))
 }

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Mutex};
 use futures_util::StreamExt;
 use model::NodeId;
 use netd_swarm::{Error, Result};
-use netd_util::IgnorePoison;
+use netd_util::{IgnorePoison, shell::Word};
 use serde_json::Value;
 
 use super::engines::{ASK_TIMEOUT, Engines, Node};
@@ -146,14 +146,20 @@ impl<'a> Matches<'a> {
             && let Some((node, _)) = found.first()
         {
             let unsure = not_found(kind, name, &failures, is_read);
-            return Err(Error::new(503, format!("{unsure}; try: {}/{name}", node.name)));
+            return Err(Error::new(
+                503,
+                format!("{unsure}; try: {}/{}", Word(&node.name), Word(name)),
+            ));
         }
         found.pop().ok_or_else(|| not_found(kind, name, &failures, is_read))
     }
 }
 
 fn ambiguous(name: &str, found: &[Location<'_>]) -> Error {
-    let mut names: Vec<String> = found.iter().map(|(node, _)| format!("{}/{name}", node.name)).collect();
+    let mut names: Vec<String> = found
+        .iter()
+        .map(|(node, _)| format!("{}/{}", Word(&node.name), Word(name)))
+        .collect();
     names.sort();
     Error::invalid(format!("container {name} is ambiguous; try: {}", names.join(" or ")))
 }

@@ -11,6 +11,7 @@ use netd_swarm::{
     json::{field, field_mut},
     network,
 };
+use netd_util::shell::Word;
 use serde_json::{Value, json};
 
 use crate::{api::Api, overlay_twins};
@@ -81,6 +82,7 @@ fn outside_network(info: &NetworkInfo, address: IpAddr) -> Error {
         _ => String::new(),
     };
     Error::invalid(format!(
-        "{address} is outside the network {name}{end}; try: docker network inspect {name}"
+        "{address} is outside the network {name}{end}; try: docker network inspect {name}",
+        name = Word(&name)
     ))
 }

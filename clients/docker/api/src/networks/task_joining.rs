@@ -8,6 +8,7 @@ use model::{
     row::Aliases,
 };
 use netd_swarm::{Error, Result, json::field, network};
+use netd_util::shell::Word;
 use serde_json::{Value, json};
 
 use crate::{
@@ -41,7 +42,7 @@ impl TaskContainer {
         }
         Err(Error::invalid(format!(
             "{network} is no overlay, and a task joins other networks only if its service is on a bridge; try: docker service update --network-add bridge {}",
-            self.service()
+            Word(self.service())
         )))
     }
 
@@ -86,7 +87,8 @@ impl TaskContainer {
             return Err(Error::invalid(format!(
                 "{} has the network {network} from its service; try: docker service update --network-rm {network} {}",
                 self.name(),
-                self.service()
+                Word(self.service()),
+                network = Word(&network)
             )));
         }
 

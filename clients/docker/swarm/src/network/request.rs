@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
 use model::{Name, NetworkSpec, Vni};
+use netd_util::shell::Word;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -192,8 +193,8 @@ fn check_overlay(request: &Request, annotation: &NetworkAnnotation) -> Result<()
     }
     let unsupported = if !matches!(request.driver.as_str(), "" | "overlay") {
         format!(
-            "the driver {0} without the scope swarm; try: docker network create -d {0} --scope swarm, and declare it as external",
-            request.driver
+            "the driver {driver} without the scope swarm; try: docker network create -d {driver} --scope swarm, and declare it as external",
+            driver = Word(&request.driver)
         )
     } else if !matches!(annotation.ipam.driver.as_str(), "" | "default") {
         format!("the IPAM driver {}; leave out --ipam-driver", annotation.ipam.driver)

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, io::ErrorKind, path::Path, time::Duration};
 
 use model::{ApiError, Code};
 use netd_docker_client::{Docker, DockerError, Outage};
+use netd_util::shell::Word;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -91,7 +92,7 @@ impl Manager {
                 return Err(ApiError::new(
                     Code::NotConverged,
                     message,
-                    format!("docker service ps {name}"),
+                    format!("docker service ps {}", Word(&name)),
                 ));
             }
         }

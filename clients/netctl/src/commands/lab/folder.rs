@@ -17,6 +17,7 @@ use std::{
 use ipnet::IpNet;
 use kernel::netns::Process;
 use model::{ApiError, Code};
+use netd_util::shell::Word;
 use nix::sys::signal::Signal;
 
 use crate::CommandResult;
@@ -85,7 +86,7 @@ impl Lab {
             Err(ApiError::new(
                 Code::NotFound,
                 format!("there is no lab named {}", self.name),
-                format!("netctl lab ls\nnetctl lab up --name {}", self.name),
+                format!("netctl lab ls\nnetctl lab up --name {}", Word(&self.name)),
             ))
         }
     }

@@ -20,6 +20,7 @@ use kernel::{
 };
 use model::{ApiError, Code, api::Status};
 use netd_client::Client;
+use netd_util::shell::Word;
 use serde_json::{Value, json};
 
 use super::folder::{self, Host, Lab, MAX_NODES};
@@ -58,7 +59,7 @@ pub(super) async fn run(cx: &Context, lab: &Lab, args: &UpArgs) -> CommandResult
 
     let _lock = lab.lock()?;
     if lab.hosts().any(|host| host.init_process().is_some()) {
-        let hint = format!("--name other\nnetctl lab down --name {name}");
+        let hint = format!("--name other\nnetctl lab down --name {}", Word(&name));
         return Err(ApiError::new(Code::Conflict, format!("lab {name} is up already"), hint));
     }
 

@@ -8,6 +8,7 @@ use model::{
     ApiError, Code, Name,
     api::{NetworkView, PolicyView, ServiceView},
 };
+use netd_util::shell::Word;
 use policy::{labels, modes};
 use serde_json::json;
 
@@ -46,7 +47,7 @@ pub(super) async fn run(cx: &Context, mut view: PolicyView, args: &LearnArgs) ->
         return Err(ApiError::new(
             Code::Conflict,
             "policy is off, so no traffic is counted",
-            format!("netctl network update {name} --policy-in audit"),
+            format!("netctl network update {} --policy-in audit", Word(&name)),
         ));
     }
 

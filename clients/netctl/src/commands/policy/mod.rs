@@ -14,7 +14,7 @@ use model::{
     ApiError, Code,
     api::{ChangeAnswer, Done, PolicyAnswer, PolicyChange, PolicyEdge, PolicyQuestion, PolicyView},
 };
-use netd_util::text::and_more;
+use netd_util::{shell::Word, text::and_more};
 
 use crate::{
     CommandResult,
@@ -143,7 +143,7 @@ fn check_effect(view: &PolicyView, rules: &[String], kind: RuleChange) -> Comman
 
 fn allow_command(rule: &str) -> String {
     let (from, to) = rule.split_once(' ').unwrap_or_default();
-    format!("netctl policy allow {from} {to}")
+    format!("netctl policy allow {} {}", Word(&from), Word(&to))
 }
 
 /// Asks whether a connection would pass. A denial is an error, whose hint adds the missing rule.

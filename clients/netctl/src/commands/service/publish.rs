@@ -11,7 +11,7 @@ use model::{
     api::{NodeView, Publish, PublishAnswer, ServiceView},
     spec::PortList,
 };
-use netd_util::shell::quote_words;
+use netd_util::shell::{Word, quote_words};
 
 use super::{https_routes, list_flags::PortChange, route_flags::RouteFlags, update};
 use crate::{
@@ -380,11 +380,11 @@ fn test_address(port: PortSpec, nodes: &[NodeView], task_hosts: &[String]) -> Op
 /// A command that tries a published port.
 fn test_command(addr: &str, port: PortSpec) -> String {
     match port.proto {
-        Proto::Udp => format!("nc -u {addr} {}", port.published),
-        Proto::Sctp => format!("ncat --sctp {addr} {}", port.published),
+        Proto::Udp => format!("nc -u {addr} {}", port.published, addr = Word(addr)),
+        Proto::Sctp => format!("ncat --sctp {addr} {}", port.published, addr = Word(addr)),
         Proto::Tcp => match addr.parse::<IpAddr>() {
             Ok(IpAddr::V6(address)) => format!("curl 'http://[{address}]:{}/'", port.published),
-            _ => format!("curl http://{addr}:{}/", port.published),
+            _ => format!("curl http://{addr}:{}/", port.published, addr = Word(addr)),
         },
     }
 }

@@ -7,6 +7,7 @@ use model::{
     api::{ChangeAnswer, ServiceInfo},
     spec::image,
 };
+use netd_util::shell::Word;
 use serde_json::{Value, json};
 
 use crate::{context::Context, docker_credentials, local_image, output::stderr};
@@ -55,11 +56,12 @@ impl RegistryFlags {
         };
 
         let registry = image::registry(image).to_owned();
-        let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {registry}"));
+        let unreadable = |why| ApiError::new(Code::Invalid, why, format!("docker login {}", Word(&registry)));
         match docker_credentials::find(&registry).map_err(unreadable)? {
             Some(auth) => spec.run_mut().registry_secret = Some(store_secret(cx, &registry, &auth).await?),
             None => stderr(&format!(
-                "note: Docker has no credentials for {registry}; try: docker login {registry}\n"
+                "note: Docker has no credentials for {registry}; try: docker login {registry}\n",
+                registry = Word(&registry)
             )),
         }
         Ok(())

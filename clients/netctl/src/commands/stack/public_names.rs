@@ -12,7 +12,7 @@ use model::{
     spec::HttpsRouteSpec,
 };
 use netd_deployments::conflicts::conflicting_proxy_port;
-use netd_util::shell::quote_words;
+use netd_util::shell::{Word, quote_words};
 use serde_json::json;
 
 /// Whether `holder` has one of the names of `taker`, or a port that the proxy needs to serve them.
@@ -37,7 +37,7 @@ pub(super) fn note_lost_routes(pruned: &[&ServiceInfo], kept: &[&ServiceSpec]) -
         if !subnets.is_empty() {
             first_commands.push(format!(
                 "netctl service update SERVICE --allow-from {}",
-                subnets.join(",")
+                Word(subnets.join(","))
             ));
         }
 

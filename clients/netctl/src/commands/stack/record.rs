@@ -8,6 +8,7 @@ use netd_compose::Requests;
 use netd_deployments::{RollbackPlan, plan_rollback};
 use netd_docker_client::escape;
 use netd_swarm::derived_id;
+use netd_util::shell::Word;
 use serde_json::json;
 
 use super::{
@@ -48,7 +49,9 @@ pub(super) fn plan_undoing(cluster: &Inventory, record: &DeploymentRecord) -> Re
 pub(super) async fn add_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>, mut error: ApiError) -> ApiError {
     let _grace = Grace::begin();
     let mut hints = find_ways_back(cx, stack, plan).await.unwrap_or_else(|_| {
-        let command = plan.id.map(|_| format!("netctl stack rollback {stack} --dry-run"));
+        let command = plan
+            .id
+            .map(|_| format!("netctl stack rollback {} --dry-run", Word(stack)));
         Vec::from_iter(command.map(|command| format!("when netd answers, this shows the way back: {command}")))
     });
     hints.extend(error.hint.lines().filter(|line| !line.is_empty()).map(str::to_owned));
@@ -74,7 +77,8 @@ async fn find_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>) -> Result<Ve
     if can_roll_back {
         let condition = describe_rollback_condition(cx, stack, &cluster).await;
         hints.push(format!(
-            "to run the services as before{condition}: netctl stack rollback {stack}"
+            "to run the services as before{condition}: netctl stack rollback {}",
+            Word(stack)
         ));
     } else if plan.pruned.iter().any(|info| cluster.service(&info.name).is_none()) {
         hints.push("to get the removed services back, deploy the former file with --prune".to_owned());

@@ -12,6 +12,7 @@ use model::{
     https::{RouteKey, routes_of},
 };
 use netd_deployments::{Action, RollbackPlan, Step};
+use netd_util::shell::Word;
 use serde_json::json;
 
 use super::{
@@ -98,7 +99,7 @@ pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
         .map_err(|mut error| {
             error
                 .hint
-                .push_str(&format!("\nto go on: netctl stack rollback {stack}"));
+                .push_str(&format!("\nto go on: netctl stack rollback {}", Word(&stack)));
             error
         })?;
 

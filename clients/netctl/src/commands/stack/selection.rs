@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use clap::Args;
 use model::{ApiError, Code, api::FileKind};
 use netd_compose::Conversion;
+use netd_util::shell::Word;
 use serde_json::Value;
 
 use super::{
@@ -97,7 +98,11 @@ impl Selected {
             let exists = on.parse().is_ok_and(|name| cluster.service(&name).is_some());
             if self.has_name(&dependency.service) && !self.has_name(on) && !exists {
                 let message = format!("service {} depends on {on}, which is not deployed", dependency.service);
-                return Err(ApiError::new(Code::NotFound, message, format!("add --only {on}")));
+                return Err(ApiError::new(
+                    Code::NotFound,
+                    message,
+                    format!("add --only {}", Word(&on)),
+                ));
             }
         }
 

@@ -16,7 +16,7 @@ use std::{
 use clap::Args;
 use flate2::{Compression, write::GzEncoder};
 use model::{ApiError, Code};
-use netd_util::clock::unix_ms;
+use netd_util::{clock::unix_ms, shell::Word};
 
 use crate::{CommandResult, context::Context, output, progress::Progress, timestamps};
 
@@ -45,7 +45,7 @@ pub(crate) async fn run(cx: &Context, args: BundleArgs) -> CommandResult {
     let path = args.file.unwrap_or_else(|| format!("{directory}.tar.gz").into());
     let name = path.display().to_string();
     let write_error = |e: io::Error| {
-        let hint = format!("netctl support-bundle /var/tmp/{directory}.tar.gz");
+        let hint = format!("netctl support-bundle /var/tmp/{}.tar.gz", Word(&directory));
         ApiError::new(Code::Conflict, format!("cannot write {name}: {e}"), hint)
     };
     if path.exists() {

@@ -13,6 +13,7 @@ use model::{
     register::CopyState,
     spec::{Mode, Unplaced},
 };
+use netd_util::shell::Word;
 
 use super::{
     REGISTER_WITH_BINDS, fetch_data_settings,
@@ -74,7 +75,8 @@ fn describe_stranding(
     let mut clauses = vec![match spec.policies().unplaced {
         Unplaced::Stop => format!(
             "{name} will stop on {host} and wait for that node, which has its {data}; \
-             it starts again after: netctl node activate {host}"
+             it starts again after: netctl node activate {host}",
+            host = Word(&host)
         ),
         Unplaced::Keep => format!(
             "{name} will keep running on {host}, which has its {data}; \
@@ -82,7 +84,10 @@ fn describe_stranding(
         ),
     }];
     if !is_bind {
-        clauses.push(format!("to take it along: netctl node drain {host} --move-volumes"));
+        clauses.push(format!(
+            "to take it along: netctl node drain {} --move-volumes",
+            Word(&host)
+        ));
     }
     // The label gives up all of the service's data, so the warning must have named all of it.
     let is_all_data = used.into_iter().all(|other| match &copy.unnamed_target {

@@ -12,6 +12,7 @@ use model::{
     api::{DataReport, DataStore, RecordedCopy},
     register::CopyState,
 };
+use netd_util::shell::Word;
 use serde::Serialize;
 
 use crate::{
@@ -124,7 +125,8 @@ fn describe_former_nodes(reports: &[DataReport], register: &[RecordedCopy]) -> S
         .map(|(node, host)| {
             format!(
                 "note: the former {host} ({node}) has left the cluster, so its copies are unreachable; \
-                 if one is lost for good: netctl volume rm NAME --node {node} --forget\n"
+                 if one is lost for good: netctl volume rm NAME --node {node} --forget\n",
+                node = Word(&node)
             )
         })
         .collect()

@@ -19,6 +19,7 @@ use model::{
     spec::Mode,
     task_data,
 };
+use netd_util::shell::Word;
 
 use super::{has_format, older_format};
 use crate::{
@@ -109,7 +110,9 @@ fn describe_move(name: &str, started: &MoveView, stage: Stage) -> String {
             format!("{name} is moving from {from} to {to}")
         } else {
             format!(
-                "{name} is on {to}, and verified; once you no longer need the old copy: netctl volume rm {name} --node {from}"
+                "{name} is on {to}, and verified; once you no longer need the old copy: netctl volume rm {name} --node {from}",
+                name = Word(name),
+                from = Word(&from)
             )
         }
     };
@@ -144,7 +147,7 @@ async fn wait_for_move(
     progress: &mut Progress,
 ) -> CommandResult {
     let MoveView { from, to, .. } = started;
-    let hint = format!("the same command again\nnetctl volume move {name} --cancel");
+    let hint = format!("the same command again\nnetctl volume move {} --cancel", Word(name));
     let mut poller = Poller::new(args.timeout);
     let mut last_report: Option<Instant> = None;
     loop {
@@ -210,14 +213,14 @@ async fn await_tasks(cx: &Context, moved: &MoveView, services: &BTreeSet<Name>, 
             .await
             .is_ok_and(|node| node.availability != Availability::Active)
         {
-            commands.push(format!("netctl node activate {from}"));
+            commands.push(format!("netctl node activate {}", Word(&from)));
         }
 
         // No command may wait, since its service may need one that a later command brings back.
         commands.extend(
             volumes
                 .iter()
-                .map(|volume| format!("netctl volume use {volume} {from} --detach")),
+                .map(|volume| format!("netctl volume use {} {} --detach", Word(&volume), Word(&from))),
         );
 
         error.message = format!(

@@ -21,7 +21,7 @@ use netd_leader::{
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::Manager;
-use netd_util::clock::unix_ms;
+use netd_util::{clock::unix_ms, shell::Word};
 
 use crate::handlers::{
     admission,
@@ -249,7 +249,7 @@ fn with_hint_for_stack_file(intent: &Intent, mut refusal: ApiError) -> ApiError 
             "publish another port, or add --prune if you have renamed the service".clone_into(&mut refusal.hint);
         }
         kind @ ("secret" | "config") if refusal.code == Code::NotFound => {
-            refusal.hint = format!("netctl {kind} create {} FILE", about.name);
+            refusal.hint = format!("netctl {kind} create {} FILE", Word(&about.name));
         }
         _ => {}
     }

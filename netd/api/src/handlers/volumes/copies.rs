@@ -15,6 +15,7 @@ use model::{
     register::CopyState,
 };
 use netd_leader::volumes::{leader::Leader, pending_moves, target_check};
+use netd_util::shell::Word;
 
 use crate::{
     ApiState,
@@ -106,7 +107,7 @@ pub(crate) async fn choose(
             return Err(Fail::new(
                 Code::Conflict,
                 message,
-                format!("netctl volume move {volume} {host}"),
+                format!("netctl volume move {} {}", Word(&volume), Word(&host)),
             ));
         }
         if !has_other_runner {
@@ -157,7 +158,9 @@ pub(crate) async fn remove(
                 Code::Conflict,
                 message,
                 format!(
-                    "if you no longer need those files: netctl volume rm {name} --node {host}\nif the node is lost for good, first: netctl node rm {host}"
+                    "if you no longer need those files: netctl volume rm {name} --node {host}\nif the node is lost for good, first: netctl node rm {host}",
+                    name = Word(&name),
+                    host = Word(&host)
                 ),
             ));
         }
@@ -187,7 +190,9 @@ async fn delete_files(leader: &Leader, name: &str, node: NodeId, host: &str, is_
         Err(e) if e.code == Code::NotFound && is_recorded => false,
         Err(e) if e.code == Code::Unavailable => {
             let hint = format!(
-                "start that node, and repeat the command\nif that node is lost for good: netctl volume rm {name} --node {host} --forget"
+                "start that node, and repeat the command\nif that node is lost for good: netctl volume rm {} --node {} --forget",
+                Word(name),
+                Word(host)
             );
             return Err(Fail::new(Code::Conflict, e.message, hint));
         }
@@ -226,7 +231,7 @@ fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<
         _ => Err(Fail::new(
             Code::Invalid,
             format!("which copy of {name} is meant? Only the source of one finished move needs no --node"),
-            format!("netctl volume ls\nnetctl volume rm {name} --node NODE"),
+            format!("netctl volume ls\nnetctl volume rm {} --node NODE", Word(name)),
         )),
     }
 }
@@ -250,7 +255,11 @@ async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<()
     }
 
     found.map_err(|why| {
-        let hint = format!("to run on it, or before you delete it all the same: netctl volume use {name} {host}");
+        let hint = format!(
+            "to run on it, or before you delete it all the same: netctl volume use {} {}",
+            Word(name),
+            Word(host)
+        );
         Fail::new(
             Code::Conflict,
             format!("{host} may have the last copy of {name}: {why}"),
@@ -278,7 +287,9 @@ fn refuse_while_needed(intent: &Intent, name: &str, node: NodeId, host: &str) ->
             Code::Conflict,
             format!("{user} has its data in the volume {name} on {host}"),
             format!(
-                "to keep the data on another node: netctl volume move {name} NODE\nif you need neither the service nor its data, first: netctl service rm {user}"
+                "to keep the data on another node: netctl volume move {} NODE\nif you need neither the service nor its data, first: netctl service rm {}",
+                Word(name),
+                Word(&user)
             ),
         )),
         None => Ok(()),

@@ -24,6 +24,7 @@ use netd_leader::volumes::{
     target_check::REQUEST_WAIT,
     task_inventory, transfer,
 };
+use netd_util::shell::Word;
 use tokio::time::Instant;
 
 use crate::{
@@ -249,7 +250,9 @@ pub(crate) async fn cancel(
         let source = leader.hostname(volume_move.from);
         format!(
             "the move is cancelled: {name} stays on {source}; \
-             to clear the target: netctl volume rm {name} --node {target}"
+             to clear the target: netctl volume rm {name} --node {target}",
+            name = Word(&name),
+            target = Word(&target)
         )
     };
     Ok(Answer(ChangeAnswer { revision, message }))
@@ -266,7 +269,7 @@ pub(crate) fn describe_failure(intent: &Intent, name: &str, volume_move: &Volume
     let why = volume_move.failure.as_ref()?;
     let to = intent.nodes.get(&volume_move.to).map_or("NODE", |node| &node.hostname);
     let problem = Problem::from(format!("the volume {name} has not moved ({why})"))
-        .and_remedy(format!("to repeat: netctl volume move {name} {to}"))
-        .and_remedy(format!("to leave it: netctl volume move {name} --cancel"));
+        .and_remedy(format!("to repeat: netctl volume move {} {}", Word(name), Word(&to)))
+        .and_remedy(format!("to leave it: netctl volume move {} --cancel", Word(name)));
     Some(problem.caused_by(Cause::Volume))
 }

@@ -13,6 +13,7 @@ mod tests;
 use std::collections::BTreeSet;
 
 use model::{ApiError, Code};
+use netd_util::shell::Word;
 use serde_json::Value;
 
 use self::{inputs::Inputs, service::Move};
@@ -66,7 +67,8 @@ impl Plan {
         let unnamed_jobs = chosen.extract_if(.., |service| service.is_job && !choices.names.contains(&service.name));
         for Original { name, .. } in unnamed_jobs {
             self.notes.push(format!(
-                "{name}: left out, since this job would run again; try: netctl import swarm {name}"
+                "{name}: left out, since this job would run again; try: netctl import swarm {name}",
+                name = Word(&name)
             ));
         }
 

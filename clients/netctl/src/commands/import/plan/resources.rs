@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use model::{api::NodeView, intent::Availability};
-use netd_util::shell::quote_words;
+use netd_util::shell::{Word, quote_words};
 use serde_json::{Value, json};
 
 use super::inputs::{Inputs, hostname};
@@ -58,7 +58,7 @@ pub(super) fn note_node_differences(inputs: Inputs, notes: &mut Vec<String>) {
         if spec["Availability"] != "active" && netd_node.availability == Availability::Active {
             notes.push(format!(
                 "node {name} takes no tasks in the swarm; try: netctl node drain {}",
-                netd_node.hostname
+                Word(&netd_node.hostname)
             ));
         }
     }
@@ -79,7 +79,8 @@ pub(super) fn plan_network(inputs: Inputs, network: &Value, notes: &mut Vec<Stri
     {
         return if network["Internal"] == true && !existing.network.internal {
             Err(format!(
-                "network {name} exists here, but is not internal; try: netctl network rm {name}"
+                "network {name} exists here, but is not internal; try: netctl network rm {name}",
+                name = Word(&name)
             ))
         } else {
             Ok(None)
@@ -87,7 +88,8 @@ pub(super) fn plan_network(inputs: Inputs, network: &Value, notes: &mut Vec<Stri
     }
     if driver != "overlay" {
         return Err(format!(
-            "network {name} has the driver {driver:?}; for an overlay, try: netctl network create {name}"
+            "network {name} has the driver {driver:?}; for an overlay, try: netctl network create {name}",
+            name = Word(&name)
         ));
     }
 
@@ -125,7 +127,8 @@ pub(super) fn plan_config(inputs: Inputs, spec: &Value) -> Result<Option<Step>, 
         None => Ok(Some(Step::CreateConfig(spec.clone()))),
         Some(existing) if json!(existing.data) == spec["Data"] => Ok(None),
         Some(_) => Err(format!(
-            "config {name} exists here with other content; try: netctl config rm {name}"
+            "config {name} exists here with other content; try: netctl config rm {name}",
+            name = Word(&name)
         )),
     }
 }
@@ -173,8 +176,8 @@ fn command_to_read_secret(inputs: Inputs, service: &Original, secret: &str) -> O
     let path = std::path::Path::new("/run/secrets").join(json_str(&reference["File"]["Name"]));
     let read = format!(
         "docker exec -u 0 $(docker ps -qf label=com.docker.swarm.service.id={} | head -1) cat {}",
-        service.id,
-        quote_words(&[path.display().to_string()])
+        Word(&service.id),
+        Word(path.display())
     );
 
     let host = hostname(node);

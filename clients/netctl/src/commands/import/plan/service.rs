@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{Name, NodeId, PortRange, PortSpec, ServiceSpec, bypass::Bypass, spec::PortList};
+use netd_util::shell::Word;
 use serde_json::Value;
 
 use super::inputs::{Inputs, hostname};
@@ -158,7 +159,7 @@ impl<'a> Move<'a> {
                 Some(data) if !original.is_among(&inputs.choices.run_both) => Err(format!(
                     "{data} is on {}, which is not in this cluster; join that node, or copy the data and add --run-both {}",
                     hostname(absent),
-                    original.name
+                    Word(&original.name)
                 )),
                 // Without data, or with `--run-both`, the copy may start on other nodes.
                 _ => Ok(()),
@@ -388,7 +389,7 @@ fn firewall_notes(inputs: Inputs, original: &Original, spec: &ServiceSpec) -> Ve
         notes.push(format!(
             "after the import, {bypass}. Its trial ports are open at once. To give the copy an allow list from \
              its start, first run in the swarm: docker service update --label-add netd.allow-from=SUBNET {}",
-            original.name
+            Word(&original.name)
         ));
     }
     notes

@@ -8,6 +8,7 @@ use model::{
     ApiError, Code, ServiceSpec,
     spec::{Lb, Locality, SourceIp, Sticky, Timeouts},
 };
+use netd_util::shell::Word;
 
 use super::duplicate_flag_error;
 use crate::context::parse_duration;
@@ -91,7 +92,7 @@ impl FromStr for Source {
         if net.trunc() == net {
             Ok(Source::Net(net))
         } else {
-            Err(format!("{s} has host bits set; use --allow-from {}", net.trunc()))
+            Err(format!("{s} has host bits set; use --allow-from {}", Word(net.trunc())))
         }
     }
 }

@@ -12,6 +12,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use model::{ApiError, Code, ServiceSpec, api::DataReport};
 use netd_compose::joined_services;
+use netd_util::shell::Word;
 use serde_json::Value;
 
 use super::{
@@ -233,7 +234,8 @@ impl Group {
                 );
                 let hint = format!(
                     "copy a bind to {host}, and move a volume with `netctl volume move NAME {host}`\n\
-                     to start without it, add the constraint node.hostname=={host} and leave out --data-on"
+                     to start without it, add the constraint node.hostname=={host} and leave out --data-on",
+                    host = Word(host)
                 );
                 return Err(ApiError::new(Code::Conflict, message, hint));
             }
@@ -295,7 +297,9 @@ impl Group {
         let host = &copy.hostname;
         let message = format!("no node has the current copy of the volume {name}; a move has left another on {host}");
         let hint = format!(
-            "to run on that: netctl volume use {name} {host}\nto start empty: netctl volume rm {name} --node {host}"
+            "to run on that: netctl volume use {name} {host}\nto start empty: netctl volume rm {name} --node {host}",
+            name = Word(&name),
+            host = Word(&host)
         );
         Err(ApiError::new(Code::Conflict, message, hint))
     }
@@ -359,7 +363,7 @@ impl Group {
                 Err(ApiError::new(
                     Code::Conflict,
                     message,
-                    format!("if that is right, add --data-on {}", only.hostname),
+                    format!("if that is right, add --data-on {}", Word(&only.hostname)),
                 ))
             }
             [only] => Ok(Some(&only.hostname)),

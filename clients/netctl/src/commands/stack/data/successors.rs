@@ -16,6 +16,7 @@ use model::{
     spec::{Mount, Resources},
 };
 use netd_client::Client;
+use netd_util::shell::Word;
 
 use super::{
     kept_volumes::names_volume,
@@ -138,7 +139,10 @@ async fn find_unplaced_successor(planner: &Planner<'_>, plan: &Plan<'_>) -> Resu
         if placement.nodes.iter().all(|node| node.after.is_empty()) {
             let (cause, remedy) = match outage {
                 Some(outage) => (format!("where {}", outage.cause()), outage.remedy().to_owned()),
-                None => ("which is paused".to_owned(), format!("netctl node activate {host}")),
+                None => (
+                    "which is paused".to_owned(),
+                    format!("netctl node activate {}", Word(&host)),
+                ),
             };
             return Ok(Some(wait::not_converged(
                 format!("--prune removes {former}, but {successor} would wait for {host}, {cause}"),

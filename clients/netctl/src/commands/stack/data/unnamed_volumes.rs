@@ -17,6 +17,7 @@ use model::{
 };
 use netd_compose::{Origin, STACK_LABEL};
 use netd_swarm::derived_id;
+use netd_util::shell::Word;
 use serde_json::{Value, json};
 
 use super::{
@@ -290,7 +291,9 @@ fn refuse_to_start_without(body: &Value, copy: &RecordedCopy) -> Result<(), ApiE
         join_with_commas(targets)
     );
     let hint = format!(
-        "to use it, declare it as an external volume, and mount it there\nto delete it: netctl volume rm {name} --node {hostname}"
+        "to use it, declare it as an external volume, and mount it there\nto delete it: netctl volume rm {} --node {}",
+        Word(&name),
+        Word(&hostname)
     );
     Err(ApiError::new(Code::Conflict, message, hint))
 }

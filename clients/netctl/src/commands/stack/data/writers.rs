@@ -10,6 +10,7 @@ use model::{
     data_sharing::{SHARE_LABEL, has_share_label},
 };
 use netd_compose::Origin;
+use netd_util::shell::Word;
 use serde_json::Value;
 
 use super::{
@@ -226,9 +227,12 @@ impl Conflict<'_> {
                  `docker compose stop`; deploy again; then `docker compose down`"
             ),
             (None, None) if self.user.running => {
-                format!("on {host}: docker update --restart no {name}; docker stop {name}")
+                format!(
+                    "on {host}: docker update --restart no {name}; docker stop {name}",
+                    name = Word(&name)
+                )
             }
-            (None, None) => format!("on {host}: docker update --restart no {name}"),
+            (None, None) => format!("on {host}: docker update --restart no {}", Word(&name)),
         }
     }
 }

@@ -22,6 +22,7 @@ use netd_compose::{Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_STA
 use netd_deployments::conflicts;
 use netd_guards::released::INHERITED_GUARDS;
 use netd_swarm::{file, file_versions::Replacements, network, service};
+use netd_util::shell::Word;
 use serde_json::Value;
 
 use self::order::sort_for_deployment;
@@ -354,7 +355,7 @@ impl<'a> Planner<'a> {
         Err(ApiError::new(
             Code::NotFound,
             message,
-            format!("netctl network create {name}"),
+            format!("netctl network create {}", Word(&name)),
         ))
     }
 
@@ -413,7 +414,7 @@ impl<'a> Planner<'a> {
 
     fn name_taken_error(&self, kind: &str, name: &Name) -> ApiError {
         let message = format!("{kind} {name} already exists, and is not part of stack {}", self.stack);
-        ApiError::new(Code::Conflict, message, format!("netctl {kind} inspect {name}"))
+        ApiError::new(Code::Conflict, message, format!("netctl {kind} inspect {}", Word(name)))
     }
 
     async fn plan_files(&self) -> Result<Vec<(FileKind, &'a Value)>, ApiError> {

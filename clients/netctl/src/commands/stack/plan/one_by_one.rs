@@ -15,6 +15,7 @@ use model::{
     spec::PortList,
 };
 use netd_swarm::service;
+use netd_util::shell::Word;
 use serde_json::Value;
 
 use super::{Plan, PlannedService, Planner, gateways::is_user_of, name_of, publishes, takes_vip_of};
@@ -148,7 +149,7 @@ impl Planner<'_> {
             references.retain(|reference| stack_files.iter().all(|body| name_of(body) != reference.source));
             let mut external = references.iter().map(|reference| &reference.source);
             if let Some(absent) = external.find(|source| !self.cluster.has_file(kind, source)) {
-                let hint = format!("netctl {kind} create {absent} FILE");
+                let hint = format!("netctl {kind} create {} FILE", Word(&absent));
                 return Err(ApiError::new(
                     Code::NotFound,
                     format!("{kind} not found: {absent}"),

@@ -9,6 +9,7 @@ use model::{
 };
 use netd_deployments::{RollbackPlan, Step};
 use netd_swarm::service;
+use netd_util::shell::Word;
 
 use super::services_of;
 use crate::{
@@ -37,7 +38,8 @@ pub(super) async fn check_steps(
             let name = &info.name;
             pre_start::check_ended(cx, name).await?;
             stderr(&format!(
-                "note: the job {name} stays with its logs, until: netctl service rm {name}\n"
+                "note: the job {name} stays with its logs, until: netctl service rm {name}\n",
+                name = Word(&name)
             ));
         }
     }
@@ -82,7 +84,7 @@ fn check_references(cluster: &Inventory, spec: &ServiceSpec) -> CommandResult {
         Some((kind, name)) => Err(ApiError::new(
             Code::Conflict,
             format!("its {kind} {name} has been removed"),
-            format!("netctl {kind} create {name} FILE"),
+            format!("netctl {kind} create {} FILE", Word(&name)),
         )),
         None => Ok(()),
     }
