@@ -1,12 +1,12 @@
 //! Replaces `$NAME` and `${NAME:-default}` in the values of a document.
 //!
 //! A substituted value is a string, so it is then cast to the type that its key requires. The rules and the
-//! messages are those of Docker's client.
+//! messages are those of Docker's client, except that it overlooks many faulty references.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use regex_lite::{Captures, Regex};
+use regex_lite::Regex;
 use serde_json::Value;
 
 use crate::error::{Error, Result, refuse};
@@ -62,78 +62,45 @@ pub(crate) fn escape(value: &mut Value) {
     }
 }
 
-/// Replaces the references in one string. As in Docker's client, only the last one can fail, and an earlier
-/// faulty one becomes empty.
+/// Replaces the references in one string.
 fn substitute(template: &str, variables: &Variables) -> Result<String> {
-    let mut last_result = Ok(String::new());
-    let text = REFERENCE.replace_all(template, |found: &Captures| {
-        last_result = match found.get(1).or(found.get(2)) {
-            Some(expression) => evaluate(expression.as_str(), variables),
-            None if &found[0] == "$$" => return "$".to_owned(),
-            None => Err(Error::new(template.to_owned())),
-        };
-        last_result.clone().unwrap_or_default()
-    });
-    last_result.map(|_| text.into_owned())
+    let mut text = String::new();
+    let mut copied = 0;
+    for found in REFERENCE.captures_iter(template) {
+        let Some(whole) = found.get(0) else { continue };
+        text.push_str(&template[copied..whole.start()]);
+        copied = whole.end();
+        match found.get(1).or(found.get(2)) {
+            Some(expression) => text.push_str(&evaluate(expression.as_str(), variables)?),
+            None if whole.as_str() == "$$" => text.push('$'),
+            None => return Err(Error::new(template.to_owned())),
+        }
+    }
+    Ok(text + &template[copied..])
 }
-
-/// What an operator yields if its variable is unset.
-enum IfUnset {
-    UseOperand,
-    Fail,
-}
-
-/// An operator between a variable's name and an operand.
-struct Operator {
-    symbol: &'static str,
-    empty_is_unset: bool,
-    if_unset: IfUnset,
-}
-
-/// In the order in which they are searched for. Each form with a colon precedes the one that it contains.
-const OPERATORS: [Operator; 4] = [
-    Operator {
-        symbol: ":-",
-        empty_is_unset: true,
-        if_unset: IfUnset::UseOperand,
-    },
-    Operator {
-        symbol: "-",
-        empty_is_unset: false,
-        if_unset: IfUnset::UseOperand,
-    },
-    Operator {
-        symbol: ":?",
-        empty_is_unset: true,
-        if_unset: IfUnset::Fail,
-    },
-    Operator {
-        symbol: "?",
-        empty_is_unset: false,
-        if_unset: IfUnset::Fail,
-    },
-];
 
 /// Evaluates `NAME`, `NAME-default` or `NAME?error`. With a colon before the operator, an empty variable
 /// counts as unset.
 fn evaluate(expression: &str, variables: &Variables) -> Result<String> {
-    for operator in OPERATORS {
-        let Some((name, operand)) = expression.split_once(operator.symbol) else {
-            continue;
-        };
-        let value = match variables.get(name) {
-            Some(value) if value.is_empty() && operator.empty_is_unset => None,
-            value => value,
-        };
-        return match (value, operator.if_unset) {
-            (Some(value), _) => Ok(value.clone()),
-            (None, IfUnset::UseOperand) => Ok(operand.to_owned()),
-            (None, IfUnset::Fail) => Err(Error::new(format!(
-                "required variable {name} is missing a value: {operand}"
-            ))),
-        };
+    let (name, rest) = expression.split_at(expression.find([':', '-', '?']).unwrap_or(expression.len()));
+    let value = variables
+        .get(name)
+        .filter(|value| !(value.is_empty() && rest.starts_with(':')));
+    match (value, rest.trim_start_matches(':').split_at_checked(1)) {
+        (Some(value), _) => Ok(value.clone()),
+        (None, Some(("?", why))) => refuse!("required variable {name} is missing a value: {why}"),
+        (None, Some((_, default))) => {
+            // References do not nest, so the default stays as it is. A required variable in it must still be set.
+            for nested in REFERENCE
+                .captures_iter(&format!("{default}}}"))
+                .filter_map(|found| found.get(2))
+            {
+                evaluate(nested.as_str(), variables)?;
+            }
+            Ok(default.to_owned())
+        }
+        (None, None) => Ok(String::new()),
     }
-    Ok(variables.get(expression).cloned().unwrap_or_default())
 }
 
 /// Converts `text` to a number or a boolean if the key at `path` requires one.
@@ -179,5 +146,31 @@ fn parse_boolean(text: &str) -> Result<Value> {
         "true" | "yes" | "y" | "on" => Ok(true.into()),
         "false" | "no" | "n" | "off" => Ok(false.into()),
         _ => refuse!("invalid boolean: {text}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_faulty_reference_fails() {
+        let variables = Variables::from([("NAME".into(), "etc".into()), ("EMPTY".into(), String::new())]);
+        for (template, expected) in [
+            ("${DATA:?why}/${NAME}:/d", None),
+            ("${EMPTY:?why}/$NAME", None),
+            ("${DATA?why}$$", None),
+            ("${DATA:?set the data-directory}", None),
+            ("${DATA?as in x:-y}", None),
+            ("${DIR:-${DATA:?why}}", None),
+            ("${DATA/a/b}/${NAME}", None),
+            ("$(date) $NAME", None),
+            ("${NAME:?must-be-set}", Some("etc")),
+            ("${NAME-a:-b}", Some("etc")),
+            ("${DATA:-who?}/${EMPTY?why}$$${NAME}.", Some("who?/$etc.")),
+            ("${EMPTY-a}${EMPTY:--1}$DATA", Some("-1")),
+        ] {
+            assert_eq!(substitute(template, &variables).ok().as_deref(), expected, "{template}");
+        }
     }
 }

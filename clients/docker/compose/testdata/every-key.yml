@@ -60,8 +60,6 @@ services:
       PLAIN: $SET ${SET} $$SET ${UNSET}
       DEFAULTS: ${EMPTY:-a} ${EMPTY-b} ${UNSET-c} ${SET:-d} ${UNSET:-${SET}}
       UNBRACED: $SET-suffix
-      HYPHEN: ${SET:?not-set}
-      EARLIER_FAULT: $(date) $SET
     labels: {a: 1, b: null, c: kept}
     sysctls: {net.ipv4.ip_forward: 1}
     extra_hosts: {a: 192.0.2.1, a1: "[::1]", b: null}
