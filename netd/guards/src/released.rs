@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use model::{
     ApiError, Intent, Name, STACK_LABEL, ServiceSpec, Vni,
     egress::is_in_stack_of,
+    handover::departed_siblings,
     https::{follow_labels, remove_route, routes_from_labels, routes_of},
     intent::Service,
     text::unquoted,
@@ -235,6 +236,13 @@ pub fn protect_successor(
 
     let mut inherited = Vec::new();
     if !intent.services.contains_key(name) {
+        // Without `--prune`, a renamed service lives on beside its successor, and has released nothing.
+        for sibling in departed_siblings(spec) {
+            let old = intent.services.get(&sibling).map(|service| &service.spec);
+            if let Some(old) = old.filter(|old| renames::runs_program_of(old, spec)) {
+                inherited.push(renames::describe_guards(&sibling, renames::inherit_guards(old, spec)));
+            }
+        }
         for record in &records {
             let old = record.predecessor_of(intent, spec, request);
             inherited.push(renames::describe_guards(

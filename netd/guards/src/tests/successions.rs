@@ -73,6 +73,38 @@ fn a_released_port_stays_closed_when_its_former_service_is_removed() {
 }
 
 #[test]
+fn a_service_that_is_renamed_without_prune_passes_its_guards_on() {
+    for (command, is_in_file, inherits) in [("serve", false, true), ("serve", true, false), ("work", false, false)] {
+        let mut old = in_stack(json!({"command": ["serve"], "ports": "80", "allow_from": ["10.0.0.0/8"]}));
+        old.fields.policy_in = Some(model::spec::PolicyMode::Enforce);
+        let mut stack = Stack::default();
+        stack.store("web", &old);
+
+        let mut deployment = model::handover::Deployment::default();
+        deployment
+            .siblings
+            .insert(name("web"), stack.intent.services[&name("web")].clone());
+        deployment
+            .in_file
+            .extend(is_in_file.then(|| (name("web"), old.clone())));
+        let mut new = in_stack(json!({"command": [command], "ports": "81"}));
+        deployment.annotate(&name("site"), &mut new, None);
+
+        let request = DeployRequest {
+            now: 0,
+            omits_addresses: false,
+        };
+        protect_successor(&stack.intent, stack.records, &name("site"), &mut new, request).unwrap();
+        assert_eq!(
+            new.traffic.allow_from == old.traffic.allow_from,
+            inherits,
+            "{command} {is_in_file}"
+        );
+        assert_eq!(new.fields.policy_in.is_some(), inherits);
+    }
+}
+
+#[test]
 fn a_lifted_list_does_not_return_at_the_next_rename() {
     let site = json!({"labels": {"netd.https": "a.test=80"}});
     let mut stack = Stack::default();
