@@ -9,8 +9,8 @@
 //! - [`effects`] lists what a deployment does to the guards of its services.
 //! - [`absent_nodes`] finds the guards that a node has missed while its netd was away.
 //!
-//! [`labels`] and [`port_addresses`] read the labels that set guards. [`renames`] and [`released`] protect those that
-//! no label has set.
+//! [`labels`] and [`port_addresses`] read the labels that set guards, and [`known_labels`] refuses mistyped ones.
+//! [`renames`] and [`released`] protect the guards that no label has set.
 //!
 //! # Adding a guard
 //!
@@ -28,6 +28,7 @@ mod allow_list;
 mod compare;
 pub mod effects;
 mod guard;
+pub mod known_labels;
 pub mod labels;
 pub mod port_addresses;
 pub mod ports;

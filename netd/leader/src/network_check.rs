@@ -19,6 +19,7 @@ use model::{
     ApiError, Code, Intent, Name, NetworkSpec, Vni,
     fields::{NetworkFields, ObjectPatch, Patch},
 };
+use netd_guards::known_labels::Labelled;
 use netd_lifecycle::ClusterMember;
 use tokio::time::{Instant, timeout_at};
 
@@ -85,6 +86,7 @@ fn take_fields(member: &ClusterMember, name: &Name, spec: &mut NetworkSpec) -> R
     let modes = policy::labels::of_network(&spec.labels)?;
     let exists = member.intent().networks.contains_key(name) && !member.intent().fields.is_removed(name);
     if !exists {
+        Labelled::Network.check(spec.labels.keys(), &BTreeMap::new())?;
         fields.policy_in = modes.policy_in;
         fields.policy_out = modes.policy_out;
     }

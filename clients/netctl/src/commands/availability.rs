@@ -244,11 +244,6 @@ async fn apply_change(
     access: Option<&AccessChange>,
     args: &WaitArgs,
 ) -> CommandResult {
-    let added = change.labels.iter().filter(|(_, value)| value.is_some());
-    for note in netd_swarm::Labelled::Node.warnings(added.map(|(key, _)| key)) {
-        crate::output::stderr(&format!("note: {note}\n"));
-    }
-
     let drains = change.availability == Some(Availability::Drain);
     let mut stranded = BTreeSet::new();
     if drains {

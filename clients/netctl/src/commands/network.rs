@@ -199,9 +199,6 @@ async fn update(cx: &Context, name: &Name, subnets: Vec<IpNet>, modes: &ModeArgs
 async fn create(cx: &Context, args: Create) -> CommandResult {
     let path = format!("/v1/networks/{}", args.name);
     let spec = build_spec(&args)?;
-    for note in netd_swarm::Labelled::Network.warnings(spec.labels.keys()) {
-        crate::output::stderr(&format!("note: {note}\n"));
-    }
     if args.modes.policy_in.or(args.modes.policy_out).is_some() {
         // The modes travel as labels, which release 0.3 would store without enforcing them. It lacks this route,
         // so the command fails there before it creates an unprotected network.

@@ -3,7 +3,7 @@
 use model::{ApiError, Name, ServiceSpec};
 use netd_guards::{
     admission::{self, SideEffects},
-    labels, port_addresses, released,
+    known_labels, labels, port_addresses, released,
 };
 use netd_https::{check::TakenRoutes, open_paths};
 use netd_leader::task_check::CheckQuery;
@@ -30,6 +30,10 @@ pub(super) async fn admit(
     https::admit(state, name, spec, query.taken_routes()).await?;
 
     let intent = state.intent();
+    // The rollback of a stack insists, and may bring back a label that an earlier release has stored.
+    if !query.lifts_guards() {
+        known_labels::check_service(spec, intent.services.get(name))?;
+    }
     let side_effects = if query.lifts_guards() {
         SideEffects::Accept
     } else if query.may_be_of_deployment() {
@@ -78,7 +82,8 @@ pub(super) async fn preview(state: LeaderState<'_>, name: &Name, spec: &mut Serv
     let stored = state.intent().services.get(name).map(|stored| stored.spec.clone());
     labels::apply_narrowing_labels(spec, &stored.unwrap_or_default())?;
     admit_options(state, name, spec).await?;
-    https::preview(state, name, spec, TakenRoutes::Refuse).await
+    https::preview(state, name, spec, TakenRoutes::Refuse).await?;
+    known_labels::check_service(spec, state.intent().services.get(name))
 }
 
 async fn admit_options(state: LeaderState<'_>, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {

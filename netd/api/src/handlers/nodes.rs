@@ -20,6 +20,7 @@ use model::{
     row::RowBody,
     spec::Resources,
 };
+use netd_guards::known_labels::Labelled;
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use serde::Deserialize;
@@ -284,7 +285,12 @@ pub(crate) async fn update(
     };
 
     let prepare = async {
-        find_node(&member, &node_name).map(|node| Command::UpdateNode { node, update }.annotated(req.annotations))
+        let node = find_node(&member, &node_name)?;
+        if let Some(stored) = member.intent().nodes.get(&node) {
+            let set = update.labels.iter().filter(|(_, value)| value.is_some());
+            Labelled::Node.check(set.map(|(key, _)| key), &stored.labels)?;
+        }
+        Ok(Command::UpdateNode { node, update }.annotated(req.annotations))
     };
     describe_outcome(&commit(&member, &condition, prepare).await?, "is changed")
 }

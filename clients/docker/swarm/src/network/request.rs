@@ -85,7 +85,7 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
         spec.annotations.insert(TYPED_NAME.into(), request.name);
     }
 
-    let mut warnings = crate::Labelled::Network.warnings(spec.labels.keys());
+    let mut warnings = Vec::new();
     spec.encrypted = has_encrypted_option(&spec.annotations);
 
     for pool in annotation.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {

@@ -1,18 +1,18 @@
 //! Warnings for the labels of a service that have no effect, and for guards that it has got without a label.
 
 use model::ServiceSpec;
-use netd_guards::port_addresses;
+use netd_guards::{known_labels::Labelled, port_addresses};
 
 use super::{convert, field_labels};
-use crate::Labelled;
 
 /// Names each unknown `netd.*` label, and each known one with a wrong value.
 ///
-/// A new or changed label with a wrong value is refused. So such a value was stored by a release that did not read it.
+/// Such a label is refused if it is new. So it was stored by an earlier release.
 pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     let container_labels = &spec.run().container_labels;
     let only_of_containers = container_labels.keys().filter(|key| !spec.labels.contains_key(*key));
-    let mut warnings = Labelled::Service.warnings(spec.labels.keys().chain(only_of_containers));
+    let keys = spec.labels.keys().chain(only_of_containers);
+    let mut warnings = Vec::from_iter(keys.filter_map(|key| Labelled::Service.find_fault(key)));
     warnings.extend(port_addresses::misplaced_label(spec));
     if let Some(guards) = spec.annotations.get(netd_guards::released::INHERITED_GUARDS) {
         warnings.push(format!("it has inherited guards that no label names: {guards:.1000}"));

@@ -2,7 +2,6 @@
 //! think.
 
 use model::ServiceSpec;
-use netd_swarm::Labelled;
 
 /// Labels that stand for a flag in stack files and in Docker's API.
 const FLAG_LABELS: [(&str, &str); 4] = [
@@ -14,11 +13,7 @@ const FLAG_LABELS: [(&str, &str); 4] = [
 
 /// Returns notes on labels without effect, and on published ports that become open to every client.
 pub(super) fn notes_for_change(before: &ServiceSpec, after: &ServiceSpec) -> Vec<String> {
-    let added = after.labels.keys().filter(|key| !before.labels.contains_key(*key));
-    let container_labels = after.run().container_labels.keys();
-    let added_to_containers = container_labels.filter(|key| !before.run().container_labels.contains_key(*key));
-    let mut notes = Labelled::Service.warnings(added.chain(added_to_containers));
-
+    let mut notes = Vec::new();
     for (key, flag) in FLAG_LABELS {
         if after.labels.contains_key(key) && after.labels.get(key) != before.labels.get(key) {
             notes.push(format!(

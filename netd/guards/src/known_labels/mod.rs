@@ -1,10 +1,15 @@
-//! The labels that netd reads or sets, and the warning for any other that begins with `netd.`.
+//! The labels that netd reads or sets, and the refusal of any other that begins with `netd.`.
 //!
-//! A mistyped label is stored like any other, and the protection that it should have given is silently missing.
+//! If a mistyped label were stored, the protection that it should have given would be silently missing.
 
 mod table;
 
+use std::collections::BTreeMap;
+
+use model::{ApiError, Code, ServiceSpec, intent::Service};
 use table::{OF_NETWORKS, OF_NODES, OF_SERVICES, OTHER_SPELLINGS, SET_BY_NETD};
+
+use crate::port_addresses;
 
 /// The kind of object that has a label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,17 +42,23 @@ impl Labelled {
         }
     }
 
-    /// Returns a warning for each of `keys` that is meant for netd, but unknown on this kind of object.
-    pub fn warnings<'a>(self, keys: impl IntoIterator<Item = &'a String>) -> Vec<String> {
-        keys.into_iter().filter_map(|key| self.warning(key)).collect()
+    /// Refuses the first of `keys` that is unknown on this kind of object, unless it is among the `stored` labels.
+    pub fn check<'a>(
+        self,
+        keys: impl IntoIterator<Item = &'a String>,
+        stored: &BTreeMap<String, String>,
+    ) -> Result<(), ApiError> {
+        let mut added = keys.into_iter().filter(|key| !stored.contains_key(*key));
+        added.find_map(|key| self.find_fault(key)).map_or(Ok(()), refuse)
     }
 
-    fn warning(self, key: &str) -> Option<String> {
+    /// Describes the fault of a key that is meant for netd, but unknown on this kind of object.
+    pub fn find_fault(self, key: &str) -> Option<String> {
         let lower_case = key.trim().to_ascii_lowercase();
         // Other programs' labels may begin with the same letters, as `netdata.cloud/name` does.
-        let is_for_netd = lower_case
-            .strip_prefix("netd")
-            .is_some_and(|rest| rest.starts_with(['.', '-', '_']));
+        let letters = |key: &str| key.replace(['.', '-', '_'], "");
+        let is_for_netd =
+            lower_case.starts_with("netd.") || self.known().any(|known| letters(known) == letters(&lower_case));
         if !is_for_netd || self.knows(key, &lower_case) {
             return None;
         }
@@ -87,9 +98,50 @@ impl Labelled {
     }
 }
 
+fn refuse(fault: String) -> Result<(), ApiError> {
+    Err(ApiError::new(Code::Invalid, fault, "correct the label, or remove it"))
+}
+
+/// Refuses a label without effect that `spec` adds to a service or its containers.
+pub fn check_service(spec: &ServiceSpec, stored: Option<&Service>) -> Result<(), ApiError> {
+    let labels_of = |spec: &ServiceSpec| {
+        spec.labels
+            .clone()
+            .into_iter()
+            .chain(spec.run().container_labels.clone())
+    };
+    let stored = stored.map(|stored| &stored.spec);
+    let wanted = BTreeMap::from_iter(labels_of(spec));
+    Labelled::Service.check(wanted.keys(), &stored.into_iter().flat_map(labels_of).collect())?;
+
+    let is_settled =
+        spec.labels.contains_key(port_addresses::LABEL) || stored.and_then(port_addresses::misplaced_label).is_some();
+    port_addresses::misplaced_label(spec)
+        .filter(|_| !is_settled)
+        .map_or(Ok(()), refuse)
+}
+
 #[cfg(test)]
 mod tests {
-    use super::Labelled::*;
+    use serde_json::json;
+
+    use super::{Labelled::*, *};
+
+    #[test]
+    fn only_a_new_label_without_effect_is_refused() {
+        for json in [
+            json!({"labels": {"netd.allow_from": "10.0.0.0/8"}}),
+            json!({"run": {"container_labels": {"netd.allow_from": "10.0.0.0/8"}}}),
+            json!({"run": {"container_labels": {"netd.publish.address": "127.0.0.1"}}}),
+        ] {
+            let mut stored = Service::default();
+            let spec: ServiceSpec = serde_json::from_value(json).unwrap();
+            assert!(check_service(&spec, None).is_err() && check_service(&spec, Some(&stored)).is_err());
+
+            stored.spec = spec.clone();
+            assert_eq!(check_service(&spec, Some(&stored)), Ok(()));
+        }
+    }
 
     #[test]
     fn an_unknown_label_is_answered_with_the_nearest_known_one() {
@@ -108,9 +160,10 @@ mod tests {
             (Service, "netd.tmpfs-owner./run", None),
             (Service, "NETD.HTTPS.certificate.Shop.test", None),
             (Service, "netdata.cloud/name", None),
+            (Service, "netd-team", None),
             (Service, "allow-from", None),
         ] {
-            let warning = object.warning(key);
+            let warning = object.find_fault(key);
             let suggested = warning.as_ref().and_then(|text| text.rsplit(' ').next());
             assert_eq!(suggested, nearest, "{key}");
         }

@@ -17,7 +17,7 @@ pub(super) struct Label {
 #[cfg_attr(not(test), expect(dead_code, reason = "only the manual shows the meaning"))]
 pub(super) struct OwnKey {
     pub(super) key: &'static str,
-    /// Whether a user's request may have it as a label without a warning, as when it sends back a service that it read.
+    /// Whether a user's request may have it as a label, as when it sends back a service that it read.
     pub(super) is_accepted: bool,
     meaning: &'static str,
 }
@@ -290,7 +290,7 @@ pub(super) const OF_NODES: &[Label] = &[Label {
     effect: "Multiplies the share of new connections that the node's tasks get. The default is 1.",
 }];
 
-/// Further spellings of labels of services, each with the usual one. No warning suggests them.
+/// Further spellings of labels of services, each with the usual one. No message suggests them.
 pub(super) const OTHER_SPELLINGS: &[(&str, &str)] =
     &[("netd.device", "netd.devices"), ("netd.shm_size", "netd.shm-size")];
 
