@@ -2,25 +2,9 @@
 //!
 //! That is rarely meant: `docker stack deploy` drops the address from `127.0.0.1:5432:5432` before netd sees it.
 
-use model::{Name, PortSpec, Proto, PublishAddress, intent::Service, problem::Problem, spec::PortList};
-
-/// Default TCP ports. Those that other programs often use too, such as 9000, are left out.
-const DATABASES: &[(u16, &str)] = &[
-    (1433, "SQL Server"),
-    (1521, "Oracle"),
-    (2379, "etcd"),
-    (3306, "MySQL"),
-    (5432, "PostgreSQL"),
-    (5984, "CouchDB"),
-    (6379, "Redis"),
-    (6432, "PgBouncer"),
-    (7687, "Neo4j"),
-    (9042, "Cassandra"),
-    (9200, "Elasticsearch"),
-    (11211, "Memcached"),
-    (26257, "CockroachDB"),
-    (27017, "MongoDB"),
-];
+use model::{
+    Name, PortSpec, Proto, PublishAddress, databases::DATABASES, intent::Service, problem::Problem, spec::PortList,
+};
 
 /// A wider range, as for passive FTP, includes such a port only by chance.
 const MAX_RANGE_PORTS: usize = 16;
