@@ -102,6 +102,42 @@ fn a_stack_keeps_its_address_and_its_range() {
         docker(n1, &prune)?.ok()?;
         ensure!(inspect_service(n1, "shop_store")?.service.spec.traffic.allow_from.len() == 1);
         ensure!(n1.netctl("status")?.stdout.contains("the allow list of shop_db"));
-        Ok(())
+
+        refuses_mistakes_that_open_a_port(n1, &file)
     });
+}
+
+fn refuses_mistakes_that_open_a_port(n1: &lab::Host, file: &str) -> anyhow::Result<()> {
+    let deploy = format!("stack deploy --resolve-image never -c {file} cache");
+    for (keys, refusal) in [
+        (
+            "ports: ['127.0.0.1:6379:6379']",
+            Some("netd.publish.address: 127.0.0.1:6379"),
+        ),
+        (
+            "labels: [netd.allow_from=192.0.2.1]",
+            Some("nearest known one is netd.allow-from"),
+        ),
+        ("ports: [{target: 6379, published: 6379}]", None),
+        ("ports: ['6379:6379']", None),
+        ("ports: ['6380:6379']", Some("netd.allow-from: 0.0.0.0/0,::/0")),
+        ("ports: ['6380:6379'], labels: ['netd.allow-from=0.0.0.0/0,::/0']", None),
+    ] {
+        fs::write(
+            file,
+            format!("services: {{kv: {{image: 'listener:1', deploy: {{replicas: 0}}, {keys}}}}}"),
+        )?;
+        let said = docker(n1, &deploy)?;
+        ensure!(said.success() == refusal.is_none(), "{keys}: {said:?}");
+        ensure!(said.all().contains(refusal.unwrap_or_default()), "{keys}: {said:?}");
+    }
+
+    for line in [
+        "network create -d overlay --label netd.iprange=x a",
+        "node update --label-add netd.wieght=2 n1",
+    ] {
+        let said = docker(n1, line)?;
+        ensure!(!said.success() && said.all().contains("nearest known one"), "{said:?}");
+    }
+    Ok(())
 }

@@ -19,6 +19,7 @@ pub mod handover;
 pub mod https;
 pub mod kept_ports;
 pub mod link_local;
+pub mod open_databases;
 pub mod port_hosts;
 pub mod problem;
 pub mod proxy_reach;

@@ -1,36 +1,14 @@
 //! Warns of a database's well-known port that is published to everybody. `netctl status` shows the same warning.
-//!
-//! That is rarely meant: `docker stack deploy` drops the address from `127.0.0.1:5432:5432` before netd sees it.
 
-use model::{
-    Name, PortSpec, Proto, PublishAddress, databases::DATABASES, intent::Service, problem::Problem, spec::PortList,
-};
-
-/// A wider range, as for passive FTP, includes such a port only by chance.
-const MAX_RANGE_PORTS: usize = 16;
+use model::{Name, PortSpec, intent::Service, open_databases, problem::Problem};
 
 /// Returns a warning with a hint for each such port of a service.
-///
-/// A bound address or any allow list ends the warning, even a list that admits everybody.
 pub fn open_port_warnings(name: &Name, service: &Service) -> Vec<Problem> {
-    if !service.spec.traffic.allow_from.is_empty() {
-        return Vec::new();
-    }
-
-    let mut ports = PortList::of(&service.spec);
-    ports.ranges.retain(|range| range.numbers().len() <= MAX_RANGE_PORTS);
-    ports
-        .expanded()
-        .filter_map(|port| describe_if_open(name, port))
-        .collect()
+    let open = open_databases::find(&service.spec).into_iter();
+    open.map(|(port, database)| describe(name, port, database)).collect()
 }
 
-fn describe_if_open(name: &Name, port: PortSpec) -> Option<Problem> {
-    if port.proto != Proto::Tcp || port.on != PublishAddress::All {
-        return None;
-    }
-    let (_, database) = DATABASES.iter().find(|(number, _)| *number == port.target)?;
-
+fn describe(name: &Name, port: PortSpec, database: &str) -> Problem {
     let entry = if port.is_auto() {
         format!("127.0.0.1:auto:{}", port.target)
     } else {
@@ -40,11 +18,13 @@ fn describe_if_open(name: &Name, port: PortSpec) -> Option<Problem> {
     let advice = format!(
         "add {entry} to its label netd.publish.address, or name its clients in netd.allow-from; 0.0.0.0/0,::/0 there keeps it open"
     );
-    Some(Problem::new(message, advice).about_service(name).into_warning())
+    Problem::new(message, advice).about_service(name).into_warning()
 }
 
 #[cfg(test)]
 mod tests {
+    use model::spec::PortList;
+
     use super::*;
 
     #[test]

@@ -8,7 +8,10 @@ use std::{
     net::IpAddr,
 };
 
-use model::{ApiError, Code, PortSpec, Proto, PublishAddress, PublishMode, ServiceSpec, spec::PortList};
+use model::{
+    ApiError, Code, PortSpec, Proto, PublishAddress, PublishMode, ServiceSpec, open_databases, spec::PortList,
+};
+use policy::labels::label_value;
 
 /// Its value is a list such as `127.0.0.1:5432, [2001:db8::1]:53/udp`. An address alone applies to all other ports.
 pub const LABEL: &str = "netd.publish.address";
@@ -189,6 +192,34 @@ pub fn check_for_mistyped_port(spec: &ServiceSpec, stored: &ServiceSpec) -> Resu
         Addresses::read(spec)?.check_published(&ports)?;
     }
     Ok(())
+}
+
+/// Returns the databases' ports with a fixed number that `spec` newly opens to everybody, unless a label asks for that.
+pub fn new_open_databases(spec: &ServiceSpec, stored: &ServiceSpec) -> Vec<(PortSpec, &'static str)> {
+    let opens_all = spec
+        .labels
+        .get(LABEL)
+        .is_some_and(|label| entries(label).next().is_none());
+    let is_chosen = opens_all || label_value(spec, "netd.allow-from").is_some();
+    let mut open = open_databases::find(spec);
+    open.retain(|(port, _)| !is_chosen && !port.is_auto() && !PortList::of(stored).expanded().any(|old| old == *port));
+    open
+}
+
+/// Refuses the [`new_open_databases`] of a client that may have dropped their addresses.
+pub fn refuse_open_databases(spec: &ServiceSpec, stored: &ServiceSpec) -> Result<(), ApiError> {
+    let Some((port, database)) = new_open_databases(spec, stored).pop() else {
+        return Ok(());
+    };
+    let message = format!(
+        "{port}, the port of {database}, would be open to everybody, since `docker stack deploy` drops a port's address"
+    );
+    let hint = format!(
+        "to keep it private, add to deploy.labels `{LABEL}: 127.0.0.1:{}`\n\
+         to open it, add `netd.allow-from: 0.0.0.0/0,::/0`, or your clients' subnets",
+        port.published
+    );
+    Err(ApiError::new(Code::Invalid, message, hint))
 }
 
 fn has_changed_label(spec: &ServiceSpec, stored: &ServiceSpec) -> bool {

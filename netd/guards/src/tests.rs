@@ -345,3 +345,22 @@ fn an_absent_node_lacks_what_was_closed_after_its_last_state() {
         }
     }
 }
+
+#[test]
+fn only_a_new_open_port_of_a_database_needs_a_label() {
+    for (ports, labels, stored, is_refused) in [
+        ("5432:5432", json!({}), "80", true),
+        ("15432:5432", json!({}), "5432:5432", true),
+        ("5432:5432", json!({"netd.publish.address": "127.0.0.1:80"}), "80", true),
+        ("5432:5432", json!({"netd.publish.address": ""}), "80", false),
+        ("5432:5432", json!({"netd.allow-from": "all"}), "80", false),
+        ("5432:5432", json!({}), "5432:5432", false),
+        ("127.0.0.1:5432:5432", json!({}), "80", false),
+        ("auto:5432", json!({}), "80", false),
+        ("5432:80", json!({}), "80", false),
+    ] {
+        let wanted = spec(json!({"ports": ports, "labels": labels}));
+        let result = crate::port_addresses::refuse_open_databases(&wanted, &spec(json!({"ports": stored})));
+        assert_eq!(result.is_err(), is_refused, "{ports} {labels} after {stored}");
+    }
+}

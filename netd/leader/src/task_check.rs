@@ -24,6 +24,9 @@ pub struct CheckQuery {
     /// Whether the client has dropped the addresses of a stack file's ports, as `docker stack deploy` does. A renamed
     /// service then keeps those of its predecessor. Default: false.
     omits_addresses: Option<bool>,
+    /// Whether to refuse a database's new port that is open to everybody, because its address may have been dropped.
+    /// Default: false.
+    pub check_databases: Option<bool>,
     /// A number that all requests of one deployment of a stack share. `netctl stack rollback` undoes them together.
     pub deployment: Option<u64>,
     /// Whether that deployment leaves out some services of the stack's file. Default: false.

@@ -7,7 +7,7 @@ use netd_swarm::{
     Error, Filters, Outcome, Result, parse_version,
     service::{self, Options},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::{
     api::Api,
@@ -81,8 +81,9 @@ pub(crate) async fn inspect(api: &Api, request: Request, reference: &str) -> Ans
     })
 }
 
-fn default_options(request: &Request) -> Options {
+fn default_options(request: &Request, body: &Value) -> Options {
     Options {
+        short_ports: service::short_ports(body),
         registry_auth: request.headers.get("x-registry-auth").map(str::to_owned),
         resolve_image: request.minor() < FIRST_MINOR_WITH_CLIENT_PINNING,
         lenient: true,
@@ -106,7 +107,7 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     let options = Options {
         deployment: api.deployments.of_request(api.client_pid, &cluster, &body),
         deployment_id: api.deployments.id_of_request(api.client_pid, &body),
-        ..default_options(&request)
+        ..default_options(&request, &body)
     };
     resolve_local(api, &mut body).await?;
 
@@ -130,7 +131,7 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
             "previous-spec" => true,
             other => return Err(Error::invalid(format!("unsupported registryAuthFrom value {other}"))),
         },
-        ..default_options(&request)
+        ..default_options(&request, &body)
     };
 
     let cluster = api.mirror.manager().await?;

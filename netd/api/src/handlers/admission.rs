@@ -73,6 +73,9 @@ pub(super) fn apply_guards(
         inheritance = released_guards::protect_successor(state, name, spec, query)?;
     }
     port_addresses::check_for_mistyped_port(spec, base)?;
+    if query.check_databases == Some(true) {
+        port_addresses::refuse_open_databases(spec, base)?;
+    }
     Ok((warnings, inheritance))
 }
 

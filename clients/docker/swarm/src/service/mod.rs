@@ -43,5 +43,5 @@ pub use label_warnings::{label_warnings, label_warnings_for_change};
 pub use model::handover::Deployment;
 pub use operations::{Options, apply, check_on_hosts, create, dry_run, remove, remove_with_stack, rollback, update};
 pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};
-pub use request::{is_edited_copy, translate, translate_update};
+pub use request::{is_edited_copy, short_ports, translate, translate_update};
 pub use udp_replies::lost_udp_replies;

@@ -13,7 +13,7 @@ use model::{
 };
 use netd_client::Client;
 use netd_deployments::end_first_stage;
-use netd_guards::admission;
+use netd_guards::{admission, port_addresses};
 use serde_json::Value;
 
 use super::{
@@ -52,6 +52,8 @@ pub struct Options {
     pub lenient: bool,
     /// Set if the request is part of the deployment of a stack.
     pub deployment: Option<Arc<Deployment>>,
+    /// The published ports from which `docker stack deploy` may have dropped an address.
+    pub short_ports: Vec<u16>,
     /// Accepts HTTPS routes that other services still have. The caller then takes the routes from those.
     pub take_routes: bool,
     /// The number under which the leader records the request for `netctl stack rollback`.
@@ -438,6 +440,17 @@ async fn send_spec(
         && cluster_format(netd).await? >= admission::RELEASE
     {
         query.push_str("&omits_addresses=true");
+    }
+    // The leader decides, since a renamed service may yet inherit a guard.
+    let before = stored.map(|stored| stored.service.spec.clone()).unwrap_or_default();
+    let open = port_addresses::new_open_databases(&spec, &before);
+    if is_docker_stack_deploy
+        && open
+            .iter()
+            .any(|(port, _)| options.short_ports.contains(&port.published))
+        && cluster_format(netd).await? >= Release(0, 7)
+    {
+        query.push_str("&check_databases=true");
     }
     if let Some(id) = options.deployment_id
         && cluster_format(netd).await? >= DeploymentRecord::RELEASE

@@ -76,6 +76,15 @@ pub fn is_edited_copy(body: &Value) -> bool {
     json::from_value::<Spec>(body).is_ok_and(|sent| !sent.task_template.runtime.is_empty())
 }
 
+/// Returns the published ports that may have had a stack file's short form, the only one with an address. Docker's
+/// client gives those both a protocol and the mode `ingress`.
+pub fn short_ports(body: &Value) -> Vec<u16> {
+    let sent = json::from_value::<Spec>(body).ok().and_then(|sent| sent.endpoint_spec);
+    let ports = sent.into_iter().flat_map(|endpoint| endpoint.ports);
+    let short = ports.filter(|port| !port.protocol.is_empty() && port.publish_mode == "ingress");
+    short.map(|port| port.published_port).collect()
+}
+
 /// Replaces the names and ids of overlay networks with netd's names.
 pub(super) fn resolve_networks(swarm: &mut Spec, networks: &[NetworkInfo]) -> Result<()> {
     for attachment in &mut swarm.task_template.networks {
