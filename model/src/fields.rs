@@ -167,6 +167,12 @@ field_set! {
         /// Encryption is off without an opt-out, because all nodes use a named VPN device, or the only one is on loopback.
         #[since(0, 7)]
         pub encryption_waived: bool,
+        /// The HTTPS paths that inherit no password, because they had none before format 7. Each has its service's index.
+        #[since(0, 7)]
+        pub paths_without_password: BTreeMap<String, u32>,
+        /// The same for allow lists.
+        #[since(0, 7)]
+        pub paths_without_allow_list: BTreeMap<String, u32>,
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use model::{
     Intent, Name, PublishAddress, ServiceSpec,
     api::GuardOwner,
-    https::{has_routes, routes_of},
+    https::{has_routes, routes_of, table::routes_without_password},
     intent::Service,
     link_local,
     spec::PolicyMode,
@@ -100,7 +100,9 @@ struct ServiceChange<'a> {
 impl ServiceChange<'_> {
     fn concerns_routes(&self) -> bool {
         let changes_list = self.old.traffic.allow_from != self.new.traffic.allow_from;
-        routes_of(self.old) != routes_of(self.new) || (changes_list && has_routes(self.new))
+        routes_of(self.old) != routes_of(self.new)
+            || routes_without_password(self.old) != routes_without_password(self.new)
+            || (changes_list && has_routes(self.new))
     }
 }
 

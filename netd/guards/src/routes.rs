@@ -6,46 +6,11 @@
 use std::collections::BTreeSet;
 
 use model::{
-    Intent, Name,
-    https::{
-        RouteKey,
-        moves::{Claim, ranked_claims},
-    },
+    Intent,
+    https::{RouteKey, moves::Claim, table::RouteTable},
 };
 
-use crate::{
-    Guard, LostGuard,
-    allow_list::{self, AllowList},
-};
-
-/// The routes of all services in one state.
-pub(crate) struct RouteTable<'a> {
-    intent: &'a Intent,
-    /// In the order in which the proxy tries them.
-    claims: Vec<Claim<'a>>,
-}
-
-impl<'a> RouteTable<'a> {
-    pub(crate) fn new(intent: &'a Intent) -> Self {
-        let mut claims = ranked_claims(intent);
-        // The sort is stable, so it keeps the ranks among the claims to one route.
-        claims.sort_by_key(|claim| claim.key.precedence());
-        RouteTable { intent, claims }
-    }
-
-    /// Returns the route that serves a request for this name and path.
-    pub(crate) fn find_server(&self, request: &RouteKey) -> Option<&Claim<'a>> {
-        let mut claims = self.claims.iter();
-        claims.find(|claim| claim.key.covers(&request.name, &request.path))
-    }
-
-    fn allow_list_of(&self, service: &Name) -> AllowList {
-        let service = self.intent.services.get(service);
-        service
-            .map(|service| service.spec.traffic.allow_from.clone())
-            .unwrap_or_default()
-    }
-}
+use crate::{Guard, LostGuard, allow_list};
 
 /// Lists the guards of routes that `after` lacks. It leaves out the allow list of a service that keeps its route.
 pub(crate) fn find_losses(before: &Intent, after: &Intent) -> Vec<LostGuard> {
@@ -62,31 +27,33 @@ pub(crate) fn find_losses(before: &Intent, after: &Intent) -> Vec<LostGuard> {
             continue;
         };
 
-        let mut guards = Vec::new();
-        if let Some(secret) = &old.route.password
-            && old.route.password != new.route.password
+        // The loss belongs to the route that has given the guard, which may lie above `old`.
+        let lost = |source: &Claim<'_>, guard| LostGuard {
+            successor: (source.service != new.service).then(|| new.service.clone()),
+            is_partial: new.key != source.key && after.claims.iter().any(|claim| claim.key == source.key),
+            ..LostGuard::of_service(source.service, guard)
+        };
+
+        let new_secret = after.find_password(&new.key).map(|(_, secret)| secret);
+        if let Some((source, secret)) = before.find_password(&old.key)
+            && Some(secret) != new_secret
         {
-            guards.push(Guard::Password {
-                route: old.key.clone(),
+            let guard = Guard::Password {
+                route: source.key.clone(),
                 secret: secret.clone(),
-                is_replaced: new.route.password.is_some(),
-            });
+                is_replaced: new_secret.is_some(),
+            };
+            losses.push(lost(source, guard));
         }
 
-        let successor = (old.service != new.service).then(|| new.service.clone());
-        if let Some(successor) = &successor {
-            let list = before.allow_list_of(old.service);
-            if allow_list::is_widened(&list, &after.allow_list_of(successor)) {
-                let route = old.key.clone();
-                guards.push(Guard::RouteAllowList { route, list });
-            }
+        let new_list = after.find_allow_list(&new.key).map(|(_, list)| list.clone());
+        if let Some((source, list)) = before.find_allow_list(&old.key)
+            && source.service != new.service
+            && allow_list::is_widened(list, &new_list.unwrap_or_default())
+        {
+            let (route, list) = (source.key.clone(), list.clone());
+            losses.push(lost(source, Guard::RouteAllowList { route, list }));
         }
-
-        losses.extend(guards.into_iter().map(|guard| LostGuard {
-            successor: successor.clone(),
-            is_partial: new.key != old.key && after.claims.iter().any(|claim| claim.key == old.key),
-            ..LostGuard::of_service(old.service, guard)
-        }));
     }
     losses
 }

@@ -38,7 +38,6 @@ mod due_work;
 pub mod env_file;
 mod external_account;
 pub mod lego;
-pub mod open_paths;
 mod order_record;
 pub mod password;
 pub mod placeholder;

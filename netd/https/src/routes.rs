@@ -4,11 +4,12 @@
 //! of one name share a [`Site`], which has the certificate. [`Routes`] is a snapshot, which the leader reads from the
 //! cluster's desired state ([`Intent`]) and secrets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
 use model::{
     ApiError, Code, Intent, Name,
-    https::RouteKey,
+    https::{RouteKey, table::RouteTable},
     problem::{Explain, Problem},
     spec::HttpsRouteSpec,
 };
@@ -16,7 +17,7 @@ use model::{
 use crate::{
     Authority, Secrets, Site,
     acme::AccountKey,
-    moves, open_paths,
+    moves,
     password::{self, User},
     placeholder,
 };
@@ -30,6 +31,7 @@ pub fn has_routes(intent: &Intent) -> bool {
 #[derive(Clone)]
 pub struct Route {
     pub service: Name,
+    /// It has the password that the route inherits too.
     pub spec: HttpsRouteSpec,
     /// The users who may pass, if the route has a password.
     pub(crate) users: Vec<User>,
@@ -38,10 +40,10 @@ pub struct Route {
     pub(crate) fault: Option<Problem>,
     /// Another service that has the same route. That is so while the route moves.
     pub(crate) rival: Option<Name>,
-    /// Whether the service's allow list keeps some clients out.
-    pub(crate) has_allow_list: bool,
-    /// The warning of [`open_paths`].
-    pub(crate) open_path_warning: Option<String>,
+    /// The allow list of its service, or the one that it inherits.
+    pub(crate) allow_from: BTreeSet<IpNet>,
+    /// Whether any route of its service has a password, so that the tasks believe the user's name in a request.
+    pub(crate) names_users: bool,
 }
 
 impl Route {
@@ -59,8 +61,8 @@ impl Route {
             users: users.unwrap_or_default(),
             fault,
             rival: None,
-            has_allow_list: false,
-            open_path_warning: None,
+            allow_from: BTreeSet::new(),
+            names_users: false,
         }
     }
 }
@@ -81,18 +83,24 @@ impl Routes {
     /// Reads all routes. If two services have the same one, [`moves`] decides which of them gets it.
     pub fn read(intent: &Intent, secrets: &dyn Secrets) -> Routes {
         let mut by_key = BTreeMap::<RouteKey, Route>::new();
-        let mut warnings = open_paths::find_warnings(intent);
-        for claim in moves::ranked_claims(intent) {
+        let table = RouteTable::new(intent);
+        for mut claim in moves::ranked_claims(intent) {
             if let Some(first) = by_key.get_mut(&claim.key) {
                 first.rival = Some(claim.service.clone());
             } else {
-                let route = Route {
-                    has_allow_list: open_paths::limits_clients(intent, claim.service),
-                    open_path_warning: warnings.remove(&claim.key),
-                    ..Route::read(secrets, &claim.key, claim.service, claim.route)
-                };
+                claim.route.password = table.find_password(&claim.key).map(|(_, secret)| secret.clone());
+                let mut route = Route::read(secrets, &claim.key, claim.service, claim.route);
+                route
+                    .allow_from
+                    .extend(table.find_allow_list(&claim.key).into_iter().flat_map(|(_, list)| list));
                 by_key.insert(claim.key, route);
             }
+        }
+
+        let with_password = by_key.values().filter(|route| route.spec.password.is_some());
+        let with_password = BTreeSet::from_iter(with_password.map(|route| route.service.clone()));
+        for route in by_key.values_mut() {
+            route.names_users = with_password.contains(&route.service);
         }
 
         let mut specs_by_name = BTreeMap::<&str, Vec<&HttpsRouteSpec>>::new();

@@ -30,8 +30,7 @@ impl Routes {
                 order_failed: self.order_failure(&key.name, now).is_some(),
                 problem: problem.or_else(|| self.certificate_problem(key, &route.service, now)),
                 warning: site.warning(),
-                has_allow_list: Some(route.has_allow_list),
-                open_path_warning: route.open_path_warning.clone(),
+                has_allow_list: Some(route.allow_from.iter().map(ipnet::IpNet::prefix_len).min() > Some(0)),
             });
         }
         views

@@ -72,6 +72,15 @@ fn the_real_caddy_keeps_a_route_closed() {
         expect_status("me:new", "200")?;
         expect_status("me:old", "401")?;
 
+        expect_status("nobody:new", "401")?;
+
+        println!("step: a path inherits the password, until it lifts it");
+        for (flags, status) in [("", "401"), ("--password-secret none", "200")] {
+            ok(n1, &format!("service publish next https://shop.test/api=8080 {flags}"))?;
+            let words = "-o /dev/null -w %{http_code} https://shop.test/api";
+            expect_answer(lab, &pebble.root, words, status)?;
+        }
+
         println!("step: a node of the proxy misses a password");
         n2.stop_netd()?;
         let missing = "n2 may still serve without the password of https://shop.test (secret old)";

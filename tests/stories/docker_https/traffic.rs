@@ -102,7 +102,7 @@ fn requests_through_the_real_caddy_to_the_real_node_are_logged_and_counted() {
         no_log_holds_a_secret(lab).context("secrets")?;
         no_request_is_lost_or_doubled(lab).context("rotations and restarts")?;
         no_spelling_forges_a_header(lab).context("headers")?;
-        an_open_path_below_a_guard_is_named(lab).context("open paths")?;
+        a_path_inherits_an_allow_list(lab).context("open paths")?;
         without_the_log_requests_are_only_counted(lab).context("the log is off")
     });
 }
@@ -304,20 +304,20 @@ fn no_spelling_forges_a_header(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-fn an_open_path_below_a_guard_is_named(lab: &Lab) -> Result<()> {
-    const WARNING: &str = "https://tls.example.com/open is open to everybody";
+fn a_path_inherits_an_allow_list(lab: &Lab) -> Result<()> {
     let n1 = lab.host("n1")?;
     ok(
         n1,
         "service publish web https://tls.example.com/open=8080 --certificate pem -d",
     )?;
 
-    for line in ["service update odd --allow-from 192.0.2.0/24", "status", "https ls"] {
-        let printed = n1.netctl(line)?.all();
-        ensure!(printed.contains(WARNING), "{line}: {printed}");
-    }
+    ok(n1, "service update odd --allow-from 192.0.2.0/24")?;
     let guarded = ok(n1, "https ls -o name --filter access=allow-list")?;
-    ensure!(guarded == "h2c.example.com\ntls.example.com\n", "{guarded}");
+    ensure!(
+        guarded == "h2c.example.com\ntls.example.com\ntls.example.com/open\n",
+        "{guarded}"
+    );
+    ok(n1, "service update web --allow-from 0.0.0.0/0,::/0")?;
     Ok(())
 }
 

@@ -84,9 +84,6 @@ async fn list(cx: &Context, args: &ListArgs) -> CommandResult {
         for remark in view.problem.iter().map(ToString::to_string).chain(view.warning.clone()) {
             stderr(&format!("warning: https://{}: {remark}\n", view.key()));
         }
-        if let Some(warning) = &view.open_path_warning {
-            stderr(&format!("warning: {warning}\n"));
-        }
     }
     Ok(())
 }
@@ -151,7 +148,6 @@ fn access_cell(view: &HttpsView) -> Cell {
         (true, Some(true)) => cell("allow-list,password"),
         (true, Some(false)) => cell("password"),
         (false, Some(true)) => cell("allow-list"),
-        (false, Some(false)) if view.open_path_warning.is_some() => Cell::toned("open", Tone::Warn),
         (false, Some(false)) => cell("open"),
     }
 }

@@ -288,7 +288,6 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
         text.push_str(&format!("counters       {others}\n"));
     }
 
-    let open_paths = extras.https.iter().filter_map(|view| view.open_path_warning.clone());
     let open_databases = status
         .services
         .iter()
@@ -299,7 +298,6 @@ fn append_details(text: &mut String, status: &Status, extras: &Extras, out: Outp
         .iter()
         .filter_map(|view| datapath::bypass_warning(view, &extras.bypassed))
         .chain(extras.collisions.iter().cloned())
-        .chain(open_paths)
         .chain(open_databases)
     {
         append_warning(text, &warning, out);

@@ -25,7 +25,7 @@ pub struct HttpsView {
     pub service: Name,
     /// Port of the tasks; 0 for a redirect.
     pub port: u16,
-    /// The route as the service has it, with all options. A leader of release 0.4 leaves it empty.
+    /// The route with all options, and a password that it inherits. A leader of release 0.4 leaves it empty.
     #[serde(default)]
     pub spec: HttpsRouteSpec,
     /// The secret with the user's own certificate; null: netd orders one.
@@ -47,12 +47,9 @@ pub struct HttpsView {
     /// What may trouble some clients, with a hint. It does not fail `netctl status`.
     #[serde(default)]
     pub warning: Option<String>,
-    /// Whether the service's allow list keeps some clients out; null: the leader runs a release before 0.6.
+    /// Whether its own or an inherited allow list keeps some clients out; null: the leader runs a release before 0.6.
     #[serde(default)]
     pub has_allow_list: Option<bool>,
-    /// A warning with a hint, if the route admits everybody and lies below one with a password or an allow list.
-    #[serde(default)]
-    pub open_path_warning: Option<String>,
     /// Its recent requests; null: no node of the proxy has reported any figures.
     #[serde(default)]
     pub traffic: Option<super::RouteTraffic>,

@@ -232,6 +232,14 @@ pub fn routes_from_labels(spec: &ServiceSpec) -> Result<RouteSpecs, ApiError> {
     Ok(read_labels(spec)?.routes)
 }
 
+/// Whether a label gives the route `key` the password `none`.
+pub(super) fn declines_password(spec: &ServiceSpec, key: &RouteKey) -> bool {
+    let applies =
+        |label: &String| label == PASSWORD_LABEL || route_in_label(label, PASSWORD_LABEL).as_ref() == Some(key);
+    labels_of_https(spec).keys().any(applies)
+        && routes_from_labels(spec).is_ok_and(|routes| routes.get(key).is_some_and(|route| route.password.is_none()))
+}
+
 /// Like [`routes_from_labels`], but also refuses a label that applies to none of the routes.
 ///
 /// If a misspelt label were ignored, a site would lack its password, or a public CA would learn a private name.

@@ -8,6 +8,7 @@ mod key;
 mod labels;
 pub mod moves;
 pub mod options;
+pub mod table;
 #[cfg(test)]
 mod tests;
 

@@ -260,6 +260,9 @@ json! {
         /// The clouds' IPv6 metadata addresses that the tasks may reach. Default: none.
         #[since(0, 6)]
         pub allow_link_local_v6: BTreeSet<std::net::Ipv6Addr>,
+        /// Those of `https_routes` that do not inherit the password of the route above them.
+        #[since(0, 7)]
+        pub https_without_password: BTreeSet<String>,
     }
 }
 

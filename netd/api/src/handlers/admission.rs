@@ -5,7 +5,7 @@ use netd_guards::{
     admission::{self, SideEffects},
     known_labels, labels, port_addresses, released,
 };
-use netd_https::{check::TakenRoutes, open_paths};
+use netd_https::check::TakenRoutes;
 use netd_leader::task_check::CheckQuery;
 
 use super::{egress, https, leader_state::LeaderState, released_guards};
@@ -43,7 +43,6 @@ pub(super) async fn admit(
     };
     warnings.extend(admission::admit_service(&intent, name, spec, side_effects)?);
     warnings.extend(https::password_warnings(state, name, spec));
-    warnings.extend(open_paths::warnings_for_change(&intent, name, spec));
     Ok(warnings)
 }
 

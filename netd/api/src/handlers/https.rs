@@ -119,6 +119,15 @@ pub(super) async fn preview(
         spec.fields.https = plain_routes_before;
         spec.fields.https_routes = other_routes_before;
     }
+    // A choice must not outlast its route, or it would open a later one.
+    let fields = &mut *spec.fields;
+    let is_open = |key: &String| {
+        fields
+            .https_routes
+            .get(key)
+            .is_some_and(|route| route.password.is_none())
+    };
+    fields.https_without_password.retain(is_open);
     model::https::moves::note_taken_routes(&intent, name, spec);
     check_routes(state, name, spec, taken).await
 }

@@ -1,8 +1,8 @@
 //! Plans `netctl cluster upgrade --finish`, which raises the format and gives the cluster the protections of a new one.
 //!
-//! The operator can keep a setting with `--set`. netd keeps two things by itself, because working programs would
-//! otherwise lose traffic: the access of a worker that announces what a confined one may not, and the order in which
-//! existing sites are updated.
+//! The operator can keep a setting with `--set`. netd keeps three things by itself, because working programs would
+//! otherwise lose traffic: the access of a worker that announces what a confined one may not, the order in which
+//! existing sites are updated, and the paths that are open below a guarded route.
 
 use std::collections::BTreeMap;
 
@@ -83,6 +83,7 @@ impl Finish {
             finish.fields.format = Some(CURRENT);
             settings::safe_defaults(&mut finish.fields);
             finish.keep_order_of_sites(intent);
+            finish.keep_paths_open(intent);
         }
 
         let has_chosen_encryption = choices.contains_key("encryption");
@@ -163,6 +164,25 @@ impl Finish {
                  to change it: --set site-update-order=start-first",
                 listed(sites)
             ));
+        }
+    }
+
+    fn keep_paths_open(&mut self, intent: &Intent) {
+        let mut after = self.outcome(intent);
+        model::https::table::exempt_present_paths(&mut after);
+        self.fields = (*after.fields.cluster).clone();
+
+        let fields = &self.fields;
+        for (guard, paths) in [
+            ("password", &fields.paths_without_password),
+            ("allow list", &fields.paths_without_allow_list),
+        ] {
+            if !paths.is_empty() {
+                let paths = listed(paths.keys().cloned().collect::<Vec<_>>());
+                self.notices.push(format!(
+                    "{paths}: unlike a new path, it will not inherit the {guard} above it"
+                ));
+            }
         }
     }
 

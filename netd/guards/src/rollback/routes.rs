@@ -2,15 +2,12 @@
 
 use model::{
     Intent, Name, ServiceSpec,
-    https::{self, RouteKey, RouteSpecs, moves, remove_route, routes_of, set_route},
+    https::{self, RouteKey, RouteSpecs, moves, remove_route, routes_of, set_route, table::RouteTable},
     spec::HttpsRouteSpec,
 };
 
 use super::WouldLoosen;
-use crate::{
-    routes::{RouteTable, find_losses},
-    with_service,
-};
+use crate::{routes::find_losses, with_service};
 
 /// Narrows the routes of `restored`. Returns a description of each route that stays with another service.
 pub(super) fn keep_guards(

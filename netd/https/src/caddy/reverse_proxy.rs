@@ -8,7 +8,7 @@ use model::{
 use serde_json::{Value, json};
 
 use super::second_try;
-use crate::upstream::Upstream;
+use crate::{Route, upstream::Upstream};
 
 /// The address of the client, as a trusted front proxy has told it, or else the peer of the connection.
 const CLIENT_IP: &str = "{http.vars.client_ip}";
@@ -54,24 +54,24 @@ pub(super) fn drop_lookalike_headers() -> Value {
     json!({"handle": [{"handler": "headers", "request": {"delete": names}}]})
 }
 
-pub(super) fn handler(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSpec, upstream: &Upstream) -> Value {
+pub(super) fn handler(key: &RouteKey, route: &Route, service: &ServiceSpec, upstream: &Upstream) -> Value {
     // The idle connections may lead to the task that has just failed.
     let new_connection = Upstream {
         addresses: upstream.addresses.clone(),
         keep_alive: false,
     };
     second_try::combine(
-        single_try(key, spec, service, upstream),
-        single_try(key, spec, service, &new_connection),
+        single_try(key, route, service, upstream),
+        single_try(key, route, service, &new_connection),
     )
 }
 
-fn single_try(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSpec, upstream: &Upstream) -> Value {
+fn single_try(key: &RouteKey, route: &Route, service: &ServiceSpec, upstream: &Upstream) -> Value {
     json!({
         "handler": "reverse_proxy",
         "upstreams": Value::from_iter(upstream.addresses.iter().map(|address| json!({"dial": address}))),
-        "transport": transport(spec, upstream),
-        "headers": {"request": request_headers(key, spec, service)},
+        "transport": transport(&route.spec, upstream),
+        "headers": {"request": request_headers(key, route, service)},
         "load_balancing": {
             "try_duration": format!("{}ms", wait_for_task_ms(service)),
             "try_interval": "250ms",
@@ -105,7 +105,8 @@ fn transport(spec: &HttpsRouteSpec, upstream: &Upstream) -> Value {
 }
 
 /// Replaces all that a request says about its origin with what the proxy has found out.
-fn request_headers(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSpec) -> Value {
+fn request_headers(key: &RouteKey, route: &Route, service: &ServiceSpec) -> Value {
+    let spec = &route.spec;
     let mut set = json!({
         "X-Forwarded-For": [CLIENT_IP],
         "X-Forwarded-Host": [HOST],
@@ -124,11 +125,12 @@ fn request_headers(key: &RouteKey, spec: &HttpsRouteSpec, service: &ServiceSpec)
         // The application learns the user, but never the password, which it might log.
         set["X-Forwarded-User"] = json!(["{http.auth.user.id}"]);
         delete.push("Authorization");
-    } else if service
-        .fields
-        .https_routes
-        .values()
-        .any(|route| route.password.is_some())
+    } else if route.names_users
+        || service
+            .fields
+            .https_routes
+            .values()
+            .any(|route| route.password.is_some())
     {
         // The tasks believe this header, since another of their routes sets it.
         delete.push("X-Forwarded-User");

@@ -74,8 +74,8 @@ fn handlers(intent: &Intent, key: &RouteKey, route: &Route, networks: &[Name]) -
     if !spec.headers.is_empty() {
         handlers.push(headers_of_own_errors(&spec.headers));
     }
-    if !service.traffic.allow_from.is_empty() {
-        let is_stranger = json!({"not": [{"client_ip": {"ranges": service.traffic.allow_from}}]});
+    if !route.allow_from.is_empty() {
+        let is_stranger = json!({"not": [{"client_ip": {"ranges": route.allow_from}}]});
         handlers.push(subroute(vec![
             json!({"match": [is_stranger], "handle": [static_response(403)]}),
         ]));
@@ -100,7 +100,7 @@ fn handlers(intent: &Intent, key: &RouteKey, route: &Route, networks: &[Name]) -
         if spec.strip_prefix {
             handlers.push(strip_prefix(key));
         }
-        handlers.push(reverse_proxy::handler(key, spec, service, &upstream));
+        handlers.push(reverse_proxy::handler(key, route, service, &upstream));
     }
     Some(handlers)
 }

@@ -59,6 +59,29 @@ fn specific_routes_come_first() {
 }
 
 #[test]
+fn a_path_of_another_service_asks_for_the_password_above_it() {
+    let mut intent = cluster_with(json!({"a.test": {"port": 80, "password": "staff"}}));
+    intent.fields.cluster.format = Some(model::format::CURRENT);
+    intent
+        .services
+        .or_default("web".parse().unwrap())
+        .spec
+        .traffic
+        .allow_from = ["192.0.2.0/24".parse().unwrap()].into();
+    intent.services.or_default("api".parse().unwrap()).spec =
+        spec_with(json!({"a.test/api": {"port": 80}, "b.test": {"port": 80}}));
+
+    let [path, _, other_name] = &Vec::from_iter(site_routes(&intent).iter().map(Value::to_string))[..] else {
+        panic!()
+    };
+    assert!(path.contains("http_basic") && path.contains("192.0.2.0/24"), "{path}");
+    assert!(
+        !other_name.contains("http_basic") && other_name.contains("X-Forwarded-User"),
+        "{other_name}"
+    );
+}
+
+#[test]
 fn no_text_of_a_user_is_a_placeholder_and_no_password_is_plain() {
     let intent = cluster_with(json!({
         "a.test": {"port": 80, "password": "staff", "headers": {"X-A": "{file./run/proxy/a.test}"}},

@@ -6,7 +6,8 @@
 use std::collections::BTreeSet;
 
 use model::{
-    ApiError, Code, Name, Proto, ServiceSpec,
+    ApiError, Code, Name, Proto, Release, ServiceSpec,
+    api::UpgradeView,
     api::{ChangeAnswer, ServiceView},
     https::{self as routes, PROXY, RouteKey, routes_of},
     spec::HttpsRouteSpec,
@@ -68,6 +69,14 @@ pub(super) async fn publish(
             &mut Progress::new(cx.out),
         )
         .await?;
+    }
+
+    let has_lifted = |holder: &ServiceView| routes::table::routes_without_password(&holder.service.spec).contains(&key);
+    if !key.path.is_empty() && (flags.removes_password() || holders.iter().any(has_lifted)) {
+        let upgrade: UpgradeView = cx.client.get("/v1/cluster/upgrade").await?;
+        if Release::read(&upgrade.format) >= Some(routes::table::INHERITANCE) {
+            view.service.spec.fields.https_without_password.insert(key.to_string());
+        }
     }
 
     // A moving route is added first and removed second, so that the proxy has it at every moment.
@@ -308,6 +317,9 @@ fn route_patch(before: &ServiceSpec, after: &ServiceSpec, key: &RouteKey) -> Val
         if !old.is_null() || !new.is_null() {
             patch[field] = json!({&key: replacing_patch(old, new)});
         }
+    }
+    if let Some(open) = after.get("https_without_password") {
+        patch["https_without_password"] = open.clone();
     }
     patch
 }

@@ -26,6 +26,7 @@ pub(crate) struct RouteFlags {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     strip_prefix: Option<bool>,
     /// Ask for a password. The secret has a line USER:PASSWORD for each user; none lets everybody pass.
+    /// Default: that of the route above.
     #[arg(long, value_name = "SECRET")]
     password_secret: Option<String>,
     /// Set a header in each response, or with an empty value remove it from them. May be repeated.
