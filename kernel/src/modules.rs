@@ -6,7 +6,7 @@
 use std::{fs, path::Path};
 
 use model::problem::Problem;
-use netd_util::shell::Word;
+use netd_util::shell::{Word, quote_words};
 
 /// A feature that the kernel lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -51,6 +51,7 @@ impl Database {
             "ports": [format!("{}:5432", PORTS[(self.stack + self.service) % 2])],
             "volumes": ["data:/data"],
             "stop_grace_period": "60s",
+            "labels": {"netd.allow-from": "all"},
         });
         deploy_services(
             manager,

@@ -4,6 +4,7 @@
 //! only ever warns.
 
 use model::api::{EngineSettings, Finding};
+use netd_util::shell::quote_words;
 
 use crate::check::Check;
 
@@ -19,7 +20,7 @@ pub fn judge_managers(managers: usize, promotable: &[String]) -> Finding {
         Some([]) => Check::SAFETY.ok("the cluster survives the loss of a manager"),
         Some(workers) => Check::SAFETY.warning(
             format!("the cluster has fewer than {SAFE_MANAGERS} managers, so the loss of one stops all changes"),
-            format!("netctl node promote {}", quote_words(&workers)),
+            format!("netctl node promote {}", quote_words(workers)),
         ),
         None => Check::SAFETY.ok(format!("too few nodes can be managers to make {SAFE_MANAGERS}")),
     }

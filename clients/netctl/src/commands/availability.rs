@@ -15,7 +15,7 @@ use model::{
     },
     intent::Availability,
 };
-use netd_util::shell::Word;
+use netd_util::shell::{Word, quote_words};
 
 use crate::{
     CommandResult,
@@ -225,11 +225,11 @@ fn node_path(node: &str) -> Result<String, ApiError> {
 fn with_recovery_hint(mut error: ApiError, node: &str, paused: &[String]) -> ApiError {
     error.message.push_str(&format!(
         "\n{node} takes no new tasks until you run: netctl node activate {}",
-        quote_words(&paused)
+        quote_words(paused)
     ));
     error.hint.push_str(&format!(
         "\nif its services may stop, or start elsewhere without their data: netctl node drain {}",
-        Word(node)
+        Word(&node)
     ));
     error
 }

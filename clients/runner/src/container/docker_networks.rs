@@ -87,7 +87,7 @@ impl Engine {
                 _ => {
                     return Err(refusal(format!(
                         "configuration network {name:?} does not exist; try: docker network create --config-only --subnet CIDR {}",
-                        Word(name)
+                        Word(&name)
                     )));
                 }
             },

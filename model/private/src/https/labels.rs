@@ -232,12 +232,14 @@ pub fn routes_from_labels(spec: &ServiceSpec) -> Result<RouteSpecs, ApiError> {
     Ok(read_labels(spec)?.routes)
 }
 
-/// Whether a label gives the route `key` the password `none`.
-pub(super) fn declines_password(spec: &ServiceSpec, key: &RouteKey) -> bool {
-    let applies =
-        |label: &String| label == PASSWORD_LABEL || route_in_label(label, PASSWORD_LABEL).as_ref() == Some(key);
-    labels_of_https(spec).keys().any(applies)
-        && routes_from_labels(spec).is_ok_and(|routes| routes.get(key).is_some_and(|route| route.password.is_none()))
+/// Returns the routes to which a label gives the password `none`.
+pub(super) fn routes_declining_password(spec: &ServiceSpec) -> Vec<RouteKey> {
+    let labels = labels_of_https(spec);
+    let named = Vec::from_iter(labels.keys().filter_map(|label| route_in_label(label, PASSWORD_LABEL)));
+    let mut routes = routes_from_labels(spec).unwrap_or_default();
+    routes
+        .retain(|key, route| route.password.is_none() && (labels.contains_key(PASSWORD_LABEL) || named.contains(key)));
+    routes.into_keys().collect()
 }
 
 /// Like [`routes_from_labels`], but also refuses a label that applies to none of the routes.

@@ -10,9 +10,8 @@ use released_model::{Intent, Name, Release, ServiceSpec};
 
 use super::{
     RouteKey,
-    labels::declines_password,
+    labels::routes_declining_password,
     moves::{Claim, ranked_claims},
-    routes_of,
 };
 
 /// The first format in which paths inherit.
@@ -20,9 +19,12 @@ pub const INHERITANCE: Release = Release(0, 7);
 
 /// Returns the routes of a service for which its user has chosen to have no password.
 pub fn routes_without_password(spec: &ServiceSpec) -> BTreeSet<RouteKey> {
-    let is_chosen =
-        |key: &RouteKey| spec.fields.https_without_password.contains(&key.to_string()) || declines_password(spec, key);
-    routes_of(spec).into_keys().filter(is_chosen).collect()
+    let by_flag = spec
+        .fields
+        .https_without_password
+        .iter()
+        .map(|key| RouteKey::from_stored(key));
+    by_flag.chain(routes_declining_password(spec)).collect()
 }
 
 /// The routes of all services in one state.
@@ -30,6 +32,7 @@ pub struct RouteTable<'a> {
     intent: &'a Intent,
     /// The claims that serve their routes, in the order in which the proxy tries them.
     pub claims: Vec<Claim<'a>>,
+    without_password: BTreeMap<&'a Name, BTreeSet<RouteKey>>,
 }
 
 impl<'a> RouteTable<'a> {
@@ -38,7 +41,19 @@ impl<'a> RouteTable<'a> {
         let mut served = BTreeSet::new();
         claims.retain(|claim| served.insert(claim.key.clone()));
         claims.sort_by_key(|claim| claim.key.precedence());
-        RouteTable { intent, claims }
+
+        let mut without_password = BTreeMap::new();
+        for &Claim { service, .. } in &claims {
+            let spec = &intent.services[service].spec;
+            without_password
+                .entry(service)
+                .or_insert_with(|| routes_without_password(spec));
+        }
+        RouteTable {
+            intent,
+            claims,
+            without_password,
+        }
     }
 
     /// Returns the route that serves a request for this name and path.
@@ -54,7 +69,7 @@ impl<'a> RouteTable<'a> {
             if let Some(secret) = &claim.route.password {
                 return Some((claim, secret));
             }
-            if routes_without_password(self.spec_of(claim.service)).contains(&claim.key) {
+            if self.without_password[claim.service].contains(&claim.key) {
                 break;
             }
         }
@@ -66,7 +81,7 @@ impl<'a> RouteTable<'a> {
         let lineage = self.lineage(key, &self.intent.fields.cluster.paths_without_allow_list);
         let mut lists = lineage
             .into_iter()
-            .map(|claim| (claim, &self.spec_of(claim.service).traffic.allow_from));
+            .map(|claim| (claim, &self.intent.services[claim.service].spec.traffic.allow_from));
         lists.find(|(_, list)| !list.is_empty())
     }
 
@@ -82,10 +97,6 @@ impl<'a> RouteTable<'a> {
             }
         }
         lineage
-    }
-
-    fn spec_of(&self, service: &Name) -> &'a ServiceSpec {
-        &self.intent.services[service].spec
     }
 }
 

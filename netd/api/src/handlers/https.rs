@@ -120,7 +120,7 @@ pub(super) async fn preview(
         spec.fields.https_routes = other_routes_before;
     }
     // A choice must not outlast its route, or it would open a later one.
-    let fields = &mut *spec.fields;
+    let fields = &mut spec.fields;
     let is_open = |key: &String| {
         fields
             .https_routes

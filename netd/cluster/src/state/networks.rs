@@ -33,7 +33,7 @@ impl State {
             return Err(CommandRefusal::conflict(
                 Cause::new("exists", "network", name),
                 format!("the network {name} exists already"),
-                format!("netctl network inspect {}", Word(name)),
+                format!("netctl network inspect {}", Word(&name)),
             ));
         }
 
@@ -288,7 +288,7 @@ impl State {
             let known = self.intent.networks.keys().map(Name::to_string).collect();
             CommandRefusal::not_found(
                 format!("there is no network {name}; networks: {}", listed(known)),
-                format!("netctl network create {}", Word(name)),
+                format!("netctl network create {}", Word(&name)),
             )
         })
     }

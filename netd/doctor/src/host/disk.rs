@@ -113,14 +113,14 @@ fn create_unnamed_file(dir: &Path) -> io::Result<File> {
 fn judge(dir: &Path, free_mib: u64, sync: io::Result<Duration>) -> Finding {
     let check = Check::DISK;
     let dir = dir.display();
-    let make_room = format!("free some space; netd continues by itself: df -h {}", Word(dir));
+    let make_room = format!("free some space; netd continues by itself: df -h {}", Word(&dir));
     match sync {
         _ if free_mib < FULL_BELOW_MIB => {
             check.failed(format!("the disk of {dir} is full: {free_mib} MiB are free"), make_room)
         }
         Err(e) => check.failed(
             format!("cannot write in {dir}: {e}"),
-            format!("df -i {}\ndmesg", Word(dir)),
+            format!("df -i {}\ndmesg", Word(&dir)),
         ),
         _ if free_mib < LOW_BELOW_MIB => {
             check.warning(format!("the disk of {dir} has only {free_mib} MiB free"), make_room)

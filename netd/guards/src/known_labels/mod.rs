@@ -125,7 +125,7 @@ pub fn check_service(spec: &ServiceSpec, stored: Option<&Service>) -> Result<(),
 mod tests {
     use serde_json::json;
 
-    use super::{Labelled::*, *};
+    use super::{Labelled::*, ServiceSpec, check_service};
 
     #[test]
     fn only_a_new_label_without_effect_is_refused() {
@@ -134,7 +134,7 @@ mod tests {
             json!({"run": {"container_labels": {"netd.allow_from": "10.0.0.0/8"}}}),
             json!({"run": {"container_labels": {"netd.publish.address": "127.0.0.1"}}}),
         ] {
-            let mut stored = Service::default();
+            let mut stored = model::intent::Service::default();
             let spec: ServiceSpec = serde_json::from_value(json).unwrap();
             assert!(check_service(&spec, None).is_err() && check_service(&spec, Some(&stored)).is_err());
 

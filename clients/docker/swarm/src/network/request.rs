@@ -85,13 +85,12 @@ pub fn from_docker(body: &Value) -> Result<Creation> {
         spec.annotations.insert(TYPED_NAME.into(), request.name);
     }
 
-    let mut warnings = Vec::new();
     spec.encrypted = has_encrypted_option(&spec.annotations);
 
     for pool in annotation.ipam.config.iter().filter(|pool| !pool.subnet.is_empty()) {
         add_subnet(&mut spec, pool)?;
     }
-    warnings.extend(super::ipam::limit_addresses(&mut spec, &annotation.ipam.config)?);
+    let warnings = super::ipam::limit_addresses(&mut spec, &annotation.ipam.config)?;
     Ok(Creation { name, spec, warnings })
 }
 

@@ -111,7 +111,7 @@ fn describe_move(name: &str, started: &MoveView, stage: Stage) -> String {
         } else {
             format!(
                 "{name} is on {to}, and verified; once you no longer need the old copy: netctl volume rm {name} --node {from}",
-                name = Word(name),
+                name = Word(&name),
                 from = Word(&from)
             )
         }
@@ -147,7 +147,7 @@ async fn wait_for_move(
     progress: &mut Progress,
 ) -> CommandResult {
     let MoveView { from, to, .. } = started;
-    let hint = format!("the same command again\nnetctl volume move {} --cancel", Word(name));
+    let hint = format!("the same command again\nnetctl volume move {} --cancel", Word(&name));
     let mut poller = Poller::new(args.timeout);
     let mut last_report: Option<Instant> = None;
     loop {

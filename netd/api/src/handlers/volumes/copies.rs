@@ -191,8 +191,8 @@ async fn delete_files(leader: &Leader, name: &str, node: NodeId, host: &str, is_
         Err(e) if e.code == Code::Unavailable => {
             let hint = format!(
                 "start that node, and repeat the command\nif that node is lost for good: netctl volume rm {} --node {} --forget",
-                Word(name),
-                Word(host)
+                Word(&name),
+                Word(&host)
             );
             return Err(Fail::new(Code::Conflict, e.message, hint));
         }
@@ -231,7 +231,7 @@ fn node_to_clear(leader: &Leader, name: &str, request: &RemoveVolume) -> Result<
         _ => Err(Fail::new(
             Code::Invalid,
             format!("which copy of {name} is meant? Only the source of one finished move needs no --node"),
-            format!("netctl volume ls\nnetctl volume rm {} --node NODE", Word(name)),
+            format!("netctl volume ls\nnetctl volume rm {} --node NODE", Word(&name)),
         )),
     }
 }
@@ -257,8 +257,8 @@ async fn require_successor(leader: &Leader, name: &str, host: &str) -> Result<()
     found.map_err(|why| {
         let hint = format!(
             "to run on it, or before you delete it all the same: netctl volume use {} {}",
-            Word(name),
-            Word(host)
+            Word(&name),
+            Word(&host)
         );
         Fail::new(
             Code::Conflict,
@@ -288,7 +288,7 @@ fn refuse_while_needed(intent: &Intent, name: &str, node: NodeId, host: &str) ->
             format!("{user} has its data in the volume {name} on {host}"),
             format!(
                 "to keep the data on another node: netctl volume move {} NODE\nif you need neither the service nor its data, first: netctl service rm {}",
-                Word(name),
+                Word(&name),
                 Word(&user)
             ),
         )),

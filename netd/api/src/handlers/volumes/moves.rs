@@ -269,7 +269,7 @@ pub(crate) fn describe_failure(intent: &Intent, name: &str, volume_move: &Volume
     let why = volume_move.failure.as_ref()?;
     let to = intent.nodes.get(&volume_move.to).map_or("NODE", |node| &node.hostname);
     let problem = Problem::from(format!("the volume {name} has not moved ({why})"))
-        .and_remedy(format!("to repeat: netctl volume move {} {}", Word(name), Word(&to)))
-        .and_remedy(format!("to leave it: netctl volume move {} --cancel", Word(name)));
+        .and_remedy(format!("to repeat: netctl volume move {} {}", Word(&name), Word(&to)))
+        .and_remedy(format!("to leave it: netctl volume move {} --cancel", Word(&name)));
     Some(problem.caused_by(Cause::Volume))
 }

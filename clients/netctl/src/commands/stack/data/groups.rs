@@ -235,7 +235,7 @@ impl Group {
                 let hint = format!(
                     "copy a bind to {host}, and move a volume with `netctl volume move NAME {host}`\n\
                      to start without it, add the constraint node.hostname=={host} and leave out --data-on",
-                    host = Word(host)
+                    host = Word(&host)
                 );
                 return Err(ApiError::new(Code::Conflict, message, hint));
             }

@@ -322,10 +322,10 @@ impl<'a> HomePlanner<'a> {
                     join_with_commas(holders)
                 );
                 let remedy = match source {
-                    Source::Volume(name) => format!("netctl volume move {} {}", Word(&name), Word(home)),
+                    Source::Volume(name) => format!("netctl volume move {} {}", Word(&name), Word(&home)),
                     Source::Path(_) => format!("copy it to {home}"),
                 };
-                let hint = format!("{remedy}\nto start with an empty one, add --data-on {}", Word(home));
+                let hint = format!("{remedy}\nto start with an empty one, add --data-on {}", Word(&home));
                 return Err(ApiError::new(Code::Conflict, message, hint));
             }
         }

@@ -414,7 +414,11 @@ impl<'a> Planner<'a> {
 
     fn name_taken_error(&self, kind: &str, name: &Name) -> ApiError {
         let message = format!("{kind} {name} already exists, and is not part of stack {}", self.stack);
-        ApiError::new(Code::Conflict, message, format!("netctl {kind} inspect {}", Word(name)))
+        ApiError::new(
+            Code::Conflict,
+            message,
+            format!("netctl {kind} inspect {}", Word(&name)),
+        )
     }
 
     async fn plan_files(&self) -> Result<Vec<(FileKind, &'a Value)>, ApiError> {
