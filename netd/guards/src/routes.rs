@@ -41,7 +41,7 @@ pub(crate) fn find_losses(before: &Intent, after: &Intent) -> Vec<LostGuard> {
             let guard = Guard::Password {
                 route: source.key.clone(),
                 secret: secret.clone(),
-                is_replaced: new_secret.is_some(),
+                is_replaced: new.route.password.is_some(),
             };
             losses.push(lost(source, guard));
         }

@@ -29,6 +29,8 @@ pub(crate) enum Obstacle {
     List,
     Password,
     Policy,
+    /// A password or a list of the route above.
+    Inherited,
 }
 
 /// Where an attempt arrives. It gets in if there is no obstacle.
@@ -61,6 +63,7 @@ impl Arrival {
                 .unwrap()
                 .contains_key(self.route.as_ref().unwrap()),
             Obstacle::Policy => spec.fields.policy_in.is_none(),
+            Obstacle::Inherited => false,
         }
     }
 }
@@ -113,13 +116,30 @@ fn try_routes(intent: &Intent, client: IpAddr, arrivals: &mut BTreeMap<Attempt, 
             continue;
         };
 
+        let spec = &intent.services[claim.service].spec;
+        let inherits = model::format::of(intent) >= model::Release(0, 7) && !claim.key.path.is_empty();
+        let above = claims
+            .iter()
+            .find(|above| inherits && above.key.to_string() == claim.key.name);
+
         for password in PASSWORDS {
+            let passes_above = above.is_none_or(|above| {
+                let asked = above
+                    .route
+                    .password
+                    .as_deref()
+                    .filter(|_| claim.route.password.is_none());
+                let has_own_list = !spec.traffic.allow_from.is_empty();
+                (asked.is_none() || asked == password)
+                    && (has_own_list || is_listed(&intent.services[above.service].spec, client))
+            });
             let checks = [
+                (Obstacle::Inherited, passes_above),
                 (
                     Obstacle::Password,
                     claim.route.password.is_none() || claim.route.password.as_deref() == password,
                 ),
-                (Obstacle::List, is_listed(&intent.services[claim.service].spec, client)),
+                (Obstacle::List, is_listed(spec, client)),
             ];
             let arrival = Arrival::new(claim.service, Some(&claim.key), &checks);
             arrivals.insert(Attempt::Request(url, client, password), arrival);

@@ -86,7 +86,7 @@ impl StackService {
     fn restates(&self, obstacle: Obstacle, stored: &ServiceSpec) -> bool {
         let is_new = |key, value: Option<Text>| value.is_some() && stored.labels.get(key).map(String::as_str) != value;
         match obstacle {
-            Obstacle::Address => false,
+            Obstacle::Address | Obstacle::Inherited => false,
             Obstacle::List => is_new("netd.allow-from", self.list),
             Obstacle::Password => self.password.is_some(),
             Obstacle::Policy => is_new("netd.policy.in", self.mode) || is_new("netd.allow.from", self.rules),
@@ -131,6 +131,8 @@ impl Request {
         };
 
         match self {
+            // The route above answers for its own guards, and a path may replace them. A failure asks for neither.
+            _ if obstacle == Obstacle::Inherited => !matches!(self, Request::Fail),
             _ if names_list && obstacle == Obstacle::List => true,
             Request::Update(Edit::AllowFrom(_) | Edit::AllowFromLabel(_)) => is_own && obstacle == Obstacle::List,
             Request::Update(Edit::Publish(..)) => is_own && obstacle == Obstacle::Address,
