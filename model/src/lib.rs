@@ -7,7 +7,6 @@ mod aliases;
 pub mod api;
 mod caller_role;
 mod copy_on_write;
-pub mod databases;
 pub mod datapath_features;
 mod defaults;
 pub mod encryption;

@@ -18,7 +18,7 @@ pub struct Register {
     pub volumes: Map<String, VolumeRecord>,
     /// By the volume that the operator has named.
     pub moves: Map<String, VolumeMove>,
-    /// The services with `stop_when_cut_off_ms`, and removed ones that still have a fence.
+    /// The services with `stop_when_cut_off_ms` or with data on shared storage, and removed ones that still have a fence.
     pub writers: Map<Name, Writers>,
 }
 
@@ -127,7 +127,7 @@ impl VolumeMove {
 pub struct Writers {
     /// The slots that are placed on each node, or leaving it.
     pub holders: BTreeMap<NodeId, BTreeSet<u32>>,
-    /// How long such a task can outlive its node's last word from a leader, in ms.
+    /// How long such a task can outlive its node's last word from a leader, in ms. `u64::MAX` without a lease.
     pub outlives_ms: u64,
     pub fences: BTreeMap<NodeId, Fence>,
 }

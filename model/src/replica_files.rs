@@ -65,6 +65,9 @@ pub struct RecordedFiles {
     pub target: String,
     /// The name of a volume, or the path of a bind.
     pub source: String,
+    /// The directory within the volume, if the replica mounts only that. Since format 7.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub subpath: Option<String>,
     pub node: NodeId,
     /// Names the node after its removal.
     pub hostname: String,
@@ -97,6 +100,7 @@ impl RecordedFiles {
         RecordedFiles {
             target,
             source,
+            subpath: None,
             node,
             hostname: String::new(),
             state: FilesState::Placed,
@@ -128,6 +132,8 @@ pub enum FilesState {
     Released,
     /// They are on a server or in memory, and tie it to no node.
     Shared,
+    /// They are on a server, and the replica has lost its place or its mount. Since format 7.
+    Unmounted,
 }
 
 /// Tells a directory from a later one at the same path. It has no device number, since a reboot may change that.
@@ -195,11 +201,15 @@ pub struct ExpectedFiles {
     pub target: String,
     /// The name of a volume, or the path of a bind.
     pub source: String,
+    /// Their directory within the volume; null for the whole of it.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.7")))]
+    pub subpath: Option<String>,
     /// Id of their node.
     pub node: NodeId,
     /// Its host name.
     pub hostname: String,
-    /// Whether that is the task's node.
+    /// Whether they are on the disk of the task's node.
     pub is_local: bool,
     /// Their directory; null if it is not known.
     pub directory: Option<DirectoryId>,
@@ -217,10 +227,19 @@ impl ExpectedFiles {
             is_source_handed_over: false,
             target: files.target.clone(),
             source: files.source.clone(),
+            subpath: files.subpath.clone(),
             node: files.node,
             hostname: files.hostname.clone(),
-            is_local: files.node == task_node,
+            is_local: files.node == task_node && files.state != FilesState::Unmounted,
             directory: files.directory,
+        }
+    }
+
+    /// Returns their source, followed by their subpath.
+    pub fn location(&self) -> String {
+        match &self.subpath {
+            Some(subpath) => format!("{}/{subpath}", self.source),
+            None => self.source.clone(),
         }
     }
 }
@@ -239,4 +258,7 @@ pub enum Expectation {
     Inherited,
     /// An update gives them to the task, but a service that must not share them keeps them. The task waits.
     Contested,
+    /// A task on another node runs the same program on a source of this name, and comes first. The task waits if its
+    /// image is a database, and the source is on shared storage.
+    Served,
 }

@@ -22,6 +22,9 @@ pub(crate) struct DockerVolume {
     pub(crate) driver: String,
     #[serde(default)]
     pub(crate) mountpoint: PathBuf,
+    /// `global` if the driver offers the same files on all hosts.
+    #[serde(default)]
+    scope: String,
     options: Option<BTreeMap<String, String>>,
     pub(crate) labels: Option<BTreeMap<String, String>>,
 }
@@ -39,6 +42,7 @@ impl DockerVolume {
             name: mount.source.clone(),
             driver: mount.driver.clone().unwrap_or_else(|| "local".to_owned()),
             mountpoint: PathBuf::new(),
+            scope: String::new(),
             options: Some(mount.driver_options.clone()),
             labels: None,
         })
@@ -57,22 +61,43 @@ impl DockerVolume {
     }
 
     pub(crate) fn is_remote(&self) -> bool {
-        netd_compose::is_remote_volume(&self.driver, self.option("type"))
+        self.scope == "global" || model::storage::is_shared_file_system(self.option("type"))
     }
 
     pub(crate) fn is_in_memory(&self) -> bool {
         self.option("type") == "tmpfs"
     }
 
-    /// Returns the host's directory with the volume's files, or `None` for a remote volume or a mounted device.
+    /// Returns the host's directory with the volume's files, or `None` for a plug-in, a server or a mounted device.
     ///
     /// Docker mounts a `device` only while a container runs, so the mount point says nothing about its files.
     pub(crate) fn folder(&self) -> Option<&Path> {
         let is_bind = self.option("o").split(',').any(|flag| matches!(flag, "bind" | "rbind"));
         match self.option("device") {
-            _ if self.is_remote() => None,
+            _ if self.driver != "local" || self.is_remote() => None,
             "" => Some(&self.mountpoint),
             device => is_bind.then(|| Path::new(device)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_plug_in_shares_its_volumes_only_if_their_scope_says_so() {
+        for (driver, scope, file_system, is_remote) in [
+            ("local", "local", "", false),
+            ("local", "local", "nfs", true),
+            ("lvm", "local", "", false),
+            ("rexray/ebs", "global", "", true),
+        ] {
+            let described = json!({"Name": "data", "Driver": driver, "Scope": scope, "Options": {"type": file_system}});
+            let volume: DockerVolume = serde_json::from_value(described).unwrap();
+            assert_eq!(volume.is_remote(), is_remote, "{driver}, {file_system}");
         }
     }
 }

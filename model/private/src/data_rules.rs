@@ -1,11 +1,15 @@
-//! Which of the four rules for data hold for a service, and a node's decision by the first two.
+//! Which rules for data hold for a service, and a node's decision by the rule *stay*. That has two halves:
 //!
-//! 1. *Stay.* A replica runs where its files are, and waits if they are out of reach or gone.
-//! 2. *No empty start.* A path that held files in a stack does not start empty until the user releases those files.
+//! 1. A replica runs where its files are, and waits if they are out of reach or gone.
+//! 2. A path that held files in a stack does not start empty until the user releases those files.
 //!
-//! Each assignment lists the files that these rules protect. netd-run examines them, and [`check_files`] decides.
+//! Each assignment lists the files that they protect. netd-run examines them, and [`check_files`] decides.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    path::Path,
+};
 
 use netd_util::shell::Word;
 use released_model::{
@@ -18,7 +22,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     api::DataStore,
-    data_sharing::SHARE_LABEL,
+    data_sharing::{SHARE_LABEL, source_of},
+    format,
     handover::is_nested,
     task_data::{mount_at, normalize_target},
 };
@@ -32,12 +37,17 @@ pub const MAX_MESSAGE_CHARS: usize = 300;
 /// The first format in which the policy `stay` always means all rules, for all data.
 pub const TWO_LEVELS_RELEASE: Release = Release(0, 7);
 
+/// Whether the cluster has [`TWO_LEVELS_RELEASE`]. Older logs must replay without the rules that came with it.
+pub fn is_format_7(intent: &Intent) -> bool {
+    format::of(intent) >= TWO_LEVELS_RELEASE
+}
+
 /// The protection of a service's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataRules {
     /// A replica goes on without files that are out of reach.
     Move,
-    /// All four rules hold, for named volumes, unnamed ones and binds.
+    /// All rules hold, for named volumes, unnamed ones and binds.
     Stay,
     /// What `stay` may mean before format 7: rule 1 holds, and every writer is updated stop-first.
     OfOlderFormat {
@@ -91,6 +101,12 @@ impl DataRules {
     pub fn can_hold_in_full(cluster: &ClusterFields) -> bool {
         let stay_all = true;
         DataRules::of_policy(cluster, Some(VolumePolicy::Stay), stay_all) == DataRules::Stay
+    }
+
+    /// Whether the service has [`DataRules::Stay`] in a cluster that also knows databases, subpaths, and the successors
+    /// of writers on shared storage.
+    pub fn hold_as_in_format_7(intent: &Intent, spec: &ServiceSpec) -> bool {
+        is_format_7(intent) && DataRules::of(intent, spec) == DataRules::Stay
     }
 
     /// Whether a replica also stays with its binds and unnamed volumes.
@@ -176,6 +192,22 @@ impl fmt::Display for FilesWait {
             ]));
         }
 
+        if self.files.kind == Expectation::Served {
+            let remedy = if successor.as_ref() == Some(service) {
+                let constraint = Word(&format!("node.hostname=={hostname}")).to_string();
+                format!(
+                    "run `netctl service scale {service}=1`, or if it is global, `netctl service update {service} --constraint-add {constraint}`"
+                )
+            } else {
+                format!("if that is obsolete, run `netctl service rm {service}`")
+            };
+            return f.write_str(&join_clauses(&[
+                format!("waits for {service}, which may run the same database on {source} from {hostname}"),
+                format!("hint: {remedy}"),
+                format!("if both may write there, add the label {SHARE_LABEL}=true"),
+            ]));
+        }
+
         let reason = |place: &str| match (self.files.kind, successor, &self.first_user) {
             (_, Some(successor), _) => format!(
                 "waits, since it would start without the files {place}; \
@@ -206,7 +238,7 @@ impl fmt::Display for FilesWait {
             )
         };
 
-        let full_reason = reason(&format!("in {source} on {hostname}"));
+        let full_reason = reason(&format!("in {} on {hostname}", self.files.location()));
         let short_reason = reason(&format!("on {hostname}"));
         for reason in [&full_reason, &short_reason] {
             let message = format!("{reason}{}", last_resort(Some(source.as_str())));
@@ -253,7 +285,8 @@ pub fn release_command(service: &Name, target: &str, hostname: &str, source: Opt
 
 /// Whether a new task must pass [`check_files`] before the task that it replaces is stopped.
 pub fn may_hold_update(expected: &[ExpectedFiles]) -> bool {
-    expected.iter().any(|files| files.kind != Expectation::Mounted)
+    let mut kinds = expected.iter().map(|files| files.kind);
+    kinds.any(|kind| !matches!(kind, Expectation::Mounted | Expectation::Served))
 }
 
 /// Says that neither a task's service nor a twin of it has written the files in one of the task's directories.
@@ -267,10 +300,12 @@ pub struct ForeignFiles {
 /// What a node has at the sources that matter to a task, by the name of a volume or the path of a bind.
 #[derive(Debug, Default)]
 pub struct NodeSources {
-    /// A source that does not exist has no entry.
+    /// A source that does not exist has no entry. A subpath has one of its own, under `VOLUME/SUBPATH`.
     pub directories: BTreeMap<String, Directory>,
     /// The sources whose origin shows that they are not the task's own.
     pub foreign: BTreeMap<String, ForeignFiles>,
+    /// The sources on shared storage in which the task's image keeps a database.
+    pub shared_databases: BTreeSet<String>,
 }
 
 impl NodeSources {
@@ -286,8 +321,19 @@ impl NodeSources {
         (!(is_succession && foreign.has_same_program)).then_some(&foreign.first_user)
     }
 
-    fn may_have_copy(&self, source: &str, files: &ExpectedFiles) -> bool {
-        self.look(source).is_some_and(|found| found.has_files()) && self.find_other_user(source, files).is_none()
+    fn may_have_copy(&self, mount: &Mount, files: &ExpectedFiles) -> bool {
+        let has_files = |location: &str| self.look(location).is_some_and(|found| found.has_files());
+        let location = source_of(mount);
+        let former = files.location();
+        // The task would find these files one level down, where its program does not look.
+        let only_contains_them = files.is_local
+            && normalize_target(&mount.target) == files.target
+            && Path::new(&former)
+                .ancestors()
+                .skip(1)
+                .any(|parent| parent == Path::new(&location))
+            && has_files(&former);
+        has_files(&location) && !only_contains_them && self.find_other_user(&mount.source, files).is_none()
     }
 }
 
@@ -308,15 +354,20 @@ pub fn find_wait(files: &ExpectedFiles, mounts: &[Mount], found: &NodeSources) -
     match files.kind {
         Expectation::Mounted => is_gone(found.look(&files.source), files.directory).then(|| wait(None)),
         Expectation::Contested => Some(wait(None)),
+        Expectation::Served => found.shared_databases.contains(&files.source).then(|| wait(None)),
         _ => {
             let Need::FilesInOneOf(substitutes) = find_need(files, mounts) else {
                 return None;
             };
-            let mut sources = substitutes.iter().map(|mount| &mount.source);
-            if sources.clone().any(|source| found.may_have_copy(source, files)) || !is_worth_waiting_for(files, found) {
+            if substitutes.iter().any(|mount| found.may_have_copy(mount, files)) || !is_worth_waiting_for(files, found)
+            {
                 return None;
             }
-            Some(wait(sources.find_map(|source| found.find_other_user(source, files))))
+            Some(wait(
+                substitutes
+                    .iter()
+                    .find_map(|mount| found.find_other_user(&mount.source, files)),
+            ))
         }
     }
 }
@@ -338,7 +389,9 @@ fn find_need<'a>(files: &ExpectedFiles, mounts: &'a [Mount]) -> Need<'a> {
         }
         return Need::FilesInOneOf(vec![mount]);
     }
-    if files.is_local && mounts.iter().any(|mount| mount.source == files.source) {
+    let shows_them =
+        |mount: &Mount| mount.source == files.source && Path::new(&files.location()).starts_with(source_of(mount));
+    if files.is_local && mounts.iter().any(shows_them) {
         return Need::Nothing;
     }
 
@@ -367,7 +420,7 @@ fn is_worth_waiting_for(files: &ExpectedFiles, sources: &NodeSources) -> bool {
         // Whoever removes a service and then its volume wants to start afresh.
         return !files.is_orphaned && files.directory.is_some();
     }
-    found.is_some_and(|found| found.has_files())
+    sources.look(&files.location()).is_some_and(|found| found.has_files())
 }
 
 #[cfg(test)]
@@ -486,6 +539,36 @@ mod tests {
             }
             let result = check_files(&[expect(kind, recorded)], &[mount], &found);
             assert_eq!(result.is_ok(), starts, "{kind:?} {recorded}, then {source}:{target}");
+        }
+    }
+
+    #[test]
+    fn a_subpath_is_a_part_of_the_source() {
+        for (former, next, target, filled, starts) in [
+            (Some("16"), Some("17"), "/db/data", "16", false),
+            (Some("16"), Some("17"), "/other", "16", false),
+            (Some("16"), None, "/db/data", "16", false),
+            (None, Some("17"), "/db/data", "", false),
+            (Some("16"), Some("17"), "/db/data", "16 17", true),
+            (Some("16"), Some("17"), "/db/data", "", true),
+            (Some("16"), None, "/db", "16", true),
+        ] {
+            let mut files = expect(Former, "intact");
+            files.subpath = former.map(str::to_owned);
+            let mount = Mount {
+                source: "intact".into(),
+                subpath: next.map(str::to_owned),
+                target: target.into(),
+                ..Mount::default()
+            };
+
+            let mut found = NodeSources::default();
+            let subpaths = filled.split_whitespace().map(|subpath| format!("intact/{subpath}"));
+            for location in subpaths.chain(["intact".to_owned()]) {
+                found.directories.insert(location, look("intact").unwrap());
+            }
+            let result = check_files(&[files], &[mount], &found);
+            assert_eq!(result.is_ok(), starts, "{former:?}, then {next:?} at {target}");
         }
     }
 

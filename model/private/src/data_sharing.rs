@@ -1,9 +1,6 @@
-//! The terms of the rules for two writers: which mounts hold data, what a program is, and who may share files.
+//! The terms of the rules for two writers: which mounts they guard, what a program is, and who may share files.
 //!
 //! [`crate::handover`] and [`crate::rivalry`] build on these. netd-run's module `data_guard` enforces the rules.
-//!
-//! `task_data` has another list of the host's paths, and the two differ on purpose. Placement must not pin a service by
-//! a path below `/run` or `/var/log`, but two copies of a program can well destroy each other's files there.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,30 +12,10 @@ use released_model::{
     spec::{Mount, MountKind, RunSpec, image},
 };
 
-use crate::pushed_image;
+use crate::{pushed_image, storage::Storage};
 
 /// The label that lets other services run a service's program on its files.
 pub const SHARE_LABEL: &str = "netd.share-data";
-
-/// Directories in which the kernel, not a program, owns the files.
-const KERNEL_TREES: [&str; 3] = ["/dev", "/proc", "/sys"];
-
-/// Paths that services mount to watch or manage their host. Directories below them may well hold data.
-const HOST_PATHS: [&str; 13] = [
-    "/",
-    "/etc",
-    "/etc/localtime",
-    "/etc/timezone",
-    "/lib/modules",
-    "/run",
-    "/tmp",
-    "/usr/bin/docker",
-    "/var/lib/docker",
-    "/var/lib/docker/containers",
-    "/var/lib/docker/volumes",
-    "/var/log",
-    "/var/run",
-];
 
 /// What well-known images append to their own name to name their server.
 const SERVER_SUFFIXES: [&str; 7] = ["", "d", "d_safe", "d-safe", "-server", "-foreground", "-fpm"];
@@ -50,7 +27,8 @@ const SERVER_SUFFIXES: [&str; 7] = ["", "d", "d_safe", "d-safe", "-server", "-fo
 pub enum Relation {
     /// Similar services that were in the stack, but not in its file, when this service was deployed.
     Replaces,
-    /// Services that `netctl stack deploy --share-data` has allowed beside this one.
+    /// Services that `netctl stack deploy --share-data` has allowed beside this one. Its own name stands for the
+    /// containers that netd does not run.
     SharesWith,
 }
 
@@ -91,29 +69,16 @@ pub fn has_share_label(spec: &ServiceSpec) -> bool {
     matches!(value.as_str(), "true" | "yes" | "on" | "1")
 }
 
-/// Whether another service could mount the same files: true for a named volume, and for a bind of anything but the
-/// host's own paths and sockets.
-pub fn holds_data(mount: &Mount) -> bool {
+/// Whether another task could destroy the files of `mount` by writing there too.
+pub fn is_guarded(mount: &Mount) -> bool {
     // Each start gets another id, and so another source.
-    if mount.source.is_empty() || mount.source.contains("{{.Task.ID") {
-        return false;
-    }
-
-    match mount.kind {
-        MountKind::Tmpfs => false,
-        MountKind::Volume => true,
-        MountKind::Bind => {
-            let path = Path::new(&mount.source);
-            let is_of_host = KERNEL_TREES.iter().any(|tree| path.starts_with(tree))
-                || HOST_PATHS.iter().any(|own| path == Path::new(own));
-            !is_of_host && !mount.source.ends_with(".sock")
-        }
-    }
+    let is_of_one_run = mount.source.contains("{{.Task.ID");
+    !is_of_one_run && !matches!(Storage::of(mount), Storage::None | Storage::Socket)
 }
 
 /// The mounts through which a task can change data.
 pub fn written_mounts(run: &RunSpec) -> impl Iterator<Item = &Mount> {
-    run.mounts.iter().filter(|mount| !mount.read_only && holds_data(mount))
+    run.mounts.iter().filter(|mount| !mount.read_only && is_guarded(mount))
 }
 
 /// The volume or path of a mount, with its subpath. Empty for an unnamed volume.
@@ -152,6 +117,18 @@ pub fn user_variables(spec: &ServiceSpec) -> impl Iterator<Item = (&String, &Str
     all.filter(|(key, _)| *key != ServiceSpec::RESTART && *key != ServiceSpec::RULES)
 }
 
+/// Returns a text that two services have in common if their tasks get the same volumes, binds, secrets and configs.
+///
+/// Such services differ only in name, unless their programs or variables differ. Ports, labels and placement are left
+/// out, since they do not change what a program does with its files. So are the paths inside the task.
+pub fn describe_inputs(spec: &ServiceSpec) -> String {
+    let run = spec.run();
+    let [secrets, configs] =
+        [&run.secrets, &run.configs].map(|files| BTreeSet::from_iter(files.iter().map(|file| &file.source)));
+    let sources = BTreeSet::from_iter(run.mounts.iter().filter(|mount| is_guarded(mount)).map(source_of));
+    serde_json::json!([sources, secrets, configs]).to_string()
+}
+
 /// What a task executes, without the version of its image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Program<'a> {
@@ -178,6 +155,12 @@ impl<'a> Program<'a> {
     pub fn digest(&self) -> String {
         let parts = serde_json::json!([self.repository, self.entrypoint, self.command]);
         released_model::intent::object_id(&parts.to_string())
+    }
+
+    /// Whether both are equal, or start their image's own server with different options.
+    pub fn is_same_server(&self, other: &Program<'_>) -> bool {
+        let starts_server = |program: &Program<'_>| program.entrypoint.is_none() && program.runs_default_of_image();
+        self == other || (self.repository == other.repository && starts_server(self) && starts_server(other))
     }
 
     /// Whether a rename of its service could turn `self` into `other`, together with a change of its options.

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     data_rules::{Directory, ForeignFiles},
-    data_sharing::{Program, holds_data},
+    data_sharing::{Program, is_guarded},
     task_data::normalize_target,
 };
 
@@ -102,7 +102,7 @@ pub fn mounts_to_record(task: &Assignment) -> Vec<&Mount> {
         |mount: &Mount| task.run.image.is_some() && mount.kind == MountKind::Volume && !mount.no_copy;
     let mounts = task.run.mounts.iter().enumerate();
     mounts
-        .filter(|(position, mount)| holds_data(mount) && !is_named_after_run(task, *position))
+        .filter(|(position, mount)| is_guarded(mount) && !is_named_after_run(task, *position))
         .map(|(_, mount)| mount)
         .filter(|mount| !mount.read_only || gets_files_of_image(mount))
         .collect()

@@ -2,7 +2,9 @@
 //!
 //! That is rarely meant: `docker stack deploy` drops the address from `127.0.0.1:5432:5432` before netd sees it.
 
-use released_model::{PortSpec, Proto, PublishAddress, ServiceSpec, databases::DATABASES, spec::PortList};
+use released_model::{PortSpec, Proto, PublishAddress, ServiceSpec, spec::PortList};
+
+use crate::databases::database_on;
 
 /// A wider range, as for passive FTP, includes such a port only by chance.
 const MAX_RANGE_PORTS: usize = 16;
@@ -14,6 +16,6 @@ pub fn find(spec: &ServiceSpec) -> Vec<(PortSpec, &'static str)> {
     let open = ports.expanded().filter(|port| {
         port.proto == Proto::Tcp && port.on == PublishAddress::All && spec.traffic.allow_from.is_empty()
     });
-    let named = |port: PortSpec| Some((port, DATABASES.iter().find(|(number, _)| *number == port.target)?.1));
+    let named = |port: PortSpec| Some((port, database_on(port.target)?));
     open.filter_map(named).collect()
 }

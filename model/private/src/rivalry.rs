@@ -1,4 +1,4 @@
-//! Judges whether the tasks of two services may write to the same files: the rules *hand over* and *no twins*.
+//! Judges whether two tasks may write to the same files: the rules *hand over* and *one server*.
 //!
 //! The caller finds out which mounts lead to the same files. netd-run looks at its node's disk, and netd compares names.
 
@@ -10,7 +10,10 @@ use released_model::{
     spec::Mount,
 };
 
-use crate::data_sharing::{Program, SHARE_LABEL, holds_data, source_of};
+use crate::{
+    data_sharing::{Program, SHARE_LABEL, is_guarded, source_of},
+    task_data::SLOT_TEMPLATE,
+};
 
 /// One mount through which a task writes.
 #[derive(Debug, Clone)]
@@ -30,7 +33,7 @@ impl<'a> Access<'a> {
         let written = mounts
             .iter()
             .enumerate()
-            .filter(|(_, mount)| !mount.read_only && holds_data(mount));
+            .filter(|(_, mount)| !mount.read_only && is_guarded(mount));
         let accesses = written.map(|(position, mount)| {
             let unexpanded = writer.sources.get(position).filter(|source| !source.is_empty());
             Access {
@@ -82,6 +85,8 @@ pub enum RivalryKind {
     LeftFile,
     /// One has given the files to the other, and has not stopped yet or was rolled back.
     GaveUp,
+    /// Both are replicas of one database.
+    Replicas,
 }
 
 /// Why two services must not write to the same files at once.
@@ -121,6 +126,26 @@ impl Rivalry {
         })
     }
 
+    /// Judges two accesses to the same files, for the case that their image is a database. They may be of one service.
+    pub fn of_databases(ours: &Access<'_>, theirs: &Access<'_>) -> Option<Rivalry> {
+        // Replicas count even while an update gives them different images or commands.
+        let (kind, is_allowed) = if ours.service == theirs.service {
+            (RivalryKind::Replicas, ours.writer.shares_with_all)
+        } else {
+            let is_sidecar = !ours.program.is_same_server(&theirs.program);
+            (
+                RivalryKind::Twins,
+                is_sidecar || ours.allows(theirs) || theirs.allows(ours),
+            )
+        };
+        let is_guarded = ours.writer.guards_databases || theirs.writer.guards_databases;
+        (is_guarded && !is_allowed).then(|| Rivalry {
+            kind,
+            is_enforced: true,
+            leftover: probable_leftover(kind, ours, theirs).clone(),
+        })
+    }
+
     /// Completes "waits for OTHER, " with a hint.
     pub fn explain(&self, source: impl Display) -> String {
         self.explain_in_clauses(source).join("; ")
@@ -135,6 +160,12 @@ impl Rivalry {
                 format!("which runs the same program on {source}"),
                 format!("hint: after a rename, run `netctl service rm {leftover}`"),
                 "otherwise give each its own files".to_owned(),
+                format!("if both may write there, {label}"),
+            ],
+            RivalryKind::Replicas => vec![
+                format!("which runs the same database on {source}"),
+                format!("hint: run `netctl service scale {leftover}=1`"),
+                format!("or give each replica its own files, with {SLOT_TEMPLATE} in their name"),
                 format!("if both may write there, {label}"),
             ],
             RivalryKind::LeftFile => vec![
@@ -152,10 +183,12 @@ impl Rivalry {
     }
 }
 
-/// The rule *no twins*: one program writes twice only within one stack, with different variables.
+/// Whether both run one program, and are not two roles of it in one stack, as a web server and its worker are.
 fn are_twins(ours: &Access<'_>, theirs: &Access<'_>) -> bool {
-    let are_two_roles =
-        ours.writer.stack == theirs.writer.stack && ours.writer.environment != theirs.writer.environment;
+    let inputs = [&ours.writer.inputs, &theirs.writer.inputs];
+    let have_other_inputs = inputs[0] != inputs[1] && inputs.iter().all(|hash| !hash.is_empty());
+    let have_other_variables = ours.writer.environment != theirs.writer.environment;
+    let are_two_roles = ours.writer.stack == theirs.writer.stack && (have_other_variables || have_other_inputs);
     // Pairs from before release 0.5 had no way to ask for permission.
     let is_older_pair = ours.writer.is_older_sharer && theirs.writer.is_older_sharer;
     ours.program == theirs.program && !are_two_roles && !is_older_pair

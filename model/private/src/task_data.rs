@@ -1,9 +1,7 @@
-//! Which of a task's mounts hold data that must not be lost.
+//! Finds the data that a task keeps in unnamed volumes and binds.
 //!
 //! A *bind* mounts a path of the host. An *unnamed volume* has no name in the service's specification, like one
 //! from an image's `VOLUME`. A *target* is the path inside the task, and a *slot* the number of a replica.
-//!
-//! Each manager computes placement from [`is_system_path`], so all releases from 0.5 on must agree on its result.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -21,32 +19,10 @@ use crate::{
 /// The first cluster format that can record unnamed volumes, and that has the volume policy `stay-all`.
 pub const RELEASE: Release = Release(0, 5);
 
-/// Directory trees that belong to each host's system. A service that mounts a part of one works on any host.
-#[rustfmt::skip]
-const SYSTEM_TREES: [&str; 9] = [
-    "/dev", "/proc", "/sys", "/run", "/var/run", "/lib/modules", "/usr/share/zoneinfo", "/var/log", "/etc/ssl/certs",
-];
-/// Single paths that belong to each host's system. Directories below them may hold a service's data.
-#[rustfmt::skip]
-const SYSTEM_PATHS: [&str; 14] = [
-    "/", "/tmp", "/etc", "/etc/localtime", "/etc/timezone", "/etc/machine-id", "/etc/hosts", "/etc/resolv.conf",
-    "/etc/passwd", "/etc/group", "/usr/bin/docker", "/var/lib/docker", "/var/lib/docker/containers",
-    "/var/lib/docker/volumes",
-];
 /// A program must cope with the loss of the files below these directories of its container.
 const SCRATCH_TREES: [&str; 6] = ["/dev", "/sys", "/run", "/var/run", "/var/cache", "/var/log"];
 /// Directories with one of these names are disposable too, wherever they are.
 const SCRATCH_NAMES: [&str; 4] = ["tmp", "temp", "cache", ".cache"];
-
-/// Whether a path of the host belongs to its operating system, and not to any service.
-pub fn is_system_path(path: &str) -> bool {
-    let path = Path::new(path);
-    // udisks mounts removable disks there.
-    if path.starts_with("/run/media") {
-        return false;
-    }
-    SYSTEM_TREES.iter().any(|tree| path.starts_with(tree)) || SYSTEM_PATHS.iter().any(|own| path == Path::new(own))
-}
 
 /// Whether an image's `VOLUME` at `target` holds only a cache, logs or temporary files, to judge by its path.
 pub fn is_scratch_target(target: &str) -> bool {
@@ -87,11 +63,6 @@ pub fn normalize_target(target: &str) -> String {
 
 pub fn is_unnamed_volume(mount: &Mount) -> bool {
     mount.kind == MountKind::Volume && mount.source.is_empty()
-}
-
-/// Whether a task may keep data of its own in this bind. Only its node can tell whether the path is a socket or on a server.
-pub fn is_data_bind(mount: &Mount) -> bool {
-    mount.kind == MountKind::Bind && !mount.read_only && mount.source.starts_with('/') && !is_system_path(&mount.source)
 }
 
 /// The mount at `target`, which must be normalized.
@@ -196,29 +167,6 @@ pub fn refuse_all(outcome: &str, refusals: &[ApiError]) -> Result<(), ApiError> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn system_paths_are_told_from_data() {
-        for path in [
-            "/var/run/docker.sock",
-            "/etc/localtime",
-            "/",
-            "/tmp/",
-            "/dev/dri",
-            "/var/log/app",
-        ] {
-            assert!(is_system_path(path), "{path}");
-        }
-        for path in [
-            "/srv/db",
-            "/etc/letsencrypt",
-            "/tmp/rows",
-            "/run/media/disk",
-            "/running",
-        ] {
-            assert!(!is_system_path(path), "{path}");
-        }
-    }
 
     #[test]
     fn a_cache_counts_as_data_only_if_the_service_mounts_it() {

@@ -49,6 +49,13 @@ pub struct DataWriter {
     /// Services of the same stack whose files this one may have taken over.
     #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, Handover>", extend("x-since" = "0.6")))]
     pub takes_over: BTreeMap<Name, Handover>,
+    /// Hash of the names of its volumes, binds, secrets and configs, which tell two services of one stack apart. Empty if
+    /// only the variables do.
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.7")))]
+    pub inputs: String,
+    /// Whether a database's files get only one server, even among the replicas of a service.
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.7")))]
+    pub guards_databases: bool,
 }
 
 /// The sources that a service and a sibling in its stack have not been deployed with together. The two must not write to

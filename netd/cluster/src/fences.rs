@@ -5,29 +5,40 @@
 //! and no other node starts the slot until the old node reports the task's end, or its lease must have run out.
 //! See docs/design/volumes.md#fences.
 //!
+//! A service that stays with its data and writes to shared storage has fences without a lease too. Nothing stops its
+//! task on a node that is cut off, so such a fence lasts until the node reports, or is removed. It holds back a service's
+//! only replica. Several replicas share their files anyway, unless `volumes::replica_files` finds them to be a database.
+//!
 //! A new task also waits for fenced slots that the service no longer has, since it may be their successor under another
 //! number. A change of the lease's length or of the stop grace replaces the tasks, and fences use the longer time until
-//! that update is complete. A task from before the service had a lease runs without one. Global services have leases
-//! but no fences, because their slots never change nodes.
+//! that update is complete. A task from before the service had a lease runs without one. A lease gives a global
+//! service no fences, because its slots never change nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use model::{Intent, Name, NodeId, ServiceSpec, intent::Service, register::Writers, spec::Mode};
+use model::{Intent, Name, NodeId, ServiceSpec, data_rules::DataRules, intent::Service, register::Writers, spec::Mode};
+use netd_util::shell::Word;
 
-use crate::fault_injection::{self, Mutant};
+use crate::{
+    fault_injection::{self, Mutant},
+    volumes::{self, replica_files::is_recorded},
+};
 
 /// Added to each fence, for the runner's timer and for SIGKILL to take effect.
 const MARGIN: Duration = Duration::from_secs(1);
+
+/// How long a task without a lease can outlive its node's last word from a leader.
+pub(crate) const UNLIMITED_MS: u64 = u64::MAX;
 
 /// Recomputes which nodes hold a service's slots after the log entry `revision`, and fences the slots that a node
 /// has lost. Returns `None` if there is nothing to record for the service.
 pub(crate) fn update_writers(intent: &Intent, name: &Name, revision: u64) -> Option<Writers> {
     let mut writers = intent.register().writers.get(name).cloned().unwrap_or_default();
     let service = intent.services.get(name);
-    let outlives_ms = service.map_or(0, |service| max_survival_ms(service, writers.outlives_ms));
+    let outlives_ms = service.map_or(0, |service| max_survival_ms(intent, name, service, writers.outlives_ms));
     if outlives_ms == 0 && writers == Writers::default() {
         return None;
     }
@@ -49,26 +60,56 @@ pub(crate) fn update_writers(intent: &Intent, name: &Name, revision: u64) -> Opt
         }
     }
 
+    let may_move = service.is_some_and(|service| !volumes::stays(intent, &service.spec));
+    writers
+        .fences
+        .retain(|node, fence| fence.outlives_ms != UNLIMITED_MS || (intent.nodes.contains_key(node) && !may_move));
+
     writers.holders = if outlives_ms > 0 { holders } else { BTreeMap::new() };
     writers.outlives_ms = outlives_ms;
     (writers != Writers::default()).then_some(writers)
 }
 
 /// Returns for how long a task may keep running after its node is cut off, or 0 if the service needs no fences.
-fn max_survival_ms(service: &Service, previous_ms: u64) -> u64 {
+fn max_survival_ms(intent: &Intent, name: &Name, service: &Service, previous_ms: u64) -> u64 {
     let spec = &service.spec;
+    let stays = DataRules::hold_as_in_format_7(intent, spec) && is_recorded(spec);
     let current_ms = match spec.fields.stop_when_cut_off_ms {
         Some(lease_ms) if spec.mode == Mode::Replicated => lease_ms + spec.stop_grace_ms,
-        // The slots of a global service never change nodes.
+        _ if stays && volumes::writes_to_shared_storage(intent, name, service) => UNLIMITED_MS,
         _ => 0,
     };
 
     // Until an update is complete, a node may still go by the earlier times.
     let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
-    if is_updating {
+    if is_updating && (stays || previous_ms != UNLIMITED_MS) {
         current_ms.max(previous_ms)
     } else {
         current_ms
+    }
+}
+
+/// Whether the service has fences and only one replica, which must therefore end before its successor starts.
+pub(crate) fn is_only_writer(intent: &Intent, name: &Name) -> bool {
+    let writers = intent.register().writers.get(name);
+    let spec = intent.services.get(name).map(|service| &service.spec);
+    writers.is_some_and(|writers| writers.outlives_ms > 0)
+        && spec.is_some_and(|spec| spec.mode == Mode::Replicated && spec.replicas == 1)
+}
+
+/// Says when the wait for a task of the service `name` on `node` ends.
+pub fn describe_end_of_wait(intent: &Intent, name: &Name, node: NodeId) -> String {
+    let fence = intent
+        .register()
+        .writers
+        .get(name)
+        .and_then(|writers| writers.fences.get(&node));
+    match intent.nodes.get(&node).filter(|node| node.down) {
+        Some(node) if fence.is_some_and(|fence| fence.outlives_ms == UNLIMITED_MS) => format!(
+            "it starts when that node is back; only if that host is switched off: netctl node rm {}",
+            Word(&node.hostname)
+        ),
+        _ => "it starts when that task has ended".to_owned(),
     }
 }
 
@@ -76,14 +117,19 @@ fn max_survival_ms(service: &Service, previous_ms: u64) -> u64 {
 pub fn conflicting_writer(intent: &Intent, name: &Name, slot: u32, me: NodeId, has_begun: bool) -> Option<NodeId> {
     let writers = intent.register().writers.get(name)?;
 
+    let must_wait = |outlives_ms: u64| outlives_ms != UNLIMITED_MS || (!has_begun && is_only_writer(intent, name));
+
     // A new task also waits for the slots that scaling or a removal has taken away, since it may be their successor
     // under another number.
     let is_removed = |slot: &u32| writers.holders.values().all(|slots| !slots.contains(slot));
     for (node, fence) in &writers.fences {
         let blocks_slot = fence.slots.contains(&slot) || (!has_begun && fence.slots.iter().any(is_removed));
-        if blocks_slot && *node != me {
+        if blocks_slot && *node != me && must_wait(fence.outlives_ms) {
             return Some(*node);
         }
+    }
+    if writers.outlives_ms == 0 || !must_wait(writers.outlives_ms) {
+        return None;
     }
 
     // A slot can return to a cut-off node that never stopped it. The node that it then leaves must not start it.
@@ -145,7 +191,11 @@ impl FenceTimers {
         let first_seen = std::mem::take(&mut self.0);
         let mut expired = Vec::new();
         for (name, writers) in &intent.register().writers {
-            for (node, fence) in &writers.fences {
+            for (node, fence) in writers
+                .fences
+                .iter()
+                .filter(|(_, fence)| fence.outlives_ms != UNLIMITED_MS)
+            {
                 let id = FenceId {
                     service: name.clone(),
                     node: *node,

@@ -21,10 +21,7 @@ use crate::{behaviour, rows::Facts, site_order, view::attached_slots};
 
 /// Like [`order`], for a service as the log has it: the setting `site-update-order` may change its default.
 pub fn order_in(intent: &Intent, name: &Name, service: &Service) -> Order {
-    match order(service) {
-        Order::StartFirst => Order::StartFirst,
-        Order::StopFirst => order(&site_order::in_effect(intent, name, service)),
-    }
+    order(&site_order::in_effect(intent, name, service))
 }
 
 /// Returns whether a moving slot of `service` first starts its new task, or first stops its old one.

@@ -16,10 +16,10 @@ use model::{
     intent::{Rollout, Service},
     proxy_reach::running_specs,
     spec::{Mount, MountKind, Order, PortList},
-    task_data::is_system_path,
+    storage::Storage,
 };
 
-use crate::volumes;
+use crate::{fences, volumes};
 
 /// Why a site stops its old task first in spite of the setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -80,6 +80,10 @@ pub fn in_effect<'a>(intent: &Intent, name: &Name, service: &'a Service) -> Cow<
         let spec = &mut result.to_mut().spec;
         spec.update.order = orders.update;
         spec.rollback.order = orders.rollback;
+    }
+    // The new task would wait for the end of the old one, and the old one for the start of the new one.
+    if service.spec.policies().move_order == Order::StartFirst && fences::is_only_writer(intent, name) {
+        result.to_mut().spec.fields.move_order = Some(Order::StopFirst);
     }
     result
 }
@@ -142,7 +146,7 @@ fn obstacle_in_spec(spec: &ServiceSpec) -> Option<Obstacle> {
 
 /// A bind of the host's own files, such as `/etc/localtime` or Docker's socket, is no data of the service.
 fn holds_writable_data(mount: &Mount) -> bool {
-    let is_system_bind = mount.kind == MountKind::Bind && is_system_path(&mount.source);
+    let is_system_bind = mount.kind == MountKind::Bind && !Storage::of(mount).is_data();
     !mount.read_only && mount.kind != MountKind::Tmpfs && !is_system_bind
 }
 

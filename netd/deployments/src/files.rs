@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use model::{ServiceSpec, data_sharing, spec::Mount, task_data::is_system_path};
+use model::{ServiceSpec, data_sharing, spec::Mount, storage::writes_data};
 
 /// The mounts through which a service changes data. Paths of the operating system do not count.
 pub fn written_mounts(spec: &ServiceSpec) -> impl Iterator<Item = &Mount> {
-    data_sharing::written_mounts(spec.run()).filter(|mount| !is_system_path(&mount.source))
+    data_sharing::written_mounts(spec.run()).filter(|mount| writes_data(mount))
 }
 
 /// The volumes and binds to which a service writes, without their subpaths: another service may mount the whole.

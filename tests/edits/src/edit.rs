@@ -1,7 +1,8 @@
 //! The edits of stack files.
 //!
-//! Two arrangements never arise, because no rule can tell them from ordinary sharing: two databases of one file on one
-//! source that differ in more than their names, and databases of two stacks on one bind with different repositories.
+//! Unless the databases expose their port, two arrangements never arise, because no rule can tell them from ordinary
+//! sharing: two databases of one file on one source that differ in more than their names, and databases of two stacks on
+//! one bind with different repositories.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,6 +36,8 @@ pub enum Change {
     UpdateOrder,
     NewVolume,
     NewBind,
+    /// The database gets another directory within its volume.
+    NewSubpath,
     /// The database gets a new source, and a new sidecar or job writes to that too.
     NewSharedSource {
         writer: Role,
@@ -69,6 +72,7 @@ pub struct Project {
     pub files: BTreeMap<String, StackFile>,
     /// The binds that both stacks have had.
     copied_binds: BTreeSet<Source>,
+    databases_expose_port: bool,
     last_serial: u32,
 }
 
@@ -89,6 +93,15 @@ impl Edit {
                 is_bind: rng.percent(30),
                 at_same_path: rng.percent(40),
             }
+        })
+    }
+
+    /// Like [`Edit::random`], but often scales a database, or changes its subpath.
+    pub fn random_with_scaling(rng: &mut Rng, project: &Project) -> Edit {
+        Edit::draw(rng, project, |rng| match rng.below(10) {
+            0 | 1 => Change::Mode(Mode::Replicas(rng.below(5) as u32)),
+            2 => Change::NewSubpath,
+            _ => Change::random(rng),
         })
     }
 
@@ -188,8 +201,24 @@ impl Project {
         Project {
             files: [(FIRST_STACK.to_owned(), StackFile { services })].into(),
             copied_binds: BTreeSet::new(),
+            databases_expose_port: false,
             last_serial: 0,
         }
+    }
+
+    /// Like [`Project::random`], but the databases expose their port, and the first one is often on a server.
+    pub fn random_with_known_databases(rng: &mut Rng) -> Project {
+        let mut project = Project::random(rng);
+        project.databases_expose_port = true;
+
+        let services = project.files.values_mut().flat_map(|file| file.services.values_mut());
+        for database in services.filter(|service| service.role == Role::Database) {
+            database.exposes_port = true;
+            if rng.percent(35) {
+                database.source = Source::Export("export".to_owned());
+            }
+        }
+        project
     }
 
     /// Makes the edit. Returns `false`, and changes nothing, if it makes no sense for the present files.
@@ -198,10 +227,14 @@ impl Project {
             Change::CopyStack => self.copy_first_file(edit),
             _ => self.edit_file(edit),
         };
-        let Some(file) = edited.filter(|file| (1..=MAX_SERVICES).contains(&file.services.len())) else {
+        let Some(mut file) = edited.filter(|file| (1..=MAX_SERVICES).contains(&file.services.len())) else {
             return false;
         };
 
+        for service in file.services.values_mut() {
+            service.exposes_port = self.databases_expose_port && service.role == Role::Database;
+            service.subpath = service.subpath.filter(|_| matches!(service.source, Source::Volume(_)));
+        }
         if edit.change == Change::CopyStack {
             let sources = file.services.values().map(|service| service.source.clone());
             self.copied_binds
@@ -237,6 +270,10 @@ impl Project {
             if service.repository != 0 && matches!(service.source, Source::Bind(_)) {
                 return None;
             }
+            // The simulated nodes know an export only by the name of its volume.
+            if matches!(service.source, Source::Export(_)) {
+                return None;
+            }
             service.variables.insert("STAGE".to_owned(), edit.stack.clone());
             // Other datasets are numbered by their edits, which never get this far.
             service.dataset += 1_000_000;
@@ -259,7 +296,8 @@ impl Project {
             edit.change,
             Change::Nothing | Change::Tag | Change::Add(_) | Change::Remove
         );
-        if !edit.change.applies_to(service.role) || (has_twin && !keeps_twins_alike) {
+        let stays_apart = keeps_twins_alike || (service.exposes_port && edit.change == Change::Variable);
+        if !edit.change.applies_to(service.role) || (has_twin && !stays_apart) {
             return None;
         }
 
@@ -286,10 +324,14 @@ impl Project {
                 }
             }
             Change::Mode(mode) if mode == service.mode => return None,
+            // No more replicas than nodes fit, unless they may share one.
+            Change::Mode(Mode::Replicas(4..)) if !service.exposes_port => return None,
             Change::Mode(mode) => service.mode = mode,
             Change::UpdateOrder => service.start_first = !service.start_first,
             Change::NewVolume => service.source = Source::Volume(format!("data{serial}")),
             Change::NewBind => service.source = Source::Bind(format!("data{serial}")),
+            Change::NewSubpath if !matches!(service.source, Source::Volume(_)) => return None,
+            Change::NewSubpath => service.subpath = Some(serial),
             Change::NewSharedSource {
                 writer,
                 is_bind,
@@ -361,6 +403,8 @@ fn new_service(role: Role, serial: u32) -> Service {
         tag: 0,
         variables: [("ROLE".to_owned(), format!("{role:?}").to_lowercase())].into(),
         source: Source::Volume(volume),
+        subpath: None,
+        exposes_port: false,
         path,
         mode: Mode::Replicas(1),
         start_first: false,

@@ -34,6 +34,8 @@ pub enum Source {
     Volume(String),
     /// A directory below the root of all binds.
     Bind(String),
+    /// A volume on a server, which all nodes reach.
+    Export(String),
     /// The service has no mount, and writes to the `VOLUME` of its image.
     Image,
 }
@@ -55,6 +57,10 @@ pub struct Service {
     pub tag: u8,
     pub variables: BTreeMap<String, String>,
     pub source: Source,
+    /// The directory within its volume.
+    pub subpath: Option<u32>,
+    /// Its image exposes a database's port, so netd keeps its replicas apart.
+    pub exposes_port: bool,
     /// The path inside the container.
     pub path: &'static str,
     pub mode: Mode,
@@ -86,9 +92,13 @@ impl StackFile {
             for line in service.yaml_lines(bind_root, program_of(service)) {
                 lines.push(format!("    {line}"));
             }
-            if let Source::Volume(volume) = &service.source {
-                volumes.insert(format!("  {volume}:"));
-            }
+            volumes.extend(match &service.source {
+                Source::Volume(name) => Some(format!("  {name}:")),
+                Source::Export(name) => Some(format!(
+                    "  {name}: {{driver_opts: {{type: nfs, device: 'nas:/{name}'}}}}"
+                )),
+                Source::Bind(_) | Source::Image => None,
+            });
         }
 
         if !volumes.is_empty() {
@@ -114,7 +124,10 @@ impl Service {
 
         let access = if self.role == Role::Backup { ":ro" } else { "" };
         match &self.source {
-            Source::Volume(name) => lines.push(format!("volumes: [\"{name}:{path}{access}\"]")),
+            Source::Volume(name) if let Some(subpath) = self.subpath => lines.push(format!(
+                "volumes: [{{type: volume, source: {name}, target: {path}, volume: {{subpath: '{subpath}'}}}}]"
+            )),
+            Source::Volume(name) | Source::Export(name) => lines.push(format!("volumes: [\"{name}:{path}{access}\"]")),
             Source::Bind(directory) => lines.push(format!("volumes: [\"{bind_root}/{directory}:{path}{access}\"]")),
             Source::Image => {}
         }
@@ -125,8 +138,10 @@ impl Service {
             Mode::Global => lines.push("  mode: global".to_owned()),
             Mode::Replicas(count) => {
                 lines.push(format!("  replicas: {count}"));
-                // Replicas on one node would share its volume. Keeping those of a database apart is up to the user.
-                lines.push("  placement: {max_replicas_per_node: 1}".to_owned());
+                // Replicas on one node would share its volume, and netd takes this program for no database.
+                if !self.exposes_port {
+                    lines.push("  placement: {max_replicas_per_node: 1}".to_owned());
+                }
             }
         }
         if self.start_first {

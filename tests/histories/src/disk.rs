@@ -15,7 +15,7 @@ pub(crate) struct Directory {
 
 #[derive(Default)]
 pub(crate) struct Disk {
-    /// By the name of the volume, or the path of the bind.
+    /// By the name of the volume, the path of the bind, or `VOLUME/SUBPATH`. An export has the rows that this node wrote.
     pub(crate) directories: BTreeMap<String, Directory>,
     /// netd-run's own files. They outlast the directories that they describe.
     pub(crate) origins: BTreeMap<String, Origin>,
@@ -24,6 +24,18 @@ pub(crate) struct Disk {
 
 pub(crate) fn is_bind(source: &str) -> bool {
     source.starts_with('/')
+}
+
+pub(crate) fn is_export(source: &str) -> bool {
+    source.ends_with("_export")
+}
+
+/// Returns the volume or bind that has the directory `source`.
+pub(crate) fn without_subpath(source: &str) -> &str {
+    match source.split_once('/') {
+        Some((volume, _)) if !is_bind(source) => volume,
+        _ => source,
+    }
 }
 
 impl Disk {
@@ -36,12 +48,15 @@ impl Disk {
         })
     }
 
-    /// Deletes everything. The host's setup then creates the directories of the binds again.
+    pub(crate) fn write(&mut self, source: &str, row: Row) {
+        self.open(source).rows.insert(row);
+        self.open(without_subpath(source)).rows.insert(row);
+    }
+
+    /// Deletes everything but the exports. The host's setup then creates the directories of the binds again.
     pub(crate) fn wipe(&mut self) {
-        for source in std::mem::take(&mut self.directories)
-            .keys()
-            .filter(|source| is_bind(source))
-        {
+        let deleted = Vec::from_iter(self.directories.extract_if(.., |source, _| !is_export(source)));
+        for (source, _) in deleted.iter().filter(|(source, _)| is_bind(source)) {
             self.open(source);
         }
     }

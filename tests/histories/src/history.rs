@@ -11,6 +11,10 @@ pub(crate) const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// those that have found a fault.
 pub const FIRST_SEED_WITH_SHARED_SOURCES: u64 = 1_000_000;
 
+/// From this seed on, netd knows the databases by their port. They scale, have subpaths, and may be on shared storage,
+/// while nodes are cut off or pruned.
+pub const FIRST_SEED_WITH_KNOWN_DATABASES: u64 = 2_000_000;
+
 type DrawEdit = fn(&mut Rng, &Project) -> Edit;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +54,9 @@ pub(crate) enum Fault {
     Drain,
     DrainAndPruneVolumes,
     LoseTunnel,
+    /// The node hears of nobody, and its tasks run on.
+    CutOff,
+    PruneVolumes,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -84,18 +91,39 @@ pub struct History {
 }
 
 impl History {
+    /// Draws a history for a cluster in the present format.
     pub fn generate(seed: u64) -> History {
+        let mut history = History::generate_in_any_format(seed);
+        if history.settings != Settings::Move {
+            history.settings = Settings::Stay;
+        }
+        history
+    }
+
+    /// Like [`History::generate`], but some of the earlier seeds get a cluster in format 6.
+    ///
+    /// That format must place replicas as release 0.6 does, with its faults. So only chosen seeds run in it.
+    pub fn generate_in_any_format(seed: u64) -> History {
         use Settings::{AllDataInFormat6, Move, NamedInFormat6, Stay};
 
-        let draw_edit: DrawEdit = if seed < FIRST_SEED_WITH_SHARED_SOURCES {
-            Edit::random
-        } else {
-            Edit::random_with_shared_sources
-        };
+        let knows_databases = seed >= FIRST_SEED_WITH_KNOWN_DATABASES;
         let rng = &mut Rng::new(seed);
-        let mut project = Project::random(rng);
+        let (draw_edit, mut project, settings): (DrawEdit, _, &[Settings]) = if knows_databases {
+            let project = Project::random_with_known_databases(rng);
+            (Edit::random_with_scaling, project, &[Move, Stay, Stay, Stay])
+        } else {
+            let draw_edit = match seed {
+                FIRST_SEED_WITH_SHARED_SOURCES.. => Edit::random_with_shared_sources,
+                _ => Edit::random,
+            };
+            (
+                draw_edit,
+                Project::random(rng),
+                &[Move, NamedInFormat6, AllDataInFormat6, Stay, Stay],
+            )
+        };
         let mut history = History {
-            settings: *rng.pick(&[Move, NamedInFormat6, AllDataInFormat6, Stay, Stay]),
+            settings: *rng.pick(settings),
             confines_workers: rng.percent(25),
             project: project.clone(),
             steps: Vec::new(),
@@ -103,8 +131,14 @@ impl History {
         };
 
         for _ in 0..2 + rng.below(8) {
+            let action = if knows_databases && rng.percent(15) {
+                let fault = *rng.pick(&[Fault::CutOff, Fault::CutOff, Fault::PruneVolumes]);
+                Action::Fault(fault, *rng.pick(&NODES))
+            } else {
+                random_action(rng, &mut project, draw_edit)
+            };
             history.steps.push(Step {
-                action: random_action(rng, &mut project, draw_edit),
+                action,
                 pause: rng.percent(30).then(|| rng.below(8)),
                 timing: rng.below(u64::MAX),
             });

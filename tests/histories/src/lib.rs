@@ -18,7 +18,7 @@
 //! simulated, and there is no Raft. These stand-ins must follow changes of the real shells. The private modules that
 //! are linked into `node/product` must stay free of I/O.
 //!
-//! The histories have no shared storage, no `volume move`, no demotion and no restart of netd-run alone. They also
+//! The histories have no `volume move`, no demotion and no restart of netd-run alone. They also
 //! leave out netctl's own refusals.
 //!
 //! # Invariants
@@ -40,7 +40,7 @@ mod swap;
 mod user;
 mod world;
 
-pub use history::{FIRST_SEED_WITH_SHARED_SOURCES, History};
+pub use history::{FIRST_SEED_WITH_KNOWN_DATABASES, FIRST_SEED_WITH_SHARED_SOURCES, History};
 pub use oracle::Violation;
 // netd-run's state machine expects this module at the root of its package.
 use node::product::unnamed_volumes;

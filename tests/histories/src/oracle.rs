@@ -6,15 +6,15 @@
 //! It excuses these cases, which the rules do not cover:
 //!
 //! - A pasted database runs beside its original, and differs from it in a variable or its repository.
-//! - A fault or a change comes within 2 s of a replica's first start on its image's `VOLUME`, before the leader knows
-//!   that volume.
+//! - A fault or a change comes within 2 s of a replica's first start on its image's `VOLUME`, or a disk is wiped within
+//!   2 s of any first start. The leader does not know those files yet.
 //! - An update that no rule holds has taken the files from their replica.
 //! - The old database of a major upgrade is scaled during an update, so that the upgrade loses the replica that was to
 //!   get the files.
 //! - Path and source change together, or the new source has files already. With `protection=strict`, those must be a
 //!   database's.
 //! - Another database of the stack is about to start on the files, at their path.
-//! - A service is created after another stack has taken over the files of its removed predecessor.
+//! - A service is created after another database has taken over the files of its removed predecessor.
 //! - A global service becomes a replicated one, and a row's node goes to another slot.
 //! - A sidecar of a global database waits until the user chooses its node.
 //! - The files were deleted, and then their service was removed or their directory got other files. Without
@@ -26,12 +26,12 @@ use std::{
     time::Duration,
 };
 
-use model::{EndpointId, Intent, Name, NodeId, STACK_LABEL, reasons::TaskReason, task_data::mount_at};
+use model::{EndpointId, Intent, Name, NodeId, STACK_LABEL, data_sharing::source_of, task_data::mount_at};
 
 use crate::{
-    disk::{Row, is_bind},
+    disk::{Row, is_bind, is_export, without_subpath},
     history::Settings,
-    node::{Node, hostname},
+    node::{Node, exposes_port, hostname},
 };
 
 /// Only a node knows the `VOLUME`s of an image, so the leader learns of such a volume this long after its first start.
@@ -61,6 +61,7 @@ pub(crate) struct Writer {
     path: String,
     /// Empty if the directory ends with the container.
     pub(crate) source: String,
+    exposes_port: bool,
     is_volume_of_image: bool,
     /// Its image's repository, and its variables.
     program: (String, BTreeMap<String, String>),
@@ -84,7 +85,8 @@ impl Writer {
             dataset: (task.env["ROLE"] == "database").then(|| task.run.container_labels["dataset"].clone()),
             node: node.id,
             path,
-            source: mount.map(|mount| mount.source.clone()).unwrap_or_default(),
+            source: mount.map(source_of).unwrap_or_default(),
+            exposes_port: exposes_port(task),
             is_volume_of_image: task.run.mounts.is_empty(),
             program: (task.run.image.as_ref()?.split(':').next()?.to_owned(), task.env.clone()),
         })
@@ -99,6 +101,7 @@ impl Writer {
             && self.stack == other.stack
             && first_name(&self.service) != first_name(&other.service)
             && self.program != other.program
+            && !(self.exposes_port && self.program.0 == other.program.0)
     }
 
     /// Whether the user expects both to have the same rows. A global service has one replica for each node.
@@ -138,8 +141,8 @@ struct LastRow {
     removed_at: Option<Duration>,
     /// An update has taken this source from the replica, and rule 2 has not held that update.
     was_dropped: bool,
-    /// When a database of another stack first started on its directory, after the removal of its service.
-    taken_by_another_stack_at: Option<Duration>,
+    /// When another database first started on its directory, after the removal of its service.
+    taken_over_at: Option<Duration>,
     /// When the first row went to this directory.
     since: Duration,
     /// Its node has failed or was drained, or its service was scaled. Under `move`, the replica may then go elsewhere.
@@ -154,7 +157,8 @@ impl LastRow {
     }
 
     fn is_seen_by(&self, writer: &Writer, nodes: &Nodes) -> bool {
-        nodes[&writer.node].disk.has_row(&writer.source, self.row)
+        let is_same_export = is_export(&writer.source) && writer.source == self.writer.source;
+        is_same_export || nodes[&writer.node].disk.has_row(&writer.source, self.row)
     }
 }
 
@@ -163,6 +167,7 @@ pub(crate) struct Oracle {
     /// The oldest come first.
     last_rows: Vec<LastRow>,
     pub(crate) now: Duration,
+    disturbed_at: Duration,
     creation_times: BTreeMap<Name, Duration>,
     pub(crate) rows_written: Row,
     /// The rows that databases have written. Those of a sidecar or a job are not a database's files.
@@ -181,6 +186,7 @@ impl Oracle {
             settings,
             last_rows: Vec::new(),
             now: Duration::ZERO,
+            disturbed_at: Duration::ZERO,
             creation_times: BTreeMap::new(),
             rows_written: 0,
             database_rows: BTreeSet::new(),
@@ -215,7 +221,7 @@ impl Oracle {
             }
         }
         if let Some(node) = nodes.get_mut(&node).filter(|_| !writer.source.is_empty()) {
-            node.disk.open(&writer.source).rows.insert(self.rows_written);
+            node.disk.write(&writer.source, self.rows_written);
         }
     }
 
@@ -223,7 +229,9 @@ impl Oracle {
     fn check_overlap(&mut self, writer: &Writer, nodes: &Nodes) {
         let created_at = self.creation_times[&writer.service];
         for other in databases_beside(writer, nodes).filter(|other| !writer.looks_like_worker_of(other)) {
-            let holds_from = if other.service == writer.service {
+            let holds_from = if other.node != writer.node {
+                Settings::Stay
+            } else if other.service == writer.service {
                 Settings::NamedInFormat6
             } else if self.rows_of(&other.service).any(|last| {
                 last.removed_at.is_some_and(|at| at <= created_at) && last.writer.identity == other.identity
@@ -297,10 +305,10 @@ impl Oracle {
             || (is_second_service && self.settings < Settings::Stay)
             || has_files;
         // A successor that existed before such a takeover still has to wait.
-        let is_of_another_stack = last
-            .taken_by_another_stack_at
+        let is_taken_over = last
+            .taken_over_at
             .is_some_and(|at| at <= self.creation_times[&writer.service]);
-        if last.is_released || is_of_another_stack || (is_forgotten && !last.is_on_disk(nodes)) {
+        if last.is_released || is_taken_over || (is_forgotten && !last.is_on_disk(nodes)) {
             return false;
         }
 
@@ -350,6 +358,19 @@ impl Oracle {
             return;
         }
 
+        let is_update_under_way =
+            self.disturbed_at > self.creation_times[&writer.service] && since < self.disturbed_at + INVENTORY_DELAY;
+        if writer.is_volume_of_image && since == self.now && is_update_under_way {
+            return;
+        }
+
+        // Under `move`, a replica that has gone on without its data returns to it until the leader hears of that start.
+        let mut earlier = self
+            .last_rows
+            .iter()
+            .filter(|last| writer.is_same_replica(&last.writer));
+        let may_return = earlier.any(|last| last.is_abandoned && last.writer.source == writer.source);
+
         self.last_rows.push(LastRow {
             writer: writer.clone(),
             row: self.rows_written,
@@ -357,9 +378,9 @@ impl Oracle {
             created_at: self.creation_times[&writer.service],
             removed_at: None,
             was_dropped: false,
-            taken_by_another_stack_at: None,
+            taken_over_at: None,
             since,
-            may_have_moved: self.drained_nodes.contains(&writer.node),
+            may_have_moved: may_return || self.drained_nodes.contains(&writer.node),
             is_abandoned: false,
         });
     }
@@ -371,13 +392,14 @@ impl Oracle {
             let Writer { source, node, .. } = &last.writer;
             let is_out_of_sight = last.is_abandoned
                 && !last.is_released
+                && !is_export(source)
                 && last.is_on_disk(nodes)
                 && running.iter().any(|writer| writer.is_same_replica(&last.writer))
                 && !nodes[node].is_mounted(source);
             is_out_of_sight
-                && !notes
-                    .iter()
-                    .any(|note| note.contains(&format!(" {source} ")) && note.contains(&hostname(*node)))
+                && !notes.iter().any(|note| {
+                    note.contains(&format!(" {} ", without_subpath(source))) && note.contains(&hostname(*node))
+                })
         });
 
         if let Some(last) = unnamed {
@@ -397,8 +419,15 @@ impl Oracle {
 
     /// Notes a change or a fault. No rule protects the volume of an image that the leader cannot know of yet.
     pub(crate) fn note_disturbance(&mut self) {
+        self.disturbed_at = self.now;
         self.last_rows
             .retain(|last| !last.writer.is_volume_of_image || last.since + INVENTORY_DELAY <= self.now);
+    }
+
+    /// Notes that a disk was wiped. The leader cannot miss files of which it has not heard yet.
+    pub(crate) fn note_wipe(&mut self, node: NodeId) {
+        self.last_rows
+            .retain(|last| last.writer.node != node || last.since + INVENTORY_DELAY <= self.now);
     }
 
     /// Notes that a replica has started, and so has dropped its other sources. `check_last_row` has judged that start.
@@ -409,14 +438,14 @@ impl Oracle {
         }
     }
 
-    /// Notes that a database has started on the files of removed services. Those of other stacks lose their claim.
+    /// Notes that a database has started on the files of removed services. Other databases lose their claim.
     fn note_takeover(&mut self, writer: &Writer) {
         for last in self.last_rows.iter_mut().filter(|last| last.removed_at.is_some()) {
             let earlier = &last.writer;
             let is_same_place =
                 earlier.node == writer.node && earlier.source == writer.source && earlier.path == writer.path;
-            if is_same_place && earlier.stack != writer.stack {
-                last.taken_by_another_stack_at.get_or_insert(self.now);
+            if is_same_place && earlier.dataset != writer.dataset {
+                last.taken_over_at.get_or_insert(self.now);
             }
         }
     }
@@ -435,7 +464,7 @@ impl Oracle {
             last.was_dropped |= if last.writer.is_volume_of_image {
                 mount_at(mounts, &last.writer.path).is_some()
             } else {
-                mounts.iter().all(|mount| mount.source != last.writer.source)
+                mounts.iter().all(|mount| source_of(mount) != last.writer.source)
             };
         }
     }
@@ -457,7 +486,9 @@ impl Oracle {
     /// Notes that the user has given up the files on `node` that `message` names.
     pub(crate) fn note_release(&mut self, node: NodeId, message: &str) {
         for last in self.last_rows.iter_mut().filter(|last| last.writer.node == node) {
-            last.is_released |= message.split([' ', ';', ',']).any(|word| word == last.writer.source);
+            last.is_released |= message
+                .split([' ', ';', ','])
+                .any(|word| word == without_subpath(&last.writer.source));
         }
     }
 }
@@ -467,7 +498,8 @@ fn first_name(service: &Name) -> Option<&str> {
     service.as_str().split('-').next()
 }
 
-/// Whether another database of its stack is about to start on the directory of `writer`, at its path. One that waits does not count.
+/// Whether another database of its stack is about to start on the directory of `writer`, at its path. One that waits for a
+/// rival does not count.
 fn is_about_to_be_taken_over(writer: &Writer, node: &Node) -> bool {
     let tasks = node.slots.values().filter_map(|slot| Some(&slot.task.assigned()?.task));
     tasks
@@ -477,9 +509,9 @@ fn is_about_to_be_taken_over(writer: &Writer, node: &Node) -> bool {
             let is_waiting = node
                 .reports
                 .get(&task.id)
-                .is_some_and(|status| status.has_reason(TaskReason::AwaitsData));
+                .is_some_and(|status| status.message.contains("netctl service rm"));
             let mount = mount_at(&task.run.mounts, &writer.path);
-            !is_waiting && mount.is_some_and(|mount| mount.source == writer.source)
+            !is_waiting && mount.is_some_and(|mount| source_of(mount) == writer.source)
         })
 }
 
@@ -502,8 +534,11 @@ pub(crate) fn writers_on(node: &Node) -> impl Iterator<Item = Writer> {
 
 /// Returns the databases of other tasks that run on the directory of `writer`.
 fn databases_beside(writer: &Writer, nodes: &Nodes) -> impl Iterator<Item = Writer> {
-    writers_on(&nodes[&writer.node]).filter(|other| {
-        let is_same_task = other.service == writer.service && other.slot == writer.slot;
+    let with_access = nodes
+        .values()
+        .filter(|node| node.id == writer.node || is_export(&writer.source));
+    with_access.flat_map(writers_on).filter(|other| {
+        let is_same_task = (&other.service, other.slot, other.node) == (&writer.service, writer.slot, writer.node);
         other.dataset.is_some() && !is_same_task && !other.source.is_empty() && other.source == writer.source
     })
 }

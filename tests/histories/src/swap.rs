@@ -229,6 +229,8 @@ fn without_stack(name: &str) -> &str {
 
 fn new_database(number: u32, replicas: u32) -> Service {
     Service {
+        subpath: None,
+        exposes_port: false,
         role: Role::Database,
         dataset: number,
         repository: 0,

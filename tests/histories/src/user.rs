@@ -61,7 +61,7 @@ impl User {
         let mut user = User {
             world: World::new(history),
             project: history.project.clone(),
-            databases_may_wait: false,
+            databases_may_wait: has_second_server(&history.project),
             sharers_may_wait: false,
             hints_followed: 0,
         };
@@ -114,6 +114,13 @@ impl User {
             return;
         }
 
+        self.databases_may_wait |= has_second_server(&self.project);
+        // The old database cannot be sent to files that a replica is only about to create.
+        self.databases_may_wait |= edit.change == Change::MajorUpgrade && !self.world.is_settled();
+        // The rules hold for sidecars too: one waits for its twin in another stack, or for the files of a removed one.
+        let is_of_sidecar = edit.change == Change::Remove && edit.service.starts_with("writer");
+        self.sharers_may_wait |=
+            is_of_sidecar || (edit.change == Change::CopyStack && has_sidecar_on_bind(&self.project));
         // The user must choose which node's copy a sidecar of a global database gets.
         self.sharers_may_wait |= matches!(edit.change, Change::NewSharedSource { .. })
             && edited.as_ref().is_some_and(|service| service.mode == Mode::Global);
@@ -170,7 +177,10 @@ impl User {
         if !matches!(fault, Fault::CrashProcesses | Fault::LoseTunnel) {
             world.oracle.note_displacement(id);
         }
-        if matches!(fault, Fault::RebootWithEmptyDisk | Fault::DrainAndPruneVolumes) {
+        if matches!(
+            fault,
+            Fault::RebootWithEmptyDisk | Fault::DrainAndPruneVolumes | Fault::PruneVolumes
+        ) {
             self.databases_may_wait = true;
             self.sharers_may_wait = true;
         }
@@ -178,11 +188,17 @@ impl User {
         match fault {
             Fault::CrashProcesses => world.node_mut(id).crash_processes(),
             Fault::LoseTunnel => world.node_mut(id).is_isolated = world.nodes[&id].is_on,
+            Fault::CutOff => {
+                let intent = world.intent();
+                world.node_mut(id).cut_off_at.get_or_insert(intent);
+            }
+            Fault::PruneVolumes => world.node_mut(id).prune_volumes(),
             Fault::PowerOff => world.node_mut(id).power_off(),
             Fault::Reboot | Fault::RebootWithEmptyDisk => {
                 world.node_mut(id).power_off();
                 if fault == Fault::RebootWithEmptyDisk {
                     world.node_mut(id).disk.wipe();
+                    world.oracle.note_wipe(id);
                 }
                 let downtime = world.rng.below(20);
                 world.pass_seconds(downtime);
@@ -210,6 +226,7 @@ impl User {
             let node = self.world.node_mut(id);
             node.is_on = true;
             node.is_isolated = false;
+            node.cut_off_at = None;
             self.world.propose(Command::UpdateNode {
                 node: id,
                 update: Availability::Active.into(),
@@ -319,11 +336,17 @@ impl User {
     fn compare_clients(&mut self, mut twin: User, edit: &Edit, removal: Removal) {
         twin.world.rng = Rng::new(twin.world.rng.below(u64::MAX));
         let common_events = self.world.trace.as_ref().map_or(0, Vec::len);
+        let prefix = format!("{}_{}", edit.stack, edit.service);
+        let has_original = self
+            .world
+            .services_of(&edit.stack)
+            .keys()
+            .any(|name| name.as_str().starts_with(&prefix));
         let by_netctl = self.deploy_and_describe(edit, Client::Netctl, removal);
         let by_docker = twin.deploy_and_describe(edit, Client::Docker, removal);
 
         // Of two identical services that are created together, either may come first.
-        let is_symmetric = self.project.has_twins() && edit.change != Change::Paste;
+        let is_symmetric = self.project.has_twins() && !(edit.change == Change::Paste && has_original);
         if twin.has_failed() {
             *self = twin;
         } else if by_netctl != by_docker && !is_symmetric {
@@ -353,7 +376,8 @@ impl User {
                     .disk
                     .directories
                     .get(&writer.source)
-                    .filter(|_| self.world.oracle.follows_files(&writer));
+                    .filter(|_| self.world.oracle.follows_files(&writer))
+                    .filter(|_| edit.change != Change::CopyStack || !writer.service.as_str().starts_with(&edit.stack));
                 let rows = Vec::from_iter(
                     directory
                         .into_iter()
@@ -367,6 +391,20 @@ impl User {
         }
         outcome
     }
+}
+
+fn has_sidecar_on_bind(project: &Project) -> bool {
+    let mut services = project.files.values().flat_map(|file| file.services.values());
+    services.any(|service| service.role == Role::Sidecar && matches!(service.source, Source::Bind(_)))
+}
+
+/// Whether two replicas of a database may come to the same files.
+fn has_second_server(project: &Project) -> bool {
+    let mut services = project.files.values().flat_map(|file| file.services.values());
+    services.any(|service| {
+        let has_one_server = matches!(service.mode, Mode::Replicas(0 | 1));
+        service.exposes_port && !has_one_server && service.source != Source::Image
+    })
 }
 
 /// Whether this change of `service` must go through without any further command.
@@ -387,7 +425,8 @@ fn is_routine(change: Change, service: &stack_edits::Service, removal: Removal) 
         Change::Mode(mode) => mode != Mode::Global && service.mode != Mode::Global,
         Change::Rename { .. } => removes_leftovers && service.source != Source::Image,
         Change::Remove => removes_leftovers && service.role != Role::Database,
-        Change::NewVolume | Change::NewBind | Change::NewSharedSource { .. } | Change::DropMount => false,
+        Change::NewVolume | Change::NewBind | Change::NewSubpath => false,
+        Change::NewSharedSource { .. } | Change::DropMount => false,
         Change::Paste | Change::CopyStack => false,
     }
 }

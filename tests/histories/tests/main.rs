@@ -1,26 +1,5 @@
 //! Runs the histories. `NETD_HISTORIES=5000..9000` chooses other seeds, and `NETD_HISTORIES=17` a single one, whose
-//! failure then lists every event.
-//!
-//! # Known failures
-//!
-//! About one seed in 2,000 still fails, and one in 500 of those with shared sources. None of the known ones deletes a
-//! file. Compare a new failure with these cases and their seeds:
-//!
-//! - Within seconds of a replica's start on another node, it goes back to its data (`move`): 7341, 322285, 1070760.
-//! - No note names the files of a replica that scaling has removed (format 6): 422317, 1073757.
-//! - A database returns to a bind that another stack has taken meanwhile, and both write to it (format 6): 325008.
-//! - A disk is wiped, or an update comes, before the leader can hear of a replica's first start (even with
-//!   `stay`): 400841, 1045273, 1071879.
-//! - A global service becomes a replicated one, and a slot gets another copy than the oracle expects, even a wiped one
-//!   (format 6): 1000651, 1023583, 1071717.
-//! - Rule 2 has lapsed, since a twin, a successor or a sidecar gets the files at the same path (`stay`):
-//!   407460, 1020768, 1025152, 1061047.
-//! - A major upgrade comes before a replica's first start on its files, and then waits (`stay`):
-//!   521327, 528745.
-//! - A sidecar waits for its twin in another stack, or for the files of a removed sidecar (`stay`):
-//!   1009776, 1037356.
-//! - The clients' timing decides which task waits, or where a second stack goes. An updated replica may stop and wait
-//!   for its pasted twin, if that shares its files already (even with `stay`): 311845, 429181, 620135.
+//! failure then lists every event. Commas separate several choices.
 //!
 //! # What the seeds guard
 //!
@@ -71,6 +50,7 @@
 //! | 1001270 | the writers in `describe_directory` |
 //! | 1006993 | `has_current_files_in` |
 //! | 1008078 | the other slots in `narrow_adoptable` |
+//! | 1061047 | `has_our_image` |
 //! | 1074468 | `is_waiting_sidecar` |
 
 mod held_updates;
@@ -79,7 +59,7 @@ mod swaps;
 
 use std::{ops::Range, panic::catch_unwind};
 
-use histories::{FIRST_SEED_WITH_SHARED_SOURCES, History, Report};
+use histories::{FIRST_SEED_WITH_KNOWN_DATABASES, FIRST_SEED_WITH_SHARED_SOURCES, History, Report};
 
 const DEFAULT_SEEDS: Range<u64> = 0..150;
 
@@ -90,7 +70,7 @@ const RARE_SEEDS: &[u64] = &[
     402_860, 403_279, 407_370, 419_194, 425_718, 428_940, 513_559, 514_011, 520_156, 607_520, 610_799, 702_514,
     706_907, 710_364, 1_000_512, 1_000_817, 1_000_855, 1_000_903, 1_001_270, 1_001_732, 1_006_296, 1_006_993,
     1_007_701, 1_008_078, 1_012_145, 1_020_574, 1_027_301, 1_038_837, 1_039_734, 1_044_515, 1_046_139, 1_047_147,
-    1_051_720, 1_074_468,
+    1_051_720, 1_061_047, 1_074_468, 2_000_249, 2_000_269,
 ];
 
 fn parse_seeds(text: &str) -> Option<Range<u64>> {
@@ -100,39 +80,50 @@ fn parse_seeds(text: &str) -> Option<Range<u64>> {
     }
 }
 
-/// Panics with a shrunk history if the seed violates an invariant.
-fn check_seed(seed: u64, with_trace: bool) -> Report {
-    let history = History::generate(seed);
-    let report = catch_unwind(|| history.run(false)).unwrap_or_else(|_| panic!("seed {seed} panics:\n{history}"));
+/// Returns the shrunk history if the seed violates an invariant.
+fn run_history(seed: u64, history: History, with_trace: bool) -> Result<Report, String> {
+    let report = catch_unwind(|| history.run(false)).map_err(|_| format!("seed {seed} panics:\n{history}"))?;
     let Some(violation) = &report.violation else {
-        return report;
+        return Ok(report);
     };
 
     let shrunk = history.shrink(violation.invariant);
     let report = shrunk.run(with_trace);
     let violation = report.violation.expect("the shrunk history fails too");
-    panic!(
+    Err(format!(
         "{}\nseed {seed} violates invariant {}: {}\n{shrunk}\nfor its events: NETD_HISTORIES={seed} cargo test -p histories",
         report.trace.join("\n"),
         violation.invariant,
         violation.description
-    );
+    ))
+}
+
+#[track_caller]
+fn check_seed(seed: u64) -> Report {
+    run_history(seed, History::generate_in_any_format(seed), false).unwrap_or_else(|failure| panic!("{failure}"))
 }
 
 #[test]
 fn random_histories_keep_the_invariants() {
     if let Ok(text) = std::env::var("NETD_HISTORIES") {
-        let seeds = parse_seeds(&text)
-            .filter(|seeds| !seeds.is_empty())
-            .expect("NETD_HISTORIES must be SEED or FIRST..END");
-        for seed in seeds.clone() {
-            check_seed(seed, seeds.end - seeds.start == 1);
-        }
+        let ranges = text
+            .split(',')
+            .map(|range| parse_seeds(range).expect("NETD_HISTORIES must list SEED or FIRST..END"));
+        let seeds = Vec::from_iter(ranges.flatten());
+        let with_trace = seeds.len() == 1;
+        let failures = seeds
+            .into_iter()
+            .filter_map(|seed| run_history(seed, History::generate(seed), with_trace).err());
+        assert_eq!(
+            failures.inspect(|failure| println!("{failure}")).count(),
+            0,
+            "seeds fail"
+        );
         return;
     }
 
     // A simulation in which nothing restarts or waits would keep every invariant.
-    let reports = Vec::from_iter(DEFAULT_SEEDS.map(|seed| check_seed(seed, false)));
+    let reports = Vec::from_iter(DEFAULT_SEEDS.map(check_seed));
     assert!(reports.iter().filter(|report| report.rows_found > 0).count() > reports.len() / 2);
     assert!(reports.iter().filter(|report| report.hints_followed > 0).count() > reports.len() / 10);
 }
@@ -140,14 +131,21 @@ fn random_histories_keep_the_invariants() {
 #[test]
 fn histories_with_shared_sources_keep_the_invariants() {
     for seed in (FIRST_SEED_WITH_SHARED_SOURCES..).take(100) {
-        check_seed(seed, false);
+        check_seed(seed);
+    }
+}
+
+#[test]
+fn histories_with_known_databases_keep_the_invariants() {
+    for seed in (FIRST_SEED_WITH_KNOWN_DATABASES..).take(150) {
+        check_seed(seed);
     }
 }
 
 #[test]
 fn rare_histories_keep_the_invariants() {
     for seed in RARE_SEEDS {
-        check_seed(*seed, false);
+        check_seed(*seed);
     }
 }
 

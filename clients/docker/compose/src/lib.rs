@@ -40,7 +40,6 @@ mod yaml;
 pub use error::Error;
 pub use image::normalize as normalize_image;
 pub use interpolation::Variables;
-pub use mounts::is_remote_volume;
 pub use namespace::{IMAGE_LABEL, PROJECT_LABEL, SERVICE_LABEL, SLOW_START_LABEL, STACK_LABEL, TMPFS_OWNER_LABEL};
 pub use project::{Condition, Conversion, Dependency, Dialect, Hook, Origin, Project, joined_services};
 pub use requests::Requests;

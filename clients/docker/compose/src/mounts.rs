@@ -123,8 +123,3 @@ fn volume_options(namespace: Namespace, options: &Value, volume: &Value) -> Valu
     }
     omit_empty_except(&["DriverConfig"], body)
 }
-
-/// Whether the files of a volume with this driver and this option `type` are not on one node's disk.
-pub fn is_remote_volume(driver: &str, file_system: &str) -> bool {
-    !matches!(driver, "" | "local") || matches!(file_system, "nfs" | "nfs4" | "cifs" | "smb3" | "ceph")
-}

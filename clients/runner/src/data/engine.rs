@@ -103,23 +103,28 @@ pub(super) async fn image_volumes(
     images: &BTreeSet<String>,
 ) -> Result<BTreeMap<String, BTreeSet<String>>, DockerError> {
     let mut found = BTreeMap::new();
-    if engine.is_absent() {
-        return Ok(found);
-    }
-
     for image in images {
-        let inspected = match engine
-            .docker()
-            .get::<Value>(&format!("/images/{}/json", escape(image)))
-            .await
-        {
-            Err(e) if e.has_status(400) || e.has_status(404) => continue,
-            inspected => inspected?,
-        };
-        let targets = inspected["Config"]["Volumes"].as_object().into_iter().flatten();
-        found.insert(image.clone(), targets.map(|(target, _)| target.clone()).collect());
+        if let Some(config) = read_config(engine, "images", image).await? {
+            let targets = config["Volumes"].as_object().into_iter().flatten();
+            found.insert(image.clone(), targets.map(|(target, _)| target.clone()).collect());
+        }
     }
     Ok(found)
+}
+
+/// Returns the `Config` of one of the engine's `images` or `containers`, or `None` if the engine lacks it.
+pub(crate) async fn read_config(engine: &Engine, kind: &str, name: &str) -> Result<Option<Value>, DockerError> {
+    if engine.is_absent() {
+        return Ok(None);
+    }
+    match engine
+        .docker()
+        .get::<Value>(&format!("/{kind}/{}/json", escape(name)))
+        .await
+    {
+        Err(e) if e.has_status(400) || e.has_status(404) => Ok(None),
+        inspected => Ok(Some(inspected?["Config"].take())),
+    }
 }
 
 /// Describes a container as a user of data. A task's container goes by the task's id.

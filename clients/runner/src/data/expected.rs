@@ -15,7 +15,10 @@ use anyhow::Context;
 use model::{
     api::{Assignment, DataStore},
     data_rules::{self, Directory, FilesWait, NodeSources},
+    data_sharing::source_of,
+    databases::DatabaseImage,
     directory_origin::{Origin, has_written, mounts_to_record},
+    replica_files::{Expectation, ExpectedFiles},
     spec::Mount,
 };
 use tokio::{sync::Semaphore, time::timeout};
@@ -129,15 +132,18 @@ impl TaskFiles<'_> {
                 mounts = named_mounts(task, declared.values().flatten());
             }
             let named = mounts.iter().filter(|mount| !mount.source.is_empty());
-            substitutes.extend(named.map(|mount| &mount.source));
+            substitutes.extend(named.flat_map(|mount| [mount.source.clone(), source_of(mount)]));
         }
 
         let local = expected.iter().filter(|files| files.is_local);
         let mut sources = substitutes.clone();
-        sources.extend(local.map(|files| &files.source));
+        sources.extend(local.flat_map(|files| [files.source.clone(), ExpectedFiles::location(files)]));
 
-        let mut found = NodeSources::default();
-        for source in sources {
+        let mut found = NodeSources {
+            shared_databases: self.find_shared_databases().await?,
+            ..NodeSources::default()
+        };
+        for source in &sources {
             let directory = self.examine(source, &mounts).await?;
             found
                 .directories
@@ -155,6 +161,44 @@ impl TaskFiles<'_> {
         Ok((mounts, found))
     }
 
+    /// Returns those of the sources with another server that are on shared storage, and hold this task's database.
+    ///
+    /// If the node lacks the image, the start repeats this check after the pull.
+    async fn find_shared_databases(&self) -> anyhow::Result<BTreeSet<String>> {
+        let run = &self.task.run;
+        let expected = self.task.details.expected_files.iter();
+        let served = Vec::from_iter(expected.filter(|files| files.kind == Expectation::Served));
+        let config = match &run.image {
+            Some(image) if !served.is_empty() => engine::read_config(self.engine, "images", image).await?,
+            _ => None,
+        };
+        let Some(database) = config.as_ref().and_then(DatabaseImage::from_config) else {
+            return Ok(BTreeSet::new());
+        };
+
+        let mut shared = BTreeSet::new();
+        for mount in run
+            .mounts
+            .iter()
+            .filter(|mount| served.iter().any(|files| files.source == mount.source))
+        {
+            if !database.keeps_data_in(mount, &run.mounts) {
+                continue;
+            }
+            let store = if mount.source.starts_with('/') {
+                let path = PathBuf::from(&mount.source);
+                on_thread(move || disk::examine_bind_source(&path)).await?
+            } else {
+                examine_volume(self.engine, &mount.source, &run.mounts).await?
+            };
+            if store.is_some_and(|store| store.remote || (store.external && store.directory.is_some())) {
+                shared.insert(mount.source.clone());
+            }
+        }
+        Ok(shared)
+    }
+
+    /// Examines the path of a bind, a volume, or `VOLUME/SUBPATH`.
     async fn examine(&self, source: &str, mounts: &[Mount]) -> anyhow::Result<Option<Directory>> {
         let store = if source.starts_with('/') {
             let path = PathBuf::from(source);
@@ -162,6 +206,15 @@ impl TaskFiles<'_> {
         } else if self.task.run.image.is_none() {
             let path = self.process_volumes.join(source);
             on_thread(move || disk::examine(&path)).await?
+        } else if let Some((volume, subpath)) = source.split_once('/') {
+            match examine_volume(self.engine, volume, mounts).await? {
+                Some(DataStore { path: Some(path), .. }) => {
+                    let path = Path::new(&path).join(subpath);
+                    on_thread(move || disk::examine(&path)).await?
+                }
+                // Only a container sees into a plug-in's volume. Docker starts none without its subpath.
+                whole => whole,
+            }
         } else {
             examine_volume(self.engine, source, mounts).await?
         };

@@ -22,6 +22,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
+pub(crate) use engine::read_config;
 pub(crate) use expected::TaskFiles;
 use model::{
     ApiError, Code,

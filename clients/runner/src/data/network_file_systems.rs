@@ -5,19 +5,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Types as proc_pid_mountinfo(5) shows them. Other FUSE types, such as mergerfs and ntfs-3g, are on local disks.
-#[rustfmt::skip]
-const SHARED_TYPES: [&str; 21] = [
-    "nfs", "nfs4", "cifs", "smb3", "ceph", "lustre", "beegfs", "gpfs", "gfs2", "ocfs2", "afs",
-    "fuse.glusterfs", "fuse.ceph-fuse", "fuse.sshfs", "fuse.rclone", "fuse.s3fs", "fuse.gcsfuse", "fuse.juicefs",
-    "fuse.seaweedfs", "fuse.mfs", "fuse.moosefs",
-];
+use model::storage::is_shared_file_system;
 
-/// Whether `path` lies on one of the [`SHARED_TYPES`]. This follows no link, and touches no file system.
+/// Whether `path` lies on a shared file system. This follows no link, and touches no file system.
 pub(super) fn is_shared(path: &Path) -> io::Result<bool> {
     let table = fs::read("/proc/self/mountinfo")?;
     let table = String::from_utf8_lossy(&table);
-    Ok(file_system_type(&table, path).is_some_and(|kind| SHARED_TYPES.contains(&kind)))
+    Ok(file_system_type(&table, path).is_some_and(is_shared_file_system))
 }
 
 /// The type of the deepest mount that contains `path`. Of several at one place, the last one covers the others.

@@ -1,7 +1,7 @@
 //! Gathers the facts that the data guard's [rules](super::rules) need, from the file system, Docker and netd.
 //!
 //! The guard keeps two tasks from writing to the same files. It must know where the sources of their mounts really
-//! lead, and whether a stopping task's service still exists. A source is *as spelled* before that resolution.
+//! lead, whether an image is a database, and whether a stopping task's service still exists. A source is *as spelled* before that resolution.
 
 use std::{
     collections::BTreeMap,
@@ -10,17 +10,18 @@ use std::{
     time::Duration,
 };
 
-use model::api::ServiceInfo;
+use model::{api::ServiceInfo, databases::DatabaseImage};
 use netd_client::Client;
 use serde::Deserialize;
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{
-    rules::{Findings, Questions, ServiceKey},
+    rules::{Findings, ImageKind, ImageQuestion, Questions, ServiceKey},
     source::{DockerVolume, Location, Source},
 };
 use crate::{
     container::Engine,
+    data::read_config,
     docker::{DockerError, escape, with_timeout},
 };
 
@@ -61,6 +62,14 @@ pub(crate) async fn inspect(
         inspection.findings.exists.insert(service, exists);
     }
 
+    if let Some(question) = questions.image {
+        let kind = with_timeout(TIMEOUT, identify_image(engine, &question)).await;
+        inspection.findings.image = Some(kind.unwrap_or_else(|e| {
+            inspection.docker_error = Some(e);
+            ImageKind::Other
+        }));
+    }
+
     for source in questions.sources {
         let mut location = Location::as_spelled(&source);
         match &source {
@@ -80,6 +89,18 @@ pub(crate) async fn inspect(
         inspection.findings.locations.insert(source, location);
     }
     inspection
+}
+
+async fn identify_image(engine: &Engine, question: &ImageQuestion) -> Result<ImageKind, DockerError> {
+    let mut config = read_config(engine, "images", &question.image).await?;
+    if let (None, Some(container)) = (&config, &question.container) {
+        config = read_config(engine, "containers", container).await?;
+    }
+    Ok(match config.as_ref().map(DatabaseImage::from_config) {
+        None => ImageKind::NotPulled,
+        Some(None) => ImageKind::Other,
+        Some(Some(database)) => ImageKind::Database(database),
+    })
 }
 
 /// Asks netd whether a service still exists. Without an answer it counts as removed, which only delays a start
@@ -143,6 +164,7 @@ pub(super) fn resolve_path(mut location: Location) -> Location {
             return Location::default();
         }
         location.inode = Some((metadata.dev(), metadata.ino()));
+        location.is_file = metadata.is_file();
     }
 
     // The start of a task may create the last components.

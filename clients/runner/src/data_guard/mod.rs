@@ -11,13 +11,13 @@
 //! # A start
 //!
 //! 1. A task that has its endpoint enters the phase `AwaitingData`, and reports the state `preparing`.
-//! 2. The rules list their questions: where some sources lead, and whether the service of an unassigned task still
-//!    exists. Without a possible rival there are none, and the task starts at once.
+//! 2. The rules list their questions: where some sources lead, whether the image is a database, and whether the service
+//!    of an unassigned task still exists. Without a possible rival there are none, and the task starts at once.
 //! 3. The supervisor collects the answers in the background. It then decides and begins the start in one step, so two
 //!    rivals cannot both pass.
 //! 4. A task that must wait asks again every 500 ms.
 //!
-//! Of two rivals without a process, the slot that last passed the check comes first, and then the older service. This
+//! Of two rivals without a process, the slot that last passed the check comes first, then the older service, then the lower slot. This
 //! order is total, so two rivals never wait for each other. Nothing is stored for it: a restarted netd-run knows from
 //! its records which slots have passed, and after a reboot none has. The assignment's `current` files then show that a
 //! task is no new writer, so that it does not wait for a sharer whose update is held.
@@ -27,6 +27,7 @@
 //! - If netd does not say whether a stopping task's service exists, the service counts as removed.
 //! - If Docker does not describe a volume of a possible rival, the task waits. After 60 s a container may move to
 //!   another node.
+//! - While another task pulls the image, nobody knows whether it is a database, so the task waits.
 //! - A path that does not resolve within 5 s is compared as it is spelled.
 //! - A container of netd-run that runs without a task is removed before the next container starts on any data.
 //! - If a task's record is unreadable, its processes are killed before any task starts on data.

@@ -5,7 +5,8 @@
 //!
 //! 1. A task of a removed service still runs on its data.
 //! 2. It is new to the files, and their writer is stopping or giving them up. This needs the policy `stay`.
-//! 3. It has a *rival* that runs or comes first: a twin, or the other side of a handover. [`Rivalry`] judges that.
+//! 3. It has a *rival* that runs or comes first: a twin, another server of its database, or the other side of a
+//!    handover. [`Rivalry`] judges that.
 //!
 //! The caller first gets [`list_questions`] answered, and then calls [`find_conflict`].
 
@@ -19,12 +20,14 @@ use model::{
     api::Assignment,
     data_rules::join_clauses,
     data_sharing::{self, Program, may_have_same_source, written_mounts},
+    databases::DatabaseImage,
     replica_files::Expectation,
     rivalry::{Access, Overlap, Rivalry, RivalryKind},
     spec::Mount,
 };
 
 use super::source::{Location, Source};
+use crate::unnamed_volumes::TARGET_LABEL;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
@@ -40,6 +43,12 @@ pub(crate) enum Stage {
     Unassigned,
 }
 
+impl Stage {
+    fn may_have_processes(self) -> bool {
+        !matches!(self, Stage::Upcoming | Stage::Held)
+    }
+}
+
 /// A task of this node. A slot that is being updated has two: the active one and its upcoming successor.
 /// A held update adds another.
 #[derive(Debug, Clone, Copy)]
@@ -50,6 +59,8 @@ pub(crate) struct Writer<'a> {
     pub(crate) is_incumbent: bool,
     /// The task that its slot has started last, since the host booted.
     pub(crate) last_started: Option<&'a Assignment>,
+    /// The name of its slot's container.
+    pub(crate) container: Option<&'a str>,
 }
 
 impl<'a> Writer<'a> {
@@ -60,6 +71,7 @@ impl<'a> Writer<'a> {
             stage: Stage::Held,
             is_incumbent: false,
             last_started: None,
+            container: None,
         }
     }
 }
@@ -72,6 +84,22 @@ pub(super) type ServiceKey = (Name, String);
 pub(crate) struct Questions {
     pub(super) sources: BTreeSet<Source>,
     pub(super) services: BTreeSet<ServiceKey>,
+    pub(super) image: Option<ImageQuestion>,
+}
+
+/// Asks whether the candidate's image is a database.
+#[derive(Debug)]
+pub(super) struct ImageQuestion {
+    pub(super) image: String,
+    /// A container with the same program. It answers if the node lacks the image.
+    pub(super) container: Option<String>,
+}
+
+#[derive(Debug)]
+pub(super) enum ImageKind {
+    NotPulled,
+    Database(DatabaseImage),
+    Other,
 }
 
 /// The answers to [`Questions`].
@@ -80,6 +108,7 @@ pub(crate) struct Findings {
     pub(super) locations: BTreeMap<Source, Location>,
     /// Whether netd has confirmed that the service still exists.
     pub(super) exists: BTreeMap<ServiceKey, bool>,
+    pub(super) image: Option<ImageKind>,
 }
 
 impl Findings {
@@ -93,6 +122,7 @@ impl Findings {
                 .services
                 .iter()
                 .all(|service| self.exists.contains_key(service))
+            && (questions.image.is_none() || self.image.is_some())
     }
 
     fn locate(&self, task: &Assignment, mount: &Mount) -> Location {
@@ -103,6 +133,18 @@ impl Findings {
 
     fn compare(&self, task: &Assignment, ours: &Mount, other: &Assignment, theirs: &Mount) -> Option<Overlap> {
         self.locate(task, ours).overlap(&self.locate(other, theirs))
+    }
+
+    /// Whether the task may keep a database in `mount`, if its image is the candidate's.
+    fn may_hold_database(&self, task: &Assignment, mount: &Mount) -> bool {
+        let mut specified = task.run.mounts.clone();
+        specified.retain(|mount| !mount.labels.contains_key(TARGET_LABEL));
+        let is_data = match &self.image {
+            Some(ImageKind::Database(database)) => database.keeps_data_in(mount, &specified),
+            Some(ImageKind::NotPulled) => true,
+            Some(ImageKind::Other) | None => false,
+        };
+        is_data && !self.locate(task, mount).is_file
     }
 
     /// Whether the task's service counts as removed. In doubt it does, since that only delays a start.
@@ -116,6 +158,8 @@ impl Findings {
 pub(crate) enum Conflict {
     /// The wait ends by itself.
     Stopping { other: EndpointId, source: Source },
+    /// The other task pulls the image, which then shows whether the two may run together.
+    Pulling { other: EndpointId },
     /// The wait lasts until the user decides, or until an update reaches the other task.
     Rival {
         other: EndpointId,
@@ -133,7 +177,7 @@ pub(crate) enum Conflict {
 
 impl Conflict {
     pub(crate) fn is_rival(&self) -> bool {
-        !matches!(self, Conflict::Stopping { .. })
+        !matches!(self, Conflict::Stopping { .. } | Conflict::Pulling { .. })
     }
 }
 
@@ -144,6 +188,7 @@ impl fmt::Display for Conflict {
                 format!("waits for {other}, which is stopping and still uses {source}"),
                 "hint: it starts when that task has ended".to_owned(),
             ],
+            Conflict::Pulling { other } => vec![format!("waits for the image that {other} is pulling")],
             Conflict::Rival { other, source, rivalry } => {
                 let mut clauses = rivalry.explain_in_clauses(source);
                 clauses[0] = format!("waits for {other}, {}", clauses[0]);
@@ -173,12 +218,26 @@ pub(crate) fn list_questions(candidate: &Assignment, writers: &[Writer<'_>]) -> 
         let is_foreign = !is_same_service(candidate, other.task);
         let may_be_removed = is_foreign && other.stage == Stage::Unassigned && data_mounts(other.task).next().is_some();
         let may_hand_over = !ending_accesses(candidate, other).is_empty();
-        if !(may_be_removed || may_hand_over || (is_foreign && may_be_rivals(candidate, other.task))) {
+        let may_share_database = !is_same_slot(candidate, other.task) && may_share_database(candidate, other.task);
+        if !(may_be_removed
+            || may_hand_over
+            || may_share_database
+            || (is_foreign && may_be_rivals(candidate, other.task)))
+        {
             continue;
         }
 
         if may_be_removed {
             questions.services.insert(service_key(other.task));
+        }
+        if let Some(image) = candidate.run.image.as_ref().filter(|_| may_share_database) {
+            let question = questions.image.get_or_insert_with(|| ImageQuestion {
+                image: image.clone(),
+                container: None,
+            });
+            if other.stage.may_have_processes() && question.container.is_none() {
+                question.container = other.container.map(str::to_owned);
+            }
         }
         for task in [candidate, other.task] {
             questions
@@ -205,8 +264,8 @@ fn source_kept_by_twin(task: &Assignment, other: &Assignment) -> Option<Source> 
     kept.retain(|access| !access.writer.gives_up.contains(&access.source));
 
     let (mount, rivalry) = find_rivalry(task, other, |ours, theirs| {
-        let overlap = Findings::default().compare(task, ours, other, theirs);
-        overlap.filter(|_| kept.iter().any(|access| access.mount == theirs))
+        let overlap = Findings::default().compare(task, ours.mount, other, theirs.mount)?;
+        Rivalry::find(ours, theirs, overlap).filter(|_| kept.iter().any(|access| access.mount == theirs.mount))
     })?;
     (rivalry.kind == RivalryKind::Twins).then(|| Source::of(task, mount))
 }
@@ -253,10 +312,11 @@ fn has_run_on(writer: &Writer<'_>, source: &Source) -> bool {
 /// services would take the data from each other.
 fn find_preceding_rival(candidate: &Writer<'_>, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
     let task = candidate.task;
-    of_other_services(task, writers)
+    of_other_slots(task, writers)
         .filter(|other| other.stage == Stage::Upcoming && precedence(other) < precedence(candidate))
         .find_map(|other| {
-            let conflict = compare_tasks(task, other.task, findings)?;
+            // Whichever of them starts first pulls the image.
+            let conflict = compare_tasks(task, other.task, findings).filter(Conflict::is_rival)?;
             // A rival that must itself wait for another holds up nobody.
             let is_blocked = expects(other.task, Expectation::Contested)
                 || find_active_rival(other.task, writers, findings).is_some();
@@ -264,10 +324,11 @@ fn find_preceding_rival(candidate: &Writer<'_>, writers: &[Writer<'_>], findings
         })
 }
 
-/// Returns the key by which upcoming rivals take turns: the incumbent first, then the older service.
+/// Returns the key by which upcoming rivals take turns: the incumbent first, then the older service, then the lower slot.
 /// The order is total, so two rivals never wait for each other.
-fn precedence<'a>(writer: &Writer<'a>) -> (bool, (u64, u32), &'a Name) {
-    (!writer.is_incumbent, creation(writer.task), &writer.task.service)
+fn precedence<'a>(writer: &Writer<'a>) -> (bool, (u64, u32), &'a Name, u32) {
+    let task = writer.task;
+    (!writer.is_incumbent, creation(task), &task.service, task.slot)
 }
 
 /// Returns the creation time and the index of the task's service.
@@ -381,39 +442,69 @@ fn ending_accesses<'a>(task: &Assignment, other: &Writer<'a>) -> Vec<Access<'a>>
 
 /// Finds a rival of `task` that may have processes.
 fn find_active_rival(task: &Assignment, writers: &[Writer<'_>], findings: &Findings) -> Option<Conflict> {
-    of_other_services(task, writers)
-        .filter(|other| !matches!(other.stage, Stage::Upcoming | Stage::Held))
+    of_other_slots(task, writers)
+        .filter(|other| other.stage.may_have_processes())
         .find_map(|other| compare_tasks(task, other.task, findings))
 }
 
 /// Returns the conflict if the tasks are rivals under a rule that holds.
 fn compare_tasks(task: &Assignment, other: &Assignment, findings: &Findings) -> Option<Conflict> {
-    let (mount, rivalry) = find_rivalry(task, other, |ours, theirs| findings.compare(task, ours, other, theirs))?;
-    Some(Conflict::Rival {
+    let rival = |(mount, rivalry)| Conflict::Rival {
         other: other.id.clone(),
         source: Source::of(task, mount),
         rivalry,
+    };
+
+    let of_services = find_rivalry(task, other, |ours, theirs| {
+        let overlap = findings.compare(task, ours.mount, other, theirs.mount)?;
+        Rivalry::find(ours, theirs, overlap).filter(|_| !is_same_service(task, other))
+    });
+    if let Some(found) = of_services {
+        return Some(rival(found));
+    }
+
+    let of_databases = find_rivalry(task, other, |ours, theirs| {
+        Rivalry::of_databases(ours, theirs).filter(|_| {
+            findings.compare(task, ours.mount, other, theirs.mount) == Some(Overlap::Same)
+                && findings.may_hold_database(task, ours.mount)
+                && findings.may_hold_database(other, theirs.mount)
+        })
+    })?;
+    Some(match findings.image {
+        Some(ImageKind::NotPulled) => Conflict::Pulling {
+            other: other.id.clone(),
+        },
+        _ => rival(of_databases),
     })
 }
 
 /// Checks everything that makes two tasks rivals, except where their sources lead.
 fn may_be_rivals(task: &Assignment, other: &Assignment) -> bool {
     find_rivalry(task, other, |ours, theirs| {
-        may_have_same_source(ours, theirs).then_some(Overlap::Same)
+        Rivalry::find(ours, theirs, Overlap::Same).filter(|_| may_have_same_source(ours.mount, theirs.mount))
     })
     .is_some()
 }
 
+/// Checks everything that makes two tasks servers of one database, except their image and where their sources lead.
+fn may_share_database(task: &Assignment, other: &Assignment) -> bool {
+    let found = find_rivalry(task, other, |ours, theirs| {
+        Rivalry::of_databases(ours, theirs).filter(|_| may_have_same_source(ours.mount, theirs.mount))
+    });
+    task.run.image.is_some() && found.is_some()
+}
+
+/// Returns the first mount of `task` for which `judge` finds a rivalry that is enforced.
 fn find_rivalry<'a>(
     task: &'a Assignment,
     other: &Assignment,
-    compare: impl Fn(&Mount, &Mount) -> Option<Overlap>,
+    judge: impl Fn(&Access<'_>, &Access<'_>) -> Option<Rivalry>,
 ) -> Option<(&'a Mount, Rivalry)> {
     let their_accesses = list_accesses(other);
     list_accesses(task).into_iter().find_map(|ours| {
         let rivalry = their_accesses
             .iter()
-            .filter_map(|theirs| Rivalry::find(&ours, theirs, compare(ours.mount, theirs.mount)?))
+            .filter_map(|theirs| judge(&ours, theirs))
             .find(|rivalry| rivalry.is_enforced)?;
         Some((ours.mount, rivalry))
     })
@@ -436,7 +527,14 @@ fn writes_to(task: &Assignment, mount: &Mount) -> bool {
     written_mounts(&task.run).any(|own| own.source == mount.source && own.subpath == mount.subpath)
 }
 
-/// Returns the writers of other services. The replicas of one service share their data on purpose.
+fn of_other_slots<'w, 'a>(task: &'w Assignment, writers: &'w [Writer<'a>]) -> impl Iterator<Item = &'w Writer<'a>> {
+    writers.iter().filter(move |other| !is_same_slot(task, other.task))
+}
+
+fn is_same_slot(task: &Assignment, other: &Assignment) -> bool {
+    is_same_service(task, other) && task.slot == other.slot
+}
+
 fn of_other_services<'w, 'a>(task: &'w Assignment, writers: &'w [Writer<'a>]) -> impl Iterator<Item = &'w Writer<'a>> {
     writers.iter().filter(move |other| !is_same_service(task, other.task))
 }
@@ -450,5 +548,5 @@ fn service_key(task: &Assignment) -> ServiceKey {
 }
 
 fn data_mounts(task: &Assignment) -> impl Iterator<Item = &Mount> {
-    task.run.mounts.iter().filter(|mount| data_sharing::holds_data(mount))
+    task.run.mounts.iter().filter(|mount| data_sharing::is_guarded(mount))
 }

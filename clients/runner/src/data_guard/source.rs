@@ -68,6 +68,8 @@ pub(crate) struct Location {
     pub(super) path: Option<PathBuf>,
     /// The numbers of the file system and the inode. They reveal a directory that the host has mounted twice.
     pub(super) inode: Option<(u64, u64)>,
+    /// It is known to be a single file, such as a program's configuration.
+    pub(super) is_file: bool,
 }
 
 impl Location {

@@ -4,6 +4,7 @@ use std::{fs, os::unix::net::UnixListener};
 
 use model::{
     api::{Assignment, DataWriter},
+    databases::DatabaseImage,
     spec::Mount,
 };
 use proptest::prelude::*;
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     inspect::resolve_path,
-    rules::{Conflict, Findings},
+    rules::{Conflict, Findings, ImageKind},
     source::{Location, Source},
     *,
 };
@@ -48,6 +49,7 @@ fn writer(task: &Assignment, stage: Stage) -> Writer<'_> {
         stage,
         is_incumbent: stage != Stage::Upcoming,
         last_started: None,
+        container: None,
     }
 }
 
@@ -187,6 +189,10 @@ fn ordinary_sharing_starts() {
         ("a worker with its own environment", |_, new| {
             description(new).environment = "other".into()
         }),
+        ("two installations with a volume of their own each", |old, new| {
+            description(old).inputs = "films".into();
+            description(new).inputs = "films4k".into();
+        }),
         ("nginx beside PHP", |_, new| new.run.image = Some("nginx".into())),
         ("two built images", |old, new| {
             old.run.image = Some("netd.invalid/shop-nginx:00".into());
@@ -229,6 +235,75 @@ fn ordinary_sharing_starts() {
     ];
     for (name, change) in cases {
         assert!(!waits_after(*change), "{name}");
+    }
+}
+
+#[test]
+fn a_database_has_one_server() {
+    fn replica(old: &mut Assignment, new: &mut Assignment) {
+        *new = old.clone();
+        new.slot = 2;
+    }
+    fn own_data_and_common_backups(old: &mut Assignment, new: &mut Assignment) {
+        new.run.mounts[0].source = "other".into();
+        for task in [old, new] {
+            let mut backups = bind("/srv/backups");
+            backups.target = "/backups".into();
+            task.run.mounts.push(backups);
+        }
+    }
+
+    // The two services begin with different variables, as a web server and its worker.
+    let cases: &[(&str, bool, Change)] = &[
+        ("other variables", true, |_, _| {}),
+        ("a replica", true, replica),
+        ("other options", true, |_, new| {
+            new.command = ["postgres", "-c", "fsync=on"].map(str::to_owned).into()
+        }),
+        ("data outside the image's volume", true, |old, new| {
+            old.run.mounts[0].target = "/pgdata".into();
+            new.run.mounts[0].target = "/pgdata".into();
+        }),
+        ("a sidecar with another command", false, |_, new| {
+            new.command = vec!["pg_basebackup".into()]
+        }),
+        ("common backups", false, own_data_and_common_backups),
+        ("a replica with the label", false, |old, new| {
+            description(old).shares_with_all = true;
+            replica(old, new);
+        }),
+        ("the policy move", false, |old, new| {
+            description(old).guards_databases = false;
+            description(new).guards_databases = false;
+        }),
+    ];
+    let config = json!({"ExposedPorts": {"5432/tcp": {}}, "Volumes": {"/data": {}}});
+
+    for (name, waits, change) in cases {
+        let mut old = postgres("db", 1);
+        let mut new = postgres("copy", 2);
+        description(&mut new).environment = "other".into();
+        description(&mut old).guards_databases = true;
+        description(&mut new).guards_databases = true;
+        change(&mut old, &mut new);
+
+        let find = |image, stage| {
+            let writers = [writer(&old, stage)];
+            let findings = Findings {
+                image: list_questions(&new, &writers).image.map(|_| image),
+                ..Findings::default()
+            };
+            find_conflict(&writer(&new, Stage::Upcoming), &writers, &findings)
+        };
+        for stage in [Stage::Active, Stage::Upcoming] {
+            let database = ImageKind::Database(DatabaseImage::from_config(&config).unwrap());
+            assert_eq!(find(database, stage).is_some(), *waits, "{name}, {stage:?}");
+            assert_eq!(find(ImageKind::Other, stage), None, "{name}, {stage:?}");
+        }
+
+        // Whichever comes first pulls the image, and the other waits for that.
+        assert_eq!(find(ImageKind::NotPulled, Stage::Upcoming), None, "{name}");
+        assert!(!waits || find(ImageKind::NotPulled, Stage::Active).is_some(), "{name}");
     }
 }
 

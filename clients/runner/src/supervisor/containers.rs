@@ -6,7 +6,7 @@
 use std::{convert::Infallible, path::PathBuf, time::Duration};
 
 use kernel::netns::Process;
-use model::{EndpointId, api::TaskState, data_rules::may_hold_update};
+use model::{EndpointId, api::TaskState, replica_files::Expectation};
 use netd_sync::watch;
 use tokio::{sync::mpsc, time::sleep};
 
@@ -304,8 +304,9 @@ fn prepare_files(engine: Engine, process_volumes: PathBuf) -> Box<PrepareFiles> 
                 process_volumes: &process_volumes,
                 task: &task,
             };
-            // The check before this start could not see the volumes of an image that had yet to be pulled.
-            if may_hold_update(&task.details.expected_files) {
+            // The check before this start could not see the volumes and ports of an image that had yet to be pulled.
+            let mut expected = task.details.expected_files.iter();
+            if expected.any(|files| files.kind != Expectation::Mounted) {
                 files
                     .check()
                     .await

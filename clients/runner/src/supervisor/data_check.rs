@@ -5,7 +5,7 @@
 
 use std::{borrow::Cow, time::Duration};
 
-use model::{EndpointId, api::Assignment};
+use model::{EndpointId, api::Assignment, reasons::TaskReason};
 
 use super::{Supervisor, slot::TaskSlot};
 use crate::{
@@ -48,6 +48,7 @@ impl TaskSlot {
             stage,
             is_incumbent: self.data_check.is_incumbent,
             last_started: self.order.as_ref().map(|order| &order.task),
+            container: self.container.as_ref().map(|container| container.record.name.as_str()),
         });
         accepted.chain(self.task.held_order().map(|order| Writer::of_held_update(&order.task)))
     }
@@ -100,7 +101,7 @@ impl Supervisor {
 
         if let Some((other, _)) = self.slots.iter().find(|(_, slot)| slot.has_unreadable_record) {
             let why = format!("waits until {other} is stopped, whose record is unreadable; try: netctl status");
-            return self.delay_for_data(id, DataWait { why, move_away: false });
+            return self.delay_for_data(id, DataWait::new(why));
         }
 
         let task = with_kept_volumes(&order.task);
@@ -118,6 +119,7 @@ impl Supervisor {
             stage: Stage::Upcoming,
             is_incumbent: slot.data_check.is_incumbent,
             last_started: last_started.as_deref(),
+            container: None,
         };
         let conflict = data_guard::find_conflict(&candidate, &writers, &inspection.findings);
         match (conflict, inspection.docker_error) {
@@ -166,8 +168,11 @@ impl Supervisor {
             slot.data_check.docker_failed_at = None;
         }
 
-        let why = conflict.to_string();
-        self.delay_for_data(id, DataWait { why, move_away: false });
+        let mut wait = DataWait::new(conflict.to_string());
+        if matches!(conflict, Conflict::Pulling { .. }) {
+            wait.reason = TaskReason::Pulling;
+        }
+        self.delay_for_data(id, wait);
     }
 
     /// Stores the details about data that change while a task runs. A restarted netd-run may have to start the task
@@ -215,7 +220,13 @@ impl Supervisor {
         let move_away = is_container && now - since > DOCKER_TIMEOUT;
 
         let why = format!("cannot compare its data with that of other tasks: {error}; try: systemctl status docker");
-        self.delay_for_data(id, DataWait { why, move_away });
+        self.delay_for_data(
+            id,
+            DataWait {
+                move_away,
+                ..DataWait::new(why)
+            },
+        );
     }
 
     fn delay_for_data(&mut self, id: &EndpointId, wait: DataWait) {

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use model::{api::TaskState, data_sharing::written_mounts, reasons::TaskReason};
+use model::{api::TaskState, data_sharing::written_mounts};
 
 use super::{DataWait, Phase, Task, TaskAction, TaskOrder};
 use crate::unnamed_volumes::with_kept_volumes;
@@ -71,7 +71,7 @@ impl Task {
                 self.open_attempt();
 
                 let mut status = self.status(TaskState::Preparing, &wait.why, None);
-                status.reason = Some(TaskReason::AwaitsData);
+                status.reason = Some(wait.reason);
                 status.exhausted = wait.move_away;
                 self.report_if_changed(status, out);
             }

@@ -151,8 +151,19 @@ impl From<ApiError> for AttachFailure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DataWait {
     pub(crate) why: String,
+    pub(crate) reason: TaskReason,
     /// Another node should take the task if one can.
     pub(crate) move_away: bool,
+}
+
+impl DataWait {
+    pub(crate) fn new(why: String) -> DataWait {
+        DataWait {
+            why,
+            reason: TaskReason::AwaitsData,
+            move_away: false,
+        }
+    }
 }
 
 /// Why a task has not passed the check of its expected files.

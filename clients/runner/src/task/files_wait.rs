@@ -154,7 +154,7 @@ impl Task {
             // The assignment has changed during the check.
             _ if self.current() != Some(&order) => self.check_data(out),
             Ok(()) => out.push(TaskAction::CheckData),
-            Err(FilesObstacle { why, .. }) => self.on_data_checked(now, Err(DataWait { why, move_away: false }), out),
+            Err(FilesObstacle { why, .. }) => self.on_data_checked(now, Err(DataWait::new(why)), out),
         }
     }
 

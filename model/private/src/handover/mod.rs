@@ -31,8 +31,8 @@ use released_model::{Name, Release, ServiceSpec, api::Handover, intent::Service,
 
 use crate::{
     data_sharing::{
-        Program, Relation, may_have_same_source, may_write_same_files, source_of, user_variables, written_mounts,
-        written_sources,
+        Program, Relation, describe_inputs, may_have_same_source, may_write_same_files, source_of, user_variables,
+        written_mounts, written_sources,
     },
     task_data::{is_unnamed_volume, may_be_kept_for, mount_at, normalize_target},
 };
@@ -116,7 +116,7 @@ impl Deployment {
         }
         replaces.retain(|sibling| !self.in_file.contains_key(sibling));
 
-        self.record_permissions(name, spec, &handovers);
+        self.record_permissions(name, spec, stored, &handovers);
         Relation::Replaces.write(spec, &replaces);
         write(spec, handovers);
     }
@@ -124,8 +124,22 @@ impl Deployment {
     /// Records the services that `--share-data` allows, and for which `spec` might otherwise wait.
     ///
     /// The permission outlasts the flag. Otherwise the next deployment would leave a pair that cannot restart.
-    fn record_permissions(&self, name: &Name, spec: &mut ServiceSpec, handovers: &BTreeMap<Name, Handover>) {
+    fn record_permissions(
+        &self,
+        name: &Name,
+        spec: &mut ServiceSpec,
+        stored: Option<&ServiceSpec>,
+        handovers: &BTreeMap<Name, Handover>,
+    ) {
         let mut shares_with = Relation::SharesWith.read(spec);
+
+        // The leader looks for plain containers only on the volumes that a service gains.
+        let written_before = stored.map(|stored| written_sources(stored.run())).unwrap_or_default();
+        if !written_sources(spec.run()).is_subset(&written_before) {
+            shares_with.remove(name);
+            shares_with.extend(self.may_share.contains_key(name).then(|| name.clone()));
+        }
+
         for (other, other_spec) in self.may_share.iter().filter(|(other, _)| *other != name) {
             let has_left_file = handovers.get(other).is_some_and(|handover| handover.has_left_file);
             let may_wait = has_left_file || Program::of(spec).survives_rename_as(&Program::of(other_spec));
@@ -187,7 +201,10 @@ fn find_handover(
     // Twins have not shared their files, since one has waited for the other. A change that tells them apart ends that
     // wait, so the service then gains all its sources, as a new one does.
     let is_twin = |spec: &ServiceSpec| have_same_program_and_variables(spec, &deployed.spec);
-    let stops_being_twin = stored.is_some_and(is_twin) && !is_twin(spec);
+    let has_same_inputs = |spec: &ServiceSpec| describe_inputs(spec) == describe_inputs(&deployed.spec);
+    let stops_being_twin = stored.is_some_and(|stored| {
+        is_twin(stored) && (!is_twin(spec) || (has_same_inputs(stored) && !has_same_inputs(spec)))
+    });
     let stored = if stops_being_twin { None } else { stored };
 
     let written_before = stored.map(|stored| written_sources(stored.run())).unwrap_or_default();
@@ -245,8 +262,7 @@ pub fn is_nested(first: &str, second: &str) -> bool {
     Path::new(first).starts_with(second) || Path::new(second).starts_with(first)
 }
 
-/// Whether the two are twins wherever they write to the same files.
-pub fn have_same_program_and_variables(first: &ServiceSpec, second: &ServiceSpec) -> bool {
+fn have_same_program_and_variables(first: &ServiceSpec, second: &ServiceSpec) -> bool {
     Program::of(first) == Program::of(second) && user_variables(first).eq(user_variables(second))
 }
 

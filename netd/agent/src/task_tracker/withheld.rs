@@ -136,7 +136,8 @@ impl TaskTracker {
         if let Some(rival) = fences::conflicting_writer(intent, &name, slot, me, begun) {
             let host = intent.nodes.get(&rival).map_or("another node", |node| &node.hostname);
             return Some(volumes::Hold::Waiting(format!(
-                "{WAITS} until its task on {host} has certainly stopped"
+                "{WAITS} until its task on {host} has certainly stopped; {}",
+                fences::describe_end_of_wait(intent, &name, rival)
             )));
         }
         volumes::hold_reason(intent, &name, intent.services.get(&name)?, slot, me)

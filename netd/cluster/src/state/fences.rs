@@ -1,10 +1,10 @@
 //! Keeps the [fences](crate::fences) in step with the placements.
 //!
-//! A service with `stop_when_cut_off_ms` must never run two tasks of one slot. When a node loses such a slot, it gets
+//! Some services must never run two tasks of one slot. When a node loses such a slot, it gets
 //! a *fence*, and no other node starts the slot until that is lifted. The register's `writers` holds the fences of each
 //! such service, and the slots that its nodes held after the last command.
 
-use model::{Name, NodeId, intent::ObjectKey};
+use model::{Name, NodeId, data_rules::is_format_7, intent::ObjectKey};
 
 use super::{Applied, State};
 use crate::fences::{self, FenceId};
@@ -13,6 +13,12 @@ use crate::fences::{self, FenceId};
 const UNKNOWN_NODE: NodeId = NodeId(0);
 
 impl State {
+    /// Begins the fences of all services that need some. A node's report or a setting can make that so for any service.
+    pub(super) fn begin_fences(&mut self, index: u64) {
+        let names = self.intent.services.keys().cloned().collect();
+        self.update_fences_of(index, names);
+    }
+
     /// Fences the slots that nodes have lost. It runs after each command, so that no way to lose a slot is missed.
     ///
     /// `changed` is the command's object, which may be a service that has just begun to need fences.
@@ -21,7 +27,10 @@ impl State {
         if let Some(ObjectKey::Service(name)) = changed {
             names.push(name.clone());
         }
+        self.update_fences_of(index, names);
+    }
 
+    fn update_fences_of(&mut self, index: u64, names: Vec<Name>) {
         for name in names {
             let updated = fences::update_writers(&self.intent, &name, index);
             if updated.as_ref() == self.intent.register().writers.get(&name) {
@@ -53,7 +62,11 @@ impl State {
     pub(super) fn fence_all(&mut self, index: u64) {
         self.update_fences(index, None);
 
-        for name in self.intent.register().writers.clone().keys() {
+        for (name, writers) in &self.intent.register().writers.clone() {
+            // No timer would lift that fence, and the surviving nodes get their time to report.
+            if [0, fences::UNLIMITED_MS].contains(&writers.outlives_ms) && is_format_7(&self.intent) {
+                continue;
+            }
             let replicas = self
                 .intent
                 .services

@@ -60,6 +60,9 @@ impl State {
         let applied = self.execute(index, command)?;
         if self.intent.revision == index {
             self.update_fences(index, key.as_ref());
+            if record_inputs.may_need_new_fences(&self.intent) {
+                self.begin_fences(index);
+            }
             self.update_replica_files(index, &record_inputs);
         }
 

@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Intent, Name,
+    data_rules::DataRules,
     data_sharing::SHARE_LABEL,
     fields::ClusterFields,
     intent::Service,
     spec::{Mode, Mount, Order},
+    storage::Storage,
     task_data::{is_unnamed_volume, normalize_target},
 };
 
 use crate::volumes::{
     self,
-    replica_files::{may_hold_files, writes_files},
+    replica_files::{is_recorded, writes_files},
 };
 
 /// Returns one line for each service that will notice if the cluster's fields become `fields`.
@@ -43,6 +45,13 @@ pub fn data_notices(
             service,
         };
         let mut clauses = Vec::from_iter(change.describe_staying(unnamed.get(name)));
+        if change.loses_failover() {
+            clauses.push(
+                "will get no successor while its node is silent, since it writes to shared storage; \
+                 to keep its failover, add the label netd.stop-when-cut-off=30s"
+                    .to_owned(),
+            );
+        }
         if let Some(rivals) = new_rivals.remove(name) {
             clauses.push(format!(
                 "will not start again while {} writes to the same files; \
@@ -117,11 +126,21 @@ impl RuleChange<'_> {
         };
 
         spec.run().mounts.iter().filter(move |mount| {
-            may_hold_files(mount)
+            Storage::of(mount).is_data()
                 && is_awaited(self.after, *mount)
                 && !is_awaited(self.before, *mount)
                 && !is_shared(*mount)
         })
+    }
+
+    fn loses_failover(&self) -> bool {
+        let spec = &self.service.spec;
+        (spec.mode, spec.replicas) == (Mode::Replicated, 1)
+            && is_recorded(spec)
+            && spec.fields.stop_when_cut_off_ms.is_none()
+            && DataRules::hold_as_in_format_7(self.after, spec)
+            && !DataRules::hold_as_in_format_7(self.before, spec)
+            && volumes::writes_to_shared_storage(self.before, self.name, self.service)
     }
 
     fn loses_start_first(&self, gains_kept_volume: bool) -> bool {

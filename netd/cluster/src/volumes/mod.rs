@@ -48,7 +48,7 @@ pub(crate) use surge::{has_data_for_surge, must_stop_first};
 pub use swaps::slots_in_circle;
 pub use unnamed::{UnnamedUse, can_keep_unnamed, has_unnamed, keeps_unnamed, unnamed_of_slot};
 pub(crate) use writers::{describe_directory_writer, describe_source, find_rival_pairs};
-pub use writers::{describe_writer, is_on_shared_storage};
+pub use writers::{describe_writer, is_on_shared_storage, writes_to_shared_storage};
 
 /// A change of the register. Add variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

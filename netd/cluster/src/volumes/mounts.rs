@@ -4,9 +4,10 @@
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
+    data_rules::is_format_7,
     register::{Users, VolumeCopy},
     spec::{Mode, Mount, MountKind, VolumePolicy},
-    task_data::is_data_bind,
+    storage::Storage,
 };
 
 use super::{
@@ -25,14 +26,15 @@ pub fn is_bind(source: &str) -> bool {
 
 /// Whether `mount` counts as data under the service's policy.
 pub(crate) fn holds_data(intent: &Intent, spec: &ServiceSpec, mount: &Mount) -> bool {
+    let storage = Storage::of(mount);
     match mount.kind {
-        MountKind::Volume => !mount.source.is_empty(),
-        MountKind::Bind if stays_with_all(intent, spec) => is_data_bind(mount),
-        // Before format 7, `stay` does not ask whether a bind is on shared storage, so only a service's own counts.
-        MountKind::Bind => {
-            is_bind(&mount.source) && !mount.read_only && spec.fields.volumes == Some(VolumePolicy::Stay)
+        MountKind::Volume | MountKind::Tmpfs => storage.is_data(),
+        MountKind::Bind if mount.read_only => false,
+        MountKind::Bind if stays_with_all(intent, spec) => {
+            storage.is_data() || (storage == Storage::Socket && !is_format_7(intent))
         }
-        MountKind::Tmpfs => false,
+        // Before format 7, `stay` does not ask whether a bind is on shared storage, so only a service's own counts.
+        MountKind::Bind => spec.fields.volumes == Some(VolumePolicy::Stay),
     }
 }
 
@@ -81,7 +83,12 @@ fn resolve_source(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u32
         run: None,
     };
     let source = task.fill(template);
-    if template.contains(".Node") || source.contains("{{") {
+    let mut actions = template.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
+    let names_node = match is_format_7(intent) {
+        true => actions.any(|action| action.contains(".Node")),
+        false => template.contains(".Node"),
+    };
+    if names_node || source.contains("{{") {
         return None;
     }
 

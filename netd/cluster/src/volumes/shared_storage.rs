@@ -1,23 +1,20 @@
-//! Applies the rules *hand over* and *no twins* between nodes, to files on a server. Needs [`DataRules::Stay`].
+//! Applies the rules *hand over* and *one server* between nodes, to files on a server. Needs [`DataRules::Stay`].
 //!
 //! netd-run sees only its own node. The leader's placements say who may write elsewhere, and the nodes' endpoints say
 //! who still does: a task has its endpoint from before its start until after its end.
 //!
-//! Of two rivals, the newer service waits while the older one has a slot or an endpoint. The older one waits only for
-//! endpoints. A task that waits here gets no endpoint, so two never wait for each other.
+//! Of two rivals, the one that came to the files later waits while the other has a slot or an endpoint. The other waits
+//! only for endpoints. A task that waits here gets no endpoint, so two never wait for each other.
 //!
 //! A fence counts as an endpoint. The log forgets the mounts of a removed service, so a new writer waits for any
 //! removed service that has an endpoint on a node with shared storage.
-//!
-//! One gap remains: an older service that gains a slot can miss a newer one whose endpoint gossip has not delivered
-//! yet.
 
 use std::collections::BTreeSet;
 
 use model::{
     Intent, Name, NodeId,
-    data_rules::DataRules,
-    data_sharing::{Program, holds_data, source_of, written_mounts, written_sources},
+    data_rules::{DataRules, is_format_7},
+    data_sharing::{Program, is_guarded, source_of, written_mounts, written_sources},
     handover,
     intent::Service,
     reasons::v0_4::WAITS,
@@ -28,10 +25,11 @@ use model::{
 
 use super::{
     notices::Hold,
-    replica_files::{is_recorded, service_entries},
+    replica_files::{is_recorded, seniority, service_entries},
     writers::{PlacedWriter, compare_names, describe_source, expand_mounts, is_on_shared_storage},
 };
 use crate::{
+    fences::describe_end_of_wait,
     job::logged_end,
     rows::Facts,
     view::{attached_slots, endpoints_of},
@@ -128,7 +126,7 @@ impl Search<'_> {
             for (slot, node) in self.live_tasks(other) {
                 let expanded = expand_mounts(self.intent, other, spec, slot, node);
                 let gives_up = spec.run().mounts.iter().zip(&expanded).any(|(mount, expanded)| {
-                    let is_dropped = !mount.read_only && holds_data(mount) && !kept.contains(&source_of(mount));
+                    let is_dropped = !mount.read_only && is_guarded(mount) && !kept.contains(&source_of(mount));
                     is_dropped && compare_names(self.ours.mount, expanded).is_some()
                 });
                 if gives_up {
@@ -182,7 +180,7 @@ impl Search<'_> {
             let is_live = live.contains(&(slot, node));
             let rivalry = accesses
                 .iter()
-                .filter(|theirs| is_live || theirs.creation() < self.ours.creation())
+                .filter(|theirs| is_live || self.rank(theirs) < self.rank(self.ours))
                 .find_map(|theirs| {
                     let rivalry = Rivalry::find(self.ours, theirs, compare_names(self.ours.mount, theirs.mount)?)?;
                     let is_held = is_live && is_recorded(&service.spec) && self.is_held_by_runner(theirs, node);
@@ -192,6 +190,18 @@ impl Search<'_> {
             let explanation = rivalry.explain(describe_source(self.ours.mount));
             Some(format!("{WAITS} for {other}.{slot}, {explanation}"))
         })
+    }
+
+    /// Orders the rivals for some files. All nodes must agree on it, so before format 7 only their age counts.
+    fn rank(&self, access: &Access<'_>) -> ((bool, u64), (u64, u32)) {
+        let stack = access.writer.stack.as_deref().unwrap_or_default();
+        let first_entry = service_entries(self.intent, stack, access.service)
+            .iter()
+            .filter(|entry| is_format_7(self.intent) && entry.files.source == access.mount.source)
+            .filter(|entry| entry.is_mounted(self.intent))
+            .map(seniority)
+            .min();
+        (first_entry.unwrap_or((true, u64::MAX)), access.creation())
     }
 
     /// Rules out most services without a look at their tasks.
@@ -225,8 +235,9 @@ impl Search<'_> {
             .get(&node)
             .map_or("another node", |node| &node.hostname);
         format!(
-            "{WAITS} for {other}.{slot}, which is stopping on {host} and may still use {}; hint: it starts when that task has ended",
-            describe_source(self.ours.mount)
+            "{WAITS} for {other}.{slot}, which is stopping on {host} and may still use {}; hint: {}",
+            describe_source(self.ours.mount),
+            describe_end_of_wait(self.intent, other, node)
         )
     }
 }

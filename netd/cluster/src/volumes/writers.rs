@@ -11,9 +11,10 @@ use std::{
 use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
     api::DataWriter,
-    data_rules::DataRules,
+    data_rules::{DataRules, is_format_7},
     data_sharing::{
-        Program, Relation, device_of, has_share_label, source_of, user_variables, written_mounts, written_sources,
+        Program, Relation, describe_inputs, device_of, has_share_label, source_of, user_variables, written_mounts,
+        written_sources,
     },
     handover,
     intent::{ObjectKey, Service, object_id},
@@ -21,11 +22,14 @@ use model::{
     replica_files::DirectoryWriter,
     rivalry::{Access, Overlap, Rivalry},
     spec::{Mount, MountKind},
-    task_data::{is_system_path, is_unnamed_volume, mount_at},
+    storage::Storage,
+    task_data::{is_unnamed_volume, mount_at},
 };
 
 use super::{
+    NOWHERE,
     mounts::{copies, find_copy},
+    scope::templates,
     unnamed::unnamed_of_slot,
 };
 use crate::{files::TaskContext, job::logged_end};
@@ -60,6 +64,11 @@ pub fn describe_writer(
     writer.guards_only_stacks = !rules.covers_all_data();
     writer.is_strict = rules == DataRules::Stay;
     writer.stack = newest.labels.get(STACK_LABEL).cloned();
+    writer.guards_databases = DataRules::hold_as_in_format_7(intent, newest);
+    // Only a file says that two services are meant to run side by side.
+    if writer.stack.is_some() && is_format_7(intent) {
+        writer.inputs = object_id(&describe_inputs(template));
+    }
     writer.replaces = Relation::Replaces.read(newest);
     writer.shares_with = Relation::SharesWith.read(newest);
     writer.shares_with_all = has_share_label(newest);
@@ -191,18 +200,38 @@ pub(super) fn compare_names(first: &Mount, second: &Mount) -> Option<Overlap> {
 
 /// Whether other nodes reach the files that `mount` has on `node`, by its options or by the register.
 pub fn is_on_shared_storage(intent: &Intent, mount: &Mount, node: NodeId) -> bool {
-    match mount.driver_options.get("type").map(String::as_str) {
-        Some("nfs" | "nfs4" | "cifs" | "smb3" | "ceph") => return true,
+    match Storage::of(mount) {
+        Storage::Shared => return true,
         // The register calls files in memory unbound too.
-        Some("tmpfs") => return false,
-        _ if is_system_path(&mount.source) => return false,
-        _ => {}
+        Storage::Node if mount.driver_options.get("type").is_none_or(|kind| kind != "tmpfs") => {}
+        _ => return false,
     }
 
     match find_copy(intent, &mount.source, node) {
         Some(copy) => copy.state == CopyState::Unbound,
         None => copies(intent, &mount.source).any(|(_, copy)| copy.state == CopyState::Unbound),
     }
+}
+
+/// Whether a task of the service writes to shared storage, or will once it is placed.
+pub fn writes_to_shared_storage(intent: &Intent, name: &Name, service: &Service) -> bool {
+    if templates(service).all(|spec| written_mounts(spec.run()).next().is_none()) {
+        return false;
+    }
+
+    let placed = intent.placements.get(name).into_iter().chain(intent.leaving.get(name));
+    let placed = placed
+        .flatten()
+        .flat_map(|(node, slots)| slots.iter().map(|slot| (slot, *node)));
+    let mut tasks = Vec::from_iter(placed);
+    if tasks.is_empty() {
+        tasks.push((1, NOWHERE));
+    }
+    tasks.into_iter().any(|(slot, node)| {
+        let mounts = expand_mounts(intent, name, service.template(slot).0, slot, node);
+        let mut written = mounts.iter().filter(|mount| !mount.read_only);
+        written.any(|mount| is_on_shared_storage(intent, mount, node))
+    })
 }
 
 pub(crate) fn describe_source(mount: &Mount) -> String {

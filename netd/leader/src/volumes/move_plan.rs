@@ -166,7 +166,7 @@ impl<'a> Source<'a> {
         };
         let data = leader.data_on(from, &search).await?;
         for (service, mount) in binds {
-            if task_data::is_data_bind(mount) && task_data::has_local_files(&data, &mount.source) {
+            if model::storage::is_data_bind(mount) && task_data::has_local_files(&data, &mount.source) {
                 let message = format!(
                     "{service} would move with {name}, but may also write to {} on {host}, which netd does not copy",
                     mount.source

@@ -10,10 +10,14 @@ use std::{
     time::Duration,
 };
 
-use cluster::volumes::{self, FilesToRelease, Use, VolumeChange, is_bind};
+use cluster::{
+    placement::nodes_within_constraints,
+    volumes::{self, FilesToRelease, Use, VolumeChange, is_bind},
+};
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     api::{NodeData, TaskState},
+    data_sharing::{Relation, SHARE_LABEL, has_share_label},
     intent::Availability,
     register::{CopyState, VolumeCopy},
 };
@@ -78,20 +82,25 @@ async fn search_new_volumes(
         .map(|current| volume_names(&intent, name, current))
         .unwrap_or_default();
     let added = Vec::from_iter(&volume_names(&intent, name, spec) - &known);
-    // netctl has already searched for the data of a service that it binds to a node with this label.
-    let is_strict = volumes::stays(&intent, spec) && !spec.labels.contains_key(ServiceSpec::HOME_LABEL);
+    let is_strict = volumes::stays(&intent, spec);
     if !is_strict && findings == Findings::Discard {
         return Ok(());
     }
 
     let mounts = (1..=spec.replicas).flat_map(|slot| volumes::slot_mounts(&intent, name, spec, slot));
-    let written = BTreeSet::from_iter(mounts.filter(|mount| mount.writes).map(|mount| mount.source));
+    let may_share = has_share_label(spec) || Relation::SharesWith.read(spec).contains(name);
+    let exclusive = mounts.filter(|mount| mount.writes && !may_share);
+    let written = BTreeSet::from_iter(exclusive.map(|mount| mount.source));
+
+    let mut eligible = BTreeSet::from_iter(nodes_within_constraints(&intent, name, spec));
+    eligible.retain(|node| accepts_tasks(&intent, *node));
 
     for names in added.chunks(MAX_SOURCES) {
         let search = VolumeSearch {
             leader: leader.clone(),
             names: names.iter().cloned().collect(),
             written: written.clone(),
+            eligible: eligible.clone(),
             is_strict,
             findings,
         };
@@ -114,8 +123,10 @@ fn volume_names(intent: &Intent, service: &Name, spec: &ServiceSpec) -> BTreeSet
 struct VolumeSearch {
     leader: Leader,
     names: BTreeSet<String>,
-    /// The volumes that the service mounts writable.
+    /// The volumes that the service mounts writable, and may not share with a plain container.
     written: BTreeSet<String>,
+    /// The nodes on which its tasks may be placed.
+    eligible: BTreeSet<NodeId>,
     /// Whether any doubt about the data refuses the service.
     is_strict: bool,
     findings: Findings,
@@ -143,7 +154,7 @@ impl VolumeSearch {
                         unrecorded.insert(node, differences);
                     }
                 }
-                Err(error) if accepts_tasks(&intent, node) => {
+                Err(error) if self.eligible.contains(&node) => {
                     unanswered.push((self.leader.hostname(node), error.message))
                 }
                 // No task will be placed on this node. Pausing a silent node is how a user gets past the refusal below.
@@ -191,7 +202,7 @@ impl VolumeSearch {
             let Some(container) = find_foreign_writer(data, volume) else {
                 continue;
             };
-            if self.is_strict && accepts_tasks(intent, node) {
+            if self.is_strict && self.eligible.contains(&node) {
                 let message = format!(
                     "the container {container:.200} on {}, which netd does not run, writes to the volume {volume}",
                     self.leader.hostname(node)
@@ -199,7 +210,7 @@ impl VolumeSearch {
                 return Err(ApiError::new(
                     Code::Conflict,
                     message,
-                    "stop it first; or, if both may write, use --volumes move and a constraint",
+                    format!("stop it first; or, if both may write there, add the label {SHARE_LABEL}=true"),
                 ));
             }
             usable.remove(volume);

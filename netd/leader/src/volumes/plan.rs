@@ -62,9 +62,9 @@ pub(super) fn has_started(state: TaskState) -> bool {
     (TaskState::Starting..TaskState::Rejected).contains(&state)
 }
 
-/// Whether a node's `volume` holds the data of a started task. An empty volume counts only once the task has run.
+/// Whether a node's `volume` holds the data of a started task. An empty or shared volume counts only once the task has run.
 pub(super) fn confirms_use(volume: Option<&DataStore>, task: TaskState) -> bool {
-    volume.is_some_and(|store| task >= TaskState::Running || !store.empty)
+    volume.is_some_and(|store| task >= TaskState::Running || !(store.empty || store.remote || store.external))
 }
 
 /// Whether a volume is on a file server or in memory, so that it ties no task to its node.

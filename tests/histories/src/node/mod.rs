@@ -2,13 +2,18 @@
 
 pub(crate) mod product;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use cluster::rows::Facts;
 use model::{
     EndpointId, Intent, NodeId,
     api::{Assignment, DataStore, DataUser, NodeData, TaskStatus},
     data_rules::{self, Directory, NodeSources},
+    data_sharing::source_of,
     directory_origin::{Origin, mounts_to_record},
     replica_files::DirectoryId,
     spec::Mount,
@@ -21,7 +26,7 @@ use self::product::{
     task::{DataWait, ProcessEnd, Task, TaskAction, TaskEvent, TaskOrder},
     unnamed_volumes::named_mounts,
 };
-use crate::disk::{Disk, is_bind};
+use crate::disk::{Disk, is_bind, is_export, without_subpath};
 
 pub(crate) struct Process {
     pub(crate) generation: u64,
@@ -55,6 +60,8 @@ pub(crate) struct Node {
     pub(crate) is_on: bool,
     /// Its tunnel reaches no peer. It still talks to the leader.
     pub(crate) is_isolated: bool,
+    /// The last intent that it has got, if it is cut off.
+    pub(crate) cut_off_at: Option<Arc<Intent>>,
     pub(crate) disk: Disk,
     pub(crate) slots: BTreeMap<EndpointId, TaskSlot>,
     pub(crate) processes: BTreeMap<EndpointId, Process>,
@@ -72,12 +79,22 @@ impl Node {
             id,
             is_on: true,
             is_isolated: false,
+            cut_off_at: None,
             disk: Disk::default(),
             slots: BTreeMap::new(),
             processes: BTreeMap::new(),
             reports: BTreeMap::new(),
             assignments: Assignments::default(),
         }
+    }
+
+    pub(crate) fn is_reachable(&self) -> bool {
+        self.is_on && self.cut_off_at.is_none()
+    }
+
+    /// Why netd keeps each of these slots from the runner.
+    pub(crate) fn withheld(&self) -> &BTreeMap<EndpointId, String> {
+        &self.assignments.withheld
     }
 
     /// Loses everything but the disk.
@@ -100,7 +117,7 @@ impl Node {
     /// Deletes the volumes that no container mounts, as `docker volume prune --all` does.
     pub(crate) fn prune_volumes(&mut self) {
         let mut directories = std::mem::take(&mut self.disk.directories);
-        directories.retain(|source, _| is_bind(source) || self.is_mounted(source));
+        directories.retain(|source, _| is_bind(source) || is_export(source) || self.is_mounted(source));
         self.disk.directories = directories;
     }
 
@@ -110,7 +127,7 @@ impl Node {
         containers
             .filter_map(|slot| slot.last_started.as_ref())
             .flat_map(mounts_of)
-            .any(|mount| mount.source == source)
+            .any(|mount| mount.source == without_subpath(source))
     }
 
     pub(crate) fn is_busy(&self) -> bool {
@@ -132,6 +149,13 @@ impl Node {
 
     fn describe_source(&self, source: &str) -> Option<DataStore> {
         let directory = self.disk.directories.get(source)?;
+        if is_export(source) {
+            return Some(DataStore {
+                remote: true,
+                ..DataStore::default()
+            });
+        }
+
         let mounts = self.processes.values().flat_map(|process| &process.mounts);
         let users = mounts.filter(|mount| mount.source == source).map(|_| DataUser {
             running: true,
@@ -151,7 +175,12 @@ impl Node {
     }
 
     pub(crate) fn follow_assignments(&mut self, facts: &Facts, tick: &mut Tick<'_>) {
-        let changes = self.assignments.update(tick.intent, facts, self.id);
+        let is_outdated = |id: &EndpointId, generation| {
+            self.reports
+                .get(id)
+                .is_some_and(|status| status.generation != generation)
+        };
+        let changes = self.assignments.update(tick.intent, facts, self.id, is_outdated);
         for id in changes.removed {
             self.feed(&id, TaskEvent::Unassigned, tick);
         }
@@ -234,6 +263,7 @@ impl Node {
                 self.record_origins(&order.task);
                 for mount in mounts_of(&order.task) {
                     self.disk.open(&mount.source);
+                    self.disk.open(&source_of(&mount));
                 }
                 self.record_origins(&order.task);
                 (
@@ -294,11 +324,16 @@ impl Node {
             Some((mount.source.clone(), foreign))
         };
         let sources = self.disk.directories.keys();
+        let exports = mounts
+            .iter()
+            .map(|mount| &mount.source)
+            .filter(|source| is_export(source));
         let found = NodeSources {
             directories: sources
                 .filter_map(|source| Some((source.clone(), self.examine(source)?)))
                 .collect(),
             foreign: mounts.iter().filter_map(find_foreign).collect(),
+            shared_databases: BTreeSet::from_iter(exports.filter(|_| exposes_port(task)).cloned()),
         };
         let result = data_rules::check_files(&task.details.expected_files, &mounts, &found);
         TaskEvent::FilesChecked(order, result.map_err(Into::into))
@@ -313,10 +348,7 @@ impl Node {
         };
 
         slot.is_incumbent &= !conflict.is_rival();
-        Some(TaskEvent::DataChecked(Err(DataWait {
-            why: conflict.to_string(),
-            move_away: false,
-        })))
+        Some(TaskEvent::DataChecked(Err(DataWait::new(conflict.to_string()))))
     }
 }
 
@@ -324,6 +356,13 @@ impl Node {
 fn mounts_of(task: &Assignment) -> Vec<Mount> {
     let declared = (task.env["ROLE"] == "database").then(|| DATABASE_PATHS[0].to_owned());
     named_mounts(task, &declared)
+}
+
+pub(crate) fn exposes_port(task: &Assignment) -> bool {
+    task.run
+        .image
+        .as_ref()
+        .is_some_and(|image| image.contains("/postgres:"))
 }
 
 fn exit_with(code: i32) -> TaskEvent {

@@ -156,7 +156,7 @@ impl World {
         }
 
         for id in NODES {
-            if self.nodes[&id].is_on {
+            if self.nodes[&id].is_reachable() {
                 for change in search_volumes(&intent, &self.nodes[&id], &added) {
                     self.propose(Command::Volumes(change));
                 }
@@ -182,6 +182,7 @@ fn name_in(body: &Value) -> Name {
 
 fn choose_program(service: &stack_edits::Service) -> Program {
     let program = match service.role {
+        Role::Database if service.exposes_port => "postgres",
         Role::Database => "store",
         Role::Web | Role::Worker => "shop",
         Role::Sidecar => "proxy",

@@ -50,7 +50,7 @@ impl World {
 
         let intent = self.intent();
         self.leader.questions.update(&intent);
-        for node in self.nodes.values().filter(|node| node.is_on) {
+        for node in self.nodes.values().filter(|node| node.is_reachable()) {
             self.leader
                 .responses
                 .extend(volume_rounds::ask_node(&self.leader.questions, &intent, node));
@@ -82,7 +82,7 @@ impl World {
         for (id, node) in &self.nodes {
             health.insert(
                 *id,
-                if node.is_on {
+                if node.is_reachable() {
                     NodeHealth::Ready
                 } else {
                     NodeHealth::Down
@@ -93,7 +93,12 @@ impl World {
             }
         }
 
-        let reported = BTreeSet::from_iter(self.nodes.values().filter(|node| node.is_on).map(|node| node.id));
+        let reported = BTreeSet::from_iter(
+            self.nodes
+                .values()
+                .filter(|node| node.is_reachable())
+                .map(|node| node.id),
+        );
         let Some(&leader) = reported.first() else { return };
         let view = HealthView {
             leader,
@@ -155,6 +160,10 @@ impl World {
                     // netd reports a slot that it withholds from the runner.
                     let withheld = TaskStatus {
                         generation: intent.services[name].template(slot).1,
+                        reason: node
+                            .withheld()
+                            .get(&EndpointId::task(name, slot))
+                            .map(|_| TaskReason::AwaitsData),
                         ..TaskStatus::of(TaskState::Accepted)
                     };
                     let status = node.reports.get(&EndpointId::task(name, slot)).unwrap_or(&withheld);
@@ -162,8 +171,8 @@ impl World {
                         slot,
                         node: *id,
                         leaving,
-                        alive: node.is_on,
-                        seen: node.is_on.then(|| observe_task(status)),
+                        alive: node.is_reachable(),
+                        seen: node.is_reachable().then(|| observe_task(status)),
                     });
                 }
             }

@@ -7,12 +7,13 @@ pub(crate) mod remedies;
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use cluster::{
+    fences,
     rows::Facts,
     settings::SettingsChange,
     state::{Command, CommandRefusal, Envelope, InitCluster, NewNode, State},
 };
 use model::{
-    EndpointId, EndpointRow, EndpointState, Intent, Mac, NodeId, Row, RowBody, RowKey,
+    EndpointId, EndpointRow, EndpointState, Intent, Mac, Name, NodeId, Row, RowBody, RowKey,
     fields::{ClusterFields, ObjectPatch, Patch},
     intent::Role,
 };
@@ -37,6 +38,7 @@ pub(crate) struct World {
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) oracle: Oracle,
     pub(crate) now: Duration,
+    settled_at: Duration,
     /// Decides delays, and the order of simultaneous events.
     pub(crate) rng: Rng,
     /// Ticks since the last event.
@@ -53,6 +55,7 @@ impl World {
             nodes: NODES.map(|id| (id, Node::new(id))).into(),
             oracle: Oracle::new(history.settings),
             now: Duration::ZERO,
+            settled_at: Duration::ZERO,
             rng: Rng::new(0),
             quiet_ticks: 0,
             trace: None,
@@ -139,6 +142,10 @@ impl World {
         }
     }
 
+    pub(crate) fn is_settled(&self) -> bool {
+        self.settled_at == self.now
+    }
+
     /// Lets time pass until nothing happens any more.
     pub(crate) fn settle(&mut self) {
         for _ in 0..MAX_TICKS_TO_SETTLE {
@@ -148,7 +155,7 @@ impl World {
             };
             match seconds {
                 Some(seconds) if self.oracle.violation.is_none() => self.tick(seconds),
-                _ => return,
+                _ => return self.settled_at = self.now,
             }
         }
         self.oracle.fail(4, "the cluster never comes to rest".to_owned());
@@ -176,7 +183,7 @@ impl World {
     }
 
     fn run_node(&mut self, id: NodeId, facts: &Facts) {
-        let intent = self.intent();
+        let intent = self.nodes[&id].cut_off_at.clone().unwrap_or_else(|| self.intent());
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let mut tick = Tick {
             now: self.now,
@@ -185,8 +192,14 @@ impl World {
             started: Vec::new(),
             reported: Vec::new(),
         };
-        node.follow_assignments(facts, &mut tick);
+        if node.is_reachable() {
+            node.follow_assignments(facts, &mut tick);
+        }
         node.run_tasks(&mut tick);
+
+        let is_running = |name: &Name, slot| node.slots.contains_key(&EndpointId::task(name, slot));
+        let mut ended_fences = fences::liftable_fences(&intent, id, is_running);
+        ended_fences.retain(|_| node.is_reachable());
 
         let Tick { started, reported, .. } = tick;
         for (task, status) in reported {
@@ -194,6 +207,9 @@ impl World {
                 "  host{}: {task} of generation {}: {:?} {}",
                 id.0, status.generation, status.state, status.message
             ));
+        }
+        for fence in ended_fences {
+            self.propose(Command::LiftFence(fence));
         }
         for task in started {
             let is_additional = task.slot().is_some_and(|(name, slot)| {
@@ -206,21 +222,17 @@ impl World {
         }
     }
 
-    /// Returns the endpoints of the tasks that have lost their slots. A task that moves waits for the end of its former one.
+    /// Returns the endpoints of the tasks. One that moves, or has a rival on shared storage, waits for the end of those.
     fn gossip_endpoints(&self) -> Facts {
         let mut facts = Facts::default();
         for node in self.nodes.values() {
-            for (id, _) in node
-                .slots
-                .iter()
-                .filter(|(_, slot)| slot.has_endpoint && slot.task.assigned().is_none())
-            {
+            for (id, _) in node.slots.iter().filter(|(_, slot)| slot.has_endpoint) {
                 let key = RowKey::Endpoint(id.clone());
                 let row = Row {
                     owner: node.id,
                     key: key.clone(),
                     version: 1,
-                    body: RowBody::Endpoint(stopping_endpoint(id)),
+                    body: RowBody::Endpoint(endpoint_of(id)),
                 };
                 facts.rows.or_default(node.id).insert(key, row.into());
             }
@@ -238,7 +250,7 @@ fn new_node(id: NodeId, role: Role) -> NewNode {
     }
 }
 
-fn stopping_endpoint(id: &EndpointId) -> EndpointRow {
+fn endpoint_of(id: &EndpointId) -> EndpointRow {
     let (service, slot) = id.slot().unzip();
     EndpointRow {
         vni: 4096.try_into().expect("a valid VNI"),

@@ -2,7 +2,7 @@
 //!
 //! It reads the same text as a user, so a hint with a wrong name or path fails here too.
 
-use cluster::{state::Command, volumes::VolumeChange};
+use cluster::{placement::nodes_within_constraints, state::Command, volumes::VolumeChange};
 use model::{Name, NodeId, reasons::TaskReason, spec::Mode};
 
 use super::World;
@@ -22,6 +22,11 @@ impl World {
             let mut messages = Vec::from_iter(service.problem.clone());
             let mut running = 0;
             for node in self.nodes.values() {
+                for (id, why) in node.withheld() {
+                    if id.slot().is_some_and(|(owner, _)| owner == *name) {
+                        messages.push(format!("{id} on {} {why}", hostname(node.id)));
+                    }
+                }
                 for (id, status) in node
                     .reports
                     .iter()
@@ -36,7 +41,7 @@ impl World {
 
             let wanted = match service.spec.mode {
                 _ if service.spec.job.is_some() => 0,
-                Mode::Global => NODES.len(),
+                Mode::Global => nodes_within_constraints(&self.intent(), name, &service.spec).len(),
                 Mode::Replicated => service.spec.replicas as usize,
             };
             if messages.is_empty() && running < wanted {
@@ -64,6 +69,18 @@ impl World {
             ["service", "rm", service] => {
                 self.remove_service(&service.parse().ok()?);
                 return Some(());
+            }
+            ["service", "scale", change] => {
+                let (name, replicas) = change.split_once('=')?;
+                let name: Name = name.parse().ok()?;
+                if self.intent().services.get(&name)?.spec.mode == Mode::Global {
+                    return None;
+                }
+                let command = Command::Scale {
+                    name,
+                    replicas: replicas.parse().ok()?,
+                };
+                return self.commit(command).ok();
             }
             ["service", "update", service, "--constraint-add", constraint] => {
                 let name = service.parse().ok()?;

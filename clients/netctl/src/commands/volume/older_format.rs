@@ -109,7 +109,7 @@ async fn find_losses(
         .filter(|view| !ignore_binds && view.service.spec.mode == Mode::Replicated)
     {
         let mounts = &view.service.spec.run().mounts;
-        let written = mounts.iter().filter(|mount| task_data::is_data_bind(mount));
+        let written = mounts.iter().filter(|mount| model::storage::is_data_bind(mount));
         binds.extend(written.map(|mount| (&view.name, &mount.source)));
     }
     let search = DataSearch {

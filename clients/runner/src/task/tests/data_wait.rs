@@ -10,10 +10,7 @@ use super::*;
 const FREE: TaskEvent = TaskEvent::DataChecked(Ok(()));
 
 fn busy() -> TaskEvent {
-    TaskEvent::DataChecked(Err(DataWait {
-        why: "waits for db.1".into(),
-        move_away: false,
-    }))
+    TaskEvent::DataChecked(Err(DataWait::new("waits for db.1".into())))
 }
 
 fn waiting() -> Task {

@@ -9,6 +9,7 @@ use model::{
     EndpointId, Intent, Name, NodeId, Release, ServiceSpec,
     api::{AssignmentChanges, Assignments, CallerRole},
     problem::Problem,
+    replica_files::Expectation,
     spec::Limits,
 };
 use netd_agent::{
@@ -44,6 +45,8 @@ pub(crate) struct RunnerWatch {
     is_before_0_5: bool,
     /// A netd-run before 0.6 would start a task although the files that it expects are gone.
     is_before_0_6: bool,
+    /// A netd-run before 0.7 cannot read [`Expectation::Served`].
+    is_before_0_7: bool,
     /// Whether the runner has asked for [`AssignmentChanges`].
     reads_changes: bool,
     /// The assignments after the last line.
@@ -81,6 +84,7 @@ impl RunnerWatch {
             is_before_0_4: plain_tasks_only || release.is_some_and(|release| release < Release(0, 4)),
             is_before_0_5: plain_tasks_only || release.is_some_and(|release| release < Release(0, 5)),
             is_before_0_6: release.is_some_and(|release| release < Release(0, 6)),
+            is_before_0_7: release.is_some_and(|release| release < Release(0, 7)),
             reads_changes,
             list: AssignmentList::default(),
             sent_node: None,
@@ -190,7 +194,12 @@ impl RunnerWatch {
                 return Decision::NotForThisRunner;
             }
 
-            let task = Box::new(build_assignment(member.me, intent, &slot, &self.older_sharers));
+            let mut task = Box::new(build_assignment(member.me, intent, &slot, &self.older_sharers));
+            if self.is_before_0_7 {
+                task.details
+                    .expected_files
+                    .retain(|files| files.kind != Expectation::Served);
+            }
             if self.is_before_0_5 && (task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty()) {
                 too_new.get_or_insert(task.id);
                 return Decision::Withhold;

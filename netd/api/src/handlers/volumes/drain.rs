@@ -180,7 +180,7 @@ fn data_bind_paths(intent: &Intent, name: &Name) -> impl Iterator<Item = String>
         .into_iter()
         .flat_map(|service| &service.spec.run().mounts);
     mounts
-        .filter(|mount| task_data::is_data_bind(mount))
+        .filter(|mount| model::storage::is_data_bind(mount))
         .map(|mount| mount.source.clone())
 }
 

@@ -109,6 +109,14 @@ impl State {
             }
         }
 
+        for other in stack_entries(intent, &started.replica.stack, &started.replica.service) {
+            let is_succeeded =
+                key_of(other) == key_of(started) || (other.has_directory_of(&started) && other.is_given_up(intent));
+            if other.files.state == FilesState::Unmounted && is_succeeded {
+                self.remove_files(index, other);
+            }
+        }
+
         // A replica that only confirms its directory, as after a move, takes nothing over.
         if started.files.state == FilesState::Current {
             return;
@@ -119,6 +127,7 @@ impl State {
                 self.edit_stored_files(index, *other, |files| files.was_lent = true);
             }
             if other.files.target != started.files.target
+                || other.files.subpath != started.files.subpath
                 || other.is_specified(intent)
                 || started.has_shared_with(other)
             {

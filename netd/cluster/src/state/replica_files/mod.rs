@@ -26,6 +26,7 @@ const MAX_LEFT: usize = 32;
 fn is_same_entry(first: &RecordedFiles, second: &RecordedFiles) -> bool {
     first.node == second.node
         && first.source == second.source
+        && first.subpath == second.subpath
         && first.target == second.target
         && first.is_global == second.is_global
 }

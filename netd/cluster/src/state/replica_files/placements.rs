@@ -10,11 +10,13 @@ use std::{
 
 use model::{
     Intent, Map, Name, NodeId, Shared,
-    data_rules::DataRules,
+    data_rules::{DataRules, is_format_7},
     fields::ClusterFields,
     intent::{Placed, Service},
+    register::CopyState,
     replica_files::{DirectoryId, FilesState, RecordedFiles, ReplicaFiles},
     spec::Mode,
+    task_data::mount_at,
 };
 
 use super::State;
@@ -30,6 +32,7 @@ use crate::volumes::{
 #[derive(Default)]
 pub(in crate::state) struct RecordInputs {
     has_record: bool,
+    is_format_7: bool,
     node_count: usize,
     /// The cluster's settings, its register, and the record itself.
     cluster: Shared<ClusterFields>,
@@ -38,6 +41,19 @@ pub(in crate::state) struct RecordInputs {
 }
 
 impl RecordInputs {
+    /// Whether a command has changed the cluster's rules for data, or the record of a volume on shared storage.
+    pub(in crate::state) fn may_need_new_fences(&self, intent: &Intent) -> bool {
+        let now = &intent.fields.cluster;
+        let changed = self.cluster.register.volumes.diff(&now.register.volumes);
+        let mut copies = changed
+            .filter_map(|(_, _, new)| new)
+            .flat_map(|record| record.copies.values());
+        is_format_7(intent)
+            && (!self.is_format_7
+                || self.cluster.volumes != now.volumes
+                || copies.any(|copy| copy.state == CopyState::Unbound))
+    }
+
     pub(in crate::state) fn of(intent: &Intent) -> RecordInputs {
         // The command that finishes the upgrade then finds all services new.
         if !has_record(intent) {
@@ -45,6 +61,7 @@ impl RecordInputs {
         }
         RecordInputs {
             has_record: true,
+            is_format_7: is_format_7(intent),
             node_count: intent.nodes.len(),
             services: intent.services.clone(),
             placements: intent.placements.clone(),
@@ -58,6 +75,10 @@ impl State {
     pub(in crate::state) fn update_replica_files(&mut self, index: u64, before: &RecordInputs) {
         if !has_record(&self.intent) {
             return;
+        }
+
+        if before.has_record && !before.is_format_7 && is_format_7(&self.intent) {
+            self.complete_entries_of_format_6(index);
         }
 
         let intent = self.intent();
@@ -114,6 +135,28 @@ impl State {
         }
     }
 
+    /// Adds the subpaths to the entries, and has the nodes asked again about shared volumes. Format 6 took the volumes of
+    /// every plug-in for shared.
+    fn complete_entries_of_format_6(&mut self, index: u64) {
+        let intent = self.intent();
+        for entry in all_entries(&intent) {
+            let Entry { replica, files } = entry;
+            let Some(service) = entry.service(&intent) else {
+                continue;
+            };
+            let subpath = task_mounts(&intent, &replica.service, service, replica.slot, files.node)
+                .into_iter()
+                .find(|mount| mount.source == files.source && mount.target == files.target)
+                .and_then(|mount| mount.subpath);
+            self.edit_files(index, entry, |files| {
+                files.subpath = subpath;
+                if files.state == FilesState::Shared && !volumes::is_bind(&files.source) {
+                    files.state = FilesState::Placed;
+                }
+            });
+        }
+    }
+
     pub(super) fn record_placed_replicas(&mut self, index: u64, intent: &Intent, name: &Name) {
         let Some(service) = intent.services.get(name).filter(|service| is_recorded(&service.spec)) else {
             return;
@@ -148,7 +191,12 @@ impl State {
                         replica: &replica,
                         files: &files,
                     };
-                    self.edit_files(index, entry, |stored| stored.kept_for.clone_from(&files.kept_for));
+                    self.edit_files(index, entry, |stored| {
+                        stored.kept_for.clone_from(&files.kept_for);
+                        if stored.state == FilesState::Unmounted {
+                            stored.state = FilesState::Placed;
+                        }
+                    });
                 }
             }
         }
@@ -175,6 +223,7 @@ impl State {
         let mount = TaskMount {
             target: found.target.clone(),
             source: found.volume.clone(),
+            subpath: None,
             writes: true,
             is_unnamed: true,
         };
@@ -315,6 +364,7 @@ fn find_known_directories<'a>(
 
 fn new_files(service: &Service, slot: u32, node: NodeId, mount: TaskMount) -> RecordedFiles {
     let mut files = RecordedFiles::new(mount.target, mount.source, node);
+    files.subpath = mount.subpath;
     files.is_global = service.spec.mode == Mode::Global;
     files.kept_for = mount
         .is_unnamed
@@ -326,6 +376,9 @@ fn new_files(service: &Service, slot: u32, node: NodeId, mount: TaskMount) -> Re
 fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesState> {
     let slot = entry.replica.slot;
     match (entry.files.state, entry.service(intent)) {
+        (FilesState::Shared, _) if !entry.is_mounted(intent) && was_on_server(intent, entry, old) => {
+            Some(FilesState::Unmounted)
+        }
         (FilesState::Released | FilesState::Shared, _) if !entry.is_mounted(intent) => None,
         // The update that followed the release has kept the files, so they are protected again.
         (FilesState::Released, Some(new)) if new.template(slot).1 != old.template(slot).1 => Some(FilesState::Placed),
@@ -340,6 +393,14 @@ fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesS
         }
         (state, _) => Some(state),
     }
+}
+
+/// Whether `service` has kept these files on shared storage and not in memory, under rule 2.
+fn was_on_server(intent: &Intent, entry: Entry<'_>, service: &Service) -> bool {
+    let (spec, _) = service.template(entry.replica.slot);
+    let mount = mount_at(&spec.run().mounts, &entry.files.target);
+    DataRules::hold_as_in_format_7(intent, &service.spec)
+        && mount.is_some_and(|mount| volumes::is_on_shared_storage(intent, mount, entry.files.node))
 }
 
 /// Whether an update has just reached the entry's replica, which keeps these files but loses protected ones.

@@ -59,7 +59,14 @@ impl State {
         let mut released = of_service.clone();
         released.retain(|entry| entry.files.target == target && node.is_none_or(|node| node == entry.files.node));
         match source {
-            Some(source) => released.retain(|entry| entry.files.source == source),
+            Some(source) => {
+                released.retain(|entry| entry.files.source == source);
+                // An update may lead the replica to another subpath of the same volume.
+                let subpaths = BTreeSet::from_iter(released.iter().map(|entry| &entry.files.subpath));
+                if subpaths.len() > 1 {
+                    released.retain(|entry| !is_new_source_of_update(&intent, entry));
+                }
+            }
             None => released.retain(|entry| !is_new_source_of_update(&intent, entry)),
         }
         if released.is_empty() {

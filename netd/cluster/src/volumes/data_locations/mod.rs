@@ -166,7 +166,7 @@ pub(crate) fn place_by_data(
         .any(|(_, copy)| copy.state != CopyState::Unbound);
     let has_new_slot = wanted.iter().any(|slot| slot.current_node.is_none());
     let shunned = if has_new_slot {
-        nodes_of_other_stacks(intent, &service.spec)
+        nodes_of_other_stacks(intent, request.service, &service.spec)
     } else {
         BTreeSet::new()
     };

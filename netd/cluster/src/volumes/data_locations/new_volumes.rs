@@ -183,7 +183,7 @@ impl<'a> Seeder<'a> {
             return free;
         }
 
-        let shunned = nodes_of_other_stacks(self.intent, &self.service.spec);
+        let shunned = nodes_of_other_stacks(self.intent, self.name, &self.service.spec);
         free.retain(|location| !shunned.contains(&location.node));
         if self.slots_sharing(slot, volume) > 1 {
             self.drop_copies_of_other_slots(slot, volume, &mut free);

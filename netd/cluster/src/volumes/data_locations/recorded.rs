@@ -7,23 +7,23 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
-    data_rules::DataRules,
+    data_rules::{DataRules, is_format_7},
     data_sharing::{Program, has_share_label},
     handover::is_nested,
     intent::{Service, SlotSet},
     register::CopyState,
     replica_files::FilesState,
     spec::{Mount, MountKind},
+    storage::writes_data,
 };
 
 use super::{DataLocation, NOWHERE, Seeder, Slot};
 use crate::{
     placement::Filter,
     volumes::{
-        mounts::{contains_slot, copies, old_and_new_mounts},
+        mounts::{contains_slot, copies, is_bind, old_and_new_mounts},
         replica_files::{
-            Entry, all_entries, has_record, is_recorded, may_hold_files, mounts_by_spec, stack_entries, stack_of,
-            stays_with,
+            Entry, all_entries, has_record, is_recorded, mounts_by_spec, stack_entries, stack_of, stays_with,
         },
         unnamed::unnamed_of_slot,
     },
@@ -68,7 +68,7 @@ impl<'a> RecordedData<'a> {
             if !entry.is_protected() {
                 continue;
             }
-            if entry.is_of_predecessor(name, spec) {
+            if entry.is_of_predecessor(intent, name, spec) {
                 data.of_predecessors.push(entry);
                 data.was_global |= entry.files.is_global && entry.replica.service == *name;
             } else if entry.replica.service == *name && ties_replica_to_node(intent, service, &entry) {
@@ -162,9 +162,11 @@ impl Slot {
 }
 
 /// Returns the nodes on which another stack writes to a source that a task of `spec` would write to.
-pub(super) fn nodes_of_other_stacks(intent: &Intent, spec: &ServiceSpec) -> BTreeSet<NodeId> {
+///
+/// Outside stacks, a service with the same program counts as another stack for its binds.
+pub(super) fn nodes_of_other_stacks(intent: &Intent, name: &Name, spec: &ServiceSpec) -> BTreeSet<NodeId> {
     let stack = stack_of(spec);
-    if stack.is_empty() || spec.job.is_some() || has_share_label(spec) {
+    if (stack.is_empty() && !is_format_7(intent)) || spec.job.is_some() || has_share_label(spec) {
         return BTreeSet::new();
     }
 
@@ -174,7 +176,7 @@ pub(super) fn nodes_of_other_stacks(intent: &Intent, spec: &ServiceSpec) -> BTre
         .run()
         .mounts
         .iter()
-        .filter(|mount| !mount.read_only && may_hold_files(mount) && !is_external(mount));
+        .filter(|mount| writes_data(mount) && !is_external(mount));
     let sources = BTreeSet::from_iter(
         written
             .map(|mount| &mount.source)
@@ -183,7 +185,10 @@ pub(super) fn nodes_of_other_stacks(intent: &Intent, spec: &ServiceSpec) -> BTre
 
     let mut nodes = BTreeSet::new();
     for entry in all_entries(intent).filter(|entry| sources.contains(&entry.files.source)) {
-        let is_of_other_stack = !entry.replica.stack.is_empty() && entry.replica.stack != stack;
+        let is_of_other_stack = match stack {
+            "" => entry.replica.stack.is_empty() && entry.replica.service != *name && is_bind(&entry.files.source),
+            _ => !entry.replica.stack.is_empty() && entry.replica.stack != stack,
+        };
         if is_of_other_stack
             && entry.is_protected()
             && entry.is_specified(intent)
@@ -191,8 +196,10 @@ pub(super) fn nodes_of_other_stacks(intent: &Intent, spec: &ServiceSpec) -> BTre
         {
             // An identical service is this one under its stack's former name. Elsewhere the new one would start empty,
             // while on this node it waits until the old one is removed.
-            let is_identical = Program::of(&other.spec) == Program::of(spec) && other.spec.env == spec.env;
-            if !is_identical && !has_share_label(&other.spec) {
+            let has_same_program = Program::of(&other.spec) == Program::of(spec);
+            let is_identical = has_same_program && other.spec.env == spec.env;
+            let is_sidecar = stack.is_empty() && !has_same_program;
+            if !is_identical && !is_sidecar && !has_share_label(&other.spec) {
                 nodes.insert(entry.files.node);
             }
         }
@@ -400,7 +407,8 @@ impl<'a> Seeder<'a> {
                     // service has files on every node, so they single out none, except for a volume kept for one task.
                     FilesState::Current | FilesState::Orphaned if is_own_copy => {
                         (!entry.files.is_global || entry.files.kept_for.is_some())
-                            && (entry.replica.service == *self.name || entry.is_of_predecessor(self.name, spec))
+                            && (entry.replica.service == *self.name
+                                || entry.is_of_predecessor(self.intent, self.name, spec))
                     }
                     FilesState::Current | FilesState::Orphaned => true,
                     // In a major upgrade, the update may leave the files before their next service is created.
@@ -455,7 +463,7 @@ impl<'a> Seeder<'a> {
                 .keys()
                 .filter_map(|user| self.intent.services.get(user));
             !self.seeded.shunned.contains(&location.node)
-                || users.any(|user| stack_of(&user.spec) == stack_of(spec))
+                || users.any(|user| !stack_of(spec).is_empty() && stack_of(&user.spec) == stack_of(spec))
                 || self
                     .recorded
                     .entries_at(location)

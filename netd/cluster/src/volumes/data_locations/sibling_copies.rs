@@ -76,7 +76,7 @@ impl<'a> Seeder<'a> {
         let is_recorded = self.recorded.entries_on(node).any(|entry| {
             entry.files.target == mount.target
                 && entry.fits_slot(spec, slot.number)
-                && (entry.replica.service == *self.name || entry.is_of_predecessor(self.name, spec))
+                && (entry.replica.service == *self.name || entry.is_of_predecessor(self.intent, self.name, spec))
         });
         is_recorded || self.is_registered_on(slot, node)
     }
@@ -95,8 +95,8 @@ impl<'a> Seeder<'a> {
         let mut given_up = entries.clone();
         given_up.retain(|entry| {
             // A renamed service may have its predecessor's files at another path.
-            let is_left_by_predecessor =
-                entry.files.state == FilesState::Left && entry.is_of_predecessor(self.name, &self.service.spec);
+            let is_left_by_predecessor = entry.files.state == FilesState::Left
+                && entry.is_of_predecessor(self.intent, self.name, &self.service.spec);
             !entry.files.is_global
                 && (self.would_continue(slot, entry)
                     || (is_left_by_predecessor
@@ -108,7 +108,8 @@ impl<'a> Seeder<'a> {
 
         // A predecessor may be a sidecar that Docker's client has yet to write, so its copy rules out no other.
         let has_current_copy = given_up.iter().any(|entry| {
-            entry.files.state == FilesState::Current && !entry.is_of_predecessor(self.name, &self.service.spec)
+            entry.files.state == FilesState::Current
+                && !entry.is_of_predecessor(self.intent, self.name, &self.service.spec)
         });
         given_up.retain(|entry| match entry.files.state {
             FilesState::Current => true,
@@ -147,8 +148,8 @@ impl<'a> Seeder<'a> {
     /// A new worker must join the copy that is in use. The old database of a major upgrade must not join a sidecar's.
     fn is_better_copy(&self, slot: &Slot, other: &Entry<'_>, given_up: &Entry<'_>) -> bool {
         // The user must choose between a predecessor's copy and one that is being handed over.
-        let needs_choice =
-            given_up.files.state == FilesState::Current && other.is_of_predecessor(self.name, &self.service.spec);
+        let needs_choice = given_up.files.state == FilesState::Current
+            && other.is_of_predecessor(self.intent, self.name, &self.service.spec);
         let stays_in_use = !needs_choice
             && other.files.node != given_up.files.node
             && other.files.state == FilesState::Current

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
-    data_rules::DataRules,
+    data_rules::{DataRules, is_format_7},
     data_sharing::Program,
     handover::{self, departed_siblings},
     intent::Service,
@@ -16,9 +16,10 @@ use model::{
 };
 
 use super::{
-    Entry, OtherUsers, Replica, TaskMount, is_recorded, is_surge, mounts_by_spec, program_name, stack_entries,
-    stack_of, stays_with, task_mounts,
+    Entry, OtherUsers, Replica, TaskMount, is_recorded, is_surge, mounts_by_spec, program_name, servers::served_files,
+    stack_entries, stack_of, stays_with, task_mounts,
 };
+use crate::volumes::templates;
 
 /// A task, and the record of its stack.
 struct Task<'a> {
@@ -73,7 +74,7 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
                 && entry.replica.service != *name
                 && entry.is_mounted(intent)
                 && !task.has_service_run()
-                && (entry.is_of_predecessor(name, spec) || task.is_of_returned_predecessor(entry))
+                && (entry.is_of_predecessor(intent, name, spec) || task.is_of_returned_predecessor(entry))
             {
                 files.successor = Some(name.clone());
             }
@@ -82,11 +83,12 @@ pub fn expected_files(intent: &Intent, name: &Name, service: &Service, slot: u32
             }
         }
     }
+    expected.extend(served_files(intent, name, service, slot, node));
     expected
 }
 
 impl Task<'_> {
-    /// Rules 3 and 4, where they hold an update. The node would only apply them after it has stopped the old task.
+    /// *Hand over* and *one server*, where they hold an update. The node would only apply them after it has stopped the old task.
     fn contested_files(&self) -> Option<ExpectedFiles> {
         let rival =
             Replica::with_mount_change(self.intent, self.name, self.slot)?.find_rival(&mut OtherUsers::default())?;
@@ -109,13 +111,19 @@ impl Task<'_> {
 
     /// Rule 2.
     fn no_empty_start(&self, entry: &Entry<'_>) -> Option<Expectation> {
-        if !entry.fits_slot(self.spec, self.slot) || !entry.is_protected() || !self.is_rule_2_in_force(entry) {
+        let is_on_server = entry.files.state == FilesState::Unmounted;
+        if !entry.fits_slot(self.spec, self.slot)
+            || !(entry.is_protected() || is_on_server)
+            || !self.is_rule_2_in_force(entry)
+        {
             return None;
         }
 
         let files = entry.files;
         let is_local = files.node == self.node;
-        if is_local && self.mounts.iter().any(|mount| mount.leads_to(files)) {
+        let shows_them =
+            |mount: &TaskMount| (is_local && mount.leads_to(files)) || (is_on_server && mount.has_files_of(files));
+        if self.mounts.iter().any(shows_them) {
             return None;
         }
         // Placement has let the replica leave that node, because its task could not start there.
@@ -123,7 +131,8 @@ impl Task<'_> {
             return None;
         }
 
-        let is_inherited = entry.is_of_predecessor(self.name, self.spec) || self.is_of_returned_predecessor(entry);
+        let is_inherited =
+            entry.is_of_predecessor(self.intent, self.name, self.spec) || self.is_of_returned_predecessor(entry);
         let kind = if is_inherited {
             if self.has_own_files_at(&files.target) || self.goes_to_another_global_task(entry) {
                 return None;
@@ -285,14 +294,25 @@ impl Task<'_> {
             let is_same_service =
                 other.replica.service == entry.replica.service && other.files.is_global == entry.files.is_global;
             let is_leftover = is_still_in_use && departed.contains(&other.replica.service);
-            other.location() == entry.location()
+            other.has_directory_of(entry)
                 && other.files.target == entry.files.target
                 && !is_same_service
                 && !other.has_shared_with(entry)
                 && !is_leftover
                 && other.is_mounted(self.intent)
                 && !self.is_waiting_sidecar(other, entry)
+                && (!self.is_own(entry) || self.has_our_image(other))
         })
+    }
+
+    /// Whether the service of `other` runs an image that this service has, or had before its update. Only such a service
+    /// goes on serving this replica's files. Format 6 does not ask.
+    fn has_our_image(&self, other: &Entry<'_>) -> bool {
+        let Some((ours, theirs)) = self.intent.services.get(self.name).zip(other.service(self.intent)) else {
+            return false;
+        };
+        let mut specs = templates(ours).chain(ours.previous.as_deref());
+        !is_format_7(self.intent) || specs.any(|spec| program_name(spec) == program_name(&theirs.spec))
     }
 
     /// Whether `other` was sent to this task's files only to share them, runs another program, and has not started yet.

@@ -7,6 +7,7 @@
 //! - `expected` lists the files that a task must not start without.
 //! - `mount_changes` keeps a replica serving while its update is held.
 //! - `questions` lists what the leader asks the nodes, and draws conclusions from their responses.
+//! - `servers` lists the tasks on other nodes that may be a database's first server.
 //! - `successors` finds the services that wait for a removed one's files.
 //! - `relocation` checks a move, a release, or the choice of another copy.
 //! - `abandoned` names the files that replicas go on without.
@@ -21,6 +22,7 @@
 //! - `released`: the user has given them up. This lasts until the replica's next update, its start on a new directory,
 //!   or the start of its successor.
 //! - `shared`: they are not on the node's disk.
+//! - `unmounted`: they are on a server, and the replica no longer has them on that node. Rule 2 holds until it starts again.
 //!
 //! A predecessor that is created again stays a predecessor until a file with both services is deployed. Finishing the
 //! upgrade to format 6 fills the record from the placements and the register, so services that were removed before then
@@ -31,6 +33,7 @@ mod expected;
 mod mount_changes;
 mod questions;
 mod relocation;
+mod servers;
 mod successors;
 
 use model::{
@@ -41,8 +44,9 @@ use model::{
     intent::Service,
     pushed_image,
     replica_files::{FilesState, RecordedFiles, ReplicaFiles},
-    spec::{Mode, Mount, MountKind, image},
-    task_data::{is_system_path, normalize_target},
+    spec::{Mode, image},
+    storage::{Storage, writes_data},
+    task_data::normalize_target,
 };
 
 pub(super) use abandoned::abandoned_files;
@@ -51,6 +55,7 @@ pub use mount_changes::before_mount_change;
 pub(crate) use mount_changes::{OtherUsers, Replica, drop_unused_templates};
 pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
 pub use relocation::{FilesToLeave, FilesToRelease, refuse_gone_files, refuse_held_update};
+pub(super) use servers::seniority;
 pub use successors::note_waiting_successors;
 pub(crate) use successors::{successors_on_other_copy, waiting_successors};
 
@@ -72,22 +77,9 @@ pub(crate) fn is_recorded(spec: &ServiceSpec) -> bool {
     spec.job.is_none() && spec.runner.is_none() && (spec.mode == Mode::Global || spec.replicas <= MAX_SLOTS)
 }
 
-/// Whether `mount` is a named volume, or a bind of anything but the host's own paths and sockets.
-pub(crate) fn may_hold_files(mount: &Mount) -> bool {
-    match mount.kind {
-        MountKind::Volume => !mount.source.is_empty(),
-        MountKind::Bind => is_bind(&mount.source) && !is_system_path(&mount.source) && !mount.source.ends_with(".sock"),
-        MountKind::Tmpfs => false,
-    }
-}
-
 /// Whether a task of `spec` can change files that outlive it.
 pub(crate) fn writes_files(intent: &Intent, name: &Name, spec: &ServiceSpec) -> bool {
-    spec.run()
-        .mounts
-        .iter()
-        .any(|mount| !mount.read_only && may_hold_files(mount))
-        || unnamed::has_unnamed(intent, name, spec)
+    spec.run().mounts.iter().any(writes_data) || unnamed::has_unnamed(intent, name, spec)
 }
 
 /// Whether the service's replicas wait for `source`. Before format 7, the cluster's setting `stay` covers no binds.
@@ -115,13 +107,19 @@ pub(crate) fn program_name(spec: &ServiceSpec) -> &str {
 pub(crate) struct TaskMount {
     pub(crate) target: String,
     pub(crate) source: String,
+    /// Always `None` before format 7.
+    pub(crate) subpath: Option<String>,
     pub(crate) writes: bool,
     pub(crate) is_unnamed: bool,
 }
 
 impl TaskMount {
     pub(crate) fn leads_to(&self, files: &RecordedFiles) -> bool {
-        self.source == files.source && self.target == files.target
+        self.has_files_of(files) && self.target == files.target
+    }
+
+    fn has_files_of(&self, files: &RecordedFiles) -> bool {
+        self.source == files.source && self.subpath == files.subpath
     }
 }
 
@@ -149,14 +147,17 @@ pub(crate) fn mounts_by_spec(
     };
 
     let mut mounts = Vec::new();
-    for mount in spec.run().mounts.iter().filter(|mount| may_hold_files(mount)) {
+    for mount in spec.run().mounts.iter().filter(|mount| Storage::of(mount).is_data()) {
         let source = task.fill(&mount.source);
         let target = normalize_target(&task.fill(&mount.target));
+        let subpath = mount.subpath.as_deref().filter(|_| data_rules::is_format_7(intent));
+        let subpath = subpath.map(|path| normalize_target(path).split_off(1));
         // What remains of a template differs for each start of the task.
         if !source.contains("{{") && !target.contains("{{") {
             mounts.push(TaskMount {
                 target,
                 source,
+                subpath: subpath.filter(|path| !path.is_empty()),
                 writes: !mount.read_only,
                 is_unnamed: false,
             });
@@ -167,6 +168,7 @@ pub(crate) fn mounts_by_spec(
         mounts.push(TaskMount {
             target: target.clone(),
             source: mount.source,
+            subpath: None,
             writes: mount.writes,
             is_unnamed: true,
         });
@@ -272,8 +274,9 @@ impl<'a> Entry<'a> {
     }
 
     /// Whether they belong to a predecessor of the service `name`, or to that service in another mode.
-    pub(crate) fn is_of_predecessor(&self, name: &Name, spec: &ServiceSpec) -> bool {
-        if self.files.state == FilesState::Orphaned {
+    pub(crate) fn is_of_predecessor(&self, intent: &Intent, name: &Name, spec: &ServiceSpec) -> bool {
+        let is_removed = self.files.state == FilesState::Unmounted && self.service(intent).is_none();
+        if self.files.state == FilesState::Orphaned || is_removed {
             return true;
         }
         if self.replica.service == *name {
@@ -285,6 +288,16 @@ impl<'a> Entry<'a> {
     /// Whether the replica has the number `slot`. Between a global and a replicated service, any number fits.
     pub(crate) fn fits_slot(&self, spec: &ServiceSpec, slot: u32) -> bool {
         self.replica.slot == slot || !self.has_mode_of(spec)
+    }
+
+    /// Whether both entries describe one directory. A server has the same one for all nodes.
+    pub(crate) fn has_directory_of(&self, other: &Entry<'_>) -> bool {
+        let is_on_server = [self, other]
+            .iter()
+            .any(|entry| entry.files.state == FilesState::Unmounted);
+        (self.files.node == other.files.node || is_on_server)
+            && self.files.source == other.files.source
+            && self.files.subpath == other.files.subpath
     }
 
     /// Identifies the directory.
@@ -329,7 +342,7 @@ pub fn files_replaced_by<'a>(intent: &'a Intent, name: &Name, next: &ServiceSpec
         }
 
         let mounts = mounts_by_spec(intent, name, next, replica.slot, files.node);
-        let is_kept = mounts.iter().any(|mount| mount.source == files.source);
+        let is_kept = mounts.iter().any(|mount| mount.has_files_of(files));
         let writes_at_path = |mount: &TaskMount| mount.writes && !mount.is_unnamed && mount.target == files.target;
         if !is_kept && mounts.iter().any(writes_at_path) {
             replaced.push(files);

@@ -78,7 +78,8 @@ pub fn file_questions(intent: &Intent) -> BTreeMap<NodeId, Vec<FileQuestion>> {
 
     let mut questions = BTreeMap::<_, Vec<_>>::new();
     for entry in all_entries(intent) {
-        if entry.files.state != FilesState::Shared && intent.nodes.contains_key(&entry.files.node) {
+        let is_on_disk = !matches!(entry.files.state, FilesState::Shared | FilesState::Unmounted);
+        if is_on_disk && intent.nodes.contains_key(&entry.files.node) {
             questions.entry(entry.files.node).or_default().push(FileQuestion::about(
                 intent,
                 entry,

@@ -2,13 +2,15 @@
 
 use std::borrow::Cow;
 
-use model::{EndpointId, Intent, api::Assignment};
+use model::{EndpointId, Intent, api::Assignment, databases::DatabaseImage};
+use serde_json::json;
+use stack_edits::DATABASE_PATHS;
 
 use super::{
-    rules::{self, Conflict, Findings, Stage, Writer},
+    rules::{self, Conflict, Findings, ImageKind, Stage, Writer},
     unnamed_volumes::with_kept_volumes,
 };
-use crate::node::{Node, TaskSlot};
+use crate::node::{Node, TaskSlot, exposes_port};
 
 pub(crate) fn find_conflict(node: &Node, id: &EndpointId, intent: &Intent) -> Option<Conflict> {
     let slot = &node.slots[id];
@@ -19,6 +21,7 @@ pub(crate) fn find_conflict(node: &Node, id: &EndpointId, intent: &Intent) -> Op
         stage: Stage::Upcoming,
         is_incumbent: slot.is_incumbent,
         last_started: last_started.as_deref(),
+        container: None,
     };
 
     let tasks = tasks_with_kept_volumes(node);
@@ -26,7 +29,13 @@ pub(crate) fn find_conflict(node: &Node, id: &EndpointId, intent: &Intent) -> Op
 
     // A simulated disk has no links, so each source is where its spelling says.
     let mut findings = Findings::default();
-    for (name, identity) in rules::list_questions(&task, &writers).services {
+    let questions = rules::list_questions(&task, &writers);
+    findings.image = questions.image.map(|_| {
+        let config = json!({"ExposedPorts": {"5432/tcp": {}}, "Volumes": {DATABASE_PATHS[0]: {}}});
+        let database = DatabaseImage::from_config(&config).filter(|_| exposes_port(&task));
+        database.map_or(ImageKind::Other, ImageKind::Database)
+    });
+    for (name, identity) in questions.services {
         let exists = intent
             .services
             .get(&name)
@@ -72,6 +81,7 @@ fn list_writers(slot: &TaskSlot) -> impl Iterator<Item = Writer<'_>> {
         stage,
         is_incumbent: slot.is_incumbent,
         last_started: slot.last_started.as_ref(),
+        container: None,
     });
     accepted.chain(slot.task.held_order().map(|order| Writer::of_held_update(&order.task)))
 }

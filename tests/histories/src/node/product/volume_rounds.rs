@@ -9,7 +9,7 @@ use super::{
     plan::{self, Finding},
     unnamed_volumes::{TARGET_LABEL, covered_volumes},
 };
-use crate::node::Node;
+use crate::{disk::is_export, node::Node};
 
 /// What the leader asks the nodes at one revision of the log.
 #[derive(Default)]
@@ -46,10 +46,11 @@ pub(crate) fn ask_node(questions: &Questions, intent: &Intent, node: &Node) -> V
             })
     });
     if !uses.is_empty() {
+        let sources = uses.iter().map(|used| used.volume.clone());
         changes.push(VolumeChange::Used {
             node: node.id,
+            unbound: sources.filter(|source| is_export(source)).collect(),
             uses,
-            unbound: BTreeSet::new(),
         });
     }
 

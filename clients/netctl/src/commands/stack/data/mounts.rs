@@ -2,8 +2,10 @@
 
 use std::{fmt, path::Path};
 
-use model::api::ServiceInfo;
-use netd_compose::is_remote_volume;
+use model::{
+    api::ServiceInfo,
+    storage::{Storage, is_shared_file_system},
+};
 use serde_json::{Value, json};
 
 /// Ends a volume pattern in a search request, and matches any rest of a name.
@@ -54,7 +56,7 @@ impl Source {
     }
 
     fn is_of_the_system(&self) -> bool {
-        matches!(self, Source::Path(path) if model::task_data::is_system_path(path))
+        matches!(self, Source::Path(path) if matches!(Storage::of_bind(path), Storage::None | Storage::System))
     }
 }
 
@@ -120,10 +122,9 @@ fn parse_data_mount(mount: &Value, project_dir: Option<&Path>) -> Option<DataMou
     }
 
     let options = &mount["VolumeOptions"];
-    let driver = &options["DriverConfig"];
     Some(DataMount {
         writes: mount["ReadOnly"] != true,
-        is_remote: is_remote_volume(json_str(&driver["Name"]), json_str(&driver["Options"]["type"])),
+        is_remote: is_shared_file_system(json_str(&options["DriverConfig"]["Options"]["type"])),
         // Each volume that the stack creates bears the stack's label.
         is_external: matches!(source, Source::Volume(_)) && options["Labels"].is_null(),
         source,

@@ -9,7 +9,7 @@ use model::{
     intent::{Placed, SlotSet},
     register::{CopyState, VolumeCopy},
     spec::{Mount, MountKind},
-    task_data::is_system_path,
+    storage::Storage,
 };
 
 /// The services that write to one volume or bind, each with the nodes of those of its slots that do.
@@ -221,7 +221,8 @@ fn slots_by_source(intent: &Intent, service: &Name) -> BTreeMap<String, Placed> 
     let mut slots_of_sources = BTreeMap::<String, BTreeSet<u32>>::new();
     for slot in list_slots(&placed, spec.replicas) {
         for mount in volumes::slot_mounts(intent, service, spec, slot) {
-            if mount.writes && !is_system_path(&mount.source) && !sources.contains_key(&mount.source) {
+            let is_data = !volumes::is_bind(&mount.source) || Storage::of_bind(&mount.source).is_data();
+            if mount.writes && is_data && !sources.contains_key(&mount.source) {
                 slots_of_sources.entry(mount.source).or_default().insert(slot);
             }
         }

@@ -78,6 +78,26 @@ fn twins_on_shared_storage_take_turns_unless_they_may_move() {
 }
 
 #[test]
+fn an_older_service_that_is_scaled_up_waits_before_it_hears_of_its_rivals_endpoint() {
+    let mut log = twins_on_shared_storage();
+    log.ok(scale("db", 0));
+    for fence in [N1, N2].map(|node| crate::fences::liftable_fences(&log.state.intent, node, |_, _| false)) {
+        for fence in fence {
+            log.ok(Command::LiftFence(fence));
+        }
+    }
+    let intent = log.state.intent();
+    for (node, questions) in volumes::file_questions(&intent) {
+        let findings = Vec::from_iter(questions.iter().filter_map(|question| question.conclude(false, None)));
+        let seen = intent.revision;
+        log.ok(Command::Volumes(VolumeChange::Examined { node, findings, seen }));
+    }
+
+    log.ok(scale("db", 1));
+    assert_eq!(waiting(&log, &Facts::default()), ["db"]);
+}
+
+#[test]
 fn a_twin_that_has_ended_for_good_is_no_rival() {
     let mut log = twins_on_shared_storage();
     let end = Command::EndTasks {

@@ -79,11 +79,14 @@ impl<'a> Replica<'a> {
         is_pending.then(|| MountChange::new(generation, None))
     }
 
-    /// Returns the source and the target of each mount that the replica has with `spec`.
-    fn list_mounts(&self, spec: &ServiceSpec) -> BTreeSet<(String, String)> {
+    /// Returns the source, the subpath and the target of each mount that the replica has with `spec`.
+    fn list_mounts(&self, spec: &ServiceSpec) -> BTreeSet<(String, Option<String>, String)> {
         let ReplicaFiles { service, slot, .. } = self.record;
         let mounts = mounts_by_spec(self.intent, service, spec, *slot, self.home.files.node);
-        mounts.into_iter().map(|mount| (mount.source, mount.target)).collect()
+        mounts
+            .into_iter()
+            .map(|mount| (mount.source, mount.subpath, mount.target))
+            .collect()
     }
 }
 

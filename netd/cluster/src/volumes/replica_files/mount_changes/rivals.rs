@@ -1,6 +1,6 @@
 //! Finds the service that holds an update, because it has the update's new files and must not share them.
 //!
-//! netd-run applies rules 3 and 4 only to a task that is about to start, when the old one has already been stopped. This
+//! netd-run applies *hand over* and *one server* only to a task that is about to start, when the old one has already been stopped. This
 //! module foresees its answer from the log, and so goes by the names of the files.
 
 use std::{
@@ -207,7 +207,7 @@ impl<'a> Replica<'a> {
         let sources = self
             .list_mounts(&self.service.spec)
             .into_iter()
-            .map(|(source, _)| source);
+            .map(|(source, ..)| source);
         sources
             .filter(|source| current_entries(self.intent, self.record).all(|own| own.files.source != *source))
             .collect()
@@ -223,6 +223,6 @@ fn is_being_given_up(intent: &Intent, entry: &Entry<'_>) -> bool {
         && entry.files.state == FilesState::Current
         && Replica::new(intent, entry.replica).is_some_and(|owner| {
             let mounts = owner.list_mounts(&owner.service.spec);
-            mounts.iter().all(|(source, _)| *source != entry.files.source)
+            mounts.iter().all(|(source, ..)| *source != entry.files.source)
         })
 }

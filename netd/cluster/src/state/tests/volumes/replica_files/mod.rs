@@ -1,6 +1,7 @@
 //! The record of replicas' files, with the rules "stay" and "no empty start".
 
 mod changes;
+mod format_7;
 mod placement;
 mod releases;
 mod successors;

@@ -1,0 +1,166 @@
+//! What format 7 adds: subpaths, binds outside stacks, and writers on shared storage.
+
+use std::time::Duration;
+
+use model::replica_files::Expectation;
+
+use super::*;
+use crate::fences::{self, FenceTimers};
+
+fn with_subpath(subpath: &str) -> Value {
+    let mut spec = store("data");
+    spec["run"]["mounts"][0]["subpath"] = subpath.into();
+    spec
+}
+
+fn on_export(replicas: u32) -> Value {
+    let mut spec = with(store("data"), "replicas", replicas.into());
+    spec["run"]["mounts"][0]["driver_options"] = json!({"type": "nfs", "device": "nas:/data"});
+    spec
+}
+
+impl Cluster {
+    fn finish_upgrade(&mut self) {
+        edit_cluster(&mut self.log, |fields| set_format_7(fields, "stay"));
+    }
+
+    fn expected_kinds(&self, slot: u32) -> Vec<Expectation> {
+        let node = node_of(&self.log, "db", slot).unwrap();
+        let expected = volumes::expected_files(&self.log.state.intent, &name("db"), self.log.service("db"), slot, node);
+        expected.into_iter().map(|files| files.kind).collect()
+    }
+
+    /// The node for whose task a new one in the first slot waits.
+    fn awaited_node(&self) -> Option<NodeId> {
+        let node = node_of(&self.log, "db", 1).unwrap();
+        fences::conflicting_writer(&self.log.state.intent, &name("db"), 1, node, false)
+    }
+
+    fn with_db_on_export(mut self, spec: Value) -> Cluster {
+        let shared = Directory {
+            is_shared: true,
+            ..Directory::default()
+        };
+        self.disks
+            .extend([N1, N2, N3].map(|node| ((node, "data".to_owned()), shared)));
+        self.log.ok(down(N1, true));
+        self.put("db", spec);
+        self.log.ok(down(N1, false));
+        for (node, uses) in volumes::unrecorded_uses(&self.log.state.intent()) {
+            let unbound = ["data".into()].into();
+            self.log
+                .ok(Command::Volumes(VolumeChange::Used { node, uses, unbound }));
+        }
+        self.run();
+        self
+    }
+}
+
+#[test]
+fn another_subpath_waits_for_a_release_also_after_an_upgrade() {
+    for rules in ["strict", "stay-all"] {
+        let mut cluster = Cluster::new(rules).with_db(with_subpath("16"));
+        cluster.write(N2, "data/16");
+        cluster.finish_upgrade();
+        cluster.update("db", with_subpath("./16/"));
+        assert_eq!(cluster.expected_kinds(1), [Expectation::Mounted], "{rules}");
+
+        cluster.update("db", with_subpath("17"));
+        assert!(!cluster.may_start("db", 1), "{rules}");
+        cluster.log.ok(release_of("db", Some(N2), Some("data")));
+        assert!(cluster.may_start("db", 1), "{rules}");
+    }
+}
+
+#[test]
+fn only_a_template_of_the_node_keeps_a_volume_out_of_the_register() {
+    for (source, expected) in [
+        ("iot.NodeRED-{{.Task.Slot}}", &["iot.NodeRED-1"][..]),
+        ("data-{{.Node.Hostname}}", &[]),
+    ] {
+        let mut cluster = Cluster::new("strict");
+        cluster.put("db", store(source));
+        let mounts = volumes::slot_mounts(
+            &cluster.log.state.intent,
+            &name("db"),
+            &cluster.log.service("db").spec,
+            1,
+        );
+        assert_eq!(Vec::from_iter(mounts.iter().map(|mount| &mount.source)), expected);
+    }
+}
+
+#[test]
+fn outside_stacks_a_bind_attracts_a_sidecar_but_no_second_installation() {
+    let alone = || with(store("/srv/db"), "labels", json!({}));
+    for (key, value, is_attracted) in [
+        ("env", json!({"STAGE": "staging"}), false),
+        ("command", json!(["backup"]), true),
+        // A renamed service must wait there, and not start empty elsewhere.
+        ("env", json!({}), true),
+    ] {
+        let mut cluster = Cluster::new("strict").with_db(alone());
+        cluster.put("second", with(alone(), key, value.clone()));
+        assert_eq!(node_of(&cluster.log, "second", 1) == Some(N2), is_attracted, "{value}");
+    }
+}
+
+#[test]
+fn the_only_writer_of_an_export_gets_no_successor_while_its_node_is_silent() {
+    for (spec, waits) in [
+        (on_export(1), true),
+        (with(on_export(1), "volumes", "move".into()), false),
+        (on_export(2), false),
+    ] {
+        let mut cluster = Cluster::new("strict").with_db_on_export(spec.clone());
+        cluster.log.ok(down(N2, true));
+        assert_eq!(cluster.awaited_node(), waits.then_some(N2), "{spec}");
+    }
+}
+
+#[test]
+fn only_the_node_or_the_user_ends_the_wait_for_a_silent_writer() {
+    let ways: [fn(&mut Cluster); 3] = [
+        |cluster| {
+            let fence = fences::liftable_fences(&cluster.log.state.intent, N2, |_, _| false).remove(0);
+            cluster.log.ok(Command::LiftFence(fence));
+        },
+        |cluster| {
+            cluster.log.ok(Command::RemoveNode { node: N2 });
+        },
+        |cluster| cluster.put("db", with(on_export(1), "volumes", "move".into())),
+    ];
+    for end_wait in ways {
+        let mut cluster = Cluster::new("stay").with_db_on_export(on_export(1));
+        let mut fields = ClusterFields::clone(&cluster.log.state.intent.fields.cluster);
+        set_format_7(&mut fields, "stay");
+        let notices = upgrade::data_notices(&cluster.log.state.intent, &fields, &BTreeMap::new());
+        assert!(notices[0].contains("netd.stop-when-cut-off"), "{notices:?}");
+
+        cluster.finish_upgrade();
+        cluster.log.ok(down(N2, true));
+        let mut timers = FenceTimers::default();
+        for now in [Duration::ZERO, Duration::from_secs(1 << 40)] {
+            assert_eq!(timers.expired(now, &cluster.log.state.intent), []);
+        }
+        assert_eq!(cluster.awaited_node(), Some(N2));
+
+        end_wait(&mut cluster);
+        assert_eq!(cluster.awaited_node(), None);
+    }
+}
+
+#[test]
+fn a_further_replica_on_an_export_hears_of_the_first_until_that_has_ended() {
+    let mut cluster = Cluster::new("strict").with_db_on_export(on_export(1));
+    cluster.log.ok(scale("db", 2));
+    assert_eq!(cluster.expected_kinds(1), []);
+    assert_eq!(cluster.expected_kinds(2), [Expectation::Served]);
+
+    cluster.log.ok(down(N2, true));
+    assert_eq!(cluster.expected_kinds(2), [Expectation::Served]);
+
+    let fence = fences::liftable_fences(&cluster.log.state.intent, N2, |_, _| false).remove(0);
+    cluster.log.ok(Command::LiftFence(fence));
+    assert_eq!(cluster.expected_kinds(2), []);
+}
