@@ -11,7 +11,8 @@ use tests::stores::Store;
 
 use super::cluster::{Cluster, LIMIT, RELEASE, REMOVE, VOLUMES};
 use super::rollbacks;
-use super::stack::{HOME, NEW_PORT, OLD_PORT, SERVER, Stack, expand, stack_file, store_with};
+use super::servers::{self, EXPOSED_IMAGE};
+use super::stack::{HOME, NEW_PORT, OLD_PORT, Stack, expand, stack_file, store_with};
 
 const IMAGE_WITH_VOLUME: &str = "STORE-with-volume:1";
 
@@ -42,14 +43,25 @@ const CASES: &[(&str, Case)] = &[
     ("lost-tunnel", lost_tunnel_during_an_update),
     ("demotion", update_after_a_demotion),
     ("twins", twins_of_a_script_wait),
+    ("server-scaled", servers::second_server_on_one_node),
+    ("server-on-shared-storage", servers::second_server_on_shared_storage),
+    ("server-cut-off", servers::writer_is_cut_off),
+    ("server-with-local-plugin", servers::drain_with_local_plugin),
+    ("server-with-subpath", servers::another_subpath),
+    ("server-with-bind", servers::same_bind_outside_stacks),
+    ("server-with-home-label", servers::label_of_a_home_lifts_no_check),
+    ("server-and-sharers", servers::ordinary_sharing),
 ];
 
 pub(super) fn run_all(lab: &Lab) -> Result<()> {
     let cluster = Cluster::form(lab)?;
+    servers::start_plugins(lab)?;
     for node in lab.nodes() {
         for store in Store::ALL {
             store.import_image(node, "lab:1", &expand("STORE:1", store), &[])?;
             store.import_image(node, "lab:1", &expand(IMAGE_WITH_VOLUME, store), &["VOLUME /data"])?;
+            let changes = ["VOLUME /data", &expand("EXPOSE PORT", store)];
+            store.import_image(node, "lab:1", &expand(EXPOSED_IMAGE, store), &changes)?;
             node.docker(&expand("tag STORE:1 mirror/STORE-fork:1", store))?.ok()?;
         }
     }
@@ -60,7 +72,8 @@ pub(super) fn run_all(lab: &Lab) -> Result<()> {
     for tool in [Tool::Docker, Tool::Netctl] {
         for (title, case) in CASES {
             let title = format!("{title}/{tool:?}").to_lowercase();
-            if !filter.split(',').any(|text| title.contains(text)) {
+            let needs_newer_engine = title.contains("subpath") && Engine::of_environment()? == Engine::V20;
+            if needs_newer_engine || !filter.split(',').any(|text| title.contains(text)) {
                 continue;
             }
 
@@ -495,27 +508,11 @@ fn update_after_a_demotion(stack: &mut Stack<'_>) -> Result<()> {
 
 /// Creates `service` outside any stack, on the volume `STORE`. Its host name is its own name.
 fn create_by_script(stack: &Stack<'_>, service: &str, port: &str) -> Result<()> {
-    let name = format!("{}_{service}", stack.name);
     let flags = format!(
-        "--detach --hostname {service} --constraint node.hostname=={HOME} --publish {port} \
-         --mount type=volume,source={}_STORE,target=/data --mount type=bind,source=/run/reports,target=/reports,readonly",
+        "--hostname {service} --constraint node.hostname=={HOME} --publish {port} --mount type=volume,source={}_STORE,target=/data",
         stack.name
     );
-    let line = match stack.tool {
-        Tool::Netctl => format!("netctl service create {name} {flags} --image STORE:1 --"),
-        Tool::Docker => format!(
-            "docker -H unix://{} service create --name {name} {flags} --no-resolve-image STORE:1",
-            tests::docker_api::SOCKET
-        ),
-    };
-
-    for store in Store::ALL {
-        stack
-            .cluster
-            .manager
-            .script(&format!(r#"{} sh -c "$1""#, expand(&line, store)), &[SERVER])?;
-    }
-    Ok(())
+    stack.create_by_script(service, "STORE:1", &flags)
 }
 
 fn twins_of_a_script_wait(stack: &mut Stack<'_>) -> Result<()> {

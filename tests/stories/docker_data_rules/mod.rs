@@ -18,6 +18,7 @@ mod cluster;
 mod ledger;
 mod random_edits;
 mod rollbacks;
+mod servers;
 mod stack;
 
 /// `NETD_LAB_CASES` limits the run to the cases whose titles contain one of its comma-separated texts.

@@ -57,7 +57,10 @@ pub(super) fn stack_file(services: &Value) -> Result<Value> {
         for (name, service) in expanded {
             for mount in service["volumes"].as_array().unwrap().iter().filter_map(Value::as_str) {
                 if let Some((source, _)) = mount.split_once(':').filter(|_| !mount.starts_with('/')) {
-                    file["volumes"][source] = json!({});
+                    file["volumes"][source] = match source.rsplit_once('-') {
+                        Some((_, plugin @ ("shared" | "local"))) => json!({"driver": format!("{plugin}-plugin")}),
+                        _ => json!({}),
+                    };
                 }
             }
             file["services"][name] = service;
@@ -135,6 +138,25 @@ impl<'a> Stack<'a> {
             "netctl has changed a service before the refusal: {output:?}"
         );
         println!("    refused: {}", output.stderr.trim());
+        Ok(())
+    }
+
+    /// Creates `service` for each store, outside any stack.
+    pub(super) fn create_by_script(&self, service: &str, image: &str, flags: &str) -> Result<()> {
+        let name = format!("{}_{service}", self.name);
+        let flags = format!("--detach {flags} --mount type=bind,source=/run/reports,target=/reports,readonly");
+        let line = match self.tool {
+            Tool::Netctl => format!("netctl service create {name} {flags} --image {image} --"),
+            Tool::Docker => format!(
+                "docker -H unix://{} service create --name {name} {flags} --no-resolve-image {image}",
+                tests::docker_api::SOCKET
+            ),
+        };
+
+        for store in Store::ALL {
+            let script = format!(r#"{} sh -c "$1""#, expand(&line, store));
+            self.cluster.manager.script(&script, &[SERVER])?;
+        }
         Ok(())
     }
 
