@@ -194,7 +194,7 @@ impl fmt::Display for FilesWait {
 
         if self.files.kind == Expectation::Served {
             let remedy = if successor.as_ref() == Some(service) {
-                let constraint = Word(&format!("node.hostname=={hostname}")).to_string();
+                let constraint = Word(format!("node.hostname=={hostname}"));
                 format!(
                     "run `netctl service scale {service}=1`, or if it is global, `netctl service update {service} --constraint-add {constraint}`"
                 )
@@ -276,7 +276,11 @@ pub fn join_clauses(clauses: &[String]) -> String {
 ///
 /// `source` is their volume or bind. Without it, the command is refused if it could mean different files.
 pub fn release_command(service: &Name, target: &str, hostname: &str, source: Option<&str>) -> String {
-    let command = format!("netctl volume release {service} {} --node {hostname}", Word(target));
+    let command = format!(
+        "netctl volume release {service} {} --node {}",
+        Word(target),
+        Word(hostname)
+    );
     match source {
         Some(source) => format!("{command} --source {}", Word(source)),
         None => command,

@@ -14,7 +14,7 @@ use model::{
     register::{CopyState, Users},
     spec::VolumePolicy,
 };
-use netd_util::text::and_more_in_parens;
+use netd_util::{shell::Word, text::and_more_in_parens};
 
 use super::{
     mounts::{contains_slot, copies, find_copy, hostname, is_bind, is_moving, is_tracked, needs_source, slot_mounts},
@@ -46,11 +46,13 @@ pub fn hold_reason(intent: &Intent, name: &Name, service: &Service, slot: u32, n
         if let Some(copy) = local_copy.filter(|copy| matches!(copy.state, CopyState::Incoming | CopyState::Outdated)) {
             let host = hostname(intent, node, copy);
             let keep = match copy.state {
-                CopyState::Outdated => format!("to run on it: netctl volume use {source} {host}; "),
+                CopyState::Outdated => format!("to run on it: netctl volume use {} {}; ", Word(&source), Word(&host)),
                 _ => String::new(),
             };
             return Some(Hold::Blocked(format!(
-                "waits, since a move has left an outdated copy of its volume {source} here; {keep}to start with an empty one: netctl volume rm {source} --node {host}"
+                "waits, since a move has left an outdated copy of its volume {source} here; {keep}to start with an empty one: netctl volume rm {source} --node {host}",
+                source = Word(&source),
+                host = Word(&host)
             )));
         }
     }
@@ -76,7 +78,9 @@ pub(super) fn describe_dispute(intent: &Intent, name: &Name, slot: u32, mounts: 
                 let host = hostname(intent, node, copy);
                 return Some(format!(
                     "waits, since {host} says that its volume {source} came there after the backup; if so: netctl volume use {source} {host}; \
-                     if not: netctl volume rm {source} --node {host} --forget"
+                     if not: netctl volume rm {source} --node {host} --forget",
+                    source = Word(&source),
+                    host = Word(&host)
                 ));
             }
         }
@@ -89,11 +93,14 @@ pub(super) fn describe_choice(volume: &str, hosts: &[&str]) -> String {
     match hosts {
         [host] => format!(
             "waits, since only the confined worker {host} says that it has the volume {volume}; if so: netctl volume use {volume} {host}; \
-             if not: netctl volume rm {volume} --node {host} --forget"
+             if not: netctl volume rm {volume} --node {host} --forget",
+            volume = Word(&volume),
+            host = Word(&host)
         ),
         _ => format!(
             "waits, since {} each have a volume {volume}; to choose one: netctl volume use {volume} NODE",
-            hosts.join(", ")
+            hosts.join(", "),
+            volume = Word(&volume)
         ),
     }
 }
@@ -129,7 +136,9 @@ pub fn describe_chosen_copy(intent: &Intent, volume: &str, node: NodeId) -> Stri
     }
     format!(
         "{result}; if it is the same service under a new name, and may run on {host}: \
-         netctl volume rm {volume} --node {host} --forget; then: netctl volume use {volume} {host}"
+         netctl volume rm {volume} --node {host} --forget; then: netctl volume use {volume} {host}",
+        volume = Word(&volume),
+        host = Word(&host)
     )
 }
 
@@ -267,7 +276,7 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
             message: format!(
                 "{host} has become a new node, and netd cannot tell whether {name}.{slot} has found its former data in {volume}"
             ),
-            way_back: format!("if it has: netctl volume use {volume} {host}"),
+            way_back: format!("if it has: netctl volume use {} {}", Word(&volume), Word(&host)),
             give_up: None,
         };
     }
@@ -281,9 +290,15 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
                 "{name}.{slot} has left its volume {volume} behind on {}, which has left the cluster",
                 and_more_in_parens(host.to_owned(), others)
             ),
-            way_back: format!("once that host has joined again with its files: netctl volume use {volume} {host}"),
+            way_back: format!(
+                "once that host has joined again with its files: netctl volume use {} {}",
+                Word(&volume),
+                Word(&host)
+            ),
             give_up: Some(format!(
-                "to give it up: netctl volume rm {volume} --node {host} --forget"
+                "to give it up: netctl volume rm {} --node {} --forget",
+                Word(&volume),
+                Word(&host)
             )),
         };
     }
@@ -296,8 +311,14 @@ fn describe_abandoned(intent: &Intent, name: &Name, abandoned: &Abandoned<'_>, o
     let hosts = and_more_in_parens(hosts.join(" and "), others);
     LeftDataNotice {
         message: format!("{name}.{slot} has left its volume {volume} behind on {hosts}"),
-        way_back: format!("to return to it: netctl volume use {volume} {host}"),
-        give_up: (!is_on_dead_node).then(|| format!("to give it up: netctl volume rm {volume} --node {host}")),
+        way_back: format!("to return to it: netctl volume use {} {}", Word(&volume), Word(&host)),
+        give_up: (!is_on_dead_node).then(|| {
+            format!(
+                "to give it up: netctl volume rm {} --node {}",
+                Word(&volume),
+                Word(&host)
+            )
+        }),
     }
 }
 

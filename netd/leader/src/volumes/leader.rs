@@ -17,6 +17,7 @@ use netd_lifecycle::{ClusterMember, Daemon};
 use netd_manager::Manager;
 use netd_peer::{Caller, NodeCall, NodeStream, StreamRequest};
 use netd_rpc::node_stream::LocalSocket;
+use netd_util::shell::Word;
 use serde::de::DeserializeOwned;
 use tokio::{
     io::{AsyncBufRead, AsyncBufReadExt, AsyncWriteExt},
@@ -61,7 +62,10 @@ pub(super) fn is_docker_volume(data: &NodeData, name: &str) -> Result<Option<boo
             Err(ApiError::new(
                 Code::Ambiguous,
                 message,
-                format!("rename or remove one of them there: netctl volume inspect {name}"),
+                format!(
+                    "rename or remove one of them there: netctl volume inspect {}",
+                    Word(&name)
+                ),
             ))
         }
         (docker, process) => Ok(Some(docker.is_some() && process.is_none_or(|store| store.empty))),

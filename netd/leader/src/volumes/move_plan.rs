@@ -18,6 +18,7 @@ use model::{
     spec::{Mount, MountKind},
     task_data,
 };
+use netd_util::shell::Word;
 use tokio::time::Instant;
 
 use super::{
@@ -59,7 +60,7 @@ fn choose_source(
             Err(ApiError::new(
                 Code::Conflict,
                 format!("only the confined worker {host} says that it has the volume {name}"),
-                format!("if so: netctl volume move {name} NODE --from {host}"),
+                format!("if so: netctl volume move {} NODE --from {}", Word(&name), Word(&host)),
             ))
         }
         [node] => Ok(node),
@@ -364,7 +365,11 @@ impl TargetCopy<'_> {
 
     fn removal_hint(&self) -> String {
         let TargetCopy { name, host, .. } = self;
-        format!("if you no longer need those files: netctl volume rm {name} --node {host}")
+        format!(
+            "if you no longer need those files: netctl volume rm {} --node {}",
+            Word(&name),
+            Word(&host)
+        )
     }
 }
 
@@ -385,12 +390,13 @@ fn bind_mounts<'a>(intent: &'a Intent, group: &'a Group) -> Vec<(&'a Name, &'a M
 }
 
 fn source_hint(volume: &str) -> String {
-    format!("netctl volume move {volume} NODE --from NODE")
+    format!("netctl volume move {} NODE --from NODE", Word(&volume))
 }
 
 fn bind_hint(volume: &str) -> String {
     format!(
-        "share that path, or scale the service to 0 and copy it; then: netctl volume move {volume} NODE --ignore-binds"
+        "share that path, or scale the service to 0 and copy it; then: netctl volume move {} NODE --ignore-binds",
+        Word(&volume)
     )
 }
 

@@ -22,6 +22,7 @@ use model::{
     register::{CopyState, VolumeCopy},
 };
 use netd_lifecycle::Daemon;
+use netd_util::shell::Word;
 
 use super::{
     leader::{Leader, MAX_SOURCES, search_for},
@@ -259,10 +260,10 @@ fn refuse_unanswered(volume: &str, unanswered: &[(String, String)]) -> Result<()
         return Ok(());
     };
 
-    let hosts = Vec::from_iter(unanswered.iter().map(|(host, _)| host.as_str())).join(" ");
+    let arguments = Vec::from_iter(unanswered.iter().map(|(host, _)| Word(host).to_string())).join(" ");
     // A node that stayed paused would not get its waiting replicas back when it returns.
     let hint = format!(
-        "if the volume is new: `netctl node pause {hosts}`, the same command again, and `netctl node activate {hosts}`; \
+        "if the volume is new: `netctl node pause {arguments}`, the same command again, and `netctl node activate {arguments}`; \
          if its files may be there, wait until all nodes answer"
     );
     let message = format!("{host} may have the volume {volume}, but does not say: {why}");
@@ -277,8 +278,11 @@ fn refuse_deleted(intent: &Intent, node: NodeId, data: &NodeData, names: &BTreeS
     for name in names.iter().filter(|name| data.volume(name).is_none()) {
         if let Some(copy) = volumes::find_copy(intent, name, node).filter(|copy| !copy.users.is_empty()) {
             let host = volumes::hostname(intent, node, copy);
-            let hint =
-                format!("put its files back, or go on without it: netctl volume rm {name} --node {host} --forget");
+            let hint = format!(
+                "put its files back, or go on without it: netctl volume rm {} --node {} --forget",
+                Word(&name),
+                Word(&host)
+            );
             return Err(ApiError::new(
                 Code::Conflict,
                 format!("the volume {name} on {host} has been deleted"),
@@ -306,13 +310,22 @@ fn refuse_outdated(intent: &Intent, name: &str, copies: &BTreeMap<NodeId, &Volum
 
     let is_on_member = outdated.iter().any(|(node, _)| intent.nodes.contains_key(node));
     let hint = if is_on_member && hosts.len() > 1 {
-        format!("find the newest of these copies, then: netctl volume use {name} NODE")
+        format!(
+            "find the newest of these copies, then: netctl volume use {} NODE",
+            Word(&name)
+        )
     } else if is_on_member {
-        format!("to run on it, or before you delete it: netctl volume use {name} {host}")
+        format!(
+            "to run on it, or before you delete it: netctl volume use {} {}",
+            Word(&name),
+            Word(&host)
+        )
     } else {
         format!(
             "that node has left the cluster; once the files are in that volume on any node: netctl volume use {name} NODE\n\
-             if they are lost for good: netctl volume rm {name} --node {host} --forget"
+             if they are lost for good: netctl volume rm {name} --node {host} --forget",
+            name = Word(&name),
+            host = Word(&host)
         )
     };
     Err(ApiError::new(

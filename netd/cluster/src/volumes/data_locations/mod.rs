@@ -51,6 +51,7 @@ use model::{
     register::{CopyState, VolumeCopy},
     spec::Mode,
 };
+use netd_util::shell::Word;
 
 use self::recorded::{RecordedData, nodes_of_other_stacks};
 use super::{
@@ -340,7 +341,10 @@ impl<'a> Seeder<'a> {
         Err(format!(
             "waits, since its volume {} is on {here}, and {volume} on {there}; to join them: netctl volume move {volume} {here} --from {there}; \
              to start without it: netctl volume rm {volume} --node {there} --forget",
-            location.volume
+            location.volume,
+            volume = Word(&volume),
+            here = Word(&here),
+            there = Word(&there)
         ))
     }
 

@@ -5,6 +5,7 @@
 use model::{
     Name, data_rules::TWO_LEVELS_RELEASE, format, intent::Availability, register::CopyState, replica_files::FilesState,
 };
+use netd_util::shell::Word;
 
 use super::{DataLocation, Seeder, Slot};
 use crate::{
@@ -45,14 +46,14 @@ impl Seeder<'_> {
         places.sort();
 
         // Replicas that were bound to one node would all write to its files.
-        let (goal, operator) = if slots > 1 {
-            ("to exclude a node", "!=")
+        let (goal, arguments) = if slots > 1 {
+            ("to exclude a node", "--constraint-add node.hostname!=NODE")
         } else {
-            ("to choose a node", "==")
+            ("to choose a node", "--constraint-add node.hostname==NODE")
         };
         format!(
             "waits, since netd cannot tell which node has its data: earlier services have files in {path} on {}; \
-             {goal}: netctl service update {} --constraint-add node.hostname{operator}NODE",
+             {goal}: netctl service update {} {arguments}",
             places.join(", "),
             self.name
         )
@@ -67,13 +68,22 @@ impl Seeder<'_> {
             .filter(|(_, copy)| copy.state == CopyState::Outdated)
             .map(|(node, copy)| hostname(self.intent, node, copy));
         let give_up = match &Vec::from_iter(sources_of_moves)[..] {
-            [] => format!("to start without it: netctl volume rm {volume} --node {host} --forget"),
+            [] => format!(
+                "to start without it: netctl volume rm {} --node {} --forget",
+                Word(&volume),
+                Word(&host)
+            ),
             // The log does not record which of them is the newest.
             several @ [_, _, ..] if self.has_wording_of_format_7() => format!(
                 "to go back to an earlier state, find the newest of its copies on {}, then: netctl volume use {volume} NODE",
-                several.join(", ")
+                several.join(", "),
+                volume = Word(&volume)
             ),
-            [first, ..] => format!("to go back to its state before the move: netctl volume use {volume} {first}"),
+            [first, ..] => format!(
+                "to go back to its state before the move: netctl volume use {} {}",
+                Word(&volume),
+                Word(&first)
+            ),
         };
 
         let is_down = matches!(filter, Filter::Health) && self.intent.nodes.contains_key(&location.node);
@@ -82,19 +92,25 @@ impl Seeder<'_> {
         } else {
             ""
         };
-        let take_along = format!("to take it along: netctl volume move {volume} NODE");
-        let activate = format!("{take_along}; to run it there: netctl node activate {host}");
+        let take_along = format!("to take it along: netctl volume move {} NODE", Word(&volume));
+        let activate = format!("{take_along}; to run it there: netctl node activate {}", Word(&host));
         let is_unavailable = matches!(filter, Filter::Availability);
         let (state, remedy) = match (self.intent.nodes.get(&location.node), filter) {
             (None, _) if has_record(self.intent) => (
                 "has left the cluster".to_owned(),
                 format!(
-                    "once its files are in that volume on a new {host}: netctl volume use {volume} {host}; {give_up}"
+                    "once its files are in that volume on a new {host}: netctl volume use {volume} {host}; {give_up}",
+                    volume = Word(&volume),
+                    host = Word(&host)
                 ),
             ),
             (None, _) => (
                 "has left the cluster".to_owned(),
-                format!("if it has joined again: netctl volume use {volume} {host}; {give_up}"),
+                format!(
+                    "if it has joined again: netctl volume use {} {}; {give_up}",
+                    Word(&volume),
+                    Word(&host)
+                ),
             ),
             (_, Filter::Health) => ("is down".to_owned(), format!("{await_node}{give_up}")),
             (Some(node), Filter::Availability) if node.availability == Availability::Drain => {
@@ -114,7 +130,7 @@ impl Seeder<'_> {
         if is_bind(volume) {
             let name = self.name;
             let activate = if is_unavailable {
-                format!("to run it there: netctl node activate {host}; ")
+                format!("to run it there: netctl node activate {}; ", Word(&host))
             } else if !matches!(filter, Filter::Health) && self.has_wording_of_format_7() {
                 "let it run there; or, ".to_owned()
             } else {
@@ -157,7 +173,7 @@ impl Seeder<'_> {
                 return crate::outage::describe_wait(self.intent, entry.files.node, outage).to_string();
             }
             Filter::Health => format!("is down; {AWAIT_NODE}"),
-            Filter::Availability => format!("is not active; to run it there: netctl node activate {host}; "),
+            Filter::Availability => format!("is not active; to run it there: netctl node activate {}; ", Word(&host)),
             _ => format!("is excluded by {}; let it run there; or, ", self.check.describe(filter)),
         };
 

@@ -12,6 +12,7 @@ use model::{
     register::{CopyState, Users, VolumeCopy},
     replica_files::FilesState,
 };
+use netd_util::shell::Word;
 
 use super::{Entry, all_entries, stack_entries, stays_with};
 use crate::placement::nodes_within_constraints;
@@ -129,8 +130,12 @@ impl FilesToRelease<'_> {
             let message =
                 format!("{waiting} would start on {present_host}, and not on the files in {volume} on {host}");
             let hint = format!(
-                "to run it on those: netctl service update {waiting} --constraint-add {constraint}\n\
-                 only if they are not needed, first: netctl volume rm {volume} --node {host}"
+                "to run it on those: netctl service update {} --constraint-add {}\n\
+                 only if they are not needed, first: netctl volume rm {} --node {}",
+                Word(&waiting),
+                Word(&constraint),
+                Word(&volume),
+                Word(&host)
             );
             return Err(ApiError::new(Code::Conflict, message, hint));
         }
