@@ -142,7 +142,7 @@ pub async fn join(
 ) -> Result<Joined, JoinError> {
     let (mut credentials, seen, gossip) = request_certificate(token, addr, key, offer).await?;
     let tls = Tls::new(&credentials, key)?;
-    let (keys, intent) = timeout(ANSWER_TIMEOUT, fetch_keys_and_intent(&tls, addr))
+    let (keys, intent) = timeout(ANSWER_TIMEOUT, fetch_keys_and_intent(&tls, addr, credentials.node))
         .await
         .map_err(|_| JoinError::timed_out())?
         .map_err(JoinError::of_stream)?;
@@ -261,28 +261,35 @@ fn matches_pin(ca: &str, token: &JoinToken) -> bool {
 async fn fetch_keys_and_intent(
     tls: &Tls,
     addr: SocketAddr,
+    me: model::NodeId,
 ) -> std::io::Result<(Vec<cluster::seal::GossipKey>, Intent)> {
     let tcp = TcpStream::connect(addr).await?;
     tcp.set_nodelay(true)?;
     let (mut stream, _) = tls.connect(tcp).await?;
     let hello = ToManager::Hello {
         instance: NO_INSTANCE,
+        edition: None,
         revision: 0,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     frame::write(&mut stream, &hello).await?;
 
     let mut keys = None;
+    let mut merger = None;
     loop {
         match frame::read(&mut stream, MAX_MESSAGE_TO_NODE).await? {
             ToNode::Welcome { keys: received } => keys = Some(received),
+            ToNode::OwnServices(own) => merger = Some(cluster::redaction::Merger::receive(None, own)),
             ToNode::Delta(delta) => {
                 let mut intent = Intent::default();
-                let applied = intent.apply(*delta);
-                return match keys {
-                    Some(keys) if applied => Ok((keys, intent)),
-                    _ => Err(std::io::Error::other("the intent arrived incomplete")),
+                let keys = keys.filter(|_| intent.apply(*delta));
+                let intent = match merger {
+                    Some(mut merger) => merger.merge(&intent, me),
+                    None => Some(intent),
                 };
+                return keys
+                    .zip(intent)
+                    .ok_or_else(|| std::io::Error::other("the intent arrived incomplete"));
             }
             ToNode::Refused(e) => return Err(std::io::Error::other(e)),
             _ => {}

@@ -21,7 +21,7 @@
 //! | scheduling | [`placement`], [`rollout`], [`moves`], [`job`], [`volumes`], [`fences`] |
 //! | gossip | [`gossip`], [`membership`], [`rows`], [`seal`], [`nat`]; [`view`] joins its facts with the intent; [`task_changes`] finds the slots that a new intent concerns |
 //! | failures | [`verdict`], [`outage`], [`node_monitor`], [`floating`] |
-//! | keys | [`key_rotation`], [`encryption`] |
+//! | keys and secrecy | [`key_rotation`], [`encryption`], [`redaction`] |
 //! | test support | [`testing`], [`fault_injection`] |
 
 pub mod address_claims;
@@ -48,6 +48,7 @@ pub mod outside_peers;
 pub mod placement;
 pub mod port_set;
 pub mod recovery;
+pub mod redaction;
 pub mod replica_record;
 pub mod rollout;
 pub mod rows;

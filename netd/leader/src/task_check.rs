@@ -139,6 +139,14 @@ pub async fn before_update(
     current: &ServiceSpec,
     query: CheckQuery,
 ) -> Result<(), ApiError> {
+    if cluster::redaction::is_redacted(spec) {
+        let message = format!("this specification of {name} was read on a confined worker, and lacks its values");
+        return Err(ApiError::new(
+            model::Code::Invalid,
+            message,
+            "read it again on a manager",
+        ));
+    }
     if let Some(image) = &spec.run().image
         && image.starts_with(pushed_image::PREFIX)
     {

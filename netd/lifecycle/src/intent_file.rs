@@ -11,7 +11,11 @@ use std::{
     sync::Arc,
 };
 
-use model::{Intent, intent::IntentDelta};
+use cluster::redaction::{edition_of, is_redacted};
+use model::{
+    Intent,
+    intent::{IntentDelta, Service},
+};
 
 /// The snapshot.
 pub(crate) const SNAPSHOT: &str = "intent.json";
@@ -40,6 +44,14 @@ pub(crate) fn read(state_dir: &Path) -> Option<Arc<Intent>> {
     Some(Arc::new(intent))
 }
 
+/// Whether the files have values that a confined worker no longer needs. An appended change would leave them there.
+fn must_forget(saved: &Intent, current: &Intent) -> bool {
+    let has_values = |service: Option<&Service>| service.is_some_and(|service| !is_redacted(&service.spec));
+    let mut changes = saved.services.diff(&current.services);
+    edition_of(current).is_some()
+        && (edition_of(saved).is_none() || changes.any(|(_, old, new)| has_values(old) && !has_values(new)))
+}
+
 /// Writes the snapshot and its changes.
 pub(crate) struct IntentFile {
     state_dir: PathBuf,
@@ -65,7 +77,7 @@ impl IntentFile {
     pub(crate) fn write(&mut self, current: &Arc<Intent>) -> io::Result<()> {
         // After a failure below, `saved` stays empty, so that the next write is a snapshot.
         let saved = std::mem::take(&mut self.saved);
-        if saved.revision > 0 && saved.cluster == current.cluster {
+        if saved.revision > 0 && saved.cluster == current.cluster && !must_forget(&saved, current) {
             let mut line = serde_json::to_vec(&saved.delta_to(current))?;
             line.push(b'\n');
             if self.changes_bytes + line.len() <= MIN_CHANGES_LIMIT.max(self.snapshot_bytes / 2) {
@@ -156,6 +168,41 @@ mod tests {
         let (more, changes) = sizes();
         assert!(more > snapshot && changes <= more / 2 + MIN_CHANGES_LIMIT as u64);
         assert_eq!(read(&state).unwrap(), now);
+        std::fs::remove_dir_all(state).unwrap();
+    }
+
+    #[test]
+    fn a_confined_worker_keeps_no_values_but_those_of_its_tasks() {
+        use cluster::redaction::{Merger, Redactor};
+
+        let me = model::NodeId(1);
+        let redact = |whole: &Intent| {
+            let (redacted, nothing) = (Redactor::default().redact(whole, b"key"), Intent::default());
+            let own = redacted.own_services(&nothing, &redacted.changed_since(&nothing), me);
+            Arc::new(Merger::receive(None, own).merge(&redacted.shared, me).unwrap())
+        };
+        let mut whole = Intent::clone(&with(&Intent::default(), 5, "plain"));
+        for name in ["foreign", "own"] {
+            whole.services.or_default(name.parse().unwrap()).spec.command = vec![format!("value of {name}")];
+        }
+        let placed = [(me, [1].into_iter().collect())];
+        whole
+            .placements
+            .insert("own".parse().unwrap(), placed.into_iter().collect());
+
+        let state = folder("forget");
+        let mut last = IntentFile::new(state.clone());
+        let mut stored_values = |intent: Arc<Intent>| {
+            last.write(&intent).unwrap();
+            assert_eq!(read(&state).unwrap(), intent);
+            let text = [SNAPSHOT, CHANGES].map(|name| std::fs::read_to_string(state.join(name)).unwrap_or_default());
+            ["value of foreign", "value of own"].map(|value| text.concat().contains(value))
+        };
+        assert_eq!(stored_values(whole.clone().into()), [true, true]);
+        assert_eq!(stored_values(redact(&whole)), [false, true]);
+        whole.revision += 1;
+        whole.placements.clear();
+        assert_eq!(stored_values(redact(&whole)), [false, false]);
         std::fs::remove_dir_all(state).unwrap();
     }
 

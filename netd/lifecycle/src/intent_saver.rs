@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use cluster::redaction::{self, edition_of};
 use model::{
     Intent,
     data_rules::DataRules,
@@ -44,6 +45,7 @@ pub(crate) async fn keep_intent_saved(
     durable: watch::Sender<u64>,
 ) {
     let on_disk = intent_file::read(&state_dir).unwrap_or_default();
+    let edition = edition_of(&on_disk);
     let saver = Saver {
         saved_revision: watch::Sender::new(on_disk.revision),
         urgent_revision: watch::Sender::new(0),
@@ -54,7 +56,7 @@ pub(crate) async fn keep_intent_saved(
 
     tokio::select! {
         () = saver.examine_changes(intent, durable) => {}
-        () = saver.write_changes(state_dir, manager) => {}
+        () = saver.write_changes(state_dir, manager, edition) => {}
     }
 }
 
@@ -114,7 +116,13 @@ impl Saver {
         self.is_failing.send_replace(is_failing);
     }
 
-    async fn write_changes(&self, state_dir: PathBuf, manager: watch::Receiver<Option<Arc<Manager>>>) {
+    /// `saved_edition` is that of the intent on disk. A demoted manager gets another one without a new revision.
+    async fn write_changes(
+        &self,
+        state_dir: PathBuf,
+        manager: watch::Receiver<Option<Arc<Manager>>>,
+        mut saved_edition: Option<redaction::Edition>,
+    ) {
         let folder = state_dir.display().to_string();
         let disk = Arc::new(Mutex::new(IntentFile::new(state_dir)));
         let mut intent = self.examined.subscribe();
@@ -123,14 +131,14 @@ impl Saver {
         loop {
             let saved_revision = *self.saved_revision.borrow();
             if intent
-                .wait_for(|intent| intent.revision != saved_revision)
+                .wait_for(|intent| intent.revision != saved_revision || edition_of(intent) != saved_edition)
                 .await
                 .is_err()
             {
                 return;
             }
             let current = intent.borrow().clone();
-            let revision = current.revision;
+            let (revision, edition) = (current.revision, edition_of(&current));
 
             let disk = disk.clone();
             // After a panic, the next write is a full one.
@@ -144,6 +152,7 @@ impl Saver {
                 continue;
             }
             self.report(None);
+            saved_edition = edition;
             self.saved_revision.send_replace(revision);
 
             tokio::select! {
@@ -206,7 +215,8 @@ fn may_narrow_service(old: Option<&Service>, new: Option<&Service>) -> bool {
         }
         // Its tasks outlive a restart of netd, and would lose their way out or their modes of policy.
         (None, Some(new)) => {
-            new.spec.fields != Default::default() || new.spec.labels.keys().any(|key| key.starts_with("netd."))
+            let mut keys = new.spec.labels.keys();
+            new.spec.fields != Default::default() || keys.any(|key| key.starts_with("netd.") && key != redaction::LABEL)
         }
         (_, None) => true,
     }

@@ -12,7 +12,7 @@ use model::{
     api::{CallerRole, CheckAnswer, CheckVerdict, TaskCheck},
     intent::{Availability, Node, Role},
     reasons::v0_5,
-    spec::MountKind,
+    spec::{Mount, MountKind, RunSpec},
 };
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 use tokio::time::{Instant, timeout_at};
@@ -130,7 +130,7 @@ impl Manager {
 
     /// Asks `nodes`, from the last to the first, until one can run the task.
     async fn first_fit(&self, mut nodes: Nodes<'_>, task: TaskCheck, deadline: Instant) -> Outcome {
-        let query = NodeQuery::CanRun(Box::new(task));
+        let intent = self.node.intent();
         let mut in_flight = FuturesUnordered::new();
         let mut refusals = Vec::new();
         let mut unsure = false;
@@ -141,7 +141,11 @@ impl Manager {
                 && let Some((id, node)) = nodes.pop()
             {
                 let dispatcher = self.dispatcher.clone();
-                let query = query.clone();
+                let mut task = Box::new(task.clone());
+                if intent.is_confined(id) {
+                    drop_values(&mut task);
+                }
+                let query = NodeQuery::CanRun(task);
                 let hostname = node.hostname.clone();
                 // The dispatcher forgets a query only when `ask` ends. Spawning lets it end after an early return.
                 let answer =
@@ -203,6 +207,41 @@ fn is_trusted(task: &TaskCheck, role: Role, worker_access: CallerRole, runs_serv
     let may_see_credentials = task.registry_auth.is_none() || runs_service;
     let may_choose_digest = worker_access >= CallerRole::Operate;
     may_see_credentials && may_choose_digest
+}
+
+/// Keeps only what a node looks up on its host or in the image, for a confined worker that may never get a task. Of
+/// the command, that is the program's name.
+fn drop_values(task: &mut TaskCheck) {
+    let run = *std::mem::take(&mut task.run);
+    let mounts = run.mounts.into_iter().map(|mount| Mount {
+        kind: mount.kind,
+        source: mount.source,
+        target: mount.target,
+        ..Mount::default()
+    });
+    *task.run = RunSpec {
+        image: run.image,
+        entrypoint: run.entrypoint.map(|words| words.into_iter().take(1).collect()),
+        user: run.user,
+        groups: run.groups,
+        workdir: run.workdir,
+        ulimits: run.ulimits,
+        cap_add: run.cap_add,
+        cap_drop: run.cap_drop,
+        mounts: mounts.collect(),
+        secrets: run.secrets,
+        configs: run.configs,
+        ..RunSpec::default()
+    };
+
+    // After an entry point, the first word is an argument too. The image's own entry point is not known here.
+    let has_entrypoint = task.run.entrypoint.iter().flatten().any(|word| !word.is_empty());
+    task.command.truncate(usize::from(!has_entrypoint));
+    if let Some(word) = task.command.first_mut().filter(|word| !word.starts_with('/'))
+        && let Some(end) = word.find(|c: char| !c.is_alphanumeric() && !"./_+-".contains(c))
+    {
+        word.replace_range(end.., "...");
+    }
 }
 
 /// Removes the registry's credentials. A node cannot judge a private image without them, so it checks only its host.
@@ -300,6 +339,24 @@ mod tests {
         };
         task.run.image = Some("web:1".into());
         task
+    }
+
+    #[test]
+    fn a_confined_worker_checks_no_arguments_or_options() {
+        for (entrypoint, command, expected) in [
+            (None, ["db", "HIDDEN"], &["db"][..]),
+            (None, ["--password=HIDDEN", "x"], &["--password..."]),
+            (Some(["sh", "HIDDEN"]), ["HIDDEN", "x"], &[]),
+        ] {
+            let json = serde_json::json!({"command": command, "run": {
+                "entrypoint": entrypoint, "log_options": {"token": "HIDDEN"}, "container_labels": {"a": "HIDDEN"},
+                "mounts": [{"source": "files", "driver_options": {"o": "password=HIDDEN"}}],
+            }});
+            let mut task: TaskCheck = serde_json::from_value(json).unwrap();
+            drop_values(&mut task);
+            assert!(!format!("{task:?}").contains("HIDDEN"), "{task:?}");
+            assert_eq!(task.command, expected);
+        }
     }
 
     #[test]

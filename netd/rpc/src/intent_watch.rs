@@ -6,6 +6,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use cluster::redaction::edition_of;
 use model::Intent;
 use netd_sync::watch;
 
@@ -32,8 +33,15 @@ impl IntentWatch {
     /// delays. Returns whether subscribers were notified.
     pub fn offer(&self, intent: &Arc<Intent>) -> bool {
         self.0.intent.send_if_modified(|old| {
-            // Release 0.1 stored the intent without its records.
-            let rank = |intent: &Intent| (intent.revision, !intent.records.is_empty());
+            // Release 0.1 stored the intent without its records. A demoted manager has the whole intent from its log,
+            // and must exchange it for the redacted one.
+            let rank = |intent: &Intent| {
+                (
+                    intent.revision,
+                    !intent.records.is_empty(),
+                    edition_of(intent).is_some(),
+                )
+            };
             let newer = rank(intent) > rank(old);
             if newer {
                 *old = intent.clone();

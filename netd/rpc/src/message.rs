@@ -13,7 +13,12 @@ use std::{
 };
 
 use cluster::{
-    addresses::AddressRequest, encryption::EncryptionReport, fences::FenceId, recovery::Survivor, seal::GossipKey,
+    addresses::AddressRequest,
+    encryption::EncryptionReport,
+    fences::FenceId,
+    recovery::Survivor,
+    redaction::{Edition, OwnServices},
+    seal::GossipKey,
 };
 use model::{
     Map,
@@ -171,6 +176,9 @@ pub enum ToManager {
         /// Random for each run of netd, to tell a node from a copy of its disk. 0 before release 0.4.
         #[serde(default)]
         instance: u64,
+        /// That of the node's intent, if it is redacted.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        edition: Option<Edition>,
     },
     Report(Box<NodeReport>),
     /// Stands for a `Report`, if an earlier one was sent on this stream. Release 0.4 neither sends nor reads it.
@@ -261,6 +269,8 @@ pub enum ToNode {
     Delta(Box<IntentDelta>),
     /// Only for nodes of release 0.3 or later.
     CompactDelta(Box<CompactDelta>),
+    /// Precedes a redacted intent, and each of its increments that needs values. From the format of 0.7 on.
+    OwnServices(OwnServices),
     /// Answered by [`ToManager::Answer`].
     Ask { id: u64, ask: NodeQuery },
     /// All living nodes hold the node's rows up to this version.

@@ -125,6 +125,7 @@ impl Node {
         frame::write(
             &mut stream,
             &ToManager::Hello {
+                edition: None,
                 instance: 0,
                 revision: revision(),
                 version: VERSION.to_owned(),

@@ -59,7 +59,7 @@ async fn serve(world: &World, node: &Node, manager: SocketAddr) -> anyhow::Resul
             }
             ToNode::Leader { addr, .. } => return addr.parse().context("the leader's address"),
             ToNode::Refused(e) => bail!(e),
-            ToNode::Welcome { .. } | ToNode::Held { .. } | ToNode::Reply { .. } => {}
+            ToNode::Welcome { .. } | ToNode::OwnServices(_) | ToNode::Held { .. } | ToNode::Reply { .. } => {}
         }
     }
 }

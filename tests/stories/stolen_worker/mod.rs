@@ -3,6 +3,7 @@
 //! Each refused step also succeeds once: with more access, or with the keys of the node that has the right.
 
 mod thief;
+pub(crate) mod values;
 
 use anyhow::{Result, ensure};
 use lab::{Host, Lab, eventually};

@@ -98,6 +98,7 @@ impl<'a> Thief<'a> {
     pub(super) fn query(&self, manager: &Host, report: NodeReport, path: &str) -> Result<u16> {
         let messages = [
             ToManager::Hello {
+                edition: None,
                 instance: 0,
                 revision: 0,
                 version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -6,6 +6,7 @@ mod containers;
 mod forward;
 mod gateways;
 mod older_format;
+mod values;
 mod way_back;
 
 use std::collections::BTreeSet;

@@ -212,12 +212,13 @@ impl ClientDriver {
                 let version = self.config.version.clone();
                 self.attach(local.dispatcher.open(self.config.me, revision, version));
             }
-            ClientAction::SendHello { revision } => {
+            ClientAction::SendHello { revision, edition } => {
                 let version = self.config.version.clone();
                 self.send(ToManager::Hello {
                     revision,
                     version,
                     instance: *INSTANCE,
+                    edition,
                 })
                 .await?;
             }

@@ -23,6 +23,7 @@ use std::{
 
 use cluster::{
     recovery::{self, Survivor},
+    redaction::{self, Edition, Merger},
     seal::GossipKey,
 };
 use model::{
@@ -106,6 +107,7 @@ pub(super) enum ClientAction {
     },
     SendHello {
         revision: u64,
+        edition: Option<Edition>,
     },
     /// Repeats the unanswered requests and the last report.
     Resend,
@@ -134,6 +136,10 @@ struct StreamState {
     manager: Option<RemoteManager>,
     /// The intent that the manager's next delta applies to.
     base: Arc<Intent>,
+    /// Adds this node's values to `base`, if that is redacted.
+    merger: Option<Merger>,
+    /// The last intent of this stream, with those values.
+    offered: Arc<Intent>,
     heartbeat: Heartbeat,
     /// The leader's address, while it is being dialled beside this stream.
     dialling: Option<SocketAddr>,
@@ -146,11 +152,11 @@ impl StreamState {
     ///
     /// The next intent shows whether the report has arrived, so no reply is awaited.
     fn report_survival(&mut self, own_intent: &Intent, me: NodeId) -> Option<ClientAction> {
-        self.has_reported_survival = recovery::must_report(own_intent, &self.base, me);
+        self.has_reported_survival = recovery::must_report(own_intent, &self.offered, me);
         if !self.has_reported_survival {
             return None;
         }
-        let request = ManagerRequest::Survived(Box::new(Survivor::compare(own_intent, &self.base, me)));
+        let request = ManagerRequest::Survived(Box::new(Survivor::compare(own_intent, &self.offered, me)));
         Some(ClientAction::Send(ToManager::Request { id: 0, request }))
     }
 }
@@ -296,13 +302,17 @@ impl ClientMachine {
 
     /// Starts a stream to `manager`, or with `None` to the manager in this process.
     fn open(&mut self, now: &ClientNow, manager: Option<RemoteManager>) {
-        let base = match self.needs_snapshot {
+        let offered = match self.needs_snapshot {
             true => Arc::default(),
             false => now.intent.clone(),
         };
-        let revision = base.revision;
+        let merger = Merger::resume(&offered);
+        let base = merger
+            .as_ref()
+            .map_or(offered.clone(), |merger| merger.shared().clone().into());
+        let (revision, edition) = (base.revision, redaction::edition_of(&offered));
         let (greet, node) = match &manager {
-            Some(manager) => (ClientAction::SendHello { revision }, manager.peer.node),
+            Some(manager) => (ClientAction::SendHello { revision, edition }, manager.peer.node),
             None => (ClientAction::OpenLocal { revision }, self.me),
         };
 
@@ -312,6 +322,8 @@ impl ClientMachine {
         self.phase = ClientPhase::Streaming(Box::new(StreamState {
             manager,
             base,
+            merger,
+            offered,
             heartbeat: Heartbeat::new(now.time, &now.intent),
             dialling: None,
             redial_at: None,
@@ -329,6 +341,11 @@ impl ClientMachine {
             ToNode::CompactDelta(delta) => {
                 if let ClientPhase::Streaming(stream) = &self.phase {
                     self.apply_delta(now, delta.expand(&stream.base));
+                }
+            }
+            ToNode::OwnServices(own) => {
+                if let ClientPhase::Streaming(stream) = &mut self.phase {
+                    stream.merger = Some(Merger::receive(stream.merger.take(), own));
                 }
             }
             ToNode::Held { version } => self.actions.push(ClientAction::PublishAck(version)),
@@ -367,12 +384,21 @@ impl ClientMachine {
         }
         self.needs_snapshot = false;
 
+        if from == 0 && !redaction::applies_to(&stream.base, self.me) {
+            stream.merger = None;
+        }
+        stream.offered = match stream.merger.as_mut().map(|merger| merger.merge(&stream.base, self.me)) {
+            None => stream.base.clone(),
+            Some(Some(merged)) => merged.into(),
+            Some(None) => return,
+        };
+
         if !stream.has_reported_survival {
             self.actions.extend(stream.report_survival(&now.intent, self.me));
         }
-        if !recovery::must_keep_local_intent(&now.intent, &stream.base, self.me) {
+        if !recovery::must_keep_local_intent(&now.intent, &stream.offered, self.me) {
             self.actions.push(ClientAction::PublishIntent {
-                intent: stream.base.clone(),
+                intent: stream.offered.clone(),
                 snapshot: from == 0,
             });
         }

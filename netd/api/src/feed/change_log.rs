@@ -193,6 +193,12 @@ impl ChangeLog {
         }
     }
 
+    /// Drops all changes. A watcher that lacks one must begin anew.
+    pub(super) fn clear_history(&mut self) {
+        self.history.clear();
+        self.history_size = 0;
+    }
+
     /// Checks that the history has every change after `position`.
     pub(super) fn continues(&self, position: Position) -> Result<(), ApiError> {
         let (reason, why) = if position.cluster != self.end.cluster {

@@ -5,6 +5,7 @@
 
 use std::{future::pending, sync::Arc, time::Duration};
 
+use cluster::redaction::edition_of;
 use futures_util::future::join_all;
 use model::ApiError;
 use netd_lifecycle::ClusterMember;
@@ -32,7 +33,28 @@ async fn follow_all(daemon: &ApiState, member: Arc<ClusterMember>) {
     let feeds = Feeds::of(daemon, &member);
     // This permanent watcher makes the node record events even while no client watches them.
     let _recorder = feeds.get(Resource::Events).subscribe();
-    join_all(Resource::ALL.map(|resource| follow_resource(daemon, &member, &feeds, resource))).await;
+    let updates = join_all(Resource::ALL.map(|resource| follow_resource(daemon, &member, &feeds, resource)));
+    tokio::join!(updates, follow_confinement(&member, &feeds));
+}
+
+/// Rebuilds the feeds that show values of services, whenever this node's intent begins or ceases to be redacted.
+async fn follow_confinement(member: &ClusterMember, feeds: &Feeds) {
+    use Resource::{Endpoints, Events, Jobs, Services, TaskHistory, Tasks};
+
+    let mut intents = member.intent_changes();
+    let mut is_redacted = edition_of(&member.intent()).is_some();
+    while intents
+        .wait_for(|intent| edition_of(intent).is_some() != is_redacted)
+        .await
+        .is_ok()
+    {
+        is_redacted = !is_redacted;
+        for resource in [Services, Jobs, Endpoints, Tasks, TaskHistory, Events] {
+            while feeds.rebuild(member, resource).await.is_err() {
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
 }
 
 /// Updates one feed for ever, and sleeps while nobody watches it.

@@ -6,6 +6,7 @@
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{
+    Extension,
     body::Body,
     extract::State,
     http::StatusCode,
@@ -15,6 +16,7 @@ use futures_util::{StreamExt, stream};
 use model::api::{
     EndpointInfo, Event, FileInfo, JobInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskHistory, TaskInfo, WatchLine,
 };
+use netd_peer::Caller;
 use netd_sync::watch;
 use serde::Deserialize;
 use tokio::time::timeout;
@@ -33,6 +35,7 @@ use crate::{
         labels::Selector,
         page::FROM_SNAPSHOT,
         parameters::Query,
+        reader::Reader,
     },
 };
 
@@ -187,6 +190,7 @@ impl Watcher {
 /// Sends the leader's tasks to another node. With `wait`, it is a long poll that ends at the next change.
 pub(crate) async fn task_changes(
     State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     Query(query): Query<MirrorQuery>,
 ) -> Result<Answer<MirrorAnswer>, Fail> {
     let member = daemon.cluster()?;
@@ -212,5 +216,6 @@ pub(crate) async fn task_changes(
         &log,
         sources.intent.revision.max(log.end.revision),
         query,
+        &Reader::of(&member, &caller),
     )?))
 }

@@ -264,6 +264,19 @@ impl Feeds {
         Ok((now, writer.log().end))
     }
 
+    /// Reads all objects of a feed anew, and drops their earlier versions.
+    async fn rebuild(&self, member: &ClusterMember, resource: Resource) -> Result<(), ApiError> {
+        let feed = self.get(resource);
+        let mut writer = feed.lock_writer(member).await?;
+        if writer.log().end.revision > 0 {
+            writer.baseline = Baseline::None;
+            drop(writer);
+            self.refresh(member, resource).await?;
+            run_blocking(feed.lock_writer(member).await?, Writer::clear_history).await?;
+        }
+        Ok(())
+    }
+
     /// Updates a feed of tasks from the reports, or from the leader's log. Also records the tasks' events.
     async fn refresh_tasks(
         &self,

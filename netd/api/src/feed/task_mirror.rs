@@ -5,16 +5,18 @@
 
 use std::collections::BTreeMap;
 
-use model::{ApiError, Code};
+use cluster::redaction;
+use model::{ApiError, Code, EndpointId, Shared};
 use netd_lifecycle::ClusterMember;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::{
     Resource,
-    change_log::{Batch, Change, ChangeLog},
+    change_log::{Batch, Change, ChangeLog, Object},
     position::Position,
 };
-use crate::forward::stream_query::query_manager;
+use crate::{forward::stream_query::query_manager, http::reader::Reader};
 
 /// The leader's route for these queries.
 pub(crate) const TASK_CHANGES: &str = "/internal/task-changes";
@@ -45,8 +47,13 @@ pub(crate) struct MirrorAnswer {
 }
 
 /// Answers another node's query from the leader's `log`.
-pub(super) fn answer_query(log: &ChangeLog, revision: u64, query: MirrorQuery) -> Result<MirrorAnswer, ApiError> {
-    let changes = match query.resume {
+pub(super) fn answer_query(
+    log: &ChangeLog,
+    revision: u64,
+    query: MirrorQuery,
+    reader: &Reader,
+) -> Result<MirrorAnswer, ApiError> {
+    let mut changes: Vec<Change> = match query.resume {
         _ if query.wait => Vec::new(),
         Some(text) => {
             let position = text.parse()?;
@@ -61,11 +68,36 @@ pub(super) fn answer_query(log: &ChangeLog, revision: u64, query: MirrorQuery) -
             page.map(|(key, object)| (key.clone(), Some(object.clone()))).collect()
         }
     };
+    if reader.is_confined() {
+        let objects = changes.iter_mut().filter_map(|(_, object)| object.as_mut());
+        objects.for_each(|object| redact(object, reader));
+    }
     Ok(MirrorAnswer {
         end: log.end,
         revision,
         changes,
     })
+}
+
+/// Hides the messages and labels of a foreign task, or of its history.
+fn redact(object: &mut Shared<Object>, reader: &Reader) {
+    let mut task: Value = serde_json::from_str(&object.json).unwrap_or_default();
+    let slot = EndpointId::deserialize(&task["id"]).ok().and_then(|id| id.slot());
+    if slot.is_some_and(|(service, _)| !reader.is_foreign(&service)) {
+        return;
+    }
+
+    let statuses = match task.get_mut("runs") {
+        Some(Value::Array(runs)) => runs.as_mut_slice(),
+        _ => std::slice::from_mut(&mut task),
+    };
+    for status in statuses {
+        if let Some(Value::String(message)) = status.get_mut("message") {
+            redaction::hide_message(message);
+        }
+    }
+    object.json = task.to_string();
+    redaction::keep_known_labels(&mut object.labels);
 }
 
 async fn request_changes(

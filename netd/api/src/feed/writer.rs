@@ -105,6 +105,15 @@ impl Writer {
         self.store(&self.log(), &Batch::default());
     }
 
+    /// Drops the history, also from the journal.
+    pub(super) fn clear_history(&mut self) {
+        let mut log = ChangeLog::clone(&self.log());
+        log.clear_history();
+        self.journal = Journal::new(self.journal.path.clone());
+        self.store(&log, &Batch::default());
+        self.published.send_replace(Arc::new(log));
+    }
+
     /// Adds the difference between the baseline and `now`.
     pub(super) fn advance(&mut self, now: Sources) {
         let (complete, before) = match std::mem::replace(&mut self.baseline, Baseline::None) {

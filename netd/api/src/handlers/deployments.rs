@@ -1,6 +1,9 @@
 //! Handles the routes with which a client prepares a stack's deployment, ends it, and undoes it.
 
-use axum::extract::{Path, State};
+use axum::{
+    Extension,
+    extract::{Path, State},
+};
 use model::{
     ApiError, Name, ServiceSpec,
     api::{ChangeAnswer, DeploymentRecord, HostCheck},
@@ -14,6 +17,7 @@ use netd_leader::{
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
+use netd_peer::Caller;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -24,6 +28,7 @@ use crate::{
         answer::{Answer, Fail, parse_segment},
         body::Body,
         parameters::Query,
+        reader::Reader,
     },
 };
 
@@ -54,9 +59,12 @@ pub(crate) struct PreflightQuery {
 
 pub(crate) async fn inspect(
     State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     Path(stack): Path<String>,
 ) -> Result<Answer<DeploymentRecord>, Fail> {
-    let manager = daemon.cluster()?.manager()?;
+    let member = daemon.cluster()?;
+    let manager = member.manager()?;
+    Reader::of(&member, &caller).refuse_confined("read the record of a deployment")?;
     manager.settle().await.map_err(ApiError::from)?;
     Ok(Answer(deployments::read(&manager, &stack)?))
 }

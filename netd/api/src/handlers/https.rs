@@ -4,7 +4,10 @@
 //! and the leader orders their certificates by ACME. The handlers of services call [`admit`] before they store a
 //! specification.
 
-use axum::extract::{Path, State};
+use axum::{
+    Extension,
+    extract::{Path, State},
+};
 use cluster::state::{Command, Secret};
 use model::{
     ApiError, Code, Name, Release, ServiceSpec,
@@ -23,18 +26,30 @@ use netd_leader::https::{controller, orders, stored::Stored};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Condition, Manager};
 use netd_util::{clock::unix_secs, shell::Word};
+use netd_peer::Caller;
 
 use super::leader_state::LeaderState;
 use crate::{
     ApiState,
     forward::change::commit,
-    http::answer::{Answer, Fail},
+    http::{
+        answer::{Answer, Fail},
+        reader::Reader,
+    },
 };
 
 /// Lists the routes with the state of their certificates.
-pub(crate) async fn list(State(daemon): State<ApiState>) -> Result<Answer<Vec<HttpsView>>, Fail> {
+pub(crate) async fn list(
+    State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Answer<Vec<HttpsView>>, Fail> {
     let member = daemon.cluster()?;
-    Ok(Answer(controller::route_views(&member, &*member.manager()?)))
+    let reader = Reader::of(&member, &caller);
+    let mut views = controller::route_views(&member, &*member.manager()?);
+    for view in views.iter_mut().filter(|view| reader.is_foreign(&view.service)) {
+        view.spec.headers.clear();
+    }
+    Ok(Answer(views))
 }
 
 /// Returns the revision of the routes that the proxy has loaded.

@@ -56,6 +56,7 @@ use crate::{
         body::{Body, BodyWithJson},
         page::{ListQuery, Page},
         parameters::Query,
+        reader::Reader,
     },
     pipeline::condition::{IfMatch, IfNoneMatch, Tagged},
 };
@@ -552,13 +553,18 @@ pub(crate) async fn logs(
     ))
 }
 
-pub(crate) async fn tasks(State(daemon): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {
+pub(crate) async fn tasks(
+    State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
+    path: Path<String>,
+) -> Result<Answer<Vec<TaskView>>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
     if !member.intent().services.contains_key(&name) {
         return Err(unknown_service(&member, &name));
     }
-    Ok(Answer(member.manager()?.tasks(&name, &member.facts())))
+    let tasks = member.manager()?.tasks(&name, &member.facts());
+    Ok(Answer(Reader::of(&member, &caller).hide_messages(tasks)))
 }
 
 #[cfg(test)]

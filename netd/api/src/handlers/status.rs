@@ -4,13 +4,14 @@
 //! leader. The cluster has *converged* on a revision of its desired state once every living node has applied
 //! it.
 
-use axum::extract::State;
+use axum::{Extension, extract::State};
 use model::{
     Code,
     api::{Convergence, Liveness, Status, StatusSummary},
     problem::error_lines,
 };
 use netd_lifecycle::Daemon;
+use netd_peer::Caller;
 
 use super::{networks, nodes, problems, services};
 use crate::{
@@ -19,6 +20,7 @@ use crate::{
     http::{
         answer::{Answer, Fail},
         parameters::Query,
+        reader::Reader,
     },
 };
 
@@ -51,7 +53,13 @@ pub(crate) async fn readyz(State(daemon): State<ApiState>) -> Result<Answer<Live
     }
 }
 
-pub(crate) async fn status(State(daemon): State<ApiState>) -> Result<Answer<Status>, Fail> {
+pub(crate) async fn status(
+    State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Answer<Status>, Fail> {
+    if let Some(member) = daemon.cluster_now() {
+        Reader::of(&member, &caller).refuse_confined("read the status of another node")?;
+    }
     Ok(Answer(collect_status(&daemon, Backends::All).await?.status))
 }
 

@@ -21,6 +21,7 @@ use crate::{
         node_ref::find_node,
         page::{FROM_SNAPSHOT, ListQuery, Page},
         parameters::Query,
+        reader::Reader,
     },
 };
 
@@ -49,6 +50,7 @@ pub(crate) async fn logs(
 /// Lists a page of tasks, ordered by service and slot.
 pub(crate) async fn list(
     State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     Query(query): Query<ListQuery>,
 ) -> Result<Page<TaskView>, Fail> {
     let member = daemon.cluster()?;
@@ -70,7 +72,7 @@ pub(crate) async fn list(
     // The leader answers, and its positions are not valid on the node that was asked.
     let position = Ok(FROM_SNAPSHOT.to_owned());
     Ok(Page {
-        items,
+        items: Reader::of(&member, &caller).hide_messages(items),
         next: last.map(|id| id.to_string()),
         position,
     })
@@ -93,7 +95,11 @@ fn parse_after(query: &ListQuery) -> Result<Option<(Name, u32)>, BadValue> {
 }
 
 /// Lists the tasks of one slot, newest first.
-pub(crate) async fn inspect(State(daemon): State<ApiState>, path: Path<String>) -> Result<Answer<Vec<TaskView>>, Fail> {
+pub(crate) async fn inspect(
+    State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
+    path: Path<String>,
+) -> Result<Answer<Vec<TaskView>>, Fail> {
     let id: EndpointId = parse_segment(path)?;
     let member = daemon.cluster()?;
     let manager = member.manager()?;
@@ -106,20 +112,20 @@ pub(crate) async fn inspect(State(daemon): State<ApiState>, path: Path<String>) 
     if tasks.is_empty() {
         return Err(unknown_task(&id));
     }
-    Ok(Answer(tasks))
+    Ok(Answer(Reader::of(&member, &caller).hide_messages(tasks)))
 }
 
 pub(crate) async fn list_on_node(
     State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
     Path(node_name): Path<String>,
 ) -> Result<Answer<Vec<TaskView>>, Fail> {
     let member = daemon.cluster()?;
     let node = find_node(&member, &node_name)?;
-    Ok(Answer(member.manager()?.all_tasks(
-        &member.intent(),
-        &member.facts(),
-        |task| task.node == node,
-    )))
+    let tasks = member
+        .manager()?
+        .all_tasks(&member.intent(), &member.facts(), |task| task.node == node);
+    Ok(Answer(Reader::of(&member, &caller).hide_messages(tasks)))
 }
 
 pub(crate) fn unknown_task(id: &EndpointId) -> Fail {

@@ -6,6 +6,7 @@ pub(crate) mod labels;
 pub(crate) mod node_ref;
 pub(crate) mod page;
 pub(crate) mod parameters;
+pub(crate) mod reader;
 pub(crate) mod repeatable;
 pub(crate) mod signature;
 pub(crate) mod upgrade;

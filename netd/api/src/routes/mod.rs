@@ -416,6 +416,40 @@ mod tests {
         );
     }
 
+    /// A confined worker reaches these routes too, on the leader or on any node. One that shows a value of a service
+    /// needs a `Reader`.
+    #[test]
+    fn confined_workers_may_also_read_these_routes() {
+        let routes = socket_routes().into_iter().filter(|route| route.access.role == Read);
+        let open = routes.filter(|route| route.signature.any_node || matches!(route.access.by, Leader(_)));
+        assert_eq!(
+            Vec::from_iter(open.map(|route| route.access.path)),
+            [
+                "/v1/status",
+                "/v1/metrics",
+                "/v1/flows/local",
+                "/v1/log-level",
+                "/v1/datapath",
+                "/v1/collisions",
+                "/v1/cluster/custody",
+                "/v1/cluster/upgrade",
+                "/v1/cluster/upgrade/preview",
+                "/v1/encryption",
+                "/v1/nodes/{id}/verdict",
+                "/v1/policy/local",
+                "/v1/volumes/local",
+                "/v1/volumes/{name}/move",
+                "/v1/images/local",
+                "/v1/images/rollbacks",
+                "/v1/secrets",
+                "/v1/secrets/{name}",
+                "/v1/configs",
+                "/v1/configs/{name}",
+                "/v1/stacks/{name}/deployment",
+            ]
+        );
+    }
+
     /// A worker's stream reaches these routes whatever `worker-access` says. None may change anything, or show a
     /// secret other than those of that worker's tasks.
     #[test]

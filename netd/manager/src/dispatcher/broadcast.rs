@@ -3,16 +3,25 @@
 //! An isolated change goes out at once. Changes that follow closely merge into the next round's increment, which is
 //! encoded once for all streams. A slow stream skips rounds and gets one combined increment. So a burst does not cost
 //! changes times streams.
+//!
+//! Confined workers share a second, [redacted](cluster::redaction) form of each round.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::Result,
     sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
-use cluster::seal::GossipKey;
-use model::{error::ApiError, intent::Intent};
+use cluster::{
+    redaction::{Edition, OwnServices, Redacted, Redactor},
+    seal::GossipKey,
+};
+use model::{
+    Name, NodeId,
+    error::ApiError,
+    intent::{Intent, Role},
+};
 use netd_rpc::{CompactDelta, frame, message::ToNode};
 use netd_sync::watch;
 use netd_util::IgnorePoison;
@@ -48,6 +57,12 @@ pub(super) struct IntentBroadcast {
     /// Encoded increments to this intent, by starting revision.
     frames: Frames,
     compact_frames: Frames,
+    /// The same round for confined workers.
+    for_confined: OnceLock<Arc<IntentBroadcast>>,
+    /// Set if this is the round for confined workers.
+    redacted: Option<Redacted>,
+    /// The results of [`Redacted::changed_since`], by starting revision.
+    changed_services: Mutex<BTreeMap<u64, Arc<BTreeSet<Name>>>>,
 }
 
 impl IntentBroadcast {
@@ -57,7 +72,47 @@ impl IntentBroadcast {
             keys: OnceLock::new(),
             frames: Mutex::default(),
             compact_frames: Mutex::default(),
+            for_confined: OnceLock::new(),
+            redacted: None,
+            changed_services: Mutex::default(),
         }
+    }
+
+    pub(super) fn of_redacted(redacted: Redacted) -> IntentBroadcast {
+        let mut round = IntentBroadcast::new(redacted.shared.clone().into());
+        round.redacted = Some(redacted);
+        round
+    }
+
+    /// Returns this round in its redacted form. The secret of the managers' token keys the digests.
+    pub(super) fn for_confined(
+        &self,
+        redactor: &Mutex<Redactor>,
+        backend: &dyn DispatcherBackend,
+    ) -> std::result::Result<Arc<IntentBroadcast>, ApiError> {
+        if let Some(round) = self.for_confined.get() {
+            return Ok(round.clone());
+        }
+        let secret = backend.secrets()?.token(Role::Manager)?.secret;
+        let redact = || IntentBroadcast::of_redacted(redactor.lock().ignore_poison().redact(&self.intent, &secret));
+        Ok(self.for_confined.get_or_init(|| redact().into()).clone())
+    }
+
+    /// `None` for the whole intent.
+    pub(super) fn edition(&self) -> Option<Edition> {
+        self.redacted.as_ref().map(|redacted| redacted.edition)
+    }
+
+    /// The values that `node` needs beside the increment from `from`. Returns `None` if it needs no message.
+    pub(super) fn own_services(&self, from: &Intent, node: NodeId) -> Option<OwnServices> {
+        let redacted = self.redacted.as_ref()?;
+        let changed = {
+            let mut cache = self.changed_services.lock().ignore_poison();
+            let find = || redacted.changed_since(from).into();
+            cache.entry(from.revision).or_insert_with(find).clone()
+        };
+        let own = redacted.own_services(from, &changed, node);
+        (from.revision == 0 || !own.services.is_empty()).then_some(own)
     }
 
     /// Gossip keys, at least as new as the intent.

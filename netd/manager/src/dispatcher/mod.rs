@@ -27,6 +27,7 @@ use std::{
 
 use acks::AckTracker;
 use broadcast::IntentBroadcast;
+use cluster::redaction::{Edition, Redactor};
 use delta_history::{DeltaHistory, DeltaPath};
 use futures_util::future::BoxFuture;
 use model::{
@@ -101,8 +102,8 @@ struct DispatcherState {
     last_id: u64,
     pending_queries: BTreeMap<u64, (NodeId, oneshot::Sender<NodeAnswer>)>,
     acks: AckTracker,
-    /// Increments for nodes that reconnect.
-    recent: DeltaHistory,
+    /// Increments for nodes that reconnect: of the whole intent, and of the latest redacted edition.
+    recent: BTreeMap<Option<Edition>, DeltaHistory>,
     filter: ReportFilter,
     copies: copies::Copies,
 }
@@ -115,6 +116,7 @@ pub struct Dispatcher {
     changed: Arc<watch::Sender<u64>>,
     /// Shared by all clones, so that every other receiver counts as a stream.
     rounds: Arc<watch::Receiver<Arc<IntentBroadcast>>>,
+    redactor: Arc<Mutex<Redactor>>,
 }
 
 impl std::fmt::Debug for Dispatcher {
@@ -138,6 +140,7 @@ impl Dispatcher {
             state,
             changed,
             rounds: Arc::new(rounds),
+            redactor: Arc::default(),
         }
     }
 
@@ -369,13 +372,19 @@ impl Dispatcher {
     /// Encodes the increment from `from` to a round once for all streams, and keeps it for nodes that reconnect.
     fn encode_delta(&self, from: &Intent, round: &IntentBroadcast) -> std::io::Result<Arc<[u8]>> {
         let frame = round.frame(from)?;
-        self.lock().recent.push(from.revision, &round.intent, &frame);
+        let edition = round.edition();
+        let recent = &mut self.lock().recent;
+        recent.retain(|other, _| other.zip(edition).is_none_or(|(other, edition)| other == edition));
+        recent
+            .entry(edition)
+            .or_default()
+            .push(from.revision, &round.intent, &frame);
         Ok(frame)
     }
 
     /// The increments since `revision`, and the resulting intent. Returns `None` if the history is too short.
-    pub(crate) fn deltas_since(&self, revision: u64) -> Option<DeltaPath> {
-        self.lock().recent.since(revision)
+    pub(crate) fn deltas_since(&self, revision: u64, edition: Option<Edition>) -> Option<DeltaPath> {
+        self.lock().recent.get(&edition)?.since(revision)
     }
 
     fn notify_changed(&self) {
@@ -401,7 +410,7 @@ impl LocalDispatcher for Dispatcher {
         let (ours, theirs) = tokio::io::duplex(256 << 10);
         let dispatcher = self.clone();
         netd_sync::spawn(async move {
-            if let Err(e) = session::serve(&dispatcher, ours, node, None, None, revision, version).await {
+            if let Err(e) = session::serve(&dispatcher, ours, node, None, None, (revision, None), version).await {
                 tracing::debug!(%node, error = %e, "local stream ended");
             }
         });

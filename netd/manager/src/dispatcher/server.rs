@@ -234,6 +234,7 @@ impl Dispatcher {
                 revision,
                 version,
                 instance,
+                edition,
             } => {
                 self.wait_for(peer.node).await;
                 let is_member = netd_identity::admit_node(&self.backend.intent().borrow(), &peer).is_ok();
@@ -245,7 +246,16 @@ impl Dispatcher {
                     };
                     return timeout(HANDSHAKE_TIMEOUT, refuse).await?;
                 }
-                session::serve(self, stream, peer.node, Some(peer), Some(from), revision, version).await
+                session::serve(
+                    self,
+                    stream,
+                    peer.node,
+                    Some(peer),
+                    Some(from),
+                    (revision, edition),
+                    version,
+                )
+                .await
             }
             // The transport's refusal includes the revision, since the peer may be a manager from before a recovery.
             ToManager::Raft { from, to } => self.backend.raft(stream, peer, from, to).await,

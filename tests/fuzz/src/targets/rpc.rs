@@ -107,6 +107,7 @@ pub(crate) fn node_seeds() -> Vec<Vec<u8>> {
     let vni = model::Vni::try_from(4096).ok();
     let mut all = vec![
         ToManager::Hello {
+            edition: None,
             instance: 0,
             revision: 7,
             version: "0.1.0".into(),

@@ -137,7 +137,7 @@ fn describe(action: &ClientAction) -> String {
         }
         ClientAction::DialLeader { addr, trust_roles } => format!("also dial {}{}", addr.port(), strict(trust_roles)),
         ClientAction::OpenLocal { revision } => format!("local {revision}"),
-        ClientAction::SendHello { revision } => format!("hello {revision}"),
+        ClientAction::SendHello { revision, .. } => format!("hello {revision}"),
         ClientAction::Resend => "resend".into(),
         ClientAction::Send(message) => format!("{message:?}"),
         ClientAction::PublishLeader(node) => format!("leader {node}"),

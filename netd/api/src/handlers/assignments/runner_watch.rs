@@ -190,6 +190,10 @@ impl RunnerWatch {
 
         let changes = list.update(intent, member.me, |slot| {
             let (spec, _) = slot.service.template(slot.number);
+            // A manager sends the values with the slot. If it ever failed to, no task must start without them.
+            if cluster::redaction::is_redacted(spec) {
+                return Decision::Keep;
+            }
             if !self.can_run(slot.name, spec) {
                 return Decision::NotForThisRunner;
             }

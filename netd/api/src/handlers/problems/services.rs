@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use axum::extract::State;
+use axum::{Extension, extract::State};
 use cluster::volumes::LeftDataNotice;
 use model::{
     Intent, Name, NodeId,
@@ -16,6 +16,7 @@ use model::{
 };
 use netd_lifecycle::{ClusterMember, MemberLocal};
 use netd_manager::Manager;
+use netd_peer::Caller;
 use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +24,10 @@ use super::nodes::UnavailableNodes;
 use crate::{
     ApiState,
     forward::stream_query::query_leader,
-    http::answer::{Answer, Fail},
+    http::{
+        answer::{Answer, Fail},
+        reader::Reader,
+    },
 };
 
 /// The internal route at which the leader answers with [`Waits`].
@@ -51,9 +55,15 @@ pub(crate) struct Waits {
 }
 
 /// Handles [`WAITS_PATH`] on the leader.
-pub(crate) async fn get_waits(State(daemon): State<ApiState>) -> Result<Answer<Waits>, Fail> {
+pub(crate) async fn get_waits(
+    State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Answer<Waits>, Fail> {
     let member = daemon.cluster()?;
-    Ok(Answer(find_waits(&member, &member.manager()?).await))
+    let reader = Reader::of(&member, &caller);
+    let mut waits = find_waits(&member, &member.manager()?).await;
+    waits.stuck.retain(|name, _| !reader.is_foreign(name));
+    Ok(Answer(waits))
 }
 
 async fn find_waits(member: &ClusterMember, manager: &Arc<Manager>) -> Waits {

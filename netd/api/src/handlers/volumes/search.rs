@@ -23,6 +23,7 @@ use crate::{
         answer::{Answer, Fail},
         body::Body,
         parameters::Query,
+        reader::Reader,
     },
 };
 
@@ -62,6 +63,7 @@ pub(crate) async fn list(
 /// Lists the volumes of this node, with their sizes.
 pub(crate) async fn list_here(
     daemon: State<ApiState>,
+    Extension(caller): Extension<Caller>,
     Query(query): Query<VolumesQuery>,
 ) -> Result<Answer<NodeData>, Fail> {
     let search = DataSearch {
@@ -69,7 +71,16 @@ pub(crate) async fn list_here(
         sizes: true,
         ..DataSearch::default()
     };
-    search_here(daemon, Body(search)).await
+    let is_for_confined = daemon
+        .cluster_now()
+        .is_some_and(|member| Reader::of(&member, &caller).is_confined());
+    let Answer(mut data) = search_here(daemon, Body(search)).await?;
+    if is_for_confined {
+        // They have digests of commands and variables, without a key.
+        let stores = data.volumes.values_mut().chain(data.process_volumes.values_mut());
+        stores.for_each(|store| store.writers = None);
+    }
+    Ok(Answer(data))
 }
 
 /// Looks for the given volumes and paths on all nodes.

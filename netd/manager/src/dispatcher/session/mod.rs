@@ -12,7 +12,10 @@ use std::{
     time::{Instant, SystemTime},
 };
 
-use cluster::upgrade;
+use cluster::{
+    redaction::{self, Edition},
+    upgrade,
+};
 use model::{
     error::{ApiError, Code},
     ids::NodeId,
@@ -34,15 +37,15 @@ use super::{Dispatcher, broadcast::IntentBroadcast};
 /// An increment of more bytes than this is sent as a `CompactDelta`. A shorter one is not worth a second encoding.
 const COMPACT_ABOVE: usize = 1024;
 
-/// Serves a stream until it ends. `revision` and `version` come from the node's hello. `peer` is `None` for this
-/// process.
+/// Serves a stream until it ends. `revision`, `edition` and `version` come from the node's hello. `peer` is `None` for
+/// this process.
 pub(super) async fn serve<S>(
     dispatcher: &Dispatcher,
     stream: S,
     node: NodeId,
     peer: Option<PeerId>,
     from: Option<SocketAddr>,
-    revision: u64,
+    (revision, edition): (u64, Option<Edition>),
     version: String,
 ) -> Result<()>
 where
@@ -65,7 +68,7 @@ where
 
             let (number, queue, acks_changed) = dispatcher.open(node, version, from);
             let mut session = NodeSession {
-                machine: SessionMachine::new(Instant::now(), node, peer, revision),
+                machine: SessionMachine::new(Instant::now(), node, peer, revision, edition),
                 dispatcher,
                 node,
                 writer: &mut writer,
@@ -132,8 +135,9 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
         let mut broadcasts = self.dispatcher.rounds();
         let first = broadcasts.wait_for(|b| b.intent.revision >= newest).await;
         let first = first.map_err(Error::other)?.clone();
-        let event = SessionEvent::Opened(self.with_keys(first), self.dispatcher.deltas_since(revision));
-        self.step(event).await?;
+        let first = self.update_for_node(first)?;
+        let missed = self.dispatcher.deltas_since(revision, first.broadcast.edition());
+        self.step(SessionEvent::Opened(first, missed)).await?;
 
         let mut messages = frame::read_all(reader, MAX_MESSAGE_TO_MANAGER, self.intent.clone());
         while let Some(timer) = self.machine.next_timer() {
@@ -148,7 +152,7 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
                     changed = broadcasts.changed() => {
                         changed.map_err(Error::other)?;
                         let broadcast = broadcasts.borrow_and_update().clone();
-                        SessionEvent::Broadcast(self.with_keys(broadcast))
+                        SessionEvent::Broadcast(self.update_for_node(broadcast)?)
                     }
                     changed = leader.changed() => {
                         changed.map_err(Error::other)?;
@@ -167,9 +171,16 @@ impl<W: AsyncWrite + Unpin> NodeSession<'_, W> {
         Ok(())
     }
 
-    fn with_keys(&self, broadcast: Arc<IntentBroadcast>) -> IntentUpdate {
-        let keys = broadcast.keys(&*self.dispatcher.backend);
-        IntentUpdate { broadcast, keys }
+    /// Chooses the form of a round that this node may have.
+    fn update_for_node(&self, mut broadcast: Arc<IntentBroadcast>) -> Result<IntentUpdate> {
+        let backend = &*self.dispatcher.backend;
+        let keys = broadcast.keys(backend);
+        if redaction::applies_to(&broadcast.intent, self.node) {
+            broadcast = broadcast
+                .for_confined(&self.dispatcher.redactor, backend)
+                .map_err(Error::other)?;
+        }
+        Ok(IntentUpdate { broadcast, keys })
     }
 
     /// Handles an event, and then the events that its actions produce.

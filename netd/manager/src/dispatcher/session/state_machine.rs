@@ -17,7 +17,10 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use cluster::seal::GossipKey;
+use cluster::{
+    redaction::{self, Edition},
+    seal::GossipKey,
+};
 use model::{
     error::ApiError,
     ids::NodeId,
@@ -111,6 +114,8 @@ pub(super) struct SessionMachine {
     peer: Option<PeerId>,
     phase: SessionPhase,
     hello_revision: u64,
+    /// That of the node's intent.
+    edition: Option<Edition>,
     sent_intent: Arc<Intent>,
     sent_keys: Arc<[GossipKey]>,
     sent_ack: Option<u64>,
@@ -123,12 +128,19 @@ pub(super) struct SessionMachine {
 }
 
 impl SessionMachine {
-    pub(super) fn new(now: Instant, node: NodeId, peer: Option<PeerId>, hello_revision: u64) -> SessionMachine {
+    pub(super) fn new(
+        now: Instant,
+        node: NodeId,
+        peer: Option<PeerId>,
+        hello_revision: u64,
+        edition: Option<Edition>,
+    ) -> SessionMachine {
         SessionMachine {
             node,
             peer,
             phase: SessionPhase::Opening,
             hello_revision,
+            edition,
             sent_intent: Arc::default(),
             sent_keys: Arc::new([]),
             sent_ack: None,
@@ -212,12 +224,20 @@ impl SessionMachine {
 
         let intent = &update.broadcast.intent;
         self.phase = SessionPhase::Serving(Heartbeat::new(now.time, intent));
+        if update.broadcast.edition() != self.edition {
+            return self.send_intent(update.broadcast);
+        }
         if intent.revision == self.hello_revision {
             self.sent_intent = intent.clone();
             return;
         }
 
-        if let Some((frames, tip)) = missed {
+        // The stored deltas may lead past the broadcast, but not to a revision at which the node is confined.
+        let fits = |tip: &Intent| {
+            tip.revision <= intent.revision || (self.edition.is_none() && !redaction::applies_to(tip, self.node))
+        };
+        if let Some((frames, tip)) = missed.filter(|(_, tip)| fits(tip)) {
+            self.send_own_services(&Intent::default(), &update.broadcast);
             self.actions.extend(frames.into_iter().map(SessionAction::SendFrame));
             self.sent_intent = tip;
         }
@@ -378,9 +398,21 @@ impl SessionMachine {
             0 => self.hello_revision,
             sent => sent,
         };
-        if to.intent.revision > known {
-            let from = std::mem::replace(&mut self.sent_intent, to.intent.clone());
-            self.actions.push(SessionAction::SendDelta { from, to });
+        if to.edition() != self.edition && to.intent.revision >= known {
+            self.edition = to.edition();
+            self.sent_intent = Arc::default();
+        } else if to.intent.revision <= known {
+            return;
+        }
+
+        let from = std::mem::replace(&mut self.sent_intent, to.intent.clone());
+        self.send_own_services(&from, &to);
+        self.actions.push(SessionAction::SendDelta { from, to });
+    }
+
+    fn send_own_services(&mut self, from: &Intent, to: &IntentBroadcast) {
+        if let Some(own) = to.own_services(from, self.node) {
+            self.send(ToNode::OwnServices(own));
         }
     }
 

@@ -106,6 +106,7 @@ async fn a_node_without_certificate_can_only_join() {
     let m = manager().await;
     let (mut s, _) = connect_pinned(m.addr, m.token().pin).await.unwrap();
     let hello = ToManager::Hello {
+        edition: None,
         instance: 0,
         revision: 0,
         version: String::new(),
@@ -135,7 +136,16 @@ async fn a_member_of_an_older_release_is_told_how_to_upgrade() {
     let joined = join(&m.token(), m.addr, &NodeKey::generate().unwrap(), &OFFER).await;
     let node = joined.unwrap().credentials.node;
     let (ours, mut theirs) = tokio::io::duplex(4096);
-    let served = with_timeout(session::serve(&m.dispatcher, ours, node, None, None, 0, "0.2.0".into())).await;
+    let served = with_timeout(session::serve(
+        &m.dispatcher,
+        ours,
+        node,
+        None,
+        None,
+        (0, None),
+        "0.2.0".into(),
+    ))
+    .await;
     assert!(served.is_err());
     let answer = frame::read::<ToNode>(&mut theirs, MAX_MESSAGE_TO_NODE).await.unwrap();
     assert!(matches!(answer, ToNode::Refused(why) if why.hint.contains("0.3, then 0.4")));

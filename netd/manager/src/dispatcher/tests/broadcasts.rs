@@ -10,7 +10,16 @@ fn narrow(m: &TestManager, id: NodeId) -> DuplexStream {
     let (ours, theirs) = tokio::io::duplex(64);
     let dispatcher = m.dispatcher.clone();
     tokio::spawn(async move {
-        let _ = session::serve(&dispatcher, ours, id, None, None, 0, env!("CARGO_PKG_VERSION").into()).await;
+        let _ = session::serve(
+            &dispatcher,
+            ours,
+            id,
+            None,
+            None,
+            (0, None),
+            env!("CARGO_PKG_VERSION").into(),
+        )
+        .await;
     });
     theirs
 }

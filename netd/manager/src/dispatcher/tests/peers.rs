@@ -202,6 +202,7 @@ async fn stream(m: &TestManager, key: &NodeKey, c: &Credentials, peer: Peer, say
         return with_timeout(talk).await.unwrap_or(false);
     }
     let hello = ToManager::Hello {
+        edition: None,
         instance: 0,
         revision: 0,
         version: env!("CARGO_PKG_VERSION").into(),
@@ -339,6 +340,7 @@ async fn an_established_stream_ends_with_the_membership_and_with_the_certificate
         let tcp = TcpStream::connect(m.addr).await.unwrap();
         let (mut s, _) = tls.connect(tcp).await.unwrap();
         let hello = ToManager::Hello {
+            edition: None,
             instance: 0,
             revision: 0,
             version: env!("CARGO_PKG_VERSION").into(),

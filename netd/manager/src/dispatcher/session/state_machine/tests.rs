@@ -28,7 +28,7 @@ impl Script {
             until: start.1 + LIFE,
         };
         let mut script = Script {
-            machine: SessionMachine::new(start.0, NODE, Some(peer), hello_revision),
+            machine: SessionMachine::new(start.0, NODE, Some(peer), hello_revision, None),
             start,
             log: Arc::default(),
             key,
@@ -78,6 +78,14 @@ impl Script {
         }
     }
 
+    fn redacted(&self, revision: u64) -> IntentUpdate {
+        let redacted = redaction::Redactor::default().redact(&self.intent(revision, Role::Worker), b"key");
+        IntentUpdate {
+            broadcast: IntentBroadcast::of_redacted(redacted).into(),
+            ..self.update(revision, Role::Worker)
+        }
+    }
+
     fn remove_node(&mut self) {
         Arc::make_mut(&mut self.log).nodes.remove(&NODE);
     }
@@ -108,6 +116,7 @@ fn describe(action: &SessionAction) -> String {
         SessionAction::Send(ToNode::Reply { id, .. }) => format!("reply {id}"),
         SessionAction::Send(ToNode::Held { version }) => format!("held {version}"),
         SessionAction::Send(ToNode::Leader { node, .. }) => format!("leader {node}"),
+        SessionAction::Send(ToNode::OwnServices(own)) => format!("values {}", own.revision),
         SessionAction::Send(other) => format!("{other:?}"),
         SessionAction::SendFrame(_) => "stored".into(),
         SessionAction::SendDelta { from, to } => format!("delta {}-{}", from.revision, to.intent.revision),
@@ -122,6 +131,30 @@ fn describe(action: &SessionAction) -> String {
 
 fn report() -> SessionEvent {
     Received(ToManager::Report(Box::default()))
+}
+
+#[test]
+fn another_edition_replaces_the_intent_even_at_the_same_revision() {
+    let mut s = Script::new(Role::Worker, 5);
+    s.run([
+        (0, Opened(s.redacted(5), None), "keys, values 5, delta 0-5"),
+        (0, Broadcast(s.redacted(6)), "delta 5-6"),
+        (0, Broadcast(s.update(7, Role::Worker)), "delta 0-7"),
+        (0, Broadcast(s.redacted(8)), "values 8, delta 0-8"),
+    ]);
+}
+
+#[test]
+fn stored_deltas_of_a_redacted_intent_come_after_the_values() {
+    for (tip, expected) in [
+        (4, "keys, values 5, stored, delta 4-5"),
+        (6, "keys, values 5, delta 0-5"),
+    ] {
+        let mut s = Script::new(Role::Worker, 3);
+        s.machine.edition = s.redacted(5).broadcast.edition();
+        let missed = (vec![[0].into()], s.intent(tip, Role::Worker).into());
+        s.run([(0, Opened(s.redacted(5), Some(missed)), expected)]);
+    }
 }
 
 #[test]
