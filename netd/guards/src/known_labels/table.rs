@@ -358,6 +358,11 @@ pub(super) const SET_BY_NETD: &[OwnKey] = &[
             that job, it says when netd has started the job.",
     },
     OwnKey {
+        key: "netd.redacted",
+        is_accepted: true,
+        meaning: "On a confined worker, it marks a service whose values are hidden.",
+    },
+    OwnKey {
         key: "netd.registry-auth",
         is_accepted: false,
         meaning: "On a secret with a registry's credentials, it names the service that uses them.",
