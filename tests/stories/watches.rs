@@ -124,6 +124,8 @@ fn pages_are(host: &Host, list: &str, field: &str, want: &str) -> anyhow::Result
 #[test]
 fn lists_and_watches() {
     in_cluster("watches", 2, |lab| {
+        // A confined worker sees no labels of other nodes' services.
+        lab.trust_workers()?;
         let (manager, worker) = (lab.host("n1")?, lab.host("n2")?);
         // The history of a node begins once it has applied its first plan, and this waits for that.
         worker.netctl("events --no-follow")?.ok()?;

@@ -149,7 +149,8 @@ fn healthy(lab: &Lab) -> Result<()> {
     ensure!(n3.netctl("doctor --node n9")?.stderr.contains("no node n9"));
 
     let curl = "curl -sS --unix-socket /run/netd/netd.sock";
-    let remote: Status = n3
+    let remote: Status = lab
+        .host("n1")?
         .sh(&format!("{curl} -H netd-node:n2 http://netd/v1/status"))?
         .json()?;
     ensure!(remote.me == tests::status(n2)?.me, "{:?} answered for n2", remote.me);
@@ -158,6 +159,7 @@ fn healthy(lab: &Lab) -> Result<()> {
             "-H netd-node:n1 http://netd/v1/cluster/token",
             "cannot be sent to another node",
         ),
+        ("-H netd-node:n2 http://netd/v1/status", "has the access read"),
         ("-X POST http://netd/v1/doctor/step", "no such path"),
     ] {
         let answer = n3.sh(&format!("{curl} {request}"))?.stdout;

@@ -63,16 +63,20 @@ pub(crate) async fn list(
         .services
         .after(resumed.map(|(name, _)| name.clone()))
         .map(|(name, _)| (name, 0));
-    let services = resumed
-        .into_iter()
-        .chain(later)
-        .filter(|(name, _)| query.label.matches(labels::of_service(&intent, Some(name))));
+    let reader = Reader::of(&member, &caller);
+    let services = resumed.into_iter().chain(later).filter(|(name, _)| {
+        let mut labels = labels::of_service(&intent, Some(name)).clone();
+        if reader.is_foreign(name) {
+            cluster::redaction::keep_known_labels(&mut labels);
+        }
+        query.label.matches(&labels)
+    });
     let (items, last) = member.manager()?.task_page(services, query.limit(), &member.facts());
 
     // The leader answers, and its positions are not valid on the node that was asked.
     let position = Ok(FROM_SNAPSHOT.to_owned());
     Ok(Page {
-        items: Reader::of(&member, &caller).hide_messages(items),
+        items: reader.hide_messages(items),
         next: last.map(|id| id.to_string()),
         position,
     })

@@ -139,6 +139,7 @@ impl Merger {
     fn update_service(&mut self, name: &Name, redacted: Option<&Service>) {
         let service = redacted.map(|redacted| {
             let mut service = self.own.get(name).unwrap_or(redacted).clone();
+            service.previous.clone_from(&redacted.previous);
             let pending = service.rollout.iter_mut().flat_map(|rollout| &mut rollout.pending);
             let earlier = pending
                 .map(|group| &mut *group.spec)

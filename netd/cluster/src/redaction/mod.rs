@@ -91,7 +91,7 @@ impl Redacted {
             }
             // No task runs from the previous specification, which may have run on other nodes only.
             let service = Service {
-                previous: redacted.previous.clone(),
+                previous: None,
                 ..self.whole.services.get(name)?.clone()
             };
             Some((name.clone(), service))
