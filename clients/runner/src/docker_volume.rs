@@ -9,6 +9,10 @@ use serde::Deserialize;
 
 use crate::docker::{Docker, DockerError};
 
+/// The local driver's option for "no quota". Docker's prunes skip every volume that has an option (`Prune` in moby's
+/// `volume/service/service.go`).
+pub(crate) const KEEP_OPTION: (&str, &str) = ("size", "0");
+
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct VolumeList {
@@ -57,7 +61,13 @@ impl DockerVolume {
 
     /// Whether it is an ordinary folder among Docker's data.
     pub(crate) fn is_plain(&self) -> bool {
-        self.driver == "local" && self.options.as_ref().is_none_or(BTreeMap::is_empty)
+        let mut options = self.options.iter().flatten();
+        self.driver == "local" && options.all(|(key, value)| (key.as_str(), value.as_str()) == KEEP_OPTION)
+    }
+
+    /// Whether a prune can delete it while no container has it. Docker deletes no directory that is a link to elsewhere.
+    pub(crate) fn is_prunable(&self) -> bool {
+        self.driver == "local" && self.options.as_ref().is_none_or(BTreeMap::is_empty) && !self.mountpoint.is_symlink()
     }
 
     pub(crate) fn is_remote(&self) -> bool {

@@ -45,6 +45,7 @@ mod task_containers;
 mod task_label;
 mod task_lists;
 mod tasks;
+mod volume_prune;
 
 use std::path::{PathBuf, absolute};
 

@@ -7,7 +7,7 @@ use crate::{
     api::Api,
     events, files,
     http::{Answer, Request, Response, Version},
-    logs, membership, networks, nodes, older_engine, services, swarm, system, tasks,
+    logs, membership, networks, nodes, older_engine, services, swarm, system, tasks, volume_prune,
 };
 
 /// Handles one request. Errors become responses in dockerd's format.
@@ -53,10 +53,12 @@ async fn route(api: &Api, request: Request) -> Answer {
         ("POST", ["networks", name, "disconnect"]) => networks::joining::disconnect(api, request, name).await,
 
         ("POST", ["containers", "create"]) => networks::joining::create_container(api, request).await,
-        ("POST", ["containers", name, "start"]) => networks::joining::start_container(api, request, name).await,
+        ("POST", ["containers", name, "start" | "restart"]) => networks::joining::start_container(api, request, name).await,
         ("GET", ["containers", "json"]) => networks::containers::list(api, request).await,
         ("GET", ["containers", _, "json"]) => networks::containers::inspect(api, request).await,
         ("GET", ["containers", name, "stats"]) => networks::traffic::stats(api, request, name).await,
+
+        ("POST", ["volumes", "prune"]) => volume_prune::prune(api, request).await,
 
         ("GET", ["services"]) => services::list(api, request).await,
         ("POST", ["services", "create"]) => services::create(api, request).await,

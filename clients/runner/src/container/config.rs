@@ -9,14 +9,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use model::spec::{Mount, MountKind, RunSpec, template::MAX_HOSTNAME};
+use model::{
+    api::Assignment,
+    spec::{Mount, MountKind, RunSpec, template::MAX_HOSTNAME},
+};
 use serde_json::{Value, json};
 
 use super::{
-    bind_options, engine::OWNER_LABEL, etc_files::EtcFiles, history::HISTORY_LABEL, own_files, partners::Partners,
+    bind_options, engine::OWNER_LABEL, etc_files::EtcFiles, history::HISTORY_LABEL, kept_volumes, own_files, partners::Partners,
     runtime::EngineInfo,
 };
-use crate::task::TaskOrder;
+use crate::{docker_volume::KEEP_OPTION, task::TaskOrder};
 
 /// Everything that a container is made from. It has no `Debug`, because it holds credentials.
 #[derive(Clone)]
@@ -249,7 +252,7 @@ impl ContainerStart {
             .mounts
             .iter()
             .filter(|mount| self.tmpfs_options(mount).is_none())
-            .map(translate_mount)
+            .map(|mount| translate_mount(&self.order.task, mount))
             .collect();
         bind_options::add_to_mounts(&self.order.task, &mut mounts);
 
@@ -307,7 +310,7 @@ fn log_config(run: &RunSpec, info: &EngineInfo) -> Value {
     json!({"Type": driver, "Config": options})
 }
 
-fn translate_mount(mount: &Mount) -> Value {
+fn translate_mount(task: &Assignment, mount: &Mount) -> Value {
     let (key, options) = match mount.kind {
         MountKind::Bind => (
             "BindOptions",
@@ -315,7 +318,10 @@ fn translate_mount(mount: &Mount) -> Value {
         ),
         MountKind::Tmpfs => ("TmpfsOptions", json!({"SizeBytes": mount.size, "Mode": mount.mode})),
         MountKind::Volume => {
-            let driver = json!({"Name": mount.driver, "Options": mount.driver_options});
+            let mut driver = json!({"Name": mount.driver, "Options": mount.driver_options});
+            if kept_volumes::is_kept(task, mount) {
+                driver["Options"] = json!(BTreeMap::from([KEEP_OPTION]));
+            }
             (
                 "VolumeOptions",
                 json!({"NoCopy": mount.no_copy, "Labels": mount.labels, "DriverConfig": driver, "Subpath": mount.subpath}),

@@ -74,6 +74,10 @@ pub(super) struct Shared {
     pub(super) start_permits: Semaphore,
     /// Wakes the sweep when a container may have become removable.
     pub(super) released: Notify,
+    /// Admits one sweep at a time.
+    sweep_lock: tokio::sync::Mutex<()>,
+    /// Wakes [`Engine::follow_register`].
+    pub(super) volumes_reported: Notify,
     /// Keeps the users of volumes and the sweep apart. The cell is set while no directory is known to be parked.
     pub(super) volume_lock: Arc<RwLock<OnceCell<()>>>,
     state: Mutex<EngineState>,
@@ -102,6 +106,8 @@ pub(super) struct EngineState {
     pub(super) last_transfer: Option<Instant>,
     /// The most containers to keep for each task; `None` until an assignment names it.
     pub(super) history_limit: Option<u64>,
+    /// Whether any volume needs [the holder](super::volume_holder).
+    pub(super) has_holder: bool,
     /// The services that have only ended containers here.
     pub(super) dormant: BTreeSet<ServiceKey>,
     /// Caches the successful checks that an image contains a task's program and accounts, since each check has to
@@ -149,6 +155,8 @@ impl Engine {
             paused: watch::Sender::default(),
             start_permits: Semaphore::new(MAX_CONCURRENT_STARTS),
             released: Notify::new(),
+            sweep_lock: tokio::sync::Mutex::default(),
+            volumes_reported: Notify::new(),
             volume_lock: Arc::default(),
             state: Mutex::default(),
             maintenance_failure: Reporter::new(Cause::Runner),
@@ -169,6 +177,15 @@ impl Engine {
 
     pub(crate) fn has_pin_problem(&self) -> bool {
         self.shared.pin_failure.get().is_some()
+    }
+
+    pub(crate) fn request_sweep(&self) {
+        self.shared.released.notify_one();
+    }
+
+    /// Waits for the end of a running sweep. No other begins while the result exists.
+    pub(crate) async fn exclude_sweeps(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.shared.sweep_lock.lock().await
     }
 
     pub(crate) fn is_claimed(&self, name: &str) -> bool {

@@ -1,4 +1,4 @@
-//! Follows the engine's events: pauses of containers, and reloads of its configuration.
+//! Follows the engine's events: pauses and removals of containers, and reloads of its configuration.
 //!
 //! The supervisor takes a paused container out of load balancing. A reload invalidates the cached `GET /info`.
 
@@ -39,7 +39,7 @@ impl Engine {
 
     /// Handles the events of one connection, until it ends.
     async fn read_events(&self) -> Result<(), DockerError> {
-        let filter = json!({"event": ["pause", "unpause", "reload"]});
+        let filter = json!({"event": ["pause", "unpause", "destroy", "reload"]});
         let path = format!("/events?filters={}", escape(&filter.to_string()));
         let mut events = self.docker.stream(Method::GET, &path, &[]).await?;
         // Listing after subscribing leaves no gap in which a pause could be missed.
@@ -49,6 +49,11 @@ impl Engine {
             let event: Value = serde_json::from_slice(&line).unwrap_or_default();
             if event["Action"] == "reload" {
                 self.state().info = None;
+            } else if event["Action"] == "destroy" {
+                // The holder may have become the last container of a volume.
+                if event["Type"] == "container" && self.state().has_holder {
+                    self.request_sweep();
+                }
             } else if let Some(name) = event["Actor"]["Attributes"]["name"].as_str() {
                 let is_paused = event["Action"] == "pause" && self.state().claimed.contains(name);
                 self.shared.paused.send_modify(|names| {

@@ -1,12 +1,14 @@
-//! Protects the volumes that Docker has created for one container, and that netd has decided to keep.
+//! Protects the volumes of tasks from Docker's prunes.
 //!
-//! Docker calls such a volume *anonymous*. It removes it with its container, and `docker volume prune` deletes it
-//! whenever no container has it. Docker can neither rename a volume nor take that label off. So the volume gets a
-//! *mark*, which spares it when a container is removed. Once no task has a marked volume, the sweep creates it again
-//! as an ordinary one of the same name:
+//! No prune deletes a volume that has a driver's option, although `docker volume rm` does. So netd-run creates each
+//! volume with [`KEEP_OPTION`], which has no other effect.
 //!
-//! 1. It *parks* the volume's directory in a helper volume, which is not anonymous.
-//! 2. It removes the ended containers, which have protected the volume until then.
+//! A volume that somebody else has created lacks the option, and Docker cannot add one. Such a volume gets a *mark*,
+//! which also spares it when its container is removed. While it is in use, [`super::volume_holder`] protects it. Once
+//! no task has a marked volume, the sweep creates it again with the same name and the option:
+//!
+//! 1. It *parks* the volume's directory in a helper volume, which has the option.
+//! 2. It removes the ended containers and the holder, which have protected the volume until then.
 //! 3. It deletes the empty volume with its mark, and creates the new one.
 //! 4. It moves the directory back, and deletes the helper.
 //!
@@ -16,31 +18,37 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
+    io::{self, ErrorKind},
     path::PathBuf,
     time::Duration,
 };
 
 use anyhow::Context;
-use model::{api::Assignment, task_data::is_random_name};
+use model::{
+    Code,
+    api::{Assignment, RecordedCopy},
+    spec::{Mount, MountKind},
+};
 use serde_json::json;
 use tokio::{
     sync::{OnceCell, OwnedRwLockReadGuard},
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
     engine::Engine,
     sweep::ListedContainer,
+    volume_holder::HOLDER,
     volume_mark::{has_mark, mark_volume, sync_parents},
 };
 use crate::{
     docker::{DockerError, escape},
-    docker_volume::DockerVolume,
+    docker_volume::{DockerVolume, KEEP_OPTION},
     unnamed_volumes::named_mounts,
 };
 
 /// The label by which Docker 23 and later choose the volumes for a prune without `--all`.
-pub(crate) const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
+pub(super) const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
 /// A helper volume's name is this prefix and the name of the volume that it serves.
 const HELPER_PREFIX: &str = "netd-parked-";
@@ -50,6 +58,22 @@ const PARKED: &str = "netd-parked";
 /// How long a sweep waits for the users of volumes before it leaves the work to the next sweep.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_RETRY: Duration = Duration::from_millis(20);
+
+/// How often the volumes are compared with the cluster's register, and how soon after a change or a failure.
+const REGISTER_INTERVAL: Duration = Duration::from_secs(300);
+const REGISTER_DELAY: Duration = Duration::from_secs(5);
+
+/// Whether `mount` names a volume of the local driver that must outlive its task.
+///
+/// A name with the id of one container is never mounted again, so such a volume is left to a prune.
+pub(super) fn is_kept(task: &Assignment, mount: &Mount) -> bool {
+    let run_id = task.run.container_labels.get("com.docker.swarm.task.id");
+    mount.kind == MountKind::Volume
+        && !mount.source.is_empty()
+        && mount.driver.as_deref().is_none_or(|driver| driver == "local")
+        && mount.driver_options.is_empty()
+        && run_id.is_none_or(|id| !mount.source.contains(id))
+}
 
 /// While this exists, every volume has its directory in place.
 pub(crate) type VolumesInUse = OwnedRwLockReadGuard<OnceCell<()>>;
@@ -64,43 +88,82 @@ async fn move_directory(from: PathBuf, to: PathBuf) -> anyhow::Result<()> {
     moved.await?
 }
 
+fn is_due_to_mount(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::ResourceBusy | ErrorKind::CrossesDevices)
+}
+
 impl Engine {
-    /// Waits until no directory is parked, and keeps it so. Whoever reads or mounts a volume that may have a random
-    /// name must hold the result, or could find that volume missing or empty.
+    /// Waits until no directory is parked, and keeps it so. Whoever reads or mounts a volume must hold the
+    /// result, or could find that volume missing or empty.
     pub(crate) async fn use_volumes(&self) -> anyhow::Result<VolumesInUse> {
         let in_use = self.shared.volume_lock.clone().read_owned().await;
         in_use.get_or_try_init(|| self.restore_parked()).await?;
         Ok(in_use)
     }
 
-    /// Calls [`Self::use_volumes`] if one of these volumes has a random name.
-    pub(crate) async fn use_volumes_named(&self, names: &[&str]) -> anyhow::Result<Option<VolumesInUse>> {
-        if names.iter().any(|name| is_random_name(name)) {
-            self.use_volumes().await.map(Some)
-        } else {
-            Ok(None)
+    /// Marks the volumes of `task` that lack the option, and returns whether there are any.
+    pub(crate) async fn mark_mounted_volumes(&self, task: &Assignment) -> anyhow::Result<bool> {
+        let mut needs_sweep = false;
+        for mount in named_mounts(task, []).iter().filter(|mount| is_kept(task, mount)) {
+            let _in_use = self.use_volumes().await?;
+            let volume: DockerVolume = match self.docker.get(&format!("/volumes/{}", escape(&mount.source))).await {
+                Err(e) if e.has_status(404) => continue,
+                inspected => inspected?,
+            };
+            if volume.is_prunable() {
+                netd_sync::spawn_blocking(move || mark_volume(&volume.mountpoint)).await??;
+                needs_sweep = true;
+            }
+        }
+        Ok(needs_sweep)
+    }
+
+    /// Marks the volumes that the cluster records although no task has them, for ever.
+    pub(crate) async fn follow_register(self) {
+        loop {
+            match self.mark_recorded_volumes().await {
+                Ok(()) => _ = timeout(REGISTER_INTERVAL, self.shared.volumes_reported.notified()).await,
+                Err(_) if self.is_absent() => sleep(REGISTER_INTERVAL).await,
+                Err(e) => tracing::debug!("cannot compare the volumes with the register: {e:#}"),
+            }
+            sleep(REGISTER_DELAY).await;
         }
     }
 
-    /// Marks the anonymous volumes that a started task mounts by name, such as those taken over from Compose.
-    pub(crate) async fn mark_mounted_volumes(&self, task: &Assignment) -> anyhow::Result<()> {
-        for mount in named_mounts(task, []) {
-            let Some(_in_use) = self.use_volumes_named(&[&mount.source]).await? else {
-                continue;
+    /// Says that netd has learned of a volume without the option, which the leader may record next.
+    pub(crate) fn expect_record(&self) {
+        self.shared.volumes_reported.notify_one();
+    }
+
+    async fn mark_recorded_volumes(&self) -> anyhow::Result<()> {
+        let _in_use = self.use_volumes().await?;
+        let volumes = self.list_local_volumes().await?.into_iter();
+        let (marked, mut unmarked): (Vec<_>, Vec<_>) = volumes
+            .filter(DockerVolume::is_prunable)
+            .partition(|volume| has_mark(&volume.mountpoint));
+        if !unmarked.is_empty() {
+            // A copy on any node counts, since `netctl volume use` can choose this node's volume of that name.
+            let register: Vec<RecordedCopy> = match self.shared.netd.get("/v1/volumes/register").await {
+                Err(e) if e.code == Code::NoCluster => Vec::new(),
+                register => register?,
             };
-            let volume: DockerVolume = self.docker.get(&format!("/volumes/{}", mount.source)).await?;
-            let is_anonymous = volume.labels.iter().any(|labels| labels.contains_key(ANONYMOUS_LABEL));
-            if is_anonymous && volume.is_plain() {
-                netd_sync::spawn_blocking(move || mark_volume(&volume.mountpoint)).await??;
-            }
+            unmarked.retain(|volume| register.iter().any(|copy| copy.name == volume.name));
+        }
+
+        let needs_sweep = !marked.is_empty() || !unmarked.is_empty();
+        for volume in unmarked {
+            netd_sync::spawn_blocking(move || mark_volume(&volume.mountpoint)).await??;
+        }
+        if needs_sweep {
+            self.request_sweep();
         }
         Ok(())
     }
 
-    /// Lists the marked volumes that a prune could delete. Docker prunes none with a driver or options.
+    /// Lists the marked volumes that a prune could delete.
     pub(super) async fn list_marked_volumes(&self) -> Result<Vec<DockerVolume>, DockerError> {
         let mut volumes = self.list_local_volumes().await?;
-        volumes.retain(|volume| is_random_name(&volume.name) && volume.is_plain() && has_mark(&volume.mountpoint));
+        volumes.retain(|volume| volume.is_prunable() && has_mark(&volume.mountpoint));
         Ok(volumes)
     }
 
@@ -110,7 +173,7 @@ impl Engine {
         DockerVolume::list(&self.docker, &format!("?filters={filter}")).await
     }
 
-    /// Creates each of these marked volumes again, unless a container other than the `ended` ones has it.
+    /// Creates each of these marked volumes again, unless a container has it that is neither `ended` nor the holder.
     pub(super) async fn recreate_volumes(
         &self,
         volumes: &[DockerVolume],
@@ -128,7 +191,7 @@ impl Engine {
                 Ok(lock) => break lock,
                 Err(_) if Instant::now() < deadline => sleep(LOCK_RETRY).await,
                 Err(_) => {
-                    self.shared.released.notify_one();
+                    self.request_sweep();
                     return Ok(());
                 }
             }
@@ -148,6 +211,7 @@ impl Engine {
         let filter = escape(&json!({"volume": [volume.name]}).to_string());
         let path = format!("/containers/json?all=1&filters={filter}");
         let users: Vec<ListedContainer> = self.docker.get(&path).await?;
+        let (holder, users): (Vec<_>, Vec<_>) = users.iter().partition(|user| user.has_name(HOLDER));
         let users = users
             .iter()
             .map(|user| user.task_name().filter(|name| ended.contains(name)));
@@ -159,17 +223,24 @@ impl Engine {
             return Ok(());
         }
 
-        let mut labels = volume.labels.clone().unwrap_or_default();
-        labels.remove(ANONYMOUS_LABEL);
+        let labels = volume.labels.clone().unwrap_or_default();
         let helper = self
             .create_volume(&format!("{HELPER_PREFIX}{}", volume.name), &labels)
             .await?;
-        move_directory(volume.mountpoint.clone(), helper.mountpoint.with_file_name(PARKED)).await?;
+        let parked = helper.mountpoint.with_file_name(PARKED);
+        match move_directory(volume.mountpoint.clone(), parked).await {
+            // Somebody has mounted a disk there. The volume stays as it is, with its mark.
+            Err(e) if e.downcast_ref().is_some_and(is_due_to_mount) => return Ok(()),
+            moved => moved?,
+        }
 
+        if !holder.is_empty() {
+            self.remove_holder().await?;
+        }
         for user in users {
             self.remove(&user).await?;
             // The next sweep removes the container's own files.
-            self.shared.released.notify_one();
+            self.request_sweep();
         }
         Ok(())
     }
@@ -177,8 +248,7 @@ impl Engine {
     /// Steps 3 and 4, for every helper volume. Each step may be repeated.
     async fn restore_parked(&self) -> anyhow::Result<()> {
         for helper in self.list_local_volumes().await? {
-            let name = helper.name.strip_prefix(HELPER_PREFIX);
-            let Some(name) = name.filter(|name| is_random_name(name)) else {
+            let Some(name) = helper.name.strip_prefix(HELPER_PREFIX) else {
                 continue;
             };
 
@@ -199,9 +269,16 @@ impl Engine {
         Ok(())
     }
 
-    /// Returns the volume as it is if it exists already.
-    async fn create_volume(&self, name: &str, labels: &BTreeMap<String, String>) -> Result<DockerVolume, DockerError> {
-        let body = json!({"Name": name, "Driver": "local", "Labels": labels});
+    /// Creates a volume that no prune deletes. Returns the volume as it is if it exists already.
+    pub(crate) async fn create_volume(
+        &self,
+        name: &str,
+        labels: &BTreeMap<String, String>,
+    ) -> Result<DockerVolume, DockerError> {
+        let mut labels = labels.clone();
+        labels.remove(ANONYMOUS_LABEL);
+        let options = BTreeMap::from([KEEP_OPTION]);
+        let body = json!({"Name": name, "Driver": "local", "Labels": labels, "DriverOpts": options});
         self.docker.post("/volumes/create", &body).await
     }
 

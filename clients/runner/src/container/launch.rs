@@ -21,7 +21,9 @@ use super::{
     etc_files::EtcFiles,
     exit::{ContainerState, stop_requested},
     image::{Image, Refresh},
-    interface_sysctls, log_options, own_files,
+    interface_sysctls,
+    kept_volumes::VolumesInUse,
+    log_options, own_files,
     partners::Partners,
     runtime::{EngineInfo, NO_WRAPPER},
 };
@@ -302,8 +304,7 @@ impl Engine {
         let (info, image) = prepared?;
         let start = &with_named_volumes(start, &image);
 
-        let sources = Vec::from_iter(start.order.task.run.mounts.iter().map(|mount| mount.source.as_str()));
-        let in_use = self.use_volumes_named(&sources).await;
+        let in_use = self.prepare_volumes(&start.order.task).await;
         let _in_use = in_use.map_err(|e| StartError::Unavailable(process::format_error(e.as_ref())))?;
 
         prepare_files(start.order.task.clone()).await.map_err(|e| match e {
@@ -343,6 +344,18 @@ impl Engine {
                 stop_signal: run.stop_signal.clone().or(image.stop_signal),
             },
         })
+    }
+
+    /// Protects the task's volumes from a prune, and keeps their directories in place while the result exists.
+    async fn prepare_volumes(&self, task: &Assignment) -> anyhow::Result<Option<VolumesInUse>> {
+        if task.run.mounts.iter().all(|mount| mount.source.is_empty()) {
+            return Ok(None);
+        }
+        // A volume can be created again only between two containers. If that fails, the next sweep reports it.
+        if self.mark_mounted_volumes(task).await? && self.sweep().await.is_err() {
+            self.request_sweep();
+        }
+        self.use_volumes().await.map(Some)
     }
 
     /// Checks the engine, gets the image and clears the way to the task's data. This part of a start may be cancelled.

@@ -45,6 +45,7 @@ mod runtime_trial;
 mod strays;
 mod sweep;
 mod userns;
+mod volume_holder;
 mod volume_mark;
 
 pub(crate) use api_socket::api_mounts;
@@ -54,8 +55,9 @@ pub(crate) use engine::{Claim, Engine};
 pub(crate) use engine_settings::read_settings;
 pub(crate) use engine_setup::EngineSetup;
 pub(crate) use image::declared_volumes;
-pub(crate) use kept_volumes::{ANONYMOUS_LABEL, VolumesInUse};
+pub(crate) use kept_volumes::VolumesInUse;
 pub(crate) use launch::{ContainerRecord, Delay, FilesNotReady, Launched, PrepareFiles};
 pub(crate) use partners::{Partners, TaskNetwork};
 pub(crate) use probe::probe;
+pub(crate) use volume_holder::HOLDER;
 pub(crate) use volume_mark::mark_volume;

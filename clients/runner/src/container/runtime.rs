@@ -52,6 +52,11 @@ impl EngineInfo {
         self.major_version() >= 23
     }
 
+    /// Whether `docker volume prune` deletes named volumes without `--all`.
+    pub(super) fn prunes_named_volumes(&self) -> bool {
+        self.major_version() < 23
+    }
+
     /// The first number of its release; 0 if unknown.
     pub(super) fn major_version(&self) -> u32 {
         let major = self.server_version.split('.').next().unwrap_or_default();

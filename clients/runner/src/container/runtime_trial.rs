@@ -30,6 +30,11 @@ impl Engine {
     }
 }
 
+pub(super) async fn import_empty_image(docker: &Docker, name: &str) -> Result<(), DockerError> {
+    let path = format!("/images/create?fromSrc=-&repo={name}");
+    docker.upload(&path, EMPTY_ARCHIVE).await
+}
+
 /// Whether `runtime` leads to netd-runc.
 ///
 /// Starts a container of an empty image, and removes both again. netd-runc refuses a container that is no task,
@@ -37,9 +42,7 @@ impl Engine {
 pub(super) async fn reaches_wrapper(docker: &Docker, runtime: &str) -> Result<bool, DockerError> {
     let name = format!("netd-trial-{:08x}", RandomState::new().hash_one(runtime) >> 32);
     let start = async {
-        docker
-            .upload(&format!("/images/create?fromSrc=-&repo={name}"), EMPTY_ARCHIVE)
-            .await?;
+        import_empty_image(docker, &name).await?;
         let host = json!({"Runtime": runtime, "NetworkMode": "none", "LogConfig": {"Type": "none"}});
         let config = json!({"Image": name, "Cmd": ["none"], "NetworkDisabled": true, "HostConfig": host});
         let path = format!("/containers/create?name={name}");

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::Context;
 use model::problem::Problem;
 use serde::Deserialize;
 use serde_json::json;
@@ -56,8 +57,11 @@ impl ListedContainer {
     /// Returns the container's name if it is a task's, which is so if Swarm's label has that same name.
     pub(super) fn task_name(&self) -> Option<String> {
         let name = self.labels.as_ref()?.get("com.docker.swarm.task.name")?;
-        let named = !name.contains('/') && self.names.as_ref()?.contains(&format!("/{name}"));
-        named.then(|| name.clone())
+        (!name.contains('/') && self.has_name(name)).then(|| name.clone())
+    }
+
+    pub(super) fn has_name(&self, name: &str) -> bool {
+        self.names.as_ref().is_some_and(|all| all.contains(&format!("/{name}")))
     }
 
     fn has_volume(&self, volume: &str) -> bool {
@@ -97,7 +101,7 @@ impl Engine {
                 match self.refresh_reachability().await {
                     Ok(()) if needs_sweep => match self.sweep().await {
                         Ok(()) => needs_sweep = false,
-                        Err(e) => problem = Some(Problem::from(format!("cannot remove an old container: {e:#}"))),
+                        Err(e) => problem = Some(Problem::from(format!("{e:#}"))),
                     },
                     Err(e) if in_use && !self.is_absent() => {
                         problem = Some(Problem::new(
@@ -136,7 +140,16 @@ impl Engine {
     /// Removes all unclaimed containers of this netd-run but those of the history, after copying their last output.
     ///
     /// If Docker refuses a removal, the others are still tried, and the last refusal is returned.
+    /// Protects the marked volumes too.
     pub(crate) async fn sweep(&self) -> anyhow::Result<()> {
+        let _only_sweep = self.exclude_sweeps().await;
+        let removed = self.remove_unclaimed().await;
+        let held = self.hold_marked_volumes().await;
+        removed.context("cannot remove an old container")?;
+        held.context("cannot protect the volumes of tasks from a prune")
+    }
+
+    async fn remove_unclaimed(&self) -> anyhow::Result<()> {
         // A container that ends during the listing may be listed as running. Its release starts another sweep.
         let mut claimed: BTreeSet<String> = self.state().claimed.iter().cloned().collect();
         let listed = self.list_labelled_containers(&claimed).await?;
@@ -147,9 +160,9 @@ impl Engine {
         names.retain(|name| !claimed.contains(name));
 
         let mut marked = self.list_marked_volumes().await?;
-        let holders = select_idle_volumes(&mut marked, &listed, &claimed);
+        let last_users = select_idle_volumes(&mut marked, &listed, &claimed);
 
-        let kept = self.retire_into_history(&listed, &claimed, &holders).await;
+        let kept = self.retire_into_history(&listed, &claimed, &last_users).await;
         let mut result = Ok(());
         for name in names {
             self.finish_log(&name).await;
@@ -168,7 +181,7 @@ impl Engine {
             }
         }
 
-        self.recreate_volumes(&marked, &holders).await?;
+        self.recreate_volumes(&marked, &last_users).await?;
         Ok(result?)
     }
 
@@ -205,18 +218,18 @@ impl Engine {
     }
 
     /// Selects the ended containers that stay, cuts them off from their tasks' files, and returns their names.
-    /// `listed` must have the newest first. The `holders` of marked volumes stay in any case.
+    /// `listed` must have the newest first. The `last_users` of marked volumes stay in any case.
     async fn retire_into_history(
         &self,
         listed: &[ListedContainer],
         claimed: &BTreeSet<String>,
-        holders: &BTreeSet<String>,
+        last_users: &BTreeSet<String>,
     ) -> BTreeSet<String> {
         let candidates: Vec<Candidate> = listed
             .iter()
             .filter_map(|container| container.history_candidate(claimed))
             .collect();
-        let mut kept = &self.select_history(&candidates).await | holders;
+        let mut kept = &self.select_history(&candidates).await | last_users;
 
         for container in listed {
             let Some(name) = container.task_name().filter(|name| kept.contains(name)) else {
@@ -232,24 +245,24 @@ impl Engine {
     }
 }
 
-/// Narrows the `marked` volumes to those that no task has, and returns their *holders*: the ended containers that
+/// Narrows the `marked` volumes to those that no task has, and returns their last users: the ended containers that
 /// protect them from a prune until [`Engine::recreate_volumes`] has done its work.
 fn select_idle_volumes(
     marked: &mut Vec<DockerVolume>,
     listed: &[ListedContainer],
     claimed: &BTreeSet<String>,
 ) -> BTreeSet<String> {
-    let mut holders = BTreeSet::new();
+    let mut last_users = BTreeSet::new();
     marked.retain(|volume| {
         let users = listed.iter().filter(|container| container.has_volume(&volume.name));
         let users = Vec::from_iter(users.filter_map(|user| Some((user.task_name()?, user.state == "exited"))));
         let is_idle = users.iter().all(|(name, _)| !claimed.contains(name));
         if is_idle {
-            holders.extend(users.into_iter().filter(|(_, ended)| *ended).map(|(name, _)| name));
+            last_users.extend(users.into_iter().filter(|(_, ended)| *ended).map(|(name, _)| name));
         }
         is_idle
     });
-    holders
+    last_users
 }
 
 /// The name without Docker's slash, if [`Engine::claim_new`] could have made it.

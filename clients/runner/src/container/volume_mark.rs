@@ -1,4 +1,4 @@
-//! Marks a volume that Docker has created for one container, so that it is not removed with that container.
+//! Marks a volume that netd keeps, although Docker would remove it in a prune or with its container.
 
 use std::{collections::BTreeSet, fs::File, path::Path};
 
@@ -12,6 +12,9 @@ const MARK: &str = "netd-keep";
 /// Makes the volume with this mount point outlive its containers.
 pub(crate) fn mark_volume(mountpoint: &Path) -> anyhow::Result<()> {
     let mark = mountpoint.with_file_name(MARK);
+    if mark.exists() {
+        return Ok(());
+    }
     File::create(&mark).with_context(|| format!("cannot create {}", mark.display()))?;
     sync_parents(&mark)
 }

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::MountUse;
 use crate::{
-    container::{Engine, VolumesInUse},
+    container::{Engine, HOLDER, VolumesInUse},
     docker::{Docker, DockerError, escape},
     docker_volume::DockerVolume,
 };
@@ -72,6 +72,9 @@ pub(super) async fn read_contents(engine: &Engine) -> anyhow::Result<Contents> {
             continue;
         };
         let user = describe_user(docker, &container).await?;
+        if user.name == HOLDER {
+            continue;
+        }
         for mount in container_mounts {
             let path = match &mount.name {
                 Some(volume) => folders.get(volume).map(PathBuf::from),

@@ -253,7 +253,7 @@ impl TaskFiles<'_> {
 }
 
 async fn examine_volume(engine: &Engine, name: &str, mounts: &[Mount]) -> anyhow::Result<Option<DataStore>> {
-    let _in_use = engine.use_volumes_named(&[name]).await?;
+    let _in_use = engine.use_volumes().await?;
     let volume = match engine
         .docker()
         .get::<DockerVolume>(&format!("/volumes/{}", escape(name)))

@@ -35,6 +35,7 @@ pub(crate) async fn keep_unnamed_volumes(
     let kept = kept
         .await
         .map_err(|e| ApiError::internal("keeping unnamed volumes", e))?;
+    engine.request_sweep();
     kept.map_err(|e| {
         let hint = "copy its files to a named volume, and mount that";
         ApiError::new(Code::Conflict, format_error(e.as_ref()), hint)

@@ -71,6 +71,11 @@ pub(crate) async fn find(
     let (contents, images) =
         contents.map_err(|e| ApiError::new(Code::Unavailable, format!("{e:#}"), "systemctl status docker"))?;
 
+    let mut asked = contents.volumes.iter().filter(|volume| search.volumes.contains(&volume.name));
+    if asked.any(DockerVolume::is_prunable) {
+        engine.expect_record();
+    }
+
     let folder = processes.volume_folder();
     let permit = THREADS.acquire().await;
     let found = netd_sync::spawn_blocking(move || {

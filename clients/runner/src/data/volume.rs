@@ -27,7 +27,7 @@ use tokio::{
 use super::{MountUse, archive, arrival::Arrival, engine, mounts_of_processes};
 use crate::reply::reply;
 use crate::{
-    container::{ANONYMOUS_LABEL, Engine},
+    container::Engine,
     docker_volume::DockerVolume,
     process::format_error,
     record::RecordStore,
@@ -68,12 +68,11 @@ impl Volume {
             return reply::<Done>(&mut stream, Err(e)).await;
         }
 
-        let docker_names = if self.is_docker_volume {
-            &[self.name.as_str()][..]
-        } else {
-            &[]
+        let in_use = match self.is_docker_volume {
+            true => self.engine.use_volumes().await.map(Some),
+            false => Ok(None),
         };
-        let _in_use = match self.engine.use_volumes_named(docker_names).await {
+        let _in_use = match in_use {
             Ok(in_use) => in_use,
             Err(e) => return reply::<Done>(&mut stream, Err(to_api_error(e))).await,
         };
@@ -291,11 +290,7 @@ impl Volume {
         self.check_unused().await?;
 
         if self.is_docker_volume {
-            // With this label of its source, a prune would delete the copy.
-            let mut labels = labels.clone();
-            labels.remove(ANONYMOUS_LABEL);
-            let volume = json!({"Name": self.name, "Labels": labels});
-            self.engine.docker().post::<Value>("/volumes/create", &volume).await?;
+            self.engine.create_volume(&self.name, labels).await?;
         }
 
         let arrival = self.arrival().await?;
@@ -340,7 +335,12 @@ impl Volume {
             ));
         }
 
-        // Docker removes no volume that a container has, so the containers of ended tasks go first.
+        // Docker removes no volume that a container has, so the holder and the containers of ended tasks go first.
+        let _no_sweep = self.engine.exclude_sweeps().await;
+        if self.inspect_in_docker().await?.is_some_and(|volume| volume.is_prunable()) {
+            self.engine.request_sweep();
+            self.engine.remove_holder().await?;
+        }
         let ended_tasks = Vec::from_iter(
             stopped
                 .into_iter()

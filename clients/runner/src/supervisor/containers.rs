@@ -196,8 +196,10 @@ impl Supervisor {
         if let Some(order) = &slot.order {
             let (engine, task) = (self.engine.clone(), order.task.clone());
             netd_sync::spawn(async move {
-                if let Err(e) = engine.mark_mounted_volumes(&task).await {
-                    tracing::warn!("{}: a prune may delete its volume once it has stopped: {e:#}", task.id);
+                match engine.mark_mounted_volumes(&task).await {
+                    Ok(true) => engine.request_sweep(),
+                    Ok(false) => {}
+                    Err(e) => tracing::warn!("{}: a prune may delete its volume once it has stopped: {e:#}", task.id),
                 }
             });
         }

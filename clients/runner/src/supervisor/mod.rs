@@ -145,6 +145,7 @@ impl Supervisor {
         netd_sync::spawn(self.engine.clone().run_maintenance());
         netd_sync::spawn(self.engine.clone().report_description(self.client.clone()));
         netd_sync::spawn(self.engine.clone().follow_events());
+        netd_sync::spawn(self.engine.clone().follow_register());
 
         let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
         loop {

@@ -15,7 +15,7 @@ use netd_swarm::{
     json::{field, field_mut},
     network,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     containers, fixed_address,
@@ -70,19 +70,18 @@ pub(crate) async fn create_container(api: &Api, mut request: Request) -> Answer 
     api.dockerd.forward(request.with_json(&body)).await
 }
 
-/// Starts a container. Creates its twins first, which are missing if the container is older than an overlay.
+/// Starts or restarts a container. Creates its twins first, which are missing if the container is older than an
+/// overlay, or after a prune on dockerd's own socket.
 pub(crate) async fn start_container(api: &Api, request: Request, container: &str) -> Answer {
     let container = api
         .dockerd
         .get(&format!("/containers/{}/json", escape(container)))
         .await?;
-    let names: Vec<&String> = containers::networks(&container).map(|(name, _)| name).collect();
     let mut unattachable = None;
-    for name in names {
-        if let Some(info) = find_and_ensure_twin(api, name).await?
-            && !network::is_attachable(&info)
-        {
-            unattachable.get_or_insert(info);
+    for (name, settings) in containers::networks(&container) {
+        match find_and_ensure_twin(api, name).await? {
+            Some(info) if network::is_attachable(&info) => rejoin_lost_twin(api, &container, name, settings).await?,
+            found => unattachable = unattachable.or(found),
         }
     }
 
@@ -96,6 +95,22 @@ pub(crate) async fn start_container(api: &Api, request: Request, container: &str
         answer.status = 500;
     }
     Ok(answer)
+}
+
+/// Connects a stopped container to the present twin `name`, if it refers to the id of one that is gone.
+async fn rejoin_lost_twin(api: &Api, container: &Value, name: &str, settings: &Value) -> Result<()> {
+    let Some(id) = settings["NetworkID"].as_str().filter(|id| !id.is_empty()) else {
+        return Ok(());
+    };
+    match api.dockerd.get(&format!("/networks/{}", escape(id))).await {
+        Err(e) if e.status == 404 => {}
+        found => return found.map(drop),
+    }
+
+    let mut body = json!({"Container": container["Id"], "EndpointConfig": settings});
+    body["EndpointConfig"]["NetworkID"] = Value::Null;
+    let path = format!("/networks/{}/connect", escape(name));
+    api.dockerd.post(&path, &body).await.map(drop)
 }
 
 pub(crate) async fn connect(api: &Api, mut request: Request, reference: &str) -> Answer {
