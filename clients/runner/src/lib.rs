@@ -171,14 +171,15 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
     }
 
     let store = record::RecordStore::open(&cli.state_dir)?;
+    let processes = process::Processes::new(cli.processes, &cli.state_dir, cli.state_dir.join(secret_files::FOLDER))?;
     let engine = container::Engine::new(
         docker::Docker::new(cli.docker_socket),
         &cli.state_dir,
         cli.pull_timeout,
         &cli.socket,
+        images::Archives::new(processes.volume_folder().join(".images")),
     )?;
     let logs = logs::Logs::open(&cli.log_dir)?;
-    let processes = process::Processes::new(cli.processes, &cli.state_dir, cli.state_dir.join(secret_files::FOLDER))?;
     let checker = check::TaskChecker {
         processes: processes.clone(),
         engine: engine.clone(),

@@ -145,7 +145,7 @@ async fn serve_connection(
             reply(&mut stream, kept).await
         }
         RunnerRequest::Images => reply(&mut stream, images::list(&checker.engine).await).await,
-        RunnerRequest::SendImage { name } => Box::pin(images::send(checker.engine.docker(), &name, stream)).await,
+        RunnerRequest::SendImage { name } => Box::pin(images::send(&checker.engine, &name, stream)).await,
         RunnerRequest::ReceiveImage { name } => Box::pin(images::receive(&checker.engine, &name, stream)).await,
         RunnerRequest::RewriteSecret { task, path, bytes } => {
             rewrite_secret(stream, &secrets, &task, &path, bytes).await

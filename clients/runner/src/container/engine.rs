@@ -32,7 +32,10 @@ use super::{
     runtime::EngineInfo,
     volume_mark::{self, VolumeRemoval},
 };
-use crate::docker::{Docker, DockerError};
+use crate::{
+    docker::{Docker, DockerError},
+    images::Archives,
+};
 
 /// The label that marks this netd-run's containers. Its value is the state folder.
 pub(super) const OWNER_LABEL: &str = "netd.runner";
@@ -85,8 +88,7 @@ pub(super) struct Shared {
     pub(super) maintenance_failure: Reporter,
     /// Reports the problems of claimed containers, by their names.
     container_failures: Reporter,
-    /// Reports why a pushed image is not protected from a prune.
-    pin_failure: Reporter,
+    archives: Archives,
 }
 
 #[derive(Debug, Default)]
@@ -143,6 +145,7 @@ impl Engine {
         state_dir: &Path,
         pull_timeout: Duration,
         netd_socket: &Path,
+        archives: Archives,
     ) -> io::Result<Engine> {
         let state_dir = fs::canonicalize(state_dir)?;
         let shared = Arc::new(Shared {
@@ -161,7 +164,7 @@ impl Engine {
             state: Mutex::default(),
             maintenance_failure: Reporter::new(Cause::Runner),
             container_failures: Reporter::new(Cause::Tasks),
-            pin_failure: Reporter::new(Cause::Image),
+            archives,
         });
         Ok(Engine { docker, shared })
     }
@@ -170,13 +173,8 @@ impl Engine {
         &self.docker
     }
 
-    /// Sets or clears the node's problem that a pushed image is not protected from a prune.
-    pub(crate) fn set_pin_problem(&self, problem: Option<Problem>) {
-        self.shared.pin_failure.set(problem);
-    }
-
-    pub(crate) fn has_pin_problem(&self) -> bool {
-        self.shared.pin_failure.get().is_some()
+    pub(crate) fn archives(&self) -> &Archives {
+        &self.shared.archives
     }
 
     pub(crate) fn request_sweep(&self) {

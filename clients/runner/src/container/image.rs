@@ -291,12 +291,13 @@ impl Engine {
         image.ok_or_else(|| pull_error(format!("the image {name} is missing after its pull")))
     }
 
-    /// Waits until the leader has had a pushed image copied to this node.
+    /// Waits until the leader has had a pushed image copied to this node, or Docker has it back from its file.
     async fn await_copy(&self, reference: &str, progress: impl Fn(String)) -> Result<Image, DockerError> {
         if let Some(image) = self.local_image(reference).await? {
             return Ok(image);
         }
         progress(format!("waiting for a copy of {}", pushed_image::short_name(reference)));
+        self.archives().restore(&self.docker, reference).await;
         loop {
             tokio::time::sleep(super::engine::RETRY_DELAY).await;
             if let Some(image) = self.local_image(reference).await? {
@@ -489,7 +490,8 @@ mod tests {
         let socket = folder.join("engine.sock");
         tokio::spawn(serve_pulls(UnixListener::bind(&socket).unwrap()));
         let limit = Duration::from_secs(2);
-        let engine = Engine::new(Docker::new(socket), &folder, limit, &folder.join("netd.sock")).unwrap();
+        let archives = crate::images::Archives::new(folder.join("images"));
+        let engine = Engine::new(Docker::new(socket), &folder, limit, &folder.join("netd.sock"), archives).unwrap();
         let pull = |image| engine.pull(image, None, false, drop);
         let ends = tokio::join!(pull("slow"), pull("queued"), pull("stuck"));
         assert_eq!(ends, (Ok(()), Ok(()), Err(stall_error(limit))));

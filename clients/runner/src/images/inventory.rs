@@ -1,7 +1,10 @@
 //! Reports this node's images to netd: the *pushed* ones, which netctl has uploaded to the cluster without a
 //! registry, and those that the tasks run.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use model::{
     ApiError, Code,
@@ -9,15 +12,16 @@ use model::{
     pushed_image,
 };
 use serde_json::json;
+use tokio::time::timeout;
 
-use super::{
-    pins,
-    responses::{Container, Inspected, ListedImage, inspect},
-};
+use super::responses::{Container, Inspected, ListedImage, inspect};
 use crate::{
     container::Engine,
     docker::{Docker, DockerError, escape},
 };
+
+/// How long a list waits for pruned images to return. The leader waits longer for the list.
+const RESTORE_WAIT: Duration = Duration::from_secs(5);
 
 /// All tags below [`pushed_image::PREFIX`].
 pub(super) async fn list_pushed_tags(docker: &Docker) -> Result<Vec<String>, DockerError> {
@@ -34,7 +38,7 @@ pub(crate) async fn list(engine: &Engine) -> Result<NodeImages, ApiError> {
         return Ok(NodeImages::default());
     }
 
-    let lists = tokio::try_join!(list_pushed(engine.docker()), list_running(engine));
+    let lists = tokio::try_join!(list_pushed(engine), list_running(engine));
     let (pushed, running) =
         lists.map_err(|e| ApiError::new(Code::Unavailable, e.to_string(), "systemctl status docker"))?;
     Ok(NodeImages {
@@ -44,11 +48,34 @@ pub(crate) async fn list(engine: &Engine) -> Result<NodeImages, ApiError> {
     })
 }
 
-async fn list_pushed(docker: &Docker) -> Result<BTreeMap<String, ImageFacts>, DockerError> {
+/// Lists the pushed images, and begins to restore those that a prune has taken. Their files count as copies meanwhile.
+async fn list_pushed(engine: &Engine) -> Result<BTreeMap<String, ImageFacts>, DockerError> {
+    let docker = engine.docker();
     let mut tags = list_pushed_tags(docker).await?;
-    pins::restore_tags(docker, &mut tags).await?;
+    let mut pruned = engine.archives().list();
+    pruned.retain(|image| !tags.contains(image));
 
     let mut images = BTreeMap::new();
+    for image in &pruned {
+        if let Some(archive) = engine.archives().open(image).await {
+            let facts = ImageFacts {
+                bytes: archive.bytes_from(0),
+                platform: archive.config.platform,
+                created: String::new(),
+            };
+            images.insert(image.clone(), facts);
+        }
+    }
+
+    tags.extend_from_slice(&pruned);
+    let engine = engine.clone();
+    let restore = netd_sync::spawn(async move {
+        for image in pruned {
+            engine.archives().restore(engine.docker(), &image).await;
+        }
+    });
+    let _ = timeout(RESTORE_WAIT, restore).await;
+
     for tag in tags {
         if pushed_image::digest(&tag).is_some()
             && let Some(image) = inspect(docker, &tag).await?

@@ -27,7 +27,6 @@ use tokio::{
 };
 
 use super::{
-    pins,
     responses::{ListedImage, inspect},
     send::{DOCKER_IDLE_TIMEOUT, export_image, to_api_error},
 };
@@ -78,10 +77,8 @@ pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixS
             tracing::info!("received {bytes} bytes of layers for {name}");
         }
 
-        // Tasks can run without the pin, so the copy has succeeded. `remove_unused` tries again.
-        if let Err(e) = with_keepalive(&mut answers, pins::add(engine.docker(), name)).await? {
-            engine.set_pin_problem(Some(pins::describe_failure(name, &e)));
-        }
+        // Tasks can run without the file, so the copy succeeds in any case. `remove_unused` tries again.
+        with_keepalive(&mut answers, engine.archives().save(engine.docker(), name)).await?;
         anyhow::Ok(Done {})
     };
 
@@ -146,6 +143,17 @@ async fn find_closest_image(docker: &Docker, config: &Config) -> anyhow::Result<
 
 fn is_temporary_tag(tag: &str) -> bool {
     tag.starts_with(pushed_image::PREFIX) && pushed_image::digest(tag).is_none()
+}
+
+/// Loads an image that this node has saved.
+pub(super) async fn load_archive(docker: &Docker, archive: Archive, name: &str) -> anyhow::Result<()> {
+    let config = archive.config.clone();
+    let base = Base {
+        layers: config.layers.len(),
+        content: Some(archive),
+        is_whole: false,
+    };
+    load(docker, &config, base, name, &mut tokio::io::empty()).await.map(drop)
 }
 
 /// Streams an archive of the received and the local layers into Docker, which compares each layer with the digest

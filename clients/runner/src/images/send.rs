@@ -1,9 +1,9 @@
 //! Sends a pushed image to another node, when netd requests it.
 //!
-//! Docker exports only whole images. So the archive goes to a temporary file first, from which the layers that
-//! the receiver lacks are sent.
+//! Docker exports only whole images. So the layers that the receiver lacks come from the image's file, or from a
+//! temporary one.
 
-use std::{io, time::Duration};
+use std::{fs::File, io, time::Duration};
 
 use anyhow::Context;
 use model::{ApiError, Code, api::Done, pushed_image};
@@ -14,6 +14,7 @@ use tokio::{
 };
 
 use crate::{
+    container::Engine,
     docker::{Docker, Method, escape, with_timeout},
     reply::reply,
 };
@@ -26,27 +27,33 @@ pub(super) fn to_api_error(error: anyhow::Error) -> ApiError {
     ApiError::new(Code::Unavailable, format!("{error:#}"), "")
 }
 
-/// Exports an image to a temporary file, as `docker save` does.
+/// Exports an image to a temporary file.
 pub(super) async fn export_image(docker: &Docker, image: &str) -> anyhow::Result<Archive> {
-    const SPOOL_ERROR: &str = "cannot write the archive to /var/tmp or $TMPDIR";
-    let mut file = BufWriter::with_capacity(1 << 20, tokio::fs::File::from_std(spool_file()?));
-
-    let path = format!("/images/{}/get", escape(image));
-    let mut archive = with_timeout(DOCKER_IDLE_TIMEOUT, docker.stream(Method::GET, &path, &[])).await?;
-    while let Some(chunk) = with_timeout(DOCKER_IDLE_TIMEOUT, archive.chunk()).await? {
-        file.write_all(&chunk).await.context(SPOOL_ERROR)?;
-    }
-    file.flush().await.context(SPOOL_ERROR)?;
-
-    let file = file.into_inner().into_std().await;
+    let file = export_to(docker, image, spool_file()?).await;
+    let file = file.context("cannot export it to /var/tmp or $TMPDIR")?;
     Ok(netd_sync::spawn_blocking(|| Archive::open(file)).await??)
 }
 
+/// Writes an image to `file`, as `docker save` does.
+pub(super) async fn export_to(docker: &Docker, image: &str, file: File) -> anyhow::Result<File> {
+    let mut file = BufWriter::with_capacity(1 << 20, tokio::fs::File::from_std(file));
+    let path = format!("/images/{}/get", escape(image));
+    let mut archive = with_timeout(DOCKER_IDLE_TIMEOUT, docker.stream(Method::GET, &path, &[])).await?;
+    while let Some(chunk) = with_timeout(DOCKER_IDLE_TIMEOUT, archive.chunk()).await? {
+        file.write_all(&chunk).await?;
+    }
+    file.flush().await?;
+    Ok(file.into_inner().into_std().await)
+}
+
 /// Serves one transfer of the image `name`.
-pub(crate) async fn send(docker: &Docker, name: &str, mut stream: BufReader<UnixStream>) -> io::Result<()> {
+pub(crate) async fn send(engine: &Engine, name: &str, mut stream: BufReader<UnixStream>) -> io::Result<()> {
     let saved = async {
         pushed_image::require_digest(name)?;
-        export_image(docker, name).await.map_err(to_api_error)
+        match engine.archives().open(name).await {
+            Some(archive) => Ok(archive),
+            None => export_image(engine.docker(), name).await.map_err(to_api_error),
+        }
     };
     let mut archive = match transfer::with_keepalive(&mut stream, saved).await? {
         Ok(archive) => archive,

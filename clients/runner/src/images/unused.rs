@@ -1,4 +1,4 @@
-//! Removes the pushed images that no service names any more, and keeps the others [pinned](pins).
+//! Removes the pushed images that no service names any more, and keeps the others [as files](super::archives).
 //!
 //! netctl uploads such images to the cluster without a registry. Each version has a tag of its own, so they would
 //! pile up.
@@ -8,41 +8,48 @@ use std::{
     time::Duration,
 };
 
-use model::{api::ServiceInfo, problem::Problem, pushed_image};
+use model::{api::ServiceInfo, pushed_image};
 use netd_client::Client;
 use tokio::time::{Instant, sleep};
 
-use super::{inventory::list_pushed_tags, pins};
+use super::inventory::list_pushed_tags;
 use crate::{
     container::Engine,
-    docker::{Docker, DockerError, escape},
+    docker::escape,
 };
 
 /// How often the images are scanned within the time for which an unused one is kept.
 const SCANS_PER_PERIOD: u32 = 24;
-/// Bounds how long a pin is missing after a prune of containers, or outlasts the need for its image.
+/// Bounds how long a needed image lacks its file after a failure.
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(300);
-/// How soon a scan follows a failure to pin an image.
-const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// How soon the first scan follows the start, by when netd usually answers.
+const FIRST_SCAN: Duration = Duration::from_secs(10);
 
 /// Removes each image once it has been unused for `keep`. Runs for ever. A restart of netd-run resets those times.
 pub(crate) async fn remove_unused(engine: Engine, netd: Client, keep: Duration) {
     let docker = engine.docker();
     let interval = (keep / SCANS_PER_PERIOD).clamp(Duration::from_secs(1), MAX_SCAN_INTERVAL);
     let mut unused_since = BTreeMap::new();
+    let mut pause = interval.min(FIRST_SCAN);
     loop {
-        wait_for_scan(&engine, interval).await;
+        sleep(std::mem::replace(&mut pause, interval)).await;
         // The host may have no Docker. Its outage is a problem of its own where it matters.
-        let Ok(present) = list_pushed_tags(docker).await else {
+        let Ok(mut present) = list_pushed_tags(docker).await else {
+            continue;
+        };
+        present.extend(engine.archives().list());
+        let Ok(tags) = find_unused_tags(&present, &netd).await else {
             continue;
         };
 
-        let Ok(tags) = find_unused_tags(&present, &netd).await else {
-            // Pins must not wait for the managers, and any image may be needed.
-            update_pins(&engine, &present, &BTreeSet::new()).await;
-            continue;
-        };
-        update_pins(&engine, &present, &tags).await;
+        for image in present {
+            if pushed_image::digest(&image).is_some() && !tags.contains(&image) {
+                engine.archives().save(docker, &image).await;
+            } else if unused_since.contains_key(&image) {
+                // Not at the first scan, since the deployment that follows a push may still be under way.
+                engine.archives().remove(&image);
+            }
+        }
 
         unused_since.retain(|tag, _| tags.contains(tag));
         for tag in tags {
@@ -56,60 +63,6 @@ pub(crate) async fn remove_unused(engine: Engine, netd: Client, keep: Duration) 
             }
         }
     }
-}
-
-/// Waits for `interval`, or less if a pin has failed. The receipt of an image can cause that during the wait.
-async fn wait_for_scan(engine: &Engine, interval: Duration) {
-    let started = Instant::now();
-    while started.elapsed() < interval {
-        sleep(RETRY_INTERVAL.min(interval.saturating_sub(started.elapsed()))).await;
-        if engine.has_pin_problem() {
-            return;
-        }
-    }
-}
-
-/// Pins the `present` images except the `unused` ones, and sets or clears the node's problem about that.
-async fn update_pins(engine: &Engine, present: &[String], unused: &BTreeSet<String>) {
-    let had_problem = engine.has_pin_problem();
-    let needs_pins = present.iter().any(|tag| !unused.contains(tag));
-    let problem = match add_and_remove_pins(engine.docker(), unused).await {
-        Ok(problem) => problem,
-        Err(e) => needs_pins.then(|| {
-            Problem::new(
-                format!("cannot protect the pushed images from a prune: {e}"),
-                "journalctl -u docker",
-            )
-        }),
-    };
-
-    // A problem that has appeared meanwhile is about an image that this scan may not have seen.
-    if had_problem || problem.is_some() {
-        engine.set_pin_problem(problem);
-    }
-}
-
-/// Describes the first image that could not be pinned. Fails if Docker does not list its images or containers.
-async fn add_and_remove_pins(docker: &Docker, unused: &BTreeSet<String>) -> Result<Option<Problem>, DockerError> {
-    // In this order, the pin of an image that arrives in between is not taken for a leftover.
-    let pinned = pins::list(docker).await?;
-    let mut tags = list_pushed_tags(docker).await?;
-    pins::restore_tags(docker, &mut tags).await?;
-    tags.retain(|tag| pushed_image::digest(tag).is_some() && !unused.contains(tag));
-
-    let mut problem = None;
-    for image in tags.iter().filter(|tag| !pinned.contains_key(*tag)) {
-        if let Err(e) = pins::add(docker, image).await {
-            problem.get_or_insert_with(|| pins::describe_failure(image, &e));
-        }
-    }
-    for image in pinned.keys().filter(|image| !tags.contains(image)) {
-        // This only delays the removal of the image until a later scan.
-        if let Err(e) = pins::remove(docker, image).await {
-            tracing::warn!("cannot remove the container that keeps the unused image {image}: {e}");
-        }
-    }
-    Ok(problem)
 }
 
 async fn find_unused_tags(present: &[String], netd: &Client) -> anyhow::Result<BTreeSet<String>> {
