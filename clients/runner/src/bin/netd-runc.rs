@@ -1,4 +1,4 @@
-//! `netd-runc`: makes a container join its task's network namespace, then executes the real runtime.
+//! `netd-runc`: gives a container its task's network namespace and files, then executes the real runtime.
 //!
 //! Docker calls it in place of runc, or containerd calls it through the link `containerd-shim-netd-v2`. It waits for
 //! nothing and asks no daemon, because dockerd may be blocked until it returns.
@@ -18,6 +18,11 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use rustix::{
+    fs::{XattrFlags, setxattr},
+    io::Errno,
+};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 /// netd-run passes the namespace's path in the container's environment, since engine 20.10 has no annotations. Further
@@ -31,6 +36,8 @@ const SHIM_PATH: &str = "netd-bin";
 const RUNTIME_FILE: &str = "netd-runtime";
 /// netd-run's file beside the link to the namespace: `writable` or `readonly`, by the target of a bind.
 const SUBMOUNTS_FILE: &str = "submounts";
+/// netd-run's file beside the link to the namespace: the binds of the task's secrets, configs and files in `/etc`.
+const BINDS_FILE: &str = "binds";
 /// The runtime's `argv` for a container that release 0.2 started. That release wrote no [`RUNTIME_FILE`], because it
 /// put its link into the shim's PATH only to add this flag.
 const ARGV_OF_RELEASE_0_2: &str = "runc\n--systemd-cgroup";
@@ -151,14 +158,37 @@ fn rewrite_config(bundle: &Path) -> anyhow::Result<(Value, String)> {
     let mut config = serde_json::from_slice(&text)?;
     let (netns, argv) = join_namespace(&mut config)?;
 
-    let chosen = match fs::read(netns.with_file_name(SUBMOUNTS_FILE)) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
-        text => serde_json::from_slice(&text?)?,
-    };
+    add_binds(&mut config, read_or_default(&netns.with_file_name(BINDS_FILE))?)?;
+    let chosen = read_or_default(&netns.with_file_name(SUBMOUNTS_FILE))?;
     protect_submounts(&mut config, &chosen, || supports_rro(&argv))?;
 
     fs::write(&path, config.to_string()).with_context(|| format!("cannot write {}", path.display()))?;
     Ok((config, argv))
+}
+
+fn read_or_default<T: DeserializeOwned + Default>(path: &Path) -> anyhow::Result<T> {
+    match fs::read(path) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        text => Ok(serde_json::from_slice(&text?)?),
+    }
+}
+
+/// Adds binds of files, in place of Docker's at the same paths. With SELinux, the files get the container's label.
+fn add_binds(config: &mut Value, binds: Vec<Value>) -> anyhow::Result<()> {
+    if let Some(label) = config["linux"]["mountLabel"].as_str().filter(|label| !label.is_empty()) {
+        for source in binds.iter().filter_map(|bind| bind["source"].as_str()) {
+            match setxattr(source, "security.selinux", label.as_bytes(), XattrFlags::empty()) {
+                Ok(()) | Err(Errno::NOTSUP) => {}
+                Err(e) => bail!("cannot label {source} for SELinux: {e}"),
+            }
+        }
+    }
+
+    let mounts = array_at(config, "/mounts")?;
+    mounts.retain(|mount| binds.iter().all(|bind| bind["destination"] != mount["destination"]));
+    // They come last, so that no directory covers them.
+    mounts.extend(binds);
+    Ok(())
 }
 
 /// Makes read-only binds read-only throughout. dockerd does so only from release 25 on, and only for runtimes that its
@@ -258,8 +288,12 @@ fn join_namespace(config: &mut Value) -> anyhow::Result<(PathBuf, String)> {
 /// Makes the container join the network namespace at `netns`, instead of getting a new one.
 fn set_namespace_paths(config: &mut Value, netns: &str) -> anyhow::Result<()> {
     let namespaces = array_at(config, "/linux/namespaces")?;
-    namespaces.retain(|namespace| namespace["type"] != "network");
-    namespaces.push(json!({"type": "network", "path": netns}));
+    let is_new_network = |namespace: &&mut Value| namespace["type"] == "network" && namespace["path"].is_null();
+    // Docker asks for no new one if the container uses the host's network.
+    let Some(network) = namespaces.iter_mut().find(is_new_network) else {
+        return Ok(());
+    };
+    network["path"] = json!(netns);
 
     // With `userns-remap`, a container has rights only in a network namespace that its user namespace owns.
     // netd-run has created that owner beside the network namespace.
@@ -298,9 +332,27 @@ mod tests {
         let expected = json!({
             "process": {"env": ["A=1"], "rlimits": [{"hard": u64::MAX}]},
             "hooks": {"prestart": [{"args": ["gpu"]}]},
-            "linux": {"namespaces": [{"type": "pid"}, {"type": "network", "path": "/proc/self/ns/net"}]},
+            "linux": {"namespaces": [{"type": "network", "path": "/proc/self/ns/net"}, {"type": "pid"}]},
         });
         assert_eq!(config, expected);
+    }
+
+    #[test]
+    fn a_container_on_the_hosts_network_stays_there() {
+        for namespaces in [json!([]), json!([{"type": "network", "path": "/run/docker/netns/default"}])] {
+            let mut config = json!({"linux": {"namespaces": namespaces}});
+            set_namespace_paths(&mut config, "/task").unwrap();
+            assert_eq!(config["linux"]["namespaces"], namespaces);
+        }
+    }
+
+    #[test]
+    fn the_tasks_files_replace_dockers_and_follow_all_directories() {
+        let mount = |source, destination| json!({"source": source, "destination": destination});
+        let mut config = json!({"mounts": [mount("docker", "/etc/hosts"), mount("tmpfs", "/run")]});
+        let (hosts, secret) = (mount("own", "/etc/hosts"), mount("own", "/run/secrets/a"));
+        add_binds(&mut config, vec![hosts.clone(), secret.clone()]).unwrap();
+        assert_eq!(config["mounts"], json!([mount("tmpfs", "/run"), hosts, secret]));
     }
 
     #[test]

@@ -28,12 +28,6 @@ fn submounts(task: &Assignment) -> BTreeMap<&str, Submounts> {
         .collect()
 }
 
-/// Whether the task needs Docker itself to make submounts read-only, which it can from release 25 on.
-/// That is so on the host's network, where a container starts without netd-runc.
-pub(super) fn needs_engine_25(task: &Assignment) -> bool {
-    task.run.host_network && submounts(task).values().any(|access| *access == Submounts::ReadOnly)
-}
-
 /// Creates missing sources, and leaves netd-runc its instructions in the container's `folder`.
 pub(super) fn prepare_sources(task: &Assignment, folder: &Path, remap: Option<&Remap>) -> anyhow::Result<()> {
     for (mount, options) in task.run.mounts.iter().zip(&task.details.bind_options) {
@@ -58,12 +52,9 @@ pub(super) fn prepare_sources(task: &Assignment, folder: &Path, remap: Option<&R
 pub(super) fn add_to_mounts(task: &Assignment, mounts: &mut [Value]) {
     let chosen = submounts(task);
     for mount in mounts {
-        let key = match mount["Target"].as_str().and_then(|target| chosen.get(target)) {
-            Some(Submounts::Writable) => "ReadOnlyNonRecursive",
-            // dockerd would refuse it for netd-runc, whose features it does not know.
-            Some(Submounts::ReadOnly) if task.run.host_network => "ReadOnlyForceRecursive",
-            _ => continue,
-        };
-        mount["BindOptions"][key] = true.into();
+        // dockerd would refuse `ReadOnlyForceRecursive` for netd-runc, whose features it does not know.
+        if mount["Target"].as_str().and_then(|target| chosen.get(target)) == Some(&Submounts::Writable) {
+            mount["BindOptions"]["ReadOnlyNonRecursive"] = true.into();
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Translates a task into the body of `POST /containers/create`.
 //!
-//! Docker is told that the container has no network. netd-runc, the wrapper around Docker's runtime, then puts
-//! it into the namespace that netd has prepared. Only containers on the host's network do without netd-runc.
+//! Docker is told that the container has the network `none`, unless it uses the host's. netd-runc, the wrapper around
+//! Docker's runtime, then puts it into the namespace that netd has prepared.
 
 use std::{
     collections::BTreeMap,
@@ -77,17 +77,14 @@ impl ContainerStart {
     /// Returns the container's environment as `NAME=VALUE` entries.
     fn environment(&self, info: &EngineInfo, folder: &Path) -> Vec<String> {
         let task = &self.order.task;
-        let run = &task.run;
         let mut env = self.order.environment();
-        if !run.host_network {
-            // netd-runc reads and removes this variable. Its first line is the namespace, and further lines are the
-            // runtime's command. A separate variable for the command would be unsafe: an older netd-run does not set
-            // it, so an image could supply it, and choose a program for the host to execute.
-            let netns = own_files::netns_link(folder).display().to_string();
-            let runtime = info.command_of(task.details.host_access.runtime.as_deref());
-            let lines = [vec![netns.as_str()], runtime.unwrap_or_default()].concat();
-            env.insert("NETD_NETNS".into(), lines.join("\n"));
-        }
+        // netd-runc reads and removes this variable. Its first line is the namespace, and further lines are the
+        // runtime's command. A separate variable for the command would be unsafe: an older netd-run does not set
+        // it, so an image could supply it, and choose a program for the host to execute.
+        let netns = own_files::netns_link(folder).display().to_string();
+        let runtime = info.command_of(task.details.host_access.runtime.as_deref());
+        let lines = [vec![netns.as_str()], runtime.unwrap_or_default()].concat();
+        env.insert("NETD_NETNS".into(), lines.join("\n"));
 
         // Docker takes a name without `=` as an order to unset it.
         let unset = task
@@ -138,8 +135,6 @@ impl ContainerStart {
             "StopTimeout": task.stop_grace_ms.div_ceil(1000),
             // netd-run probes by itself. Docker would wait a whole interval before its first probe.
             "Healthcheck": {"Test": ["NONE"]},
-            // Spares Docker the setup of a network sandbox.
-            "NetworkDisabled": true,
             "HostConfig": self.host_config(info, EtcFiles(folder)),
         });
 
@@ -153,12 +148,10 @@ impl ContainerStart {
         config
     }
 
-    /// Switches `config` to the host's network. Docker's own runtime then starts the container, with copies of
-    /// the host's name and files.
+    /// Switches `config` to the host's network. Docker then supplies copies of the host's name and files.
     fn use_host_network(&self, config: &mut Value) {
         let task = &self.order.task;
         let run = &task.run;
-        config["NetworkDisabled"] = json!(false);
         // Only an explicit host name replaces the host's; the default `SERVICE-SLOT` does not.
         config["Hostname"] = json!(task.hostname.as_ref().and(self.chosen_hostname()));
         let hosts = run
@@ -167,7 +160,6 @@ impl ContainerStart {
             .flat_map(|(name, all)| all.iter().map(move |address| format!("{name}:{address}")));
         let config = &mut config["HostConfig"];
         config["NetworkMode"] = json!("host");
-        config["Runtime"] = json!(task.details.host_access.runtime);
         config["ExtraHosts"] = hosts.collect();
         config["Dns"] = json!(run.dns);
         config["DnsSearch"] = json!(run.dns_search);

@@ -22,7 +22,6 @@ pub(super) fn add_first_network(config: &mut Value, task: &Assignment) {
     let Some(first) = task.docker_networks.first() else {
         return;
     };
-    config["NetworkDisabled"] = json!(false);
     config["HostConfig"]["NetworkMode"] = json!(first.name());
     config["NetworkingConfig"] = json!({"EndpointsConfig": {first.name(): {"DriverOpts": first.options}}});
     // Docker's resolver gets the names that netd does not know.

@@ -10,7 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::own_files;
+use serde_json::Value;
+
 use crate::files;
 
 const ETC: &str = "etc";
@@ -28,10 +29,8 @@ impl EtcFiles<'_> {
         self.0.join(ETC).join("hosts")
     }
 
-    /// Returns the path to bind. It is a link, because the file passes to the task's next container, and
-    /// [`own_files::retire`] must then be able to disconnect this one.
     pub(super) fn resolv_conf(self) -> PathBuf {
-        self.0.join("resolv.conf")
+        self.0.join(ETC).join("resolv.conf")
     }
 
     /// Creates the sources of the binds, unless an interrupted start has done so.
@@ -42,11 +41,25 @@ impl EtcFiles<'_> {
             fs::File::options().append(true).create(true).open(path)?;
         }
 
-        let hard_link_path = etc.join("resolv.conf");
-        if !hard_link_path.exists() {
-            fs::hard_link(resolv_conf, &hard_link_path)?;
+        if !self.resolv_conf().exists() {
+            fs::hard_link(resolv_conf, self.resolv_conf())?;
         }
-        own_files::link(&hard_link_path, &self.resolv_conf())
+        Ok(())
+    }
+
+    /// Overwrites Docker's own versions of the files, which a container with `--network container:TASK` gets.
+    ///
+    /// `inspected` is Docker's description of the started container.
+    pub(super) fn copy_to_docker(self, inspected: &Value) -> io::Result<()> {
+        let id = inspected["Id"].as_str().unwrap_or_default();
+        for (key, own) in [("HostsPath", self.hosts()), ("ResolvConfPath", self.resolv_conf())] {
+            // If the service mounts such a file itself, the path is that of its source.
+            let path = Path::new(inspected[key].as_str().unwrap_or_default());
+            if path.parent().and_then(Path::file_name) == Some(id.as_ref()) {
+                fs::write(path, fs::read(own)?)?;
+            }
+        }
+        Ok(())
     }
 
     /// Writes the texts, and moves the files to the folder of the container's `id`.
@@ -59,10 +72,6 @@ impl EtcFiles<'_> {
 
         files::write_in_place(&self.hostname(), &format!("{hostname}\n"))?;
         files::write_in_place(&self.hosts(), hosts)?;
-        // Release 0.3 may have created the container, with a bind of this file.
-        if self.0.join("hosts").exists() {
-            files::write_in_place(&self.0.join("hosts"), hosts)?;
-        }
 
         let etc = self.0.join(ETC);
         let containers = state_dir.join("docker/containers");

@@ -180,11 +180,6 @@ fn check_engine(info: &EngineInfo, start: &ContainerStart) -> Result<(), StartEr
             "volume-subpath needs Docker 26; hint: upgrade Docker on this node",
         ));
     }
-    if info.major_version() < 25 && bind_options::needs_engine_25(task) {
-        return Err(StartError::Unfit(
-            "bind-recursive=readonly on the host's network needs Docker 25; hint: upgrade Docker on this node",
-        ));
-    }
     Ok(())
 }
 
@@ -321,6 +316,11 @@ impl Engine {
         }
 
         let run = &start.order.task.run;
+        if !run.host_network
+            && let Err(e) = EtcFiles(&self.folder(name)).copy_to_docker(&inspected)
+        {
+            tracing::warn!("a container that joins the network of {name} gets the host's resolvers: {e}");
+        }
         let image = image.config.unwrap_or_default();
         let check = image.health();
         if start.order.task.swarm_containers {
@@ -447,7 +447,7 @@ impl Engine {
             .map_err(|e| StartError::Failed(process::format_error(e.as_ref())))?;
 
         let mut config = start.create_body(info, owner, &folder);
-        own_files::redirect(&mut config["HostConfig"], owner.as_ref(), &folder, info.has_selinux())
+        own_files::hide_from_docker(&mut config["HostConfig"], owner.as_ref(), &folder)
             .map_err(|e| StartError::Failed(self.describe_write_error(name, &e)))?;
 
         let path = format!("/containers/create?name={name}");

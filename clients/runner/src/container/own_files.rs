@@ -1,8 +1,7 @@
-//! Binds netd-run's own files into a container through links in the container's folder.
+//! Passes netd-run's own files to a container: its secrets, its configs, and the files in `/etc`.
 //!
-//! When a container ends, its task's namespace, resolv.conf and secrets pass to the next container or are deleted.
-//! The ended container may stay for inspection, and must not reach them any more. But `docker cp` fails unless the
-//! source of each bind exists. With links in between, [`retire`] can put empty files in their place.
+//! netd-runc, the wrapper around Docker's runtime, binds them. Docker must not know these binds, since it would hand
+//! them to any container with `--volumes-from`.
 
 use std::{
     fs, io,
@@ -10,7 +9,18 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use rustix::fs::StatVfsMountFlags;
 use serde_json::{Value, json};
+
+/// The file from which netd-runc reads the binds, as mounts of the OCI runtime specification.
+const BINDS_FILE: &str = "binds";
+
+/// The flags that a mount must repeat, because a user namespace may not clear them.
+const LOCKED_FLAGS: [(StatVfsMountFlags, &str); 3] = [
+    (StatVfsMountFlags::NOSUID, "nosuid"),
+    (StatVfsMountFlags::NODEV, "nodev"),
+    (StatVfsMountFlags::NOEXEC, "noexec"),
+];
 
 /// Returns the path of the link through which netd-runc finds the container's network namespace.
 pub(super) fn netns_link(folder: &Path) -> PathBuf {
@@ -26,33 +36,25 @@ pub(super) fn link(target: &Path, link: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes each bind of a file below `state_dir` go through `folder`. With `selinux`, Docker relabels those files.
-pub(super) fn redirect(host_config: &mut Value, state_dir: &Path, folder: &Path, selinux: bool) -> io::Result<()> {
+/// Moves each bind of a file below `state_dir` from `host_config` to netd-runc's list in the container's `folder`.
+pub(super) fn hide_from_docker(host_config: &mut Value, state_dir: &Path, folder: &Path) -> io::Result<()> {
     let mut mounts = Vec::new();
     let mut binds = Vec::new();
-    for (number, mount) in host_config["Mounts"].as_array().into_iter().flatten().enumerate() {
-        let Some(file) = own_bind_source(mount, state_dir) else {
+    for mount in host_config["Mounts"].as_array().into_iter().flatten() {
+        let Some(source) = own_bind_source(mount, state_dir) else {
             mounts.push(mount.clone());
             continue;
         };
 
-        let mut source = file.to_owned();
-        if !file.starts_with(folder) {
-            source = folder.join(format!("bind-{number}"));
-            link(file, &source)?;
-        }
-
-        let mut mount = mount.clone();
-        mount["Source"] = json!(source.to_string_lossy());
-        match selinux {
-            true => binds.push(relabelling_bind(&mount)?),
-            false => mounts.push(mount),
-        }
+        let mut options = vec!["bind", "rprivate", if mount["ReadOnly"] == true { "ro" } else { "rw" }];
+        let flags = rustix::fs::statvfs(source)?.f_flag;
+        let locked = LOCKED_FLAGS.iter().filter(|(flag, _)| flags.contains(*flag));
+        options.extend(locked.map(|(_, option)| option));
+        binds.push(json!({"type": "bind", "source": source, "destination": mount["Target"], "options": options}));
     }
 
     host_config["Mounts"] = mounts.into();
-    host_config["Binds"] = binds.into();
-    Ok(())
+    fs::write(folder.join(BINDS_FILE), Value::from(binds).to_string())
 }
 
 /// Returns the source of `mount` if it binds a regular file below `state_dir`.
@@ -65,39 +67,12 @@ fn own_bind_source<'a>(mount: &'a Value, state_dir: &Path) -> Option<&'a Path> {
     (real.starts_with(state_dir) && real.is_file()).then_some(source)
 }
 
-/// Formats `mount` for `HostConfig.Binds`. Only that older form takes `Z`, which gives the file the container's
-/// private SELinux label.
-fn relabelling_bind(mount: &Value) -> io::Result<String> {
-    let [source, target] = ["Source", "Target"].map(|key| mount[key].as_str().unwrap_or_default());
-    if source.contains(':') || target.contains(':') {
-        let why = format!("Docker cannot label {source} at {target} for SELinux; hint: use paths without a colon");
-        return Err(io::Error::other(why));
-    }
-    let access = if mount["ReadOnly"] == true { "ro" } else { "rw" };
-    Ok(format!("{source}:{target}:{access},Z"))
-}
-
-fn remove_if_exists(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
+/// Makes netd-runc refuse an ended container, whose namespace and files pass to its task's next one.
+pub(super) fn retire(folder: &Path) -> io::Result<()> {
+    match fs::remove_file(netns_link(folder)) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
+        removed => removed,
     }
-}
-
-/// Disconnects an ended container from its task's files. Of its binds' `sources`, empty files replace the links
-/// in `folder`, and whatever a reboot has removed there.
-pub(super) fn retire<'a>(folder: &Path, sources: impl Iterator<Item = &'a Path>) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
-    remove_if_exists(&netns_link(folder))?;
-
-    for source in sources.filter(|source| source.starts_with(folder)) {
-        if !fs::symlink_metadata(source).is_ok_and(|file| file.is_file()) {
-            remove_if_exists(source)?;
-            fs::create_dir_all(source.parent().unwrap_or(folder))?;
-            fs::write(source, "")?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -105,30 +80,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_own_files_are_relabelled_and_an_ended_container_loses_them() {
+    fn docker_learns_only_the_mounts_of_the_service() {
         let state = std::env::temp_dir().canonicalize().unwrap();
         let state = state.join(format!("netd-own-files-{}", std::process::id()));
         let (folder, secret) = (state.join("web"), state.join("secret"));
-        let (hosts, linked) = (folder.join("hosts"), folder.join("bind-1"));
         fs::create_dir_all(&folder).unwrap();
         fs::write(&secret, "sesame").unwrap();
-        fs::write(&hosts, "names").unwrap();
+
         let users = json!({"Type": "bind", "Source": std::env::current_exe().unwrap(), "Target": "/tool"});
-        let mut config = json!({"Mounts": [
-            users,
-            {"Type": "bind", "Source": secret, "Target": "/run/secrets/a", "ReadOnly": true},
-            {"Type": "bind", "Source": hosts, "Target": "/etc/hosts", "ReadOnly": false},
-        ]});
-        redirect(&mut config, &state, &folder, true).unwrap();
-        let binds = [
-            format!("{}:/run/secrets/a:ro,Z", linked.display()),
-            format!("{}:/etc/hosts:rw,Z", hosts.display()),
-        ];
-        assert_eq!(config, json!({"Mounts": [users], "Binds": binds}));
-        let read = |path| fs::read_to_string(path).unwrap();
-        assert_eq!(read(&linked), "sesame");
-        retire(&folder, [&*linked, &*hosts].into_iter()).unwrap();
-        assert_eq!([&linked, &hosts, &secret].map(read), ["", "names", "sesame"]);
+        let own = json!({"Type": "bind", "Source": secret, "Target": "/run/secrets/a", "ReadOnly": true});
+        let mut config = json!({"Mounts": [users, own]});
+        hide_from_docker(&mut config, &state, &folder).unwrap();
+        assert_eq!(config, json!({"Mounts": [users]}));
+
+        let binds: Value = serde_json::from_slice(&fs::read(folder.join(BINDS_FILE)).unwrap()).unwrap();
+        assert_eq!(binds[0]["destination"], "/run/secrets/a");
+        assert_eq!(binds[0]["options"][2], "ro");
         fs::remove_dir_all(state).unwrap();
     }
 }

@@ -6,7 +6,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::PathBuf,
     time::Duration,
 };
 
@@ -47,8 +46,6 @@ pub(super) struct ListedContainer {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ListedMount {
-    #[serde(default)]
-    source: PathBuf,
     /// The name, if it is a volume.
     name: Option<String>,
 }
@@ -217,7 +214,7 @@ impl Engine {
         names
     }
 
-    /// Selects the ended containers that stay, cuts them off from their tasks' files, and returns their names.
+    /// Selects the ended containers that stay, keeps them from starting again, and returns their names.
     /// `listed` must have the newest first. The `last_users` of marked volumes stay in any case.
     async fn retire_into_history(
         &self,
@@ -231,16 +228,12 @@ impl Engine {
             .collect();
         let mut kept = &self.select_history(&candidates).await | last_users;
 
-        for container in listed {
-            let Some(name) = container.task_name().filter(|name| kept.contains(name)) else {
-                continue;
-            };
-            let sources = container.mounts.iter().flatten().map(|mount| mount.source.as_path());
-            if let Err(e) = own_files::retire(&self.folder(&name), sources) {
-                tracing::warn!("{name} is removed, since it cannot be cut off from its task's files: {e}");
-                kept.remove(&name);
-            }
-        }
+        kept.retain(|name| {
+            let retired = own_files::retire(&self.folder(name));
+            retired
+                .inspect_err(|e| tracing::warn!("{name} is removed, since Docker could start it again: {e}"))
+                .is_ok()
+        });
         kept
     }
 }
