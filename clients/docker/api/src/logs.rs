@@ -139,6 +139,20 @@ struct TailRequest {
     body: LogsRequest,
 }
 
+impl TailRequest {
+    async fn fetch_lines(mut self, netd: &netd_client::Client) -> Result<Vec<LogLine>> {
+        let mut lines = Vec::new();
+        loop {
+            let logs: Logs = netd.post(&self.path, &self.body).await?;
+            lines.extend(logs.lines);
+            if !logs.more {
+                return Ok(lines);
+            }
+            self.body.after = logs.after;
+        }
+    }
+}
+
 /// The state of one client's log stream.
 struct Reader {
     api: Api,
@@ -208,17 +222,17 @@ impl Reader {
         let netd = self.api.netd.clone();
         let responses = stream::iter(self.former_tail_requests(cluster, info)).map(move |request| {
             let netd = netd.clone();
-            async move { (request.run_id, netd.post::<Logs>(&request.path, &request.body).await) }
+            async move { (request.run_id.clone(), request.fetch_lines(&netd).await) }
         });
         let responses: Vec<_> = responses.buffered(MAX_CONCURRENT_TAILS).collect().await;
 
         let mut frames = Vec::new();
         for (run_id, response) in responses {
             // If a request fails, the run shows whatever the slot's tail has of it.
-            let Ok(logs) = response else {
+            let Ok(lines) = response else {
                 continue;
             };
-            for line in &logs.lines {
+            for line in &lines {
                 if let Some(task) = cluster.docker_tasks().writer(info, line)
                     && task.id() == run_id
                     && let Some(frame) = self.format.line(&task, line)
@@ -364,7 +378,7 @@ impl Reader {
     fn finish_batch(&mut self, mut logs: Logs, requested_ms: u64) {
         // A task that has not started has no log.
         logs.ignore_tasks_without_log();
-        if self.next.tail.is_some() && !logs.problems.is_empty() {
+        if self.next.tail.is_some() && !logs.more && !logs.problems.is_empty() {
             // A node that has not answered has no position yet, and `tail` is dropped below. Without this bound, it
             // would send its whole log when it returns.
             self.next.since_ms = self.next.since_ms.max(Some(requested_ms));

@@ -53,7 +53,9 @@ async fn route(api: &Api, request: Request) -> Answer {
         ("POST", ["networks", name, "disconnect"]) => networks::joining::disconnect(api, request, name).await,
 
         ("POST", ["containers", "create"]) => networks::joining::create_container(api, request).await,
-        ("POST", ["containers", name, "start" | "restart"]) => networks::joining::start_container(api, request, name).await,
+        ("POST", ["containers", name, "start" | "restart"]) => {
+            networks::joining::start_container(api, request, name).await
+        }
         ("GET", ["containers", "json"]) => networks::containers::list(api, request).await,
         ("GET", ["containers", _, "json"]) => networks::containers::inspect(api, request).await,
         ("GET", ["containers", name, "stats"]) => networks::traffic::stats(api, request, name).await,

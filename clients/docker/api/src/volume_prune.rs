@@ -24,7 +24,9 @@ pub(crate) async fn prune(api: &Api, request: Request) -> Answer {
             let name = text("Name");
             return Err(Error::new(
                 409,
-                format!("the volume {name} has a service's data, and netd-run has yet to protect it from a prune; try: systemctl restart netd-run"),
+                format!(
+                    "the volume {name} has a service's data, and netd-run has yet to protect it from a prune; try: systemctl restart netd-run"
+                ),
             ));
         }
     }

@@ -339,7 +339,10 @@ mod tests {
 
     #[test]
     fn a_container_on_the_hosts_network_stays_there() {
-        for namespaces in [json!([]), json!([{"type": "network", "path": "/run/docker/netns/default"}])] {
+        for namespaces in [
+            json!([]),
+            json!([{"type": "network", "path": "/run/docker/netns/default"}]),
+        ] {
             let mut config = json!({"linux": {"namespaces": namespaces}});
             set_namespace_paths(&mut config, "/task").unwrap();
             assert_eq!(config["linux"]["namespaces"], namespaces);

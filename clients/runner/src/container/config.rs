@@ -16,8 +16,8 @@ use model::{
 use serde_json::{Value, json};
 
 use super::{
-    bind_options, engine::OWNER_LABEL, etc_files::EtcFiles, history::HISTORY_LABEL, kept_volumes, own_files, partners::Partners,
-    runtime::EngineInfo,
+    bind_options, engine::OWNER_LABEL, etc_files::EtcFiles, history::HISTORY_LABEL, kept_volumes, own_files,
+    partners::Partners, runtime::EngineInfo,
 };
 use crate::{docker_volume::KEEP_OPTION, task::TaskOrder};
 

@@ -67,6 +67,7 @@ impl Cursor {
 
     /// Appends `output` to the log and advances to `position`. `path` is the cursor's own file.
     fn append(&mut self, path: &Path, output: &[u8], position: LogPosition) -> io::Result<()> {
+        let _no_rotation = crate::logs::delay_rotation();
         let mut log = File::options().append(true).create(true).open(&self.log)?;
         let length = log.metadata()?.len();
         self.appending = Some((length, position));

@@ -71,7 +71,10 @@ pub(crate) async fn find(
     let (contents, images) =
         contents.map_err(|e| ApiError::new(Code::Unavailable, format!("{e:#}"), "systemctl status docker"))?;
 
-    let mut asked = contents.volumes.iter().filter(|volume| search.volumes.contains(&volume.name));
+    let mut asked = contents
+        .volumes
+        .iter()
+        .filter(|volume| search.volumes.contains(&volume.name));
     if asked.any(DockerVolume::is_prunable) {
         engine.expect_record();
     }

@@ -26,12 +26,7 @@ use tokio::{
 
 use super::{MountUse, archive, arrival::Arrival, engine, mounts_of_processes};
 use crate::reply::reply;
-use crate::{
-    container::Engine,
-    docker_volume::DockerVolume,
-    process::format_error,
-    record::RecordStore,
-};
+use crate::{container::Engine, docker_volume::DockerVolume, process::format_error, record::RecordStore};
 
 /// The volumes that a request is changing.
 static LOCKED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -337,7 +332,11 @@ impl Volume {
 
         // Docker removes no volume that a container has, so the holder and the containers of ended tasks go first.
         let _no_sweep = self.engine.exclude_sweeps().await;
-        if self.inspect_in_docker().await?.is_some_and(|volume| volume.is_prunable()) {
+        if self
+            .inspect_in_docker()
+            .await?
+            .is_some_and(|volume| volume.is_prunable())
+        {
             self.engine.request_sweep();
             self.engine.remove_holder().await?;
         }

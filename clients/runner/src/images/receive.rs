@@ -153,7 +153,9 @@ pub(super) async fn load_archive(docker: &Docker, archive: Archive, name: &str) 
         content: Some(archive),
         is_whole: false,
     };
-    load(docker, &config, base, name, &mut tokio::io::empty()).await.map(drop)
+    load(docker, &config, base, name, &mut tokio::io::empty())
+        .await
+        .map(drop)
 }
 
 /// Streams an archive of the received and the local layers into Docker, which compares each layer with the digest

@@ -13,10 +13,7 @@ use netd_client::Client;
 use tokio::time::{Instant, sleep};
 
 use super::inventory::list_pushed_tags;
-use crate::{
-    container::Engine,
-    docker::escape,
-};
+use crate::{container::Engine, docker::escape};
 
 /// How often the images are scanned within the time for which an unused one is kept.
 const SCANS_PER_PERIOD: u32 = 24;

@@ -10,7 +10,7 @@ mod times;
 mod watch;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs, io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard},
@@ -18,6 +18,20 @@ use std::{
 
 use model::{EndpointId, problem::Problem, stamps};
 use netd_util::IgnorePoison;
+
+pub(crate) use self::rotation::delay_rotation;
+
+/// The size above which a log's timestamps are thinned out.
+const MAX_TIMES_BYTES: u64 = 4 << 20;
+
+/// Who may write to a log at present.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Writer {
+    /// The task's process, which holds the file open.
+    Process,
+    /// Only netd-run, which copies the output of containers.
+    NetdRun,
+}
 
 /// The log folder.
 #[derive(Debug, Clone)]
@@ -118,27 +132,31 @@ impl Logs {
         }
     }
 
-    /// Rotates a log that is too large.
-    pub(crate) fn rotate_if_large(&self, id: &EndpointId) {
+    /// Bounds the size of a log and of its timestamps.
+    pub(crate) fn trim(&self, id: &EndpointId, writer: Writer) {
         let mut lengths = self.lengths();
         self.stamp_growth(&mut lengths, id);
-        match rotation::rotate_if_large(&self.path(id), rotation::SIZE_LIMITS) {
-            Ok(rotated) => {
-                if rotated && let Some(length) = lengths.get_mut(id) {
+        let log = self.path(id);
+        let trimmed = match writer {
+            Writer::Process => rotation::free_old_part(&log, rotation::KEPT_BYTES),
+            Writer::NetdRun => rotation::rotate_if_large(&log, rotation::KEPT_BYTES).map(|is_rotated| {
+                if is_rotated && let Some(length) = lengths.get_mut(id) {
                     *length = 0;
                 }
-            }
-            Err(e) => tracing::warn!("{id}: cannot trim its log: {e}"),
+            }),
+        };
+        if let Err(e) = trimmed.and_then(|()| times::thin_if_large(&log, MAX_TIMES_BYTES)) {
+            tracing::warn!("{id}: cannot trim its log: {e}");
         }
     }
 
-    /// Periodic maintenance: rotates large logs, and sweeps those of tasks not in `living`.
-    pub(crate) fn maintain(&self, living: &BTreeSet<EndpointId>) {
+    /// Periodic maintenance: trims the logs of the `living` tasks, and sweeps the others.
+    pub(crate) fn maintain(&self, living: &BTreeMap<EndpointId, Writer>) {
         self.record_all_lengths();
-        for id in living {
-            self.rotate_if_large(id);
+        for (id, writer) in living {
+            self.trim(id, *writer);
         }
-        match self.sweep(living) {
+        match self.sweep(&living.keys().cloned().collect()) {
             Ok(0) => {}
             Ok(logs) => tracing::info!(logs, "deleted the logs of removed tasks"),
             Err(e) => tracing::warn!("cannot delete old logs from {}: {e}", self.0.folder.display()),

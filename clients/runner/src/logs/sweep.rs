@@ -5,6 +5,7 @@
 use std::{
     collections::BTreeSet,
     fs, io,
+    os::unix::fs::MetadataExt,
     time::{Duration, SystemTime},
 };
 
@@ -16,6 +17,8 @@ use super::{LogLengths, Logs, none_if_not_found, with_suffix};
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Limit of their total size, in bytes. The oldest are deleted first.
 const MAX_TOTAL_BYTES: u64 = 256 << 20;
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
 
 /// The log of a task that is gone. It sorts by age, oldest first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +67,8 @@ impl Logs {
         for path in self.files(&id) {
             if let Some(metadata) = none_if_not_found(fs::metadata(path))? {
                 last_write = last_write.max(metadata.modified()?);
-                bytes += metadata.len();
+                // The old part of a process's log takes no space.
+                bytes += metadata.len().min(metadata.blocks() * BLOCK_BYTES);
             }
         }
         Ok(OrphanedLog { last_write, bytes, id })

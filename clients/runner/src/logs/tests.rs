@@ -1,4 +1,5 @@
 use std::{
+    collections::BTreeSet,
     fs::File,
     io::Write,
     time::{Duration, Instant, SystemTime},
@@ -6,7 +7,7 @@ use std::{
 
 use model::stamps::{Stamp, Times, aside, cut_of};
 
-use super::{rotation::SizeLimits, *};
+use super::*;
 
 struct Folder(PathBuf);
 
@@ -122,32 +123,75 @@ fn what_was_written_while_nobody_looked_has_the_last_write_as_its_time() {
 }
 
 #[test]
-fn a_long_log_is_cut_while_it_is_written_and_its_times_with_it() {
+fn a_long_log_is_rotated_with_its_times() {
     let f = Folder::new("cut");
-    let (logs, mut task) = (f.open(), f.writer());
+    let logs = f.open();
     logs.track(&id());
-    let max = |log, times| SizeLimits { log, times };
-    task.write_all(b"12345").unwrap();
+    f.writer().write_all(b"12345").unwrap();
     f.seen(5);
-    assert!(!rotation::rotate_if_large(&f.log(), max(5, 1000)).unwrap());
-    task.write_all(b"6").unwrap();
+    assert!(!rotation::rotate_if_large(&f.log(), 5).unwrap());
+    f.writer().write_all(b"6").unwrap();
     f.seen(6);
     let known = logs.lengths();
-    assert!(rotation::rotate_if_large(&f.log(), max(5, 1000)).unwrap());
-    task.write_all(b"7").unwrap();
+    assert!(rotation::rotate_if_large(&f.log(), 5).unwrap());
+    f.writer().write_all(b"7").unwrap();
     assert_eq!(fs::read(aside(&f.log())).unwrap(), b"123456");
     assert_eq!(fs::read(f.log()).unwrap(), b"7");
     let lengths = |log: &Path| f.stamps(log).iter().map(|s| s.length).collect::<Vec<_>>();
-    let former = lengths(&aside(&f.log()));
-    assert_eq!((former.first(), former.last()), (Some(&5), Some(&6)), "{former:?}");
+    assert_eq!(lengths(&aside(&f.log())), [5, 6]);
     assert_eq!(lengths(&f.log()), [0; 0]);
     drop(known);
-    logs.rotate_if_large(&id());
+    logs.trim(&id(), Writer::NetdRun);
     assert_eq!(lengths(&f.log()), [1]);
-    // With many short lines, the timestamp file reaches its limit first.
-    assert!(rotation::rotate_if_large(&f.log(), max(1000, 16)).unwrap());
-    assert_eq!(fs::read(aside(&f.log())).unwrap(), b"7");
-    assert!(!rotation::rotate_if_large(&f.0.join("absent.log"), max(5, 5)).unwrap());
+    assert!(!rotation::rotate_if_large(&f.0.join("absent.log"), 5).unwrap());
+}
+
+#[test]
+fn no_line_is_lost_while_a_log_is_trimmed() {
+    const LINE_BYTES: u64 = 200;
+    for (writer, bytes) in [(Writer::NetdRun, 24 << 20), (Writer::Process, 40 << 20)] {
+        let f = Folder::new("trim");
+        let (logs, mut held_open) = (f.open(), f.writer());
+        logs.track(&id());
+        let count = bytes / LINE_BYTES;
+        std::thread::scope(|scope| {
+            let task = scope.spawn(|| {
+                for line in (0..count).map(|number| format!("{number:0199}\n")) {
+                    match writer {
+                        Writer::Process => held_open.write_all(line.as_bytes()).unwrap(),
+                        Writer::NetdRun => {
+                            let _no_rotation = delay_rotation();
+                            f.writer().write_all(line.as_bytes()).unwrap();
+                        }
+                    }
+                }
+            });
+            while !task.is_finished() {
+                logs.trim(&id(), writer);
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        });
+
+        let mut text = fs::read_to_string(aside(&f.log())).unwrap_or_default();
+        assert_eq!(text.is_empty(), matches!(writer, Writer::Process));
+        text += &fs::read_to_string(f.log()).unwrap();
+        let kept = text.trim_start_matches('\0');
+        assert!((16 << 20..32 << 20).contains(&kept.len()), "{writer:?}: {}", kept.len());
+        let numbers = kept.lines().skip(1).map(|line| line.parse::<u64>().unwrap());
+        let numbers = Vec::from_iter(numbers);
+        assert!(numbers.iter().copied().eq(numbers[0]..count), "{writer:?}");
+    }
+}
+
+#[test]
+fn many_short_lines_coarsen_old_times_and_keep_the_log() {
+    let f = Folder::new("thin");
+    let _logs = f.open();
+    let all = (1..=8).map(|length| Stamp { length, at_ms: length });
+    times::create_file(&times::path(&f.log()).unwrap(), 0, all).unwrap();
+    times::thin_if_large(&f.log(), 100).unwrap();
+    let lengths = Vec::from_iter(f.stamps(&f.log()).iter().map(|stamp| stamp.length));
+    assert_eq!(lengths, [2, 4, 5, 6, 7, 8]);
 }
 
 #[test]

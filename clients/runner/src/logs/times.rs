@@ -66,7 +66,7 @@ pub(super) fn record_length(log: &Path, last_length: u64) -> io::Result<u64> {
 }
 
 /// Returns the stamp for a log's current state. It has the modification time, so a late check is still right.
-pub(super) fn stamp(log: &fs::Metadata) -> Stamp {
+fn stamp(log: &fs::Metadata) -> Stamp {
     Stamp {
         length: log.len(),
         at_ms: stamps::changed_ms(log),
@@ -74,12 +74,33 @@ pub(super) fn stamp(log: &fs::Metadata) -> Stamp {
 }
 
 /// Atomically starts a new timestamp file.
-pub(super) fn create_file(path: &Path, rotation_id: u64, first: Option<Stamp>) -> io::Result<()> {
+pub(super) fn create_file(path: &Path, rotation_id: u64, first: impl IntoIterator<Item = Stamp>) -> io::Result<()> {
     let mut bytes = stamps::header(rotation_id).to_vec();
     bytes.extend(first.into_iter().flat_map(Stamp::encode));
     let new = with_suffix(path, ".new");
     fs::write(&new, bytes)?;
     fs::rename(new, path)
+}
+
+/// Drops every second stamp of the older half if the file is longer than `max_bytes`. Old lines then have coarser times.
+pub(super) fn thin_if_large(log: &Path, max_bytes: u64) -> io::Result<()> {
+    let length = none_if_not_found(fs::metadata(path(log)?))?.map_or(0, |times| times.len());
+    if length <= max_bytes {
+        return Ok(());
+    }
+    let half = length / RECORD / 2;
+    rewrite(log, |number, _| number >= half || number % 2 == 1)
+}
+
+/// Keeps only the stamps that `is_kept` chooses by their number and content.
+pub(super) fn rewrite(log: &Path, is_kept: impl Fn(u64, &Stamp) -> bool) -> io::Result<()> {
+    let (path, rotation_id) = (path(log)?, stamps::cut_of(log)?);
+    let Some(times) = Times::open(&path, rotation_id)? else {
+        return Ok(());
+    };
+    let numbered = (0..).zip(times.between(0, u64::MAX)?);
+    let kept = numbered.filter(|(number, stamp)| is_kept(*number, stamp));
+    create_file(&path, rotation_id, kept.map(|(_, stamp)| stamp))
 }
 
 fn append(path: &Path, stamp: Stamp) -> io::Result<()> {

@@ -42,7 +42,7 @@ use crate::{
     files,
     health::Checker,
     leases::LeaseFile,
-    logs::Logs,
+    logs::{Logs, Writer},
     messages::{AssignmentsLine, SupervisorMessage, watch_assignments},
     netd::Netd,
     process::{self, Processes},
@@ -230,7 +230,11 @@ impl Supervisor {
 
     fn maintain_logs(&self) {
         let logs = self.logs.clone();
-        let living: BTreeSet<EndpointId> = self.slots.keys().cloned().collect();
+        let writers = self.slots.iter().map(|(id, slot)| match slot.container {
+            Some(_) => (id.clone(), Writer::NetdRun),
+            None => (id.clone(), Writer::Process),
+        });
+        let living = writers.collect();
         netd_sync::spawn_blocking(move || logs.maintain(&living));
     }
 

@@ -76,7 +76,7 @@ impl Supervisor {
             let log = logs.path(&id);
             let started = netd_sync::spawn_blocking(move || {
                 logs.track_for_service(&task, &order.task.identity);
-                logs.rotate_if_large(&task);
+                logs.trim(&task, crate::logs::Writer::NetdRun);
                 let files = store.files(&task).write(&resolv_conf, &settings)?;
                 processes.start(&order, &netns, &files, &log)
             });

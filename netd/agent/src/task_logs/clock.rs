@@ -31,11 +31,6 @@ impl LineClock {
         }
     }
 
-    /// File size in bytes.
-    pub(super) fn length(&self) -> u64 {
-        self.length
-    }
-
     /// Returns the number of bytes written before `since_ms`. Without stamps, the last write decides for all.
     pub(super) fn bytes_before(&self, since_ms: u64) -> u64 {
         match &self.times {

@@ -1,33 +1,31 @@
 //! Reads a task's log in chunks, across rotations.
 //!
-//! netd-run moves the content of `FILE` to `FILE.1` when it grows too large. A [`LogPosition`] consists of the
-//! identity of `FILE.1`, called the *cut*, and an offset in `FILE`. If the cut has changed since, the offset
-//! refers to `FILE.1`. Timestamps come from a separate file that netd-run keeps.
+//! netd-run renames `FILE` to `FILE.1` when it grows too large, or frees its old part. A [`LogPosition`] consists of the
+//! identity of one of the two files, called the *cut*, and an offset in it. Timestamps come from a separate file that
+//! netd-run keeps.
 
 mod clock;
+mod file;
 #[cfg(test)]
 mod tests;
 
 use std::{
-    fs::File,
-    io::{self, Read, Seek, SeekFrom},
+    io,
     path::{Path, PathBuf},
 };
 
-use clock::LineClock;
+use file::LogFile;
 use model::{
     EndpointId,
     api::LogPosition,
     stamps::{aside, cut_of},
 };
-use netd_rpc::task_reports::{LogFrom, LogPart, ReadLine};
+use netd_rpc::task_reports::{LogFrom, LogPart};
 
 /// Longer lines are split. In bytes.
 const MAX_LINE: usize = 16 << 10;
 /// The smallest read, in bytes. It always holds a whole line, so each read makes progress.
 const MIN_CHUNK: usize = 2 * MAX_LINE;
-/// A cut that matches no rotation, so a position with it refers to the rotated file.
-const IN_ROTATED_FILE: u64 = u64::MAX;
 
 /// A task's log, and where to start reading it.
 pub(crate) struct LogSource {
@@ -42,26 +40,12 @@ pub struct ReadLimits {
     /// The earliest time to include, in ms since 1970. Lines without a timestamp count as older. If a file has no
     /// timestamps at all, its last write decides.
     pub since_ms: Option<u64>,
-    /// A tail ends with the last line written before this time.
+    /// A tail ends with the last line written before this time, unless the log is followed.
     pub tail_before_ms: Option<u64>,
     /// Approximate limit of the total size, in bytes.
     pub max: usize,
     /// Holds back an unterminated last line.
     pub follow: bool,
-}
-
-/// Reads up to `max` bytes at `at`, and returns whether that reached the end. A missing file is empty.
-fn read_chunk(path: &Path, at: u64, max: usize) -> io::Result<(Vec<u8>, bool)> {
-    let mut file = match File::open(path) {
-        Ok(file) => file,
-        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok((Vec::new(), true)),
-        Err(e) => return Err(e),
-    };
-    file.seek(SeekFrom::Start(at))?;
-    let mut bytes = Vec::new();
-    let max = u64::try_from(max).unwrap_or(u64::MAX);
-    let length = file.take(max).read_to_end(&mut bytes)?;
-    Ok((bytes, u64::try_from(length).unwrap_or(u64::MAX) < max))
 }
 
 /// What to do with a last line that has no newline.
@@ -70,17 +54,6 @@ enum PartialLine {
     Include,
     /// Leave it to the next read, which may find its rest.
     HoldBack,
-}
-
-impl ReadLimits {
-    /// How to treat the end of the current file, to which the task may still append.
-    fn partial_line(self) -> PartialLine {
-        if self.follow {
-            PartialLine::HoldBack
-        } else {
-            PartialLine::Include
-        }
-    }
 }
 
 /// Complete lines, each with its end offset.
@@ -118,143 +91,86 @@ impl Lines {
 
 /// Reads a piece of a log. The result says where to continue, and whether more is there already.
 pub fn read(path: &Path, from: LogFrom, limits: ReadLimits) -> io::Result<LogPart> {
-    let rotated_path = aside(path);
-    let cut = cut_of(path)?;
-    let max = limits.max.max(MIN_CHUNK);
-    let mut position = match (from, limits.since_ms) {
-        (LogFrom::Tail(count), _) => return tail(path, count, ReadLimits { max, ..limits }),
-        (LogFrom::Start, None) => LogPosition {
-            cut: IN_ROTATED_FILE,
-            at: 0,
-        },
-        (LogFrom::Start, Some(since_ms)) => first_since(path, cut, since_ms)?,
-        (LogFrom::At(position), _) => position,
-    };
+    loop {
+        let rotation = cut_of(path)?;
+        let mut files = Vec::from_iter(LogFile::open(&aside(path), rotation)?);
+        let rotated_count = files.len();
+        files.extend(LogFile::open(path, rotation)?);
+        let part = read_files(&files, rotated_count, from, limits)?;
 
-    let mut lines = Vec::new();
-    let mut room = max;
-    if position.cut != cut {
-        // Finish the rotated file first. It no longer grows, so its last line is final.
-        let (bytes, at_end) = read_chunk(&rotated_path, position.at, max)?;
-        let partial = if at_end {
-            PartialLine::Include
-        } else {
-            PartialLine::HoldBack
-        };
-        let chunk = Lines::split(&bytes, position.at, partial);
-        lines = LineClock::open(&rotated_path, cut).stamp_lines(position.at, chunk.all);
-        if !at_end {
-            position.at = chunk.end;
-            return Ok(LogPart {
-                lines,
-                position,
-                more: true,
-            });
+        // If netd-run has trimmed the log meanwhile, the piece may have a gap or wrong times.
+        if cut_of(path)? == rotation && !files.iter().any(LogFile::has_been_trimmed) {
+            return Ok(part);
         }
-        position = LogPosition { cut, at: 0 };
-        room = max.saturating_sub(bytes.len()).max(MIN_CHUNK);
     }
-
-    let (bytes, at_end) = read_chunk(path, position.at, room)?;
-    let partial = if at_end {
-        limits.partial_line()
-    } else {
-        PartialLine::HoldBack
-    };
-    let chunk = Lines::split(&bytes, position.at, partial);
-    lines.extend(LineClock::open(path, cut).stamp_lines(position.at, chunk.all));
-    position.at = chunk.end;
-    Ok(LogPart {
-        lines,
-        position,
-        more: !at_end,
-    })
 }
 
-/// The position of the first line written at or after `since_ms`.
-fn first_since(path: &Path, cut: u64, since_ms: u64) -> io::Result<LogPosition> {
-    let rotated_path = aside(path);
-    let rotated = LineClock::open(&rotated_path, cut);
-    let older = rotated.bytes_before(since_ms);
-    if older < rotated.length() {
-        let at = line_start(&rotated_path, older)?;
-        return Ok(LogPosition {
-            cut: IN_ROTATED_FILE,
-            at,
-        });
-    }
-    let at = line_start(path, LineClock::open(path, cut).bytes_before(since_ms))?;
-    Ok(LogPosition { cut, at })
-}
-
-/// The start of the line that contains offset `at`, or `at` itself for an overlong line.
-fn line_start(path: &Path, at: u64) -> io::Result<u64> {
-    let begin = at.saturating_sub(u64::try_from(MAX_LINE).unwrap_or(0));
-    let (bytes, _) = read_chunk(path, begin, usize::try_from(at - begin).unwrap_or(0))?;
-    let end = bytes.iter().rposition(|byte| *byte == b'\n').map(|newline| newline + 1);
-    Ok(match end {
-        Some(end) => begin + u64::try_from(end).unwrap_or(0),
-        None if begin == 0 => 0,
-        None => at,
-    })
-}
-
-/// The last lines of one file.
-struct FileTail {
-    lines: Vec<ReadLine>,
-    /// The offset after the last line.
-    end: u64,
-    /// Whether `lines` begin at the start of the file.
-    is_whole_file: bool,
-}
-
-fn read_file_tail(path: &Path, cut: u64, limits: ReadLimits, partial: PartialLine) -> io::Result<FileTail> {
-    let clock = LineClock::open(path, cut);
-    let length = limits
-        .tail_before_ms
-        .map_or(clock.length(), |ms| clock.bytes_before(ms));
-    let begin = length.saturating_sub(u64::try_from(limits.max).unwrap_or(u64::MAX));
-    let (bytes, _) = read_chunk(path, begin, usize::try_from(length - begin).unwrap_or(limits.max))?;
-
-    // A chunk from the middle of the file may begin within a line.
-    let skip = match begin {
-        0 => 0,
-        _ => bytes
+/// `files` has the older one first. Those from index `rotated_count` on may still grow.
+fn read_files(files: &[LogFile], rotated_count: usize, from: LogFrom, limits: ReadLimits) -> io::Result<LogPart> {
+    let (first, mut at) = match from {
+        LogFrom::Start => find_since(files, limits.since_ms)?,
+        LogFrom::Tail(count) => find_tail(files, count, limits)?.max(find_since(files, limits.since_ms)?),
+        // If the position's file is gone, all that is left follows it.
+        LogFrom::At(position) => files
             .iter()
-            .position(|byte| *byte == b'\n')
-            .map_or(0, |newline| newline + 1),
+            .position(|file| file.identity == position.cut)
+            .map_or((0, 0), |index| (index, position.at)),
     };
-    let at = begin + u64::try_from(skip).unwrap_or(0);
-    let mut lines = Lines::split(bytes.get(skip..).unwrap_or_default(), at, partial);
 
-    // Timestamps must be read after the content.
-    let clock = LineClock::open(path, cut);
-    let older = limits.since_ms.map_or(0, |since_ms| clock.bytes_before(since_ms));
-    lines.all.retain(|(end, _)| *end > older);
-    Ok(FileTail {
-        lines: clock.stamp_lines(at, lines.all),
-        end: lines.end,
-        is_whole_file: begin == 0 && older == 0,
-    })
+    let mut part = LogPart {
+        lines: Vec::new(),
+        position: LogPosition::default(),
+        more: false,
+    };
+    let mut room = limits.max;
+    for (index, file) in files.iter().enumerate().skip(first) {
+        // An offset beyond the end means that somebody has truncated the file.
+        at = if at > file.length { 0 } else { at }.max(file.start);
+        let end = file
+            .end_before(limits.tail_before_ms.filter(|_| !limits.follow))
+            .max(at);
+        let bytes = file.read(at..end.min(at.saturating_add(room.max(MIN_CHUNK) as u64)))?;
+
+        part.more = !bytes.is_empty() && at + (bytes.len() as u64) < end;
+        let partial = match part.more || (limits.follow && index >= rotated_count) {
+            true => PartialLine::HoldBack,
+            false => PartialLine::Include,
+        };
+        let chunk = Lines::split(&bytes, at, partial);
+        part.lines.extend(file.clock().stamp_lines(at, chunk.all));
+        part.position = LogPosition {
+            cut: file.identity,
+            at: chunk.end,
+        };
+        if part.more || end < file.length {
+            break;
+        }
+        (at, room) = (0, room.saturating_sub(bytes.len()));
+    }
+    Ok(part)
 }
 
-/// Reads the last `count` lines, and reaches back into the rotated file if the current one has too few.
-fn tail(path: &Path, count: u64, limits: ReadLimits) -> io::Result<LogPart> {
-    let cut = cut_of(path)?;
-    let wanted = usize::try_from(count).unwrap_or(usize::MAX);
-
-    let current = read_file_tail(path, cut, limits, limits.partial_line())?;
-    let mut lines = current.lines;
-    if current.is_whole_file && lines.len() < wanted {
-        let mut before = read_file_tail(&aside(path), cut, limits, PartialLine::Include)?.lines;
-        before.append(&mut lines);
-        lines = before;
+/// Returns the file's index and the offset of the first line that was written at or after `since_ms`.
+fn find_since(files: &[LogFile], since_ms: Option<u64>) -> io::Result<(usize, u64)> {
+    for (index, file) in files.iter().enumerate().filter(|_| since_ms.is_some()) {
+        let older = file.end_before(since_ms);
+        if older < file.length || index + 1 == files.len() {
+            return Ok((index, file.find_line_start(older)?));
+        }
     }
+    Ok((0, 0))
+}
 
-    lines.drain(..lines.len().saturating_sub(wanted));
-    Ok(LogPart {
-        lines,
-        position: LogPosition { cut, at: current.end },
-        more: false,
-    })
+/// Returns the file's index and the offset of the first of the last `count` lines.
+fn find_tail(files: &[LogFile], mut count: u64, limits: ReadLimits) -> io::Result<(usize, u64)> {
+    for (index, file) in files.iter().enumerate().rev() {
+        let mut end = file.end_before(limits.tail_before_ms);
+        if limits.follow && index + 1 == files.len() {
+            end = file.find_line_start(end)?;
+        }
+        if let Some(at) = file.go_back(end, &mut count)? {
+            return Ok((index, at));
+        }
+    }
+    Ok((0, 0))
 }

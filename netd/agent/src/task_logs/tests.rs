@@ -1,11 +1,12 @@
 use std::{
-    fs,
+    fs::{self, File},
     io::Write,
     path::PathBuf,
     time::{Duration, SystemTime},
 };
 
 use model::stamps::{self, Stamp};
+use netd_rpc::task_reports::ReadLine;
 
 use super::*;
 
@@ -30,17 +31,15 @@ impl Folder {
     }
     /// Rotates the log as netd-run does.
     fn cut(&self) {
-        let fresh = self.0.join("fresh");
-        fs::copy(self.log(), &fresh).unwrap();
         // Force a distinct time for each rotation, whatever the file system's resolution.
         let at = SystemTime::now() + Duration::from_nanos(self.marks());
         File::options()
             .write(true)
-            .open(&fresh)
+            .open(self.log())
             .unwrap()
             .set_modified(at)
             .unwrap();
-        fs::rename(&fresh, self.0.join("web.1.log.1")).unwrap();
+        fs::rename(self.log(), self.0.join("web.1.log.1")).unwrap();
         fs::write(self.log(), "").unwrap();
     }
     fn marks(&self) -> u64 {
@@ -57,6 +56,28 @@ impl Folder {
             follow: true,
         };
         read(&self.log(), from, limits).unwrap()
+    }
+    /// Reads all pieces from `from` on, and returns the numbers in their lines.
+    fn numbers(&self, mut from: LogFrom, tail_before_ms: Option<u64>, follow: bool) -> Vec<u64> {
+        let limits = ReadLimits {
+            since_ms: None,
+            tail_before_ms,
+            max: 100_000,
+            follow,
+        };
+        let mut numbers = Vec::new();
+        loop {
+            let part = read(&self.log(), from, limits).unwrap();
+            numbers.extend(part.lines.iter().map(|line| line.text.parse::<u64>().unwrap()));
+            if !part.more {
+                return numbers;
+            }
+            from = LogFrom::At(part.position);
+        }
+    }
+    /// Appends a line of 200 bytes for each number.
+    fn add_numbers(&self, numbers: std::ops::Range<u64>) {
+        self.add(&String::from_iter(numbers.map(|number| format!("{number:0199}\n"))));
     }
     /// Writes (length, time) stamps as netd-run does.
     fn times(&self, log: &Path, stamps: &[(u64, u64)]) {
@@ -149,6 +170,55 @@ fn the_end_of_a_log() {
     let part = f.read(LogFrom::Tail(1));
     f.add("ve\n");
     assert_eq!(texts(&f.read(LogFrom::At(part.position))), ["five"]);
+}
+
+#[test]
+fn a_tail_has_every_line_however_many_pieces_it_needs() {
+    let f = Folder::new("long-tail");
+    f.add_numbers(0..4000);
+    f.cut();
+    f.add_numbers(4000..8000);
+    for count in [0, 1, 499, 500, 3000, 4000, 4001, 7999, 8000, u64::MAX] {
+        for follow in [false, true] {
+            let wanted = Vec::from_iter(8000_u64.saturating_sub(count)..8000);
+            assert!(f.numbers(LogFrom::Tail(count), None, follow) == wanted, "{count}");
+        }
+    }
+
+    f.times(&aside(&f.log()), &[(3000 * 200, 10), (4000 * 200, 20)]);
+    f.times(&f.log(), &[(1000 * 200, 30), (4000 * 200, 40)]);
+    for (before_ms, wanted) in [(11, 1000..3000), (21, 2000..4000), (31, 3000..5000)] {
+        let found = f.numbers(LogFrom::Tail(2000), Some(before_ms), false);
+        assert!(found == Vec::from_iter(wanted), "before {before_ms}");
+    }
+}
+
+#[test]
+fn a_slow_reader_gets_all_that_the_log_still_has() {
+    let f = Folder::new("slow");
+    f.add_numbers(0..10);
+    let position = f.read(LogFrom::Start).position;
+    for numbers in [10..30, 30..40] {
+        f.cut();
+        f.add_numbers(numbers);
+    }
+    assert_eq!(f.numbers(LogFrom::At(position), None, true), Vec::from_iter(10..40));
+}
+
+#[test]
+fn a_log_begins_with_the_first_whole_line_after_its_freed_part() {
+    const FREED: i64 = 2 << 20;
+    let f = Folder::new("freed");
+    f.add_numbers(0..10);
+    let position = f.read(LogFrom::Start).position;
+    f.add_numbers(10..12_000);
+    let hole = nix::fcntl::FallocateFlags::FALLOC_FL_PUNCH_HOLE | nix::fcntl::FallocateFlags::FALLOC_FL_KEEP_SIZE;
+    nix::fcntl::fallocate(File::options().write(true).open(f.log()).unwrap(), hole, 0, FREED).unwrap();
+
+    let wanted = Vec::from_iter(FREED.unsigned_abs().div_ceil(200)..12_000);
+    for from in [LogFrom::Start, LogFrom::Tail(u64::MAX), LogFrom::At(position)] {
+        assert!(f.numbers(from, None, false) == wanted, "{from:?}");
+    }
 }
 
 #[test]

@@ -25,6 +25,8 @@ use netd_util::IgnorePoison;
 const MAX_FILE_BYTES: u64 = 16 << 20;
 /// The size of one read, and roughly of one answer.
 const CHUNK_BYTES: usize = 256 << 10;
+/// How many of the last lines are tried before the whole log is read. They fit into one chunk.
+const RECENT_LINES: u64 = 100;
 /// An answer ends after so many reads even if no request has matched, so that it comes in time.
 const MAX_CHUNKS_PER_ANSWER: usize = 16;
 
@@ -107,7 +109,7 @@ impl AccessLogFile {
             return changed_ms(&metadata);
         }
 
-        let last = self.read_chunk(LogFrom::Tail(u64::MAX), &AccessFilter::default());
+        let last = self.read_chunk(LogFrom::Tail(RECENT_LINES), &AccessFilter::default());
         let records = last.into_iter().flat_map(|piece| piece.records);
         records.map(|record| record.at_ms).max().unwrap_or_default()
     }
@@ -130,8 +132,8 @@ impl AccessLogFile {
 
     /// Returns the first piece of the last `count` matching requests.
     fn read_tail(&self, count: usize, filter: &AccessFilter) -> io::Result<Piece> {
-        let mut last = self.read_chunk(LogFrom::Tail(u64::MAX), filter)?;
-        if let Some(surplus) = last.records.len().checked_sub(count) {
+        let mut last = self.read_chunk(LogFrom::Tail(RECENT_LINES), filter)?;
+        if let Some(surplus) = last.records.len().checked_sub(count).filter(|_| !last.more) {
             last.records.drain(..surplus);
             return Ok(last);
         }
