@@ -335,3 +335,52 @@ fn tasks_follow_health_a_restart_of_netd_and_a_lost_node() {
         Ok(())
     });
 }
+
+#[test]
+#[ignore = "lane docker"]
+fn a_plain_container_gets_a_tasks_volumes_without_its_secrets_and_resolver() {
+    in_lab("dfrom", 1, |lab| {
+        form_cluster(lab)?;
+        let n1 = lab.host("n1")?;
+        n1.script("echo sesame | netctl secret create key -", &[])?;
+        for (name, flags) in [("own", "--dns-search task.example"), ("host", "--host-network")] {
+            let flags = format!("{flags} --host old:192.0.2.9 --secret key --mount src={name},dst=/data");
+            create(n1, name, &flags, "cp /etc/passwd /data/rows; sleep 999")?;
+            await_tasks(n1, name, "running", 1)?;
+            let read = "cat /data/rows /run/secrets/key /etc/hosts /etc/resolv.conf; true";
+            let run = r#"docker run --rm $2$(docker ps -qf label=netd.service=$1) lab:1 sh -c "$3""#;
+            let private = ["sesame", "192.0.2.9", "task.example"];
+
+            let own = in_task(n1, &format!("{name}.1"), read)?;
+            ensure!(own.contains("sesame") && own.contains("192.0.2.9"), "{own}");
+            let backup = n1.script(run, &[name, "--network none --volumes-from ", read])?.stdout;
+            ensure!(backup.contains("root:"), "{backup}");
+            ensure!(private.iter().all(|text| !backup.contains(text)), "{backup}");
+
+            // A container in the task's network does share its names.
+            let sidecar = n1.script(run, &[name, "--network container:", read])?.stdout;
+            let shared = private.map(|text| sidecar.contains(text));
+            ensure!(shared == [false, true, name == "own"], "{sidecar}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_long_tail_has_every_line() {
+    in_lab("dtail", 1, |lab| {
+        form_cluster(lab)?;
+        let n1 = lab.host("n1")?;
+        create(n1, "talk", "", "seq 5000 | xargs printf '%0199d\\n'; sleep 999")?;
+        let wanted = Vec::from_iter(2001..=5000);
+        let numbers = |text: String| Vec::from_iter(text.lines().filter_map(|line| line.parse::<u32>().ok()));
+        eventually("the last 3,000 lines", SOON, || {
+            Ok(numbers(n1.netctl("service logs -q --tail 3000 talk")?.ok()?.stdout) == wanted)
+        })?;
+        ensure!(numbers(docker(n1, "service logs --raw --tail 3000 talk")?.ok()?.stdout) == wanted);
+        let followed = n1.script("timeout 3 netctl service logs -qf --tail 3000 talk || true", &[])?;
+        ensure!(numbers(followed.stdout) == wanted);
+        Ok(())
+    });
+}

@@ -213,6 +213,10 @@ fn prune(n1: &Host, n2: &Host) -> Result<()> {
     say(n2, "stop plain")?;
     say(n2, "network prune -f")?;
     say(n2, "start plain").context("the twin must survive")?;
+    say(n2, "stop plain late")?;
+    n2.docker("network prune -f")?.ok()?;
+    ensure!(twins(n2)?.is_empty());
+    say(n2, "start plain").context("the container must join a new twin")?;
     say(n1, "network create -d overlay --label old spare")?;
     for filter in ["until=1h", "label!=old", "label=other"] {
         ensure!(!say(n1, &format!("network prune -f --filter {filter}"))?.contains("spare"));

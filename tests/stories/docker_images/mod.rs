@@ -51,6 +51,13 @@ fn status_says(host: &Host, text: &str) -> Result<()> {
     .map(drop)
 }
 
+/// Runs `script` in the directory of netd-run's files of images.
+fn in_archives(host: &Host, script: &str) -> Result<()> {
+    let directory = host.folder().join("volumes/.images");
+    host.script(&format!("cd $1; {script}"), &[&directory.to_string_lossy()])
+        .map(drop)
+}
+
 fn received_bytes(host: &Host) -> Result<u64> {
     let links: serde_json::Value = host.sh("ip -j -s link show eth0")?.json()?;
     links[0]["stats64"]["rx"]["bytes"].as_u64().context("no counter")
@@ -123,6 +130,7 @@ fn the_real_sshd_carries_only_changed_layers_from_a_laptop_to_each_store() {
 
         // Only engine 20 keeps the first version, on a confined worker.
         for node in [n1, n3] {
+            in_archives(node, "rm *")?;
             node.docker("system prune -af")?.ok()?;
         }
         ok(n1, "service rollback web")?;
@@ -155,7 +163,8 @@ fn a_faulty_or_lost_image_stops_no_task_and_an_unused_one_goes() {
         ok(n1, "service create web --init --build=/run/shop")?;
         n1.script(BUILD, &["1", "two"])?;
         let name = n1.netctl("image push shop:1 -q")?.ok()?.stdout;
-        n1.docker("container prune -f")?.ok()?;
+        let delete_file = format!("rm $(basename {})", name.trim());
+        in_archives(n1, &delete_file)?;
         n1.docker(&format!("rmi {}", name.trim()))?.ok()?;
         ok(n1, &format!("service update web -d --image {}", name.trim()))?;
         status_says(n1, "push it again")?;
@@ -178,38 +187,26 @@ fn a_faulty_or_lost_image_stops_no_task_and_an_unused_one_goes() {
         ok(n1, "service update blog_web --label later=1")?;
 
         n1.kill_runner()?;
-        let obstacle = obstruct_pin(n1, name.trim())?;
-        let _runner = n1.spawn("runner", &["netd-run", "--keep-images", "2s", "--log-dir", "/run/logs"])?;
+        // netd-run writes each new file under this name.
+        in_archives(n1, "mkdir incomplete")?;
+        in_archives(n1, &delete_file)?;
+        let volumes = format!("--volume-dir={}", n1.folder().join("volumes").display());
+        let runner = ["netd-run", "--keep-images=2s", "--log-dir=/run/logs", &volumes];
+        let _runner = n1.spawn("runner", &runner)?;
         eventually("the unused image to go", SOON, || {
             Ok(!pushed_tags(n1)?.iter().any(|tag| tag.contains("forged")))
         })?;
         ensure!(pushed_tags(n1)?.len() == 4, "a rollback needs its image");
 
         status_says(n1, "cannot protect the image")?;
-        n1.docker(&format!("rm {obstacle}"))?.ok()?;
-        tests::no_problems(n1, SOON)?;
-        ensure!(find_pin(n1, name.trim())? == obstacle);
-        Ok(())
+        in_archives(n1, "rmdir incomplete")?;
+        tests::no_problems(n1, SOON)
     });
-}
-
-/// Returns the name of the container that keeps `image` from a prune.
-fn find_pin(host: &Host, image: &str) -> Result<String> {
-    let list = format!("ps -a --filter label=netd.keeps-image={image} --format {{{{.Names}}}}");
-    Ok(host.docker(&list)?.ok()?.stdout.trim().to_owned())
-}
-
-/// Replaces the pin of `image` with another container of that name, so that Docker refuses a new one. Returns the name.
-fn obstruct_pin(host: &Host, image: &str) -> Result<String> {
-    let name = find_pin(host, image)?;
-    host.docker(&format!("rm {name}"))?.ok()?;
-    host.docker(&format!("create --name {name} lab:1 true"))?.ok()?;
-    Ok(name)
 }
 
 #[test]
 #[ignore = "lane docker"]
-fn a_pruned_image_of_a_rollback_is_a_problem_until_the_user_gives_it_up() {
+fn a_rollback_outlasts_a_prune_and_a_lost_one_is_a_problem_until_the_user_gives_it_up() {
     tests::in_lab("images-prune", 1, |lab| {
         form_docker_cluster(lab, false)?;
         let n1 = lab.host("n1")?;
@@ -232,7 +229,18 @@ fn a_pruned_image_of_a_rollback_is_a_problem_until_the_user_gives_it_up() {
         ok(n1, "service rollback web")?;
         all_run(n1, 1, "one")?;
 
-        // This prune also removes the container that keeps the image.
+        for version in ["two", "one"] {
+            n1.docker("system prune -af --volumes")?.ok()?;
+            ok(n1, "service rollback web")?;
+            all_run(n1, 1, version)?;
+        }
+        for version in ["three", "four"] {
+            n1.docker("system prune -af")?.ok()?;
+            ok(n1, "stack rollback blog")?;
+            ensure!(in_task(n1, "blog_app.1", "cat /version")? == version);
+        }
+
+        in_archives(n1, "rm *")?;
         n1.docker("system prune -af")?.ok()?;
         status_says(n1, "web cannot roll back")?;
         status_says(n1, "the stack of blog_app cannot roll back")?;

@@ -13,7 +13,7 @@ use crate::volumes::scene::prints_on;
 /// Each service with what a netd-run that died has done to its volume. Docker's names are in `$volume` and `$helper`.
 const INTERRUPTIONS: [(&str, &str); 5] = [
     ("untouched", ":"),
-    ("prepared", "docker volume create $helper"),
+    ("prepared", "docker volume create -o size=0 $helper"),
     ("parked", "park"),
     ("deleted", "park; docker rm -v $container"),
     ("created", "park; docker rm -v $container; docker volume create $volume"),
@@ -21,18 +21,19 @@ const INTERRUPTIONS: [(&str, &str); 5] = [
 const INTERRUPT: &str = r#"container=$(docker ps -aqf label=netd.service=$1)
     volume=$(docker inspect -f '{{range .Mounts}}{{.Name}}{{end}}' $container); helper=netd-parked-$volume
     cd /run/docker-data/volumes
-    park() { docker volume create $helper; mv $volume/_data $helper/netd-parked; }
+    docker rm -f netd-keep-volumes
+    park() { docker volume create -o size=0 $helper; mv $volume/_data $helper/netd-parked; }
     eval "$2""#;
 
 pub(super) fn story(lab: &Lab) -> Result<()> {
     let n1 = lab.host("n1")?;
-    // Before release 23, Docker prunes named volumes too.
     n1.install_docker(Engine::V28)?;
     form_cluster(lab)?;
     n1.import_image("store", &[], &["VOLUME /data"])?;
 
     keep_running_stores(n1, &["db"])?;
     drain_and_prune(n1, &["db"]).context("a drain")?;
+    refuse_prune_of_older_volume(n1).context("a volume that the user has created")?;
 
     let names = INTERRUPTIONS.map(|(name, _)| name);
     keep_running_stores(n1, &names)?;
@@ -45,6 +46,24 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     n1.power_on()?;
     check_rows(n1, &names).context("a reboot")?;
     drain_and_prune(n1, &names).context("a drain after the reboot")
+}
+
+/// Docker 28 spares a named volume unless the prune has `--all`, so that volume needs no holder.
+fn refuse_prune_of_older_volume(host: &Host) -> Result<()> {
+    host.script(
+        "docker volume create old; docker create --name guest -v old:/old store true",
+        &[],
+    )?;
+    host.netctl("service create old --image store --mount src=old,dst=/data --stop-grace 0s -- sleep 86400")?
+        .ok()?;
+    prints_on(host, "old", "n1", "echo old | tee /data/rows", "old")?;
+
+    host.kill_runner()?;
+    host.script("docker rm -f $(docker ps -aqf volume=old)", &[])?;
+    let refused = docker(host, "volume prune -af")?;
+    ensure!(refused.stderr.contains("the volume old has"), "{refused:?}");
+    host.start_runner()?;
+    check_rows(host, &["old"])
 }
 
 /// Starts stores with volumes of Docker's own making, gives each a row, and then turns the policy on.
@@ -73,6 +92,7 @@ fn drain_and_prune(host: &Host, names: &[&str]) -> Result<()> {
     })?;
 
     host.docker("system prune -f --volumes")?.ok()?;
+    docker(host, "volume prune -af")?.ok()?;
     host.netctl("node activate n1")?.ok()?;
     check_rows(host, names)
 }
