@@ -16,8 +16,8 @@ use super::stack::{HOME, NEW_PORT, OLD_PORT, Stack, expand, stack_file, store_wi
 
 const IMAGE_WITH_VOLUME: &str = "STORE-with-volume:1";
 
-/// Before release 23, Docker prunes named volumes unasked, and lacks the flag `-a`.
-const PRUNE_ALL: &str = "docker container prune -f; docker volume prune -af || docker volume prune -f";
+/// No prune deletes a service's volume.
+const REMOVE_ALL: &str = "docker container prune -f; docker volume rm $(docker volume ls -q)";
 
 type Case = fn(&mut Stack<'_>) -> Result<()>;
 
@@ -241,7 +241,7 @@ fn drain(cluster: &Cluster<'_>, node: &Host) -> Result<()> {
 fn prune_while_drained(cluster: &Cluster<'_>, node: &Host) -> Result<()> {
     drain(cluster, node)?;
     node.script("rm -rf $1.backup; cp -a $1 $1.backup", &[VOLUMES])?;
-    node.script(PRUNE_ALL, &[])?;
+    node.script(REMOVE_ALL, &[])?;
     let left = node.docker("volume ls -q")?.ok()?.stdout;
     ensure!(left.is_empty(), "the prune has left {left}");
 
