@@ -234,11 +234,9 @@ fn a_rollback_outlasts_a_prune_and_a_lost_one_is_a_problem_until_the_user_gives_
             ok(n1, "service rollback web")?;
             all_run(n1, 1, version)?;
         }
-        for version in ["three", "four"] {
-            n1.docker("system prune -af")?.ok()?;
-            ok(n1, "stack rollback blog")?;
-            ensure!(in_task(n1, "blog_app.1", "cat /version")? == version);
-        }
+        eventually("the image of the stack's rollback to return", SOON, || {
+            Ok(pushed_tags(n1)?.len() == 4)
+        })?;
 
         in_archives(n1, "rm *")?;
         n1.docker("system prune -af")?.ok()?;

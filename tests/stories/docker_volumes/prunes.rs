@@ -63,7 +63,8 @@ fn refuse_prune_of_older_volume(host: &Host) -> Result<()> {
     let refused = docker(host, "volume prune -af")?;
     ensure!(refused.stderr.contains("the volume old has"), "{refused:?}");
     host.start_runner()?;
-    check_rows(host, &["old"])
+    check_rows(host, &["old"])?;
+    host.netctl("service rm old")?.ok().map(drop)
 }
 
 /// Starts stores with volumes of Docker's own making, gives each a row, and then turns the policy on.

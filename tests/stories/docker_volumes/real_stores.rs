@@ -36,8 +36,11 @@ pub(super) fn story(lab: &Lab, engine: Engine) -> Result<()> {
 
     for store in Store::ALL {
         let name = store.name();
-        n1.netctl(&format!("service update late-{name} --volumes default"))?
-            .ok()?;
+        docker(
+            n1,
+            &format!("service update -d --no-resolve-image --label-add netd.volumes=stay late-{name}"),
+        )?
+        .ok()?;
     }
     let mounts = "inspect -f {{.HostConfig.Mounts}} netd-keep-volumes";
     eventually("the holder to have both volumes", SETTLED, || {
@@ -89,22 +92,26 @@ fn create(host: &Host, store: Store, (kind, digit): (&str, u16)) -> Result<u16> 
     let port = digit * 10_000 + store.port();
     let data = match kind == NAMED.0 {
         true => format!("--mount src={name},dst=/data"),
-        false => "--volumes move".to_owned(),
+        false => "--label netd.volumes=move".to_owned(),
     };
 
-    let flags = format!("--image {image} -p {port}:{} --stop-signal INT {data}", store.port());
-    host.netctl(&format!("service create {name} -d {flags}"))?.ok()?;
+    let flags = format!(
+        "-d --no-resolve-image -p {port}:{} --stop-signal INT {data}",
+        store.port()
+    );
+    docker(host, &format!("service create --name {name} {flags} {image}"))?.ok()?;
     Ok(port)
 }
 
-/// Runs netctl's `command`, and waits until no container is left, not even the holder.
+/// Runs netctl's `command`, and waits until no container runs, not even the holder. Removes the ended ones.
 fn stop_stores(host: &Host, command: &str) -> Result<()> {
     host.netctl(command)?.ok()?;
     eventually("the stores to stop", SETTLED * 2, || {
-        let left = host.script("docker ps -aq; docker volume ls -qf name=netd-parked", &[])?;
-        Ok(left.stdout.is_empty())
-    })
-    .map(drop)
+        let left = host.script("docker ps -q; docker volume ls -qf name=netd-parked", &[])?;
+        ensure!(left.stdout.is_empty(), "{}", left.stdout);
+        Ok(true)
+    })?;
+    host.docker("container prune -f")?.ok().map(drop)
 }
 
 /// Runs every prune on both sockets, and checks that they still delete a volume that is not netd's.

@@ -20,7 +20,8 @@ pub(crate) async fn prune(api: &Api, request: Request) -> Answer {
     let unused = api.dockerd.get(&format!("/volumes?filters={filters}")).await?;
     for volume in unused["Volumes"].as_array().into_iter().flatten() {
         let text = |key: &str| volume[key].as_str().unwrap_or_default();
-        if Path::new(text("Mountpoint")).with_file_name(MARK).exists() {
+        let has_options = volume["Options"].as_object().is_some_and(|options| !options.is_empty());
+        if !has_options && Path::new(text("Mountpoint")).with_file_name(MARK).exists() {
             let name = text("Name");
             return Err(Error::new(
                 409,

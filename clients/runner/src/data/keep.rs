@@ -101,6 +101,10 @@ fn mark_volume(contents: &Contents, name: &str) -> anyhow::Result<()> {
     let volume = contents.volumes.iter().find(|volume| volume.name == name);
     let volume = volume.context("Docker does not list it")?;
     ensure!(volume.driver == "local", "it has the driver {}", volume.driver);
+    // With netd's option it has been created again, and containers mount it by name.
+    if volume.is_plain() && !volume.is_prunable() {
+        return Ok(());
+    }
     container::mark_volume(&volume.mountpoint)
 }
 
