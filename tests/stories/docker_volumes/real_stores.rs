@@ -79,7 +79,7 @@ pub(super) fn story(lab: &Lab, engine: Engine) -> Result<()> {
     check("a prune of removed and idle stores")?;
 
     stop_stores(n1, "service rm late-postgres late-redis named-postgres named-redis")?;
-    n1.netctl("volume rm named-postgres")?.ok()?;
+    n1.netctl("volume rm named-postgres --node n1")?.ok()?;
     n1.script("docker volume rm $(docker volume ls -q)", &[]).map(drop)
 }
 
