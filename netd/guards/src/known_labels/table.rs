@@ -316,12 +316,6 @@ pub(super) const SET_BY_NETD: &[OwnKey] = &[
         meaning: "It marks a task's container that stays after it has ended.",
     },
     OwnKey {
-        key: "netd.keeps-image",
-        is_accepted: false,
-        meaning: "It marks a container that never starts, and names the pushed image that the container keeps from \
-            a prune.",
-    },
-    OwnKey {
         key: "netd.node",
         is_accepted: false,
         meaning: "On a container in Docker's list of all nodes, it names the node.",
