@@ -74,8 +74,6 @@ impl Default for ForwardConfig {
 
 /// Timeout of the top-level domain check. Short, since it only produces a warning.
 const TOP_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the servers behind systemd-resolved may delay its denial. With DNS over TLS, a firewall may drop port 53.
-const SECOND_OPINION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a server on this host may leave a task's query unanswered before the host asks it too.
 const TASK_HEAD_START: Duration = Duration::from_millis(250);
 /// UDP receive buffer in bytes; larger than the size we advertise.
@@ -264,25 +262,19 @@ impl DnsForwarder {
         servers: &[Resolver],
         stats: &Counters,
     ) -> Result<UpstreamAnswer, Failure> {
-        let result = self.ask(query, servers, stats).await;
+        let answer = self.ask(query, servers, stats).await?;
         let conf = self.resolv_conf();
         let has_asked_stub = servers.is_empty() && conf.servers.iter().any(|server| systemd_stub::is_stub(server.ip()));
-        if !has_asked_stub || result == Err(Failure::NoResponse) {
-            return result;
+        if !has_asked_stub {
+            return Ok(answer);
         }
 
-        match systemd_stub::judge(query, result.as_ref().ok()) {
-            StubVerdict::PassOn => result,
+        match systemd_stub::judge(query, &answer) {
+            StubVerdict::PassOn => Ok(answer),
             StubVerdict::Replace => self.ask_behind_stub(query, stats).await,
-            StubVerdict::AskServersToo => {
-                match timeout(SECOND_OPINION_TIMEOUT, self.ask_behind_stub(query, stats)).await {
-                    Ok(Ok(answer)) => Ok(systemd_stub::shorten_denial(answer)),
-                    _ => result,
-                }
-            }
             StubVerdict::DependsOn(other) => match self.ask(&other, servers, stats).await {
-                Ok(answer) if systemd_stub::has_own_loopback(&answer) => self.ask_behind_stub(query, stats).await,
-                _ => result,
+                Ok(other) if systemd_stub::has_own_loopback(&other) => self.ask_behind_stub(query, stats).await,
+                _ => Ok(answer),
             },
         }
     }
