@@ -189,7 +189,10 @@ fn a_stack_moves_from_a_swarm_without_a_failed_request() {
         refusals_change_nothing(n1, n2)?;
         copy_with_the_secret(lab)?;
         let trial = inspect_service(n1, "shop_web")?.service.ports.into_values().next();
-        answered_by(client, &n2.at(trial.context("no trial port")?.spec.published), new)?;
+        let trial = trial.context("no trial port")?.spec.published;
+        answered_by(n2, &format!("127.0.0.1:{trial}"), new)?;
+        let from_outside = tests::tally(client, None, &format!("--to {} -n 2 --timeout-ms 500", n2.at(trial)))?;
+        ensure!(from_outside.ok() == 0, "the trial port is open: {from_outside}");
         answered_by(client, &n2.at(80), old)?;
 
         let line = format!("{IMPORT} shop --yes --hand-over --drain 10m");

@@ -1,7 +1,7 @@
 //! Carries out the steps of an import plan, and stops at the first that fails.
 //!
 //! A *copy* is netd's counterpart of a service of the swarm. While Swarm still holds a published port, the
-//! copy has a *trial port* in its place, with a number that netd chooses.
+//! copy has a *trial port* in its place, with a number that netd chooses, on 127.0.0.1.
 
 use model::{
     ApiError, Code, Name, PortRange, PortSpec,
@@ -64,6 +64,7 @@ impl Importer<'_> {
                     .await?;
             }
             Step::AwaitService(name) => self.await_service(name).await?,
+            Step::OpenTrialPort(name, port) => self.change_port("/v1/publish", name, *port).await?,
             Step::TakePort(name, port) => self.take_port(name, *port).await?,
             Step::TakeRange(name, range) => self.take_range(name, *range).await?,
             Step::CloseTrialPort(name, port) => self.close_port(name, *port).await?,

@@ -217,7 +217,7 @@ impl Plan {
         self.steps
             .extend(exclusive.iter().rev().filter_map(|planned| planned.stop_original()));
         self.steps
-            .extend(exclusive.iter().filter_map(|planned| planned.start()));
+            .extend(exclusive.iter().flat_map(|planned| planned.start_with_trial_ports()));
 
         // Every copy must be ready before a port moves. `create_copies` has planned some of these waits already.
         for step in moves.iter().filter_map(Move::await_ready) {

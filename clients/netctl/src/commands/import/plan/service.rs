@@ -2,14 +2,17 @@
 //!
 //! The swarm's service is the *original*, and netd's is its *copy*. Both run until the *hand-over*, in
 //! which the copy takes the published ports and the original stops. Before that, the copy has *trial
-//! ports*, whose numbers netd chooses. A copy that must not run beside its original is created on
-//! *standby*, with no replicas.
+//! ports*, whose numbers netd chooses. No firewall rule names those, so they answer only on 127.0.0.1.
+//! A copy that must not run beside its original is created on *standby*, with no replicas.
 //!
 //! An import can be repeated, so the methods return only the steps that are still to do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::Ipv4Addr,
+};
 
-use model::{Name, NodeId, PortRange, PortSpec, ServiceSpec, bypass::Bypass, spec::PortList};
+use model::{Name, NodeId, PortRange, PortSpec, PublishAddress, ServiceSpec, bypass::Bypass, spec::PortList};
 use netd_util::shell::Word;
 use serde_json::Value;
 
@@ -34,7 +37,7 @@ pub(super) struct Move<'a> {
     /// The node with each slot's data, if the slots could be mixed up.
     slots: BTreeMap<u32, NodeId>,
     pub(super) notes: Vec<String>,
-    /// The copy in Swarm's JSON, with trial ports.
+    /// The copy in Swarm's JSON, without the ports that Swarm holds.
     body: Value,
     /// The value of the copy's label [`ORIGIN`].
     origin: String,
@@ -220,9 +223,34 @@ impl<'a> Move<'a> {
             steps.push(Step::SetHomes(self.name.clone(), self.slots.clone()));
         }
         if !self.stop_first {
-            steps.extend(self.start());
+            steps.extend(self.start_with_trial_ports());
         }
         steps
+    }
+
+    /// The steps that start the copy, and open the trial ports that it lacks then.
+    pub(super) fn start_with_trial_ports(&self) -> impl Iterator<Item = Step> {
+        let start = self.start();
+        let mut closed = self.trial_ports();
+        if let Some(existing) = self.existing.filter(|_| start.is_none()) {
+            closed.retain(|port| !existing.publish.contains(port));
+        }
+        start.into_iter().chain(
+            closed
+                .into_iter()
+                .map(|port| Step::OpenTrialPort(self.name.clone(), port)),
+        )
+    }
+
+    /// One trial port for each target of the ports to take, unless the service has an automatic port for it anyway.
+    fn trial_ports(&self) -> BTreeSet<PortSpec> {
+        let needs_trial = |port: &&PortSpec| !self.ports.iter().any(|own| own.is_auto() && has_same_target(own, port));
+        let trial = |port: &PortSpec| PortSpec {
+            published: 0,
+            on: PublishAddress::Address(Ipv4Addr::LOCALHOST.into()),
+            ..*port
+        };
+        self.ports_to_take.iter().filter(needs_trial).map(trial).collect()
     }
 
     /// Whether the copy is created on standby: until its original stops, or until its slots have their nodes.
@@ -235,7 +263,7 @@ impl<'a> Move<'a> {
         format!("home.{}", self.name)
     }
 
-    /// Replaces the ports that Swarm holds by automatic ones, which show that the copy listens.
+    /// Leaves the ports that Swarm holds out of the copy. Its trial ports show that it listens.
     fn use_trial_ports(&mut self, mut ranges: Vec<PortRange>) {
         ranges.retain(|range| {
             !self
@@ -250,10 +278,10 @@ impl<'a> Move<'a> {
         self.body["EndpointSpec"]["Ports"] = self.ports_before_hand_over().into();
     }
 
-    /// Returns the copy's ports in Swarm's JSON: a trial port for each port to take, and none for a range to take.
+    /// Returns the copy's ports in Swarm's JSON, without those to take.
     fn ports_before_hand_over(&self) -> Vec<Value> {
         let mut ports: Vec<Value> = Vec::new();
-        for mut port in self.original.ports.iter().cloned() {
+        for port in self.original.ports.iter().cloned() {
             let number = port["PublishedPort"]
                 .as_u64()
                 .and_then(|n| u16::try_from(n).ok())
@@ -270,12 +298,7 @@ impl<'a> Move<'a> {
                 .ports_to_take
                 .iter()
                 .any(|taken| port["PublishedPort"] == taken.published && port["Protocol"] == taken.proto.to_string());
-            if is_port_to_take {
-                // 0 lets netd choose the number.
-                port["PublishedPort"] = 0.into();
-            }
-            // Two published ports with the same target need only one trial port.
-            if port["PublishedPort"] != 0 || !ports.contains(&port) {
+            if !is_port_to_take {
                 ports.push(port);
             }
         }
@@ -350,17 +373,12 @@ impl<'a> Move<'a> {
 
     /// The steps that remove the trial ports, except automatic ports that the service is meant to have.
     pub(super) fn close_trial_ports(&self) -> impl Iterator<Item = Step> {
-        let trial = |port: &PortSpec| PortSpec { published: 0, ..*port };
-        let open: BTreeSet<PortSpec> = match self.existing {
-            // The plan leaves the copy's spec alone, so its trial ports are those of an earlier import.
-            Some(existing) if self.start().is_none() => self
-                .ports
-                .iter()
-                .map(trial)
-                .filter(|port| existing.publish.contains(port))
-                .collect(),
-            _ => self.ports_to_take.iter().map(trial).collect(),
-        };
+        let mut open = self.trial_ports();
+        // If the plan leaves the copy's spec alone, the trial ports of an earlier import are open too.
+        if let Some(existing) = self.existing.filter(|_| self.start().is_none()) {
+            let is_trial = |port: &&PortSpec| port.is_auto() && self.ports.iter().any(|own| has_same_target(own, port));
+            open.extend(existing.publish.iter().filter(is_trial));
+        }
         let unwanted = open.into_iter().filter(|port| !self.ports.contains(port));
         unwanted.map(|port| Step::CloseTrialPort(self.name.clone(), port))
     }
@@ -376,6 +394,10 @@ impl<'a> Move<'a> {
     }
 }
 
+fn has_same_target(one: &PortSpec, other: &PortSpec) -> bool {
+    (one.target, one.proto) == (other.target, other.proto)
+}
+
 fn is_copy_of(spec: &ServiceSpec, original: &Original) -> bool {
     spec.labels
         .get(ORIGIN)
@@ -387,8 +409,8 @@ fn firewall_notes(inputs: Inputs, original: &Original, spec: &ServiceSpec) -> Ve
     let mut notes = Vec::new();
     if let Some(bypass) = Bypass::of_ports(&PortList::of(spec), &inputs.cluster.bypassed) {
         notes.push(format!(
-            "after the import, {bypass}. Its trial ports are open at once. To give the copy an allow list from \
-             its start, first run in the swarm: docker service update --label-add netd.allow-from=SUBNET {}",
+            "after the import, {bypass}. To give the copy an allow list from its start, first run in the \
+             swarm: docker service update --label-add netd.allow-from=SUBNET {}",
             Word(&original.name)
         ));
     }

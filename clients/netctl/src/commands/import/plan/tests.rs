@@ -67,10 +67,13 @@ fn apply(step: &Step, swarm: &mut Swarm, cluster: &mut Cluster) {
             cluster.services.retain(|own| own.name != view.name);
             cluster.services.push(view);
         }
-        Step::TakePort(name, port) | Step::CloseTrialPort(name, port) => {
+        Step::OpenTrialPort(name, port) | Step::TakePort(name, port) | Step::CloseTrialPort(name, port) => {
             let view = cluster.services.iter_mut().find(|own| own.name == *name).unwrap();
             view.service.spec.publish.retain(|own| own != port);
-            view.service.spec.publish.extend((!port.is_auto()).then_some(port));
+            view.service
+                .spec
+                .publish
+                .extend((!matches!(step, Step::CloseTrialPort(..))).then_some(port));
         }
         Step::TakeRange(name, range) => {
             let view = cluster.services.iter_mut().find(|own| own.name == *name).unwrap();
@@ -91,7 +94,8 @@ fn a_hand_over_continues_after_any_step() {
         "create network shop, with a new subnet",
         "label node beta: disk=ssd home.db=true",
         "create service db: shop:1, replicas 0, node.labels.home.db==true",
-        "create service web: shop:1, replicas 1, port auto:80",
+        "create service web: shop:1, replicas 1",
+        "open a trial port of web:80 on 127.0.0.1",
         "STOP db in the swarm",
         "update service db: shop:1, replicas 1, node.labels.home.db==true",
         "wait until db is ready",
@@ -102,7 +106,7 @@ fn a_hand_over_continues_after_any_step() {
         "STOP web in the swarm",
     ];
     let (mut swarm, mut cluster) = (shop(), same_hosts());
-    assert_eq!(lines(&swarm, &cluster, &Choices::default()), whole[..4]);
+    assert_eq!(lines(&swarm, &cluster, &Choices::default()), whole[..5]);
     assert_eq!(lines(&swarm, &cluster, &hand_over()), whole);
     for (done, step) in (1..).zip(Plan::new(&swarm, &cluster, &hand_over()).unwrap().steps) {
         apply(&step, &mut swarm, &mut cluster);
@@ -138,8 +142,11 @@ fn a_copy_follows_its_original_without_the_swarms_ids() {
     }
     swarm.services[0].spec["TaskTemplate"]["Placement"] =
         json!({"Constraints": ["node.id == b", "engine.labels.disk != hdd"]});
-    let update = "update service web: shop:1, replicas 1, port auto:80, node.hostname==beta, engine.labels.disk != hdd";
-    assert_eq!(lines(&swarm, &cluster, &choices), [update]);
+    let update = "update service web: shop:1, replicas 1, node.hostname==beta, engine.labels.disk != hdd";
+    assert_eq!(
+        lines(&swarm, &cluster, &choices),
+        [update, "open a trial port of web:80 on 127.0.0.1"]
+    );
 }
 
 #[test]
@@ -161,8 +168,8 @@ fn a_wide_range_moves_in_one_step() {
     let port = |n: u16| json!({"Protocol": "udp", "PublishedPort": n, "TargetPort": n, "PublishMode": "ingress"});
     swarm.services[0].ports.extend((10_000..=12_000).map(port));
     let plan = lines(&swarm, &cluster, &hand_over());
-    assert_eq!(plan[3], "create service web: shop:1, replicas 1, port auto:80");
-    assert_eq!(plan[9], "take ports 10000-12000/udp for web");
+    assert_eq!(plan[3], "create service web: shop:1, replicas 1");
+    assert_eq!(plan[10], "take ports 10000-12000/udp for web");
     for step in Plan::new(&swarm, &cluster, &hand_over()).unwrap().steps {
         apply(&step, &mut swarm, &mut cluster);
     }
