@@ -1,14 +1,14 @@
 //! Parses and validates the link-local addresses that a service *opens* for its tasks.
 //!
 //! Tasks cannot reach 169.254.0.0/16 by default. A service lists the single addresses that they need there, such
-//! as that of a cloud's metadata service. The same holds for [`IPV6_METADATA`].
+//! as that of a cloud's metadata service. The same holds for [`IPV6_METADATA`] and [`ALIBABA_METADATA`].
 
 use std::{
     collections::BTreeSet,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use crate::{Intent, fields::ServiceFields};
+use crate::{Intent, Release, fields::ServiceFields, format};
 
 /// The unique local addresses at which clouds serve a host's metadata. `ebpf_abi::metadata` has the same list.
 pub const IPV6_METADATA: [Ipv6Addr; 6] = [
@@ -26,8 +26,13 @@ pub const IPV6_METADATA: [Ipv6Addr; 6] = [
     Ipv6Addr::new(0xfd00, 0x100, 0, 0, 0, 0, 0x100, 0x200),
 ];
 
+/// The only IPv4 metadata address outside 169.254.0.0/16. `ebpf_abi::metadata` has it too.
+pub const ALIBABA_METADATA: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
+/// The format from which on a service can open [`ALIBABA_METADATA`]. Until then it is open to all.
+pub const ALIBABA_RELEASE: Release = Release(0, 7);
+
 /// The hint for an error of [`parse`] or [`check`].
-pub const HINT: &str = "name single addresses in 169.254.0.0/16, or a cloud's IPv6 metadata address";
+pub const HINT: &str = "name single addresses in 169.254.0.0/16, or a cloud's metadata address";
 
 const MAX_ADDRESSES: usize = 16;
 /// The tasks' default gateway. It answers inside each task's network, so no packet to it reaches the host.
@@ -81,7 +86,7 @@ pub fn check(addresses: &BTreeSet<IpAddr>) -> Result<(), String> {
 /// Whether `address` is of a kind that tasks reach only if their service opens it.
 pub fn can_be_closed(address: IpAddr) -> bool {
     match address {
-        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V4(address) => address.is_link_local() || address == ALIBABA_METADATA,
         IpAddr::V6(address) => IPV6_METADATA.contains(&address),
     }
 }
@@ -104,9 +109,12 @@ pub fn set(fields: &mut ServiceFields, addresses: &BTreeSet<IpAddr>) {
     }
 }
 
-/// The IPv6 metadata addresses that are closed now. One in the subnet of a network is an ordinary address there.
+/// The metadata addresses outside 169.254.0.0/16 that are closed now. One in the subnet of a network is an ordinary address there.
 pub fn closed_metadata(intent: &Intent) -> BTreeSet<IpAddr> {
     let mut closed = BTreeSet::from(IPV6_METADATA.map(IpAddr::V6));
+    if format::of(intent) >= ALIBABA_RELEASE {
+        closed.insert(ALIBABA_METADATA.into());
+    }
     closed.retain(|address| {
         intent
             .networks
@@ -136,6 +144,7 @@ mod tests {
             ("169.254.0.0/16", "single"),
             ("10.0.0.1", "not in"),
             ("fe80::7", "forwards no"),
+            ("100.100.100.201", "not in 169.254.0.0/16"),
             ("fd00:ec2::254/32", "single"),
             ("fd00::7", "already"),
             ("169.254.1.1", "gateway"),

@@ -393,7 +393,7 @@ impl<N: Nodes> Lookup<'_, N> {
     }
 }
 
-/// Refuses the clouds' IPv6 metadata addresses, which are closed like link-local ones.
+/// Refuses the clouds' other metadata addresses, which are closed like link-local ones.
 pub(crate) fn refuse_closed_metadata(intent: &model::Intent, address: IpAddr) -> Result<(), ApiError> {
     if !model::link_local::closed_metadata(intent).contains(&address) {
         return Ok(());

@@ -291,6 +291,17 @@ impl State {
         super::task::check(name, spec)?;
         super::run_check::check_run(spec)?;
         super::field_check::check(spec)?;
+        if spec
+            .fields
+            .allow_link_local
+            .contains(&model::link_local::ALIBABA_METADATA)
+        {
+            model::format::require(
+                &self.intent,
+                model::link_local::ALIBABA_RELEASE,
+                "opening Alibaba Cloud's metadata address",
+            )?;
+        }
         super::egress::check_service(&self.intent, name, spec)?;
         super::moved_addresses::check_service(&self.intent, name, spec)?;
         super::host_access::check(&self.intent, name, spec)?;

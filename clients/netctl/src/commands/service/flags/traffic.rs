@@ -35,7 +35,7 @@ pub(super) struct TrafficFlags {
     /// You can also separate several subnets with commas.
     #[arg(long, value_name = "CIDR|all", value_delimiter = ',')]
     allow_from: Vec<Source>,
-    /// Let the tasks reach this address in 169.254.0.0/16, such as a cloud's service for credentials, or this IPv6
+    /// Let the tasks reach this address in 169.254.0.0/16, such as a cloud's service for credentials, or this other
     /// address of a cloud's metadata; may be repeated; default: none.
     #[arg(long, value_name = "IP|none")]
     allow_link_local: Vec<String>,
