@@ -85,8 +85,24 @@ impl ConcernedPorts {
         });
     }
 
+    pub fn remove(&mut self, family: Family, proto: Proto, ports: &RangeInclusive<u16>) {
+        let below = ports.start().checked_sub(1).map(|last| 0..=last);
+        let above = ports.end().checked_add(1).map(|first| first..=u16::MAX);
+        let rest = below.into_iter().chain(above);
+        let kept = Vec::from_iter(rest.flat_map(|side| self.parts_of(family, proto, side)));
+        if kept.is_empty() {
+            self.0.remove(&(family, proto));
+        } else {
+            self.0.insert((family, proto), kept);
+        }
+    }
+
     pub fn contains(&self, family: Family, proto: Proto, port: u16) -> bool {
-        self.parts_of(family, proto, port..=port).next().is_some()
+        self.contains_any(family, proto, port..=port)
+    }
+
+    pub fn contains_any(&self, family: Family, proto: Proto, ports: RangeInclusive<u16>) -> bool {
+        self.parts_of(family, proto, ports).next().is_some()
     }
 
     fn parts_of(

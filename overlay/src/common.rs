@@ -139,10 +139,24 @@ pub(crate) fn set_device_sysctl(space: &mut WantedNamespace, family: &str, devic
     space.sysctls.insert(format!("net/{family}/conf/{device}/{key}"), value);
 }
 
+/// The value with which netd turns on a `forwarding` switch of the host.
+///
+/// The kernel takes any value but 0 for on, and other programs write 1. So the switch itself records who wants it on,
+/// for exactly as long as it is on. Old guides also advise 2.
+///
+/// It must be a single digit. Linux 6.1 reports one byte for each write to the switch for IPv6, so the last digit wins.
+pub const FORWARDING_FOR_NETD: &str = "7";
+/// The switch for IPv6 of the whole host.
+pub const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
+
 /// Enables forwarding, on as few devices as possible.
 pub(crate) fn enable_forwarding(space: &mut WantedNamespace, node: &OverlayNode, abilities: Abilities) {
+    let on_for_netd = Sysctl {
+        value: FORWARDING_FOR_NETD,
+        only_from: Some("0"),
+    };
     for uplink in &node.uplinks {
-        set_device_sysctl(space, "ipv4", uplink, "forwarding", Sysctl::is("1"));
+        set_device_sysctl(space, "ipv4", uplink, "forwarding", on_for_netd);
         if abilities.ipv6 && abilities.force_forwarding {
             set_device_sysctl(space, "ipv6", uplink, "force_forwarding", Sysctl::is("1"));
         } else if abilities.ipv6 {
@@ -162,7 +176,7 @@ pub(crate) fn enable_forwarding(space: &mut WantedNamespace, node: &OverlayNode,
     }
     if abilities.ipv6 && !abilities.force_forwarding {
         // ip6_forward() of net/ipv6/ip6_output.c looks at `all` alone.
-        set_device_sysctl(space, "ipv6", "all", "forwarding", Sysctl::is("1"));
+        space.sysctls.insert(IPV6_FORWARDING.to_owned(), on_for_netd);
     }
 }
 

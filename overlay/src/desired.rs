@@ -33,7 +33,7 @@ pub struct DesiredOverlay {
     pub protection: Protection,
     /// Whether this node translates for IPv6 clients of published ports.
     pub nat64: bool,
-    /// The clouds' IPv6 metadata addresses, which are closed like 169.254.0.0/16.
+    /// The clouds' metadata addresses outside 169.254.0.0/16, which are closed like that range.
     pub closed_metadata: BTreeSet<IpAddr>,
 }
 

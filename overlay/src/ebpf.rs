@@ -41,6 +41,7 @@ pub fn wanted_objects(desired: &DesiredOverlay, abilities: Abilities) -> WantedO
     }
     ebpf_filter::add_veth(&mut objects.host, abilities);
     ebpf_exit::add_exit(&mut objects.host, &desired.egress, node, abilities);
+    desired.egress.refuse_marked_packets(&mut objects.host);
     vpn_routes::add_routes(&mut objects.host, node, &desired.protection);
     for kind in desired.protection.receiving() {
         let name = kind.node_device();

@@ -250,6 +250,9 @@ fn endpoint_flags(
     if !desired.closed_metadata.is_empty() {
         flags |= abi::EP_METADATA_CLOSED;
     }
+    if desired.closed_metadata.iter().any(|address| address.is_ipv4()) {
+        flags |= abi::EP_ALIBABA_CLOSED;
+    }
     if network.internal {
         flags |= abi::EP_INTERNAL;
     }

@@ -22,6 +22,9 @@
 //! drops the task's frames instead of routing them under its own address. An attach returns only after every living
 //! node has applied the endpoint's row, so the holder knows a client before its first packet.
 //!
+//! A client's packet enters the holder's host with a mark, for which a policy rule refuses every route. netd's packet
+//! rules clear that mark. So if another program removes them and masquerades everything itself, no packet leaves.
+//!
 //! # Trust
 //!
 //! - The endpoint of a confined worker is a client only while the log places its slot on that worker.
@@ -37,6 +40,17 @@ use std::{
 };
 
 use model::{EndpointId, NodeId, Vni};
+
+use crate::{
+    common::default_prefix,
+    ipvs::marks,
+    objects::{Route, RouteKey, RouteKind, Rule, WantedNamespace},
+};
+
+/// The routing table that refuses marked packets. The number spells "ne" in ASCII.
+pub const EGRESS_TABLE: u32 = 0x6e65;
+/// The priority of the policy rule that leads there, ahead of the rules of VPNs.
+const RULE_PRIORITY: u32 = 109;
 
 /// All is empty on a node that neither runs a client nor holds an address for one.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -87,6 +101,21 @@ impl EgressPlan {
         local
             .chain(remote.map(|(client, remote)| (*client, remote.address)))
             .collect()
+    }
+
+    /// Makes the host refuse the packets that still have [`ebpf_abi::MARK_EGRESS`] when it routes them.
+    pub(crate) fn refuse_marked_packets(&self, host: &mut WantedNamespace) {
+        for everything in BTreeSet::from_iter(self.sources().into_values().map(default_prefix)) {
+            host.rules.insert(Rule {
+                mark: Some(marks::exactly(ebpf_abi::MARK_EGRESS)),
+                ..Rule::new(RULE_PRIORITY, everything, EGRESS_TABLE)
+            });
+            let key = RouteKey {
+                table: EGRESS_TABLE,
+                to: everything,
+            };
+            host.routes.insert(key, Route::on_loopback(RouteKind::Unreachable));
+        }
     }
 
     /// The networks on which this node is the holder for other nodes.

@@ -39,11 +39,11 @@ mod tc_filter;
 mod vpn_routes;
 pub mod wireguard;
 
-pub use common::{Abilities, network_mtu};
+pub use common::{Abilities, FORWARDING_FOR_NETD, IPV6_FORWARDING, network_mtu};
 pub use desired::{DesiredOverlay, Gateway, Gateways, OverlayEndpoint, OverlayNetwork, OverlayNode, RemoteNode};
 pub use ebpf::{packet_filter, wanted_objects};
 pub use ebpf_rows::{OverlayRows, vip_route, vtep_in_maps, wanted_rows};
-pub use egress::{EgressPlan, RemoteClient, WayOut};
+pub use egress::{EGRESS_TABLE, EgressPlan, RemoteClient, WayOut};
 pub use gateway_rows::{GatewayRows, gateway_rows};
 pub use handover::Handover;
 pub use impairment::{Impairment, find_impairments};

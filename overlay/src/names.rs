@@ -16,6 +16,8 @@ use model::{EndpointId, Mac, Vni};
 pub const VXLAN: &str = "nx0";
 /// The counterpart of [`VXLAN`] whose packets travel through WireGuard.
 pub const ENCRYPTED_VXLAN: &str = "nxe0";
+/// Prefix of all VXLAN devices.
+pub const VXLAN_PREFIX: &str = "nx";
 /// The WireGuard device.
 pub const WIREGUARD: &str = "nw0";
 /// Alias of [`WIREGUARD`], and of the `lo` of its namespace.
@@ -138,7 +140,7 @@ pub fn sandbox_alias(vni: Vni) -> String {
 }
 
 /// Whether `alias` comes from [`sandbox_alias`].
-pub(crate) fn is_sandbox_alias(alias: &str) -> bool {
+pub fn is_sandbox_alias(alias: &str) -> bool {
     alias.strip_prefix(MARK).is_some_and(|rest| rest.starts_with("net:"))
 }
 

@@ -19,9 +19,14 @@ while True:
         print(time.strftime('%F %T'), 'wrong password from', client, file=log)
 ";
 
-/// Gives the directory `$1` the package's configuration, with one jail that reads the log `$2`.
+/// Gives the directory `$1` the defaults of Debian 13, and one jail that reads the log `$2` and has the setting `$3`.
 const CONFIGURE_FAIL2BAN: &str = "
 cp -r /etc/fail2ban $1; rm -f $1/jail.d/*
+cat >$1/jail.d/defaults-debian.conf <<END
+[DEFAULT]
+banaction = nftables
+banaction_allports = nftables[type=allports]
+END
 cat >$1/fail2ban.local <<END
 [Definition]
 logtarget = STDOUT
@@ -40,10 +45,19 @@ backend = polling
 maxretry = 3
 ignoreself = false
 usedns = no
-banaction = iptables-multiport
-chain = DOCKER-USER
+$3
 port = 2222,8080
 END";
+
+/// Returns the line for a jail that the manual prints.
+fn printed_recipe() -> anyhow::Result<&'static str> {
+    let mut lines = include_str!("../../docs/reference/publishing.md")
+        .lines()
+        .map(str::trim);
+    lines
+        .find(|line| line.starts_with("banaction"))
+        .context("the manual has no recipe for fail2ban")
+}
 
 /// Forms a cluster whose service `web` has the ports 8080 and 9090. n1 has Docker's chain in each of `tools`.
 fn set_up(lab: &Lab, tools: &[&str]) -> anyhow::Result<()> {
@@ -85,7 +99,7 @@ fn fail2ban_bans_a_client_of_a_service() {
         n1.netctl("service publish login 2222:22")?.ok()?;
 
         let config = n1.folder().join("fail2ban").display().to_string();
-        n1.script(CONFIGURE_FAIL2BAN, &[&config, &log])?;
+        n1.script(CONFIGURE_FAIL2BAN, &[&config, &log, printed_recipe()?])?;
         n1.keep(n1.spawn("fail2ban", &["fail2ban-server", "-c", &config, "-f", "start"])?)?;
         ensure_open(guesser, &n1.at(8080))?;
         let open_connections = Load::start_long(bystander, "bystander", &n1.at(8080), 6)?;
@@ -95,14 +109,18 @@ fn fail2ban_bans_a_client_of_a_service() {
             Ok(fs::read_to_string(&log)?.lines().count() >= 3)
         })?;
         eventually("the ban", 2 * SOON, || {
-            Ok(n1.sh("iptables -S f2b-login")?.stdout.contains("REJECT"))
+            Ok(n1
+                .sh("nft list table inet f2b-table")?
+                .stdout
+                .contains(&guesser.v4().to_string()))
         })?;
         wait_until_closed(guesser, &n1.at(8080))?;
         let banned = tally(guesser, None, &format!("--to {} -n 1 --timeout-ms 5000", n1.at(2222)))?;
         ensure!(banned.failed.contains_key("refused"), "{banned}");
         ensure_open(guesser, &n1.at(9090))?;
         ensure_open(bystander, &n1.at(8080))?;
-        ensure!(!n1.netctl("status")?.all().contains("DOCKER-USER"));
+        ensure_open(bystander, &n1.at_v6(8080))?;
+        ensure!(!n1.netctl("status")?.all().contains("f2b"));
 
         n1.run(&["fail2ban-client", "-c", &config, "stop", "login"])?.ok()?;
         ensure_open(guesser, &n1.at(8080))?;

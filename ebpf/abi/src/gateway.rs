@@ -213,10 +213,9 @@ pub trait GatewayTable {
         if !is_routable(frame.destination, frame.is_ipv6) {
             return None;
         }
-        if frame.is_ipv6
-            && self
-                .owner(frame.destination)
-                .is_some_and(|owner| owner.kind == kind::METADATA)
+        if self
+            .owner(frame.destination)
+            .is_some_and(|owner| owner.kind == kind::METADATA)
         {
             return None;
         }

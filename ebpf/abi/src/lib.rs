@@ -289,6 +289,8 @@ pub const EP_PROXY: u16 = 8;
 pub const EP_EGRESS: u16 = 16;
 /// The IPv6 addresses of [`metadata`] are closed to it, like 169.254.0.0/16.
 pub const EP_METADATA_CLOSED: u16 = 32;
+/// With [`EP_METADATA_CLOSED`]: so is [`metadata::ALIBABA`].
+pub const EP_ALIBABA_CLOSED: u16 = 64;
 
 /// In [`EpExtraKey::ifindex`]: the address is no source, but a link-local destination that the interface may reach.
 pub const EXTRA_DESTINATION: u32 = 1 << 31;
@@ -352,6 +354,9 @@ pub struct MemberVal {
 /// Mark of an outside packet for a published port whose source is in `pools`. The host's packet filter records that
 /// source, and drops the packet.
 pub const MARK_COLLIDING_CLIENT: u32 = 0x6600_0000;
+/// Mark of a packet that must leave from an egress address of this host. The host routes it only after netd's rules,
+/// which give it that address, have cleared the mark.
+pub const MARK_EGRESS: u32 = 0x6500_0000;
 
 /// Key of LPM trie `pools`: the subnets of all networks; no outside client of a service may have such a source. Value:
 /// `u32` VNI.

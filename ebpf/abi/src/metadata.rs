@@ -1,10 +1,13 @@
-//! Recognises the IPv6 addresses at which clouds serve a host's metadata and credentials.
+//! Recognises the addresses outside 169.254.0.0/16 at which clouds serve a host's metadata and credentials.
 //!
 //! `model::link_local` has the same list with the providers' names, and a test in `overlay` compares the two.
 
 use crate::Addr;
 
-/// Whether `address` is one of them.
+/// The only IPv4 address among them, 100.100.100.200.
+pub const ALIBABA: u32 = 0x6464_64c8;
+
+/// Whether `address` is one of the IPv6 addresses.
 #[inline(always)]
 pub const fn is_metadata(address: &Addr) -> bool {
     if address.w[1] | address.w[2] != 0 {

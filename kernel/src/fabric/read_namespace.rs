@@ -114,25 +114,30 @@ fn filter_position(link: &str, filter: &ObservedFilter) -> FilterPosition {
     }
 }
 
-/// Like [`read_objects`], and also reads netd's filters on VPN devices, which are virtual devices without a
-/// MAC.
+/// Like [`read_objects`], and also reads netd's filters on the veths to sandboxes, and on VPN devices, which are virtual
+/// devices without a MAC.
 pub(super) fn read_host(rtnl: &mut Rtnl) -> Result<ObservedNamespace, RtnlError> {
     let mut observed = read_objects(rtnl)?;
-    let vpns = Vec::from_iter(
+    let leads_to_sandbox = |link: &ObservedLink| link.alias.as_deref().is_some_and(names::is_sandbox_alias);
+    let devices = Vec::from_iter(
         observed
             .links
             .iter()
-            .filter(|(_, link)| link.mac.is_none() && link.kind.is_some()),
+            .filter(|(_, link)| leads_to_sandbox(link) || (link.mac.is_none() && link.kind.is_some())),
     );
-    if vpns.is_empty() {
+    if devices.is_empty() {
         return Ok(observed);
     }
 
     let with_clsact = rtnl.clsact_devices()?;
-    for (name, link) in vpns.into_iter().filter(|(_, link)| with_clsact.contains(&link.index)) {
+    for (name, link) in devices
+        .into_iter()
+        .filter(|(_, link)| with_clsact.contains(&link.index))
+    {
         observed.clsact.insert(name.clone());
         for filter in rtnl.classifiers(link.index, &|_| None)? {
-            if let Some(Match::Program { role: role::STAMP, .. }) = filter.classifier.map(|classifier| classifier.on) {
+            let on = filter.classifier.map(|classifier| classifier.on);
+            if leads_to_sandbox(link) || matches!(on, Some(Match::Program { role: role::STAMP, .. })) {
                 observed
                     .classifiers
                     .insert(filter_position(name, &filter), filter.classifier);

@@ -37,8 +37,8 @@ mod sandbox;
 mod tests;
 
 pub use host::{
-    Allow, EbpfHostRules, EgressRules, HostNetwork, HostRules, ProxyRules, Published, PublishedRange, SubnetRules,
-    TunnelRules, WireguardRules,
+    Allow, EbpfHostRules, EgressRules, ForwardingRules, HostNetwork, HostRules, ProxyRules, Published, PublishedRange,
+    SubnetRules, TunnelRules, WireguardRules,
 };
 pub use rule::{
     Action, Device, Hook, List, ListEntry, ListKey, ListValue, Match, Rule, Rules, TableName, Transport, ValueKind,

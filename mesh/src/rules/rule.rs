@@ -175,6 +175,10 @@ pub enum Match {
     Local,
     /// Conntrack state new.
     New,
+    /// The packet comes from the side that has begun its flow.
+    Request,
+    /// The packet is not the first of its flow.
+    Confirmed,
     /// Conntrack state established or related.
     Established,
     /// Conntrack has seen the flow's handshake end, or a lasting exchange of datagrams. Implies `Established`.
@@ -197,7 +201,7 @@ pub enum Match {
     NotListed(&'static str),
     /// The destination is in one of the source prefixes of the named list. iptables cannot express that.
     ToListed(&'static str),
-    /// Restricts the rule to nf_tables. Only there does an accepted packet still meet the rules of other programs.
+    /// Restricts the rule to nf_tables.
     Nftables,
     /// Restricts the rule to iptables.
     Iptables,
@@ -206,7 +210,7 @@ pub enum Match {
 /// The action on a matching packet.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
-    /// Lets the packet pass this table.
+    /// Lets the packet pass this table. A forwarded packet still meets the rules of other programs.
     Accept,
     /// Accepts the packet if it is in the named list. Unlike [`Match::Listed`], this suits long lists in iptables.
     AcceptBy(&'static str),

@@ -146,6 +146,7 @@ pub struct Host {
     pub netdevs: BTreeSet<u32>,
     /// Index of every device that is up and has no Ethernet headers, such as tun and WireGuard.
     pub l3_devices: BTreeSet<u32>,
+    pub bridges: BTreeSet<String>,
 }
 
 /// Devices on which packets for tasks may arrive: all with an address or a route, except loopback and ours. Replies may
@@ -212,6 +213,11 @@ pub fn read_host(rtnl: &mut Rtnl, vtep: IpAddr) -> Result<Host, RtnlError> {
         ingress_devices: ingress_devices(&links, &assigned, &routes),
         uplinks,
         netdevs,
+        bridges: links
+            .iter()
+            .filter(|link| link.kind.as_deref() == Some("bridge"))
+            .map(|link| link.name.clone())
+            .collect(),
         l3_devices: links
             .iter()
             .filter(|link| link.up && link.mac.is_none())

@@ -17,12 +17,11 @@ use kernel::{
     Extent,
     firewall::{
         FirewallError,
-        foreign_chains::{self, Obstacle, RequiredTraffic},
+        foreign_chains::{self, Obstacle, RequiredTraffic, RuledPorts},
     },
 };
 
-use mesh::filtered_ports::ConcernedPorts;
-use model::{api::PortGuard, problem::Problem};
+use model::{api::PortGuard, problem::Problem, row::Datapath};
 
 use crate::kernel_cache::KernelCache;
 
@@ -38,14 +37,14 @@ pub(crate) struct ForeignChains {
     changed: Arc<AtomicBool>,
     /// The input and time of the last check.
     last_sync: KernelCache<(RequiredTraffic, Instant)>,
-    legacy_in_use: bool,
     /// Chains that still block our traffic.
     obstacles: Vec<Problem>,
-    /// With eBPF, the devices on which clients arrive.
+    /// The devices on which clients arrive.
     client_devices: BTreeSet<String>,
+    /// Whether to find `port_guards`, which only eBPF reports.
+    finds_port_guards: bool,
     port_guards: Vec<PortGuard>,
-    /// The ports that the chains concern. It is `None` if every client passes the chains anyway.
-    concerned: Option<ConcernedPorts>,
+    ports: RuledPorts,
 }
 
 impl ForeignChains {
@@ -54,32 +53,13 @@ impl ForeignChains {
         self.changed.clone()
     }
 
-    /// Whether [`Self::recheck`] must be called periodically.
-    pub(crate) fn needs_polling(&self) -> bool {
-        // No event announces the first rule in iptables-legacy either.
-        self.legacy_in_use || self.finds_concerned_ports()
+    pub(crate) fn ports(&self) -> &RuledPorts {
+        &self.ports
     }
 
-    /// Chooses whether a check finds [`Self::concerned`].
-    pub(crate) fn set_finds_concerned_ports(&mut self, is_needed: bool) {
-        if is_needed != self.finds_concerned_ports() {
-            // Until the chains have been read, they may concern any port.
-            self.concerned = is_needed.then(ConcernedPorts::all);
-            self.port_guards.clear();
-            self.last_sync.clear();
-        }
-    }
-
-    pub(crate) fn finds_concerned_ports(&self) -> bool {
-        self.concerned.is_some()
-    }
-
-    pub(crate) fn concerned(&self) -> ConcernedPorts {
-        self.concerned.clone().unwrap_or_default()
-    }
-
-    /// Names the devices on which the eBPF programs take the packets of clients.
-    pub(crate) fn set_client_devices(&mut self, devices: &BTreeSet<String>) {
+    /// Names the devices on which clients arrive, and the data path that takes their packets.
+    pub(crate) fn set_client_devices(&mut self, devices: &BTreeSet<String>, datapath: Datapath) {
+        self.finds_port_guards = datapath == Datapath::Ebpf;
         if self.client_devices != *devices {
             self.client_devices.clone_from(devices);
             self.last_sync.clear();
@@ -94,7 +74,7 @@ impl ForeignChains {
     /// Updates the chains if a check is due. Returns the number of writes.
     pub(crate) fn sync(&mut self, required: RequiredTraffic) -> Result<u64, FirewallError> {
         let changed = self.changed.swap(false, Ordering::AcqRel);
-        let interval = if self.legacy_in_use || (self.finds_concerned_ports() && foreign_chains::is_legacy_used()) {
+        let interval = if foreign_chains::is_legacy_used() {
             LEGACY_POLL_INTERVAL
         } else {
             RESYNC_INTERVAL
@@ -109,16 +89,13 @@ impl ForeignChains {
 
         // After a failure below, the next call tries again.
         self.last_sync.clear();
-        if let Some(concerned) = &mut self.concerned {
-            *concerned = foreign_chains::find_concerned_ports(&self.client_devices)?;
-        }
-        if !self.client_devices.is_empty() {
+        self.ports = foreign_chains::find_ruled_ports(&self.client_devices)?;
+        if self.finds_port_guards {
             // A rule may be meant for a port that it does not match, which earns a warning.
             self.port_guards = foreign_chains::port_guards(&self.client_devices)?;
         }
         let (writes, obstacles) = foreign_chains::ensure_accept_rules(&required)?;
         self.obstacles = obstacles.iter().map(Obstacle::to_problem).collect();
-        self.legacy_in_use = foreign_chains::is_legacy_used();
         self.last_sync.store((required, Instant::now()), Extent::All);
         Ok(writes)
     }
@@ -131,11 +108,11 @@ impl ForeignChains {
         };
         let obstacles = self.obstacles.clone();
         let port_guards = self.port_guards.clone();
-        let concerned = self.concerned.clone();
+        let ports = self.ports.clone();
         self.sync(required).is_err()
             || self.obstacles != obstacles
             || self.port_guards != port_guards
-            || self.concerned != concerned
+            || self.ports != ports
     }
 
     /// Chains that still block our traffic, for the status.

@@ -10,7 +10,7 @@
 //! - A pass is a list of `stage`s, and each remembers its writes in a `kernel_cache` (docs/design/passes.md).
 //! - [`desired`] computes the wanted state without I/O.
 //! - `ebpf` and `ipvs` are the two data paths, of which a node uses one.
-//! - `encryption`, `guards` (network policy), `multicast`, `reserved_ports` and `foreign_chains` serve both.
+//! - `encryption`, `guards` (network policy), `multicast`, `reserved_ports`, `forwarding` and `foreign_chains` serve both.
 //! - `stale` makes the kernel forget the flows that a change has outdated.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
@@ -24,6 +24,7 @@ mod egress;
 mod encryption;
 mod error;
 mod foreign_chains;
+mod forwarding;
 mod guards;
 mod handles;
 mod held_overlay;

@@ -58,7 +58,7 @@ impl MapGrowth {
     }
 
     /// Whether [`Self::is_due`] must be polled.
-    pub(crate) fn awaits_traffic(&self, datapath: &DataPath) -> bool {
+    fn awaits_traffic(&self, datapath: &DataPath) -> bool {
         if self.preparing.is_some() {
             return true;
         }

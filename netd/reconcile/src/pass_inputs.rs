@@ -52,6 +52,9 @@ impl PassInputs<'_> {
         self.sysctl_restore.record_originals(&wanted.host.sysctls)?;
         if extent == Extent::All {
             self.task_namespaces.release_unwanted(&wanted, self.endpoints);
+        } else {
+            // Such a pass keeps the packet rules of an earlier run, which may not clear the mark.
+            wanted.host.rules.retain(|rule| rule.table != overlay::EGRESS_TABLE);
         }
         self.task_namespaces
             .add_handovers(&mut wanted, self.intent, self.endpoints);

@@ -1,7 +1,7 @@
-//! Restores host sysctls that only one of the data paths needs.
+//! Restores the host's sysctls when netd no longer needs them.
 //!
-//! `forwarding` and `accept_ra` are never restored: both data paths need them, and other software may have come to rely
-//! on them. Sysctls of netd's own devices disappear with the devices.
+//! `accept_ra` stays, since another program may have made the host a router meanwhile. Sysctls of netd's own devices
+//! disappear with the devices.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +9,7 @@ use std::{
 };
 
 use kernel::sysctl::{self, SysctlError};
-use overlay::Sysctl;
+use overlay::{Sysctl, names::is_netd_device};
 
 /// The sysctls of devices to restore, by the last part of their key.
 const RESTORED: [&str; 3] = ["accept_local", "route_localnet", "send_redirects"];
@@ -91,7 +91,8 @@ fn is_restored(key: &str) -> bool {
     let mut parts = key.split('/').rev();
     let last = parts.next().unwrap_or_default();
     let device = parts.next().unwrap_or_default();
-    key == overlay::ipvs::EARLY_DEMUX || (RESTORED.contains(&last) && matches!(device, "lo" | "all"))
+    let is_forwarding = matches!(last, "forwarding" | "force_forwarding") && !is_netd_device(device);
+    is_forwarding || key == overlay::ipvs::EARLY_DEMUX || (RESTORED.contains(&last) && matches!(device, "lo" | "all"))
 }
 
 /// Records the original of a sysctl that changes from `current` to `ours`.
@@ -166,6 +167,6 @@ mod tests {
             parse("net/ipv4/conf/lo/accept_local 0\nnet/core/x 0 1\n"),
             BTreeMap::new()
         );
-        assert!(!is_restored("net/ipv4/conf/nvh7/route_localnet") && !is_restored("net/ipv4/conf/all/forwarding"));
+        assert!(!is_restored("net/ipv4/conf/nvh7/route_localnet") && !is_restored("net/ipv4/conf/nx0/forwarding"));
     }
 }

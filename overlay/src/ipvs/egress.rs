@@ -12,14 +12,16 @@ use crate::{
     desired::{DesiredOverlay, OverlayNode},
     egress::WayOut,
     names,
-    objects::{Route, RouteKey, WantedObjects},
-    tc_filter::{Classifier, FIRST_PRIORITY, FilterHook},
+    objects::{Route, RouteKey, WantedNamespace, WantedObjects},
+    tc_filter::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, Match},
 };
 
 /// The host's next hop for remote clients, `fe80::c`. Its MAC sets their replies apart from all other packets.
 const REPLY_HOP: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0xc);
 /// The first priority at the ingress of the sandbox's veth to the host.
 const REPLIES: u16 = FIRST_PRIORITY + 0xb;
+/// The priority of the filters for IPv4 clients at the host's end of that veth. Those for IPv6 have the next.
+const MARK_CLIENTS: u16 = FIRST_PRIORITY;
 
 /// Completes `objects`, whose sandboxes must have their tunnels. `program` is the flow program's id.
 pub(super) fn add_objects(
@@ -60,6 +62,32 @@ pub(super) fn add_objects(
     for (client, remote) in &desired.egress.remote_clients {
         let route = Route::unicast(&names::host_end(remote.vni), Some(REPLY_HOP.into()), None);
         objects.host.routes.insert(RouteKey::main((*client).into()), route);
+    }
+    mark_clients(&mut objects.host, desired);
+    desired.egress.refuse_marked_packets(&mut objects.host);
+}
+
+/// Marks the packets of the clients that leave from this host. A mark from the sandbox would not cross the veth.
+fn mark_clients(host: &mut WantedNamespace, desired: &DesiredOverlay) {
+    let local = desired
+        .restricted_endpoints()
+        .flat_map(|endpoint| endpoint.addresses().map(|client| (client, endpoint.vni)))
+        .filter(|(client, _)| matches!(desired.egress.ways.get(client), Some(WayOut::Here { .. })));
+    let remote = desired
+        .egress
+        .remote_clients
+        .iter()
+        .map(|(client, remote)| (*client, remote.vni));
+
+    for (client, vni) in local.chain(remote) {
+        let from_client = Match::Frame {
+            mac: None,
+            source: Some(client.into()),
+            destination: None,
+        };
+        let priority = MARK_CLIENTS + u16::from(client.is_ipv6());
+        let filter = Classifier::ingress(priority, from_client, FilterAction::SetMark(ebpf_abi::MARK_EGRESS));
+        host.classifiers.insert((names::host_end(vni), filter));
     }
 }
 

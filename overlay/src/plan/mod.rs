@@ -19,6 +19,7 @@ use model::problem::Problem;
 use netd_util::shell::Word;
 
 use crate::{
+    common::IPV6_FORWARDING,
     handover::Handover,
     objects::{Ns, ObservedNamespace, ObservedObjects, ObservedSandbox, WantedObjects},
     step::{OverlayStep, device_of_sysctl},
@@ -26,9 +27,6 @@ use crate::{
 
 pub use endpoints::{ChangedEndpoints, EndpointPart};
 pub use growth::plan_growth;
-
-/// The sysctl that turns a namespace into an IPv6 router.
-const IPV6_FORWARDING: &str = "net/ipv6/conf/all/forwarding";
 
 /// A foreign object that has the name of a wanted one. netd leaves it alone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -23,10 +23,13 @@ impl Kernel {
             .collect();
         k.link(&Ns::Host, "lo", None);
         k.link(&Ns::Host, "up0", None);
-        k.seen
-            .host
-            .sysctls
-            .insert("net/ipv6/conf/up0/accept_ra".into(), "1".into());
+        for (key, value) in [
+            ("net/ipv6/conf/up0/accept_ra", "1"),
+            ("net/ipv4/conf/up0/forwarding", "0"),
+            (crate::IPV6_FORWARDING, "0"),
+        ] {
+            k.seen.host.sysctls.insert(key.into(), value.into());
+        }
         k
     }
 

@@ -97,6 +97,10 @@ pub(crate) fn endpoint(net: u32, n: u8, netns: &str, interface: &str) -> Overlay
 #[test]
 fn the_programs_know_the_same_metadata_addresses() {
     let is_known = |bits: u128| ebpf_abi::metadata::is_metadata(&ebpf_abi::Addr::v6(bits.to_be_bytes()));
+    assert_eq!(
+        ebpf_abi::metadata::ALIBABA,
+        model::link_local::ALIBABA_METADATA.to_bits()
+    );
     for address in model::link_local::IPV6_METADATA {
         assert!(is_known(address.to_bits()), "{address}");
         assert!(

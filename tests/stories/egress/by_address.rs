@@ -35,6 +35,7 @@ fn a_service_leaves_from_the_address_of_one_node() {
         scene.a_family_without_an_address_is_refused()?;
         scene.a_first_packet_takes_the_way()?;
         scene.the_way_outlasts_netd()?;
+        scene.nothing_leaves_without_the_rules()?;
         scene.policy_comes_first()?;
         scene.encryption_changes_nothing()?;
         scene.a_removed_service_leaks_nothing_while_it_stops()
@@ -451,6 +452,36 @@ impl<'a> Scene<'a> {
             node.sees_ready(2, WAIT)?;
             ensure!(tests::status(node)?.writes.total == 0, "{} wrote again", node.name());
         }
+        self.all_leave_from_the_holder()
+    }
+
+    fn nothing_leaves_without_the_rules(&self) -> Result<()> {
+        // The last rules stand for a firewall that masquerades everything as the addresses `$1` and `$2`.
+        const TAKE_OVER: &str = "
+            nft flush ruleset || true
+            ip address add $1/24 dev eth0; ip address add $2/128 dev eth0 nodad preferred_lft 0
+            iptables -w -t nat -F; iptables -w -t nat -A POSTROUTING -s 10.0.0.0/8 -o eth0 -j SNAT --to-source $1
+            ip6tables -w -t nat -F; ip6tables -w -t nat -A POSTROUTING -d $3 -j SNAT --to-source $2";
+        const UNDO: &str = "iptables -w -t nat -F; ip6tables -w -t nat -F
+            ip address del $1/24 dev eth0; ip address del $2/128 dev eth0";
+
+        let holder = self.holder();
+        let outside = OUTSIDE[1].to_string();
+        let arguments = ["198.18.0.86", "fd18::86", &outside];
+        holder.kill_netd()?;
+        holder.script(TAKE_OVER, &arguments)?;
+        for task in &self.tasks {
+            for outside in OUTSIDE {
+                task.tally(outside, "-n 1 --timeout-ms 300")?;
+                task.tally(outside, "-n 1 --timeout-ms 300 --udp")?;
+            }
+        }
+        self.outside.saw_no_other()?;
+
+        holder.script(UNDO, &arguments)?;
+        holder.start_netd()?;
+        holder.sees_ready(2, WAIT)?;
+        self.tasks[0].comes_to_leave_from(holder.v4().into())?;
         self.all_leave_from_the_holder()
     }
 

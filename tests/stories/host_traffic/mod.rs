@@ -3,6 +3,7 @@
 mod allocation;
 mod flushed_rules;
 mod foreign_chains;
+mod narrowed_access;
 mod peer;
 mod segments;
 mod subnets;
@@ -28,7 +29,7 @@ fn hosts_share_subnets_with_outside_machines_and_segments_fit() {
     });
 }
 
-/// Needs nf_tables. With iptables, netd's own rules share the chain, and it adds no others.
+/// Needs nf_tables.
 #[test]
 fn a_foreign_chain_admits_tasks_and_not_the_uplink() {
     in_lab("foreign-chain", 2, |lab| {

@@ -1,12 +1,12 @@
-//! What is closed to tasks beyond their own networks: published ports whose targets policy denies, and IPv6 metadata.
+//! What is closed to tasks beyond their own networks: published ports whose targets policy denies, and metadata.
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab};
 
 use super::scene::{Client, PEER, Probe, expect};
 
-/// The lab's switch has this address, and plays the metadata service.
-const METADATA: &str = "fd00:ec2::254";
+/// The lab's switch has these addresses, and plays the metadata service.
+const METADATA: [&str; 2] = ["fd00:ec2::254", "100.100.100.200"];
 /// An address in a prefix that n1 has only by a route.
 const ROUTED: &str = "198.19.7.9";
 
@@ -90,8 +90,8 @@ fn calls_at(node: &Host, result: &'static str) -> Vec<Probe> {
 }
 
 #[test]
-fn ipv6_metadata_is_closed_until_a_service_opens_it() {
-    tests::in_cluster("metadata6", 1, |lab| {
+fn metadata_is_closed_until_a_service_opens_it() {
+    tests::in_cluster("metadata", 1, |lab| {
         start_mock(lab)?;
         let n1 = lab.host("n1")?;
         run_all(
@@ -109,38 +109,34 @@ fn ipv6_metadata_is_closed_until_a_service_opens_it() {
         let plain = Client::attach(n1, "plain")?;
 
         // A second mock stands for the metadata of a host behind the gateway. `plain` has a route there.
-        n1.sh_in(Some(&vpn.at.netns), &format!("ip address add {METADATA}/128 dev lo"))?
-            .ok()?;
+        let next_hops = [
+            vpn.at.v6.context("the gateway has no IPv6 address")?.to_string(),
+            vpn.at.v4.clone(),
+        ];
+        for (address, next_hop) in METADATA.into_iter().zip(next_hops) {
+            n1.sh_in(Some(&vpn.at.netns), &format!("ip address add {address} dev lo"))?
+                .ok()?;
+            n1.sh_in(Some(&plain.at.netns), &format!("ip route add {address} via {next_hop}"))?
+                .ok()?;
+        }
         n1.serve_in_netns(&vpn.at.netns, "behind", &["python3", "-S", PEER, "serve"])?;
-        let next_hop = vpn.at.v6.context("the gateway has no IPv6 address")?;
-        n1.sh_in(
-            Some(&plain.at.netns),
-            &format!("ip route add {METADATA} via {next_hop}"),
-        )?
-        .ok()?;
 
         let expect_all = |clients: &[&Client<'_>], result| {
-            clients
-                .iter()
-                .try_for_each(|client| client.expect(&[("tcp", METADATA.to_owned(), 80, result)]))
+            let probes = METADATA.map(|address| ("tcp", address.to_owned(), 80, result));
+            clients.iter().try_for_each(|client| client.expect(&probes))
         };
         expect_all(&[&web, &mail, &plain], "dropped")?;
-        says(
-            n1,
-            &format!("policy check web [{METADATA}]:80"),
-            false,
-            "--allow-link-local",
-        )?;
+        for to in [format!("[{}]:80", METADATA[0]), format!("{}:80", METADATA[1])] {
+            says(n1, &format!("policy check web {to}"), false, "--allow-link-local")?;
+        }
 
         // Only the node's own mock is left, so `mail` must not take its way out.
-        n1.sh_in(Some(&vpn.at.netns), &format!("ip address del {METADATA}/128 dev lo"))?
-            .ok()?;
-        run_all(
-            n1,
-            &[&format!(
-                "service update mail --policy-out enforce --allow-link-local {METADATA}"
-            )],
-        )?;
+        for address in METADATA {
+            n1.sh_in(Some(&vpn.at.netns), &format!("ip address flush dev lo to {address}"))?
+                .ok()?;
+        }
+        let open = format!("--allow-link-local {}", METADATA.join(","));
+        run_all(n1, &[&format!("service update mail --policy-out enforce {open}")])?;
         expect_all(&[&mail], "passes")?;
         expect_all(&[&web], "dropped")?;
 
@@ -150,7 +146,7 @@ fn ipv6_metadata_is_closed_until_a_service_opens_it() {
             tests::status(n1)?.writes.total == 0,
             "netd did not recognise its own rules"
         );
-        run_all(n1, &[&format!("service update web --allow-link-local {METADATA}")])?;
+        run_all(n1, &[&format!("service update web {open}")])?;
         expect_all(&[&web], "passes")
     });
 }
@@ -158,9 +154,13 @@ fn ipv6_metadata_is_closed_until_a_service_opens_it() {
 /// The nodes' default routes end at the switch, so no packet can reach a real metadata service.
 fn start_mock(lab: &Lab) -> Result<()> {
     let switch = lab.switch();
-    let routes_out = switch.sh("ip -6 route show default")?.ok()?.stdout;
+    let routes_out = switch
+        .script("ip route show default; ip -6 route show default", &[])?
+        .stdout;
     ensure!(routes_out.trim().is_empty(), "the lab has a way out: {routes_out}");
 
-    switch.sh(&format!("ip address add {METADATA}/128 dev lo"))?.ok()?;
+    for address in METADATA {
+        switch.sh(&format!("ip address add {address} dev lo"))?.ok()?;
+    }
     switch.serve("metadata", &["python3", "-S", PEER, "serve"]).map(drop)
 }

@@ -142,6 +142,10 @@ pub(crate) fn pick_backend(packet: &Packet, service: &SvcVal, origin: Origin) ->
     if !packet.syn
         && let Some(backend) = affinity::follow_flow(packet, service)
     {
+        // A narrower list also cuts open connections.
+        if !is_allowed(packet, service, origin) {
+            return drop_for_service(service, D_NOT_ALLOWED);
+        }
         return Picked::Backend(backend);
     }
 
@@ -181,19 +185,24 @@ pub(crate) fn pick_backend(packet: &Packet, service: &SvcVal, origin: Origin) ->
         return Picked::Verdict(detour::start(skb, packet));
     }
 
-    let allowed = service.flags & SVC_ALLOW == 0
-        || match origin {
-            Origin::Wire(_) => options::allows(packet, service, 0),
-            Origin::Host(_) => true,
-            Origin::Task(vni) => options::allows(packet, service, vni),
-        };
-    if !allowed {
+    if !is_allowed(packet, service, origin) {
         return drop_for_service(service, D_NOT_ALLOWED);
     }
 
     let chosen = choose_for_new_flow(packet, service);
     flow_counters::picked(packet, service, chosen);
     chosen.map_or(Picked::NoBackend, Picked::Backend)
+}
+
+/// Whether the service has no allow list, or the list admits the client.
+#[inline(always)]
+fn is_allowed(packet: &Packet, service: &SvcVal, origin: Origin) -> bool {
+    service.flags & SVC_ALLOW == 0
+        || match origin {
+            Origin::Wire(_) => options::allows(packet, service, 0),
+            Origin::Host(_) => true,
+            Origin::Task(vni) => options::allows(packet, service, vni),
+        }
 }
 
 /// Counts a drop for the node and for the service.

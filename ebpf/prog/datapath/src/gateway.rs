@@ -130,6 +130,7 @@ pub(crate) fn receive_from_tunnel(skb: Skb, cfg: &NodeCfg, packet: &Packet) -> i
                 return SHOT;
             }
             count(C_GATEWAY);
+            skb.set_mark(ebpf_abi::MARK_EGRESS);
             masqueraded::note_request(packet);
             skb.to_host_at(exit.ifindex)
         }

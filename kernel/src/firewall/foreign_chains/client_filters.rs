@@ -7,12 +7,17 @@
 //! a *selecting* rule count: one that names sources or ports, or stands in a chain reserved for the
 //! administrator.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    ops::RangeInclusive,
+};
 
 use mesh::Family;
 use model::{Proto, address_set::AddressSet, api::PortGuard};
 
 use super::{
+    USER_CHAIN,
     chain_effect::{ForeignRule, MAX_JUMP_DEPTH, RuleEffect},
     condition::Condition,
     user_chain::{SWARM_BRIDGE, is_copy},
@@ -137,7 +142,7 @@ impl Forwarding {
             let first_guard = guards.len();
             for &(first, last) in &ranges {
                 // The rules treat all ports of a range alike, so the first stands for the rest.
-                let walk = self.walk_port(proto, first, &inputs, &clients, steps);
+                let walk = self.walk_port(&self.base, proto, first, &inputs, &clients, steps);
                 steps = walk.steps;
 
                 let is_too_complex = steps > MAX_STEPS
@@ -177,9 +182,47 @@ impl Forwarding {
         guards
     }
 
-    /// Follows the packets of `clients` to one port, for each pair of incoming and outgoing device.
+    /// Returns the key of `DOCKER-USER`.
+    pub(super) fn find_user_chain(&self) -> Option<&String> {
+        self.chains
+            .iter()
+            .find(|(_, (name, _))| name == USER_CHAIN)
+            .map(|(key, _)| key)
+    }
+
+    /// Returns the ports at which `DOCKER-USER` admits only chosen IPv4 clients, as opposed to banning some.
+    ///
+    /// That holds if it refuses most of a sample of addresses. Following all addresses through a list of bans would
+    /// take quadratic time.
+    pub(super) fn find_limited_ports(&self, proto: Proto, devices: &BTreeSet<String>) -> Vec<RangeInclusive<u16>> {
+        let Some(user_chain) = self.find_user_chain() else {
+            return Vec::new();
+        };
+        let sample = [31, 61, 91, 151, 211].map(|first| IpAddr::from([first, 0, 0, 1]));
+        let clients = AddressSet::of_ranges(sample.map(|address| (address, address)));
+        let inputs = self.distinct_inputs(devices);
+
+        let mut limited = Vec::new();
+        for (first, last) in self.port_ranges() {
+            let walk = self.walk_port(user_chain, proto, first, &inputs, &clients, 0);
+            if 2 * walk.refused_under_netd.ranges().len() > sample.len() {
+                limited.push(first..=last);
+            }
+        }
+        limited
+    }
+
+    /// Follows the packets of `clients` to one port through `chain`, for each pair of incoming and outgoing device.
     /// `steps` is the part of [`MAX_STEPS`] that earlier ports of the protocol have used up.
-    fn walk_port(&self, proto: Proto, port: u16, inputs: &[&str], clients: &AddressSet, steps: usize) -> Walk<'_> {
+    fn walk_port(
+        &self,
+        chain: &str,
+        proto: Proto,
+        port: u16,
+        inputs: &[&str],
+        clients: &AddressSet,
+        steps: usize,
+    ) -> Walk<'_> {
         let mut walk = Walk {
             steps,
             ..Walk::default()
@@ -192,7 +235,7 @@ impl Forwarding {
                     input,
                     output,
                 };
-                walk.follow(self, &self.base, &packet, clients.clone(), JumpPath::default());
+                walk.follow(self, chain, &packet, clients.clone(), JumpPath::default());
             }
             if output == overlay::names::FILTER {
                 walk.refused_under_netd = walk.refused.clone();

@@ -42,9 +42,32 @@ pub(super) fn add_ports(
     }
 }
 
+/// Finds the ports at which IPv6 would lead around `DOCKER-USER`: its IPv4 rules admit only chosen clients there, and
+/// it has no IPv6 rule for them. Each table comes with its family.
+pub(super) fn find_closed_to_ipv6(
+    tables: &[(Option<Family>, Forwarding)],
+    devices: &BTreeSet<String>,
+) -> ConcernedPorts {
+    let tables_of = |wanted| {
+        tables
+            .iter()
+            .filter(move |(family, _)| *family == Some(wanted))
+            .map(|(_, table)| table)
+    };
+    let mut closed = ConcernedPorts::default();
+    for proto in [Proto::Tcp, Proto::Udp, Proto::Sctp] {
+        for ports in tables_of(Family::V4).flat_map(|table| table.find_limited_ports(proto, devices)) {
+            closed.insert(Family::V6, proto, ports);
+        }
+        for ports in tables_of(Family::V6).flat_map(|table| find_ports_of_user_chain(table, proto)) {
+            closed.remove(Family::V6, proto, &ports);
+        }
+    }
+    closed
+}
+
 fn find_ports_of_user_chain(table: &Forwarding, proto: Proto) -> Vec<RangeInclusive<u16>> {
-    let user_chain = table.chains.iter().find(|(_, (name, _))| name == USER_CHAIN);
-    let mut pending = Vec::from_iter(user_chain.map(|(key, _)| key));
+    let mut pending = Vec::from_iter(table.find_user_chain());
     let mut visited = BTreeSet::new();
     let mut ports = Vec::new();
 

@@ -149,22 +149,51 @@ pub fn port_guards(devices: &BTreeSet<String>) -> Result<Vec<PortGuard>, Firewal
     Ok([nft::port_guards(devices)?, legacy::port_guards(devices)].concat())
 }
 
-/// The ports to which a rule in `DOCKER-USER` may apply, and those of [`port_guards`].
+/// The ports that the host's forwarding rules name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RuledPorts {
+    /// The ports to which a rule in `DOCKER-USER` may apply, and those of [`port_guards`].
+    pub concerned: ConcernedPorts,
+    /// The ports that `DOCKER-USER` limits to chosen IPv4 clients, and for which it has no IPv6 rule.
+    pub closed_to_ipv6: ConcernedPorts,
+}
+
+/// Until the chains have been read, they may concern any port.
+impl Default for RuledPorts {
+    fn default() -> Self {
+        RuledPorts {
+            concerned: ConcernedPorts::all(),
+            closed_to_ipv6: ConcernedPorts::default(),
+        }
+    }
+}
+
+/// Reads the rules for the clients that arrive on `devices`.
 ///
 /// It fails if a chain cannot be read, since a port that is left out would be open.
-pub fn find_concerned_ports(devices: &BTreeSet<String>) -> Result<ConcernedPorts, FirewallError> {
-    let mut concerned = ConcernedPorts::default();
-    for (base, table) in nft::read_forwarding()? {
-        concerned_ports::add_ports(table, base.family(), devices, &mut concerned);
-    }
+pub fn find_ruled_ports(devices: &BTreeSet<String>) -> Result<RuledPorts, FirewallError> {
+    let mut tables = Vec::from_iter(
+        nft::read_forwarding()?
+            .into_iter()
+            .map(|(base, table)| (base.family(), table)),
+    );
     for family in [Family::V4, Family::V6]
         .into_iter()
         .filter(|family| legacy::is_used(*family))
     {
         let table = legacy::read_forwarding(family).map_err(FirewallError::ReadTable)?;
-        concerned_ports::add_ports(table, Some(family), devices, &mut concerned);
+        tables.push((Some(family), table));
     }
-    Ok(concerned)
+
+    let closed_to_ipv6 = concerned_ports::find_closed_to_ipv6(&tables, devices);
+    let mut concerned = ConcernedPorts::default();
+    for (family, table) in tables {
+        concerned_ports::add_ports(table, family, devices, &mut concerned);
+    }
+    Ok(RuledPorts {
+        concerned,
+        closed_to_ipv6,
+    })
 }
 
 fn nft_name(chain: &BaseChain) -> String {

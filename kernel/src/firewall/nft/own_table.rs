@@ -9,6 +9,8 @@ use super::uapi::{NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6};
 pub enum OwnTable {
     /// The table of the host on both data paths, and of each sandbox with IPVS.
     Main,
+    /// On both data paths, what the host must not forward.
+    Forward,
     /// With eBPF, the ports that lead IPv6 clients to the translator.
     Nat64,
     /// With eBPF, the egress addresses of tasks.
@@ -22,7 +24,7 @@ pub enum OwnTable {
 }
 
 impl OwnTable {
-    /// The tables that may be in the host's namespace beside [`OwnTable::Main`]. Only the eBPF data path has them.
+    /// The tables in the host's namespace that only the eBPF data path has.
     pub const SIDE_TABLES: [OwnTable; 5] = [
         OwnTable::Nat64,
         OwnTable::Egress,
@@ -34,6 +36,7 @@ impl OwnTable {
     pub(in crate::firewall) const fn name(self) -> &'static str {
         match self {
             OwnTable::Main => "netd",
+            OwnTable::Forward => "netd-forward",
             OwnTable::Nat64 => "netd-nat64",
             OwnTable::Egress => "netd-egress",
             OwnTable::Filter => "netd-filter",
@@ -53,7 +56,8 @@ impl OwnTable {
 
     /// Finds the table of the host's namespace with this family and name.
     pub(in crate::firewall) fn find(protocol: u8, name: &str) -> Option<OwnTable> {
-        std::iter::once(OwnTable::Main)
+        [OwnTable::Main, OwnTable::Forward]
+            .into_iter()
             .chain(OwnTable::SIDE_TABLES)
             .find(|table| table.protocol() == protocol && table.name() == name)
     }

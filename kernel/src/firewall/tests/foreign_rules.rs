@@ -477,12 +477,56 @@ fn a_rule_concerns_the_ports_that_it_may_match() {
             }
 
             let devices = ["up0".to_owned()].into();
-            let concerned = netns::run_in(&w.node, || foreign_chains::find_concerned_ports(&devices))
+            let concerned = netns::run_in(&w.node, || foreign_chains::find_ruled_ports(&devices))
                 .unwrap()
-                .unwrap();
+                .unwrap()
+                .concerned;
             let mut found = ALL.to_vec();
             found.retain(|port| concerned.contains(mesh::ipvs::Family::V4, model::Proto::Tcp, *port));
             assert_eq!(found, expected, "{tool} {rule}; {ban}");
+        }
+    }
+}
+
+#[test]
+fn a_port_that_only_ipv4_rules_limit_is_closed_to_ipv6() {
+    const ONLY_ONE: &str = "-p tcp --dport 80 ! -s 192.0.2.1 -j DROP";
+    for tool in backends() {
+        let w = world("fw-ipv4-only");
+        let tool6 = tool.replace("iptables", "ip6tables");
+        iptables(&w.node, &w.folder, &format!("{tool6} -N DOCKER-USER"));
+        iptables(&w.node, &w.folder, &format!("{tool6} -I FORWARD -j DOCKER-USER"));
+
+        // The rules of DOCKER-USER for IPv4, its rule for IPv6, and the closed TCP ports.
+        for (rules, rule6, expected) in [
+            (&[ONLY_ONE][..], "-j RETURN", &[80][..]),
+            (&[ONLY_ONE], "-p tcp --dport 80 ! -s 2001:db8::1 -j DROP", &[]),
+            (&[ONLY_ONE], "-p tcp --dport 22 -j DROP", &[80]),
+            (&[ONLY_ONE], "-s 2001:db8::1 -j ACCEPT", &[80]),
+            (
+                &["-s 192.0.2.0/24 -j RETURN", "-i up0 -j DROP"],
+                "-p tcp --dport 80 -j DROP",
+                &[22, 443],
+            ),
+            (&["-s 192.0.2.1 -j DROP", "-s 31.0.0.0/8 -j REJECT"], "-j RETURN", &[]),
+            (&["-m conntrack --ctstate INVALID -j DROP"], "-j RETURN", &[]),
+            (&["-o docker0 -j DROP", "-p udp -j DROP"], "-j RETURN", &[]),
+        ] {
+            run(&w, &format!("{tool}-restore"), rules!("docker.v4"));
+            let inserted = rules.iter().rev().map(|rule| format!("{tool} -I DOCKER-USER {rule}"));
+            for line in inserted.chain([
+                format!("{tool6} -F DOCKER-USER"),
+                format!("{tool6} -A DOCKER-USER {rule6}"),
+            ]) {
+                iptables(&w.node, &w.folder, &line);
+            }
+
+            let devices = ["up0".to_owned()].into();
+            let ports = netns::run_in(&w.node, || foreign_chains::find_ruled_ports(&devices));
+            let closed = ports.unwrap().unwrap().closed_to_ipv6;
+            let mut found = vec![22, 80, 443];
+            found.retain(|port| closed.contains(mesh::Family::V6, model::Proto::Tcp, *port));
+            assert_eq!(found, expected, "{tool} {rules:?}; {rule6}");
         }
     }
 }

@@ -101,6 +101,7 @@ fn host(ports: impl IntoIterator<Item = Published>) -> HostRules {
         open_link_local: Default::default(),
         link_local_resolvers: Default::default(),
         closed_metadata: Default::default(),
+        forwarding: Default::default(),
         proxy: None,
         egress: Default::default(),
         addresses: Default::default(),

@@ -7,6 +7,7 @@ use std::{
     net::IpAddr,
 };
 
+use ebpf_abi::MARK_EGRESS;
 use ipnet::IpNet;
 
 use super::{LINK_LOCAL, SOURCE, destination_list, source_list};
@@ -37,8 +38,26 @@ impl EgressRules {
     /// The rule set of a node with eBPF. Its programs pass no barred client's packet to the host.
     pub fn ebpf_rules(&self, overlay_devices: Device) -> Rules {
         let mut rules = Rules::default();
+        self.clear_mark(&mut rules);
         self.add_to(&mut rules, overlay_devices);
         rules
+    }
+
+    /// Lets the host route the clients' packets, which it refuses while they have their mark. So none leaves while the
+    /// rules for SNAT are missing. These rules must begin their chains.
+    pub(super) fn clear_mark(&self, rules: &mut Rules) {
+        use {Match::*, TableName::*};
+        if self.sources.is_empty() {
+            return;
+        }
+        let mut clear = |table, matches: &[Match]| {
+            let marked = [Marked(MARK_EGRESS)].into_iter().chain(matches.iter().cloned());
+            rules.add(table, Hook::Prerouting, marked, Action::Mark(0));
+        };
+        clear(Mangle, &[Nftables]);
+        // The tables of iptables are flushed one by one, so `nat` itself must let a flow's first packet pass.
+        clear(Mangle, &[Iptables, Confirmed]);
+        clear(Nat, &[Iptables]);
     }
 
     /// Adds the rules for SNAT, which must end their chain. `overlay_devices` lead to tasks.

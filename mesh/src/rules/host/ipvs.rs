@@ -12,7 +12,8 @@ use std::{
 use ipnet::{IpNet, Ipv4Net};
 
 use super::{
-    EgressRules, ProxyRules, Published, PublishedRange, SubnetRules, TunnelRules, WireguardRules, subnets::POOLS,
+    EgressRules, ForwardingRules, ProxyRules, Published, PublishedRange, SubnetRules, TunnelRules, WireguardRules,
+    subnets::POOLS,
 };
 use crate::{
     mark::Mark,
@@ -53,7 +54,7 @@ pub struct HostRules {
     pub ranges: BTreeSet<PublishedRange>,
     /// The device that leads to the translator between IPv6 and IPv4, if this node has one.
     pub nat64_device: Option<String>,
-    /// The clouds' IPv6 metadata addresses, if they are closed to tasks.
+    /// The clouds' metadata addresses outside 169.254.0.0/16, which are closed to tasks.
     pub closed_metadata: BTreeSet<IpAddr>,
     /// A task's address, and a link-local or metadata address that it may reach.
     pub open_link_local: BTreeSet<(IpAddr, IpAddr)>,
@@ -63,6 +64,8 @@ pub struct HostRules {
     pub proxy: Option<ProxyRules>,
     /// The tasks that leave from an egress address of this node.
     pub egress: EgressRules,
+    /// Only for iptables. With nf_tables, these rules have a table of their own.
+    pub forwarding: ForwardingRules,
 }
 
 /// A network on a node.
@@ -98,6 +101,7 @@ impl HostRules {
         self.guard_link_local(&mut rules);
         subnets.check_outside_sources(&mut rules);
 
+        self.egress.clear_mark(&mut rules);
         self.guard_host_from_internal_networks(&mut rules);
         self.enforce_allow_lists(&mut rules);
         self.mark_replies(&mut rules);
@@ -118,6 +122,7 @@ impl HostRules {
         self.egress.add_to(&mut rules, self.network_devices());
 
         self.filter_forwarding(&mut rules, &subnets);
+        self.forwarding.add_to(&mut rules);
         rules
     }
 
@@ -210,28 +215,14 @@ impl HostRules {
         self.map_translated_clients(rules);
     }
 
-    /// Accepts the forwarded packets whose flow has this `state`.
-    ///
-    /// In nf_tables one rule can accept them all, since other programs' tables still see the packet. In iptables an
-    /// accept is final, so it must be limited to netd's devices.
-    fn accept_flows(&self, rules: &mut Rules, state: &Match) {
-        use {Hook::Forward, Match::*, TableName::Filter};
-
-        rules.add(Filter, Forward, [Nftables, state.clone()], Action::Accept);
-        for device in [Out(self.network_devices()), In(self.network_devices())] {
-            rules.add(Filter, Forward, [Iptables, device, state.clone()], Action::Accept);
-        }
-    }
-
-    /// Tasks are reachable only through their services and the overlay. Their own traffic passes even if the host
-    /// otherwise forwards nothing.
+    /// Tasks are reachable only through their services and the overlay.
     fn filter_forwarding(&self, rules: &mut Rules, subnets: &SubnetRules) {
         use {Hook::Forward, Match::*, TableName::Filter};
         // Open connections hit only the first rules, however many networks exist. A SYN-ACK is established but not yet
         // assured, so it is clamped.
-        self.accept_flows(rules, &Assured);
+        rules.add(Filter, Forward, [Assured], Action::Accept);
         self.clamp_mss(rules);
-        self.accept_flows(rules, &Established);
+        rules.add(Filter, Forward, [Established], Action::Accept);
 
         self.keep_subnet_sources_out(rules);
 

@@ -12,7 +12,7 @@ use crate::{
 const OPENED: &str = "opened";
 /// List of the link-local DNS servers of single tasks.
 const RESOLVERS: &str = "resolvers";
-/// List of the closed IPv6 metadata addresses.
+/// List of the closed metadata addresses.
 const METADATA: &str = "metadata";
 const DNS_PORT: u16 = 53;
 

@@ -5,6 +5,7 @@
 
 mod ebpf;
 mod egress;
+mod forwarding;
 mod ipvs;
 mod link_local;
 mod mss;
@@ -27,6 +28,7 @@ use ipnet::{IpNet, Ipv4Net};
 pub use self::{
     ebpf::EbpfHostRules,
     egress::EgressRules,
+    forwarding::ForwardingRules,
     ipvs::{HostNetwork, HostRules},
     proxy::ProxyRules,
     published::{Allow, Published, PublishedRange},

@@ -29,6 +29,8 @@ const MASKED: &str = "masked";
 
 impl HostRules {
     /// Drops disallowed sources before DNAT, so that no process on the host answers instead.
+    ///
+    /// Every packet of a client is judged, so a narrower list also cuts open connections.
     pub(super) fn enforce_allow_lists(&self, rules: &mut Rules) {
         let mut allowed = List::new(ListKey { from: true, ..PORT }, ValueKind::Nothing);
         let mut allowed_on = List::new(
@@ -61,10 +63,10 @@ impl HostRules {
             }
         }
 
-        filter_new_flows(rules, ALLOWED, allowed, Action::Return);
-        filter_new_flows(rules, ALLOWED_ON, allowed_on, Action::Return);
-        filter_new_flows(rules, GUARDED, guarded, Action::Drop);
-        filter_new_flows(rules, GUARDED_ON, guarded_on, Action::Drop);
+        filter_requests(rules, ALLOWED, allowed, Action::Return);
+        filter_requests(rules, ALLOWED_ON, allowed_on, Action::Return);
+        filter_requests(rules, GUARDED, guarded, Action::Drop);
+        filter_requests(rules, GUARDED_ON, guarded_on, Action::Drop);
     }
 
     /// Keeps other hosts from a port on 127.0.0.1. DNAT would come before the kernel refuses that destination.
@@ -171,13 +173,13 @@ impl Published {
     }
 }
 
-/// Applies `action` to the new flows to this host that match `list`. Adds nothing for an empty list.
+/// Applies `action` to the packets of clients to this host that match `list`. Adds nothing for an empty list.
 ///
 /// The list must be a match, not a tree of chains as with [`Action::DropBy`]. While iptables changes the ports, it holds a
 /// copy of only those rules that drop or return.
-fn filter_new_flows(rules: &mut Rules, name: &'static str, list: List, action: Action) {
+fn filter_requests(rules: &mut Rules, name: &'static str, list: List, action: Action) {
     if !list.entries.is_empty() {
-        let matches = [Match::Listed(name), Match::New, Match::Local];
+        let matches = [Match::Listed(name), Match::Request, Match::Local];
         rules.add(TableName::Mangle, Hook::Prerouting, matches, action);
         rules.lists.insert(name, list);
     }

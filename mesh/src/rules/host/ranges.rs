@@ -13,16 +13,6 @@ use crate::{
 impl HostRules {
     /// Adds the rules of all ranges. Call it after all other rules of `mangle` are added, and before any SNAT rule.
     pub(super) fn publish_ranges(&self, rules: &mut Rules) {
-        // Allow lists apply only to new flows, so established ones skip these rules.
-        if self.ranges.iter().any(|range| range.allow != Allow::All) {
-            rules.add(
-                TableName::Mangle,
-                Hook::Prerouting,
-                [Match::Established],
-                Action::Return,
-            );
-        }
-
         for range in &self.ranges {
             for destination in range.destinations() {
                 self.enforce_range_allow_list(rules, range, &destination);
@@ -41,7 +31,7 @@ impl HostRules {
         }
     }
 
-    /// Drops new flows to a range unless they come from an allowed source, or from one of the service's networks.
+    /// Drops clients' packets to a range unless they come from an allowed source, or from one of the service's networks.
     fn enforce_range_allow_list(&self, rules: &mut Rules, range: &PublishedRange, destination: &Match) {
         let Allow::Only(sources) = &range.allow else { return };
         let tasks = range
@@ -60,7 +50,7 @@ impl HostRules {
         rules.add(
             TableName::Mangle,
             Hook::Prerouting,
-            [destination.clone(), range.ports(), Match::New, Match::Local],
+            [destination.clone(), range.ports(), Match::Request, Match::Local],
             Action::Drop,
         );
     }

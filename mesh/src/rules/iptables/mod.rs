@@ -53,7 +53,13 @@ pub fn build_tables(rules: &Rules) -> BTreeMap<(TableName, Family), Chains> {
             let mut lines = Vec::new();
             let mut list_chains = BTreeMap::new();
             for rule in chain.iter().filter(|rule| families_of(rule).contains(&family)) {
-                render_rule(rule, rules, family, &mut lines, &mut list_chains);
+                // An accept would end the whole table, and so skip the administrator's rules in `DOCKER-USER`.
+                if *hook == Hook::Forward && rule.action == Action::Accept {
+                    let rule = Rule::new(rule.matches.clone(), Action::Return);
+                    render_rule(&rule, rules, family, &mut lines, &mut list_chains);
+                } else {
+                    render_rule(rule, rules, family, &mut lines, &mut list_chains);
+                }
             }
             if lines.is_empty() {
                 continue;
@@ -314,6 +320,8 @@ impl RuleMatches {
             Match::Ports(transport, first, last) => self.port = Some(port_match(*transport, *first, *last)),
             Match::Local => self.rest.push("-m addrtype --dst-type LOCAL"),
             Match::New => self.rest.push("-m conntrack --ctstate NEW"),
+            Match::Request => self.rest.push("-m conntrack --ctdir ORIGINAL"),
+            Match::Confirmed => self.rest.push("-m conntrack --ctstatus CONFIRMED"),
             Match::Established => self.rest.push("-m conntrack --ctstate RELATED,ESTABLISHED"),
             Match::Assured => self.rest.push("-m conntrack --ctstatus ASSURED"),
             Match::Invalid => self.rest.push("-m conntrack --ctstate INVALID"),

@@ -9,6 +9,7 @@ mod changes;
 pub(crate) mod egress;
 pub(crate) mod encryption;
 mod gateways;
+pub(crate) mod ipv4_limits;
 pub(crate) mod multicast;
 pub(crate) mod nat64;
 mod network;
@@ -24,6 +25,7 @@ use std::{
     sync::Arc,
 };
 
+use mesh::filtered_ports::ConcernedPorts;
 use model::{EndpointId, Intent, Map, NodeId, Vni, row::Datapath};
 use netd_agent::host::Host;
 
@@ -73,6 +75,10 @@ pub struct HostFacts {
     pub released: BTreeSet<IpAddr>,
     /// This node's part in the ways out of the services with `--egress`.
     pub egress: Arc<overlay::EgressPlan>,
+    /// What the host must not forward, if that is up to the data path's own chains.
+    pub forwarding_in_iptables: mesh::rules::ForwardingRules,
+    /// The ports that `DOCKER-USER` limits to chosen IPv4 clients, and for which it has no IPv6 rule.
+    pub closed_to_ipv6: ConcernedPorts,
 }
 
 /// The underlay MTU to assume while no device has the data-path address: Ethernet's.
@@ -102,6 +108,8 @@ impl HostFacts {
             unused_networks: BTreeSet::new(),
             released: BTreeSet::new(),
             egress: Arc::default(),
+            forwarding_in_iptables: Default::default(),
+            closed_to_ipv6: ConcernedPorts::default(),
         };
         host.add_floating(&observed.floating);
         host

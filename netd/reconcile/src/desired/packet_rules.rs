@@ -74,6 +74,7 @@ pub(crate) fn host_rules(desired: &overlay::DesiredOverlay, lowered: &Lowered, h
         link_local_resolvers: link_local_resolvers.collect(),
         proxy: proxy::host_rules(desired, lowered),
         egress: egress_rules(&desired.egress),
+        forwarding: host.forwarding_in_iptables.clone(),
     }
 }
 
@@ -216,6 +217,8 @@ mod tests {
             direct_tunnel: false,
             unused_networks: Default::default(),
             released: Default::default(),
+            forwarding_in_iptables: Default::default(),
+            closed_to_ipv6: Default::default(),
             egress: Default::default(),
             floating: Default::default(),
             protection: Default::default(),

@@ -10,7 +10,7 @@ use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort, MeshServ
 use model::{EndpointId, Intent, Map, Proto, api::PortMapping, intent::Network};
 use netd_agent::endpoints::{Endpoint, attachment::answers_on, endpoint_mac};
 
-use super::{HostFacts, nat64};
+use super::{HostFacts, ipv4_limits, nat64};
 
 /// The first index of such services. The log counts from 1 and the lower index wins a contested port, so a
 /// published port takes precedence over a mapping.
@@ -128,6 +128,14 @@ pub(super) fn add_services(
             ),
             ..MeshService::default()
         };
+        let is_closed = |port: &MeshPort| {
+            [port.published, port.target]
+                .into_iter()
+                .any(|number| ipv4_limits::is_closed(host, port.proto, number..=number))
+        };
+        if service.ports.iter().any(is_closed) {
+            ipv4_limits::admit_only_ipv4(&mut service);
+        }
         if mapped.network.subnet6.is_some() {
             nat64::record_ipv4_ports(&mut service, &backend_id, || mapped.endpoint.ports_without_ipv6(intent));
         }

@@ -126,6 +126,8 @@ mod tests {
             direct_tunnel: false,
             unused_networks: Default::default(),
             released: Default::default(),
+            forwarding_in_iptables: Default::default(),
+            closed_to_ipv6: Default::default(),
             egress: Default::default(),
             floating: Default::default(),
             protection: Default::default(),

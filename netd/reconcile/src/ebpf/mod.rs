@@ -116,11 +116,6 @@ impl Ebpf {
         is_complete
     }
 
-    /// Whether [`Self::is_pass_due`] must be polled.
-    pub(crate) fn needs_polling(&self) -> bool {
-        self.purge_due().is_some() || self.stale_flows.is_pending() || self.growth.awaits_traffic(&self.datapath)
-    }
-
     /// Whether the next pass will purge the maps of flows, or take a step to enlarge them.
     pub(crate) fn is_pass_due(&self) -> bool {
         self.purge_due().is_some_and(|at| at <= Instant::now()) || self.growth.is_due(&self.datapath)

@@ -84,10 +84,6 @@ impl Encryption {
         }
     }
 
-    pub(crate) fn needs_polling(&self) -> bool {
-        self.device.is_some()
-    }
-
     /// Advances the probes. Returns whether a pass is needed.
     pub(crate) fn poll(&mut self) -> bool {
         self.device.as_mut().is_some_and(Device::poll)

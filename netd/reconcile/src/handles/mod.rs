@@ -32,6 +32,7 @@ use crate::{
     encryption::Encryption,
     error::KernelError,
     foreign_chains::ForeignChains,
+    forwarding::ForwardingGuard,
     guards::Guards,
     ipvs::Ipvs,
     kernel_cache::{KernelCache, Recheck, Rechecks},
@@ -80,6 +81,7 @@ struct Parts {
     egress: EgressState,
     multicast: Multicast,
     nat64: Nat64Program,
+    forwarding: ForwardingGuard,
     foreign_chains: ForeignChains,
     conntrack: ConntrackSweep,
     collisions: Collisions,
@@ -193,6 +195,7 @@ impl KernelHandles {
             egress: EgressState::new(&rechecks),
             multicast: Multicast::new(&rechecks),
             nat64: Nat64Program::new(config.nat64_pin_dir(), &rechecks),
+            forwarding: ForwardingGuard::new(&rechecks),
             foreign_chains: ForeignChains::default(),
             conntrack: ConntrackSweep::default(),
             collisions: Collisions::default(),
@@ -253,19 +256,14 @@ impl KernelHandles {
         matches!(self.parts.datapath, DatapathHandles::Ipvs(_))
     }
 
-    /// Whether `poll_for_changes` must be called periodically.
-    pub fn needs_polling(&self) -> bool {
-        self.polls_own_rules()
-            || self.parts.encryption.needs_polling()
-            || self.parts.conntrack.is_pending()
-            || self.parts.foreign_chains.needs_polling()
-            || matches!(&self.parts.datapath, DatapathHandles::Ebpf(ebpf) if ebpf.needs_polling())
-    }
-
     /// Whether something that raises no event needs a pass: another program's change to our objects, or the first
     /// traffic.
     pub fn poll_for_changes(&mut self) -> bool {
-        let foreign_changed = self.parts.foreign_chains.needs_polling() && self.parts.foreign_chains.recheck();
+        let switches_changed = self.parts.forwarding.have_switches_changed();
+        if switches_changed {
+            self.request_resync();
+        }
+        let foreign_changed = self.parts.foreign_chains.recheck() || switches_changed;
         let datapath_changed = match &mut self.parts.datapath {
             DatapathHandles::Ebpf(ebpf) => ebpf.is_pass_due(),
             DatapathHandles::Ipvs(ipvs) => {
@@ -273,6 +271,7 @@ impl KernelHandles {
                 let rules_changed = ipvs.invalidate_if_changed();
                 if rules_changed {
                     self.parts.egress.distrust_flows();
+                    self.parts.forwarding.distrust_table();
                 }
                 rules_changed || warning_changed
             }
@@ -362,6 +361,7 @@ impl KernelHandles {
         self.parts.nat64.unload()?;
         self.parts.foreign_chains.remove_rules()?;
         self.sysctl_restore.restore_unwanted(&BTreeMap::new())?;
+        self.parts.forwarding.remove_table()?;
         self.parts.encryption.remove()?;
         Ok(())
     }

@@ -38,7 +38,8 @@ pub(super) const STAGES: &[Stage<Parts>] = &[
         .needs_current_view()
         .essential(),
     Stage::new("new gateways", Parts::narrow_policy_for_gateways).needs_current_view(),
-    Stage::new("forwarding rules", Parts::read_forwarding_rules),
+    Stage::new("forwarding", Parts::guard_forwarding).essential(),
+    Stage::new("foreign chains", Parts::sync_foreign_chains),
     Stage::new("concerned ports", Parts::announce_concerned_ports),
     // The remaining stages run even if the data path fails, unless they say otherwise.
     Stage::new("data path", Parts::apply_datapath),
@@ -51,7 +52,6 @@ pub(super) const STAGES: &[Stage<Parts>] = &[
     // After policy, so that a new endpoint gets no copy that its policy would deny.
     Stage::new("multicast", Parts::serve_multicast),
     Stage::new("tasks' ports", Parts::reserve_task_ports),
-    Stage::new("foreign chains", Parts::open_foreign_chains),
     // WireGuard goes last, after the data path has been moved to the plain tunnel.
     Stage::new("former tunnel", Parts::remove_unused_wireguard).needs_current_view(),
 ];
@@ -201,35 +201,40 @@ impl Parts {
         Ok(())
     }
 
-    /// Finds out which ports the host's forwarding rules concern.
-    fn read_forwarding_rules(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
-        // eBPF forwards published ports at a device's ingress, before the host's firewall sees the packets.
-        if pass.host.datapath == Datapath::Ebpf {
-            self.foreign_chains
-                .set_client_devices(&pass.observed_host.ingress_devices);
-        }
-
-        // With IPVS and nf_tables, every client passes those rules anyway.
-        let always_hold = pass.host.datapath == Datapath::Ipvs && !self.datapath.uses_shared_chains();
-        self.foreign_chains.set_finds_concerned_ports(!always_hold);
-        if self.foreign_chains.finds_concerned_ports() {
-            outcome.writes += self.foreign_chains.sync(self.required_traffic(pass))?;
+    /// Drops the packets that the host would forward only because the data path turns forwarding on.
+    fn guard_forwarding(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
+        let rules = self.forwarding.find_rules(&pass.observed_host)?;
+        if self.datapath.uses_shared_chains() {
+            pass.host.forwarding_in_iptables = rules;
+        } else {
+            outcome.writes += self.forwarding.write_table(rules, &pass.observed_host)?;
         }
         Ok(())
     }
 
+    /// Finds out which ports the host's forwarding rules concern. Makes other programs' chains accept netd's traffic,
+    /// and warns of those that still refuse it.
+    fn sync_foreign_chains(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
+        self.foreign_chains
+            .set_client_devices(&pass.observed_host.ingress_devices, pass.host.datapath);
+        outcome.writes += self.foreign_chains.sync(required_traffic(pass))?;
+        outcome
+            .lasting_problems
+            .extend_from_slice(self.foreign_chains.obstacles());
+        Ok(())
+    }
+
     /// Tells the data path of those ports. If the rules could not be read, the last reading counts.
-    fn announce_concerned_ports(&mut self, _: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
-        let concerned = self.foreign_chains.concerned();
-        match &mut self.datapath {
-            DatapathHandles::Ebpf(ebpf) => ebpf.set_concerned_ports(&concerned),
-            DatapathHandles::Ipvs(_) if concerned.is_empty() => {}
-            DatapathHandles::Ipvs(_) => outcome.lasting_problems.push(Problem::new(
-                "netd cannot make sure that the rules in DOCKER-USER guard the published ports on this node, because \
-                 IPVS needs nf_tables for that",
-                "netctl service update NAME --allow-from SUBNET",
-            )),
+    fn announce_concerned_ports(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
+        let ports = self.foreign_chains.ports();
+        // eBPF forwards published ports at a device's ingress, before the host's firewall sees the packets.
+        if let DatapathHandles::Ebpf(ebpf) = &mut self.datapath {
+            ebpf.set_concerned_ports(&ports.concerned);
         }
+        pass.host.closed_to_ipv6.clone_from(&ports.closed_to_ipv6);
+        outcome
+            .lasting_problems
+            .extend(desired::ipv4_limits::describe_closed_services(pass.intent, &pass.host));
         Ok(())
     }
 
@@ -323,53 +328,36 @@ impl Parts {
         Ok(())
     }
 
-    /// Makes other programs' chains accept netd's traffic, and warns of those that still refuse it.
-    fn open_foreign_chains(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
-        // Otherwise `read_forwarding_rules` has synced them. A second sync in this pass could consume a change of which
-        // the data path would never hear.
-        if !self.foreign_chains.finds_concerned_ports() {
-            outcome.writes += self.foreign_chains.sync(self.required_traffic(pass))?;
-        }
-        outcome
-            .lasting_problems
-            .extend_from_slice(self.foreign_chains.obstacles());
-        Ok(())
-    }
-
     fn remove_unused_wireguard(&mut self, pass: &mut PassInputs<'_>, outcome: &mut PassOutcome) -> StageResult {
         if pass.host.protection.phase == EncryptionPhase::Off {
             outcome.writes += self.encryption.remove()?;
         }
         Ok(())
     }
+}
 
-    /// Describes the traffic that other programs' firewall chains must let through.
-    fn required_traffic(&self, pass: &PassInputs<'_>) -> RequiredTraffic {
-        let PassInputs { intent, host, .. } = pass;
+/// Describes the traffic that other programs' firewall chains must let through.
+fn required_traffic(pass: &PassInputs<'_>) -> RequiredTraffic {
+    let PassInputs { intent, host, .. } = pass;
 
-        let mut devices = veth_prefixes(host.datapath, &host.ingress_devices);
-        if host.datapath == Datapath::Ebpf && !devices.iter().any(|prefix| overlay::names::FILTER.starts_with(prefix)) {
-            devices.push(overlay::names::FILTER.to_owned());
-        }
-        // In a shared chain, our own rules already come first.
-        if self.datapath.uses_shared_chains() {
-            devices.clear();
-        }
+    let mut devices = veth_prefixes(host.datapath, &host.ingress_devices);
+    if host.datapath == Datapath::Ebpf && !devices.iter().any(|prefix| overlay::names::FILTER.starts_with(prefix)) {
+        devices.push(overlay::names::FILTER.to_owned());
+    }
 
-        // While encryption is being switched on or off, both tunnels are open.
-        let phase = host.protection.phase;
-        let ports = [
-            (phase != EncryptionPhase::On).then_some(intent.settings.data_path_port),
-            (phase != EncryptionPhase::Off).then(|| intent.fields.encryption_port()),
-        ];
-        let tunnels = ports.into_iter().flatten().map(|port| (Family::of(host.vtep), port));
+    // While encryption is being switched on or off, both tunnels are open.
+    let phase = host.protection.phase;
+    let ports = [
+        (phase != EncryptionPhase::On).then_some(intent.settings.data_path_port),
+        (phase != EncryptionPhase::Off).then(|| intent.fields.encryption_port()),
+    ];
+    let tunnels = ports.into_iter().flatten().map(|port| (Family::of(host.vtep), port));
 
-        let (uplink, _) = pass.observed_host.underlay.clone().unwrap_or_default();
-        RequiredTraffic {
-            devices,
-            tunnels: tunnels.collect(),
-            uplink,
-            yields_to_user_chain: intent.fields.cluster.strict_protection,
-        }
+    let (uplink, _) = pass.observed_host.underlay.clone().unwrap_or_default();
+    RequiredTraffic {
+        devices,
+        tunnels: tunnels.collect(),
+        uplink,
+        yields_to_user_chain: intent.fields.cluster.strict_protection,
     }
 }

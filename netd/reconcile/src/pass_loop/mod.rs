@@ -195,18 +195,16 @@ impl PassLoop {
         let until = began + pause;
         let mut delay = DEBOUNCE;
         loop {
-            let mut left = until.saturating_duration_since(Instant::now());
-            if self.kernel.needs_polling() {
-                // Checked on each iteration, so that a steady stream of wakes cannot starve the poll.
-                if self.polled_at.elapsed() >= POLL_INTERVAL {
-                    self.polled_at = Instant::now();
-                    if self.kernel.poll_for_changes() {
-                        self.needs_whole_pass = true;
-                        break;
-                    }
+            // Checked on each iteration, so that a steady stream of wakes cannot starve the poll.
+            if self.polled_at.elapsed() >= POLL_INTERVAL {
+                self.polled_at = Instant::now();
+                if self.kernel.poll_for_changes() {
+                    self.needs_whole_pass = true;
+                    break;
                 }
-                left = left.min(POLL_INTERVAL.saturating_sub(self.polled_at.elapsed()));
             }
+            let next_poll = POLL_INTERVAL.saturating_sub(self.polled_at.elapsed());
+            let left = until.saturating_duration_since(Instant::now()).min(next_poll);
 
             match self.wakes.recv_timeout(left) {
                 Ok(wake) => match self.handle_wake(wake) {

@@ -80,10 +80,6 @@ impl AffinitySweep {
         }
     }
 
-    pub(crate) fn is_pending(&self) -> bool {
-        !self.pending.is_empty()
-    }
-
     /// Why the last sweep failed.
     pub(crate) fn warning(&self) -> Option<Problem> {
         self.warning.clone()

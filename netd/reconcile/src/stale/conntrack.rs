@@ -124,10 +124,6 @@ impl ConntrackSweep {
         self.due_at = Some(self.paused_until.unwrap_or_else(Instant::now));
     }
 
-    pub(crate) fn is_pending(&self) -> bool {
-        self.due_at.is_some()
-    }
-
     /// Why the last sweep failed.
     pub(crate) fn warning(&self) -> Option<Problem> {
         self.warning.clone()

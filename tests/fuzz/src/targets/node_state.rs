@@ -21,6 +21,8 @@ pub(crate) fn derive_node_state(intent: &Intent) {
         direct_tunnel: true,
         unused_networks: Default::default(),
         released: Default::default(),
+        forwarding_in_iptables: Default::default(),
+        closed_to_ipv6: Default::default(),
         egress: Default::default(),
         floating: Default::default(),
         protection: Default::default(),

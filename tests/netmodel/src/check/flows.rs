@@ -1,4 +1,5 @@
-//! Holds connections open during a walk. A change must not break those that it does not concern.
+//! Holds connections open during a walk. A change must not break those that it does not concern, and a narrower allow
+//! list must cut those that it excludes.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +11,9 @@ use super::mismatch::{Mismatch, Symptom};
 use crate::plan::probes::{Case, client_service};
 use crate::protocol::Ending;
 use crate::rig::Observation;
-use crate::spec::{Connection, Egress, Family, Model, Node, Place, Probe, Protocol, PublishedPorts, ServiceId, Source};
+use crate::spec::{
+    Connection, Egress, Family, Model, NOT_LISTED, Node, Place, Probe, Protocol, PublishedPorts, ServiceId, Source,
+};
 
 /// The number of flows that are open at a time.
 const OPEN_FLOWS: usize = 40;
@@ -66,6 +69,7 @@ impl Checker {
         let mut round = self.rig.round();
 
         let mut unrelated = Vec::new();
+        let mut leaks = Vec::new();
         for flow in flows.drain(..) {
             let servers = flow.opened.heard.iter().map(|heard| heard.agent);
             let has_both_ends = flow
@@ -76,9 +80,16 @@ impl Checker {
                 .all(|agent| round.is_living(agent));
             if has_both_ends && !concerns(before, &after, &flow.case.probe) {
                 unrelated.push(flow);
-            } else {
-                round.close_flow(&flow.opened)?;
+                continue;
             }
+
+            let case = Case::new(&after, flow.case.probe);
+            if has_both_ends && case.prediction.rule == NOT_LISTED {
+                let observed = round.repeat(&[(&case, &flow.opened)])?.remove(0);
+                let symptom = judge(&case.prediction.outcome, &observed);
+                leaks.extend(symptom.map(|symptom| Mismatch::of_case(&after, &case, symptom, &observed)));
+            }
+            round.close_flow(&flow.opened)?;
         }
         let (moving, staying) = unrelated.into_iter().partition(|flow| must_move(before, &after, flow));
         *flows = staying;
@@ -90,7 +101,7 @@ impl Checker {
         });
         let mismatches =
             broken.map(|(flow, observed)| Mismatch::of_case(&after, &flow.case, Symptom::BrokenFlow, &observed));
-        let mut mismatches = Vec::from_iter(mismatches);
+        let mut mismatches = Vec::from_iter(mismatches.chain(leaks));
         mismatches.extend(self.wait_until_moved(moving)?);
 
         self.totals.surviving_flows += flows.len();

@@ -8,7 +8,8 @@ use lab::{Host, Lab, Options, wireguard::provide_wireguard};
 use super::host;
 use crate::plan::commands::AGENT;
 use crate::spec::machines::{
-    BANNED_TCP_PORTS, CONTAINER, CONTAINER_HOST, FIREWALL_HOST, HOST_PORT, METADATA, NEIGHBOUR, OUTSIDE_PORTS,
+    BANNED_TCP_PORTS, CONTAINER, CONTAINER_HOST, FIREWALL_HOST, HOST_PORT, LIMITED_TCP_PORT, METADATA, NEIGHBOUR,
+    OUTSIDE_PORTS,
 };
 use crate::spec::{Family, Node, Place};
 
@@ -51,6 +52,9 @@ const BAN_CLIENT: &str = r#"
 "$1" -w -A DOCKER-USER -i eth0 -s "$2" -p tcp --dport "$3" -j DROP
 "$1" -w -A DOCKER-USER -s "$2" -p udp -m conntrack --ctstate NEW -j DROP
 "#;
+
+/// Limits the TCP port `$2` to the lab's IPv4 addresses.
+const ADMIT_ONLY_THE_LAB: &str = r#""$1" -w -A DOCKER-USER -i eth0 ! -s 198.18.0.0/15 -p tcp --dport "$2" -j DROP"#;
 
 /// The machines that have an agent, with the name under which it reports.
 pub(super) fn places() -> impl Iterator<Item = (Place, String)> {
@@ -103,7 +107,7 @@ pub(super) fn furnish(lab: &Lab) -> Result<()> {
     places().try_for_each(|(place, name)| start_agent(lab, place, &name))
 }
 
-pub(super) fn has_nf_tables(host: &Host) -> Result<bool> {
+fn has_nf_tables(host: &Host) -> Result<bool> {
     let rules = "add table ip probe; add chain ip probe forward { type filter hook forward priority 0; }";
     Ok(host.run(&["nft", "--check", rules])?.success())
 }
@@ -118,6 +122,9 @@ pub(super) fn set_ban(lab: &Lab, has_ban: bool) -> Result<()> {
         host.script(RESET_DOCKER_USER, &[&program])?;
         if has_ban {
             host.script(BAN_CLIENT, &[&program, &client.to_string(), &ports])?;
+        }
+        if has_ban && client.is_ipv4() {
+            host.script(ADMIT_ONLY_THE_LAB, &[&program, &LIMITED_TCP_PORT.to_string()])?;
         }
     }
     Ok(())

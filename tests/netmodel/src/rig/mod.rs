@@ -48,7 +48,6 @@ impl Rig {
         let mut rig = Rig {
             model: Model {
                 uses_ipvs: host(&lab, MANAGER).data_path()? == "ipvs",
-                lacks_nf_tables: !machines::has_nf_tables(host(&lab, MANAGER))?,
                 ..Model::default()
             },
             agents,

@@ -96,10 +96,10 @@ fn read_view(host: &Host, cluster: &Cluster, revision: u64) -> Result<(Placement
     let node = host.name();
     let mut status: Status = api::get(host, "/v1/status")?;
     if cluster.has_ban {
-        // A node rightly reports that its kernel cannot apply the ban. With nf_tables, the probes demand that it does.
+        // A node rightly reports a service that its rules for IPv4 close to IPv6.
         status
             .problems
-            .retain(|problem| !(problem.contains("DOCKER-USER") && problem.contains("needs nf_tables")));
+            .retain(|problem| !problem.contains("is closed to IPv6 clients"));
     }
 
     let revision = revision.max(status.revision);

@@ -90,6 +90,8 @@ pub const MANAGER: Node = Node(1);
 /// The host that may ban [`NEIGHBOUR`] in `DOCKER-USER`: from [`BANNED_TCP_PORTS`], and from all of UDP.
 pub const FIREWALL_HOST: Node = Node(3);
 pub const BANNED_TCP_PORTS: RangeInclusive<u16> = 8000..=8099;
+/// With the ban comes a rule for IPv4 alone, which admits only the lab's machines to this TCP port.
+pub const LIMITED_TCP_PORT: u16 = 10_000;
 
 /// The port on which each node's host has a program of its own.
 pub const HOST_PORT: u16 = 7000;

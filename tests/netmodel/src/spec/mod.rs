@@ -39,6 +39,7 @@ pub use placement::*;
 pub use prediction::*;
 pub use probe::*;
 pub use promises::{Exit, Promises};
+pub use published::NOT_LISTED;
 
 /// A cluster at rest: every task is ready, and every node has applied the last change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -47,8 +48,6 @@ pub struct Model {
     pub placement: Placement,
     /// The nodes' data path. It decides only what a host reaches besides its own tasks, and where its firewall applies.
     pub uses_ipvs: bool,
-    /// The kernel has only iptables-legacy.
-    pub lacks_nf_tables: bool,
     /// The node whose netd has stopped since. It serves as before, except for some names.
     pub stopped: Option<Node>,
 }

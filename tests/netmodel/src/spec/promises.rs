@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use super::connections::DENIED_AT_PUBLISHED_PORT;
 use super::machines::{INTERNET, NEIGHBOUR};
 use super::overlay::{DENIED_AT_CLIENT, DENIED_AT_SERVER};
-use super::published::{BOUND_ELSEWHERE, NOT_LISTED, NOT_PUBLISHED};
+use super::published::{BOUND_ELSEWHERE, LIMITED_FOR_IPV4, NOT_LISTED, NOT_PUBLISHED};
 use super::{Cluster, Connection, Egress, Model, Name, Node, Outcome, Party, Place, Prediction, Probe, ServiceId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,6 +169,7 @@ impl Promises {
             DENIED_AT_CLIENT | DENIED_AT_PUBLISHED_PORT => has_client,
             DENIED_AT_SERVER => has_server,
             NOT_PUBLISHED => has_entrance && (!can_backend_refuse || self.at_rest.uses_ipvs),
+            LIMITED_FOR_IPV4 => has_entrance,
             NOT_LISTED => has_entrance && !can_backend_refuse,
             BOUND_ELSEWHERE => has_entrance,
             _ => has_client || has_server || has_entrance || self.has_gateway_on_stopped_node(probe.client()),
@@ -246,7 +247,7 @@ impl Model {
         let rules = [self, after].map(|model| model.predict(probe).rule);
         let stays_at_entrance = rules
             .iter()
-            .all(|rule| [NOT_PUBLISHED, BOUND_ELSEWHERE, NOT_LISTED].contains(rule));
+            .all(|rule| [NOT_PUBLISHED, BOUND_ELSEWHERE, NOT_LISTED, LIMITED_FOR_IPV4].contains(rule));
         rules[0] != rules[1] && !stays_at_entrance
     }
 

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net};
 
 use super::connections::{DENIED_AT_PUBLISHED_PORT, ranges_of};
-use super::machines::{BANNED_TCP_PORTS, CONTAINER_HOST, FIREWALL_HOST};
+use super::machines::{BANNED_TCP_PORTS, CONTAINER_HOST, FIREWALL_HOST, LIMITED_TCP_PORT};
 use super::policy::{End, Flow};
 use super::{
     Arrival, Binding, Connection, Family, Model, NetworkId, Node, Outcome, Place, Prediction, Protocol, PublishMode,
@@ -14,7 +14,8 @@ use super::{
 
 pub(super) const NOT_PUBLISHED: &str = "the port is not published";
 pub(super) const BOUND_ELSEWHERE: &str = "a port that is published on one address or device answers only there";
-pub(super) const NOT_LISTED: &str = "--allow-from excludes the client";
+pub const NOT_LISTED: &str = "--allow-from excludes the client";
+pub(super) const LIMITED_FOR_IPV4: &str = "a service that DOCKER-USER limits for IPv4 alone is closed to IPv6";
 
 /// The addresses under which tasks see the clients that NAT64 has translated.
 const TRANSLATED_CLIENTS: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(240, 64, 0, 0), 12);
@@ -71,6 +72,9 @@ impl Model {
         };
         if !self.passes_allow_list(&request) {
             return Prediction::blocked(NOT_LISTED);
+        }
+        if address.is_ipv6() && self.is_limited_for_ipv4(service, node) && !self.is_exempt_from_lists(&request) {
+            return Prediction::blocked(LIMITED_FOR_IPV4);
         }
 
         let tasks = self.placement.tasks_of(id);
@@ -145,9 +149,6 @@ impl Model {
                 "DOCKER-USER changes nothing for other clients and ports",
                 unbanned.outcome,
             )
-        } else if self.lacks_nf_tables {
-            let arrivals = unbanned.outcome.arrivals().to_vec();
-            ("DOCKER-USER need not hold without nf_tables", Outcome::Open(arrivals))
         } else {
             ("DOCKER-USER holds at published ports", Outcome::Blocked)
         };
@@ -186,10 +187,17 @@ impl Model {
     fn passes_allow_list(&self, request: &Request<'_>) -> bool {
         let list = &self.service(request.service).allow_from;
         let is_listed = |source: &IpNet| list.iter().any(|range| range.contains(source));
-        if list.is_empty() || request.sources.iter().all(is_listed) {
-            return true;
-        }
+        list.is_empty() || request.sources.iter().all(is_listed) || self.is_exempt_from_lists(request)
+    }
 
+    /// Whether the IPv4 rules of `node` limit a port of a service that has no allow list.
+    fn is_limited_for_ipv4(&self, service: &Service, node: Node) -> bool {
+        let limited = service.publication_of(Protocol::Tcp, LIMITED_TCP_PORT);
+        let takes_ipv6 = limited.is_some_and(|ports| !matches!(ports.binding, Binding::Address(IpAddr::V4(_))));
+        self.cluster.has_ban && node == FIREWALL_HOST && service.allow_from.is_empty() && takes_ipv6
+    }
+
+    fn is_exempt_from_lists(&self, request: &Request<'_>) -> bool {
         match (request.connection.client, self.network_of_neighbour(request)) {
             (Place::Host(host), _) => host == request.node,
             // Policy could not tell such a client from one outside, so the list judges it.

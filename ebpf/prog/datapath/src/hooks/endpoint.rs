@@ -9,7 +9,9 @@ use ebpf_abi::{
     C_EP_OUTSIDE, C_EP_REPLY, C_EP_ROUTED, C_EP_SERVICE, C_NO_WAY_OUT, CFG_EARLY, D_CHECKSUM, D_INTERNAL, D_MALFORMED,
     D_METADATA, D_NO_ENDPOINT, D_NO_ROUTE, D_NO_TARGET, D_NOT_GATEWAY, D_NOT_IP, D_NOT_UNICAST, D_SPOOF, EP_BACKEND,
     EP_EGRESS, EP_EXTRA, EP_INTERNAL, EP_METADATA_CLOSED, EXTRA_DESTINATION, EpAddrKey, EpCfg, EpExtraKey, NodeCfg,
-    ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RouteVal, gateway::kind, metadata::is_metadata,
+    ROUTE_LOCAL, ROUTE_NODE, ROUTE_VIP, RouteVal,
+    gateway::kind,
+    metadata::{ALIBABA, is_metadata},
 };
 
 use crate::{
@@ -137,7 +139,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
         Some(route) => return forward_in_network(skb, cfg, endpoint, &packet, parsed, route),
         None => {
             if endpoint.flags & EP_METADATA_CLOSED != 0
-                && is_to_ipv6_metadata(&packet)
+                && is_to_metadata(&packet, endpoint.flags)
                 && !is_opened_link_local(skb, &packet, parsed)
             {
                 return drop_packet(D_METADATA);
@@ -154,6 +156,7 @@ pub(crate) fn run(skb: Skb) -> i32 {
                 return match next_hop {
                     Some(to) if to.kind == kind::EXIT => {
                         count(C_EP_OUTSIDE);
+                        skb.set_mark(ebpf_abi::MARK_EGRESS);
                         masqueraded::note_request(&packet);
                         NEXT
                     }
@@ -276,10 +279,16 @@ fn drop_if_forbidden(skb: Skb, packet: &Packet, parsed: Parsed) -> Option<i32> {
         .then(|| drop_packet(D_NOT_UNICAST))
 }
 
-/// Whether the destination is a cloud's IPv6 metadata address. In the subnet of a network, it is an ordinary one.
+/// Whether the destination is a cloud's metadata address outside 169.254.0.0/16. In the subnet of a network, it is an
+/// ordinary one.
 #[inline(never)]
-fn is_to_ipv6_metadata(packet: &Packet) -> bool {
-    is_metadata(&packet.flow.daddr) && !in_pools(&packet.flow.daddr)
+fn is_to_metadata(packet: &Packet, endpoint_flags: u16) -> bool {
+    let is_known = if packet.v6 {
+        is_metadata(&packet.flow.daddr)
+    } else {
+        packet.flow.daddr.w[3] == ALIBABA.to_be() && endpoint_flags & ebpf_abi::EP_ALIBABA_CLOSED != 0
+    };
+    is_known && !in_pools(&packet.flow.daddr)
 }
 
 /// Whether the endpoint's service has opened the link-local destination, or the packet is a query to a DNS server

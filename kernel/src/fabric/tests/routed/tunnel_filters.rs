@@ -255,6 +255,7 @@ fn each_ingress_node_has_its_own_flow() {
         open_link_local: Default::default(),
         link_local_resolvers: Default::default(),
         closed_metadata: Default::default(),
+        forwarding: Default::default(),
         proxy: None,
         egress: Default::default(),
         tunnel: Some((ip("198.18.0.1"), 4789)),

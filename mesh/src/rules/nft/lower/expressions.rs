@@ -31,6 +31,8 @@ const STATE_INVALID: u32 = 1;
 const STATUS_TRANSLATED: u32 = 1 << 5;
 /// `IPS_ASSURED`.
 const STATUS_ASSURED: u32 = 1 << 2;
+/// `IPS_CONFIRMED`.
+const STATUS_CONFIRMED: u32 = 1 << 3;
 
 /// The register that every match and action starts with. None of them needs a value of the one before.
 const REG0: Register = 0;
@@ -238,6 +240,13 @@ impl RuleBuilder {
                 self.expressions.push(Compare(REG0, Comparison::Is, local));
             }
             Match::New => self.match_conntrack_bits("ct state new", FlowKey::State, STATE_NEW),
+            Match::Request => {
+                self.push_text("ct direction original");
+                self.expressions.push(Flow(FlowKey::Direction, REG0));
+                self.expressions
+                    .push(Compare(REG0, Comparison::Is, vec![clause::ORIGINAL_DIRECTION]));
+            }
+            Match::Confirmed => self.match_conntrack_bits("ct status confirmed", FlowKey::Status, STATUS_CONFIRMED),
             Match::Established => self.match_conntrack_bits(
                 "ct state established,related",
                 FlowKey::State,

@@ -31,7 +31,7 @@ use self::udp_replies::{
     cannot_report_binding, first_of_each_family, frozen_gateway_networks, networks_with_internal_last, reply_networks,
 };
 pub(crate) use self::udp_replies::{has_frozen_routes, publishes_udp};
-use super::{HostFacts, nat64, port_mappings, proxy, routed_addresses, underlay};
+use super::{HostFacts, ipv4_limits, nat64, port_mappings, proxy, routed_addresses, underlay};
 
 /// The desired mesh. This node's endpoints (`own`) enter the maps as soon as they are attached, before their rows say
 /// ready. So the first packet from another node finds them.
@@ -262,6 +262,9 @@ impl<'a> MeshInputs<'a> {
             proxy: proxy::access_to(self.intent, name, service),
             ..mesh::MeshService::default()
         };
+        if ipv4_limits::is_service_closed(self.host, service) {
+            ipv4_limits::admit_only_ipv4(&mut wanted);
+        }
 
         for network in reply_networks(self.intent, service) {
             wanted.reply_networks.push(network.vni);

@@ -119,6 +119,8 @@ fn view() -> ViewInputs {
             direct_tunnel: false,
             unused_networks: Default::default(),
             released: Default::default(),
+            forwarding_in_iptables: Default::default(),
+            closed_to_ipv6: Default::default(),
             egress: Default::default(),
             floating: Default::default(),
             protection: Default::default(),
