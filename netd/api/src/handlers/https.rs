@@ -25,8 +25,8 @@ use netd_https::{
 use netd_leader::https::{controller, orders, stored::Stored};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Condition, Manager};
-use netd_util::{clock::unix_secs, shell::Word};
 use netd_peer::Caller;
+use netd_util::{clock::unix_secs, shell::Word};
 
 use super::leader_state::LeaderState;
 use crate::{

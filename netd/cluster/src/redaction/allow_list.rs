@@ -9,7 +9,7 @@ use model::{
     data_sharing::{Program, Relation, SHARE_LABEL, user_variables},
     handover,
     intent::Service,
-    spec::{Health, Mount, Probe, RunSpec},
+    spec::{FileReference, Health, Mount, Probe, RunSpec},
 };
 use ring::hmac;
 use serde::Serialize;
@@ -157,6 +157,9 @@ impl Mask<'_> {
         run.user = whole.user.as_ref().map(|user| self.word("user", user));
         run.container_labels = self.labels(spec, &whole.container_labels);
         run.mounts = whole.mounts.iter().map(redact_mount).collect();
+        // Their names tell two services of a stack apart, for the rule *one server*.
+        let names = |files: &[FileReference]| files.iter().map(|file| keep!(FileReference, file, source)).collect();
+        (run.secrets, run.configs) = (names(&whole.secrets), names(&whole.configs));
         run
     }
 

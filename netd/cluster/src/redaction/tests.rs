@@ -77,7 +77,7 @@ fn marked(mark: &str) -> Value {
         "image": "db", "registry_secret": mark, "entrypoint": [mark], "container_labels": {mark: mark},
         "user": mark, "groups": [mark], "workdir": mark, "sysctls": {mark: mark}, "stop_signal": mark,
         "ulimits": {mark: {"soft": 1, "hard": 1}}, "hosts": {mark: []}, "dns_search": [mark],
-        "dns_options": [mark], "secrets": [{"source": mark, "target": mark}], "configs": [{"source": mark}],
+        "dns_options": [mark], "secrets": [{"source": "key", "target": mark}], "configs": [{"source": "page", "target": mark}],
         "log_driver": mark, "log_options": {mark: mark}, "security_options": [mark],
         "mounts": [mount],
     });
