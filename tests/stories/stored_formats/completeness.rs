@@ -62,9 +62,10 @@ fn read_archived_intent(archive: &str) -> anyhow::Result<Intent> {
 
 #[test]
 fn the_current_fixture_sets_every_new_named_field() {
-    // Only a restored cluster has the fields of a recovery, and only one that does not encrypt has the waiver.
-    let intents =
-        ["state.tar.gz", "restored.tar.gz", "loopback.tar.gz"].map(|archive| read_archived_intent(archive).unwrap());
+    // Only a restored cluster has the fields of a recovery, only one that does not encrypt has the waiver, and only an
+    // upgraded one has open paths.
+    let intents = ["state.tar.gz", "restored.tar.gz", "loopback.tar.gz", "upgraded.tar.gz"]
+        .map(|archive| read_archived_intent(archive).unwrap());
     let clusters = intents.iter().map(|intent| &*intent.fields.cluster);
     let networks = intents.iter().flat_map(|intent| intent.fields.networks.values());
     let nodes = intents.iter().flat_map(|intent| intent.fields.nodes.values());
@@ -84,11 +85,19 @@ fn the_current_fixture_sets_every_new_named_field() {
 /// The fixture has none of those, so this text stands in for it.
 #[test]
 fn a_full_record_of_replica_files_keeps_its_stored_form() {
-    for state in ["placed", "current", "orphaned", "left", "released", "shared"] {
+    for state in [
+        "placed",
+        "current",
+        "orphaned",
+        "left",
+        "released",
+        "shared",
+        "unmounted",
+    ] {
         let stored = json!({
             "stack": "shop", "service": "shop_db", "slot": 1,
             "files": [{
-                "target": "/data", "source": "rows", "node": 1, "hostname": "n1", "state": state, "revision": 7,
+                "target": "/data", "source": "rows", "subpath": "16", "node": 1, "hostname": "n1", "state": state, "revision": 7,
                 "directory": {"inode": 8, "born_ns": 9}, "is_global": true, "kept_for": "postgres",
                 "was_replaced": true, "is_unwitnessed": true, "was_lent": true,
             }],

@@ -323,6 +323,28 @@ fn the_state_of_a_cluster_on_loopback_keeps_its_waiver() {
 }
 
 #[test]
+fn the_state_of_an_upgraded_cluster_keeps_its_open_paths() {
+    for format in formats().unwrap().iter().filter(|format| is_format_7_or_later(format)) {
+        in_lab("formats-up", 1, |lab| {
+            let n1 = lab.host("n1")?;
+            unpack_state(n1, &format.join("upgraded.tar.gz"))?;
+            n1.start_netd()?;
+            n1.sees_ready(1, Duration::from_secs(60))?;
+            n1.netctl("node label n1 opened=yes")?.ok()?;
+            wait_for_intent(n1, "the open paths beside a new label", |intent| {
+                let is_new = intent.nodes.values().any(|node| node.labels.contains_key("opened"));
+                is_new
+                    && intent
+                        .fields
+                        .cluster
+                        .paths_without_password
+                        .contains_key("shop.test/api")
+            })
+        });
+    }
+}
+
+#[test]
 fn an_older_backup_is_restored_whole() {
     for format in formats().unwrap() {
         in_lab("formats-backup", 2, |lab| {

@@ -154,3 +154,48 @@ fn write_on_loopback() {
         tar("-czf", &folder.join("loopback.tar.gz"), n1.folder())
     });
 }
+
+/// Only a cluster that had open paths in format 6 lists them.
+#[test]
+#[ignore = "writes into the folder that NETD_WRITE_FORMAT names"]
+fn write_after_an_upgrade() {
+    let folder = PathBuf::from(std::env::var(WRITE).expect(WRITE));
+    in_lab("formats-write-up", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        n1.start_netd()?;
+        n1.netctl("cluster init --advertise-addr eth0 --set cert-expiry=87600h --set format=0.6")?
+            .ok()?;
+        n1.script(
+            "echo ann:worthless | netctl secret create staff -; netctl network create app",
+            &[],
+        )?;
+
+        let create = |name: &str, mut service: serde_json::Value| {
+            service["networks"] = json!(["app"]);
+            service["replicas"] = 0.into();
+            let path = format!("/v1/services/{name}");
+            service["run"] = json!({"image": "web"});
+            let (status, answer) = http(&n1.socket(), "PUT", &path, None, &service.to_string())?;
+            ensure!(status == 200, "{answer}");
+            Ok(())
+        };
+        let guarded = json!({"shop.test": {"port": 80, "password": "staff"}});
+        create("site", json!({"https_routes": guarded, "allow_from": ["192.0.2.0/24"]}))?;
+        create("api", json!({"https_routes": {"shop.test/api": {"port": 80}}}))?;
+        eventually("the upgrade to finish", Duration::from_secs(20), || {
+            Ok(n1
+                .netctl("cluster upgrade --finish --set encryption=off")?
+                .ok()?
+                .success())
+        })?;
+
+        let hook = json!({"shop.test/hook": {"port": 80}});
+        create(
+            "hook",
+            json!({"https_routes": hook, "https_without_password": ["shop.test/hook"]}),
+        )?;
+        wait_for_text_in_intent(n1, "https_without_password")?;
+        n1.stop_netd()?;
+        tar("-czf", &folder.join("upgraded.tar.gz"), n1.folder())
+    });
+}
