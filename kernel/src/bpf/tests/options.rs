@@ -190,7 +190,7 @@ fn the_lightest_of_many_backends_gets_the_flow_and_each_port_counts_its_own() {
 }
 
 #[test]
-fn an_allow_list_keeps_the_families_apart_and_spares_open_connections() {
+fn an_allow_list_keeps_the_families_apart_and_cuts_open_connections() {
     isolated(|w| {
         let mut b = bench(w);
         send(&b, TCP, "198.18.0.9:1", SYN);
@@ -199,7 +199,7 @@ fn an_allow_list_keeps_the_families_apart_and_spares_open_connections() {
         set(&mut b, OptionKey::allowed_source(1, false, ip_of("198.18.0.10"), 1), 1);
         set(&mut b, OptionKey::allowed_source(2, false, ip_of("0.0.0.0"), 32), 1);
         for (from, flags, verdict) in [
-            ("198.18.0.9:1", ACK, REDIRECT),
+            ("198.18.0.9:1", ACK, SHOT),
             ("198.18.0.9:2", SYN, SHOT),
             ("198.18.0.9:2", ACK, SHOT),
             ("198.18.0.11:2", SYN, REDIRECT),
@@ -208,7 +208,7 @@ fn an_allow_list_keeps_the_families_apart_and_spares_open_connections() {
         ] {
             assert_eq!(send(&b, TCP, from, flags).0, verdict, "{from}");
         }
-        assert_eq!(b.count("drop_source_not_allowed"), 3);
+        assert_eq!(b.count("drop_source_not_allowed"), 4);
     });
 }
 

@@ -82,7 +82,7 @@ fn an_update_reads_the_rules_only_after_a_change_of_size() {
     assert!(fw.update(&rules(3)).unwrap());
     assert!(!fw.apply(&rules(3)).unwrap(), "the update has repaired the flush");
     // Only a read would find a rule of the same size.
-    iptables(&ns, &folder, "iptables-legacy -R NETD-FORWARD 9 -o nvh100 -j DROP");
+    iptables(&ns, &folder, "iptables-legacy -R NETD-FORWARD 7 -o nvh100 -j DROP");
     assert!(fw.update(&rules(40)).unwrap());
     assert!(fw.apply(&rules(40)).unwrap());
 }

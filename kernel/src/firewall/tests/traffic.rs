@@ -120,6 +120,12 @@ fn tasks_reach_the_outside_and_are_not_reached_unasked() {
             }
         }
         fw.apply(&host([]).rules()).unwrap();
+        let required = crate::firewall::foreign_chains::RequiredTraffic {
+            devices: vec!["nvh".to_owned()],
+            ..Default::default()
+        };
+        let accept = || crate::firewall::foreign_chains::ensure_accept_rules(&required).unwrap();
+        netns::run_in(&w.node, accept).unwrap();
         for (_, task, node, client) in FAMILIES {
             let (inside, outside) = (udp(&w.network, at(task, 1000)), udp(&w.outsider, at(client, 2000)));
             inside.send_to(b"out", outside.local_addr().unwrap()).unwrap();
