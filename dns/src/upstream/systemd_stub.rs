@@ -2,17 +2,19 @@
 //!
 //! netd asks the stub, so that the host's split DNS, DNS over TLS and validation apply to tasks too. But the stub also
 //! serves `/etc/hosts`, where a host's own public name often has the address 127.0.1.1. In a task, that address leads
-//! to the task itself. For such a name netd asks the servers behind the stub, as Swarm does for all names.
-//!
-//! That query is plain DNS, even if the host uses DNS over TLS. So the stub's denials and errors are final.
+//! to the task itself. And the stub keeps some names from its servers. For these cases netd asks the servers behind
+//! the stub, as Swarm does for all names.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::{ANSWER, TYPE_AND_CLASS_LEN, UpstreamAnswer, UpstreamKey, UpstreamQuery};
-use crate::wire::{Reader, flag, rcode, rtype};
+use crate::wire::{QName, Reader, flag, rcode, rtype};
 
 /// The addresses of the full stub and of the proxy stub. See systemd-resolved.service(8).
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 53), Ipv4Addr::new(127, 0, 0, 54)];
+
+/// Seconds for which a denial from the servers behind the stub holds.
+const DENIAL_TTL: u32 = 5;
 
 /// Whether a resolver of the host is a stub of systemd-resolved.
 pub fn is_stub(server: IpAddr) -> bool {
@@ -25,16 +27,22 @@ pub enum StubVerdict {
     PassOn,
     /// The answer is the host's own loopback address. Only the servers behind the stub may answer.
     Replace,
+    /// The stub has not asked its servers. Ask them, and keep the stub's response if they fail.
+    AskServersToo,
     /// `/etc/hosts` has the name, but in the other family only, which hides the public addresses of this one.
     /// Treat the answer as [`StubVerdict::Replace`] if this query gets an [own loopback address](has_own_loopback).
     DependsOn(UpstreamQuery),
 }
 
-/// Judges the stub's answer to `query`.
-pub fn judge(query: &UpstreamQuery, answer: &UpstreamAnswer) -> StubVerdict {
-    if answer.flags & flag::RCODE != u16::from(rcode::NOERROR) {
-        return StubVerdict::PassOn;
-    }
+/// Judges the stub's response to `query`. `answer` is `None` if the stub has responded with an error.
+pub fn judge(query: &UpstreamQuery, answer: Option<&UpstreamAnswer>) -> StubVerdict {
+    let Some(answer) = answer.filter(|answer| answer.flags & flag::RCODE == u16::from(rcode::NOERROR)) else {
+        return if is_kept_from_servers(query) {
+            StubVerdict::AskServersToo
+        } else {
+            StubVerdict::PassOn
+        };
+    };
     if has_own_loopback(answer) {
         return StubVerdict::Replace;
     }
@@ -44,10 +52,29 @@ pub fn judge(query: &UpstreamQuery, answer: &UpstreamAnswer) -> StubVerdict {
     match for_other_family(query) {
         // The stub has followed a cached CNAME into `/etc/hosts`. For the other family it may have used its cache
         // instead, so that query would show nothing.
-        Some(_) if is_own_and_empty && answer.counts[ANSWER] > 0 => StubVerdict::Replace,
+        Some(_) if is_own_and_empty && answer.counts[ANSWER] > 0 => StubVerdict::AskServersToo,
         Some(other) if is_own_and_empty => StubVerdict::DependsOn(other),
         _ => StubVerdict::PassOn,
     }
+}
+
+/// Shortens the TTLs of a denial that [`StubVerdict::AskServersToo`] has brought. Other answers stay as they are.
+///
+/// The stub may have failed only for a moment, on a name that a VPN's server knows. A public server denies such a name
+/// for an hour or more.
+pub fn shorten_denial(mut answer: UpstreamAnswer) -> UpstreamAnswer {
+    if answer.flags & flag::RCODE != u16::from(rcode::NXDOMAIN) && answer.counts[ANSWER] > 0 {
+        return answer;
+    }
+
+    answer.ttl = answer.ttl.min(DENIAL_TTL);
+    for offset in &answer.ttl_offsets {
+        let rest = answer.records.get_mut(usize::from(*offset)..);
+        if let Some(ttl) = rest.and_then(|rest| rest.first_chunk_mut()) {
+            *ttl = u32::from_be_bytes(*ttl).min(DENIAL_TTL).to_be_bytes();
+        }
+    }
+    answer
 }
 
 /// Whether the answer has a loopback address that the stub has made up. Such records have a TTL of 0.
@@ -72,6 +99,17 @@ fn addresses(answer: &UpstreamAnswer) -> Vec<(IpAddr, u32)> {
             Some((address?, record.ttl))
         })
         .collect()
+}
+
+/// By default, the stub leaves hosts without a dot to LLMNR, and names below `local` to multicast DNS.
+fn is_kept_from_servers(query: &UpstreamQuery) -> bool {
+    let mut reader = Reader::new(&query.question, 0);
+    let Some(name) = QName::read(&mut reader) else {
+        return false;
+    };
+    let is_address_query = matches!(reader.u16(), Some(rtype::A | rtype::AAAA));
+    let is_below_local = name.labels().next_back() == Some(b"local".as_slice());
+    is_below_local || (name.labels().len() == 1 && is_address_query)
 }
 
 /// Turns an A query into one for AAAA, and the reverse. Returns `None` for other types.
@@ -133,18 +171,35 @@ mod tests {
         ] {
             let record = Record::from_rdata(NAME.parse().unwrap(), ttl, RData::A(address.parse().unwrap()));
             let (query, answer) = exchange(NAME, |message| message.answers.push(record));
-            assert_eq!(judge(&query, &answer), verdict, "{address} for {ttl} s");
+            assert_eq!(judge(&query, Some(&answer)), verdict, "{address} for {ttl} s");
+            assert_eq!(shorten_denial(answer.clone()), answer);
         }
 
         let (query, empty) = exchange(NAME, |message| message.metadata.authoritative = true);
-        assert!(matches!(judge(&query, &empty), StubVerdict::DependsOn(_)));
+        assert!(matches!(judge(&query, Some(&empty)), StubVerdict::DependsOn(_)));
     }
 
     #[test]
-    fn a_denial_is_final() {
-        for name in ["db.corp.local.", "db.", "db.example.org."] {
+    fn a_denial_is_doubted_only_for_names_that_the_stub_keeps_from_its_servers() {
+        for (name, verdict) in [
+            ("db.corp.local.", StubVerdict::AskServersToo),
+            ("db.", StubVerdict::AskServersToo),
+            ("db.example.org.", StubVerdict::PassOn),
+        ] {
             let (query, denial) = exchange(name, deny);
-            assert_eq!(judge(&query, &denial), StubVerdict::PassOn, "{name}");
+            assert_eq!(judge(&query, Some(&denial)), verdict, "{name}");
+            assert_eq!(judge(&query, None), verdict, "{name}");
         }
+    }
+
+    #[test]
+    fn neither_netd_nor_a_task_caches_the_servers_denial_for_long() {
+        let (query, denial) = exchange("db.corp.local.", deny);
+        let denial = shorten_denial(denial);
+        assert_eq!(denial.ttl(), DENIAL_TTL);
+
+        let mut reply = Vec::new();
+        query.reply(&denial, 0, &mut reply);
+        assert_eq!(Message::from_vec(&reply).unwrap().authorities[0].ttl, DENIAL_TTL);
     }
 }

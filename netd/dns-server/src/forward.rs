@@ -31,6 +31,7 @@ use tokio::{
 };
 
 use super::SYSTEMD_RESOLV_CONF;
+use super::resolved_settings;
 use super::{
     cache::Cache,
     framing::{read, write},
@@ -48,6 +49,8 @@ pub(super) struct ForwardConfig {
     pub(super) resolv_conf: PathBuf,
     /// Where systemd-resolved names the servers behind its stub. Default [`SYSTEMD_RESOLV_CONF`].
     pub(super) systemd_resolv_conf: PathBuf,
+    /// Where its settings are. Default [`resolved_settings::PATHS`].
+    pub(super) resolved_settings: Vec<PathBuf>,
     /// netd's own listener for the host, which may be one of those servers. Default: none.
     pub(super) host_listener: Option<SocketAddr>,
     /// Time after which the next attempt begins, while the earlier one may still be answered. The client uses the
@@ -64,6 +67,7 @@ impl Default for ForwardConfig {
         ForwardConfig {
             resolv_conf: "/etc/resolv.conf".into(),
             systemd_resolv_conf: SYSTEMD_RESOLV_CONF.into(),
+            resolved_settings: resolved_settings::PATHS.map(PathBuf::from).into(),
             host_listener: None,
             retry_timeout: Duration::from_secs(2),
             cache_entries: 8192,
@@ -74,6 +78,8 @@ impl Default for ForwardConfig {
 
 /// Timeout of the top-level domain check. Short, since it only produces a warning.
 const TOP_LEVEL_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the servers behind systemd-resolved may delay its denial. A firewall may drop port 53.
+const SECOND_OPINION_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a server on this host may leave a task's query unanswered before the host asks it too.
 const TASK_HEAD_START: Duration = Duration::from_millis(250);
 /// UDP receive buffer in bytes; larger than the size we advertise.
@@ -106,6 +112,7 @@ type Pending = Mutex<BTreeMap<UpstreamKey, PendingQuery>>;
 pub(super) struct DnsForwarder {
     resolvers: Resolvers,
     behind_stub: Resolvers,
+    resolved_settings: Vec<PathBuf>,
     host_listener: Option<SocketAddr>,
     /// The servers that do not respond to the host.
     silent: SilentServers,
@@ -174,6 +181,7 @@ impl DnsForwarder {
         DnsForwarder {
             resolvers: Resolvers::new(config.resolv_conf),
             behind_stub: Resolvers::new(config.systemd_resolv_conf),
+            resolved_settings: config.resolved_settings,
             host_listener: config.host_listener,
             silent: SilentServers::default(),
             retry_timeout: config.retry_timeout,
@@ -262,19 +270,26 @@ impl DnsForwarder {
         servers: &[Resolver],
         stats: &Counters,
     ) -> Result<UpstreamAnswer, Failure> {
-        let answer = self.ask(query, servers, stats).await?;
+        let result = self.ask(query, servers, stats).await;
         let conf = self.resolv_conf();
         let has_asked_stub = servers.is_empty() && conf.servers.iter().any(|server| systemd_stub::is_stub(server.ip()));
-        if !has_asked_stub {
-            return Ok(answer);
+        if !has_asked_stub || result == Err(Failure::NoResponse) {
+            return result;
         }
 
-        match systemd_stub::judge(query, &answer) {
-            StubVerdict::PassOn => Ok(answer),
+        match systemd_stub::judge(query, result.as_ref().ok()) {
+            StubVerdict::PassOn => result,
             StubVerdict::Replace => self.ask_behind_stub(query, stats).await,
+            StubVerdict::AskServersToo if resolved_settings::uses_tls(&self.resolved_settings) => result,
+            StubVerdict::AskServersToo => {
+                match timeout(SECOND_OPINION_TIMEOUT, self.ask_behind_stub(query, stats)).await {
+                    Ok(Ok(answer)) => Ok(systemd_stub::shorten_denial(answer)),
+                    _ => result,
+                }
+            }
             StubVerdict::DependsOn(other) => match self.ask(&other, servers, stats).await {
-                Ok(other) if systemd_stub::has_own_loopback(&other) => self.ask_behind_stub(query, stats).await,
-                _ => Ok(answer),
+                Ok(answer) if systemd_stub::has_own_loopback(&answer) => self.ask_behind_stub(query, stats).await,
+                _ => result,
             },
         }
     }

@@ -23,6 +23,7 @@ mod port_diversion;
 mod prepared_table;
 mod quota;
 mod resolv_conf;
+mod resolved_settings;
 mod resolvers;
 mod serve;
 mod shared_read;

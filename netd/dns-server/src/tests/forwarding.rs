@@ -19,7 +19,6 @@ async fn resolver() -> Log {
 /// - `silent.`: never answered
 /// - `lost.`: answered on retry
 /// - `broken.`: refused
-/// - `own.`: the loopback address of `/etc/hosts`
 /// - `old.`: no EDNS support
 async fn resolver_at(address: &str) -> Log {
     let log = Log::default();
@@ -76,9 +75,6 @@ fn fake(query: &[u8]) -> (Message, String) {
     let text = name.to_ascii().to_lowercase();
     let addresses = if text.starts_with("big.") { 1..=60 } else { 1..=1 };
     m.add_answers(addresses.map(|n| Record::from_rdata(name.clone(), 60, RData::A(A::new(192, 0, 2, n)))));
-    if text.starts_with("own.") {
-        m.answers = vec![Record::from_rdata(name.clone(), 0, RData::A(A::new(127, 0, 1, 1)))];
-    }
     if text.starts_with("broken.") {
         m.metadata.response_code = ResponseCode::Refused;
     }
@@ -249,7 +245,7 @@ fn only_distinct_queries_in_flight_count_towards_a_tasks_limit() {
 }
 
 #[test]
-fn only_a_name_of_the_host_itself_is_asked_behind_systemd_resolved() {
+fn the_hosts_listener_is_never_asked_in_place_of_systemd_resolved() {
     let lab = Lab::new();
     let task = lab.netns("task");
     lab.host(|| async {
@@ -267,17 +263,55 @@ fn only_a_name_of_the_host_itself_is_asked_behind_systemd_resolved() {
         let server = DnsServer::new(table, config);
         assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
 
-        for name in [
-            "www.example.com.",
-            "broken.example.com.",
-            "broken.local.",
-            "broken.",
-            "own.example.com.",
-        ] {
+        // A public name that the stub fails on may be forged, so no other server is asked for it.
+        for name in ["www.example.com.", "broken.example.com.", "broken.local."] {
             udp(&task, name).await;
         }
-        assert_eq!(*behind.lock().unwrap(), ["udp own.example.com."]);
+        assert_eq!(*behind.lock().unwrap(), ["udp broken.local."]);
         assert!(listener.lock().unwrap().is_empty());
+    });
+}
+
+#[test]
+fn a_host_with_dns_over_tls_sends_no_denied_name_in_plain_text() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        resolver_at("127.0.0.53").await;
+        let behind = resolver_at("127.0.0.2").await;
+        let config = ForwardConfig {
+            resolv_conf: lab.file("stub-resolv.conf", "nameserver 127.0.0.53\n"),
+            systemd_resolv_conf: lab.file("resolv.conf", "nameserver 127.0.0.2\n"),
+            resolved_settings: vec![lab.file("resolved.conf", "[Resolve]\nDNSOverTLS=yes\n")],
+            ..ForwardConfig::default()
+        };
+        let (_tables, table) = watch::channel(table(2));
+        let server = DnsServer::new(table, config);
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+
+        assert_eq!(udp(&task, "broken.local.").await, "ServFail");
+        assert!(behind.lock().unwrap().is_empty());
+    });
+}
+
+#[test]
+fn a_dead_server_behind_systemd_resolved_delays_its_refusal_only_briefly() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        resolver_at("127.0.0.53").await;
+        let _dead = UdpSocket::bind("127.0.0.2:53").unwrap();
+        let config = ForwardConfig {
+            resolv_conf: lab.file("stub-resolv.conf", "nameserver 127.0.0.53\noptions timeout:30\n"),
+            systemd_resolv_conf: lab.file("resolv.conf", "nameserver 127.0.0.2\n"),
+            ..ForwardConfig::default()
+        };
+        let (_tables, table) = watch::channel(table(2));
+        let server = DnsServer::new(table, config);
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+
+        // The client gives up long before the timeout of resolv.conf.
+        assert_eq!(udp(&task, "broken.local.").await, "ServFail");
     });
 }
 

@@ -66,6 +66,7 @@ pub(super) fn open(octets: &[u8]) {
     answer(&outlined, &view, query, transport, u32::from(*what), &mut out);
 
     if let Some(foreign) = UpstreamQuery::parse(query, transport) {
+        let _ = systemd_stub::judge(&foreign, None);
         let _ = (foreign.encode(7), foreign.encode_without_edns(7));
         foreign.reply_with_error(2, &mut out);
     }
@@ -110,7 +111,8 @@ pub(super) fn open_upstream(octets: &[u8]) {
             foreign.reply(&a, 1, &mut out);
             keep_name_alive(&mut out);
 
-            let _ = systemd_stub::judge(&foreign, &a);
+            let _ = systemd_stub::judge(&foreign, Some(&a));
+            foreign.reply(&systemd_stub::shorten_denial(a), 1, &mut out);
         }
     }
 }
