@@ -42,9 +42,8 @@ use std::{
 use model::{EndpointId, NodeId, Vni};
 
 use crate::{
-    common::default_prefix,
-    ipvs::marks,
     objects::{Route, RouteKey, RouteKind, Rule, WantedNamespace},
+    tc_filter::MaskedMark,
 };
 
 /// The routing table that refuses marked packets. The number spells "ne" in ASCII.
@@ -105,9 +104,16 @@ impl EgressPlan {
 
     /// Makes the host refuse the packets that still have [`ebpf_abi::MARK_EGRESS`] when it routes them.
     pub(crate) fn refuse_marked_packets(&self, host: &mut WantedNamespace) {
-        for everything in BTreeSet::from_iter(self.sources().into_values().map(default_prefix)) {
+        for everything in BTreeSet::from_iter(
+            self.sources()
+                .into_values()
+                .map(|source| ipnet::IpNet::new_assert(source, 0).trunc()),
+        ) {
             host.rules.insert(Rule {
-                mark: Some(marks::exactly(ebpf_abi::MARK_EGRESS)),
+                mark: Some(MaskedMark {
+                    value: ebpf_abi::MARK_EGRESS,
+                    mask: u32::MAX,
+                }),
                 ..Rule::new(RULE_PRIORITY, everything, EGRESS_TABLE)
             });
             let key = RouteKey {

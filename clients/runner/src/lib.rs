@@ -26,6 +26,7 @@ mod exec;
 mod files;
 pub mod fuzz;
 mod health;
+mod image_store;
 mod images;
 mod leases;
 mod listener_handover;
@@ -177,7 +178,7 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         &cli.state_dir,
         cli.pull_timeout,
         &cli.socket,
-        images::Archives::new(processes.volume_folder().join(".images")),
+        image_store::Archives::new(processes.volume_folder().join(".images")),
     )?;
     let logs = logs::Logs::open(&cli.log_dir)?;
     let checker = check::TaskChecker {

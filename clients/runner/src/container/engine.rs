@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{
     docker::{Docker, DockerError},
-    images::Archives,
+    image_store::Archives,
 };
 
 /// The label that marks this netd-run's containers. Its value is the state folder.

@@ -490,7 +490,7 @@ mod tests {
         let socket = folder.join("engine.sock");
         tokio::spawn(serve_pulls(UnixListener::bind(&socket).unwrap()));
         let limit = Duration::from_secs(2);
-        let archives = crate::images::Archives::new(folder.join("images"));
+        let archives = crate::image_store::Archives::new(folder.join("images"));
         let engine = Engine::new(Docker::new(socket), &folder, limit, &folder.join("netd.sock"), archives).unwrap();
         let pull = |image| engine.pull(image, None, false, drop);
         let ends = tokio::join!(pull("slow"), pull("queued"), pull("stuck"));

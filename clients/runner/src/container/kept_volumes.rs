@@ -38,7 +38,7 @@ use tokio::{
 use super::{
     engine::Engine,
     sweep::ListedContainer,
-    volume_holder::HOLDER,
+    volume_holder::{ANONYMOUS_LABEL, HOLDER},
     volume_mark::{has_mark, mark_volume, sync_parents},
 };
 use crate::{
@@ -46,9 +46,6 @@ use crate::{
     docker_volume::{DockerVolume, KEEP_OPTION},
     unnamed_volumes::named_mounts,
 };
-
-/// The label by which Docker 23 and later choose the volumes for a prune without `--all`.
-pub(super) const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
 /// A helper volume's name is this prefix and the name of the volume that it serves.
 const HELPER_PREFIX: &str = "netd-parked-";

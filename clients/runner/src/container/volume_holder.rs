@@ -8,8 +8,11 @@ use std::{collections::BTreeSet, path::Path};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use super::{engine::Engine, kept_volumes::ANONYMOUS_LABEL, runtime_trial::import_empty_image};
+use super::{engine::Engine, runtime_trial::import_empty_image};
 use crate::docker::DockerError;
+
+/// The label by which Docker 23 and later choose the volumes for a prune without `--all`.
+pub(super) const ANONYMOUS_LABEL: &str = "com.docker.volume.anonymous";
 
 /// The name of the holder, and of its image.
 pub(crate) const HOLDER: &str = "netd-keep-volumes";

@@ -14,10 +14,10 @@ use model::{
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::responses::{Container, Inspected, ListedImage, inspect};
 use crate::{
     container::Engine,
     docker::{Docker, DockerError, escape},
+    image_store::responses::{Container, Inspected, ListedImage, inspect},
 };
 
 /// How long a list waits for pruned images to return. The leader waits longer for the list.

@@ -3,14 +3,11 @@
 //! netctl uploads such an image to the cluster without a registry, and the leader has it copied between nodes. Its name
 //! contains its digest. The package `netd-images` explains the design.
 
-mod archives;
 mod inventory;
 mod receive;
-mod responses;
 mod send;
 mod unused;
 
-pub(crate) use archives::Archives;
 pub(crate) use inventory::list;
 pub(crate) use receive::receive;
 pub(crate) use send::send;

@@ -12,42 +12,25 @@ use std::{
     io,
 };
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use model::{api::Done, pushed_image};
 use netd_images::{
-    Archive, Config,
-    load::LoadWriter,
+    Config,
     transfer::{self, with_keepalive},
 };
 use serde_json::Value;
-use tokio::{
-    io::{AsyncRead, BufReader, DuplexStream},
-    net::UnixStream,
-    time::timeout,
-};
+use tokio::{io::BufReader, net::UnixStream};
 
-use super::{
-    responses::{ListedImage, inspect},
-    send::{DOCKER_IDLE_TIMEOUT, export_image, to_api_error},
-};
+use super::send::{export_image, to_api_error};
 use crate::{
     container::Engine,
-    docker::{Docker, escape, image_load_error},
+    docker::{Docker, escape},
+    image_store::{
+        responses::{ListedImage, inspect},
+        streams::{Base, load},
+    },
     reply::reply,
 };
-
-/// Capacity of the pipe that carries the archive to Docker.
-const PIPE_BYTES: usize = 256 << 10;
-
-/// The layers that this node has already.
-#[derive(Default)]
-struct Base {
-    layers: usize,
-    /// The classic store skips the files of known layers. containerd's needs them, to be able to save the image later.
-    content: Option<Archive>,
-    /// Whether the node has the image itself.
-    is_whole: bool,
-}
 
 /// Serves one transfer of the image `name`.
 pub(crate) async fn receive(engine: &Engine, name: &str, stream: BufReader<UnixStream>) -> io::Result<()> {
@@ -143,78 +126,6 @@ async fn find_closest_image(docker: &Docker, config: &Config) -> anyhow::Result<
 
 fn is_temporary_tag(tag: &str) -> bool {
     tag.starts_with(pushed_image::PREFIX) && pushed_image::digest(tag).is_none()
-}
-
-/// Loads an image that this node has saved.
-pub(super) async fn load_archive(docker: &Docker, archive: Archive, name: &str) -> anyhow::Result<()> {
-    let config = archive.config.clone();
-    let base = Base {
-        layers: config.layers.len(),
-        content: Some(archive),
-        is_whole: false,
-    };
-    load(docker, &config, base, name, &mut tokio::io::empty())
-        .await
-        .map(drop)
-}
-
-/// Streams an archive of the received and the local layers into Docker, which compares each layer with the digest
-/// in the config. Returns the size of the received layers.
-async fn load(
-    docker: &Docker,
-    config: &Config,
-    mut base: Base,
-    tag: &str,
-    from: &mut (impl AsyncRead + Unpin),
-) -> anyhow::Result<u64> {
-    let (pipe, body) = tokio::io::duplex(PIPE_BYTES);
-    let write = async {
-        let mut archive = LoadWriter(pipe);
-        let mut received = 0;
-        for index in base.layers..config.layers.len() {
-            let bytes = transfer::read_layer_length(from).await?;
-            archive.layer(index, bytes, &mut *from).await?;
-            received += bytes;
-        }
-        if let Some(local) = &mut base.content {
-            for index in 0..base.layers {
-                let (bytes, content) = local.layer(index)?;
-                archive.layer(index, bytes, content).await?;
-            }
-        }
-        archive.finish(config, tag).await.map(|()| received)
-    };
-
-    let mut loaded = std::pin::pin!(post_archive(docker, body));
-    let written = tokio::select! {
-        biased;
-        written = write => written,
-        early = &mut loaded => return early.and(Err(anyhow::anyhow!("Docker has not read the whole archive"))),
-    };
-
-    let needs_verdict = match &written {
-        Ok(_) => true,
-        // A broken pipe means that Docker has given up, and its answer says why.
-        Err(e) => e.kind() == io::ErrorKind::BrokenPipe,
-    };
-    if needs_verdict {
-        timeout(DOCKER_IDLE_TIMEOUT, loaded)
-            .await
-            .context("Docker does not finish loading it")??;
-    }
-    written.context("the transfer broke off")
-}
-
-/// Posts an archive as `docker load` does, and waits for Docker's verdict.
-async fn post_archive(docker: &Docker, archive: DuplexStream) -> anyhow::Result<()> {
-    let mut lines = docker.post_pipe("/images/load?quiet=1", archive).await?;
-    while let Some(line) = lines.line().await? {
-        let line: Value = serde_json::from_slice(&line).unwrap_or_default();
-        if let Some(why) = image_load_error(&line) {
-            bail!("Docker cannot load it: {}", why.trim());
-        }
-    }
-    Ok(())
 }
 
 async fn verify_and_tag(engine: &Engine, temporary_tag: &str, name: &str) -> anyhow::Result<()> {

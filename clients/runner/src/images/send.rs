@@ -3,25 +3,14 @@
 //! Docker exports only whole images. So the layers that the receiver lacks come from the image's file, or from a
 //! temporary one.
 
-use std::{fs::File, io, time::Duration};
+use std::io;
 
 use anyhow::Context;
 use model::{ApiError, Code, api::Done, pushed_image};
 use netd_images::{Archive, spool_file, transfer};
-use tokio::{
-    io::{AsyncWriteExt, BufReader, BufWriter},
-    net::UnixStream,
-};
+use tokio::{io::BufReader, net::UnixStream};
 
-use crate::{
-    container::Engine,
-    docker::{Docker, Method, escape, with_timeout},
-    reply::reply,
-};
-
-/// How long Docker may be silent during an export or a load. Its classic image store sends nothing until it has
-/// written the whole image to its disk.
-pub(super) const DOCKER_IDLE_TIMEOUT: Duration = Duration::from_secs(1800);
+use crate::{container::Engine, docker::Docker, image_store::streams::export_to, reply::reply};
 
 pub(super) fn to_api_error(error: anyhow::Error) -> ApiError {
     ApiError::new(Code::Unavailable, format!("{error:#}"), "")
@@ -32,18 +21,6 @@ pub(super) async fn export_image(docker: &Docker, image: &str) -> anyhow::Result
     let file = export_to(docker, image, spool_file()?).await;
     let file = file.context("cannot export it to /var/tmp or $TMPDIR")?;
     Ok(netd_sync::spawn_blocking(|| Archive::open(file)).await??)
-}
-
-/// Writes an image to `file`, as `docker save` does.
-pub(super) async fn export_to(docker: &Docker, image: &str, file: File) -> anyhow::Result<File> {
-    let mut file = BufWriter::with_capacity(1 << 20, tokio::fs::File::from_std(file));
-    let path = format!("/images/{}/get", escape(image));
-    let mut archive = with_timeout(DOCKER_IDLE_TIMEOUT, docker.stream(Method::GET, &path, &[])).await?;
-    while let Some(chunk) = with_timeout(DOCKER_IDLE_TIMEOUT, archive.chunk()).await? {
-        file.write_all(&chunk).await?;
-    }
-    file.flush().await?;
-    Ok(file.into_inner().into_std().await)
 }
 
 /// Serves one transfer of the image `name`.

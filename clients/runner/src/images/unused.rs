@@ -1,4 +1,4 @@
-//! Removes the pushed images that no service names any more, and keeps the others [as files](super::archives).
+//! Removes the pushed images that no service names any more, and keeps the others [as files](crate::image_store::Archives).
 //!
 //! netctl uploads such images to the cluster without a registry. Each version has a tag of its own, so they would
 //! pile up.

@@ -19,7 +19,10 @@ use netd_images::Archive;
 use netd_problems::Reporter;
 use tokio::sync::Mutex;
 
-use super::{receive::load_archive, responses::inspect, send::export_to};
+use super::{
+    responses::inspect,
+    streams::{export_to, load_archive},
+};
 use crate::docker::Docker;
 
 /// The file that is being written. No image has this name.
@@ -52,21 +55,21 @@ impl Archives {
     }
 
     /// Lists the images that have a file.
-    pub(super) fn list(&self) -> Vec<String> {
+    pub(crate) fn list(&self) -> Vec<String> {
         let files = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         let images = files.map(|file| format!("{}{}", pushed_image::PREFIX, file.file_name().display()));
         images.filter(|image| pushed_image::digest(image).is_some()).collect()
     }
 
     /// Returns `None` if the image has no readable file.
-    pub(super) async fn open(&self, image: &str) -> Option<Archive> {
+    pub(crate) async fn open(&self, image: &str) -> Option<Archive> {
         let path = self.path(image);
         let opened = netd_sync::spawn_blocking(|| Archive::open(File::open(path)?)).await;
         opened.ok()?.ok()
     }
 
     /// Writes the file of `image`, unless it exists or Docker lacks the image. A failure becomes a problem of the node.
-    pub(super) async fn save(&self, docker: &Docker, image: &str) {
+    pub(crate) async fn save(&self, docker: &Docker, image: &str) {
         let _only_save = self.save_lock.lock().await;
         if !self.path(image).exists() {
             let incomplete = self.directory.join(INCOMPLETE);
@@ -103,7 +106,7 @@ impl Archives {
         }
     }
 
-    pub(super) fn remove(&self, image: &str) {
+    pub(crate) fn remove(&self, image: &str) {
         self.failures.set_for(image, None);
         if let Err(e) = fs::remove_file(self.path(image))
             && e.kind() != io::ErrorKind::NotFound
