@@ -35,7 +35,10 @@ impl Reader {
     /// Fails for a confined worker. `action` describes the read in the error.
     pub(crate) fn refuse_confined(&self, action: &str) -> Result<(), ApiError> {
         match self.confined.and_then(|node| self.intent.nodes.get(&node)) {
-            Some(node) => Err(model::api::worker_access::confined(&node.hostname, action)),
+            Some(node) => Err(model::api::worker_access::confined(
+                &netd_util::shell::Word(&node.hostname).to_string(),
+                action,
+            )),
             None => Ok(()),
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! For example: `2 of 5 tasks have no node: health excluded 1, memory 2`, followed by a hint on how to lift the
 //! main obstacle.
+use netd_util::shell::Word;
 
 use super::{
     Need, PlacementPlan, PlacementRequest,
@@ -60,17 +61,20 @@ fn hint_for(filter: Filter, request: &PlacementRequest<'_>) -> String {
             let text = request.spec.constraints.get(index).map_or("", String::as_str);
             match text.strip_prefix("node.labels.").and_then(|rest| rest.split_once("==")) {
                 Some((key, value)) if !value.contains(['*', '?', '/']) => {
-                    format!("netctl node label NODE {}={}", key.trim(), value.trim())
+                    format!(
+                        "netctl node label NODE {}",
+                        Word(format!("{}={}", key.trim(), value.trim()))
+                    )
                 }
                 _ => "use another --constraint, or other nodes: netctl node ls".into(),
             }
         }
         Filter::Near(index) if request.near.get(index).is_some_and(|other| !other.exists) => {
-            let missing = request
+            let name = request
                 .near
                 .get(index)
                 .map_or(String::new(), |other| other.name.to_string());
-            format!("netctl service create {missing} -- COMMAND")
+            format!("netctl service create {name} -- COMMAND")
         }
         Filter::Near(_) | Filter::Apart(_) => "use another --near or --apart".into(),
         Filter::HostPorts => "use fewer tasks, more nodes, or a port of the mesh (--publish PORT)".into(),
