@@ -120,6 +120,9 @@ impl VolumeMove {
     }
 }
 
+/// [`Writers::outlives_ms`] of tasks without a lease.
+pub const UNLIMITED_MS: u64 = u64::MAX;
+
 /// The nodes that may be running a service's tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -127,9 +130,12 @@ impl VolumeMove {
 pub struct Writers {
     /// The slots that are placed on each node, or leaving it.
     pub holders: BTreeMap<NodeId, BTreeSet<u32>>,
-    /// How long such a task can outlive its node's last word from a leader, in ms. `u64::MAX` without a lease.
+    /// How long such a task can outlive its node's last word from a leader, in ms.
     pub outlives_ms: u64,
     pub fences: BTreeMap<NodeId, Fence>,
+    /// The volumes, paths and exports to which the tasks without a lease have written. Since format 7.
+    #[serde(skip_serializing_if = "is_default")]
+    pub sources: BTreeSet<String>,
 }
 
 /// Slots that a node has lost, but may still run.

@@ -259,6 +259,6 @@ pub enum Expectation {
     /// An update gives them to the task, but a service that must not share them keeps them. The task waits.
     Contested,
     /// A task on another node runs the same program on a source of this name, and comes first. The task waits if its
-    /// image is a database, and the source is on shared storage.
+    /// image is a database, and the source is on shared storage. Without a `successor`, the other task is to stop.
     Served,
 }

@@ -198,6 +198,11 @@ impl fmt::Display for FilesWait {
                 format!(
                     "run `netctl service scale {service}=1`, or if it is global, `netctl service update {service} --constraint-add {constraint}`"
                 )
+            } else if successor.is_none() {
+                format!(
+                    "it starts when that task has ended; only if its host is switched off: netctl node rm {}",
+                    Word(hostname)
+                )
             } else {
                 format!("if that is obsolete, run `netctl service rm {service}`")
             };

@@ -25,6 +25,9 @@ const DATABASES: &[(u16, &str)] = &[
     (27017, "MongoDB"),
 ];
 
+/// The ports of those that keep no files: a pool of connections, and a cache.
+const WITHOUT_FILES: [u16; 2] = [6432, 11211];
+
 /// Returns the name of the database that listens on this TCP port by default.
 pub fn database_on(port: u16) -> Option<&'static str> {
     let (_, name) = DATABASES.iter().find(|(number, _)| *number == port)?;
@@ -43,21 +46,29 @@ impl DatabaseImage {
     pub fn from_config(config: &Value) -> Option<DatabaseImage> {
         let keys = |field: &str| config[field].as_object().into_iter().flat_map(|map| map.keys());
         let mut ports = keys("ExposedPorts").filter_map(|port| port.trim_end_matches("/tcp").parse().ok());
-        ports.any(|port| database_on(port).is_some()).then(|| DatabaseImage {
-            volumes: keys("Volumes").map(|path| normalize_target(path)).collect(),
-        })
+        ports
+            .any(|port| database_on(port).is_some() && !WITHOUT_FILES.contains(&port))
+            .then(|| DatabaseImage {
+                volumes: keys("Volumes").map(|path| normalize_target(path)).collect(),
+            })
     }
 
-    /// Whether the server may keep its data in `mount`. `specified` has the mounts of its service.
+    /// Whether a server's data is among the directories that it has in common with another task. `directories` has the
+    /// mounts through which its service writes.
     ///
-    /// If the service mounts something at the image's `VOLUME`, the data is there. Two servers can then share another
-    /// directory, such as one for backups.
-    pub fn keeps_data_in(&self, mount: &Mount, specified: &[Mount]) -> bool {
-        let is_at_volume = |mount: &Mount| {
+    /// If the service mounts something at the image's `VOLUME`, the data is there. Otherwise any directory of its own may
+    /// have the data. So two servers can share another directory, such as one for backups or certificates.
+    pub fn has_data_in_common(&self, directories: &[&Mount], is_common: impl Fn(&Mount) -> bool) -> bool {
+        let mut at_volume = directories.to_vec();
+        at_volume.retain(|mount| {
             let target = normalize_target(&mount.target);
-            !mount.read_only && self.volumes.iter().any(|volume| is_nested(volume, &target))
-        };
-        is_at_volume(mount) || !specified.iter().any(is_at_volume)
+            self.volumes.iter().any(|volume| is_nested(volume, &target))
+        });
+        if at_volume.is_empty() {
+            !directories.is_empty() && directories.iter().all(|mount| is_common(mount))
+        } else {
+            at_volume.into_iter().any(is_common)
+        }
     }
 }
 
@@ -73,7 +84,7 @@ mod tests {
             (json!({"5432/tcp": {}}), true),
             (json!({"80/tcp": {}, "6379": {}}), true),
             (json!({"5432/udp": {}}), false),
-            (json!({"9000/tcp": {}}), false),
+            (json!({"9000/tcp": {}, "6432/tcp": {}}), false),
             (json!(null), false),
         ] {
             let found = DatabaseImage::from_config(&json!({"ExposedPorts": ports}));

@@ -19,8 +19,14 @@ use std::{
     time::Duration,
 };
 
-use model::{Intent, Name, NodeId, ServiceSpec, data_rules::DataRules, intent::Service, register::Writers, spec::Mode};
-use netd_util::shell::Word;
+use model::{
+    Intent, Name, NodeId, ServiceSpec,
+    data_rules::DataRules,
+    data_sharing::{device_of, written_mounts},
+    intent::Service,
+    register::{UNLIMITED_MS, Writers},
+    spec::Mode,
+};
 
 use crate::{
     fault_injection::{self, Mutant},
@@ -29,9 +35,6 @@ use crate::{
 
 /// Added to each fence, for the runner's timer and for SIGKILL to take effect.
 const MARGIN: Duration = Duration::from_secs(1);
-
-/// How long a task without a lease can outlive its node's last word from a leader.
-pub(crate) const UNLIMITED_MS: u64 = u64::MAX;
 
 /// Recomputes which nodes hold a service's slots after the log entry `revision`, and fences the slots that a node
 /// has lost. Returns `None` if there is nothing to record for the service.
@@ -65,6 +68,17 @@ pub(crate) fn update_writers(intent: &Intent, name: &Name, revision: u64) -> Opt
         .fences
         .retain(|node, fence| fence.outlives_ms != UNLIMITED_MS || (intent.nodes.contains_key(node) && !may_move));
 
+    // The log forgets the mounts of a removed service.
+    if writers.fences.is_empty() {
+        writers.sources.clear();
+    }
+    if let Some(service) = service.filter(|_| outlives_ms == UNLIMITED_MS) {
+        for mount in volumes::templates(service).flat_map(|spec| written_mounts(spec.run())) {
+            writers.sources.insert(mount.source.clone());
+            writers.sources.extend(device_of(&mount.driver_options));
+        }
+    }
+
     writers.holders = if outlives_ms > 0 { holders } else { BTreeMap::new() };
     writers.outlives_ms = outlives_ms;
     (writers != Writers::default()).then_some(writers)
@@ -95,22 +109,6 @@ pub(crate) fn is_only_writer(intent: &Intent, name: &Name) -> bool {
     let spec = intent.services.get(name).map(|service| &service.spec);
     writers.is_some_and(|writers| writers.outlives_ms > 0)
         && spec.is_some_and(|spec| spec.mode == Mode::Replicated && spec.replicas == 1)
-}
-
-/// Says when the wait for a task of the service `name` on `node` ends.
-pub fn describe_end_of_wait(intent: &Intent, name: &Name, node: NodeId) -> String {
-    let fence = intent
-        .register()
-        .writers
-        .get(name)
-        .and_then(|writers| writers.fences.get(&node));
-    match intent.nodes.get(&node).filter(|node| node.down) {
-        Some(node) if fence.is_some_and(|fence| fence.outlives_ms == UNLIMITED_MS) => format!(
-            "it starts when that node is back; only if that host is switched off: netctl node rm {}",
-            Word(&node.hostname)
-        ),
-        _ => "it starts when that task has ended".to_owned(),
-    }
 }
 
 /// Returns a node other than `me` that may still run this slot. `has_begun` says whether the local task runs already.

@@ -1,5 +1,6 @@
 //! Runs the histories. `NETD_HISTORIES=5000..9000` chooses other seeds, and `NETD_HISTORIES=17` a single one, whose
-//! failure then lists every event. Commas separate several choices.
+//! failure then lists every event. Commas separate several choices. The seeds that the tests name may run in format 6;
+//! set `NETD_HISTORIES_FORMAT_6` to repeat one of those.
 //!
 //! # What the seeds guard
 //!
@@ -111,9 +112,13 @@ fn random_histories_keep_the_invariants() {
             .map(|range| parse_seeds(range).expect("NETD_HISTORIES must list SEED or FIRST..END"));
         let seeds = Vec::from_iter(ranges.flatten());
         let with_trace = seeds.len() == 1;
+        let generate = match std::env::var_os("NETD_HISTORIES_FORMAT_6") {
+            Some(_) => History::generate_in_any_format,
+            None => History::generate,
+        };
         let failures = seeds
             .into_iter()
-            .filter_map(|seed| run_history(seed, History::generate(seed), with_trace).err());
+            .filter_map(|seed| run_history(seed, generate(seed), with_trace).err());
         assert_eq!(
             failures.inspect(|failure| println!("{failure}")).count(),
             0,

@@ -15,7 +15,7 @@ use anyhow::Context;
 use model::{
     api::{Assignment, DataStore},
     data_rules::{self, Directory, FilesWait, NodeSources},
-    data_sharing::source_of,
+    data_sharing::{source_of, written_mounts},
     databases::DatabaseImage,
     directory_origin::{Origin, has_written, mounts_to_record},
     replica_files::{Expectation, ExpectedFiles},
@@ -25,7 +25,11 @@ use tokio::{sync::Semaphore, time::timeout};
 
 use super::{disk, engine, examine_docker_volume, network_file_systems, origins::OriginFile};
 use crate::{
-    container::Engine, docker::escape, docker_volume::DockerVolume, task::FilesObstacle, unnamed_volumes::named_mounts,
+    container::Engine,
+    docker::escape,
+    docker_volume::DockerVolume,
+    task::FilesObstacle,
+    unnamed_volumes::{TARGET_LABEL, named_mounts},
 };
 
 /// Time limit of a whole check.
@@ -176,24 +180,27 @@ impl TaskFiles<'_> {
             return Ok(BTreeSet::new());
         };
 
+        let mut directories = Vec::new();
         let mut shared = BTreeSet::new();
-        for mount in run
-            .mounts
-            .iter()
-            .filter(|mount| served.iter().any(|files| files.source == mount.source))
-        {
-            if !database.keeps_data_in(mount, &run.mounts) {
-                continue;
-            }
-            let store = if mount.source.starts_with('/') {
+        for mount in written_mounts(run).filter(|mount| !mount.labels.contains_key(TARGET_LABEL)) {
+            let is_shared = if mount.source.starts_with('/') {
                 let path = PathBuf::from(&mount.source);
-                on_thread(move || disk::examine_bind_source(&path)).await?
+                match on_thread(move || disk::examine_bind_source(&path)).await? {
+                    Some(store) if store.directory.is_none() => continue,
+                    store => store.is_some_and(|store| store.external),
+                }
             } else {
-                examine_volume(self.engine, &mount.source, &run.mounts).await?
+                let store = examine_volume(self.engine, &mount.source, &run.mounts).await?;
+                store.is_some_and(|store| store.remote)
             };
-            if store.is_some_and(|store| store.remote || (store.external && store.directory.is_some())) {
+
+            directories.push(mount);
+            if is_shared && served.iter().any(|files| files.source == mount.source) {
                 shared.insert(mount.source.clone());
             }
+        }
+        if !database.has_data_in_common(&directories, |mount| shared.contains(&mount.source)) {
+            shared.clear();
         }
         Ok(shared)
     }

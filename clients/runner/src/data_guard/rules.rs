@@ -135,16 +135,20 @@ impl Findings {
         self.locate(task, ours).overlap(&self.locate(other, theirs))
     }
 
-    /// Whether the task may keep a database in `mount`, if its image is the candidate's.
-    fn may_hold_database(&self, task: &Assignment, mount: &Mount) -> bool {
-        let mut specified = task.run.mounts.clone();
-        specified.retain(|mount| !mount.labels.contains_key(TARGET_LABEL));
-        let is_data = match &self.image {
-            Some(ImageKind::Database(database)) => database.keeps_data_in(mount, &specified),
-            Some(ImageKind::NotPulled) => true,
-            Some(ImageKind::Other) | None => false,
+    /// Whether `task` may keep a database in files to which `other` writes, if its image is the candidate's.
+    fn has_database_in_common(&self, task: &Assignment, other: &Assignment) -> bool {
+        let database = match &self.image {
+            Some(ImageKind::Database(database)) => database,
+            Some(ImageKind::NotPulled) => return true,
+            Some(ImageKind::Other) | None => return false,
         };
-        is_data && !self.locate(task, mount).is_file
+
+        // netd keeps the image's volume whether the server uses it or not, so that one says nothing.
+        let mut directories = Vec::from_iter(written_mounts(&task.run));
+        directories.retain(|mount| !mount.labels.contains_key(TARGET_LABEL) && !self.locate(task, mount).is_file);
+        database.has_data_in_common(&directories, |ours| {
+            written_mounts(&other.run).any(|theirs| self.compare(task, ours, other, theirs) == Some(Overlap::Same))
+        })
     }
 
     /// Whether the task's service counts as removed. In doubt it does, since that only delays a start.
@@ -464,12 +468,12 @@ fn compare_tasks(task: &Assignment, other: &Assignment, findings: &Findings) -> 
     }
 
     let of_databases = find_rivalry(task, other, |ours, theirs| {
-        Rivalry::of_databases(ours, theirs).filter(|_| {
-            findings.compare(task, ours.mount, other, theirs.mount) == Some(Overlap::Same)
-                && findings.may_hold_database(task, ours.mount)
-                && findings.may_hold_database(other, theirs.mount)
-        })
+        let overlap = findings.compare(task, ours.mount, other, theirs.mount);
+        Rivalry::of_databases(ours, theirs).filter(|_| overlap == Some(Overlap::Same))
     })?;
+    if !findings.has_database_in_common(task, other) && !findings.has_database_in_common(other, task) {
+        return None;
+    }
     Some(match findings.image {
         Some(ImageKind::NotPulled) => Conflict::Pulling {
             other: other.id.clone(),

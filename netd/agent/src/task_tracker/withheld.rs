@@ -137,7 +137,7 @@ impl TaskTracker {
             let host = intent.nodes.get(&rival).map_or("another node", |node| &node.hostname);
             return Some(volumes::Hold::Waiting(format!(
                 "{WAITS} until its task on {host} has certainly stopped; {}",
-                fences::describe_end_of_wait(intent, &name, rival)
+                volumes::describe_end_of_wait(intent, &name, rival)
             )));
         }
         volumes::hold_reason(intent, &name, intent.services.get(&name)?, slot, me)

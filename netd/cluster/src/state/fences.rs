@@ -4,7 +4,7 @@
 //! a *fence*, and no other node starts the slot until that is lifted. The register's `writers` holds the fences of each
 //! such service, and the slots that its nodes held after the last command.
 
-use model::{Name, NodeId, data_rules::is_format_7, intent::ObjectKey};
+use model::{Name, NodeId, data_rules::is_format_7, intent::ObjectKey, register::UNLIMITED_MS};
 
 use super::{Applied, State};
 use crate::fences::{self, FenceId};
@@ -64,7 +64,7 @@ impl State {
 
         for (name, writers) in &self.intent.register().writers.clone() {
             // No timer would lift that fence, and the surviving nodes get their time to report.
-            if [0, fences::UNLIMITED_MS].contains(&writers.outlives_ms) && is_format_7(&self.intent) {
+            if [0, UNLIMITED_MS].contains(&writers.outlives_ms) && is_format_7(&self.intent) {
                 continue;
             }
             let replicas = self

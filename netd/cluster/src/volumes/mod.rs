@@ -34,8 +34,8 @@ pub use inventory::{Use, idle_copies, orphaned_copies, unrecorded_uses, writers_
 pub(crate) use mounts::holds_data;
 pub use mounts::{contains_slot, find_copy, has_data_mounts, hostname, is_bind, is_tracked, needs_source, slot_mounts};
 pub use notices::{
-    Hold, LeftDataNotice, all_left_behind, describe_chosen_copy, hold_reason, left_behind, recorded_binds,
-    recorded_copies,
+    Hold, LeftDataNotice, all_left_behind, describe_chosen_copy, describe_end_of_wait, hold_reason, left_behind,
+    recorded_binds, recorded_copies,
 };
 pub use replica_files::{
     FileFinding, FileOutcome, FileQuestion, FilesToLeave, FilesToRelease, before_mount_change, expected_files,

@@ -11,7 +11,7 @@ use model::{
     intent::Service,
     problem::Problem,
     reasons::v0_4::WAITS,
-    register::{CopyState, Users},
+    register::{CopyState, UNLIMITED_MS, Users},
     spec::VolumePolicy,
 };
 use netd_util::{shell::Word, text::and_more_in_parens};
@@ -68,6 +68,22 @@ pub fn hold_reason(intent: &Intent, name: &Name, service: &Service, slot: u32, n
     }
 
     describe_dispute(intent, name, slot, &mounts).map(Hold::Blocked)
+}
+
+/// Says when the wait for a task of the service `name` on `node` ends.
+pub fn describe_end_of_wait(intent: &Intent, name: &Name, node: NodeId) -> String {
+    let fence = intent
+        .register()
+        .writers
+        .get(name)
+        .and_then(|writers| writers.fences.get(&node));
+    match intent.nodes.get(&node).filter(|node| node.down) {
+        Some(node) if fence.is_some_and(|fence| fence.outlives_ms == UNLIMITED_MS) => format!(
+            "it starts when that node is back; only if that host is switched off: netctl node rm {}",
+            Word(&node.hostname)
+        ),
+        _ => "it starts when that task has ended".to_owned(),
+    }
 }
 
 /// Explains the wait of a slot whose newest data a node claims to have after a restore, which the log cannot verify.

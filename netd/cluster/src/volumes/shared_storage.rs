@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use model::{
     Intent, Name, NodeId,
     data_rules::{DataRules, is_format_7},
-    data_sharing::{Program, is_guarded, source_of, written_mounts, written_sources},
+    data_sharing::{Program, device_of, is_guarded, source_of, written_mounts, written_sources},
     handover,
     intent::Service,
     reasons::v0_4::WAITS,
@@ -24,12 +24,11 @@ use model::{
 };
 
 use super::{
-    notices::Hold,
+    notices::{Hold, describe_end_of_wait},
     replica_files::{is_recorded, seniority, service_entries},
-    writers::{PlacedWriter, compare_names, describe_source, expand_mounts, is_on_shared_storage},
+    writers::{PlacedWriter, compare_names, describe_source, expand_mounts, is_on_shared_storage, may_have_written},
 };
 use crate::{
-    fences::describe_end_of_wait,
     job::logged_end,
     rows::Facts,
     view::{attached_slots, endpoints_of},
@@ -43,9 +42,11 @@ pub fn find_shared_writer(intent: &Intent, facts: &Facts, name: &Name, slot: u32
 
     let task = PlacedWriter::new(intent, name, slot, node)?;
     let accesses = task.accesses();
+    // Some plug-ins for servers give their volumes the scope `local`.
+    let has_plugin = |access: &Access<'_>| access.mount.driver.as_ref().is_some_and(|driver| driver != "local");
     let mut shared = accesses
         .iter()
-        .filter(|access| is_on_shared_storage(intent, access.mount, node));
+        .filter(|access| has_plugin(access) || is_on_shared_storage(intent, access.mount, node));
     let message = shared.find_map(|ours| {
         let search = Search { intent, facts, ours };
         search.find_removed().or_else(|| search.find_deployed())
@@ -83,10 +84,19 @@ impl Search<'_> {
         for node in nodes {
             names.extend(endpoints_of(self.facts, node).filter_map(|endpoint| endpoint.row.service.as_ref()));
         }
+        let device = device_of(&self.ours.mount.driver_options);
+        let files = Vec::from_iter(device.iter().chain([&self.ours.mount.source]).map(String::as_str));
         names.retain(|name| !self.intent.services.contains_key(*name));
 
         names.into_iter().find_map(|other| {
-            let (slot, node) = self.live_tasks(other).pop_first()?;
+            // The wait for a dead node has no end in sight, so it needs a better reason.
+            let writers = register.writers.get(other);
+            let has_our_files = writers.is_none_or(|writers| may_have_written(writers, &files));
+            let is_up = |node: &NodeId| self.intent.nodes.get(node).is_some_and(|node| !node.down);
+            let (slot, node) = self
+                .live_tasks(other)
+                .into_iter()
+                .find(|(_, node)| has_our_files || is_up(node))?;
             Some(self.describe_stopping(other, slot, node))
         })
     }
@@ -151,7 +161,8 @@ impl Search<'_> {
         let stack = access.writer.stack.as_deref().unwrap_or_default();
         service_entries(self.intent, stack, access.service)
             .iter()
-            .filter(|entry| entry.files.state == FilesState::Shared && entry.files.source == access.mount.source)
+            .filter(|entry| matches!(entry.files.state, FilesState::Shared | FilesState::Current))
+            .filter(|entry| entry.files.source == access.mount.source)
             .map(|entry| entry.files.node)
             .collect()
     }

@@ -18,7 +18,7 @@ use model::{
     },
     handover,
     intent::{ObjectKey, Service, object_id},
-    register::CopyState,
+    register::{CopyState, Writers},
     replica_files::DirectoryWriter,
     rivalry::{Access, Overlap, Rivalry},
     spec::{Mount, MountKind},
@@ -27,7 +27,6 @@ use model::{
 };
 
 use super::{
-    NOWHERE,
     mounts::{copies, find_copy},
     scope::templates,
     unnamed::unnamed_of_slot,
@@ -225,13 +224,21 @@ pub fn writes_to_shared_storage(intent: &Intent, name: &Name, service: &Service)
         .flat_map(|(node, slots)| slots.iter().map(|slot| (slot, *node)));
     let mut tasks = Vec::from_iter(placed);
     if tasks.is_empty() {
-        tasks.push((1, NOWHERE));
+        // No node has this id.
+        tasks.push((1, NodeId(0)));
     }
     tasks.into_iter().any(|(slot, node)| {
         let mounts = expand_mounts(intent, name, service.template(slot).0, slot, node);
         let mut written = mounts.iter().filter(|mount| !mount.read_only);
         written.any(|mount| is_on_shared_storage(intent, mount, node))
     })
+}
+
+/// Whether the tasks of a removed service may have written to files with one of these `names`.
+pub(super) fn may_have_written(writers: &Writers, names: &[&str]) -> bool {
+    let may_be_same =
+        |source: &String| source.contains("{{") || names.iter().any(|name| handover::is_nested(name, source));
+    writers.sources.is_empty() || writers.sources.iter().any(may_be_same)
 }
 
 pub(crate) fn describe_source(mount: &Mount) -> String {

@@ -11,7 +11,8 @@ use model::{
     replica_files::{Expectation, ExpectedFiles, FilesState, RecordedFiles},
 };
 
-use super::{Entry, TaskMount, entries_with_prefix, is_recorded, mounts_by_spec, stack_of, task_mounts};
+use super::{Entry, TaskMount, all_entries, entries_of, is_recorded, mounts_by_spec, task_mounts};
+use crate::{replica_record::find_record, volumes::writers::may_have_written};
 
 /// A task that might be a database's second server.
 struct Candidate<'a> {
@@ -56,21 +57,16 @@ pub(in crate::volumes) fn seniority(entry: &Entry<'_>) -> (bool, u64) {
 
 impl Candidate<'_> {
     fn find_server(&self, mount: &TaskMount) -> Option<ExpectedFiles> {
-        // Between stacks, the same program makes twins, and `shared_storage` keeps those apart.
-        let stack = stack_of(self.spec);
-        let mut entries = entries_with_prefix(self.intent, stack, &format!("{stack}/"));
-        entries.retain(|entry| mount.has_files_of(entry.files));
-
-        let own = entries.iter().find(|entry| {
-            entry.replica.service == *self.name && entry.replica.slot == self.slot && entry.files.node == self.node
-        })?;
+        let record = find_record(self.intent, self.name, self.slot)?;
+        let own = &entries_of(record).find(|entry| entry.files.node == self.node && mount.leads_to(entry.files))?;
         if own.files.state == FilesState::Current {
             return None;
         }
 
         let rank = |entry: &Entry<'_>| (seniority(entry), entry.replica.service.clone(), entry.replica.slot);
-        let earlier = entries.iter().find(|other| {
-            other.files.node != self.node
+        let earlier = all_entries(self.intent).find(|other| {
+            mount.has_files_of(other.files)
+                && other.files.node != self.node
                 && rank(other) < rank(own)
                 && self.is_rival(&other.replica.service, other.replica.slot)
                 && other.is_mounted(self.intent)
@@ -83,7 +79,7 @@ impl Candidate<'_> {
         let mut files = RecordedFiles::new(mount.target.clone(), mount.source.clone(), node);
         files.hostname.clone_from(&self.intent.nodes.get(&node)?.hostname);
         let mut served = ExpectedFiles::new(Expectation::Served, service.clone(), &files, self.node);
-        served.successor = Some(self.name.clone());
+        served.successor = earlier.map(|_| self.name.clone());
         Some(served)
     }
 
@@ -102,8 +98,7 @@ impl Candidate<'_> {
                     let has_same_files = |theirs: &TaskMount| theirs.writes && theirs.has_files_of(own.files);
                     self.is_rival(name, *slot) && mounts.iter().any(has_same_files)
                 }
-                // The log has forgotten the mounts of a removed service.
-                None => !own.has_run(),
+                None => !own.has_run() && may_have_written(writers, &[&own.files.source]),
             })?;
             Some((name, node))
         })
@@ -117,6 +112,7 @@ impl Candidate<'_> {
         };
         let allows = |service: &Service, name: &Name| Relation::SharesWith.read(&service.spec).contains(name);
         let may_share = has_share_label(&theirs.spec) || allows(ours, other) || allows(theirs, self.name);
-        other == self.name || (Program::of(theirs.template(slot).0) == Program::of(self.spec) && !may_share)
+        other == self.name
+            || (Program::of(theirs.template(slot).0).is_same_server(&Program::of(self.spec)) && !may_share)
     }
 }

@@ -50,6 +50,15 @@ fn attached(log: &Log, service: &str) -> Facts {
     facts
 }
 
+/// Each node reports that its former tasks have ended.
+fn lift_fences(log: &mut Log) {
+    for node in [N1, N2] {
+        for fence in crate::fences::liftable_fences(&log.state.intent, node, |_, _| false) {
+            log.ok(Command::LiftFence(fence));
+        }
+    }
+}
+
 fn waiting(log: &Log, facts: &Facts) -> Vec<&'static str> {
     let waiting = ["db", "pg"].into_iter().filter(|service| {
         node_of(log, service, 1).is_some_and(|node| {
@@ -73,6 +82,8 @@ fn twins_on_shared_storage_take_turns_unless_they_may_move() {
 
     let still_running = attached(&log, "db");
     log.ok(remove_db());
+    assert_eq!(waiting(&log, &Facts::default()), ["pg"]);
+    lift_fences(&mut log);
     assert_eq!(waiting(&log, &still_running), ["pg"]);
     assert!(waiting(&log, &Facts::default()).is_empty());
 }
@@ -81,11 +92,7 @@ fn twins_on_shared_storage_take_turns_unless_they_may_move() {
 fn an_older_service_that_is_scaled_up_waits_before_it_hears_of_its_rivals_endpoint() {
     let mut log = twins_on_shared_storage();
     log.ok(scale("db", 0));
-    for fence in [N1, N2].map(|node| crate::fences::liftable_fences(&log.state.intent, node, |_, _| false)) {
-        for fence in fence {
-            log.ok(Command::LiftFence(fence));
-        }
-    }
+    lift_fences(&mut log);
     let intent = log.state.intent();
     for (node, questions) in volumes::file_questions(&intent) {
         let findings = Vec::from_iter(questions.iter().filter_map(|question| question.conclude(false, None)));

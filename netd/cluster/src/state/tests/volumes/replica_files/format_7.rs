@@ -151,6 +151,27 @@ fn only_the_node_or_the_user_ends_the_wait_for_a_silent_writer() {
 }
 
 #[test]
+fn the_fence_of_a_removed_service_holds_only_the_writers_of_its_export() {
+    let mut cluster = Cluster::new("strict").with_db_on_export(on_export(1));
+    cluster.log.ok(down(N2, true));
+    let successor = node_of(&cluster.log, "db", 1).unwrap();
+    cluster.log.ok(remove_db());
+    let fence = fences::liftable_fences(&cluster.log.state.intent, successor, |_, _| false).remove(0);
+    cluster.log.ok(Command::LiftFence(fence));
+
+    for (service, export, waits) in [("renamed", "nas:/data", true), ("unrelated", "nas:/other", false)] {
+        let mut spec = on_export(1);
+        spec["run"]["mounts"][0]["source"] = service.into();
+        spec["run"]["mounts"][0]["driver_options"]["device"] = export.into();
+        cluster.put(service, spec);
+
+        let node = node_of(&cluster.log, service, 1).unwrap();
+        let hold = volumes::find_shared_writer(&cluster.log.state.intent, &Facts::default(), &name(service), 1, node);
+        assert_eq!(hold.is_some(), waits, "{service}: {hold:?}");
+    }
+}
+
+#[test]
 fn a_further_replica_on_an_export_hears_of_the_first_until_that_has_ended() {
     let mut cluster = Cluster::new("strict").with_db_on_export(on_export(1));
     cluster.log.ok(scale("db", 2));
