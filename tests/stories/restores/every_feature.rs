@@ -133,7 +133,7 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
         host,
         "/v1/services/stays",
         json!({"networks": ["app"], "volumes": "stay", "stay_all": true, "gateway": true,
-               "update_stops_first": true, "rollback_stops_first": true,
+               "update_stops_first": true, "rollback_stops_first": true, "https_without_password": ["shop.test/api"],
                "https_routes": {"shop.test/api": {"port": 80, "strip_prefix": true, "upstream": "h2c"}}}),
     )?;
     add_ways_out(host)?;

@@ -166,7 +166,8 @@ fn write_after_an_upgrade() {
         n1.netctl("cluster init --advertise-addr eth0 --set cert-expiry=87600h --set format=0.6")?
             .ok()?;
         n1.script(
-            "echo ann:worthless | netctl secret create staff -; netctl network create app",
+            "echo ann:worthless | netctl secret create staff -; netctl network create app; \
+             netctl cluster update acme-email=a@example.org acme-directory=https://127.0.0.1:1/directory",
             &[],
         )?;
 
