@@ -18,7 +18,7 @@ use model::{
     },
     handover,
     intent::{ObjectKey, Service, object_id},
-    register::{CopyState, Writers},
+    register::{CopyState, VolumeCopy, Writers},
     replica_files::DirectoryWriter,
     rivalry::{Access, Overlap, Rivalry},
     spec::{Mount, MountKind},
@@ -206,9 +206,11 @@ pub fn is_on_shared_storage(intent: &Intent, mount: &Mount, node: NodeId) -> boo
         _ => return false,
     }
 
+    // The leader gives a socket, pipe or device an empty list of writers.
+    let is_shared = |copy: &VolumeCopy| copy.state == CopyState::Unbound && copy.writers.is_none();
     match find_copy(intent, &mount.source, node) {
-        Some(copy) => copy.state == CopyState::Unbound,
-        None => copies(intent, &mount.source).any(|(_, copy)| copy.state == CopyState::Unbound),
+        Some(copy) => is_shared(copy),
+        None => copies(intent, &mount.source).any(|(_, copy)| is_shared(copy)),
     }
 }
 

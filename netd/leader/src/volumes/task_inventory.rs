@@ -11,7 +11,7 @@ use cluster::volumes::{self, UnnamedUse, Use, VolumeChange, is_bind, is_surge};
 use model::{
     ApiError, Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{KeptVolumes, NodeData, RunnerRequest},
-    format,
+    data_rules, format,
     intent::Service,
     register::Users,
     spec::{Mode, VolumePolicy},
@@ -108,6 +108,16 @@ pub(super) async fn record_task_data(leader: &Leader, node: NodeId, tasks: &[Tas
             unbound,
         };
         leader.record(change).await?;
+
+        // Unlike a server's files, a socket, pipe or device is nothing that a second writer could destroy.
+        let without_files = data
+            .paths
+            .iter()
+            .filter(|(_, store)| store.external && store.empty && store.directory.is_none());
+        let writers = BTreeMap::from_iter(without_files.map(|(path, _)| (path.clone(), Some(Vec::new()))));
+        if !writers.is_empty() && format::of(&leader.intent()) >= data_rules::RELEASE {
+            leader.record(VolumeChange::Writers { node, writers }).await?;
+        }
     }
     Ok(())
 }
