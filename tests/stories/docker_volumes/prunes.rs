@@ -44,6 +44,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     }
     n1.docker("volume prune -f")?.ok()?;
     n1.power_on()?;
+    n1.start_docker_api()?;
     check_rows(n1, &names).context("a reboot")?;
     drain_and_prune(n1, &names).context("a drain after the reboot")
 }
