@@ -62,7 +62,7 @@ enum Verb {
 
 pub(crate) async fn run(cx: &Context, args: LabArgs) -> Result<ExitCode, ApiError> {
     if !nix::unistd::geteuid().is_root() {
-        let hint = format!("sudo netctl {}", quote_words(&typed_arguments()));
+        let hint = format!("sudo netctl {}", quote_words(typed_arguments()));
         return Err(ApiError::new(
             Code::Forbidden,
             "a lab consists of namespaces, which need root",
