@@ -22,6 +22,7 @@ use crate::{
     field_set::field_set,
     floating::{AddressMover, AddressSpec, MoveProgress},
     ledger::Ledger,
+    new_ports::NewPorts,
     register::{Recovery, Register, UnnamedVolumes},
     replica_files::ReplicaFiles,
     spec::{Ipam, PolicyMode, VolumePolicy},
@@ -173,6 +174,13 @@ field_set! {
         /// The same for allow lists.
         #[since(0, 7)]
         pub paths_without_allow_list: BTreeMap<String, u32>,
+        /// The published ports that are not open yet, by service. Only the log writes it.
+        #[since(0, 7)]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub new_ports: Map<Name, NewPorts>,
+        /// The revision at which the last of those have opened.
+        #[since(0, 7)]
+        pub ports_opened_at: u64,
     }
 }
 

@@ -21,6 +21,7 @@ mod json_only;
 pub mod json_text;
 pub mod ledger;
 pub mod map;
+pub mod new_ports;
 mod outage;
 pub mod proxy_port;
 pub mod register;

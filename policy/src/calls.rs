@@ -9,8 +9,7 @@
 //! The caller's guard runs before any translation, so neither data path takes part. It drops a packet to a node whose
 //! port it cannot read, such as a tiny first fragment.
 //!
-//! The nodes apply a new port at the same time, but in no order. So a call may pass until the caller's node has applied
-//! the port too, which cuts that connection.
+//! The nodes apply a change in no order. So a new port opens only when all have its verdicts: see `model::new_ports`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

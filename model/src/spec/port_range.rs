@@ -97,6 +97,19 @@ impl PortRange {
         below.into_iter().chain(above).collect()
     }
 
+    /// The parts at which none of `others` answers in the same mode.
+    pub fn except(&self, others: &[PortRange]) -> Vec<PortRange> {
+        let mut parts = vec![*self];
+        for other in others {
+            if other.mode == self.mode && [PublishAddress::All, self.on].contains(&other.on) {
+                for part in Vec::from_iter(parts.extract_if(.., |part| part.meets(other))) {
+                    parts.extend(part.around(other));
+                }
+            }
+        }
+        parts
+    }
+
     /// Makes one of ranges that continue each other, and sorts the result.
     pub fn join(mut ranges: Vec<PortRange>) -> Vec<PortRange> {
         let kind = |range: &PortRange| (range.proto, range.mode, range.on);

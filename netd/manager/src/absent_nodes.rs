@@ -22,7 +22,7 @@ use netd_problems::Reporter;
 use netd_util::{IgnorePoison, shell::Word};
 use tokio::time::sleep;
 
-use crate::{Manager, node_queries::is_living};
+use crate::{Manager, new_ports, node_queries::is_living};
 
 /// The file's name in the state directory.
 pub const FILE: &str = "missing-guards.json";
@@ -60,7 +60,7 @@ fn read_file(state_dir: &Path) -> std::io::Result<GuardsByNode> {
 }
 
 /// Whether a node that applies no changes still forwards traffic.
-fn still_serves(intent: &Intent, facts: &Facts, node: NodeId) -> bool {
+pub(crate) fn still_serves(intent: &Intent, facts: &Facts, node: NodeId) -> bool {
     match facts.health.get(&node) {
         // A node also counts as down if its tasks are gone, while its kernel answers and forwards to other nodes.
         Some(NodeHealth::Down) => {
@@ -90,6 +90,8 @@ impl Manager {
         for node in progress.nodes.iter_mut().filter(|node| !node.living) {
             node.still_serves = still_serves(intent, facts, node.id);
             node.missing_guards = missing.remove(&node.id).unwrap_or_default();
+            node.missing_guards
+                .extend(new_ports::missing_guards(intent, facts, node));
         }
         progress
     }

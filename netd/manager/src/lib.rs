@@ -37,6 +37,7 @@ mod key_rotation;
 pub mod leader_client;
 mod leadership;
 mod log_gathering;
+mod new_ports;
 mod node_monitor;
 mod node_queries;
 mod outages;

@@ -249,6 +249,7 @@ async fn run_housekeeping(manager: &Manager, intent: &Intent, facts: &Facts, now
         "record a node's new hostname",
         record_hostnames(manager, intent, facts).await,
     );
+    manager.record_step("open a new port", manager.open_new_ports(intent, facts).await);
     manager.record_step(
         "delete a removed network",
         removed_networks::delete_unused(manager, intent, facts).await,

@@ -63,13 +63,9 @@ impl Manager {
             })
             .collect();
 
-        let converged = nodes
-            .iter()
-            .filter(|node| node.living)
-            .all(|node| node.applied >= revision);
         Convergence {
             revision,
-            converged,
+            converged: self.has_converged(revision, facts, &nodes),
             nodes,
         }
     }

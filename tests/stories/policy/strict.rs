@@ -79,6 +79,37 @@ fn published_ports_are_no_way_past_policy() {
     });
 }
 
+#[test]
+fn a_new_port_opens_when_its_callers_have_its_policy() {
+    tests::in_cluster("newport", 2, |lab| {
+        let [n1, n2] = lab.nodes() else { unreachable!() };
+        run_all(
+            n1,
+            &[
+                "network create app --ipv6 --subnet 10.77.0.0/16",
+                "service create db --network app --replicas 0 --policy-in enforce --publish 80-81/udp",
+                "service create cron --network app --replicas 0",
+            ],
+        )?;
+        let db = Client::attach(n1, "db")?;
+        n1.serve_in_netns(&db.at.netns, "db", &["python3", "-S", PEER, "serve"])?;
+        let cron = Client::attach(n2, "cron")?;
+        let new_port = |result| [("tcp", n1.v4().to_string(), 8080, result)];
+
+        // The slowest node that there can be.
+        n2.kill_netd()?;
+        says(n1, "service publish db 8080:80", false, "a new port of db")?;
+        cron.expect(&new_port("refused"))?;
+        expect(lab.client()?, None, &new_port("refused"))?;
+        expect(lab.client()?, None, &[("udp", n1.v4().to_string(), 81, "passes")])?;
+
+        n2.start_netd()?;
+        run_all(n1, &["service publish db published=9081,target=81,mode=host"])?;
+        expect(lab.client()?, None, &calls_at(n1, "passes"))?;
+        cron.expect(&calls_at(n1, "refused"))
+    });
+}
+
 fn calls_at(node: &Host, result: &'static str) -> Vec<Probe> {
     let mut probes = Vec::new();
     for address in [node.v4().to_string(), node.v6().to_string()] {

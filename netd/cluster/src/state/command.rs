@@ -286,6 +286,8 @@ pub enum Command {
     /// Rolls a failed update back to a specification that keeps its guards. Has no effect on another generation.
     /// Since release 0.6, where it replaces [`RolloutEnd::RolledBack`].
     RollBackTo(GuardedRollback),
+    /// Opens the new ports of a service. Has no effect unless `revision` has published the newest. Since release 0.7.
+    OpenPorts { service: Name, revision: u64 },
 }
 
 impl Command {
@@ -414,6 +416,7 @@ impl Command {
             | Command::LiftFence(_)
             | Command::Meet { .. }
             | Command::RollBackTo(_)
+            | Command::OpenPorts { .. }
             | Command::SetFields { .. } => true,
             _ => false,
         }
@@ -442,6 +445,7 @@ impl Command {
             }
             Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => needs(Release(0, 4), "register"),
             Command::RollBackTo(_) => needs(GuardedRollback::RELEASE, "rollback"),
+            Command::OpenPorts { .. } => needs(Release(0, 7), "new_ports"),
             // Older nodes would start the slots all the same.
             Command::EndTasks { .. } => needs(Release(0, 3), "ends"),
             _ => None,

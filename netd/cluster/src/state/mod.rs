@@ -37,6 +37,7 @@ mod jobs;
 mod ledgers;
 pub(crate) mod moved_addresses;
 mod networks;
+mod new_ports;
 mod node_update;
 mod nodes;
 pub mod own_ports;
@@ -384,6 +385,7 @@ impl State {
             Command::SetFields { patch, command } => self.set_fields(index, patch, command.as_deref()),
             Command::Volumes(change) => self.change_volumes(index, change),
             Command::LiftFence(fence) => Ok(self.lift_fence(index, fence)),
+            Command::OpenPorts { service, revision } => Ok(self.open_ports(index, service, *revision)),
             Command::Meet { node, survivor } => self.merge_survivor_report(index, *node, survivor),
         }
     }

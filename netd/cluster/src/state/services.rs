@@ -141,6 +141,7 @@ impl State {
             Some(old) => self.store_updated_service(index, name, old, service),
             None => self.store_new_service(index, name, service),
         }
+        self.record_new_ports(index, name, old.as_ref());
         Ok(Applied::Service { index: resources.index })
     }
 

@@ -274,6 +274,10 @@ fn volumes_and_restores() -> Vec<Command> {
     all.push(Command::LiftFence(sure(serde_json::from_str(
         r#"{"service":"named","node":1,"revision":9}"#,
     ))));
+    all.push(Command::OpenPorts {
+        service: sure("named".parse()),
+        revision: 9,
+    });
     all.push(Command::Meet {
         node: NodeId(1),
         survivor: sure(serde_json::from_str(

@@ -89,6 +89,8 @@ impl SpecChange<'_> {
         let SpecChange { before, after, .. } = self;
         before.networks != after.networks
             || before.labels != after.labels
+            || before.publish != after.publish
+            || before.fields.port_ranges != after.fields.port_ranges
             || before.run().container_labels != after.run().container_labels
             || policy::modes::of_service(before) != policy::modes::of_service(after)
     }

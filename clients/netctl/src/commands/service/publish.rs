@@ -253,6 +253,7 @@ pub(super) async fn publish(cx: &Context, PublishArgs { ports, route }: PublishA
         return cx.out.print_result(&sentence, answer.service.as_str(), &answer);
     }
 
+    wait::until_service_guarded(cx, &ports.wait, answer.revision, &answer.service).await?;
     let mut progress = Progress::new(cx.out);
     let nodes = wait::until_applied(cx, &ports.wait, answer.revision, &mut progress).await?;
     let ready = wait::service_ready(

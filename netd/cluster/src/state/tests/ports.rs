@@ -316,3 +316,39 @@ fn placement_keeps_overlapping_ranges_in_host_mode_apart() {
     log.ok(unpublish("a", "3000"));
     assert_eq!(runs(&log), [true, true, false]);
 }
+
+#[test]
+fn only_the_new_ports_of_a_service_under_policy_wait() {
+    let waiting = |log: &Log| {
+        let new = log.state.intent().fields.cluster.new_ports.get(&name("db")).cloned();
+        new.map(|new| (new.revision, Vec::from_iter(new.ports.iter().map(ToString::to_string))))
+    };
+    let open = |revision| Command::OpenPorts {
+        service: name("db"),
+        revision,
+    };
+    let range = |first, last| model::PortRange {
+        first,
+        last,
+        ..model::PortRange::of(&"1".parse().unwrap())
+    };
+
+    let mut log = Log::new(1);
+    set_format(&mut log, model::Release(0, 7));
+    log.ok(service("db", 1, &["80"]));
+    log.edit("db", |spec| spec.fields.port_ranges = vec![range(9000, 9010)]);
+    log.edit("db", |spec| {
+        spec.fields.policy_in = Some(model::spec::PolicyMode::Enforce)
+    });
+    assert_eq!(waiting(&log), None);
+
+    log.ok(publish("db", "81"));
+    let (first, _) = waiting(&log).unwrap();
+    log.edit("db", |spec| spec.fields.port_ranges = vec![range(9000, 9020)]);
+    let (second, ports) = waiting(&log).unwrap();
+    assert_eq!(ports, [range(81, 81).to_string(), range(9011, 9020).to_string()]);
+
+    assert_eq!(log.ok(open(first)), Applied::Unchanged);
+    assert_eq!(log.ok(open(second)), Applied::Done);
+    assert_eq!(waiting(&log), None);
+}

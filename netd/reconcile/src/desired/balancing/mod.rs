@@ -20,7 +20,7 @@ use cluster::{
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
 use model::{
-    EndpointId, EndpointState, Intent, Map, Name, NodeId, Proto, PublishAddress, PublishMode, Vni,
+    EndpointId, EndpointState, Intent, Map, Name, NodeId, PortRange, Proto, PublishAddress, PublishMode, Vni,
     intent::{BLOCK, Network, PublishedPort, Service, Vip},
     row::{Ipv4Ports, listens},
     spec::{Lb, Locality},
@@ -253,11 +253,20 @@ impl<'a> MeshInputs<'a> {
 
     /// Builds a draft with the service's VIPs and ports, but no backends.
     fn empty_draft(self, name: &Name, service: &Service) -> Draft {
-        let ranges = &service.spec.fields.port_ranges;
+        let new_ports = self.intent.fields.cluster.new_ports.get(name);
+        let closed = new_ports.map_or(&[][..], |new| &new.ports);
+        let is_open = |port: &&PublishedPort| !PortRange::of(&port.spec).except(closed).is_empty();
+        let ports = service.ports.values().filter(is_open);
+        let ranges = service
+            .spec
+            .fields
+            .port_ranges
+            .iter()
+            .flat_map(|range| range.except(closed));
         let mut wanted = mesh::MeshService {
             traffic: service.spec.traffic.clone(),
-            ports: service.ports.values().map(|port| mesh_port(port, self.host)).collect(),
-            ranges: ranges.iter().map(|range| mesh_range(range, self.host)).collect(),
+            ports: ports.map(|port| mesh_port(port, self.host)).collect(),
+            ranges: ranges.map(|range| mesh_range(&range, self.host)).collect(),
             nat64: nat64::for_service(self.intent, self.host, Some(name), service.networks()),
             proxy: proxy::access_to(self.intent, name, service),
             ..mesh::MeshService::default()
@@ -614,7 +623,7 @@ fn mesh_port(published: &PublishedPort, host: &HostFacts) -> MeshPort {
     }
 }
 
-fn mesh_range(range: &model::PortRange, host: &HostFacts) -> mesh::MeshRange {
+fn mesh_range(range: &PortRange, host: &HostFacts) -> mesh::MeshRange {
     mesh::MeshRange {
         first: range.first,
         last: range.last,

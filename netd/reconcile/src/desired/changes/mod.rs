@@ -164,6 +164,10 @@ impl ViewInputs {
         for (name, ..) in recorded_ports.diff(&self.intent.fields.cluster.proxy_ports) {
             services.insert(name.clone());
         }
+        let new_ports = &before.intent.fields.cluster.new_ports;
+        for (name, ..) in new_ports.diff(&self.intent.fields.cluster.new_ports) {
+            services.insert(name.clone());
+        }
         services
     }
 
