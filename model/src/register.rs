@@ -136,6 +136,9 @@ pub struct Writers {
     /// The volumes, paths and exports to which the tasks without a lease have written. Since format 7.
     #[serde(skip_serializing_if = "is_default")]
     pub sources: BTreeSet<String>,
+    /// For each source and subpath, the revision since which each node may have written there. Since format 7.
+    #[serde(skip_serializing_if = "is_default")]
+    pub turns: BTreeMap<String, BTreeMap<NodeId, u64>>,
 }
 
 /// Slots that a node has lost, but may still run.

@@ -230,7 +230,7 @@ impl ExpectedFiles {
             subpath: files.subpath.clone(),
             node: files.node,
             hostname: files.hostname.clone(),
-            is_local: files.node == task_node && files.state != FilesState::Unmounted,
+            is_local: files.node == task_node && !matches!(files.state, FilesState::Shared | FilesState::Unmounted),
             directory: files.directory,
         }
     }

@@ -100,6 +100,14 @@ pub(crate) fn guarded_publications(intent: &Intent) -> impl Iterator<Item = Publ
     all.filter(|publication| inward_modes(intent, *publication).next().is_some())
 }
 
+/// The ports of `service` whose calls a node may deny, each with the target of its first number.
+pub fn enforced_ports(intent: &Intent, name: &Name, service: &Service) -> Vec<(PortRange, u16)> {
+    publications_of(name, service)
+        .filter(|publication| inward_modes(intent, *publication).any(|(_, mode)| mode == PolicyMode::Enforce))
+        .map(|publication| (publication.ports, publication.target.number))
+        .collect()
+}
+
 /// The server's networks on which its inward mode is not `off`, with that mode.
 fn inward_modes<'a>(intent: &'a Intent, server: Publication<'a>) -> impl Iterator<Item = (&'a Name, PolicyMode)> {
     let has_endpoints = !server.service.spec.run().host_network;

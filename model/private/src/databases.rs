@@ -28,6 +28,15 @@ const DATABASES: &[(u16, &str)] = &[
 /// The ports of those that keep no files: a pool of connections, and a cache.
 const WITHOUT_FILES: [u16; 2] = [6432, 11211];
 
+/// Where those keep their data whose makers' images declare no `VOLUME`.
+const UNDECLARED_DATA: [&str; 5] = [
+    "/cockroach/cockroach-data",
+    "/opt/oracle/oradata",
+    "/usr/share/elasticsearch/data",
+    "/usr/share/opensearch/data",
+    "/var/opt/mssql",
+];
+
 /// Returns the name of the database that listens on this TCP port by default.
 pub fn database_on(port: u16) -> Option<&'static str> {
     let (_, name) = DATABASES.iter().find(|(number, _)| *number == port)?;
@@ -56,19 +65,17 @@ impl DatabaseImage {
     /// Whether a server's data is among the directories that it has in common with another task. `directories` has the
     /// mounts through which its service writes.
     ///
-    /// If the service mounts something at the image's `VOLUME`, the data is there. Otherwise any directory of its own may
-    /// have the data. So two servers can share another directory, such as one for backups or certificates.
+    /// If the service mounts something at the image's `VOLUME` or the database's usual directory, the data is there. Two
+    /// servers can then share another directory, such as one for backups or certificates. Otherwise any may have the data.
     pub fn has_data_in_common(&self, directories: &[&Mount], is_common: impl Fn(&Mount) -> bool) -> bool {
-        let mut at_volume = directories.to_vec();
-        at_volume.retain(|mount| {
+        let is_at_usual_path = |mount: &Mount| {
             let target = normalize_target(&mount.target);
-            self.volumes.iter().any(|volume| is_nested(volume, &target))
-        });
-        if at_volume.is_empty() {
-            !directories.is_empty() && directories.iter().all(|mount| is_common(mount))
-        } else {
-            at_volume.into_iter().any(is_common)
-        }
+            let mut usual = self.volumes.iter().map(String::as_str).chain(UNDECLARED_DATA);
+            usual.any(|path| is_nested(path, &target))
+        };
+        let is_known = directories.iter().any(|mount| is_at_usual_path(mount));
+        let mut with_data = directories.iter().filter(|mount| !is_known || is_at_usual_path(mount));
+        with_data.any(|mount| is_common(mount))
     }
 }
 

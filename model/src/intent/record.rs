@@ -5,8 +5,9 @@ use std::{collections::BTreeMap, fmt, sync::LazyLock};
 use serde::{Deserialize, Serialize};
 
 use super::Intent;
-use crate::fields::{FieldSet, Fields, ObjectPatch};
+use crate::fields::{ClusterFields, FieldSet, Fields, ObjectPatch};
 use crate::{
+    Map,
     ids::{Name, NodeId},
     spec::FileKind,
 };
@@ -50,7 +51,12 @@ impl Fields {
     /// The JSON of an object's fields, if any is set.
     pub fn json(&self, key: &ObjectKey) -> Option<String> {
         match key {
-            ObjectKey::Cluster => self.cluster.without_register().json(),
+            ObjectKey::Cluster => ClusterFields {
+                new_ports: Map::new(),
+                ports_opened_at: 0,
+                ..self.cluster.without_register()
+            }
+            .json(),
             ObjectKey::Network(name) => self.networks.get(name)?.json(),
             ObjectKey::Node(id) => self.nodes.get(id)?.json(),
             ObjectKey::Service(_) | ObjectKey::File(..) => None,

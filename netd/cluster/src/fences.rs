@@ -30,7 +30,10 @@ use model::{
 
 use crate::{
     fault_injection::{self, Mutant},
-    volumes::{self, replica_files::is_recorded},
+    volumes::{
+        self,
+        replica_files::{is_recorded, next_turns},
+    },
 };
 
 /// Added to each fence, for the runner's timer and for SIGKILL to take effect.
@@ -81,6 +84,7 @@ pub(crate) fn update_writers(intent: &Intent, name: &Name, revision: u64) -> Opt
 
     writers.holders = if outlives_ms > 0 { holders } else { BTreeMap::new() };
     writers.outlives_ms = outlives_ms;
+    writers.turns = next_turns(intent, name, &writers, revision);
     (writers != Writers::default()).then_some(writers)
 }
 

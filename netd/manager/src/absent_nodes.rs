@@ -13,16 +13,18 @@ use std::{
 use cluster::{rows::Facts, view};
 use model::{
     Intent, NodeId,
-    api::{Convergence, MissingGuard, NodeHealth},
+    api::{Convergence, MissingGuard},
     problem::{Cause, Problem},
-    verdict::Fault,
 };
 use netd_guards::absent_nodes::{AbsentNodes, DETECTION_TIME, Presence, Workload};
 use netd_problems::Reporter;
 use netd_util::{IgnorePoison, shell::Word};
 use tokio::time::sleep;
 
-use crate::{Manager, new_ports, node_queries::is_living};
+use crate::{
+    Manager, new_ports,
+    node_queries::{is_living, still_serves},
+};
 
 /// The file's name in the state directory.
 pub const FILE: &str = "missing-guards.json";
@@ -56,20 +58,6 @@ fn read_file(state_dir: &Path) -> std::io::Result<GuardsByNode> {
     match std::fs::read(state_dir.join(FILE)) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(GuardsByNode::new()),
         json => Ok(serde_json::from_slice(&json?)?),
-    }
-}
-
-/// Whether a node that applies no changes still forwards traffic.
-pub(crate) fn still_serves(intent: &Intent, facts: &Facts, node: NodeId) -> bool {
-    match facts.health.get(&node) {
-        // A node also counts as down if its tasks are gone, while its kernel answers and forwards to other nodes.
-        Some(NodeHealth::Down) => {
-            let fault = facts.verdicts.get(&node).and_then(|verdict| verdict.fault);
-            fault.is_some_and(Fault::means_node_down)
-        }
-        // Gossip has no opinion on a node that died before this manager started.
-        Some(NodeHealth::Unknown) | None => intent.nodes.get(&node).is_some_and(|node| !node.down),
-        Some(_) => true,
     }
 }
 

@@ -11,27 +11,26 @@ use model::{
     new_ports::NewPorts,
 };
 
-use crate::{Manager, absent_nodes::still_serves};
+use crate::{Manager, node_queries::still_serves};
 
-/// Whether `node` applies no changes, while tasks there could call the service's new ports without their policy.
-fn is_absent_caller(intent: &Intent, facts: &Facts, node: &NodeProgress, (name, new): (&Name, &NewPorts)) -> bool {
+/// Whether `node` lacks the policy of the service's new ports, and has tasks that could call them.
+fn holds_back(intent: &Intent, facts: &Facts, node: &NodeProgress, (name, new): (&Name, &NewPorts)) -> bool {
     let Some(service) = intent.services.get(name) else {
         return false;
     };
     let is_shared = |vni| {
         let network = intent.network_by_vni(vni);
-        network.is_some_and(|(network, _)| service.spec.networks.contains(network))
+        network.is_some_and(|(network, _)| service.networks().any(|own| own == network))
     };
-    !node.living
-        && node.applied < new.revision
-        && still_serves(intent, facts, node.id)
+    node.applied < new.revision
+        && (node.living || still_serves(intent, facts, node.id))
         && view::endpoints_of(facts, node.id).any(|endpoint| is_shared(endpoint.row.vni))
 }
 
 /// Names the new ports that stay closed because of the absent `node`.
 pub(crate) fn missing_guards(intent: &Intent, facts: &Facts, node: &NodeProgress) -> Vec<MissingGuard> {
     let all = intent.fields.cluster.new_ports.iter();
-    all.filter(|&waiting| is_absent_caller(intent, facts, node, waiting))
+    all.filter(|&waiting| holds_back(intent, facts, node, waiting))
         .map(|(name, _)| MissingGuard {
             guard: format!("the policy for a new port of {name} (which stays closed meanwhile)"),
             owners: vec![GuardOwner::Service(name.clone())],
@@ -39,37 +38,30 @@ pub(crate) fn missing_guards(intent: &Intent, facts: &Facts, node: &NodeProgress
         .collect()
 }
 
-/// The new ports that wait only for living nodes.
-fn opening<'a>(intent: &'a Intent, facts: &Facts, nodes: &[NodeProgress]) -> Vec<(&'a Name, &'a NewPorts)> {
-    let all = intent.fields.cluster.new_ports.iter();
-    all.filter(|&waiting| !nodes.iter().any(|node| is_absent_caller(intent, facts, node, waiting)))
-        .collect()
-}
-
-fn have_applied(nodes: &[NodeProgress], revision: u64) -> bool {
-    nodes.iter().all(|node| !node.living || node.applied >= revision)
-}
-
 impl Manager {
-    /// Whether all living nodes have applied `revision`, and have opened the ports that were published up to it.
+    /// Whether all living nodes have applied `revision`, and the opening of the new ports that wait for no absent node.
     pub(crate) fn has_converged(&self, revision: u64, facts: &Facts, nodes: &[NodeProgress]) -> bool {
         // Unlike a node's copy, the log's intent is at least as new as every report.
         let intent = self.store.with(State::intent);
-        let is_opening = opening(&intent, facts, nodes)
-            .iter()
-            .any(|(_, new)| new.revision <= revision);
-        !is_opening && have_applied(nodes, revision.max(intent.fields.cluster.ports_opened_at))
+        let (living, absent): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.living);
+        let is_opening = intent.fields.cluster.new_ports.iter().any(|waiting @ (_, new)| {
+            new.revision <= revision && !absent.iter().any(|node| holds_back(&intent, facts, node, waiting))
+        });
+
+        let opened_at = intent.fields.cluster.ports_opened_at;
+        !is_opening && living.iter().all(|node| node.applied >= revision.max(opened_at))
     }
 
     pub(crate) async fn open_new_ports(&self, intent: &Intent, facts: &Facts) -> Result<(), ApiError> {
-        if intent.fields.cluster.new_ports.is_empty() {
+        let all = &intent.fields.cluster.new_ports;
+        if all.is_empty() {
             return Ok(());
         }
 
         let nodes = self.progress(intent.revision, intent, facts, self.node.me).nodes;
-        let commands = opening(intent, facts, &nodes)
-            .into_iter()
-            .filter(|(_, new)| have_applied(&nodes, new.revision))
+        let commands = all
+            .iter()
+            .filter(|&waiting| !nodes.iter().any(|node| holds_back(intent, facts, node, waiting)))
             .map(|(name, new)| Command::OpenPorts {
                 service: name.clone(),
                 revision: new.revision,

@@ -10,6 +10,7 @@ use model::{
     api::{Convergence, NodeHealth, NodeProgress},
     problem::error_lines,
     reasons::v0_5,
+    verdict::Fault,
 };
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
@@ -167,5 +168,19 @@ pub(crate) fn is_living(facts: &Facts, me: NodeId, node: NodeId, report: Option<
         // While gossip has no opinion on a node, its open stream shows that it lives.
         Some(NodeHealth::Unknown) | None => report.is_some_and(|received| received.connected),
         Some(_) => false,
+    }
+}
+
+/// Whether a node that applies no changes still forwards traffic.
+pub(crate) fn still_serves(intent: &Intent, facts: &Facts, node: NodeId) -> bool {
+    match facts.health.get(&node) {
+        // A node also counts as down if its tasks are gone, while its kernel answers and forwards to other nodes.
+        Some(NodeHealth::Down) => {
+            let fault = facts.verdicts.get(&node).and_then(|verdict| verdict.fault);
+            fault.is_some_and(Fault::means_node_down)
+        }
+        // Gossip has no opinion on a node that died before this manager started.
+        Some(NodeHealth::Unknown) | None => intent.nodes.get(&node).is_some_and(|node| !node.down),
+        Some(_) => true,
     }
 }

@@ -518,14 +518,21 @@ fn is_about_to_be_taken_over(writer: &Writer, node: &Node) -> bool {
 /// Whether `earlier` is a task of a global service, and another replica than `writer` is assigned to its files.
 fn goes_to_another_slot(earlier: &Writer, writer: &Writer, nodes: &Nodes) -> bool {
     let is_change_of_mode = earlier.is_global && !writer.is_global;
-    if !is_change_of_mode || earlier.source != writer.source || earlier.node == writer.node {
+    if !is_change_of_mode {
         return false;
     }
-    let mut tasks = nodes[&earlier.node]
-        .slots
-        .values()
-        .filter_map(|slot| slot.task.assigned());
-    tasks.any(|order| order.task.identity == writer.identity && order.task.slot != writer.slot)
+
+    let slots = nodes[&earlier.node].slots.values();
+    let tasks = slots.filter_map(|slot| Some(&slot.task.assigned()?.task));
+    let mut slots = tasks
+        .filter(|task| task.identity == writer.identity)
+        .map(|task| task.slot);
+    // The volume of an image is named after its slot.
+    if earlier.is_volume_of_image && writer.is_volume_of_image {
+        let has_own_files = nodes[&writer.node].disk.has_files(&writer.source);
+        return earlier.slot != writer.slot && (has_own_files || slots.any(|slot| slot == earlier.slot));
+    }
+    earlier.source == writer.source && earlier.node != writer.node && slots.any(|slot| slot != writer.slot)
 }
 
 pub(crate) fn writers_on(node: &Node) -> impl Iterator<Item = Writer> {

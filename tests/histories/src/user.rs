@@ -261,7 +261,14 @@ impl User {
                     .fail(4, format!("the hint has not helped: {}", wait.message));
             }
 
-            let wait = self.world.rng.pick(&waits).clone();
+            // A wait for the end of a task can be the consequence of another wait.
+            let mut causes = waits.clone();
+            causes.retain(|wait| !wait.message.contains("it starts when that task has ended"));
+            let wait = self
+                .world
+                .rng
+                .pick(if causes.is_empty() { &waits } else { &causes })
+                .clone();
             if self.world.follow_hint(&wait.message).is_none() {
                 return self.world.oracle.fail(4, format!("no remedy: {}", wait.message));
             }
@@ -337,15 +344,17 @@ impl User {
         twin.world.rng = Rng::new(twin.world.rng.below(u64::MAX));
         let common_events = self.world.trace.as_ref().map_or(0, Vec::len);
         let prefix = format!("{}_{}", edit.stack, edit.service);
-        let has_original = self
-            .world
-            .services_of(&edit.stack)
-            .keys()
-            .any(|name| name.as_str().starts_with(&prefix));
+        let generation_of_original = |world: &World| {
+            let intent = world.intent();
+            let mut services = intent.services.iter();
+            services.find_map(|(name, service)| name.as_str().starts_with(&prefix).then_some(service.generation))
+        };
+        let original = generation_of_original(&self.world);
         let by_netctl = self.deploy_and_describe(edit, Client::Netctl, removal);
         let by_docker = twin.deploy_and_describe(edit, Client::Docker, removal);
 
-        // Of two identical services that are created together, either may come first.
+        // Of two identical services that are created or updated together, either may come first.
+        let has_original = original.is_some() && original == generation_of_original(&self.world);
         let is_symmetric = self.project.has_twins() && !(edit.change == Change::Paste && has_original);
         if twin.has_failed() {
             *self = twin;

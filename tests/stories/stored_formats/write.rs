@@ -196,6 +196,9 @@ fn write_after_an_upgrade() {
             json!({"https_routes": hook, "https_without_password": ["shop.test/hook"]}),
         )?;
         wait_for_text_in_intent(n1, "https_without_password")?;
+        n1.netctl("service create db --network app --replicas 0 --policy-in enforce --publish 5432")?
+            .ok()?;
+        wait_for_text_in_intent(n1, "ports_opened_at")?;
         n1.stop_netd()?;
         tar("-czf", &folder.join("upgraded.tar.gz"), n1.folder())
     });

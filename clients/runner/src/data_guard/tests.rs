@@ -268,15 +268,16 @@ fn a_database_has_one_server() {
             new.command = vec!["pg_basebackup".into()]
         }),
         ("common backups", false, own_data_and_common_backups),
-        (
-            "common backups, and data outside the image's volume",
-            false,
-            |old, new| {
-                own_data_and_common_backups(old, new);
-                old.run.mounts[0].target = "/pgdata".into();
-                new.run.mounts[0].target = "/pgdata".into();
-            },
-        ),
+        ("a common directory, and data at an unknown path", true, |old, new| {
+            own_data_and_common_backups(old, new);
+            old.run.mounts[0].target = "/pgdata".into();
+            new.run.mounts[0].target = "/pgdata".into();
+        }),
+        ("a common directory, and Elasticsearch's data", false, |old, new| {
+            own_data_and_common_backups(old, new);
+            old.run.mounts[0].target = "/usr/share/elasticsearch/data".into();
+            new.run.mounts[0].target = "/usr/share/elasticsearch/data".into();
+        }),
         ("a replica with the label", false, |old, new| {
             description(old).shares_with_all = true;
             replica(old, new);

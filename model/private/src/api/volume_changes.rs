@@ -33,7 +33,7 @@ pub struct RecordedCopy {
     pub state: CopyState,
     /// The services that have their data in it.
     pub services: BTreeSet<Name>,
-    /// The services that wrote to it, and went on with another copy.
+    /// The services that wrote to it, and went on with another copy or no longer mount it.
     pub left_by: BTreeSet<Name>,
     /// The removed services that had their data in it. Null: the leader is older than 0.5, and does not tell.
     #[serde(default)]

@@ -1,40 +1,50 @@
-//! Keeps a new published port closed until the nodes have its policy. [`NewPorts`] says why.
+//! Keeps a new published port closed until the nodes have its policy. [`model::new_ports::NewPorts`] says why.
 
-use model::{
-    Name, PortRange, data_rules::is_format_7, intent::Service, new_ports::NewPorts, spec::PolicyMode::Enforce,
-};
+use model::{Name, PortRange, data_rules::is_format_7, intent::Service};
+use policy::calls::enforced_ports;
 
 use super::{Applied, State};
 
-fn places_of(service: &Service) -> Vec<PortRange> {
-    let single = service.ports.values().map(|port| PortRange::of(&port.spec));
-    single.chain(service.spec.fields.port_ranges.iter().copied()).collect()
+/// How far the targets of a range lie from its numbers.
+fn target_offset((place, target): (PortRange, u16)) -> u16 {
+    target.wrapping_sub(place.first)
 }
 
 impl State {
-    /// Records the ports that the stored service has and `old` lacked, if the service enforces policy for its clients.
+    /// Records the enforced ports of the stored service that `old` lacked, or had with another target.
     pub(super) fn record_new_ports(&mut self, index: u64, name: &Name, old: Option<&Service>) {
-        let intent = &self.intent;
-        let Some(service) = intent.services.get(name).filter(|_| is_format_7(intent)) else {
+        let intent = self.intent();
+        let Some(service) = intent.services.get(name).filter(|_| is_format_7(&intent)) else {
             return;
         };
-        let enforces = |network| policy::modes::of_endpoint(intent, Some(name), network, &[]).inward == Enforce;
-        if !service.networks().any(enforces) {
-            return;
+        let enforced = enforced_ports(&intent, name, service);
+        let before = old.map_or_else(Vec::new, |old| enforced_ports(&intent, name, old));
+
+        let mut added = Vec::new();
+        for port in &enforced {
+            let with_target = before.iter().filter(|old| target_offset(**old) == target_offset(*port));
+            added.extend(port.0.except(&Vec::from_iter(with_target.map(|(place, _)| *place))));
         }
 
-        let old_places = old.map(places_of).unwrap_or_default();
-        let places = places_of(service);
-        let added = Vec::from_iter(places.iter().flat_map(|place| place.except(&old_places)));
-        if added.is_empty() {
-            return;
+        let stored = intent.fields.cluster.new_ports.get(name);
+        let mut waiting = stored.cloned().unwrap_or_default();
+        waiting
+            .ports
+            .retain(|port| enforced.iter().any(|(place, _)| place.meets(port)));
+        if !added.is_empty() {
+            waiting.revision = index;
+            waiting.ports.extend(added);
         }
 
-        let new_ports = &mut self.intent_mut(index).fields.cluster.new_ports;
-        let mut ports = new_ports.remove(name).unwrap_or_default().ports;
-        ports.retain(|waiting| places.iter().any(|place| place.meets(waiting)));
-        ports.extend(added);
-        new_ports.insert(name.clone(), NewPorts { revision: index, ports });
+        if !waiting.ports.is_empty() {
+            self.intent_mut(index)
+                .fields
+                .cluster
+                .new_ports
+                .insert(name.clone(), waiting);
+        } else if stored.is_some() {
+            self.intent_mut(index).fields.cluster.new_ports.remove(name);
+        }
     }
 
     /// Opens the new ports of a service, unless it has published another one since `revision`.

@@ -3,7 +3,10 @@
 //! The source is the *register* in the Raft log, which lists each node's *copy* of a volume with the slots (replicas)
 //! that use it or have left it. Messages name the commands that resolve the situation.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use model::{
     Intent, Name, NodeId,
@@ -12,13 +15,14 @@ use model::{
     problem::Problem,
     reasons::v0_4::WAITS,
     register::{CopyState, UNLIMITED_MS, Users},
+    replica_files::FilesState,
     spec::VolumePolicy,
 };
 use netd_util::{shell::Word, text::and_more_in_parens};
 
 use super::{
     mounts::{contains_slot, copies, find_copy, hostname, is_bind, is_moving, is_tracked, needs_source, slot_mounts},
-    replica_files::{abandoned_files, has_record},
+    replica_files::{abandoned_files, all_entries, has_record},
     scope::{DataMount, templates},
 };
 
@@ -353,6 +357,17 @@ fn describe_copies(intent: &Intent, is_wanted: impl Fn(&str) -> bool) -> Vec<Rec
     let unnamed = unnamed.flat_map(|slots| slots.values()).flatten();
     let targets = BTreeMap::from_iter(unnamed.map(|(target, volume)| (&volume.name, target)));
 
+    // A service that no longer mounts its latest files waits for them.
+    let mut dropped_by = BTreeMap::<_, BTreeSet<_>>::new();
+    for entry in all_entries(intent).filter(|entry| entry.files.state == FilesState::Current) {
+        if entry.service(intent).is_some() && !entry.is_specified(intent) {
+            dropped_by
+                .entry(entry.location())
+                .or_default()
+                .insert(entry.replica.service.clone());
+        }
+    }
+
     let mut recorded = Vec::new();
     for (volume, record) in intent.register().volumes.iter().filter(|(source, _)| is_wanted(source)) {
         for (node, copy) in &record.copies {
@@ -363,7 +378,9 @@ fn describe_copies(intent: &Intent, is_wanted: impl Fn(&str) -> bool) -> Vec<Rec
                 hostname: hostname(intent, *node, copy).to_owned(),
                 state: copy.state,
                 services: services_mounting(intent, &copy.users, volume).collect(),
-                left_by: services_mounting(intent, &copy.left_by, volume).collect(),
+                left_by: services_mounting(intent, &copy.left_by, volume)
+                    .chain(dropped_by.remove(&(*node, volume.as_str())).unwrap_or_default())
+                    .collect(),
                 former_users: Some(removed_services.cloned().collect()),
                 unnamed_target: targets.get(volume).map(|target| (*target).clone()),
             });

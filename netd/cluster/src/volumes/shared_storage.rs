@@ -25,7 +25,7 @@ use model::{
 
 use super::{
     notices::{Hold, describe_end_of_wait},
-    replica_files::{is_recorded, seniority, service_entries},
+    replica_files::{is_recorded, service_entries, turn_of},
     writers::{PlacedWriter, compare_names, describe_source, expand_mounts, is_on_shared_storage, may_have_written},
 };
 use crate::{
@@ -204,15 +204,15 @@ impl Search<'_> {
     }
 
     /// Orders the rivals for some files. All nodes must agree on it, so before format 7 only their age counts.
-    fn rank(&self, access: &Access<'_>) -> ((bool, u64), (u64, u32)) {
+    fn rank(&self, access: &Access<'_>) -> (u64, (u64, u32)) {
         let stack = access.writer.stack.as_deref().unwrap_or_default();
         let first_entry = service_entries(self.intent, stack, access.service)
             .iter()
             .filter(|entry| is_format_7(self.intent) && entry.files.source == access.mount.source)
             .filter(|entry| entry.is_mounted(self.intent))
-            .map(seniority)
+            .map(|entry| turn_of(self.intent, entry))
             .min();
-        (first_entry.unwrap_or((true, u64::MAX)), access.creation())
+        (first_entry.unwrap_or(u64::MAX), access.creation())
     }
 
     /// Rules out most services without a look at their tasks.

@@ -16,7 +16,6 @@ use model::{
     register::CopyState,
     replica_files::{DirectoryId, FilesState, RecordedFiles, ReplicaFiles},
     spec::Mode,
-    task_data::mount_at,
 };
 
 use super::State;
@@ -376,7 +375,7 @@ fn new_files(service: &Service, slot: u32, node: NodeId, mount: TaskMount) -> Re
 fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesState> {
     let slot = entry.replica.slot;
     match (entry.files.state, entry.service(intent)) {
-        (FilesState::Shared, _) if !entry.is_mounted(intent) && was_on_server(intent, entry, old) => {
+        (FilesState::Shared, _) if !entry.is_mounted(intent) && entry.is_on_server_for(intent, old) => {
             Some(FilesState::Unmounted)
         }
         (FilesState::Released | FilesState::Shared, _) if !entry.is_mounted(intent) => None,
@@ -393,14 +392,6 @@ fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesS
         }
         (state, _) => Some(state),
     }
-}
-
-/// Whether `service` has kept these files on shared storage and not in memory, under rule 2.
-fn was_on_server(intent: &Intent, entry: Entry<'_>, service: &Service) -> bool {
-    let (spec, _) = service.template(entry.replica.slot);
-    let mount = mount_at(&spec.run().mounts, &entry.files.target);
-    DataRules::hold_as_in_format_7(intent, &service.spec)
-        && mount.is_some_and(|mount| volumes::is_on_shared_storage(intent, mount, entry.files.node))
 }
 
 /// Whether an update has just reached the entry's replica, which keeps these files but loses protected ones.

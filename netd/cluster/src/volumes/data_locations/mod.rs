@@ -53,7 +53,10 @@ use model::{
 };
 use netd_util::shell::Word;
 
-use self::recorded::{RecordedData, nodes_of_other_stacks};
+use self::{
+    recorded::{RecordedData, nodes_of_other_stacks},
+    sibling_copies::nodes_of_sharers,
+};
 use super::{
     mounts::{contains_slot, copies, hostname, is_bind, is_moving, is_tracked, old_and_new_mounts, slot_mounts},
     notices,
@@ -150,8 +153,16 @@ pub(crate) fn place_by_data(
     hosts: &[CandidateNode<'_>],
     request: &PlacementRequest<'_>,
 ) -> Option<Seeded> {
+    if service.spec.mode == Mode::Global {
+        return None;
+    }
+    let sharers = if before.is_empty() {
+        nodes_of_sharers(intent, request.service, &service.spec)
+    } else {
+        BTreeSet::new()
+    };
     let knows_data = !intent.register().volumes.is_empty() || !intent.fields.cluster.replica_files.is_empty();
-    if !knows_data || service.spec.mode == Mode::Global {
+    if !knows_data && sharers.is_empty() {
         return None;
     }
     let recorded = RecordedData::read(intent, request.service, service);
@@ -166,11 +177,14 @@ pub(crate) fn place_by_data(
         .flat_map(|mount| copies(intent, &mount.source))
         .any(|(_, copy)| copy.state != CopyState::Unbound);
     let has_new_slot = wanted.iter().any(|slot| slot.current_node.is_none());
-    let shunned = if has_new_slot {
+    let mut shunned = if has_new_slot {
         nodes_of_other_stacks(intent, request.service, &service.spec)
     } else {
         BTreeSet::new()
     };
+    if !has_local_data && !sharers.is_subset(&shunned) {
+        shunned.extend(hosts.iter().map(|host| host.id).filter(|id| !sharers.contains(id)));
+    }
     if !has_local_data && shunned.is_empty() && !wanted.iter().any(|slot| recorded.concerns(slot)) {
         return None;
     }

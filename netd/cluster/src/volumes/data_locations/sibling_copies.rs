@@ -5,14 +5,43 @@
 
 use std::collections::BTreeSet;
 
-use model::{NodeId, data_sharing::Program, handover, register::CopyState, replica_files::FilesState};
+use model::{
+    Intent, Name, NodeId, ServiceSpec, data_rules::DataRules, data_sharing::Program, handover, register::CopyState,
+    replica_files::FilesState, spec::MountKind, storage::Storage,
+};
 
 use super::{DataLocation, Seeder, Slot};
 use crate::volumes::{
     mounts::{contains_slot, is_bind},
-    replica_files::{Entry, mounts_by_spec},
+    replica_files::{Entry, mounts_by_spec, stack_of},
     scope::templates,
 };
+
+/// Returns the nodes of the other programs in the stack that name a volume of this service, if that has one replica.
+///
+/// Services that are created together have no copy to adopt yet. On different nodes, each would get its own.
+pub(super) fn nodes_of_sharers(intent: &Intent, name: &Name, spec: &ServiceSpec) -> BTreeSet<NodeId> {
+    fn local_volumes(spec: &ServiceSpec) -> impl Iterator<Item = &String> {
+        let mounts = spec.run().mounts.iter();
+        let local = mounts.filter(|mount| mount.kind == MountKind::Volume && Storage::of(mount) == Storage::Node);
+        local.map(|mount| &mount.source).filter(|source| !source.contains("{{"))
+    }
+
+    let stack = stack_of(spec);
+    let volumes = BTreeSet::from_iter(local_volumes(spec));
+    if stack.is_empty() || volumes.is_empty() || spec.replicas != 1 || !DataRules::hold_as_in_format_7(intent, spec) {
+        return BTreeSet::new();
+    }
+
+    let sharers = intent.services.iter().filter(|(other, service)| {
+        *other != name
+            && stack_of(&service.spec) == stack
+            && local_volumes(&service.spec).any(|volume| volumes.contains(volume))
+            && !Program::of(&service.spec).is_same_server(&Program::of(spec))
+    });
+    let placements = sharers.filter_map(|(other, _)| intent.placements.get(other));
+    placements.flat_map(|placed| placed.keys().copied()).collect()
+}
 
 impl<'a> Seeder<'a> {
     /// Narrows the `adoptable` copies of each volume to those that were prepared for the slot or are handed over to it.

@@ -111,7 +111,10 @@ impl Task<'_> {
 
     /// Rule 2.
     fn no_empty_start(&self, entry: &Entry<'_>) -> Option<Expectation> {
-        let is_on_server = entry.files.state == FilesState::Unmounted;
+        let is_on_server = match (entry.files.state, entry.service(self.intent)) {
+            (FilesState::Shared, Some(owner)) => entry.is_on_server_for(self.intent, owner),
+            (state, _) => state == FilesState::Unmounted,
+        };
         if !entry.fits_slot(self.spec, self.slot)
             || !(entry.is_protected() || is_on_server)
             || !self.is_rule_2_in_force(entry)

@@ -46,7 +46,7 @@ use model::{
     replica_files::{FilesState, RecordedFiles, ReplicaFiles},
     spec::{Mode, image},
     storage::{Storage, writes_data},
-    task_data::normalize_target,
+    task_data::{mount_at, normalize_target},
 };
 
 pub(super) use abandoned::abandoned_files;
@@ -55,11 +55,13 @@ pub use mount_changes::before_mount_change;
 pub(crate) use mount_changes::{OtherUsers, Replica, drop_unused_templates};
 pub use questions::{FileFinding, FileOutcome, FileQuestion, file_questions};
 pub use relocation::{FilesToLeave, FilesToRelease, refuse_gone_files, refuse_held_update};
-pub(super) use servers::seniority;
+pub(crate) use servers::next_turns;
+pub(super) use servers::turn_of;
 pub use successors::note_waiting_successors;
 pub(crate) use successors::{successors_on_other_copy, waiting_successors};
 
 use super::{
+    is_on_shared_storage,
     mounts::is_bind,
     scope::{MAX_SLOTS, is_surge},
     unnamed,
@@ -224,6 +226,14 @@ impl<'a> Entry<'a> {
             .slots(&self.replica.service, self.files.node)
             .is_some_and(|slots| slots.contains(slot));
         is_placed && self.service(intent).is_some_and(|service| !is_surge(service, slot)) && self.is_specified(intent)
+    }
+
+    /// Whether `service` keeps these files on shared storage and not in memory, under rule 2.
+    pub(crate) fn is_on_server_for(&self, intent: &Intent, service: &Service) -> bool {
+        let (spec, _) = service.template(self.replica.slot);
+        let mount = mount_at(&spec.run().mounts, &self.files.target);
+        DataRules::hold_as_in_format_7(intent, &service.spec)
+            && mount.is_some_and(|mount| is_on_shared_storage(intent, mount, self.files.node))
     }
 
     /// Whether these are, or may be, the latest files of their replica.

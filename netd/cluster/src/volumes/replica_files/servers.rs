@@ -2,17 +2,24 @@
 //!
 //! Only a task's node knows whether the image is a database and whether a source is shared. So this module lists the
 //! tasks elsewhere that would come first in that case, and netd-run decides.
+//!
+//! The nodes queue for the files. A node's *turn* is the revision since which it may have written to them for a service
+//! without a break. A new turn is the last one, and a turn ends only when its task must have ended. So no task ever gets
+//! ahead of one that runs.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
     data_rules::DataRules,
     data_sharing::{Program, Relation, has_share_label},
     intent::Service,
+    register::Writers,
     replica_files::{Expectation, ExpectedFiles, FilesState, RecordedFiles},
 };
 
-use super::{Entry, TaskMount, all_entries, entries_of, is_recorded, mounts_by_spec, task_mounts};
-use crate::{replica_record::find_record, volumes::writers::may_have_written};
+use super::{Entry, TaskMount, all_entries, entries_of, is_recorded, service_entries, stack_of, task_mounts};
+use crate::{replica_record::find_record, volumes::templates};
 
 /// A task that might be a database's second server.
 struct Candidate<'a> {
@@ -33,8 +40,7 @@ pub(super) fn served_files(
 ) -> Vec<ExpectedFiles> {
     let newest = &service.spec;
     let (spec, _) = service.template(slot);
-    let is_guarded = DataRules::hold_as_in_format_7(intent, newest) && is_recorded(newest) && !has_share_label(newest);
-    if !is_guarded || spec.run().image.is_none() {
+    if !takes_turns(intent, newest) || has_share_label(newest) || spec.run().image.is_none() {
         return Vec::new();
     }
 
@@ -50,69 +56,137 @@ pub(super) fn served_files(
     written.filter_map(|mount| candidate.find_server(mount)).collect()
 }
 
-/// Orders the replicas that have the same files: those that have run there first, and then by the time of their entries.
-pub(in crate::volumes) fn seniority(entry: &Entry<'_>) -> (bool, u64) {
-    (!entry.has_run(), entry.files.revision)
+fn takes_turns(intent: &Intent, spec: &ServiceSpec) -> bool {
+    DataRules::hold_as_in_format_7(intent, spec) && is_recorded(spec)
+}
+
+/// Names the files in [`Writers::turns`].
+fn turn_key(source: &str, subpath: Option<&str>) -> String {
+    subpath.map_or_else(|| source.to_owned(), |subpath| format!("{source}/{subpath}"))
+}
+
+fn turn_key_of(files: &RecordedFiles) -> String {
+    turn_key(&files.source, files.subpath.as_deref())
+}
+
+/// Returns the turn of a mounted entry.
+///
+/// The log stores turns only once it knows that the service writes to shared storage, which for a bind takes a first
+/// start. Until then, the replicas that have run come first, and the others follow in the order of their entries.
+pub(in crate::volumes) fn turn_of(intent: &Intent, entry: &Entry<'_>) -> u64 {
+    let writers = intent.register().writers.get(&entry.replica.service);
+    let stored = writers.and_then(|writers| writers.turns.get(&turn_key_of(entry.files))?.get(&entry.files.node));
+    match stored {
+        Some(turn) => *turn,
+        None if entry.has_run() => 0,
+        None => entry.files.revision,
+    }
+}
+
+/// Returns the turns of a service after the log entry `revision`. `writers` has its new holders and fences.
+pub(crate) fn next_turns(
+    intent: &Intent,
+    name: &Name,
+    writers: &Writers,
+    revision: u64,
+) -> BTreeMap<String, BTreeMap<NodeId, u64>> {
+    let service = intent.services.get(name);
+    let entries = service.map_or_else(Vec::new, |service| {
+        service_entries(intent, stack_of(&service.spec), name)
+    });
+
+    // A task with earlier mounts may run until the leader has seen its successor start. If that has no files, only the
+    // end of the update tells.
+    let is_updating = service.is_some_and(|service| service.rollout.as_ref().is_some_and(|rollout| rollout.is_open()));
+    let may_run_earlier_task = |node: NodeId| {
+        let on_node = entries.iter().filter(|entry| entry.files.node == node);
+        let mounted = Vec::from_iter(on_node.filter(|entry| entry.is_mounted(intent)));
+        if mounted.is_empty() {
+            return is_updating;
+        }
+        let has_started = |slot| {
+            mounted
+                .iter()
+                .all(|entry| entry.replica.slot != slot || entry.has_run())
+        };
+        !mounted.iter().any(|entry| has_started(entry.replica.slot))
+    };
+    let mut turns = BTreeMap::<_, BTreeMap<_, _>>::new();
+    for (key, nodes) in &writers.turns {
+        for (node, turn) in nodes {
+            let is_holder = writers.holders.contains_key(node);
+            if writers.fences.contains_key(node) || (is_holder && may_run_earlier_task(*node)) {
+                turns.entry(key.clone()).or_default().insert(*node, *turn);
+            }
+        }
+    }
+
+    let Some(service) = service.filter(|service| takes_turns(intent, &service.spec)) else {
+        return turns;
+    };
+    let had_holders = (intent.register().writers.get(name)).is_some_and(|before| before.outlives_ms > 0);
+    for (node, slots) in &writers.holders {
+        let mounts = slots
+            .iter()
+            .flat_map(|slot| task_mounts(intent, name, service, *slot, *node));
+        let written = mounts.filter(|mount| mount.writes && !mount.is_unnamed);
+        for key in BTreeSet::from_iter(written.map(|mount| turn_key(&mount.source, mount.subpath.as_deref()))) {
+            let stored = writers.turns.get(&key).and_then(|nodes| nodes.get(node)).copied();
+            let earlier = entries.iter().filter(|entry| {
+                !had_holders && entry.files.node == *node && turn_key_of(entry.files) == key && entry.is_mounted(intent)
+            });
+            let turn = stored.or_else(|| earlier.map(|entry| turn_of(intent, entry)).min());
+            turns.entry(key).or_default().insert(*node, turn.unwrap_or(revision));
+        }
+    }
+    turns
 }
 
 impl Candidate<'_> {
     fn find_server(&self, mount: &TaskMount) -> Option<ExpectedFiles> {
-        let record = find_record(self.intent, self.name, self.slot)?;
-        let own = &entries_of(record).find(|entry| entry.files.node == self.node && mount.leads_to(entry.files))?;
+        let intent = self.intent;
+        let record = find_record(intent, self.name, self.slot)?;
+        let own = &entries_of(record).find(|entry| {
+            entry.files.node == self.node && entry.has_mode_of(self.spec) && mount.leads_to(entry.files)
+        })?;
         if own.files.state == FilesState::Current {
             return None;
         }
 
-        let rank = |entry: &Entry<'_>| (seniority(entry), entry.replica.service.clone(), entry.replica.slot);
-        let earlier = all_entries(self.intent).find(|other| {
-            mount.has_files_of(other.files)
-                && other.files.node != self.node
-                && rank(other) < rank(own)
-                && self.is_rival(&other.replica.service, other.replica.slot)
-                && other.is_mounted(self.intent)
+        let placed = Vec::from_iter(
+            all_entries(intent)
+                .filter(|entry| mount.has_files_of(entry.files) && entry.is_mounted(intent))
+                .map(|entry| (turn_of(intent, &entry), &entry.replica.service, entry.files.node)),
+        );
+        let key = turn_key_of(own.files);
+        let stored = intent.register().writers.iter().flat_map(|(name, writers)| {
+            let nodes = writers.turns.get(&key).into_iter().flatten();
+            nodes.map(move |(node, turn)| (*turn, name, *node))
         });
-        let (service, node) = match earlier {
-            Some(entry) => (&entry.replica.service, entry.files.node),
-            None => self.find_departed_server(own)?,
-        };
+
+        let own_place = (turn_of(intent, own), self.name, self.node);
+        let first = (placed.iter().copied().chain(stored))
+            .filter(|place @ (_, name, node)| *place < own_place && *node != self.node && self.is_rival(name, own))
+            .min()?;
+        let (_, service, node) = first;
 
         let mut files = RecordedFiles::new(mount.target.clone(), mount.source.clone(), node);
-        files.hostname.clone_from(&self.intent.nodes.get(&node)?.hostname);
+        files.hostname.clone_from(&intent.nodes.get(&node)?.hostname);
         let mut served = ExpectedFiles::new(Expectation::Served, service.clone(), &files, self.node);
-        served.successor = earlier.map(|_| self.name.clone());
+        served.successor = placed.contains(&first).then(|| self.name.clone());
         Some(served)
     }
 
-    /// Finds a task that has lost its place on another node, but may still run there.
-    fn find_departed_server(&self, own: &Entry<'_>) -> Option<(&Name, NodeId)> {
-        self.intent.register().writers.iter().find_map(|(name, writers)| {
-            let fenced = writers.fences.iter();
-            let fenced = fenced.flat_map(|(node, fence)| fence.slots.iter().map(|slot| (*node, *slot)));
-            let leaving = self.intent.leaving.get(name).into_iter().flatten();
-            let leaving = leaving.flat_map(|(node, slots)| slots.iter().map(|slot| (*node, slot)));
-
-            let mut elsewhere = fenced.chain(leaving).filter(|(node, _)| *node != self.node);
-            let (node, _) = elsewhere.find(|(node, slot)| match self.intent.services.get(name) {
-                Some(service) => {
-                    let mounts = mounts_by_spec(self.intent, name, service.template(*slot).0, *slot, *node);
-                    let has_same_files = |theirs: &TaskMount| theirs.writes && theirs.has_files_of(own.files);
-                    self.is_rival(name, *slot) && mounts.iter().any(has_same_files)
-                }
-                None => !own.has_run() && may_have_written(writers, &[&own.files.source]),
-            })?;
-            Some((name, node))
-        })
-    }
-
-    /// Whether a slot of `other` is a replica of this service, or runs its program and may not share its files.
-    fn is_rival(&self, other: &Name, slot: u32) -> bool {
+    /// Whether `other` is this service, or runs its program and may not share its files.
+    fn is_rival(&self, other: &Name, own: &Entry<'_>) -> bool {
         let services = &self.intent.services;
         let (Some(ours), Some(theirs)) = (services.get(self.name), services.get(other)) else {
-            return false;
+            // The log has forgotten the program of a removed service.
+            return !own.has_run();
         };
         let allows = |service: &Service, name: &Name| Relation::SharesWith.read(&service.spec).contains(name);
         let may_share = has_share_label(&theirs.spec) || allows(ours, other) || allows(theirs, self.name);
-        other == self.name
-            || (Program::of(theirs.template(slot).0).is_same_server(&Program::of(self.spec)) && !may_share)
+        let has_program = templates(theirs).any(|spec| Program::of(spec).is_same_server(&Program::of(self.spec)));
+        other == self.name || (has_program && !may_share)
     }
 }

@@ -106,6 +106,39 @@ fn outside_stacks_a_bind_attracts_a_sidecar_but_no_second_installation() {
 }
 
 #[test]
+fn other_programs_that_are_created_with_a_store_start_on_its_node() {
+    let mut backup = with(store("data"), "command", json!(["backup"]));
+    backup["run"]["mounts"][0]["read_only"] = true.into();
+    let second_server = with(store("data"), "env", json!({"NAME": "second"}));
+    for (first, second, is_together) in [
+        (store("data"), backup.clone(), true),
+        (backup, store("data"), true),
+        (store("data"), second_server, false),
+    ] {
+        let mut cluster = Cluster::new("strict");
+        for (service, spec) in [("first", &first), ("second", &second)] {
+            cluster.log.ok(Command::CreateService {
+                name: name(service),
+                spec: serde_json::from_value(spec.clone()).unwrap(),
+            });
+        }
+        let nodes = ["first", "second"].map(|service| node_of(&cluster.log, service, 1).unwrap());
+        assert_eq!(nodes[0] == nodes[1], is_together, "{first} {second}");
+    }
+}
+
+#[test]
+fn a_volume_that_a_waiting_replica_has_dropped_is_left_behind() {
+    let mut cluster = Cluster::new("strict").with_db(store("data"));
+    cluster.log.ok(scale("db", 0));
+    cluster.update("db", store("renamed"));
+
+    let copies = volumes::recorded_copies(&cluster.log.state.intent);
+    let copy = copies.iter().find(|copy| copy.name == "data").unwrap();
+    assert_eq!(Vec::from_iter(&copy.left_by), [&name("db")]);
+}
+
+#[test]
 fn the_only_writer_of_an_export_gets_no_successor_while_its_node_is_silent() {
     for (spec, waits) in [
         (on_export(1), true),
