@@ -6,8 +6,8 @@
 //! It excuses these cases, which the rules do not cover:
 //!
 //! - A pasted database runs beside its original, and differs from it in a variable or its repository.
-//! - A fault or a change comes within 2 s of a replica's first start on its image's `VOLUME`, or a disk is wiped within
-//!   2 s of any first start. The leader does not know those files yet.
+//! - A fault or a change comes within 2 s of a replica's first start on its image's `VOLUME`, or that start is on a node
+//!   that is cut off. Or a disk is wiped within 2 s of any first start. The leader does not know those files yet.
 //! - An update that no rule holds has taken the files from their replica.
 //! - The old database of a major upgrade is scaled during an update, so that the upgrade loses the replica that was to
 //!   get the files.
@@ -175,7 +175,8 @@ pub(crate) struct Oracle {
     /// How many databases have found their last row.
     pub(crate) rows_found: u32,
     pub(crate) has_seen_faults: bool,
-    pub(crate) drained_nodes: Vec<NodeId>,
+    /// The nodes that are drained or cut off. Their tasks may still start, although their replicas go elsewhere.
+    pub(crate) lost_nodes: Vec<NodeId>,
     /// The first one.
     pub(crate) violation: Option<Violation>,
 }
@@ -192,7 +193,7 @@ impl Oracle {
             database_rows: BTreeSet::new(),
             rows_found: 0,
             has_seen_faults: false,
-            drained_nodes: Vec::new(),
+            lost_nodes: Vec::new(),
             violation: None,
         }
     }
@@ -314,8 +315,8 @@ impl Oracle {
 
         let is_renamed = writer.service != earlier.service;
         if writer.source == earlier.source {
-            let is_undisturbed =
-                !is_renamed && last.removed_at.is_none() && !last.may_have_moved && last.is_on_disk(nodes);
+            let has_moved = last.may_have_moved || self.lost_nodes.contains(&writer.node);
+            let is_undisturbed = !is_renamed && last.removed_at.is_none() && !has_moved && last.is_on_disk(nodes);
             return is_undisturbed || self.follows_files(writer);
         }
 
@@ -360,7 +361,8 @@ impl Oracle {
 
         let is_update_under_way =
             self.disturbed_at > self.creation_times[&writer.service] && since < self.disturbed_at + INVENTORY_DELAY;
-        if writer.is_volume_of_image && since == self.now && is_update_under_way {
+        let is_on_lost_node = self.lost_nodes.contains(&writer.node);
+        if writer.is_volume_of_image && since == self.now && (is_update_under_way || is_on_lost_node) {
             return;
         }
 
@@ -380,7 +382,7 @@ impl Oracle {
             was_dropped: false,
             taken_over_at: None,
             since,
-            may_have_moved: may_return || self.drained_nodes.contains(&writer.node),
+            may_have_moved: may_return || is_on_lost_node,
             is_abandoned: false,
         });
     }
@@ -485,7 +487,8 @@ impl Oracle {
 
     /// Notes that the user has given up the files on `node` that `message` names.
     pub(crate) fn note_release(&mut self, node: NodeId, message: &str) {
-        for last in self.last_rows.iter_mut().filter(|last| last.writer.node == node) {
+        let is_reached = |last: &&mut LastRow| last.writer.node == node || is_export(&last.writer.source);
+        for last in self.last_rows.iter_mut().filter(is_reached) {
             last.is_released |= message
                 .split([' ', ';', ','])
                 .any(|word| word == without_subpath(&last.writer.source));
@@ -518,21 +521,18 @@ fn is_about_to_be_taken_over(writer: &Writer, node: &Node) -> bool {
 /// Whether `earlier` is a task of a global service, and another replica than `writer` is assigned to its files.
 fn goes_to_another_slot(earlier: &Writer, writer: &Writer, nodes: &Nodes) -> bool {
     let is_change_of_mode = earlier.is_global && !writer.is_global;
-    if !is_change_of_mode {
+    // The volume of an image is named after its slot.
+    if is_change_of_mode && earlier.is_volume_of_image && writer.is_volume_of_image {
+        return earlier.slot != writer.slot;
+    }
+    if !is_change_of_mode || earlier.source != writer.source || earlier.node == writer.node {
         return false;
     }
-
-    let slots = nodes[&earlier.node].slots.values();
-    let tasks = slots.filter_map(|slot| Some(&slot.task.assigned()?.task));
-    let mut slots = tasks
-        .filter(|task| task.identity == writer.identity)
-        .map(|task| task.slot);
-    // The volume of an image is named after its slot.
-    if earlier.is_volume_of_image && writer.is_volume_of_image {
-        let has_own_files = nodes[&writer.node].disk.has_files(&writer.source);
-        return earlier.slot != writer.slot && (has_own_files || slots.any(|slot| slot == earlier.slot));
-    }
-    earlier.source == writer.source && earlier.node != writer.node && slots.any(|slot| slot != writer.slot)
+    let mut tasks = nodes[&earlier.node]
+        .slots
+        .values()
+        .filter_map(|slot| slot.task.assigned());
+    tasks.any(|order| order.task.identity == writer.identity && order.task.slot != writer.slot)
 }
 
 pub(crate) fn writers_on(node: &Node) -> impl Iterator<Item = Writer> {

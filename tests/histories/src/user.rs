@@ -7,6 +7,7 @@ use model::{EndpointId, NodeId, intent::Availability};
 use stack_edits::{Change, Edit, Mode, Project, Rng, Role, Source};
 
 use crate::{
+    disk::is_export,
     history::{Action, Client, Fault, History, NODES, Removal, Step},
     oracle::{Violation, writers_on},
     world::{World, remedies::Wait},
@@ -189,6 +190,7 @@ impl User {
             Fault::CrashProcesses => world.node_mut(id).crash_processes(),
             Fault::LoseTunnel => world.node_mut(id).is_isolated = world.nodes[&id].is_on,
             Fault::CutOff => {
+                world.oracle.lost_nodes.push(id);
                 let intent = world.intent();
                 world.node_mut(id).cut_off_at.get_or_insert(intent);
             }
@@ -205,7 +207,7 @@ impl User {
                 world.node_mut(id).is_on = true;
             }
             Fault::Drain | Fault::DrainAndPruneVolumes => {
-                world.oracle.drained_nodes.push(id);
+                world.oracle.lost_nodes.push(id);
                 world.propose(Command::UpdateNode {
                     node: id,
                     update: Availability::Drain.into(),
@@ -221,7 +223,7 @@ impl User {
 
     fn repair(&mut self) {
         self.world.note_event(format_args!("all nodes work again"));
-        self.world.oracle.drained_nodes.clear();
+        self.world.oracle.lost_nodes.clear();
         for id in NODES {
             let node = self.world.node_mut(id);
             node.is_on = true;
@@ -385,16 +387,22 @@ impl User {
                     .disk
                     .directories
                     .get(&writer.source)
-                    .filter(|_| self.world.oracle.follows_files(&writer))
+                    .filter(|_| self.world.oracle.follows_files(&writer) && !is_export(&writer.source))
                     .filter(|_| edit.change != Change::CopyStack || !writer.service.as_str().starts_with(&edit.stack));
                 let rows = Vec::from_iter(
                     directory
                         .into_iter()
                         .flat_map(|directory| directory.rows.range(..=last_row)),
                 );
+                // Of several replicas on the same files, any may be the server.
+                let slot = if has_second_server(&self.project) {
+                    0
+                } else {
+                    writer.slot
+                };
                 outcome.insert(format!(
-                    "{}.{} on {} with rows {rows:?}",
-                    writer.service, writer.slot, writer.source
+                    "{}.{slot} on {} with rows {rows:?}",
+                    writer.service, writer.source
                 ));
             }
         }

@@ -26,19 +26,22 @@ impl State {
     ) {
         let intent = self.intent();
         let mut by_source = BTreeMap::<_, Vec<_>>::new();
+        let mut sources = BTreeMap::new();
         for entry in self.files_by_node.entries_on(&intent, node) {
+            sources.insert(entry.path(), &entry.files.source);
             by_source.entry(&entry.files.source).or_default().push(entry);
         }
 
         let mut started = Vec::new();
         for finding in findings {
-            let Some(sharers) = by_source.get(&finding.source) else {
+            let Some(sharers) = sources.get(&finding.source).and_then(|source| by_source.get(source)) else {
                 continue;
             };
             for entry in sharers {
                 let is_meant = entry.replica.slot == finding.slot
                     && entry.replica.service == finding.service
-                    && entry.files.target == finding.target;
+                    && entry.files.target == finding.target
+                    && entry.path() == finding.source;
                 if !is_meant || entry.files.revision > asked_at {
                     continue;
                 }
@@ -110,8 +113,8 @@ impl State {
         }
 
         for other in stack_entries(intent, &started.replica.stack, &started.replica.service) {
-            let is_succeeded =
-                key_of(other) == key_of(started) || (other.has_directory_of(&started) && other.is_given_up(intent));
+            let is_same_replica = key_of(other) == key_of(started) && other.files.is_global == started.files.is_global;
+            let is_succeeded = is_same_replica || (other.has_directory_of(&started) && other.is_given_up(intent));
             if other.files.state == FilesState::Unmounted && is_succeeded {
                 self.remove_files(index, other);
             }
@@ -266,7 +269,7 @@ fn awaits_start(intent: &Intent, entry: Entry<'_>) -> bool {
 /// Returns the state for files that a replica has left before the leader saw it start on them.
 fn state_of_unwitnessed(intent: &Intent, entry: Entry<'_>) -> FilesState {
     let has_other_files = entries_of(entry.replica).any(|other| {
-        let has_moved_there = other.files.source == entry.files.source && other.is_mounted(intent);
+        let has_moved_there = other.path() == entry.path() && other.is_mounted(intent);
         // Current files that an update has dropped are older than these.
         let has_returned = other.files.state == FilesState::Current && other.is_specified(intent);
         other.files.target == entry.files.target && (has_returned || has_moved_there)

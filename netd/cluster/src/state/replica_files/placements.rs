@@ -375,7 +375,9 @@ fn new_files(service: &Service, slot: u32, node: NodeId, mount: TaskMount) -> Re
 fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesState> {
     let slot = entry.replica.slot;
     match (entry.files.state, entry.service(intent)) {
-        (FilesState::Shared, _) if !entry.is_mounted(intent) && entry.is_on_server_for(intent, old) => {
+        (FilesState::Placed | FilesState::Shared, _)
+            if !entry.is_mounted(intent) && entry.is_on_server_for(intent, old) =>
+        {
             Some(FilesState::Unmounted)
         }
         (FilesState::Released | FilesState::Shared, _) if !entry.is_mounted(intent) => None,

@@ -178,6 +178,10 @@ pub(crate) fn mounts_by_spec(
     mounts
 }
 
+fn with_subpath(source: &str, subpath: Option<&str>) -> String {
+    subpath.map_or_else(|| source.to_owned(), |subpath| format!("{source}/{subpath}"))
+}
+
 /// Some recorded files, with their replica.
 #[derive(Clone, Copy)]
 pub(crate) struct Entry<'a> {
@@ -308,6 +312,11 @@ impl<'a> Entry<'a> {
         (self.files.node == other.files.node || is_on_server)
             && self.files.source == other.files.source
             && self.files.subpath == other.files.subpath
+    }
+
+    /// Returns their source, followed by their subpath.
+    pub(crate) fn path(&self) -> String {
+        with_subpath(&self.files.source, self.files.subpath.as_deref())
     }
 
     /// Identifies the directory.

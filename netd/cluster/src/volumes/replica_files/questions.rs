@@ -25,6 +25,8 @@ pub struct FileQuestion {
     pub awaited_generation: Option<u64>,
     /// Whether the replica is a container, and so has Docker's volumes. `None` if it no longer mounts the source.
     pub is_container: Option<bool>,
+    /// The source, followed by its subpath.
+    path: String,
     target: String,
     state: FilesState,
     directory: Option<DirectoryId>,
@@ -36,6 +38,8 @@ pub struct FileQuestion {
     is_taking_over: bool,
     /// The replica has lost these files, and only the node's list of their writers can tell whether it has run on them.
     is_start_in_doubt: bool,
+    /// The node examines the whole volume, which has the files of another subpath.
+    is_beside_other_subpath: bool,
     /// An update has dropped other files of the replica, which stay protected until its new task is seen to start.
     has_dropped_others: bool,
     /// Another service has come to the files since the replica last started on them.
@@ -50,6 +54,7 @@ pub struct FileFinding {
     pub service: Name,
     pub slot: u32,
     pub target: String,
+    /// The source, followed by its subpath.
     pub source: String,
     pub outcome: FileOutcome,
 }
@@ -119,6 +124,7 @@ impl FileQuestion {
             source: files.source.clone(),
             awaited_generation: template.filter(|_| !is_confirmed).map(|(_, generation)| generation),
             is_container: template.map(|(spec, _)| spec.run().image.is_some()),
+            path: entry.path(),
             target: files.target.clone(),
             state: files.state,
             directory: files.directory,
@@ -126,6 +132,9 @@ impl FileQuestion {
             is_leaving: template.is_none() && intent.holds(&replica.service, files.node, replica.slot),
             is_taking_over,
             is_start_in_doubt: template.is_none() && entry.is_unwitnessed() && would_be_listed && !is_in_handover,
+            is_beside_other_subpath: sharers
+                .iter()
+                .any(|other| other.files.subpath != files.subpath && other.is_protected() && !other.is_unwitnessed()),
             has_dropped_others,
             was_lent: files.was_lent && files.state == FilesState::Current,
             stays: service.is_some_and(|service| stays_with(intent, &service.spec, &files.source)),
@@ -160,7 +169,7 @@ impl FileQuestion {
             service: self.service.clone(),
             slot: self.slot,
             target: self.target.clone(),
-            source: self.source.clone(),
+            source: self.path.clone(),
         })
     }
 
@@ -199,6 +208,10 @@ impl FileQuestion {
     }
 
     fn judge_unused(&self, found: Option<Directory>) -> Option<FileOutcome> {
+        if self.state == FilesState::Placed && self.is_beside_other_subpath {
+            return (!self.is_leaving).then_some(FileOutcome::Nothing);
+        }
+
         // The replica must go on waiting for these files when it returns to their node, and so must a service that
         // gets them from it.
         let is_expected = self.state == FilesState::Placed && self.directory.is_some();

@@ -13,12 +13,14 @@ use model::{
     Intent, Name, NodeId, ServiceSpec,
     data_rules::DataRules,
     data_sharing::{Program, Relation, has_share_label},
-    intent::Service,
+    intent::{Placed, Service},
     register::Writers,
     replica_files::{Expectation, ExpectedFiles, FilesState, RecordedFiles},
 };
 
-use super::{Entry, TaskMount, all_entries, entries_of, is_recorded, service_entries, stack_of, task_mounts};
+use super::{
+    Entry, TaskMount, all_entries, entries_of, is_recorded, service_entries, stack_of, task_mounts, with_subpath,
+};
 use crate::{replica_record::find_record, volumes::templates};
 
 /// A task that might be a database's second server.
@@ -60,22 +62,13 @@ fn takes_turns(intent: &Intent, spec: &ServiceSpec) -> bool {
     DataRules::hold_as_in_format_7(intent, spec) && is_recorded(spec)
 }
 
-/// Names the files in [`Writers::turns`].
-fn turn_key(source: &str, subpath: Option<&str>) -> String {
-    subpath.map_or_else(|| source.to_owned(), |subpath| format!("{source}/{subpath}"))
-}
-
-fn turn_key_of(files: &RecordedFiles) -> String {
-    turn_key(&files.source, files.subpath.as_deref())
-}
-
 /// Returns the turn of a mounted entry.
 ///
 /// The log stores turns only once it knows that the service writes to shared storage, which for a bind takes a first
 /// start. Until then, the replicas that have run come first, and the others follow in the order of their entries.
 pub(in crate::volumes) fn turn_of(intent: &Intent, entry: &Entry<'_>) -> u64 {
     let writers = intent.register().writers.get(&entry.replica.service);
-    let stored = writers.and_then(|writers| writers.turns.get(&turn_key_of(entry.files))?.get(&entry.files.node));
+    let stored = writers.and_then(|writers| writers.turns.get(&entry.path())?.get(&entry.files.node));
     match stored {
         Some(turn) => *turn,
         None if entry.has_run() => 0,
@@ -114,7 +107,7 @@ pub(crate) fn next_turns(
     let mut turns = BTreeMap::<_, BTreeMap<_, _>>::new();
     for (key, nodes) in &writers.turns {
         for (node, turn) in nodes {
-            let is_holder = writers.holders.contains_key(node);
+            let is_holder = intent.slots(name, *node).is_some() || writers.holders.contains_key(node);
             if writers.fences.contains_key(node) || (is_holder && may_run_earlier_task(*node)) {
                 turns.entry(key.clone()).or_default().insert(*node, *turn);
             }
@@ -130,10 +123,10 @@ pub(crate) fn next_turns(
             .iter()
             .flat_map(|slot| task_mounts(intent, name, service, *slot, *node));
         let written = mounts.filter(|mount| mount.writes && !mount.is_unnamed);
-        for key in BTreeSet::from_iter(written.map(|mount| turn_key(&mount.source, mount.subpath.as_deref()))) {
+        for key in BTreeSet::from_iter(written.map(|mount| with_subpath(&mount.source, mount.subpath.as_deref()))) {
             let stored = writers.turns.get(&key).and_then(|nodes| nodes.get(node)).copied();
             let earlier = entries.iter().filter(|entry| {
-                !had_holders && entry.files.node == *node && turn_key_of(entry.files) == key && entry.is_mounted(intent)
+                !had_holders && entry.files.node == *node && entry.path() == key && entry.is_mounted(intent)
             });
             let turn = stored.or_else(|| earlier.map(|entry| turn_of(intent, entry)).min());
             turns.entry(key).or_default().insert(*node, turn.unwrap_or(revision));
@@ -158,7 +151,7 @@ impl Candidate<'_> {
                 .filter(|entry| mount.has_files_of(entry.files) && entry.is_mounted(intent))
                 .map(|entry| (turn_of(intent, &entry), &entry.replica.service, entry.files.node)),
         );
-        let key = turn_key_of(own.files);
+        let key = own.path();
         let stored = intent.register().writers.iter().flat_map(|(name, writers)| {
             let nodes = writers.turns.get(&key).into_iter().flatten();
             nodes.map(move |(node, turn)| (*turn, name, *node))
@@ -173,7 +166,12 @@ impl Candidate<'_> {
         let mut files = RecordedFiles::new(mount.target.clone(), mount.source.clone(), node);
         files.hostname.clone_from(&intent.nodes.get(&node)?.hostname);
         let mut served = ExpectedFiles::new(Expectation::Served, service.clone(), &files, self.node);
-        served.successor = placed.contains(&first).then(|| self.name.clone());
+        // One of several replicas leaves its node only when its successor is ready.
+        let leaves = |nodes: &Placed| nodes.contains_key(&node);
+        let awaits_us = service == self.name
+            && self.spec.replicas > 1
+            && intent.leaving.get(service).is_some_and(|nodes| leaves(nodes));
+        served.successor = (placed.contains(&first) || awaits_us).then(|| self.name.clone());
         Some(served)
     }
 
