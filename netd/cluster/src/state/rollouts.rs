@@ -7,6 +7,7 @@
 
 use model::{
     Intent, Name, NodeId, PRE_START_LABEL, Release, ServiceSpec,
+    data_rules::DataRules,
     fields::Patch,
     https::routes_of,
     intent::{Pending, Rollout, RolloutState, Service, SlotSet},
@@ -15,7 +16,7 @@ use model::{
 use super::{Applied, Cause, CommandRefusal, GuardedRollback, RolloutEnd, State};
 use crate::{
     placement::slots::{intersection, minus, union_all},
-    volumes::replica_files::drop_unused_templates,
+    volumes::replica_files::{drop_unused_templates, writes_files},
 };
 
 /// Maximum number of old templates in one rollout. This limits how many updates can interrupt each other.
@@ -255,11 +256,25 @@ impl State {
 
         let freed = !dropped.is_empty();
         self.drop_surge(index, name, dropped);
+        self.stop_leaving_writers(index, name, &reached)?;
         self.place(index, name);
         if freed {
             self.place_waiting(index);
         }
         Ok(Applied::Done)
+    }
+
+    /// Ends the moves of the slots that an update has `reached`, if their new tasks keep files. On the node that it is
+    /// leaving, such a task would write files that its successor lacks.
+    fn stop_leaving_writers(&mut self, index: u64, name: &Name, reached: &SlotSet) -> Result<(), CommandRefusal> {
+        let intent = self.intent();
+        let spec = &self.service(name)?.spec;
+        if DataRules::hold_as_in_format_7(&intent, spec) && writes_files(&intent, name, spec) {
+            for (node, _) in intent.leaving.get(name).into_iter().flatten() {
+                self.release_leaving_slots(index, name, *node, reached)?;
+            }
+        }
+        Ok(())
     }
 
     /// Completes, pauses or reverts a rollout. One that cannot be reverted, or is a rollback itself, pauses instead.

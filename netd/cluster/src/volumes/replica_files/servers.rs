@@ -62,6 +62,10 @@ fn takes_turns(intent: &Intent, spec: &ServiceSpec) -> bool {
     DataRules::hold_as_in_format_7(intent, spec) && is_recorded(spec)
 }
 
+fn is_updating(service: &Service) -> bool {
+    service.rollout.as_ref().is_some_and(|rollout| rollout.is_open())
+}
+
 /// Returns the turn of a mounted entry.
 ///
 /// The log stores turns only once it knows that the service writes to shared storage, which for a bind takes a first
@@ -90,12 +94,11 @@ pub(crate) fn next_turns(
 
     // A task with earlier mounts may run until the leader has seen its successor start. If that has no files, only the
     // end of the update tells.
-    let is_updating = service.is_some_and(|service| service.rollout.as_ref().is_some_and(|rollout| rollout.is_open()));
     let may_run_earlier_task = |node: NodeId| {
         let on_node = entries.iter().filter(|entry| entry.files.node == node);
         let mounted = Vec::from_iter(on_node.filter(|entry| entry.is_mounted(intent)));
         if mounted.is_empty() {
-            return is_updating;
+            return service.is_some_and(is_updating);
         }
         let has_started = |slot| {
             mounted
@@ -158,8 +161,11 @@ impl Candidate<'_> {
         });
 
         let own_place = (turn_of(intent, own), self.name, self.node);
+        // The log may have forgotten the program of a task that has lost its place.
+        let may_be_server =
+            |place: &(u64, &Name, NodeId)| self.is_rival(place.1) || (!placed.contains(place) && !own.has_run());
         let first = (placed.iter().copied().chain(stored))
-            .filter(|place @ (_, name, node)| *place < own_place && *node != self.node && self.is_rival(name, own))
+            .filter(|place @ (.., node)| *place < own_place && *node != self.node && may_be_server(place))
             .min()?;
         let (_, service, node) = first;
 
@@ -176,15 +182,18 @@ impl Candidate<'_> {
     }
 
     /// Whether `other` is this service, or runs its program and may not share its files.
-    fn is_rival(&self, other: &Name, own: &Entry<'_>) -> bool {
+    fn is_rival(&self, other: &Name) -> bool {
         let services = &self.intent.services;
         let (Some(ours), Some(theirs)) = (services.get(self.name), services.get(other)) else {
-            // The log has forgotten the program of a removed service.
-            return !own.has_run();
+            return false;
         };
         let allows = |service: &Service, name: &Name| Relation::SharesWith.read(&service.spec).contains(name);
         let may_share = has_share_label(&theirs.spec) || allows(ours, other) || allows(theirs, self.name);
-        let has_program = templates(theirs).any(|spec| Program::of(spec).is_same_server(&Program::of(self.spec)));
+        // A task that an update has reached may still be stopping.
+        let replaced = theirs.previous.as_deref().filter(|_| is_updating(theirs));
+        let has_program = templates(theirs)
+            .chain(replaced)
+            .any(|spec| Program::of(spec).is_same_server(&Program::of(self.spec)));
         other == self.name || (has_program && !may_share)
     }
 }
