@@ -138,6 +138,8 @@ fn list_containers(lab: &Lab) -> Result<BTreeSet<String>> {
     for node in lab.nodes() {
         containers.extend(node.script(INSPECT, &[])?.stdout.lines().map(str::to_owned));
     }
+    // The new netd-run adds this one, to keep the old release's volumes from a prune.
+    containers.retain(|container| !container.starts_with("/netd-keep-volumes "));
     Ok(containers)
 }
 
