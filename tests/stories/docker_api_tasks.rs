@@ -10,6 +10,8 @@ use tests::containers::in_task;
 use tests::docker_api::{SOCKET, connect, docker, form_cluster, get, request};
 use tests::in_lab;
 
+use crate::stolen_worker::values::files_with;
+
 const SOON: Duration = Duration::from_secs(60);
 
 /// Creates a service with netctl. The flags are for a shell.
@@ -381,6 +383,74 @@ fn a_long_tail_has_every_line() {
         ensure!(numbers(docker(n1, "service logs --raw --tail 3000 talk")?.ok()?.stdout) == wanted);
         let followed = n1.script("timeout 3 netctl service logs -qf --tail 3000 talk || true", &[])?;
         ensure!(numbers(followed.stdout) == wanted);
+        Ok(())
+    });
+}
+
+/// The burst fills a dozen of Docker's files. Docker keeps them all, but its own reader skips those that it is behind.
+#[test]
+#[ignore = "lane docker"]
+fn a_burst_through_dockers_rotations_loses_no_line() {
+    in_lab("dburst", 1, |lab| {
+        form_cluster(lab)?;
+        let n1 = lab.host("n1")?;
+        let flags = "--log-driver json-file --log-opt max-size=200k --log-opt max-file=20";
+        let script = "echo 0; until [ -e /go ]; do sleep 0.1; done; seq 30000; sleep 999";
+        create(n1, "burst", flags, script)?;
+
+        let read_up_to = |last: u32| -> Result<Vec<u32>> {
+            let mut numbers = Vec::new();
+            eventually(&format!("the line {last}"), SOON, || {
+                let text = n1.netctl("service logs -q burst")?.ok()?.stdout;
+                numbers = Vec::from_iter(text.lines().filter_map(|line| line.parse().ok()));
+                Ok(numbers.last() == Some(&last))
+            })?;
+            Ok(numbers)
+        };
+        read_up_to(0)?;
+        n1.netctl("exec burst -- touch /go")?.ok()?;
+        let numbers = read_up_to(30_000)?;
+        ensure!(numbers == Vec::from_iter(0..=30_000), "{} lines", numbers.len());
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_confined_worker_shows_no_value_of_another_nodes_stack() {
+    in_lab("dvalues", 2, |lab| {
+        form_cluster(lab)?;
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        let stack = json!({"version": "3.8", "services": {"db": {
+            "image": "lab:1", "command": ["sh", "-c", "echo HIDDEN; sleep 999"], "environment": {"A": "HIDDEN"},
+            "labels": {"a": "HIDDEN"},
+            "deploy": {"labels": {"a": "HIDDEN"}, "placement": {"constraints": ["node.hostname==n1"]}},
+        }}});
+        let file = n1.folder().join("stack.yml");
+        std::fs::write(&file, stack.to_string())?;
+        let arguments = format!("stack deploy --resolve-image never -c {}", file.display());
+        n1.netctl(&format!("{arguments} by_netctl"))?.ok()?;
+        docker(n1, &format!("{arguments} by_docker"))?.ok()?;
+
+        for service in ["by_netctl_db", "by_docker_db"] {
+            await_tasks(n1, service, "running", 1)?;
+            eventually("n2 to know the service", SOON, || {
+                Ok(n2.netctl(&format!("service inspect {service}"))?.success())
+            })?;
+            for command in ["service inspect", "service ps --no-trunc", "service logs"] {
+                let command = format!("{command} {service}");
+                let shown = docker(n2, &command)?.all();
+                ensure!(!shown.contains("HIDDEN"), "{command}: {shown}");
+            }
+            ensure!(
+                docker(n1, &format!("service inspect {service}"))?
+                    .ok()?
+                    .stdout
+                    .contains("HIDDEN")
+            );
+        }
+        let files = files_with(n2, "HIDDEN")?;
+        ensure!(files.is_empty(), "{files}");
         Ok(())
     });
 }

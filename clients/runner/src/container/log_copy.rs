@@ -15,16 +15,20 @@ use std::{
 use anyhow::Context as _;
 use model::stamps::STDERR_MARK;
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use serde_json::Value;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::{
     engine::{Engine, RETRY_DELAY},
     log_position::{LogDecoder, LogPosition},
+    log_rotations::CurrentFile,
 };
-use crate::docker::{DockerError, Method};
+use crate::docker::{DockerError, Method, Stream};
 
 /// Time for the last output of a container that has ended.
 const FINAL_COPY_TIMEOUT: Duration = Duration::from_secs(5);
+/// For how long output is gathered into one append.
+const BATCH_TIME: Duration = Duration::from_millis(20);
 /// A cursor's file is padded to a multiple of this many bytes.
 const CURSOR_BLOCK: usize = 4096;
 
@@ -33,6 +37,13 @@ const CURSOR_BLOCK: usize = 4096;
 enum CopyUntil {
     ContainerExits,
     EndOfStoredOutput,
+}
+
+/// Why a copy has ended.
+enum CopyEnd {
+    Complete,
+    /// The stream may have skipped one of Docker's files. The copy has stopped before that.
+    PossibleGap,
 }
 
 /// The progress of the copy, as a file in the container's folder.
@@ -105,7 +116,12 @@ impl Engine {
     pub(crate) async fn follow_log(&self, name: &str) -> Infallible {
         loop {
             // A failure of Docker is only retried. One to write the log also becomes a problem of the node.
-            if let Err(e) = self.copy_log(name, CopyUntil::ContainerExits).await
+            let mut copied = self.copy_log(name, CopyUntil::ContainerExits).await;
+            if matches!(copied, Ok(CopyEnd::PossibleGap)) {
+                // This stream skips no file, and so gets ahead however fast the container writes.
+                copied = self.copy_log(name, CopyUntil::EndOfStoredOutput).await;
+            }
+            if let Err(e) = copied
                 && !e.is::<DockerError>()
             {
                 self.set_problem(name, Some(format!("{e:#}").into()));
@@ -116,20 +132,25 @@ impl Engine {
 
     /// Copies the rest of the output. After a success, further calls do nothing.
     pub(crate) async fn finish_log(&self, name: &str) {
-        if let Ok(Ok(())) = timeout(FINAL_COPY_TIMEOUT, self.copy_log(name, CopyUntil::EndOfStoredOutput)).await {
+        if let Ok(Ok(_)) = timeout(FINAL_COPY_TIMEOUT, self.copy_log(name, CopyUntil::EndOfStoredOutput)).await {
             // A cursor that stays is harmless, since it points at the end of the output.
             let _ = fs::remove_file(self.cursor_path(name));
         }
     }
 
     /// Copies the output after the cursor. Without a cursor, the copy has finished or never began.
-    async fn copy_log(&self, name: &str, until: CopyUntil) -> anyhow::Result<()> {
+    async fn copy_log(&self, name: &str, until: CopyUntil) -> anyhow::Result<CopyEnd> {
         let path = self.cursor_path(name);
         let Some(mut cursor) = Cursor::load(&path) else {
-            return Ok(());
+            return Ok(CopyEnd::Complete);
         };
 
         let follow = until == CopyUntil::ContainerExits;
+        let mut current_file = None;
+        if follow {
+            let inspected: Value = self.docker.get(&format!("/containers/{name}/json")).await?;
+            current_file = CurrentFile::open(Path::new(inspected["LogPath"].as_str().unwrap_or_default()));
+        }
         let since = cursor.position.since();
         let query = format!("/containers/{name}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}");
         let mut stream = match self.docker.stream(Method::GET, &query, &[]).await {
@@ -139,23 +160,48 @@ impl Engine {
                 tracing::warn!("{why}");
                 let line = format!("netd-run: {why}{}\n", char::from(STDERR_MARK));
                 cursor.append(&path, line.as_bytes(), cursor.position)?;
-                return Ok(fs::remove_file(path)?);
+                fs::remove_file(path)?;
+                return Ok(CopyEnd::Complete);
             }
             stream => stream?,
         };
 
         let mut decoder = LogDecoder::new(cursor.position, cursor.tty);
         loop {
-            let chunk = stream.chunk().await?;
-            let output = decoder.decode(chunk.as_deref());
+            let (output, has_ended) = read_batch(&mut stream, &mut decoder).await?;
+            if current_file
+                .as_mut()
+                .is_some_and(|file| !file.has_no_gap(cursor.position.time()))
+            {
+                return Ok(CopyEnd::PossibleGap);
+            }
             if !output.is_empty() {
                 let appended = cursor.append(&path, &output, decoder.position);
                 appended.with_context(|| format!("cannot write {}", cursor.log.display()))?;
                 self.set_problem(name, None);
             }
-            if chunk.is_none() {
-                return Ok(());
+            if has_ended {
+                return Ok(CopyEnd::Complete);
             }
+        }
+    }
+}
+
+/// Waits for output, and adds what follows within [`BATCH_TIME`]. Also returns whether the stream has ended.
+///
+/// Docker sends each message by itself, and an append for each could not keep up with a busy container.
+async fn read_batch(stream: &mut Stream, decoder: &mut LogDecoder) -> Result<(Vec<u8>, bool), DockerError> {
+    let mut chunk = stream.chunk().await?;
+    let deadline = Instant::now() + BATCH_TIME;
+    let mut output = Vec::new();
+    loop {
+        output.extend(decoder.decode(chunk.as_deref()));
+        if chunk.is_none() || Instant::now() >= deadline {
+            return Ok((output, chunk.is_none()));
+        }
+        match timeout_at(deadline, stream.chunk()).await {
+            Ok(next) => chunk = next?,
+            Err(_) => return Ok((output, false)),
         }
     }
 }

@@ -31,8 +31,13 @@ pub(super) struct LogPosition([MessageId; 2]);
 impl LogPosition {
     /// The time from which to ask for messages, in seconds since 1970.
     pub(super) fn since(self) -> i64 {
+        (self.time() / NANOS_PER_SEC - MAX_REORDER_SECS).max(0)
+    }
+
+    /// The time of the latest message, in nanoseconds since 1970.
+    pub(super) fn time(self) -> i64 {
         let [(stdout, _), (stderr, _)] = self.0;
-        (stdout.max(stderr) / NANOS_PER_SEC - MAX_REORDER_SECS).max(0)
+        stdout.max(stderr)
     }
 }
 

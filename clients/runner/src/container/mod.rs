@@ -37,6 +37,7 @@ mod launch;
 mod log_copy;
 mod log_options;
 mod log_position;
+mod log_rotations;
 mod own_files;
 mod partners;
 mod probe;
