@@ -100,12 +100,25 @@ pub(crate) fn guarded_publications(intent: &Intent) -> impl Iterator<Item = Publ
     all.filter(|publication| inward_modes(intent, *publication).next().is_some())
 }
 
-/// The ports of `service` whose calls a node may deny, each with the target of its first number.
-pub fn enforced_ports(intent: &Intent, name: &Name, service: &Service) -> Vec<(PortRange, u16)> {
-    publications_of(name, service)
-        .filter(|publication| inward_modes(intent, *publication).any(|(_, mode)| mode == PolicyMode::Enforce))
-        .map(|publication| (publication.ports, publication.target.number))
-        .collect()
+/// The ports and ranges of `service` whose calls a node may deny, except those that `old` had with the same targets.
+pub fn newly_enforced_ports(intent: &Intent, name: &Name, service: &Service, old: Option<&Service>) -> Vec<PortRange> {
+    let target_offset = |publication: &Publication<'_>| publication.target.number.wrapping_sub(publication.ports.first);
+    let before = Vec::from_iter(old.into_iter().flat_map(|old| publications_of(name, old)));
+
+    let mut ports = Vec::new();
+    for publication in publications_of(name, service) {
+        if inward_modes(intent, publication).any(|(_, mode)| mode == PolicyMode::Enforce) {
+            let with_targets = before
+                .iter()
+                .filter(|old| target_offset(old) == target_offset(&publication));
+            ports.extend(
+                publication
+                    .ports
+                    .except(&Vec::from_iter(with_targets.map(|old| old.ports))),
+            );
+        }
+    }
+    ports
 }
 
 /// The server's networks on which its inward mode is not `off`, with that mode.

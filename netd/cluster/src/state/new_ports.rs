@@ -1,14 +1,9 @@
 //! Keeps a new published port closed until the nodes have its policy. [`model::new_ports::NewPorts`] says why.
 
-use model::{Name, PortRange, data_rules::is_format_7, intent::Service};
-use policy::calls::enforced_ports;
+use model::{Name, data_rules::is_format_7, intent::Service};
+use policy::calls::newly_enforced_ports;
 
 use super::{Applied, State};
-
-/// How far the targets of a range lie from its numbers.
-fn target_offset((place, target): (PortRange, u16)) -> u16 {
-    target.wrapping_sub(place.first)
-}
 
 impl State {
     /// Records the enforced ports of the stored service that `old` lacked, or had with another target.
@@ -17,20 +12,14 @@ impl State {
         let Some(service) = intent.services.get(name).filter(|_| is_format_7(&intent)) else {
             return;
         };
-        let enforced = enforced_ports(&intent, name, service);
-        let before = old.map_or_else(Vec::new, |old| enforced_ports(&intent, name, old));
-
-        let mut added = Vec::new();
-        for port in &enforced {
-            let with_target = before.iter().filter(|old| target_offset(**old) == target_offset(*port));
-            added.extend(port.0.except(&Vec::from_iter(with_target.map(|(place, _)| *place))));
-        }
+        let enforced = newly_enforced_ports(&intent, name, service, None);
+        let added = newly_enforced_ports(&intent, name, service, old);
 
         let stored = intent.fields.cluster.new_ports.get(name);
         let mut waiting = stored.cloned().unwrap_or_default();
         waiting
             .ports
-            .retain(|port| enforced.iter().any(|(place, _)| place.meets(port)));
+            .retain(|port| enforced.iter().any(|place| place.meets(port)));
         if !added.is_empty() {
             waiting.revision = index;
             waiting.ports.extend(added);

@@ -375,9 +375,7 @@ fn new_files(service: &Service, slot: u32, node: NodeId, mount: TaskMount) -> Re
 fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesState> {
     let slot = entry.replica.slot;
     match (entry.files.state, entry.service(intent)) {
-        (FilesState::Placed | FilesState::Shared, _)
-            if !entry.is_mounted(intent) && entry.is_on_server_for(intent, old) =>
-        {
+        (FilesState::Placed | FilesState::Shared, _) if has_left_server(intent, entry, old) => {
             Some(FilesState::Unmounted)
         }
         (FilesState::Released | FilesState::Shared, _) if !entry.is_mounted(intent) => None,
@@ -394,6 +392,21 @@ fn next_state(intent: &Intent, entry: Entry<'_>, old: &Service) -> Option<FilesS
         }
         (state, _) => Some(state),
     }
+}
+
+/// Whether the replica no longer mounts these files on shared storage. One that has only waited for another stack there
+/// has no claim to them.
+fn has_left_server(intent: &Intent, entry: Entry<'_>, old: &Service) -> bool {
+    let is_of_other_stack = || {
+        all_entries(intent).any(|other| {
+            other.files.state == FilesState::Shared
+                && other.replica.stack != entry.replica.stack
+                && other.path() == entry.path()
+        })
+    };
+    !entry.is_mounted(intent)
+        && entry.is_on_server_for(intent, old)
+        && (entry.files.state == FilesState::Shared || !is_of_other_stack())
 }
 
 /// Whether an update has just reached the entry's replica, which keeps these files but loses protected ones.

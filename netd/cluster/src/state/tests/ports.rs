@@ -351,4 +351,14 @@ fn only_the_new_ports_of_a_service_under_policy_wait() {
     assert_eq!(log.ok(open(first)), Applied::Unchanged);
     assert_eq!(log.ok(open(second)), Applied::Done);
     assert_eq!(waiting(&log), None);
+
+    // Another target needs other verdicts, and a port that loses its policy has nothing to wait for.
+    log.edit("db", |spec| {
+        spec.publish = ["80:8080", "81"].map(|port| port.parse().unwrap()).into()
+    });
+    assert_eq!(waiting(&log).unwrap().1, [range(80, 80).to_string()]);
+    log.edit("db", |spec| {
+        spec.fields.policy_in = Some(model::spec::PolicyMode::Audit)
+    });
+    assert_eq!(waiting(&log), None);
 }

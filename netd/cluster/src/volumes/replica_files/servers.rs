@@ -7,7 +7,7 @@
 //! without a break. A new turn is the last one, and a turn ends only when its task must have ended. So no task ever gets
 //! ahead of one that runs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
@@ -18,10 +18,11 @@ use model::{
     replica_files::{Expectation, ExpectedFiles, FilesState, RecordedFiles},
 };
 
-use super::{
-    Entry, TaskMount, all_entries, entries_of, is_recorded, service_entries, stack_of, task_mounts, with_subpath,
-};
+use super::{Entry, TaskMount, all_entries, entries_of, is_recorded, task_mounts, with_subpath};
 use crate::{replica_record::find_record, volumes::templates};
+
+/// See [`Writers::turns`].
+type Turns = BTreeMap<String, BTreeMap<NodeId, u64>>;
 
 /// A task that might be a database's second server.
 struct Candidate<'a> {
@@ -53,9 +54,8 @@ pub(super) fn served_files(
         slot,
         node,
     };
-    let mounts = task_mounts(intent, name, service, slot, node);
-    let written = mounts.iter().filter(|mount| mount.writes && !mount.is_unnamed);
-    written.filter_map(|mount| candidate.find_server(mount)).collect()
+    let mounts = written_mounts(intent, name, service, slot, node);
+    mounts.iter().filter_map(|mount| candidate.find_server(mount)).collect()
 }
 
 fn takes_turns(intent: &Intent, spec: &ServiceSpec) -> bool {
@@ -81,61 +81,91 @@ pub(in crate::volumes) fn turn_of(intent: &Intent, entry: &Entry<'_>) -> u64 {
 }
 
 /// Returns the turns of a service after the log entry `revision`. `writers` has its new holders and fences.
-pub(crate) fn next_turns(
-    intent: &Intent,
-    name: &Name,
-    writers: &Writers,
-    revision: u64,
-) -> BTreeMap<String, BTreeMap<NodeId, u64>> {
-    let service = intent.services.get(name);
-    let entries = service.map_or_else(Vec::new, |service| {
-        service_entries(intent, stack_of(&service.spec), name)
-    });
-
-    // A task with earlier mounts may run until the leader has seen its successor start. If that has no files, only the
-    // end of the update tells.
-    let may_run_earlier_task = |node: NodeId| {
-        let on_node = entries.iter().filter(|entry| entry.files.node == node);
-        let mounted = Vec::from_iter(on_node.filter(|entry| entry.is_mounted(intent)));
-        if mounted.is_empty() {
-            return service.is_some_and(is_updating);
-        }
-        let has_started = |slot| {
-            mounted
-                .iter()
-                .all(|entry| entry.replica.slot != slot || entry.has_run())
-        };
-        !mounted.iter().any(|entry| has_started(entry.replica.slot))
-    };
-    let mut turns = BTreeMap::<_, BTreeMap<_, _>>::new();
-    for (key, nodes) in &writers.turns {
-        for (node, turn) in nodes {
-            let is_holder = intent.slots(name, *node).is_some() || writers.holders.contains_key(node);
-            if writers.fences.contains_key(node) || (is_holder && may_run_earlier_task(*node)) {
-                turns.entry(key.clone()).or_default().insert(*node, *turn);
+pub(crate) fn next_turns(intent: &Intent, name: &Name, writers: &Writers, revision: u64) -> Turns {
+    let mut turns = Turns::new();
+    if let Some(service) = intent
+        .services
+        .get(name)
+        .filter(|service| takes_turns(intent, &service.spec))
+    {
+        let before = intent.register().writers.get(name);
+        let had_holders = before.is_some_and(|before| before.outlives_ms > 0);
+        for (&node, slots) in &writers.holders {
+            for &slot in slots {
+                for mount in written_mounts(intent, name, service, slot, node) {
+                    let path = with_subpath(&mount.source, mount.subpath.as_deref());
+                    let turn = match writers.turns.get(&path).and_then(|nodes| nodes.get(&node)) {
+                        Some(stored) => *stored,
+                        None if had_holders => revision,
+                        None => entries_on(intent, name, slot, node)
+                            .find(|entry| mount.leads_to(entry.files) && entry.is_mounted(intent))
+                            .map_or(revision, |entry| turn_of(intent, &entry)),
+                    };
+                    let first = turns.entry(path).or_default().entry(node).or_insert(turn);
+                    *first = turn.min(*first);
+                }
             }
         }
     }
 
-    let Some(service) = service.filter(|service| takes_turns(intent, &service.spec)) else {
-        return turns;
-    };
-    let had_holders = (intent.register().writers.get(name)).is_some_and(|before| before.outlives_ms > 0);
-    for (node, slots) in &writers.holders {
-        let mounts = slots
-            .iter()
-            .flat_map(|slot| task_mounts(intent, name, service, *slot, *node));
-        let written = mounts.filter(|mount| mount.writes && !mount.is_unnamed);
-        for key in BTreeSet::from_iter(written.map(|mount| with_subpath(&mount.source, mount.subpath.as_deref()))) {
-            let stored = writers.turns.get(&key).and_then(|nodes| nodes.get(node)).copied();
-            let earlier = entries.iter().filter(|entry| {
-                !had_holders && entry.files.node == *node && entry.path() == key && entry.is_mounted(intent)
-            });
-            let turn = stored.or_else(|| earlier.map(|entry| turn_of(intent, entry)).min());
-            turns.entry(key).or_default().insert(*node, turn.unwrap_or(revision));
+    // The other turns are for files that the node's tasks no longer mount.
+    let mut keeps_turns = BTreeMap::new();
+    for (path, nodes) in &writers.turns {
+        for (&node, &turn) in nodes {
+            let is_mounted = turns.get(path).is_some_and(|nodes| nodes.contains_key(&node));
+            let may_write = || writers.fences.contains_key(&node) || may_run_earlier_task(intent, name, node);
+            if !is_mounted && *keeps_turns.entry(node).or_insert_with(may_write) {
+                turns.entry(path.clone()).or_default().insert(node, turn);
+            }
         }
     }
     turns
+}
+
+fn written_mounts(intent: &Intent, name: &Name, service: &Service, slot: u32, node: NodeId) -> Vec<TaskMount> {
+    let mut mounts = task_mounts(intent, name, service, slot, node);
+    mounts.retain(|mount| mount.writes && !mount.is_unnamed);
+    mounts
+}
+
+fn entries_on<'a>(
+    intent: &'a Intent,
+    name: &Name,
+    slot: u32,
+    node: NodeId,
+) -> impl Iterator<Item = Entry<'a>> + use<'a> {
+    let entries = find_record(intent, name, slot).into_iter().flat_map(entries_of);
+    entries.filter(move |entry| entry.files.node == node)
+}
+
+/// Whether `node` may still run a task of the service with earlier mounts: the leader has seen no successor start there.
+fn may_run_earlier_task(intent: &Intent, name: &Name, node: NodeId) -> bool {
+    let Some(service) = intent.services.get(name) else {
+        return false;
+    };
+    let has_started = |slot| {
+        let entries = || entries_on(intent, name, slot, node);
+        let mut mounts = task_mounts(intent, name, service, slot, node);
+        mounts.retain(|mount| mount.writes);
+        if mounts.is_empty() {
+            // The leader sees no start of a task without files.
+            return !is_updating(service);
+        }
+
+        // A start ends the entries of the shared files that the replica has dropped.
+        let is_dropped = |entry: Entry<'_>| {
+            matches!(entry.files.state, FilesState::Shared | FilesState::Unmounted)
+                && entry.has_mode_of(&service.spec)
+                && !entry.is_specified(intent)
+        };
+        let has_run_on = |mount: &TaskMount| entries().any(|entry| mount.leads_to(entry.files) && entry.has_run());
+        mounts.iter().all(has_run_on) && !entries().any(is_dropped)
+    };
+
+    let leaving = intent.leaving.get(name).and_then(|nodes| nodes.get(&node));
+    let held = intent.slots(name, node).into_iter().chain(leaving);
+    let slots = Vec::from_iter(held.flat_map(|slots| slots.iter()));
+    !slots.is_empty() && !slots.into_iter().any(has_started)
 }
 
 impl Candidate<'_> {
@@ -161,16 +191,26 @@ impl Candidate<'_> {
         });
 
         let own_place = (turn_of(intent, own), self.name, self.node);
-        // The log may have forgotten the program of a task that has lost its place.
-        let may_be_server =
-            |place: &(u64, &Name, NodeId)| self.is_rival(place.1) || (!placed.contains(place) && !own.has_run());
+        // A task that has lost its place may be older than what the log knows of its service's program.
+        let is_unknown = |place @ (turn, name, _): &(u64, &Name, NodeId)| {
+            !placed.contains(place)
+                && intent
+                    .services
+                    .get(*name)
+                    .is_none_or(|service| service.generation > *turn)
+        };
+        let may_be_server = |place @ (_, name, _): &(u64, &Name, NodeId)| {
+            !self.may_share_with(name) && (self.has_program_of(name) || (is_unknown(place) && !own.has_run()))
+        };
         let first = (placed.iter().copied().chain(stored))
             .filter(|place @ (.., node)| *place < own_place && *node != self.node && may_be_server(place))
             .min()?;
         let (_, service, node) = first;
 
         let mut files = RecordedFiles::new(mount.target.clone(), mount.source.clone(), node);
-        files.hostname.clone_from(&intent.nodes.get(&node)?.hostname);
+        // A lease can outlast the removal of its node.
+        let host = intent.nodes.get(&node);
+        files.hostname = host.map_or_else(|| node.to_string(), |host| host.hostname.clone());
         let mut served = ExpectedFiles::new(Expectation::Served, service.clone(), &files, self.node);
         // One of several replicas leaves its node only when its successor is ready.
         let leaves = |nodes: &Placed| nodes.contains_key(&node);
@@ -181,19 +221,23 @@ impl Candidate<'_> {
         Some(served)
     }
 
-    /// Whether `other` is this service, or runs its program and may not share its files.
-    fn is_rival(&self, other: &Name) -> bool {
+    fn may_share_with(&self, other: &Name) -> bool {
         let services = &self.intent.services;
         let (Some(ours), Some(theirs)) = (services.get(self.name), services.get(other)) else {
             return false;
         };
         let allows = |service: &Service, name: &Name| Relation::SharesWith.read(&service.spec).contains(name);
-        let may_share = has_share_label(&theirs.spec) || allows(ours, other) || allows(theirs, self.name);
+        other != self.name && (has_share_label(&theirs.spec) || allows(ours, other) || allows(theirs, self.name))
+    }
+
+    /// Whether `other` is this service, or runs its program.
+    fn has_program_of(&self, other: &Name) -> bool {
+        let Some(theirs) = self.intent.services.get(other) else {
+            return false;
+        };
         // A task that an update has reached may still be stopping.
         let replaced = theirs.previous.as_deref().filter(|_| is_updating(theirs));
-        let has_program = templates(theirs)
-            .chain(replaced)
-            .any(|spec| Program::of(spec).is_same_server(&Program::of(self.spec)));
-        other == self.name || (has_program && !may_share)
+        let mut specs = templates(theirs).chain(replaced);
+        other == self.name || specs.any(|spec| Program::of(spec).is_same_server(&Program::of(self.spec)))
     }
 }

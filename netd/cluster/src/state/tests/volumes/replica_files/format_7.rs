@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::replica_files::Expectation;
+use model::replica_files::{Expectation, ExpectedFiles};
 
 use super::*;
 use crate::fences::{self, FenceTimers};
@@ -217,4 +217,49 @@ fn a_further_replica_on_an_export_hears_of_the_first_until_that_has_ended() {
     let fence = fences::liftable_fences(&cluster.log.state.intent, N2, |_, _| false).remove(0);
     cluster.log.ok(Command::LiftFence(fence));
     assert_eq!(cluster.expected_kinds(2), []);
+}
+
+#[test]
+fn a_server_keeps_its_turn_while_its_update_is_held() {
+    let with_backups = |source: &str| {
+        let mut spec = on_export(2);
+        spec["run"]["mounts"][0]["source"] = source.into();
+        let backups = json!({"source": "backups", "target": "/backups"});
+        spec["run"]["mounts"].as_array_mut().unwrap().push(backups);
+        spec
+    };
+    let mut cluster = Cluster::new("strict").with_db_on_export(with(with_backups("data"), "replicas", 1.into()));
+    cluster.log.ok(scale("db", 2));
+    cluster.update("db", with_backups("other"));
+
+    let node = node_of(&cluster.log, "db", 2).unwrap();
+    let expected = volumes::expected_files(
+        &cluster.log.state.intent,
+        &name("db"),
+        cluster.log.service("db"),
+        2,
+        node,
+    );
+    let is_served = |files: &ExpectedFiles| files.kind == Expectation::Served && files.source == "data";
+    assert!(expected.iter().any(is_served), "{expected:?}");
+}
+
+#[test]
+fn a_server_with_a_lease_keeps_its_turn_after_the_removal_of_its_node() {
+    let spec = with(on_export(1), "stop_when_cut_off_ms", 30_000.into());
+    let mut cluster = Cluster::new("strict").with_db_on_export(spec);
+    cluster.log.ok(scale("db", 2));
+    cluster.log.ok(down(N2, true));
+    cluster.log.ok(Command::RemoveNode { node: N2 });
+    assert_eq!(cluster.expected_kinds(2), [Expectation::Served]);
+}
+
+#[test]
+fn a_database_does_not_wait_for_its_sidecar_on_a_dead_node() {
+    let mut cluster = Cluster::new("strict");
+    cluster.put("backup", with(on_export(1), "command", json!(["backup"])));
+    let node = node_of(&cluster.log, "backup", 1).unwrap();
+    cluster.log.ok(down(node, true));
+    cluster.put("db", on_export(1));
+    assert_eq!(cluster.expected_kinds(1), []);
 }
