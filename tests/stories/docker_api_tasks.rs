@@ -437,6 +437,7 @@ fn a_confined_worker_shows_no_value_of_another_nodes_stack() {
             eventually("n2 to know the service", SOON, || {
                 Ok(n2.netctl(&format!("service inspect {service}"))?.success())
             })?;
+            docker(n2, &format!("service inspect {service}"))?.ok()?;
             for command in ["service inspect", "service ps --no-trunc", "service logs"] {
                 let command = format!("{command} {service}");
                 let shown = docker(n2, &command)?.all();

@@ -7,7 +7,10 @@ use std::collections::BTreeSet;
 
 use model::{
     ApiError, Code, Intent, Name, PublishAddress, STACK_LABEL, ServiceSpec,
-    https::{RouteKey, remove_route, routes_from_labels, routes_of, set_route},
+    https::{
+        RouteKey, remove_route, routes_from_labels, routes_of, set_route,
+        table::{INHERITANCE, exempt_present_paths},
+    },
 };
 
 use crate::{Guard, LostGuard, allow_list, intent_of, labels, lost_guards, port_addresses, with_service};
@@ -41,7 +44,36 @@ pub fn admit_service(
     }
     let mut warnings = warn_of_surprises(&next, &losses);
     warnings.extend(spec_of(intent, name).and_then(|stored| warn_of_replaced_port(stored, spec, &losses)));
+    warnings.extend(warn_of_open_paths(intent, &next, spec));
     Ok(warnings)
+}
+
+/// Names the paths that the change leaves open below a guarded route, because the cluster's format has no inheritance.
+fn warn_of_open_paths(before: &Intent, after: &Intent, spec: &ServiceSpec) -> Vec<String> {
+    if model::format::of(before) >= INHERITANCE || routes_of(spec).is_empty() {
+        return Vec::new();
+    }
+
+    let open_paths = |intent: &Intent| {
+        let mut upgraded = intent.clone();
+        upgraded.fields.cluster.format = Some(INHERITANCE);
+        exempt_present_paths(&mut upgraded);
+        let fields = &upgraded.fields.cluster;
+        let paths = fields
+            .paths_without_password
+            .keys()
+            .chain(fields.paths_without_allow_list.keys());
+        BTreeSet::from_iter(paths.cloned())
+    };
+    let describe = |path| {
+        format!(
+            "{path} lacks the password or allow list of the route above it, since the cluster's upgrade is not finished; give it its own"
+        )
+    };
+    open_paths(after)
+        .difference(&open_paths(before))
+        .map(describe)
+        .collect()
 }
 
 /// Whether passwords are the only guards of other services that go if the service `name` gets `spec`.

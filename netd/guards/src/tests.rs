@@ -144,7 +144,8 @@ fn a_route_moves_only_with_its_guards_unless_the_request_insists() {
     ] {
         let mut stored = spec(json!({}));
         stored.traffic = spec(taker.clone()).traffic;
-        let intent = intent_of([(&name("old"), &spec(holder)), (&name("new"), &stored)]);
+        let mut intent = intent_of([(&name("old"), &spec(holder)), (&name("new"), &stored)]);
+        intent.fields.cluster.format = Some(model::format::CURRENT);
         let admit = |side_effects| admission::admit_service(&intent, &name("new"), &spec(taker.clone()), side_effects);
         if let Some(guard) = refusal {
             assert!(admit(SideEffects::Refuse).unwrap_err().message.contains(guard));
@@ -362,5 +363,18 @@ fn only_a_new_open_port_of_a_database_needs_a_label() {
         let wanted = spec(json!({"ports": ports, "labels": labels}));
         let result = crate::port_addresses::refuse_open_databases(&wanted, &spec(json!({"ports": stored})));
         assert_eq!(result.is_err(), is_refused, "{ports} {labels} after {stored}");
+    }
+}
+
+#[test]
+fn a_new_open_path_gets_a_warning_until_paths_inherit() {
+    let site = spec(routes(&[("shop.test", "staff")]));
+    let api = spec(routes(&[("shop.test/api", "")]));
+    for (format, warnings) in [(model::Release(0, 6), 1), (model::Release(0, 7), 0)] {
+        let mut intent = intent_of([(&name("site"), &site)]);
+        intent.fields.cluster.format = Some(format);
+        let mut given = admission::admit_service(&intent, &name("api"), &api, SideEffects::Accept).unwrap();
+        given.retain(|warning| warning.contains("upgrade is not finished"));
+        assert_eq!(given.len(), warnings, "{format}");
     }
 }

@@ -122,9 +122,12 @@ fn parse_data_mount(mount: &Value, project_dir: Option<&Path>) -> Option<DataMou
     }
 
     let options = &mount["VolumeOptions"];
+    let driver = &options["DriverConfig"];
+    // Only a node knows the scope of a plug-in's volume. If that is local, the leader keeps the replica with it.
+    let has_plugin = !matches!(json_str(&driver["Name"]), "" | "local");
     Some(DataMount {
         writes: mount["ReadOnly"] != true,
-        is_remote: is_shared_file_system(json_str(&options["DriverConfig"]["Options"]["type"])),
+        is_remote: has_plugin || is_shared_file_system(json_str(&driver["Options"]["type"])),
         // Each volume that the stack creates bears the stack's label.
         is_external: matches!(source, Source::Volume(_)) && options["Labels"].is_null(),
         source,
