@@ -257,6 +257,12 @@ fn beside_a_bridge(n1: &Host, n2: &Host) -> Result<()> {
     reaches(n1, "exec both", "web:80").context("the kernel's names behind Docker's NAT rule")?;
     resolves_inside(n1, "both", "near", &near)?;
     n1.start_netd()?;
+    // netd-run answers its last queries for half a second, and hides Docker's resolver meanwhile.
+    let netns = inspect(n1, "both", "/NetworkSettings/SandboxKey")?;
+    eventually("netd-run to leave the container", LIMIT, || {
+        let tables = n1.sh_in(Some(&netns), "nft list tables")?.ok()?.stdout;
+        Ok(tables.contains("netd-bypass") && !tables.contains("netd-run-bypass"))
+    })?;
 
     n1.docker("network disconnect app both")?.ok()?;
     has_endpoints(n1, 1)?;
