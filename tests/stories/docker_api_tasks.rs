@@ -437,11 +437,11 @@ fn a_confined_worker_shows_no_value_of_another_nodes_stack() {
             eventually("n2 to know the service", SOON, || {
                 Ok(n2.netctl(&format!("service inspect {service}"))?.success())
             })?;
-            docker(n2, &format!("service inspect {service}"))?.ok()?;
             for command in ["service inspect", "service ps --no-trunc", "service logs"] {
                 let command = format!("{command} {service}");
                 let shown = docker(n2, &command)?.all();
-                ensure!(!shown.contains("HIDDEN"), "{command}: {shown}");
+                let is_refused = shown.contains("not a swarm manager");
+                ensure!(is_refused && !shown.contains("HIDDEN"), "{command}: {shown}");
             }
             ensure!(
                 docker(n1, &format!("service inspect {service}"))?
