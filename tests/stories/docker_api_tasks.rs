@@ -394,25 +394,45 @@ fn a_burst_through_dockers_rotations_loses_no_line() {
     in_lab("dburst", 1, |lab| {
         form_cluster(lab)?;
         let n1 = lab.host("n1")?;
-        let flags = "--log-driver json-file --log-opt max-size=200k --log-opt max-file=20";
-        let script = "echo 0; until [ -e /go ]; do sleep 0.1; done; seq 30000; sleep 999";
-        create(n1, "burst", flags, script)?;
-
-        let read_up_to = |last: u32| -> Result<Vec<u32>> {
-            let mut numbers = Vec::new();
-            eventually(&format!("the line {last}"), SOON, || {
-                let text = n1.netctl("service logs -q burst")?.ok()?.stdout;
-                numbers = Vec::from_iter(text.lines().filter_map(|line| line.parse().ok()));
-                Ok(numbers.last() == Some(&last))
-            })?;
-            Ok(numbers)
-        };
-        read_up_to(0)?;
-        n1.netctl("exec burst -- touch /go")?.ok()?;
-        let numbers = read_up_to(30_000)?;
-        ensure!(numbers == Vec::from_iter(0..=30_000), "{} lines", numbers.len());
+        // Docker caches only the messages that it could send.
+        let bind =
+            "import signal, socket as s; u = s.socket(type=s.SOCK_DGRAM); u.bind(('127.0.0.1', 12201)); signal.pause()";
+        let _log_server = n1.spawn("gelf", &["python3", "-c", bind])?;
+        let files = "--log-opt max-size=200k --log-opt max-file=20";
+        let cache = "--log-opt cache-max-size=200k --log-opt cache-max-file=20";
+        for (driver, options) in [
+            ("json-file", files),
+            ("local", files),
+            ("gelf", &format!("{cache} --log-opt gelf-address=udp://127.0.0.1:12201")),
+        ] {
+            copies_a_burst(n1, driver, options)?;
+        }
         Ok(())
     });
+}
+
+fn copies_a_burst(host: &Host, driver: &str, options: &str) -> Result<()> {
+    let script = "echo 0; until [ -e /go ]; do sleep 0.1; done; seq 30000; sleep 999";
+    create(host, driver, &format!("--log-driver {driver} {options}"), script)?;
+
+    let read_up_to = |last: u32| -> Result<Vec<u32>> {
+        let mut numbers = Vec::new();
+        eventually(&format!("the line {last}"), SOON, || {
+            let text = host.netctl(&format!("service logs -q {driver}"))?.ok()?.stdout;
+            numbers = Vec::from_iter(text.lines().filter_map(|line| line.parse().ok()));
+            Ok(numbers.last() == Some(&last))
+        })?;
+        Ok(numbers)
+    };
+    read_up_to(0)?;
+    host.netctl(&format!("exec {driver} -- touch /go"))?.ok()?;
+    let numbers = read_up_to(30_000)?;
+    ensure!(
+        numbers == Vec::from_iter(0..=30_000),
+        "{driver}: {} lines",
+        numbers.len()
+    );
+    Ok(())
 }
 
 #[test]

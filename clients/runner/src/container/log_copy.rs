@@ -149,11 +149,7 @@ impl Engine {
         let mut current_file = None;
         if follow {
             let inspected: Value = self.docker.get(&format!("/containers/{name}/json")).await?;
-            // With a single file, only the open stream still has its last lines after a rotation.
-            let max_files = inspected["HostConfig"]["LogConfig"]["Config"]["max-file"].as_str();
-            if max_files.is_some_and(|count| count != "1") {
-                current_file = CurrentFile::open(Path::new(inspected["LogPath"].as_str().unwrap_or_default()));
-            }
+            current_file = CurrentFile::of(&inspected);
         }
         let since = cursor.position.since();
         let query = format!("/containers/{name}/logs?stdout=1&stderr=1&timestamps=1&follow={follow}&since={since}");
