@@ -115,12 +115,12 @@ impl Engine {
     /// Copies the output until this future is dropped, reconnecting to Docker as needed.
     pub(crate) async fn follow_log(&self, name: &str) -> Infallible {
         loop {
-            // A failure of Docker is only retried. One to write the log also becomes a problem of the node.
             let mut copied = self.copy_log(name, CopyUntil::ContainerExits).await;
             if matches!(copied, Ok(CopyEnd::PossibleGap)) {
                 // This stream skips no file, and so gets ahead however fast the container writes.
                 copied = self.copy_log(name, CopyUntil::EndOfStoredOutput).await;
             }
+            // A failure of Docker is only retried. One to write the log also becomes a problem of the node.
             if let Err(e) = copied
                 && !e.is::<DockerError>()
             {

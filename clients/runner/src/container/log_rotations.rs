@@ -24,15 +24,16 @@ pub(super) struct CurrentFile {
 impl CurrentFile {
     /// Finds the file by Docker's description of its container. Call it before the stream is opened.
     ///
-    /// Returns `None` if Docker keeps a single file. After a rotation, only the open stream has that one's last lines.
+    /// Returns `None` if the file cannot be opened, or if Docker keeps no other. After the rotation of a single file, only
+    /// the open stream has its last lines.
     pub(super) fn of(container: &Value) -> Option<CurrentFile> {
         let log_config = &container["HostConfig"]["LogConfig"];
-        let directory = Path::new(container["HostnamePath"].as_str()?).parent()?;
+        let directory = || Path::new(container["HostnamePath"].as_str()?).parent();
         let (path, option, default_count) = match log_config["Type"].as_str()? {
             "json-file" => (PathBuf::from(container["LogPath"].as_str()?), "max-file", "1"),
-            "local" => (directory.join("local-logs/container.log"), "max-file", "5"),
+            "local" => (directory()?.join("local-logs/container.log"), "max-file", "5"),
             // Docker reads the log of a driver that only sends it elsewhere from a cache.
-            _ => (directory.join("container-cached.log"), "cache-max-file", "5"),
+            _ => (directory()?.join("container-cached.log"), "cache-max-file", "5"),
         };
         let count = log_config["Config"][option].as_str().unwrap_or(default_count);
         CurrentFile::open(&path).filter(|_| count != "1")
