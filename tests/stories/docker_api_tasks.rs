@@ -399,11 +399,11 @@ fn a_burst_through_dockers_rotations_loses_no_line() {
             "import signal, socket as s; u = s.socket(type=s.SOCK_DGRAM); u.bind(('127.0.0.1', 12201)); signal.pause()";
         let _log_server = n1.spawn("gelf", &["python3", "-c", bind])?;
         let files = "--log-opt max-size=200k --log-opt max-file=20";
-        let cache = "--log-opt cache-max-size=200k --log-opt cache-max-file=20";
         for (driver, options) in [
             ("json-file", files),
             ("local", files),
-            ("gelf", &format!("{cache} --log-opt gelf-address=udp://127.0.0.1:12201")),
+            // The burst fits into one file of Docker's cache, whose size no option changes.
+            ("gelf", "--log-opt gelf-address=udp://127.0.0.1:12201"),
         ] {
             copies_a_burst(n1, driver, options)?;
         }

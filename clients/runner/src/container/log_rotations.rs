@@ -29,13 +29,13 @@ impl CurrentFile {
     pub(super) fn of(container: &Value) -> Option<CurrentFile> {
         let log_config = &container["HostConfig"]["LogConfig"];
         let directory = || Path::new(container["HostnamePath"].as_str()?).parent();
-        let (path, option, default_count) = match log_config["Type"].as_str()? {
-            "json-file" => (PathBuf::from(container["LogPath"].as_str()?), "max-file", "1"),
-            "local" => (directory()?.join("local-logs/container.log"), "max-file", "5"),
-            // Docker reads the log of a driver that only sends it elsewhere from a cache.
-            _ => (directory()?.join("container-cached.log"), "cache-max-file", "5"),
+        let max_files = log_config["Config"]["max-file"].as_str();
+        let (path, count) = match log_config["Type"].as_str()? {
+            "json-file" => (PathBuf::from(container["LogPath"].as_str()?), max_files.unwrap_or("1")),
+            "local" => (directory()?.join("local-logs/container.log"), max_files.unwrap_or("5")),
+            // Docker reads the log of a driver that only sends it elsewhere from a cache, whose options it ignores.
+            _ => (directory()?.join("container-cached.log"), "5"),
         };
-        let count = log_config["Config"][option].as_str().unwrap_or(default_count);
         CurrentFile::open(&path).filter(|_| count != "1")
     }
 

@@ -142,6 +142,10 @@ fn is_local(mount: &DataMount, project_dir: &Path, survey: &Survey) -> bool {
             .any(|store| store.remote || (is_host_file && !store.empty))
     };
     let answered = Vec::from_iter(survey.reports.iter().filter(|report| report.data.is_some()));
+    if mount.has_plugin {
+        let mut stores = answered.into_iter().flat_map(|report| stores_of(report, &mount.source));
+        return stores.any(|store| !store.remote);
+    }
     !mount.is_remote && (answered.is_empty() || !answered.into_iter().all(has_usable_copy))
 }
 

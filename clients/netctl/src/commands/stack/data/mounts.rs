@@ -75,6 +75,8 @@ pub(super) struct DataMount {
     pub(super) writes: bool,
     /// The file declares the volume on network storage.
     pub(super) is_remote: bool,
+    /// The volume has a plug-in. Only a node that has the volume knows whether other nodes reach it.
+    pub(super) has_plugin: bool,
     /// The volume must exist before the deployment.
     pub(super) is_external: bool,
 }
@@ -123,11 +125,10 @@ fn parse_data_mount(mount: &Value, project_dir: Option<&Path>) -> Option<DataMou
 
     let options = &mount["VolumeOptions"];
     let driver = &options["DriverConfig"];
-    // Only a node knows the scope of a plug-in's volume. If that is local, the leader keeps the replica with it.
-    let has_plugin = !matches!(json_str(&driver["Name"]), "" | "local");
     Some(DataMount {
         writes: mount["ReadOnly"] != true,
-        is_remote: has_plugin || is_shared_file_system(json_str(&driver["Options"]["type"])),
+        has_plugin: !matches!(json_str(&driver["Name"]), "" | "local"),
+        is_remote: is_shared_file_system(json_str(&driver["Options"]["type"])),
         // Each volume that the stack creates bears the stack's label.
         is_external: matches!(source, Source::Volume(_)) && options["Labels"].is_null(),
         source,

@@ -221,7 +221,7 @@ fn may_get_files(plan: &Plan<'_>, planned: &PlannedService<'_>, old: &Mount) -> 
     written.any(|mount| mount.source == old.source && mount.target == old.target)
         || mounts::data_mounts(planned.body, None)
             .iter()
-            .any(|mount| mount.is_remote)
+            .any(|mount| mount.is_remote || mount.has_plugin)
 }
 
 impl Succession<'_> {

@@ -80,6 +80,27 @@ fn shared_data_joins_services_and_paths_of_the_system_join_none() {
 }
 
 #[test]
+fn the_volume_of_a_plug_in_pins_a_service_only_if_a_node_has_it_to_itself() {
+    let mut db = body("db", &["data"]);
+    db["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["VolumeOptions"] = json!({"DriverConfig": {"Name": "lvm"}});
+    for (nodes, is_global, home) in [
+        ("none none", false, None),
+        ("none full", true, None),
+        ("none full", false, Some("n2")),
+    ] {
+        let mut survey = survey("data", nodes, &[]);
+        let data = survey.reports.iter_mut().filter_map(|report| report.data.as_mut());
+        for store in data.flat_map(|data| data.volumes.values_mut()) {
+            store.remote = is_global;
+        }
+
+        let groups = groups::find_groups(std::slice::from_ref(&db), Path::new("/shop"), &survey, |_| false);
+        let holders = Vec::from_iter(groups.iter().map(|group| group.holder(&survey, &[]).unwrap()));
+        assert_eq!(holders, Vec::from_iter(home.map(Some)), "{nodes}, {is_global}");
+    }
+}
+
+#[test]
 fn a_home_is_taken_only_from_clear_evidence() {
     for (nodes, expected) in [
         ("none none", Ok(None)),
