@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, path::Path, time::Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use model::{ApiError, Name, ServiceSpec, spec::PortList};
+use model::{ApiError, Name, ServiceSpec, data_sharing::Relation, spec::PortList};
 use netd_deployments::has_same_files;
 use netd_swarm::{file_versions::replace_in_routes, service};
 use serde_json::Value;
@@ -42,6 +42,12 @@ pub(super) async fn preflight_services(cx: &Context, plan: &Plan<'_>) -> Result<
     let checks = plan.services.iter().map(|planned| async move {
         let (name, mut spec) = service::dry_run(&cx.client, planned.body).await?;
         replace_in_routes(&mut spec, &plan.secret_versions);
+
+        // The leader must see what `--share-data` allows, or it refuses a volume that a plain container writes to.
+        let mut annotated = spec.clone();
+        let stored = planned.stored.map(|info| &info.service.spec);
+        plan.deployment.annotate(&name, &mut annotated, stored);
+        Relation::SharesWith.write(&mut spec, &Relation::SharesWith.read(&annotated));
 
         // A change of the mounts makes a `pre_start` due, and netctl stops the present tasks before it runs that.
         let changes_files = planned
