@@ -182,6 +182,8 @@ impl<'a> Shop<'a> {
         self.deploy(&[("IMAGE:1", "IMAGE:2"), shares_rows], "--only web")?
             .ok()?;
         self.check_web("2 one first")?;
+        // The rollback drops a volume, for which the tasks would wait.
+        self.host.netctl("volume release shop_web /data")?.ok()?;
         self.roll_back("")?;
         ensure!(self.revisions_of_siblings()? == siblings);
         self.check_web("1 one first")
