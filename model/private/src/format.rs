@@ -3,7 +3,7 @@
 //! During an upgrade, nodes of two releases run side by side, and the cluster keeps its old format. Features that
 //! need the new one are refused until the operator runs [`FINISH_COMMAND`].
 
-use released_model::{ApiError, Code, Intent, Release};
+use released_model::{ApiError, Code, Intent, Release, fields::ClusterFields};
 
 /// The release of these programs, and the format of the clusters that they create.
 pub const CURRENT: Release = Release(0, 7);
@@ -21,6 +21,16 @@ pub const FINISH_COMMAND: &str = "netctl cluster upgrade --finish";
 /// Returns the format that the cluster's state records.
 pub fn of(intent: &Intent) -> Release {
     intent.fields.cluster.format.unwrap_or(UNNAMED)
+}
+
+/// Whether the cluster has the format [`CURRENT`], so that no node of [`PREVIOUS`] can be a member.
+pub fn is_finished(cluster: &ClusterFields) -> bool {
+    cluster.format >= Some(CURRENT)
+}
+
+/// Refuses `what` until the upgrade from [`PREVIOUS`] is finished.
+pub fn require_finished(intent: &Intent, what: &str) -> Result<(), ApiError> {
+    require(intent, CURRENT, what)
 }
 
 /// Refuses `what`, which came with the release `needed`, while the cluster has an older format.
