@@ -1,4 +1,4 @@
-//! The stored record of the ports to which the HTTPS proxy connects. `model/private/src/proxy_reach.rs` explains its
+//! The stored record of the ports to which the HTTPS proxy connects. `model/src/proxy_reach.rs` explains its
 //! use.
 
 use std::net::Ipv4Addr;

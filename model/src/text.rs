@@ -53,6 +53,14 @@ pub fn unquoted(text: &str) -> &str {
     inside('"').or_else(|| inside('\'')).unwrap_or(text).trim()
 }
 
+/// Like [`decode`], but bytes that are not UTF-8, as in a comment in Latin-1, become U+FFFD.
+pub fn decode_lossy(bytes: &[u8]) -> Result<String, NotText> {
+    match decode(bytes) {
+        Err(NotText::Encoding(_)) => decode(String::from_utf8_lossy(bytes).as_bytes()),
+        decoded => decoded,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,7 @@
 //! The rights of netd's HTTPS proxy, which reaches routed ports without joining their networks.
 //!
 //! A guard knows a peer on another network only by that network. So it admits the proxy's whole network to a routed
-//! port, and the data path keeps that network's other tasks away (`model/private/src/proxy_reach.rs`).
+//! port, and the data path keeps that network's other tasks away (`model/src/proxy_reach.rs`).
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The ports of a service that the HTTPS proxy reaches from its own network (`model/private/src/proxy_reach.rs`).
+//! The ports of a service that the HTTPS proxy reaches from its own network (`model/src/proxy_reach.rs`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},

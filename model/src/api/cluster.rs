@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::NodeHealth;
-use crate::ids::NodeId;
-use crate::intent::Availability;
-use crate::intent::Role;
-use crate::settings::ClusterSettings;
+use crate::{
+    ids::NodeId, intent::Availability, intent::Role, problem::Problem, reasons::v0_5::optional_line,
+    settings::ClusterSettings,
+};
 
 /// `POST /v1/cluster/init`: creates a cluster with this node as its only manager.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -128,8 +128,13 @@ pub struct ClusterJoined {
     #[serde(flatten)]
     pub member: ClusterJoinAnswer,
     /// Set if the other nodes seem unable to reach this one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub warning: Option<String>,
+    #[serde(default, with = "optional_line", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub warning: Option<Problem>,
+    /// Set if this host talks to an outside machine in a network's subnet. The node works all the same.
+    #[serde(default, with = "optional_line", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
+    pub peer_warning: Option<Problem>,
 }
 
 /// `POST /v1/cluster/advertise`: gives this node another address. It keeps its identity and its tasks.

@@ -1,11 +1,9 @@
-//! Requests and answers about nodes, the status page, and how far each node has applied the newest revision.
+//! Requests and answers about nodes.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::NetworkView;
-use super::ServiceView;
 use crate::ids::NodeId;
 use crate::intent::Availability;
 use crate::intent::Machine;
@@ -139,76 +137,6 @@ pub struct ChangeAnswer {
     pub message: String,
 }
 
-/// `GET /v1/convergence?revision=N`: whether all nodes have applied a revision.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Convergence {
-    /// Revision from the request.
-    pub revision: u64,
-    /// Whether every living node has applied it.
-    pub converged: bool,
-    /// Progress of each node.
-    pub nodes: Vec<NodeProgress>,
-}
-
-/// How far a node has applied the cluster's configuration.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct NodeProgress {
-    /// Id of the node.
-    pub id: NodeId,
-    /// Host name.
-    pub hostname: String,
-    /// Whether the node is alive. Dead nodes are listed, but `converged` does not depend on them.
-    pub living: bool,
-    /// Newest revision that it has applied.
-    pub applied: u64,
-    /// Changes that it could not apply.
-    pub problems: Vec<String>,
-    /// Reason for the data path that it uses; empty: not reported.
-    #[serde(default)]
-    pub datapath: String,
-}
-
-/// `GET /v1/status`: overview of the cluster and of this node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Status {
-    /// Id of this node; null: it is not in a cluster.
-    pub me: Option<NodeId>,
-    /// Id of the cluster, 32 hexadecimal digits.
-    pub cluster: String,
-    /// Newest revision that this node knows.
-    pub revision: u64,
-    /// Newest revision applied to this node's kernel.
-    pub applied: u64,
-    /// Id of the leader, if known.
-    pub leader: Option<NodeId>,
-    /// Whether every living node has applied `revision`; null: unknown, because no manager could be reached.
-    pub converged: Option<bool>,
-    /// Nodes of the cluster.
-    pub nodes: Vec<NodeView>,
-    /// Networks of the cluster.
-    pub networks: Vec<NetworkView>,
-    /// Services of the cluster.
-    pub services: Vec<ServiceView>,
-    /// How this node has received the cluster's configuration from managers since netd started.
-    #[serde(default)]
-    pub taken: IntentTransfers,
-    /// Writes to this node's kernel.
-    pub writes: KernelWrites,
-    /// Data-path counters of this node that are not 0.
-    pub counters: BTreeMap<String, u64>,
-    /// Where this node answers DNS queries.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub names: Option<super::NamesStatus>,
-    /// This node's encrypted tunnels; absent while encryption is off.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub encryption: Option<super::EncryptionView>,
-    /// Current problems on this node.
-    pub problems: Vec<String>,
-}
-
 /// How often a node received the cluster's configuration whole, and how often as increments. A node that reconnects
 /// after a few megabytes of changes, or to a manager with the same state, gets increments only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -238,14 +166,4 @@ pub struct KernelWrites {
 pub struct NodesUpdate {
     /// Health of each node, as the node that answers sees it.
     pub nodes: BTreeMap<NodeId, NodeHealth>,
-}
-
-/// `GET /v1/status/summary`: the status at a size that a person reads.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct StatusSummary {
-    /// In a cluster of more than 1,000 backends, a service lists none if all its tasks serve all their ports.
-    pub status: Status,
-    /// The number of backends that are left out. `GET /v1/services` has them, in pages.
-    pub omitted_backends: u64,
 }

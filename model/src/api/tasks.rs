@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{DockerNetwork, GenericResource, TaskIds, TaskRun};
+use super::{DockerNetwork, GenericResource, TaskIds};
 use crate::ids::EndpointId;
 use crate::ids::Name;
 use crate::ids::NodeId;
@@ -91,51 +91,6 @@ impl TaskState {
     }
 }
 
-/// A task. `GET /v1/services/NAME/tasks`, `GET /v1/nodes/NODE/tasks` and `GET /v1/tasks` (at most 10,000 tasks) return
-/// a list of these, `GET /v1/tasks/ID` one slot's. Within a slot the wanted task comes first, then former ones, the
-/// newest first.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct TaskView {
-    /// Id of the task, `SERVICE.SLOT`, for example `web.1`.
-    pub id: EndpointId,
-    /// Name of its service.
-    pub service: Name,
-    /// Slot of the service that it fills.
-    pub slot: u32,
-    /// Id of its node.
-    pub node: NodeId,
-    /// Host name of its node.
-    pub hostname: String,
-    /// Whether the task should run on that node now. If not, the entry is history.
-    pub desired: bool,
-    /// Current stage.
-    pub state: TaskState,
-    /// Seconds since it entered that stage.
-    pub since_s: u64,
-    /// Details for the user, for example `exit status 1, next try in 2 s`.
-    pub message: String,
-    /// Its addresses on its networks.
-    pub addresses: Vec<String>,
-    /// Number of restarts on that node.
-    pub restarts: u32,
-    /// Generation of the service that it was started from; 0: not reported.
-    #[serde(default)]
-    pub generation: u64,
-    /// Result of its health check; null: no health check, or no success yet.
-    #[serde(default)]
-    pub health: Option<bool>,
-    /// Process id on its node.
-    #[serde(default)]
-    pub pid: Option<u32>,
-    /// Whether it has used up its restarts on that node.
-    #[serde(default)]
-    pub exhausted: bool,
-    /// Image of its container. Left out for a process, and for a former task whose specification is gone.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image: Option<String>,
-}
-
 /// `PUT /v1/runners/NAME/status`: a runner's report about itself. It counts while the runner watches its assignments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -143,88 +98,6 @@ pub struct TaskView {
 pub struct RunnerStatus {
     /// Current faults, shown among the node's problems. netd keeps the first 8, and 500 characters of each.
     pub problems: Vec<String>,
-}
-
-/// `PUT /v1/tasks/ID/status`: the orchestrator's report about a task.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct TaskStatus {
-    /// Current stage.
-    pub state: TaskState,
-    /// Details for the user.
-    #[serde(default)]
-    pub message: String,
-    /// Process id in the orchestrator's PID namespace.
-    #[serde(default)]
-    pub pid: Option<u32>,
-    /// Number of restarts so far. A different number means a different task in the same slot.
-    #[serde(default)]
-    pub restarts: u32,
-    /// Generation of the task that runs or is being created or stopped, from its assignment; 0: not reported.
-    #[serde(default)]
-    pub generation: u64,
-    /// Result of the health check; null: no health check, or no success yet.
-    #[serde(default)]
-    pub health: Option<bool>,
-    /// Whether the task has used up its restarts on this node. It is not started here again.
-    #[serde(default)]
-    pub exhausted: bool,
-    /// Absolute path of the file with the task's output.
-    #[serde(default)]
-    pub log: Option<String>,
-    /// Time when the task entered its stage, in seconds since 1970 by the node's clock. 0: unknown; netd then uses the
-    /// time of the report.
-    #[serde(default)]
-    pub at: u64,
-    /// Identity of a container. Release 0.1 refuses it, so netd drops it for a service without `run`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub run: Option<Box<TaskRun>>,
-}
-
-/// Start of the message of a running task that fails its service's new health check and continues unchanged. The form
-/// of reports between nodes has no room for another field.
-const DECLINED: &str = "the new health check fails: ";
-
-impl TaskStatus {
-    /// Message of a task that continues although it fails a new health check.
-    pub fn declined(why: &str) -> String {
-        format!("{DECLINED}{why}")
-    }
-
-    /// Whether this reports a task that continues although it fails a new health check.
-    pub fn is_declined(&self) -> bool {
-        self.state == TaskState::Running && self.message.starts_with(DECLINED)
-    }
-
-    /// Message of a task whose health check has failed, but not often enough. `failures` of them count.
-    pub fn undecided(failures: u32, retries: u32, why: &str) -> String {
-        match failures {
-            0 => format!("not healthy yet: {why}"),
-            n => format!("check failed {n} of {retries} times: {why}"),
-        }
-    }
-
-    /// Whether a message comes from [`TaskStatus::undecided`].
-    pub fn is_undecided(message: &str) -> bool {
-        message.starts_with("not healthy yet: ") || message.starts_with("check failed ")
-    }
-
-    /// A report of a state without details.
-    pub fn of(state: TaskState) -> TaskStatus {
-        TaskStatus {
-            state,
-            message: String::new(),
-            pid: None,
-            restarts: 0,
-            generation: 0,
-            health: None,
-            exhausted: false,
-            log: None,
-            at: 0,
-            run: None,
-        }
-    }
 }
 
 /// A line of `GET /v1/watch?resource=assignments`: all tasks that one runner should run on this node, sent again at

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{EndpointId, Proto, Vni};
+use crate::{EndpointId, Proto, Vni, reasons::v0_4};
 
 /// `POST /v1/trace`: sends a probe and follows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,16 +29,6 @@ pub struct TraceRequest {
     pub timeout_ms: Option<u64>,
 }
 
-/// Answer to `POST /v1/trace`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Trace {
-    /// Result of the whole trace.
-    pub outcome: TraceOutcome,
-    /// The hops in order. Only the last one can have failed.
-    pub hops: Vec<Hop>,
-}
-
 /// Result of a trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -50,34 +40,6 @@ pub enum TraceOutcome {
     Unanswered,
     /// The last hop failed.
     Failed,
-}
-
-/// One step on the way of a probe.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Hop {
-    /// Kind of the step.
-    pub kind: HopKind,
-    /// Host name of its node; empty outside the cluster.
-    pub node: String,
-    /// Whether the probe passed.
-    pub state: HopState,
-    /// The step in words, or the cause of its failure.
-    pub detail: String,
-    /// Kernel tables and other sources that show the step.
-    pub evidence: Vec<String>,
-    /// Address of the source, VIP, backend or far end of the tunnel.
-    pub address: Option<SocketAddr>,
-    /// Network device.
-    pub device: Option<String>,
-    /// Task or endpoint.
-    pub endpoint: Option<EndpointId>,
-    /// VXLAN network identifier.
-    pub vni: Option<Vni>,
-    /// Stable word for the cause of a failure, such as `no_backend`. Later releases may add words.
-    pub reason: Option<String>,
-    /// Next step for the user after a failure.
-    pub hint: Option<String>,
 }
 
 /// Kind of a hop.
@@ -124,4 +86,70 @@ pub enum HopState {
     Unknown,
     /// It ended here.
     Failed,
+}
+
+/// Answer to `POST /v1/trace`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Trace {
+    /// Result of the whole trace.
+    pub outcome: TraceOutcome,
+    /// The hops in order. Only the last one can have failed.
+    pub hops: Vec<Hop>,
+}
+
+/// One step on the way of a probe.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct Hop {
+    /// Kind of the step.
+    pub kind: HopKind,
+    /// Host name of its node; empty outside the cluster.
+    pub node: String,
+    /// Whether the probe passed.
+    pub state: HopState,
+    /// The step in words, or the cause of its failure.
+    pub detail: String,
+    /// Kernel tables and other sources that show the step.
+    pub evidence: Vec<String>,
+    /// Address of the source, VIP, backend or far end of the tunnel.
+    pub address: Option<SocketAddr>,
+    /// Network device.
+    pub device: Option<String>,
+    /// Task or endpoint.
+    pub endpoint: Option<EndpointId>,
+    /// VXLAN network identifier.
+    pub vni: Option<Vni>,
+    /// Stable word for the cause of a failure, such as `no_backend`. Later releases may add words.
+    ///
+    /// - Names: `no_record`, `resolver_failed`, `no_holder`.
+    /// - The client: `no_route`, `not_sent`, `task_route`, `isolated`, `foreign_source`, `no_client`,
+    ///   `subnet_collision`.
+    /// - Policy: `policy_out`, `policy_in`, `policy_frozen`.
+    /// - Gateways and egress: `not_a_gateway`, `no_gateway`, `gateway_source`, `no_egress_address`, `wrong_way_out`,
+    ///   `not_forwarded`.
+    /// - Ports and backends: `not_published`, `not_allowed`, `ipv4_only`, `ipv6_loopback`, `port_taken`, `no_backend`,
+    ///   `no_endpoint`, `not_programmed`.
+    /// - Between nodes: `lost`, `duplicate_address`, `node_silent`, `tunnel_closed`, `mtu`.
+    /// - The destination: `device_down`, `dropped`, `no_listener`, `refused`, `no_answer`, `reply_lost`.
+    /// - Multicast: `upgrade_unfinished`, `not_carried`, `rate_limit`, `no_member`.
+    /// - `unknown`: the probe ends here, and the node's tables show no fault.
+    pub reason: Option<String>,
+    /// Next step for the user after a failure.
+    pub hint: Option<String>,
+    /// Whether the hop gives a verdict of network policy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub policy: bool,
+    /// Whether the hop names a service's way out, or says why that is closed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
+    pub egress: bool,
+}
+
+impl Hop {
+    /// Whether the hop gives a verdict of policy, also if it comes from release 0.4.
+    pub fn is_policy_verdict(&self) -> bool {
+        self.policy || v0_4::is_policy_evidence(&self.evidence)
+    }
 }

@@ -78,7 +78,7 @@ const HEALTHY: u16 = 1;
 const EPHEMERAL: u16 = 2;
 const ALIASES: u16 = 3;
 const LOOPBACK: u16 = 4;
-// Further tags are in `model/private/src/row.rs`.
+// Further tags are in the parent module.
 
 impl EndpointExtras {
     /// Most ports in `loopback`. The largest row must still fit into one datagram.

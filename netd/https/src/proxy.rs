@@ -2,7 +2,7 @@
 //!
 //! The leader creates it, and keeps its specification equal to [`desired_spec`]. The proxy reaches the *routed*
 //! services, to which routes lead, from its own network. It must join theirs only in an older cluster, or if a user has
-//! made its network internal (`model/private/src/proxy_reach.rs`).
+//! made its network internal (`model/src/proxy_reach.rs`).
 
 use std::collections::BTreeMap;
 

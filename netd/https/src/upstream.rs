@@ -1,5 +1,5 @@
 //! Says at which addresses a task of the proxy reaches the port of a routed service
-//! (`model/private/src/proxy_reach.rs`).
+//! (`model/src/proxy_reach.rs`).
 
 use std::collections::BTreeSet;
 

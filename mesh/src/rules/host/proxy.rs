@@ -1,4 +1,4 @@
-//! Lets the HTTPS proxy reach routed ports on networks that it has not joined (`model/private/src/proxy_reach.rs`).
+//! Lets the HTTPS proxy reach routed ports on networks that it has not joined (`model/src/proxy_reach.rs`).
 //!
 //! All other new flows between two networks are dropped, unless a published port has translated them.
 

@@ -2,7 +2,7 @@
 //!
 //! A proxy task loads a changed route a moment after the log has it, and finishes its requests with the former
 //! configuration. So the port of a route that has gone stays open for a while. Then it is *closed*: open connections
-//! continue, and no new one starts. In the end it is forgotten. See `model/private/src/proxy_reach.rs`.
+//! continue, and no new one starts. In the end it is forgotten. See `model/src/proxy_reach.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

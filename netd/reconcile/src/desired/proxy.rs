@@ -1,4 +1,4 @@
-//! Derives what the HTTPS proxy may reach on other networks, for both data paths (`model/private/src/proxy_reach.rs`).
+//! Derives what the HTTPS proxy may reach on other networks, for both data paths (`model/src/proxy_reach.rs`).
 
 use std::{collections::BTreeSet, net::SocketAddrV4};
 

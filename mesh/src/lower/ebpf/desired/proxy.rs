@@ -1,4 +1,4 @@
-//! The entries for the ports that the HTTPS proxy reaches from its own network (`model/private/src/proxy_reach.rs`).
+//! The entries for the ports that the HTTPS proxy reaches from its own network (`model/src/proxy_reach.rs`).
 //!
 //! Each has an entry in `services` like a published port, but at a VIP, and with a flag that hides it from all other
 //! clients. A closed port keeps its entries and loses only its row of backends, because the programs look a service up

@@ -1,4 +1,4 @@
-//! Lowers the ports that the HTTPS proxy reaches from its own network (`model/private/src/proxy_reach.rs`).
+//! Lowers the ports that the HTTPS proxy reaches from its own network (`model/src/proxy_reach.rs`).
 //!
 //! The host forwards the proxy's connection into the service's sandbox, where IPVS balances it like any other
 //! connection to the VIP. A closed port needs no object: conntrack and the flow program know its connections.

@@ -1,0 +1,52 @@
+//! The format of a cluster: the oldest release that can read all that its nodes store and send.
+//!
+//! During an upgrade, nodes of two releases run side by side, and the cluster keeps its old format. Features that
+//! need the new one are refused until the operator runs [`FINISH_COMMAND`].
+
+use crate::{ApiError, Code, Intent, Release, fields::ClusterFields};
+
+/// The release of these programs, and the format of the clusters that they create.
+pub const CURRENT: Release = Release(0, 7);
+
+/// The only older release that may run beside this one.
+pub const PREVIOUS: Release = Release(0, 6);
+
+/// The format of a cluster that names none. A cluster keeps it until an upgrade is finished for the first time, so it
+/// may be older than every node.
+pub const UNNAMED: Release = Release(0, 3);
+
+/// The command that raises the format to [`CURRENT`].
+pub const FINISH_COMMAND: &str = "netctl cluster upgrade --finish";
+
+/// Returns the format that the cluster's state records.
+pub fn of(intent: &Intent) -> Release {
+    intent.fields.cluster.format.unwrap_or(UNNAMED)
+}
+
+/// Whether the cluster has the format [`CURRENT`], so that no node of [`PREVIOUS`] can be a member.
+pub fn is_finished(cluster: &ClusterFields) -> bool {
+    cluster.format >= Some(CURRENT)
+}
+
+/// Refuses `what` until the upgrade from [`PREVIOUS`] is finished.
+pub fn require_finished(intent: &Intent, what: &str) -> Result<(), ApiError> {
+    require(intent, CURRENT, what)
+}
+
+/// Refuses `what`, which came with the release `needed`, while the cluster has an older format.
+pub fn require(intent: &Intent, needed: Release, what: &str) -> Result<(), ApiError> {
+    match of(intent) {
+        format if format < needed => Err(upgrade_unfinished_error(what, needed, format)),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the error for a feature, `what`, that requires the format `needed` while the cluster has `format`.
+pub fn upgrade_unfinished_error(what: &str, needed: Release, format: Release) -> ApiError {
+    let message = format!(
+        "{what} needs the format of netd {needed}, and the cluster keeps that of {format} until its upgrade is finished"
+    );
+    ApiError::new(Code::Unsupported, message, FINISH_COMMAND)
+        .because("upgrade_unfinished")
+        .about("cluster", "self")
+}
