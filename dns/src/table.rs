@@ -513,7 +513,7 @@ impl NameTable {
                 continue;
             };
             let plain = spec.aliases.get(network_name).into_iter().flat_map(|all| all.names());
-            let literal = spec.fields.literal_aliases.get(network_name).into_iter().flatten();
+            let literal = spec.literal_aliases.get(network_name).into_iter().flatten();
             for alias in plain.chain(literal) {
                 let key = alias_key(network.vni, alias);
                 self.service_aliases.or_default(key.clone()).insert(name.clone());

@@ -29,7 +29,7 @@ pub struct Bypass<'a> {
 impl<'a> Bypass<'a> {
     /// Like [`Self::of_ports`], but returns `None` for a service whose user has already set an allow list.
     pub fn of_service(service: &Service, hosts: &'a [BypassedRules]) -> Option<Bypass<'a>> {
-        if !service.spec.traffic.allow_from.is_empty() {
+        if !service.spec.allow_from.is_empty() {
             return None;
         }
         Bypass::of_ports(&service.published(), hosts)

@@ -63,8 +63,8 @@ impl DataRules {
 
     /// Like [`DataRules::of`], for a caller that has only the cluster's fields.
     pub fn in_cluster(cluster: &ClusterFields, spec: &ServiceSpec) -> DataRules {
-        match spec.fields.volumes {
-            Some(own) => DataRules::of_policy(cluster, Some(own), spec.fields.stay_all),
+        match spec.volumes {
+            Some(own) => DataRules::of_policy(cluster, Some(own), spec.stay_all),
             None => DataRules::of_cluster(cluster),
         }
     }
@@ -464,7 +464,7 @@ mod tests {
             ("stay-all", "move", [Move, Move, Move]),
         ] {
             let mut spec = ServiceSpec::default();
-            (spec.fields.volumes, spec.fields.stay_all) = stored(of_service);
+            (spec.volumes, spec.stay_all) = stored(of_service);
 
             let found = [(6, false), (6, true), (7, true)].map(|(minor, is_strict)| {
                 let mut intent = Intent::default();

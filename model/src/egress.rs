@@ -32,7 +32,7 @@ pub fn reset_command(name: &Name, spec: &ServiceSpec) -> String {
 
 /// The gateway that a service has chosen with `--egress`, if it has chosen one.
 pub fn gateway_of(spec: &ServiceSpec) -> Option<&Name> {
-    spec.fields.egress.as_ref()?.gateway()
+    spec.egress.as_ref()?.gateway()
 }
 
 /// Lets a service of a stack name its gateway as the file does. `vpn` in the stack `shop` becomes `shop_vpn`, unless
@@ -41,7 +41,7 @@ pub fn resolve_gateway_in_stack(spec: &mut ServiceSpec, exists: impl Fn(&Name) -
     let Some(prefix) = stack_prefix(spec) else {
         return;
     };
-    let Some(Egress::Gateway(gateway)) = &mut spec.fields.egress else {
+    let Some(Egress::Gateway(gateway)) = &mut spec.egress else {
         return;
     };
     let Ok(in_stack) = format!("{prefix}{gateway}").parse::<Name>() else {
@@ -114,7 +114,7 @@ pub fn check_gateway<'a>(
 
 /// Checks that `gateway` can forward the packets of `user`.
 pub fn check_pair(user: &ServiceSpec, gateway: &ServiceSpec) -> Result<(), UnfitGateway> {
-    if !gateway.fields.gateway {
+    if !gateway.gateway {
         return Err(UnfitGateway::NotMarked);
     }
     if !user.networks.iter().any(|network| gateway.networks.contains(network)) {

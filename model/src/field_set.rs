@@ -15,11 +15,10 @@ macro_rules! field_set {
         pub struct $name:ident {$(
             $(#[doc = $doc:literal])*
             $(#[cfg($cfg:meta)])?
-            #[since($major:literal, $minor:literal)]
+            #[since $since:tt]
             $(#[$attribute:meta])*
             pub $field:ident: $type:ty,
         )*}
-        $(with unknown keys in $unknown:ident)?
     ) => {
         $(#[$outer])*
         #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
@@ -31,31 +30,35 @@ macro_rules! field_set {
             $(#[cfg($cfg)])?
             $(#[$attribute])*
             #[serde(skip_serializing_if = "crate::defaults::is_default")]
-            #[cfg_attr(feature = "schema", schemars(extend("x-since" = concat!($major, ".", $minor))))]
             pub $field: $type,
-        )* $(
-            #[serde(skip)]
-            pub(crate) $unknown: $crate::unknown_keys::UnknownKeys,
-        )?}
+        )*}
 
         impl $crate::field_set::FieldSet for $name {
             const FIELDS: &'static [$crate::field_set::Field<Self>] = &[$(
                 $(#[cfg($cfg)])?
-                $crate::field_set::Field {
-                    name: stringify!($field),
-                    since: $crate::Release($major, $minor),
-                    differs: |a, b| a.$field != b.$field,
-                    copy: |from, to| to.$field.clone_from(&from.$field),
-                },
+                $crate::field_set::field!($field, $since),
             )*];
         }
     };
 }
 pub(crate) use field_set;
 
+/// Builds the [`Field`] of this name and release.
+macro_rules! field {
+    ($name:ident, ($major:literal, $minor:literal)) => {
+        $crate::field_set::Field {
+            name: stringify!($name),
+            since: $crate::Release($major, $minor),
+            differs: |a, b| a.$name != b.$name,
+            copy: |from, to| to.$name.clone_from(&from.$name),
+        }
+    };
+}
+pub(crate) use field;
+
 /// One field of the struct `T`.
 pub struct Field<T> {
-    pub(crate) name: &'static str,
+    pub name: &'static str,
     pub(crate) since: Release,
     pub(crate) differs: fn(&T, &T) -> bool,
     pub(crate) copy: fn(&T, &mut T),
@@ -68,9 +71,14 @@ pub struct Requirement {
     pub field: &'static str,
 }
 
-/// A struct of named fields.
+/// A struct with named fields.
 pub trait FieldSet: Clone + Default + PartialEq + Serialize + DeserializeOwned + 'static {
     const FIELDS: &'static [Field<Self>];
+
+    /// Whether any named field is set.
+    fn has_named_fields(&self) -> bool {
+        differing(&Self::default(), self).next().is_some()
+    }
 
     /// The newest field that is set.
     fn requirement(&self) -> Option<Requirement> {
@@ -83,7 +91,7 @@ pub trait FieldSet: Clone + Default + PartialEq + Serialize + DeserializeOwned +
         Some(field.since)
     }
 
-    /// The stored form, if any field is set.
+    /// The stored form of the named fields, if any is set.
     fn json(&self) -> Option<String> {
         if is_default(self) {
             return None;

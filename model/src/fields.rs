@@ -1,6 +1,6 @@
 //! Stored fields from release 0.3 on. The log, snapshots and intents hold them as JSON, by name, and only if set.
 //!
-//! To add one, append it to a struct below or to [`ServiceFields`]. docs/design/state.md has the rules.
+//! To add one, append it to a struct below or to [`crate::ServiceSpec`]. docs/design/state.md has the rules.
 //!
 //! Debug builds have a field `example` in each struct, for the tests. It needs release 99.0, so no cluster accepts it.
 
@@ -13,7 +13,6 @@ use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 pub use crate::field_set::{Field, FieldSet, Patch, Requirement};
-pub use crate::spec::ServiceFields;
 use crate::{
     Map, Name, NodeId, Outage, Release, Shared, Vni,
     caller_role::CallerRole,

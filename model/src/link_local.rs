@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use crate::{Intent, Release, fields::ServiceFields, format};
+use crate::{Intent, Release, ServiceSpec, format};
 
 /// The unique local addresses at which clouds serve a host's metadata. `ebpf_abi::metadata` has the same list.
 pub const IPV6_METADATA: [Ipv6Addr; 6] = [
@@ -92,19 +92,19 @@ pub fn can_be_closed(address: IpAddr) -> bool {
 }
 
 /// The addresses of both families that a service has opened.
-pub fn opened(fields: &ServiceFields) -> impl Iterator<Item = IpAddr> {
-    let v4 = fields.allow_link_local.iter().copied().map(IpAddr::V4);
-    v4.chain(fields.allow_link_local_v6.iter().copied().map(IpAddr::V6))
+pub fn opened(spec: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
+    let v4 = spec.allow_link_local.iter().copied().map(IpAddr::V4);
+    v4.chain(spec.allow_link_local_v6.iter().copied().map(IpAddr::V6))
 }
 
 /// Replaces the addresses that a service has opened.
-pub fn set(fields: &mut ServiceFields, addresses: &BTreeSet<IpAddr>) {
-    fields.allow_link_local.clear();
-    fields.allow_link_local_v6.clear();
+pub fn set(spec: &mut ServiceSpec, addresses: &BTreeSet<IpAddr>) {
+    spec.allow_link_local.clear();
+    spec.allow_link_local_v6.clear();
     for address in addresses {
         match *address {
-            IpAddr::V4(address) => fields.allow_link_local.insert(address),
-            IpAddr::V6(address) => fields.allow_link_local_v6.insert(address),
+            IpAddr::V4(address) => spec.allow_link_local.insert(address),
+            IpAddr::V6(address) => spec.allow_link_local_v6.insert(address),
         };
     }
 }

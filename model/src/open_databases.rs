@@ -11,9 +11,9 @@ const MAX_RANGE_PORTS: usize = 16;
 pub fn find(spec: &ServiceSpec) -> Vec<(PortSpec, &'static str)> {
     let mut ports = PortList::of(spec);
     ports.ranges.retain(|range| range.numbers().len() <= MAX_RANGE_PORTS);
-    let open = ports.expanded().filter(|port| {
-        port.proto == Proto::Tcp && port.on == PublishAddress::All && spec.traffic.allow_from.is_empty()
-    });
+    let open = ports
+        .expanded()
+        .filter(|port| port.proto == Proto::Tcp && port.on == PublishAddress::All && spec.allow_from.is_empty());
     let named = |port: PortSpec| Some((port, database_on(port.target)?));
     open.filter_map(named).collect()
 }

@@ -231,10 +231,7 @@ impl Load {
             let spec = ServiceSpec {
                 networks: vec![network.clone()],
                 publish: vec![port],
-                traffic: model::spec::Traffic {
-                    lb: self.lb,
-                    ..Default::default()
-                },
+                lb: self.lb,
                 ..ServiceSpec::default()
             };
             let vip = Vip {

@@ -157,11 +157,11 @@ fn has_same_fault(name: &Name, old: &ServiceSpec, fault: &LabelFault) -> bool {
 
 /// Clears each mode that a flag has set, if the update changes the mode's label but not the flag.
 fn clear_superseded_modes(spec: &mut ServiceSpec, old: &ServiceSpec) {
-    if sets_new_label(spec, old, IN) && spec.fields.policy_in == old.fields.policy_in {
-        spec.fields.policy_in = None;
+    if sets_new_label(spec, old, IN) && spec.policy_in == old.policy_in {
+        spec.policy_in = None;
     }
-    if sets_new_label(spec, old, OUT) && spec.fields.policy_out == old.fields.policy_out {
-        spec.fields.policy_out = None;
+    if sets_new_label(spec, old, OUT) && spec.policy_out == old.policy_out {
+        spec.policy_out = None;
     }
 }
 
@@ -170,7 +170,7 @@ fn sets_new_label(spec: &ServiceSpec, old: &ServiceSpec, key: &str) -> bool {
 }
 
 fn shares_namespace(spec: &ServiceSpec) -> bool {
-    spec.run().host_network || spec.fields.joins.network.is_some()
+    spec.run().host_network || spec.joins.network.is_some()
 }
 
 /// Whether an update leaves all that concerns policy as it is.
@@ -179,7 +179,7 @@ fn has_same_policy(spec: &ServiceSpec, old: &ServiceSpec) -> bool {
         .iter()
         .all(|key| labels::label_value(spec, key) == labels::label_value(old, key));
     has_same_labels
-        && spec.fields.policy_in == old.fields.policy_in
-        && spec.fields.policy_out == old.fields.policy_out
+        && spec.policy_in == old.policy_in
+        && spec.policy_out == old.policy_out
         && shares_namespace(spec) == shares_namespace(old)
 }

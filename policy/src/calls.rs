@@ -74,12 +74,7 @@ pub(crate) fn publications_of<'a>(name: &'a Name, service: &'a Service) -> impl 
         .ports
         .values()
         .map(|port| (PortRange::of(&port.spec), port.spec.target));
-    let ranges = service
-        .spec
-        .fields
-        .port_ranges
-        .iter()
-        .map(|range| (*range, range.first));
+    let ranges = service.spec.port_ranges.iter().map(|range| (*range, range.first));
     single
         .chain(ranges)
         .filter(|(ports, _)| !matches!(ports.on, PublishAddress::Address(bound) if bound.is_loopback()))

@@ -171,7 +171,7 @@ impl RuleSet<'_> {
         let address = server.addresses.first()?;
         let is_opened = self
             .service_of(client)
-            .is_some_and(|service| link_local::opened(&service.spec.fields).any(|opened| opened == *address));
+            .is_some_and(|service| link_local::opened(&service.spec).any(|opened| opened == *address));
         (link_local::closed_metadata(self.intent).contains(address) && !is_opened).then(|| {
             unreachable_answer(format!(
                 "{address} is closed as a cloud's metadata address; no rule opens it, but a service's \

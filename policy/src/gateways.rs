@@ -46,7 +46,7 @@ impl RuleSet<'_> {
 
         let mut passages = Vec::new();
         for (name, service) in &self.intent.services {
-            let is_gateway = service.spec.fields.gateway && service.spec.networks.contains(network);
+            let is_gateway = service.spec.gateway && service.spec.networks.contains(network);
             let is_on_route = match route {
                 Route::Unknown => inside.service.as_ref() != Some(name),
                 Route::Direct => false,
@@ -88,7 +88,7 @@ impl RuleSet<'_> {
     /// Whether an outside client reaches this port of `server` only through another service, a gateway.
     pub(crate) fn is_behind_gateway(&self, server: &Party, port: Port) -> bool {
         self.service_of(server).is_some_and(|service| {
-            !service.spec.fields.gateway && !published_targets(service).any(|target| target.ports.contains(port))
+            !service.spec.gateway && !published_targets(service).any(|target| target.ports.contains(port))
         })
     }
 }

@@ -338,7 +338,7 @@ impl Lowering<'_> {
             if local.service.as_ref() == Some(name) {
                 // A task may always call its own service, and the link-local addresses that the service has opened.
                 self.add_entries(side, vip_identity(name), None, ALWAYS);
-                for address in model::link_local::opened(&service.spec.fields) {
+                for address in model::link_local::opened(&service.spec) {
                     self.allow_peer(side, local, &End::Range(address.into()), None, ALWAYS);
                 }
             } else {

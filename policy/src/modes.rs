@@ -39,8 +39,8 @@ impl Modes {
 pub fn of_service(spec: &ServiceSpec) -> PolicyModes {
     let labelled = labels::parse_modes(spec).unwrap_or_default();
     PolicyModes {
-        policy_in: spec.fields.policy_in.or(labelled.policy_in),
-        policy_out: spec.fields.policy_out.or(labelled.policy_out),
+        policy_in: spec.policy_in.or(labelled.policy_in),
+        policy_out: spec.policy_out.or(labelled.policy_out),
     }
 }
 

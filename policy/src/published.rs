@@ -49,7 +49,7 @@ impl Audience {
 impl RuleSet<'_> {
     /// Who needs no rule, on `network`, for the target of a port that `service` publishes `on` these addresses.
     pub(crate) fn audience(&self, service: &Service, network: &Name, on: PublishAddress) -> Audience {
-        let allow_list = &service.spec.traffic.allow_from;
+        let allow_list = &service.spec.allow_from;
         let is_on_loopback = matches!(on, PublishAddress::Address(address) if address.is_loopback());
         if !self.gateway_networks.contains(network) || (allow_list.is_empty() && !is_on_loopback) {
             return Audience::Everyone;
@@ -82,7 +82,7 @@ pub(crate) fn published_targets(service: &Service) -> impl Iterator<Item = Targe
         targets.extend(to_target(port.spec.target));
     }
 
-    let ranges = service.spec.fields.port_ranges.iter().map(|range| Target {
+    let ranges = service.spec.port_ranges.iter().map(|range| Target {
         ports: Ports {
             protocol: range.proto.number(),
             first: range.first,

@@ -77,7 +77,7 @@ impl<'a> RuleSet<'a> {
         rules.sort_by(|(a, _), (b, _)| a.cmp(b));
         rules.dedup();
 
-        let gateways = intent.services.values().filter(|service| service.spec.fields.gateway);
+        let gateways = intent.services.values().filter(|service| service.spec.gateway);
         let mut set = RuleSet {
             intent,
             rules,

@@ -461,11 +461,11 @@ fn publishing_cluster(port: &str, allow_from: &[&str], has_gateway: bool) -> Int
             mark: 1,
         },
     );
-    service.spec.traffic.allow_from = allow_from.iter().map(|range| range.parse().unwrap()).collect();
+    service.spec.allow_from = allow_from.iter().map(|range| range.parse().unwrap()).collect();
     intent.services.insert(name("db"), service);
 
     let mut gateway = intent.services.get(&name("web")).unwrap().clone();
-    gateway.spec.fields.gateway = has_gateway;
+    gateway.spec.gateway = has_gateway;
     intent.services.insert(name("web"), gateway);
     intent
 }

@@ -95,7 +95,7 @@ impl RuleSet<'_> {
         }
 
         if let Some(client) = self.service_of(from) {
-            let mut opened = model::link_local::opened(&client.spec.fields);
+            let mut opened = model::link_local::opened(&client.spec);
             if opened.any(|address| to.addresses.contains(&address)) {
                 return Some(Permit::LinkLocal);
             }

@@ -191,7 +191,7 @@ impl RuleSet<'_> {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (name, service) in &self.intent.services {
-            if service.spec.fields.gateway {
+            if service.spec.gateway {
                 self.warn_of_gateway(name, service, &mut warnings);
             }
             self.warn_of_bypasses(name, service, &mut warnings);
@@ -246,7 +246,7 @@ impl RuleSet<'_> {
         );
 
         let enforces_inward = network_modes.iter().any(|modes| modes.inward == Enforce);
-        let has_open_port = spec.traffic.allow_from.is_empty() && published_targets(service).next().is_some();
+        let has_open_port = spec.allow_from.is_empty() && published_targets(service).next().is_some();
         // netd's own HTTPS proxy is meant to be reached by every client.
         if enforces_inward && has_open_port && name.as_str() != PROXY {
             warnings.push(format!(
@@ -255,7 +255,7 @@ impl RuleSet<'_> {
             ));
         }
 
-        let is_on_docker_network = spec.fields.default_bridge.is_some()
+        let is_on_docker_network = spec.default_bridge.is_some()
             || spec
                 .networks
                 .iter()

@@ -135,7 +135,7 @@ fn put_as_older_client(host: &Host, name: &str) -> anyhow::Result<Option<Behavio
     )?;
     let shown: Value = host.netctl(&format!("service inspect {name} -o json"))?.json()?;
     ensure!(shown["policies"]["behaviour"] == "swarm", "{shown}");
-    Ok(inspect_service(host, name)?.service.spec.fields.behaviour)
+    Ok(inspect_service(host, name)?.service.spec.behaviour)
 }
 
 fn put_with_both_flags(host: &Host, name: &str, mut spec: Value) -> anyhow::Result<()> {

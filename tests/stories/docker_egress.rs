@@ -62,7 +62,7 @@ impl Stack<'_> {
     /// All services of the cluster, such as `shop_app>shop_vpn shop_vpn`.
     fn ways_out(&self) -> Result<String> {
         let services: Vec<ServiceInfo> = self.0.netctl("service ls -o json")?.json()?;
-        let describe = |info: &ServiceInfo| match &info.service.spec.fields.egress {
+        let describe = |info: &ServiceInfo| match &info.service.spec.egress {
             Some(egress) => format!("{}>{egress}", info.name),
             None => info.name.to_string(),
         };

@@ -55,7 +55,7 @@ fn a_stack_has_several_subnets_and_a_preference() {
             n1,
             &format!("stack deploy --resolve-image never -c {} shop", file.display()),
         )?;
-        let prefer = || tests::inspect_service(n1, "shop_web").map(|view| json!(view.service.spec.fields.prefer));
+        let prefer = || tests::inspect_service(n1, "shop_web").map(|view| json!(view.service.spec.prefer));
         ensure!(prefer()? == json!(["node"]));
         refused(
             n1,

@@ -100,7 +100,7 @@ fn a_stack_keeps_its_address_and_its_range() {
         // Docker's deployment is interrupted after its first step, and repeated.
         docker(n1, "service rm shop_db")?.ok()?;
         docker(n1, &prune)?.ok()?;
-        ensure!(inspect_service(n1, "shop_store")?.service.spec.traffic.allow_from.len() == 1);
+        ensure!(inspect_service(n1, "shop_store")?.service.spec.allow_from.len() == 1);
         ensure!(n1.netctl("status")?.stdout.contains("the allow list of shop_db"));
 
         refuses_mistakes_that_open_a_port(n1, &file)

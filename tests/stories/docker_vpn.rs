@@ -134,7 +134,7 @@ fn route_via(n1: &Host, service: &str) -> Result<()> {
 }
 
 fn expect_gateway(n1: &Host, service: &str, is_gateway: bool) -> Result<()> {
-    ensure!(tests::inspect_service(n1, service)?.service.spec.fields.gateway == is_gateway);
+    ensure!(tests::inspect_service(n1, service)?.service.spec.gateway == is_gateway);
     eventually("packets to follow the label", WAIT, || {
         let ping = n1.sh_in(Some("visitor"), &format!("ping -c 1 -W 0.2 {SITE}"))?;
         Ok(ping.success() == is_gateway)

@@ -72,7 +72,7 @@ fn a_tasks_own_names_follow_its_service() {
         let mut intent = intent();
         let spec = &mut intent.services.get_mut(&web).unwrap().spec;
         spec.run_mut().image = Some("web:1".into());
-        spec.fields.behaviour = is_swarms.then_some(model::spec::Behaviour::Swarm);
+        spec.behaviour = is_swarms.then_some(model::spec::Behaviour::Swarm);
         spec.names_before_ready = early;
         let mut row = endpoint(APP, "web", Some(7), 7, state);
         row.extras.aliases = vec!["web.7.run".to_owned(), "mq7".to_owned()].try_into().unwrap();
@@ -97,7 +97,7 @@ fn a_star_in_an_alias_matches_only_itself() {
         .get_mut(&"web".parse::<model::Name>().unwrap())
         .unwrap()
         .spec;
-    spec.fields.literal_aliases = [("app".parse().unwrap(), ["*.example.test".to_owned()].into())].into();
+    spec.literal_aliases = [("app".parse().unwrap(), ["*.example.test".to_owned()].into())].into();
     let names = NameTable::new(&intent, []);
     let answer = |name| first_answer(&names, name, RecordType::A);
     assert_eq!(answer("*.example.test.").as_deref(), Some("10.77.0.2"));

@@ -7,7 +7,7 @@ fn table_with_aliases(aliases: &[&str]) -> NameTable {
     let mut intent = intent();
     let web = intent.services.get_mut(&"web".parse::<model::Name>().unwrap()).unwrap();
     let aliases = aliases.iter().map(|alias| (*alias).to_owned()).collect();
-    web.spec.fields.literal_aliases.insert("app".parse().unwrap(), aliases);
+    web.spec.literal_aliases.insert("app".parse().unwrap(), aliases);
     NameTable::new(&intent, &endpoints())
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::DeviceList;
-use crate::{Annotations, defaults::is_default, spec::ServiceFields};
+use crate::{Annotations, defaults::is_default, spec::ServiceSpec};
 
 /// `PUT /v1/engine`: the Docker engine of this node. The leader keeps it in the node's annotation `netd.engine`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -60,10 +60,10 @@ impl EngineDescription {
     }
 
     /// The units that one task reserves here, by kind. `--gpus` and `--generic-resource` count the same GPUs.
-    pub fn reserved_by<'a>(&'a self, fields: &'a ServiceFields) -> BTreeMap<&'a str, u64> {
-        let generic = fields.generic_resources.iter();
+    pub fn reserved_by<'a>(&'a self, spec: &'a ServiceSpec) -> BTreeMap<&'a str, u64> {
+        let generic = spec.generic_resources.iter();
         let mut all: BTreeMap<_, _> = generic.map(|(kind, count)| (kind.as_str(), *count)).collect();
-        let gpus = fields.host_access.counted_gpus();
+        let gpus = spec.host_access.counted_gpus();
         if gpus > 0 {
             let count = all.entry(self.gpu_kind()).or_default();
             *count = gpus.max(*count);

@@ -41,10 +41,10 @@ pub type RouteSpecs = BTreeMap<RouteKey, HttpsRouteSpec>;
 /// Returns all routes of a service. If both fields have a route, the one with options counts.
 pub fn routes_of(spec: &ServiceSpec) -> RouteSpecs {
     let mut routes = RouteSpecs::new();
-    for (name, plain) in &spec.fields.https {
+    for (name, plain) in &spec.https {
         routes.insert(RouteKey::from_stored(name), plain.clone().into());
     }
-    for (key, route) in &spec.fields.https_routes {
+    for (key, route) in &spec.https_routes {
         routes.insert(RouteKey::from_stored(key), route.clone());
     }
     routes
@@ -52,13 +52,13 @@ pub fn routes_of(spec: &ServiceSpec) -> RouteSpecs {
 
 /// Whether a service has any route, be it only a redirect.
 pub fn has_routes(spec: &ServiceSpec) -> bool {
-    !spec.fields.https.is_empty() || !spec.fields.https_routes.is_empty()
+    !spec.https.is_empty() || !spec.https_routes.is_empty()
 }
 
 /// Returns the TCP ports of a service's tasks to which the proxy connects.
 pub fn routed_ports(spec: &ServiceSpec) -> BTreeSet<u16> {
-    let of_plain_routes = spec.fields.https.values().map(|route| route.port);
-    let of_others = spec.fields.https_routes.values().filter_map(|route| route.port);
+    let of_plain_routes = spec.https.values().map(|route| route.port);
+    let of_others = spec.https_routes.values().filter_map(|route| route.port);
     of_plain_routes.chain(of_others).collect()
 }
 
@@ -66,15 +66,15 @@ pub fn routed_ports(spec: &ServiceSpec) -> BTreeSet<u16> {
 pub fn set_route(spec: &mut ServiceSpec, key: &RouteKey, route: HttpsRouteSpec) {
     remove_route(spec, key);
     if let Some(plain) = route.to_plain().filter(|_| key.path.is_empty()) {
-        spec.fields.https.insert(key.to_string(), plain);
+        spec.https.insert(key.to_string(), plain);
     } else {
-        spec.fields.https_routes.insert(key.to_string(), route);
+        spec.https_routes.insert(key.to_string(), route);
     }
 }
 
 /// Removes a route, if the service has it.
 pub fn remove_route(spec: &mut ServiceSpec, key: &RouteKey) {
     let stored_key = key.to_string();
-    spec.fields.https.remove(&stored_key);
-    spec.fields.https_routes.remove(&stored_key);
+    spec.https.remove(&stored_key);
+    spec.https_routes.remove(&stored_key);
 }

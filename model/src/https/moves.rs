@@ -40,7 +40,7 @@ pub fn ranked_claims(intent: &Intent) -> Vec<Claim<'_>> {
             let taken_at = service.spec.annotations.get(&annotation_for(&key));
             let rank = Rank {
                 lacks_password: route.password.is_none(),
-                lacks_allow_list: service.spec.traffic.allow_from.is_empty(),
+                lacks_allow_list: service.spec.allow_from.is_empty(),
                 taken_at: taken_at.and_then(|revision| revision.parse().ok()),
                 service_index: service.index,
             };
@@ -165,12 +165,9 @@ mod tests {
     fn the_rollback_of_a_former_holder_opens_no_route() {
         let open = spec_with(&["a.test"]);
         let mut with_password = open.clone();
-        with_password.fields.https_routes.get_mut("a.test").unwrap().password = Some("staff".into());
+        with_password.https_routes.get_mut("a.test").unwrap().password = Some("staff".into());
         let mut with_allow_list = open.clone();
-        with_allow_list
-            .traffic
-            .allow_from
-            .insert("192.0.2.0/24".parse().unwrap());
+        with_allow_list.allow_from.insert("192.0.2.0/24".parse().unwrap());
 
         for guarded in [with_password, with_allow_list] {
             let mut intent = Intent::default();

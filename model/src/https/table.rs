@@ -19,11 +19,7 @@ pub const INHERITANCE: Release = Release(0, 7);
 
 /// Returns the routes of a service for which its user has chosen to have no password.
 pub fn routes_without_password(spec: &ServiceSpec) -> BTreeSet<RouteKey> {
-    let by_flag = spec
-        .fields
-        .https_without_password
-        .iter()
-        .map(|key| RouteKey::from_stored(key));
+    let by_flag = spec.https_without_password.iter().map(|key| RouteKey::from_stored(key));
     by_flag.chain(routes_declining_password(spec)).collect()
 }
 
@@ -81,7 +77,7 @@ impl<'a> RouteTable<'a> {
         let lineage = self.lineage(key, &self.intent.fields.cluster.paths_without_allow_list);
         let mut lists = lineage
             .into_iter()
-            .map(|claim| (claim, &self.intent.services[claim.service].spec.traffic.allow_from));
+            .map(|claim| (claim, &self.intent.services[claim.service].spec.allow_from));
         lists.find(|(_, list)| !list.is_empty())
     }
 

@@ -168,15 +168,15 @@ fn a_route_stands_in_the_older_field_whenever_that_can_hold_it() {
         route(json!({"port": 80, "password": "staff"})),
     );
     set_route(&mut spec, &key("a.test/api"), route(json!({"port": 81})));
-    assert!(spec.fields.https.is_empty());
+    assert!(spec.https.is_empty());
 
     set_route(
         &mut spec,
         &key("a.test"),
         route(json!({"port": 80, "certificate": "pem"})),
     );
-    assert!(spec.fields.https.keys().eq(["a.test"]));
-    assert!(spec.fields.https_routes.keys().eq(["a.test/api"]));
+    assert!(spec.https.keys().eq(["a.test"]));
+    assert!(spec.https_routes.keys().eq(["a.test/api"]));
     assert_eq!(routed_ports(&spec), [80, 81].into());
 }
 
@@ -200,10 +200,10 @@ fn labels_change_only_their_own_routes() {
     follow_labels(&mut had, &ServiceSpec::default()).unwrap();
 
     let mut spec = with(&[(LABEL, "new.test=80"), ("netd.https.certificate.new.test", "pem")]);
-    spec.fields = had.fields.clone();
+    (spec.https, spec.https_routes) = (had.https.clone(), had.https_routes.clone());
     follow_labels(&mut spec, &had).unwrap();
     assert!(routes_of(&spec).keys().eq(&[key("new.test"), key("typed.test")]));
-    assert_eq!(spec.fields.https["new.test"].certificate.as_deref(), Some("pem"));
+    assert_eq!(spec.https["new.test"].certificate.as_deref(), Some("pem"));
 }
 
 #[test]

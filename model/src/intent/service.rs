@@ -78,7 +78,7 @@ impl Service {
         ports.sort_unstable();
         PortList {
             ports,
-            ranges: self.spec.fields.port_ranges.clone(),
+            ranges: self.spec.port_ranges.clone(),
         }
     }
 
@@ -93,7 +93,6 @@ impl Service {
         });
         let ranges = self
             .spec
-            .fields
             .port_ranges
             .iter()
             .filter(|range| range.mode == PublishMode::Host);

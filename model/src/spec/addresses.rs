@@ -8,7 +8,7 @@ use std::{
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
 
-use super::ServiceFields;
+use super::ServiceSpec;
 use crate::{BadValue, defaults::is_default};
 
 /// Limits on the addresses that a network gives out.
@@ -58,7 +58,7 @@ impl Ipam {
     }
 }
 
-impl ServiceFields {
+impl ServiceSpec {
     /// Sets `fixed_vips` from a list of addresses, or from `auto`.
     pub fn set_vips(&mut self, list: &str) -> Result<(), BadValue> {
         let fixed = addresses_beside(list, &["auto"])?;
@@ -119,9 +119,9 @@ mod tests {
             ("10.0.0.1/24", None),
             ("kept", None),
         ] {
-            let mut fields = ServiceFields::default();
-            let set = fields.set_ips(list).ok();
-            assert_eq!(set.map(|()| (fields.fixed_ips.len(), fields.keep_ips)), read, "{list}");
+            let mut spec = ServiceSpec::default();
+            let set = spec.set_ips(list).ok();
+            assert_eq!(set.map(|()| (spec.fixed_ips.len(), spec.keep_ips)), read, "{list}");
         }
     }
 }

@@ -62,7 +62,6 @@ pub use port_range::PortRange;
 pub use restart::{Condition, Restart};
 pub use rolling::{FailureAction, Monitor, Order, RollingUpdate};
 pub use run::{RunSpec, Ulimit};
-pub use service::json::ServiceFields;
 pub use service::{EndpointMode, Mode, ServiceSpec, lead_elsewhere};
 pub use traffic::{FlowTimeouts, SourceIp, Sticky, Timeouts, Traffic};
 

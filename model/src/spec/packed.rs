@@ -9,10 +9,11 @@ use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec,
-    ServiceFields, ServiceSpec, SourceIp, Sticky, Timeouts, Traffic, service::json,
+    EndpointMode, Health, Job, Lb, Limits, Mode, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceSpec,
+    SourceIp, Sticky, Timeouts,
+    service::{declaration::NamedFields, json},
 };
-use crate::{aliases::Aliases, defaults::is_default, ids::Name};
+use crate::{aliases::Aliases, ids::Name};
 
 macro_rules! packed {
     ($($field:ident: $type:ty),+ $(,)?) => {
@@ -23,83 +24,68 @@ macro_rules! packed {
         }
 
         impl From<ServiceSpec> for Packed {
-            fn from(s: ServiceSpec) -> Packed {
+            fn from(spec: ServiceSpec) -> Packed {
+                let named = NamedFields::of(&spec);
                 let later = Later {
-                    lb: s.traffic.lb,
-                    source_ip: s.traffic.source_ip,
-                    allow_from: s.traffic.allow_from,
-                    timeouts: s.traffic.timeouts,
+                    lb: spec.lb,
+                    source_ip: spec.source_ip,
+                    allow_from: spec.allow_from,
+                    timeouts: spec.timeouts,
                 };
                 let further = [
-                    s.names_before_ready.then_some(Further::NamesBeforeReady),
-                    s.runner.map(Further::Runner),
-                    (s.limits != Limits::default()).then_some(Further::Limits(s.limits)),
-                    s.run.filter(|run| **run != RunSpec::default()).map(Further::Run),
-                    s.job.map(Further::Job),
-                    (!s.annotations.is_empty()).then_some(Further::Annotations(s.annotations)),
-                    (!s.aliases.is_empty()).then_some(Further::Aliases(s.aliases)),
-                    s.ports_optional.then_some(Further::PortsOptional),
-                    s.monitor_overlaps.then_some(Further::MonitorOverlaps),
-                    s.traffic.sticky.map(Further::Sticky),
-                    (!is_default(&s.fields)).then(|| Further::Fields(Box::new(s.fields))),
+                    spec.names_before_ready.then_some(Further::NamesBeforeReady),
+                    spec.runner.map(Further::Runner),
+                    (spec.limits != Limits::default()).then_some(Further::Limits(spec.limits)),
+                    spec.run.filter(|run| **run != RunSpec::default()).map(Further::Run),
+                    spec.job.map(Further::Job),
+                    (!spec.annotations.is_empty()).then_some(Further::Annotations(spec.annotations)),
+                    (!spec.aliases.is_empty()).then_some(Further::Aliases(spec.aliases)),
+                    spec.ports_optional.then_some(Further::PortsOptional),
+                    spec.monitor_overlaps.then_some(Further::MonitorOverlaps),
+                    spec.sticky.map(Further::Sticky),
+                    named.map(|fields| Further::Fields(Box::new(fields))),
                 ];
                 Packed {
-                    last: Last::new(s.attachable, later, further.into_iter().flatten().collect()),
-                    $($field: s.$field,)+
+                    last: Last::new(spec.attachable, later, further.into_iter().flatten().collect()),
+                    $($field: spec.$field,)+
                 }
             }
         }
 
         impl From<Packed> for ServiceSpec {
-            fn from(p: Packed) -> ServiceSpec {
-                let (attachable, later, further) = match p.last {
+            fn from(packed: Packed) -> ServiceSpec {
+                let (attachable, later, further) = match packed.last {
                     Last::No => (false, Later::default(), Vec::new()),
                     Last::Yes => (true, Later::default(), Vec::new()),
                     Last::NoAnd(later) => (false, later, Vec::new()),
                     Last::YesAnd(later) => (true, later, Vec::new()),
                     Last::With(attachable, later, further) => (attachable, later, further),
                 };
-                let (mut names_before_ready, mut runner, mut limits) = (false, None, Limits::default());
-                let (mut run, mut job, mut sticky) = (None, None, None);
-                let (mut annotations, mut aliases) = (BTreeMap::new(), BTreeMap::new());
-                let (mut ports_optional, mut monitor_overlaps) = (false, false);
-                let mut fields = ServiceFields::default();
+                let mut spec = ServiceSpec {
+                    $($field: packed.$field,)+
+                    attachable,
+                    lb: later.lb,
+                    source_ip: later.source_ip,
+                    allow_from: later.allow_from,
+                    timeouts: later.timeouts,
+                    ..ServiceSpec::default()
+                };
                 for field in further {
                     match field {
-                        Further::NamesBeforeReady => names_before_ready = true,
-                        Further::Runner(name) => runner = Some(name),
-                        Further::Limits(set) => limits = set,
-                        Further::Run(set) => run = Some(set),
-                        Further::Job(set) => job = Some(set),
-                        Further::Annotations(set) => annotations = set,
-                        Further::Aliases(set) => aliases = set,
-                        Further::PortsOptional => ports_optional = true,
-                        Further::MonitorOverlaps => monitor_overlaps = true,
-                        Further::Sticky(set) => sticky = Some(set),
-                        Further::Fields(set) => fields = *set,
+                        Further::NamesBeforeReady => spec.names_before_ready = true,
+                        Further::Runner(name) => spec.runner = Some(name),
+                        Further::Limits(limits) => spec.limits = limits,
+                        Further::Run(run) => spec.run = Some(run),
+                        Further::Job(job) => spec.job = Some(job),
+                        Further::Annotations(annotations) => spec.annotations = annotations,
+                        Further::Aliases(aliases) => spec.aliases = aliases,
+                        Further::PortsOptional => spec.ports_optional = true,
+                        Further::MonitorOverlaps => spec.monitor_overlaps = true,
+                        Further::Sticky(sticky) => spec.sticky = Some(sticky),
+                        Further::Fields(fields) => fields.move_into(&mut spec),
                     }
                 }
-                ServiceSpec {
-                    names_before_ready,
-                    runner,
-                    limits,
-                    run,
-                    job,
-                    annotations,
-                    aliases,
-                    ports_optional,
-                    monitor_overlaps,
-                    fields,
-                    $($field: p.$field,)+
-                    attachable,
-                    traffic: Traffic {
-                        lb: later.lb,
-                        source_ip: later.source_ip,
-                        allow_from: later.allow_from,
-                        timeouts: later.timeouts,
-                        sticky,
-                    },
-                }
+                spec
             }
         }
     };
@@ -136,7 +122,7 @@ enum Last {
 }
 
 /// Fields that came after [`Later`]. Each appears in a record only if it is set. Add no variant: new fields go
-/// into [`ServiceFields`].
+/// into [`NamedFields`].
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 enum Further {
     NamesBeforeReady,
@@ -149,7 +135,7 @@ enum Further {
     PortsOptional,
     MonitorOverlaps,
     Sticky(Sticky),
-    Fields(#[serde(with = "crate::json_text")] Box<ServiceFields>),
+    Fields(#[serde(with = "crate::json_text")] Box<NamedFields>),
 }
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -177,7 +163,7 @@ impl Last {
 impl ServiceSpec {
     /// Whether a field is set that release 0.1 cannot read.
     pub fn has_further_fields(&self) -> bool {
-        !self.traffic.lb.is_in_0_1()
+        !self.lb.is_in_0_1()
             || self.names().any(Name::is_newer)
             || matches!(Packed::from(self.clone()).last, Last::With(..))
     }
@@ -256,42 +242,27 @@ mod tests {
                 ..web(true)
             },
             ServiceSpec {
-                traffic: Traffic {
-                    lb: Lb::Rr,
-                    ..Default::default()
-                },
+                lb: Lb::Rr,
                 ..web(true)
             },
             ServiceSpec {
-                traffic: Traffic {
-                    source_ip: SourceIp::Masquerade,
-                    ..Default::default()
-                },
+                source_ip: SourceIp::Masquerade,
                 ..web(true)
             },
             ServiceSpec {
-                traffic: Traffic {
-                    allow_from: ["192.0.2.0/24".parse().unwrap(), "2001:db8::/32".parse().unwrap()].into(),
-                    ..Default::default()
-                },
+                allow_from: ["192.0.2.0/24".parse().unwrap(), "2001:db8::/32".parse().unwrap()].into(),
                 ..web(false)
             },
             ServiceSpec {
-                traffic: Traffic {
-                    timeouts: Timeouts {
-                        tcp_s: Some(60),
-                        ..Timeouts::default()
-                    },
-                    ..Default::default()
+                timeouts: Timeouts {
+                    tcp_s: Some(60),
+                    ..Timeouts::default()
                 },
                 ..web(true)
             },
             ServiceSpec {
                 names_before_ready: true,
-                traffic: Traffic {
-                    lb: Lb::Rr,
-                    ..Default::default()
-                },
+                lb: Lb::Rr,
                 ..web(true)
             },
             ServiceSpec {
@@ -322,7 +293,7 @@ mod tests {
     #[test]
     fn stickiness_is_stored_as_a_further_field() {
         let spec: ServiceSpec = serde_json::from_str(r#"{"sticky":{}}"#).unwrap();
-        assert_eq!(spec.traffic.sticky, Some(Sticky { timeout_s: 10_800 }));
+        assert_eq!(spec.sticky, Some(Sticky { timeout_s: 10_800 }));
         assert!(spec.has_further_fields());
         assert_eq!(postcard::from_bytes(&postcard::to_allocvec(&spec).unwrap()), Ok(spec));
     }

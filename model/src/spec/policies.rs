@@ -71,7 +71,7 @@ pub struct Policies {
 impl ServiceSpec {
     /// The field `behaviour`, or its default.
     pub fn behaviour(&self) -> Behaviour {
-        self.fields.behaviour.unwrap_or_else(|| self.inferred_behaviour())
+        self.behaviour.unwrap_or_else(|| self.inferred_behaviour())
     }
 
     /// The behaviour of a record or request that names none. Before 0.4, Docker's API and stack files marked their
@@ -101,7 +101,7 @@ impl ServiceSpec {
             },
             false => Policies {
                 behaviour: Behaviour::Netd,
-                move_order: match self.writes_data() || self.fields.has_fixed_ips() {
+                move_order: match self.writes_data() || self.has_fixed_ips() {
                     true => self.update.order,
                     false => Order::StartFirst,
                 },
@@ -110,17 +110,16 @@ impl ServiceSpec {
                 restart_backoff: RestartBackoff::Double,
             },
         };
-        let set = &self.fields;
         Policies {
             behaviour: defaults.behaviour,
             move_order: match self.job {
                 Some(_) => Order::StopFirst,
-                None if set.stop_when_cut_off_ms.is_some() => Order::StopFirst,
-                None => set.move_order.unwrap_or(defaults.move_order),
+                None if self.stop_when_cut_off_ms.is_some() => Order::StopFirst,
+                None => self.move_order.unwrap_or(defaults.move_order),
             },
-            unplaced: set.unplaced.unwrap_or(defaults.unplaced),
-            restart_scope: set.restart_scope.unwrap_or(defaults.restart_scope),
-            restart_backoff: set.restart_backoff.unwrap_or(defaults.restart_backoff),
+            unplaced: self.unplaced.unwrap_or(defaults.unplaced),
+            restart_scope: self.restart_scope.unwrap_or(defaults.restart_scope),
+            restart_backoff: self.restart_backoff.unwrap_or(defaults.restart_backoff),
         }
     }
 

@@ -28,7 +28,7 @@ impl PortList {
     pub fn of(spec: &ServiceSpec) -> PortList {
         PortList {
             ports: spec.publish.clone(),
-            ranges: spec.fields.port_ranges.clone(),
+            ranges: spec.port_ranges.clone(),
         }
     }
 
@@ -43,8 +43,8 @@ impl PortList {
             self.ranges.extend(runs);
         }
         spec.publish = self.ports;
-        if spec.fields.port_ranges != self.ranges {
-            spec.fields.port_ranges = PortRange::join(self.ranges);
+        if spec.port_ranges != self.ranges {
+            spec.port_ranges = PortRange::join(self.ranges);
         }
     }
 

@@ -8,27 +8,13 @@ use serde::{Deserialize, Serialize};
 use super::Lb;
 use crate::ids::BadValue;
 
-/// How the data path treats a service's flows. The value travels whole from the specification to the lowering.
+/// How the data path treats a service's flows. [`super::ServiceSpec`] explains the fields.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(default))]
 pub struct Traffic {
-    /// How new flows are spread over the tasks. Default: `maglev`.
     pub lb: Lb,
-    /// Source address that backends see on flows to a published port. Default: `preserve`, the client's.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub source_ip: SourceIp,
-    /// Source prefixes that may use the published ports, at most 256. Empty: everybody. A node can always use its own
-    /// ports, and tasks on the service's networks always can. Checked when a flow begins.
-    #[cfg_attr(feature = "schema", schemars(with = "BTreeSet<String>"))]
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub allow_from: BTreeSet<IpNet>,
-    /// How long idle flows are remembered.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
     pub timeouts: Timeouts,
-    /// Keeps each client with one task. Default: every flow is balanced by itself.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
     pub sticky: Option<Sticky>,
 }
 

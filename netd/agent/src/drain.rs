@@ -155,7 +155,7 @@ impl Agent {
     fn drain_delay(&self, endpoint: &Endpoint) -> Option<Duration> {
         let intent = self.intent();
         let service = intent.services.get(endpoint.service.as_ref()?)?;
-        Some(Duration::from_millis(service.spec.fields.drain_delay_ms))
+        Some(Duration::from_millis(service.spec.drain_delay_ms))
     }
 
     fn is_listening(&self, id: &EndpointId) -> bool {

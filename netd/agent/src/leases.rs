@@ -34,7 +34,7 @@ fn lease_durations(agent: &Agent, intent: &Intent) -> BTreeMap<EndpointId, Durat
     let leased = fences::leased_slots(intent, agent.me);
     leased
         .filter_map(|(name, spec, slot)| {
-            let duration = Duration::from_millis(spec.fields.stop_when_cut_off_ms?);
+            let duration = Duration::from_millis(spec.stop_when_cut_off_ms?);
             Some((EndpointId::task(name, slot), duration))
         })
         .collect()

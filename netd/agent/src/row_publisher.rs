@@ -315,7 +315,7 @@ impl RowInputs {
 
         // A gateway's networks decide which endpoints of other services are beside it.
         let mut changes = last.intent.services.diff(&self.intent.services);
-        if changes.any(|(_, old, new)| old.into_iter().chain(new).any(|service| service.spec.fields.gateway)) {
+        if changes.any(|(_, old, new)| old.into_iter().chain(new).any(|service| service.spec.gateway)) {
             return None;
         }
 
@@ -345,7 +345,7 @@ fn needs_other_addresses(intent: &Intent) -> bool {
         return true;
     }
 
-    let mut all_fields = intent.services.values().map(|service| &service.spec.fields);
+    let mut all_fields = intent.services.values().map(|service| &service.spec);
     all_fields.any(|fields| fields.gateway || fields.egress.is_some()) || policy::modes::are_used(intent)
 }
 

@@ -2,11 +2,7 @@
 //!
 //! The field is optional. Older releases lack it, and without it the behaviour is inferred from other settings.
 
-use model::{
-    Release, ServiceSpec,
-    fields::{FieldSet, ServiceFields},
-    spec::Behaviour,
-};
+use model::{Release, ServiceSpec, fields::FieldSet, spec::Behaviour};
 
 /// Returns the `behaviour` field to store when a client replaces `previous` by `spec`. `format` is the release
 /// whose fields the cluster can store.
@@ -19,14 +15,14 @@ pub fn to_store(spec: &ServiceSpec, previous: Option<&ServiceSpec>, format: Rele
     }
 
     // The field is redundant from here on, so a cluster that cannot store it does without.
-    if Some(format) < ServiceFields::since("behaviour") {
+    if Some(format) < ServiceSpec::since("behaviour") {
         return None;
     }
 
     match previous {
-        Some(previous) if previous.behaviour() == wanted => spec.fields.behaviour.or(previous.fields.behaviour),
+        Some(previous) if previous.behaviour() == wanted => spec.behaviour.or(previous.behaviour),
         _ if wanted == Behaviour::Swarm => Some(wanted),
-        _ => spec.fields.behaviour,
+        _ => spec.behaviour,
     }
 }
 
@@ -37,7 +33,7 @@ pub fn to_store(spec: &ServiceSpec, previous: Option<&ServiceSpec>, format: Rele
 pub(crate) fn with_legacy_behaviour(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     if spec.ports_optional && spec.monitor_overlaps {
-        spec.fields.behaviour.get_or_insert(Behaviour::Swarm);
+        spec.behaviour.get_or_insert(Behaviour::Swarm);
     }
     spec
 }

@@ -92,7 +92,7 @@ pub(crate) fn update_writers(intent: &Intent, name: &Name, revision: u64) -> Opt
 fn max_survival_ms(intent: &Intent, name: &Name, service: &Service, previous_ms: u64) -> u64 {
     let spec = &service.spec;
     let stays = DataRules::hold_as_in_format_7(intent, spec) && is_recorded(spec);
-    let current_ms = match spec.fields.stop_when_cut_off_ms {
+    let current_ms = match spec.stop_when_cut_off_ms {
         Some(lease_ms) if spec.mode == Mode::Replicated => lease_ms + spec.stop_grace_ms,
         _ if stays && volumes::writes_to_shared_storage(intent, name, service) => UNLIMITED_MS,
         _ => 0,
@@ -147,8 +147,7 @@ pub fn leased_slots(intent: &Intent, me: NodeId) -> impl Iterator<Item = (&Name,
         let (spec, _) = service.template(slot);
         // A lease concerns a running task, so the further waits of a new one do not apply.
         let has_begun = true;
-        if spec.fields.stop_when_cut_off_ms.is_none() || conflicting_writer(intent, name, slot, me, has_begun).is_some()
-        {
+        if spec.stop_when_cut_off_ms.is_none() || conflicting_writer(intent, name, slot, me, has_begun).is_some() {
             return None;
         }
         Some((name, spec, slot))

@@ -45,7 +45,7 @@ fn is_changing_host_access(service: &Service) -> bool {
         .iter()
         .map(|pending| &pending.spec)
         .chain(&service.previous);
-    old_specs.any(|old| old.fields.host_access != service.spec.fields.host_access)
+    old_specs.any(|old| old.host_access != service.spec.host_access)
 }
 
 /// A task that must end before another one starts.
@@ -157,8 +157,8 @@ fn awaits_its_batch(service: &Service, slot: u32) -> bool {
     let new = &service.spec;
     old.placement != new.placement
         || old.publish != new.publish
-        || old.fields.port_ranges != new.fields.port_ranges
-        || old.fields.host_access != new.fields.host_access
+        || old.port_ranges != new.port_ranges
+        || old.host_access != new.host_access
 }
 
 fn is_placed(intent: &Intent, name: &Name, slot: u32) -> bool {

@@ -83,7 +83,7 @@ pub fn in_effect<'a>(intent: &Intent, name: &Name, service: &'a Service) -> Cow<
     }
     // The new task would wait for the end of the old one, and the old one for the start of the new one.
     if service.spec.policies().move_order == Order::StartFirst && fences::is_only_writer(intent, name) {
-        result.to_mut().spec.fields.move_order = Some(Order::StopFirst);
+        result.to_mut().spec.move_order = Some(Order::StopFirst);
     }
     result
 }
@@ -96,12 +96,12 @@ fn order_with(obstacle: Option<&Obstacle>) -> Order {
 }
 
 fn names_stop_first_for_updates(spec: &ServiceSpec) -> bool {
-    let is_named = spec.fields.update_stops_first || spec.fields.move_order == Some(Order::StopFirst);
+    let is_named = spec.update_stops_first || spec.move_order == Some(Order::StopFirst);
     is_named && spec.update.order == Order::StopFirst
 }
 
 fn names_stop_first_for_rollbacks(spec: &ServiceSpec) -> bool {
-    names_stop_first_for_updates(spec) || (spec.fields.rollback_stops_first && spec.rollback.order == Order::StopFirst)
+    names_stop_first_for_updates(spec) || (spec.rollback_stops_first && spec.rollback.order == Order::StopFirst)
 }
 
 fn find_obstacle(intent: &Intent, name: &Name, service: &Service) -> Option<Obstacle> {
@@ -119,12 +119,11 @@ fn find_obstacle(intent: &Intent, name: &Name, service: &Service) -> Option<Obst
 
     // A task that joins this one's namespaces would not follow to the additional task.
     let mut others = intent.services.iter();
-    let (partner, _) = others.find(|(_, other)| other.spec.fields.joins.services().any(|joined| joined == name))?;
+    let (partner, _) = others.find(|(_, other)| other.spec.joins.services().any(|joined| joined == name))?;
     Some(Obstacle::SharesNamespace(partner.clone()))
 }
 
 fn obstacle_in_spec(spec: &ServiceSpec) -> Option<Obstacle> {
-    let fields = &spec.fields;
     let has_host_port = PortList::of(spec).places().any(|port| port.mode == PublishMode::Host);
 
     if spec.job.is_some() {
@@ -133,14 +132,14 @@ fn obstacle_in_spec(spec: &ServiceSpec) -> Option<Obstacle> {
         Some(Obstacle::WritesData(mount.target.clone()))
     } else if has_host_port || spec.run().host_network {
         Some(Obstacle::HostPort)
-    } else if fields.has_fixed_ips() {
+    } else if spec.has_fixed_ips() {
         Some(Obstacle::FixedAddresses)
-    } else if fields.stop_when_cut_off_ms.is_some() {
+    } else if spec.stop_when_cut_off_ms.is_some() {
         Some(Obstacle::StopsWhenCutOff)
-    } else if !fields.host_access.devices.is_empty() || !fields.host_access.gpus.is_empty() {
+    } else if !spec.host_access.devices.is_empty() || !spec.host_access.gpus.is_empty() {
         Some(Obstacle::Device)
     } else {
-        fields.joins.services().next().cloned().map(Obstacle::SharesNamespace)
+        spec.joins.services().next().cloned().map(Obstacle::SharesNamespace)
     }
 }
 

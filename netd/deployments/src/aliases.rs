@@ -8,7 +8,7 @@ pub(crate) fn aliases_on<'a>(spec: &'a ServiceSpec, network: &Name) -> impl Iter
         .get(network)
         .into_iter()
         .flat_map(|aliases| aliases.names());
-    let literal = spec.fields.literal_aliases.get(network).into_iter().flatten();
+    let literal = spec.literal_aliases.get(network).into_iter().flatten();
     plain.chain(literal)
 }
 
@@ -28,7 +28,7 @@ pub(crate) fn retain_aliases(spec: &mut ServiceSpec, is_kept: impl Fn(&Name, &st
         names.is_empty() || !aliases.names().is_empty()
     });
 
-    spec.fields.literal_aliases.retain(|network, aliases| {
+    spec.literal_aliases.retain(|network, aliases| {
         let was_empty = aliases.is_empty();
         aliases.retain(|name| is_kept(network, name));
         was_empty || !aliases.is_empty()

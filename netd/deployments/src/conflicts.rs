@@ -25,7 +25,7 @@ pub fn complete_spec(
 ) -> Result<(), ApiError> {
     let empty = ServiceSpec::default();
     let previous = stored.unwrap_or(&empty);
-    if previous.fields.egress != spec.fields.egress {
+    if previous.egress != spec.egress {
         resolve_gateway_in_stack(spec, exists);
     }
 

@@ -47,14 +47,14 @@ fn keep_later_settings(restored: &mut ServiceSpec, deployed: &ServiceSpec, curre
         mode,
         replicas,
         attachable,
-        traffic.allow_from,
-        fields.allow_link_local,
-        fields.allow_link_local_v6,
-        fields.egress,
-        fields.gateway,
-        fields.policy_in,
-        fields.policy_out,
-        fields.read_metrics
+        allow_from,
+        allow_link_local,
+        allow_link_local_v6,
+        egress,
+        gateway,
+        policy_in,
+        policy_out,
+        read_metrics
     );
     keep_later_items(
         &mut restored.placement.constraints,
@@ -69,7 +69,7 @@ fn keep_later_settings(restored: &mut ServiceSpec, deployed: &ServiceSpec, curre
             copy_label(restored, current, key);
         }
     }
-    if current.fields.egress != deployed.fields.egress {
+    if current.egress != deployed.egress {
         // The leader would apply a label that changes, in place of the kept value.
         copy_label(restored, current, egress::LABEL);
     }

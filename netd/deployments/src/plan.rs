@@ -176,7 +176,7 @@ impl Planner<'_> {
                 publishes(restored, &place) && PortList::of(deployed).places().any(|other| other == place)
             };
             spec.publish.retain(|port| !is_owed(PortRange::of(port)));
-            spec.fields.port_ranges.retain(|range| !is_owed(*range));
+            spec.port_ranges.retain(|range| !is_owed(*range));
 
             // Services that share a name answer together, so half of the clients would stay with this one.
             retain_aliases(&mut spec, |network, alias| {
@@ -352,8 +352,8 @@ fn check_ports_and_addresses(outcome: &Intent, name: &Name, spec: &ServiceSpec) 
             return Err(ApiError::new(Code::Conflict, message, hint));
         }
 
-        let held = &service.spec.fields;
-        let mut addresses = spec.fields.fixed_ips.iter().chain(&spec.fields.fixed_vips);
+        let held = &service.spec;
+        let mut addresses = spec.fixed_ips.iter().chain(&spec.fixed_vips);
         if let Some(address) = addresses.find(|ip| held.fixed_ips.contains(*ip) || held.fixed_vips.contains(*ip)) {
             let message = format!("{name} needs the address {address}, which {holder} has too");
             return Err(ApiError::new(
@@ -376,7 +376,7 @@ fn check_later_allow_list(intent: &Intent, record: &DeploymentRecord, loss: &Los
             .before
             .iter()
             .chain(&change.after)
-            .all(|spec| spec.traffic.allow_from != *list)
+            .all(|spec| spec.allow_from != *list)
     {
         let message =
             format!("{successor} would take over from {holder} without {loss}, which was set after the deployment");

@@ -26,7 +26,7 @@ fn without_bookkeeping(spec: &ServiceSpec) -> ServiceSpec {
     spec.annotations.clear();
     // A login may be new at each deployment, and the platforms follow from the image.
     spec.run_mut().registry_secret = None;
-    spec.fields.platforms.clear();
+    spec.platforms.clear();
     spec
 }
 
@@ -84,8 +84,8 @@ fn keep_data(intent: &Intent, restored: &mut ServiceSpec, current: &ServiceSpec)
     // Under a weaker policy, the unnamed volumes would end with the tasks.
     let keeps_them = |spec: &ServiceSpec| DataRules::of(intent, spec).covers_all_data();
     if keeps_them(current) && !keeps_them(restored) {
-        restored.fields.stay_all = current.fields.stay_all;
-        restored.fields.volumes = current.fields.volumes;
+        restored.stay_all = current.stay_all;
+        restored.volumes = current.volumes;
         copy_label(restored, current, VOLUMES_LABEL);
     }
 

@@ -103,7 +103,7 @@ pub fn end_first_stage(stored: &mut ServiceSpec) {
     if let Some(second) = second_stage(stored) {
         PortList::of(&second).store(stored);
         copy_label(stored, &second, port_addresses::LABEL);
-        stored.traffic.allow_from.clone_from(&second.traffic.allow_from);
+        stored.allow_from.clone_from(&second.allow_from);
         copy_label(stored, &second, ALLOW_FROM);
     }
     stored.annotations.remove(ANNOTATION);
@@ -153,18 +153,18 @@ fn only_staged_fields(spec: &ServiceSpec) -> ServiceSpec {
 
 fn copy_staged_fields(from: &ServiceSpec, to: &mut ServiceSpec) {
     to.publish.clone_from(&from.publish);
-    to.fields.port_ranges.clone_from(&from.fields.port_ranges);
-    to.fields.https.clone_from(&from.fields.https);
-    to.fields.https_routes.clone_from(&from.fields.https_routes);
-    to.traffic.allow_from.clone_from(&from.traffic.allow_from);
+    to.port_ranges.clone_from(&from.port_ranges);
+    to.https.clone_from(&from.https);
+    to.https_routes.clone_from(&from.https_routes);
+    to.allow_from.clone_from(&from.allow_from);
     to.aliases.clone_from(&from.aliases);
-    to.fields.literal_aliases.clone_from(&from.fields.literal_aliases);
+    to.literal_aliases.clone_from(&from.literal_aliases);
 
     to.update.failure_action = from.update.failure_action;
     // The first stage may keep a port of mode host, which rules out some orders.
     to.update.order = from.update.order;
     to.rollback.order = from.rollback.order;
-    to.fields.move_order = from.fields.move_order;
+    to.move_order = from.move_order;
 
     copy_labels_of_entrances(&from.labels, &mut to.labels);
     if let Some(run) = &mut to.run {

@@ -43,7 +43,7 @@ mod tests {
         ] {
             let mut service = Service::default();
             ports.parse::<PortList>().unwrap().store(&mut service.spec);
-            service.spec.traffic.allow_from = allow_from.parse().into_iter().collect();
+            service.spec.allow_from = allow_from.parse().into_iter().collect();
 
             let warnings = open_port_warnings(&"db".parse().unwrap(), &service);
             assert_eq!(warnings.len(), usize::from(entry.is_some()), "{ports}: {warnings:?}");

@@ -15,7 +15,7 @@ pub fn judge(intent: &Intent, nodes: &[NodeId]) -> Vec<Finding> {
     // One service for each label is enough as an example in the warning.
     let mut service_by_label: BTreeMap<&str, &Name> = BTreeMap::new();
     for (name, service) in &intent.services {
-        for locality in &service.spec.fields.prefer {
+        for locality in &service.spec.prefer {
             if let Locality::Label(label) = locality {
                 service_by_label.entry(label.as_str()).or_insert(name);
             }

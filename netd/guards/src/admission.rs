@@ -261,11 +261,8 @@ impl Handover<'_> {
             // While both services have the route, a change of one list does not speak for the other.
             Guard::RouteAllowList { route, .. } if self.holder_keeps(route) => false,
             Guard::AllowList(_) | Guard::RouteAllowList { .. } => {
-                let list = &self.successor.traffic.allow_from;
-                !list.is_empty()
-                    && self
-                        .successor_before
-                        .is_none_or(|stored| stored.traffic.allow_from != *list)
+                let list = &self.successor.allow_from;
+                !list.is_empty() && self.successor_before.is_none_or(|stored| stored.allow_from != *list)
             }
             _ => false,
         }
@@ -330,14 +327,14 @@ fn warn_of_surprises(next: &Intent, losses: &[LostGuard]) -> Vec<String> {
         let consequence = match (&loss.guard, &loss.successor) {
             (Guard::Password { is_replaced: true, .. }, _) => continue,
             (_, Some(successor)) => format!(", since {successor} gets that traffic"),
-            (Guard::AllowList(_), _) if spec.is_some_and(|spec| spec.traffic.allow_from.is_empty()) => {
+            (Guard::AllowList(_), _) if spec.is_some_and(|spec| spec.allow_from.is_empty()) => {
                 ", so every client is admitted".to_owned()
             }
             (Guard::BoundPort { bound, opened }, _) if bound.range.on != opened.range.on => match opened.range.on {
                 PublishAddress::All => format!(", so {opened} is now open on all addresses"),
                 _ => continue,
             },
-            (Guard::Egress(_), _) if spec.is_some_and(|spec| spec.fields.egress.is_none()) => String::new(),
+            (Guard::Egress(_), _) if spec.is_some_and(|spec| spec.egress.is_none()) => String::new(),
             (Guard::Password { .. } | Guard::Mode(..), _) => String::new(),
             _ => continue,
         };

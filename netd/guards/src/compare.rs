@@ -99,7 +99,7 @@ struct ServiceChange<'a> {
 
 impl ServiceChange<'_> {
     fn concerns_routes(&self) -> bool {
-        let changes_list = self.old.traffic.allow_from != self.new.traffic.allow_from;
+        let changes_list = self.old.allow_from != self.new.allow_from;
         routes_of(self.old) != routes_of(self.new)
             || routes_without_password(self.old) != routes_without_password(self.new)
             || (changes_list && has_routes(self.new))
@@ -108,19 +108,19 @@ impl ServiceChange<'_> {
 
 fn lost_options(&ServiceChange { old, new, .. }: &ServiceChange<'_>) -> Vec<Guard> {
     let mut guards = Vec::new();
-    if allow_list::is_widened(&old.traffic.allow_from, &new.traffic.allow_from) {
-        guards.push(Guard::AllowList(old.traffic.allow_from.clone()));
+    if allow_list::is_widened(&old.allow_from, &new.allow_from) {
+        guards.push(Guard::AllowList(old.allow_from.clone()));
     }
-    if old.fields.egress != new.fields.egress {
-        guards.extend(old.fields.egress.clone().map(Guard::Egress));
+    if old.egress != new.egress {
+        guards.extend(old.egress.clone().map(Guard::Egress));
     }
 
-    let [was_open, is_open] = [old, new].map(|spec| BTreeSet::from_iter(link_local::opened(&spec.fields)));
+    let [was_open, is_open] = [old, new].map(|spec| BTreeSet::from_iter(link_local::opened(&spec)));
     guards.extend(is_open.difference(&was_open).copied().map(Guard::ClosedLinkLocal));
 
     for (option, was_on, is_on) in [
-        ("gateway", old.fields.gateway, new.fields.gateway),
-        ("read-metrics", old.fields.read_metrics, new.fields.read_metrics),
+        ("gateway", old.gateway, new.gateway),
+        ("read-metrics", old.read_metrics, new.read_metrics),
         ("attachable", old.attachable, new.attachable),
     ] {
         if is_on && !was_on {
@@ -206,8 +206,8 @@ fn lost_in_handover(
         if bound.range.on != PublishAddress::All && opened.range.on == PublishAddress::All {
             guards.push(Guard::BoundPort { bound, opened });
         }
-        if allow_list::is_widened(&holder.traffic.allow_from, &taker.traffic.allow_from) {
-            guards.push(Guard::AllowList(holder.traffic.allow_from.clone()));
+        if allow_list::is_widened(&holder.allow_from, &taker.allow_from) {
+            guards.push(Guard::AllowList(holder.allow_from.clone()));
         }
     }
     guards

@@ -82,8 +82,8 @@ fn guards_of(intent: &Intent, name: &Name) -> Vec<Guard> {
     };
 
     let mut guards = Vec::new();
-    if !spec.traffic.allow_from.is_empty() {
-        guards.push(Guard::AllowList(spec.traffic.allow_from.clone()));
+    if !spec.allow_from.is_empty() {
+        guards.push(Guard::AllowList(spec.allow_from.clone()));
     }
     for bound in ports::places_of(spec) {
         if bound.range.on != PublishAddress::All {
@@ -104,6 +104,6 @@ fn guards_of(intent: &Intent, name: &Name) -> Vec<Guard> {
             guards.push(Guard::Mode(direction, PolicyMode::Enforce));
         }
     }
-    guards.extend(spec.fields.egress.clone().map(Guard::Egress));
+    guards.extend(spec.egress.clone().map(Guard::Egress));
     guards
 }

@@ -31,10 +31,10 @@ pub fn apply_narrowing_labels(spec: &mut ServiceSpec, stored: &ServiceSpec) -> R
 
     if let Some(text) = label_value(spec, EGRESS)
         && Some(text) != label_value(stored, EGRESS)
-        && spec.fields.egress == stored.fields.egress
+        && spec.egress == stored.egress
         && let Some(egress) = parse_egress(text)?
     {
-        spec.fields.egress = Some(egress);
+        spec.egress = Some(egress);
     }
 
     port_addresses::apply_changed_label(spec, stored)?;
@@ -54,8 +54,8 @@ pub fn apply_narrowing_labels(spec: &mut ServiceSpec, stored: &ServiceSpec) -> R
 /// Returns a warning if the list differs from what the label says.
 fn apply_allow_from(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Result<Option<String>, ApiError> {
     let labelled = parse_allow_list(label_value(spec, ALLOW_FROM).unwrap_or("all"))?;
-    let list = &mut spec.traffic.allow_from;
-    let sets_list = !list.is_empty() && *list != stored.traffic.allow_from;
+    let list = &mut spec.allow_from;
+    let sets_list = !list.is_empty() && *list != stored.allow_from;
     let would_lift_flag = !has_labelled_allow_list(stored) && crate::allow_list::is_widened(list, &labelled);
     if !labelled.is_empty() && !sets_list && !would_lift_flag {
         list.clone_from(&labelled);
@@ -72,7 +72,7 @@ fn apply_allow_from(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Result<Opti
 /// That happens to a list from a flag, if the label changes and the list does not.
 pub fn keep_label_of_allow_list(next: &mut ServiceSpec, stored: &ServiceSpec) {
     let mut applied = next.clone();
-    if apply_narrowing_labels(&mut applied, stored).is_err() || applied.traffic.allow_from == next.traffic.allow_from {
+    if apply_narrowing_labels(&mut applied, stored).is_err() || applied.allow_from == next.allow_from {
         return;
     }
     match label_value(stored, ALLOW_FROM) {
@@ -84,7 +84,7 @@ pub fn keep_label_of_allow_list(next: &mut ServiceSpec, stored: &ServiceSpec) {
 /// Whether the service's allow list is the one that its label names. netctl can set another one.
 pub fn has_labelled_allow_list(spec: &ServiceSpec) -> bool {
     let labelled = label_value(spec, ALLOW_FROM).and_then(|text| parse_allow_list(text).ok());
-    labelled.is_some_and(|list| list == spec.traffic.allow_from)
+    labelled.is_some_and(|list| list == spec.allow_from)
 }
 
 /// Whether the service's way out is the one that its label names.
@@ -93,9 +93,9 @@ pub fn has_labelled_egress(spec: &ServiceSpec) -> bool {
         return false;
     };
     let mut labelled = spec.clone();
-    labelled.fields.egress = named;
+    labelled.egress = named;
     resolve_gateway_in_stack(&mut labelled, |name| gateway_of(spec) == Some(name));
-    labelled.fields.egress == spec.fields.egress
+    labelled.egress == spec.egress
 }
 
 fn parse_egress(text: &str) -> Result<Option<Egress>, ApiError> {

@@ -142,7 +142,7 @@ fn restrict_to(spec: &ServiceSpec, limits: &[Place]) -> PortList {
             }
         }
     }
-    for range in &spec.fields.port_ranges {
+    for range in &spec.port_ranges {
         let parts = limits
             .iter()
             .filter_map(|limit| Place::of_range(*range).intersect(limit));

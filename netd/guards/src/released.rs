@@ -168,9 +168,9 @@ impl ReleaseRecord {
         let mut old = self.spec.clone();
         // A service that lives on keeps the guards that belong to no port and no route.
         if intent.services.contains_key(&self.service) {
-            old.fields.policy_in = None;
-            old.fields.policy_out = None;
-            old.fields.egress = None;
+            old.policy_in = None;
+            old.policy_out = None;
+            old.egress = None;
         }
         // The label may stand for addresses that the file still has.
         if request.omits_addresses && !successor.labels.contains_key(port_addresses::LABEL) {
@@ -311,17 +311,17 @@ fn has_guard_beyond_file(spec: &ServiceSpec) -> bool {
 /// Removes from `old` each kind of guard on which the file of `new` has an opinion, be it "none".
 fn drop_guards_that_labels_replace(old: &mut ServiceSpec, new: &ServiceSpec) {
     if renames::has_new_label(old, new, ALLOW_FROM) {
-        old.traffic.allow_from.clear();
+        old.allow_from.clear();
     }
     if renames::declines_addresses(old, new) {
         let single = old.publish.iter_mut().map(|port| &mut port.on);
-        let ranges = old.fields.port_ranges.iter_mut().map(|range| &mut range.on);
+        let ranges = old.port_ranges.iter_mut().map(|range| &mut range.on);
         single
             .chain(ranges)
             .for_each(|address| *address = model::PublishAddress::All);
     }
 
-    for (key, route) in &mut old.fields.https_routes {
+    for (key, route) in &mut old.https_routes {
         let label = label_value(new, &format!("netd.https.password.{key}")).or(label_value(new, "netd.https.password"));
         if label.map(unquoted) == Some("none") {
             route.password = None;

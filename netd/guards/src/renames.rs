@@ -86,39 +86,36 @@ pub(crate) fn options_without_label(spec: &ServiceSpec) -> Vec<Guard> {
 pub(crate) fn inherit_guards(old: &ServiceSpec, new: &mut ServiceSpec) -> Vec<Guard> {
     let mut inherited = inherit_addresses(old, new);
 
-    let list = &old.traffic.allow_from;
-    let lacks_list = crate::allow_list::is_widened(list, &new.traffic.allow_from);
+    let list = &old.allow_from;
+    let lacks_list = crate::allow_list::is_widened(list, &new.allow_from);
     if lacks_list && !has_labelled_allow_list(old) && !has_new_label(old, new, ALLOW_FROM) {
         // A list without a label is from another predecessor, whose ports must stay closed too.
-        new.traffic.allow_from = if has_labelled_allow_list(new) {
+        new.allow_from = if has_labelled_allow_list(new) {
             list.clone()
         } else {
-            crate::allow_list::intersect(list, &new.traffic.allow_from)
+            crate::allow_list::intersect(list, &new.allow_from)
         };
         inherited.push(Guard::AllowList(list.clone()));
     }
 
-    for (direction, by_flag) in [
-        (Direction::In, old.fields.policy_in),
-        (Direction::Out, old.fields.policy_out),
-    ] {
+    for (direction, by_flag) in [(Direction::In, old.policy_in), (Direction::Out, old.policy_out)] {
         let lacks_mode =
             by_flag == Some(PolicyMode::Enforce) && direction.select(&policy::modes::of_service(new)) != by_flag;
         if lacks_mode && !has_new_label(old, new, direction.mode_label()) {
             match direction {
-                Direction::In => new.fields.policy_in = by_flag,
-                Direction::Out => new.fields.policy_out = by_flag,
+                Direction::In => new.policy_in = by_flag,
+                Direction::Out => new.policy_out = by_flag,
             }
             inherited.push(Guard::Mode(direction, PolicyMode::Enforce));
         }
     }
 
-    if let Some(way_out) = &old.fields.egress
-        && new.fields.egress != old.fields.egress
+    if let Some(way_out) = &old.egress
+        && new.egress != old.egress
         && !has_labelled_egress(old)
         && !has_new_label(old, new, egress::LABEL)
     {
-        new.fields.egress = Some(way_out.clone());
+        new.egress = Some(way_out.clone());
         inherited.push(Guard::Egress(way_out.clone()));
     }
     inherited

@@ -143,7 +143,7 @@ fn a_route_moves_only_with_its_guards_unless_the_request_insists() {
         (routes(&[("a.test", "staff")]), routes(&[("a.test/api", "")]), None),
     ] {
         let mut stored = spec(json!({}));
-        stored.traffic = spec(taker.clone()).traffic;
+        stored.allow_from = spec(taker.clone()).allow_from;
         let mut intent = intent_of([(&name("old"), &spec(holder)), (&name("new"), &stored)]);
         intent.fields.cluster.format = Some(model::format::CURRENT);
         let admit = |side_effects| admission::admit_service(&intent, &name("new"), &spec(taker.clone()), side_effects);
@@ -268,10 +268,7 @@ fn a_rollback_keeps_the_mode_of_the_network_that_it_leaves() {
     intent.fields.networks.or_default(name("closed")).policy_in = enforce;
 
     let restored = rollback::plan(&intent, &name("web"), &failed, &previous).unwrap().spec;
-    assert_eq!(
-        (restored.networks, restored.fields.policy_in),
-        (previous.networks, enforce)
-    );
+    assert_eq!((restored.networks, restored.policy_in), (previous.networks, enforce));
 }
 
 #[test]

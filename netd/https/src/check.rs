@@ -91,7 +91,7 @@ pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec, taken:
         );
     }
     let has_overlay = spec.networks.is_empty() || !proxy::overlay_networks(intent, spec).is_empty();
-    let lacks_address = spec.run().host_network || spec.fields.joins.network.is_some() || !has_overlay;
+    let lacks_address = spec.run().host_network || spec.joins.network.is_some() || !has_overlay;
     if lacks_address && !routed_ports(spec).is_empty() {
         return invalid(
             format!("the proxy cannot reach {name}, which has no address of its own on an overlay network"),
@@ -113,22 +113,21 @@ pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec, taken:
 
 /// Checks that each key is normalized and stands in the right field. Only a client of the API can get that wrong.
 fn check_stored_form(spec: &ServiceSpec) -> Result<(), ApiError> {
-    let fields = &spec.fields;
-    for text in fields.https.keys().chain(fields.https_routes.keys()) {
+    for text in spec.https.keys().chain(spec.https_routes.keys()) {
         let normalized = RouteKey::parse(text)?.to_string();
         if normalized != *text {
             return invalid(format!("{text:?} is not a route"), format!("write {normalized}"));
         }
     }
 
-    for text in fields.https.keys() {
+    for text in spec.https.keys() {
         if text.contains('/') {
             return invalid(
                 format!("the field https takes whole names, but {text} has a path"),
                 "put the route into https_routes",
             );
         }
-        if fields.https_routes.contains_key(text) {
+        if spec.https_routes.contains_key(text) {
             return invalid(
                 format!("https://{text} has options in the field https_routes, and cannot also stand in https"),
                 "change it in https_routes, or with netctl 0.5 or later",
@@ -306,9 +305,8 @@ fn check_stack_prefix(secrets: &dyn Secrets, spec: &ServiceSpec, key: &RouteKey,
 /// Each secret that holds a certificate or passwords, with a service that uses it.
 pub fn used_secrets(intent: &Intent) -> impl Iterator<Item = (&str, &Name)> {
     intent.services.iter().flat_map(|(name, service)| {
-        let fields = &service.spec.fields;
-        let of_plain_routes = fields.https.values().map(|route| &route.certificate);
-        let of_others = fields.https_routes.values();
+        let of_plain_routes = service.spec.https.values().map(|route| &route.certificate);
+        let of_others = service.spec.https_routes.values();
         let of_others = of_others.flat_map(|route| [&route.certificate, &route.password]);
         let secrets = of_plain_routes.chain(of_others).flatten();
         secrets.map(move |secret| (secret.as_str(), name))

@@ -20,9 +20,7 @@ fn routed(network: &str, port: u16) -> ServiceSpec {
         networks: vec![name(network)],
         ..ServiceSpec::default()
     };
-    spec.fields
-        .https
-        .insert("site.test".into(), HttpsRoute::new(port, None));
+    spec.https.insert("site.test".into(), HttpsRoute::new(port, None));
     spec
 }
 
@@ -93,7 +91,7 @@ fn an_older_proxy_leaves_its_networks_in_one_step() {
     assert_eq!(reconcile(&mut intent), older);
 
     let mut unpublished = intent.services[&name("site1")].clone();
-    unpublished.spec.fields.https.clear();
+    unpublished.spec.https.clear();
     intent.services.insert(name("site1"), unpublished);
     assert_eq!(reconcile(&mut intent), older, "a removed route replaces no task");
 

@@ -12,8 +12,7 @@ fn routed(name: &str, networks: &[&str], secret: Option<&str>) -> ServiceSpec {
         networks: networks.iter().map(|name| name.parse().unwrap()).collect(),
         ..ServiceSpec::default()
     };
-    spec.fields
-        .https
+    spec.https
         .insert(name.into(), HttpsRoute::new(80, secret.map(Into::into)));
     spec
 }

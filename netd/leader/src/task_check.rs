@@ -123,8 +123,8 @@ pub async fn before_create(
     if let Some(pinned) = current.run().image.as_ref().filter(|image| is_pinned_form(image, spec)) {
         spec.run_mut().image = Some(pinned.clone());
     }
-    if spec.run().image == current.run().image && spec.fields.platforms.is_empty() {
-        spec.fields.platforms.clone_from(&current.fields.platforms);
+    if spec.run().image == current.run().image && spec.platforms.is_empty() {
+        spec.platforms.clone_from(&current.platforms);
     }
     Ok(())
 }
@@ -188,21 +188,18 @@ pub async fn before_update(
     // If the registry names no platforms, those in `spec` stay, unless the client has only carried them over from
     // the former image.
     let has_stale_platforms = spec.run().image != current.run().image
-        && spec.fields.platforms == current.fields.platforms
+        && spec.platforms == current.platforms
         && pushed_image::of_spec(spec).is_none();
     if has_stale_platforms || !resolved.platforms.is_empty() {
-        spec.fields.platforms = resolved.platforms;
+        spec.platforms = resolved.platforms;
     }
     Ok(())
 }
 
 /// Checks devices and privileges, unless the service has the same already.
 pub fn check_new_host_access(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let access = &spec.fields.host_access;
-    let current = intent
-        .services
-        .get(name)
-        .map(|service| &service.spec.fields.host_access);
+    let access = &spec.host_access;
+    let current = intent.services.get(name).map(|service| &service.spec.host_access);
     if access.is_empty() || current == Some(access) {
         return Ok(());
     }
@@ -218,7 +215,7 @@ pub(crate) fn build_check(spec: &ServiceSpec) -> TaskCheck {
     };
 
     for mount in &mut check.run.mounts {
-        let options = spec.fields.bind_options.get(&mount.target);
+        let options = spec.bind_options.get(&mount.target);
         if options.is_some_and(|options| options.create_source) {
             // The runner will create the source, so any existing path will do for the check.
             mount.source = "/".into();

@@ -14,6 +14,7 @@ use cluster::redaction::{self, edition_of};
 use model::{
     Intent,
     data_rules::DataRules,
+    fields::FieldSet,
     intent::Service,
     problem::{Cause, Problem},
 };
@@ -216,7 +217,7 @@ fn may_narrow_service(old: Option<&Service>, new: Option<&Service>) -> bool {
         // Its tasks outlive a restart of netd, and would lose their way out or their modes of policy.
         (None, Some(new)) => {
             let mut keys = new.spec.labels.keys();
-            new.spec.fields != Default::default() || keys.any(|key| key.starts_with("netd.") && key != redaction::LABEL)
+            new.spec.has_named_fields() || keys.any(|key| key.starts_with("netd.") && key != redaction::LABEL)
         }
         (_, None) => true,
     }
@@ -241,7 +242,7 @@ mod tests {
         let empty = Arc::<Intent>::default();
         let plain = intent_with(1, |_| ());
         let scaled = intent_with(2, |web| web.spec.replicas = 9);
-        let restricted = intent_with(3, |web| web.spec.fields.egress = Some("vpn".parse().unwrap()));
+        let restricted = intent_with(3, |web| web.spec.egress = Some("vpn".parse().unwrap()));
 
         for (old, new, expected) in [
             (&empty, &plain, false),
@@ -275,7 +276,7 @@ mod tests {
 
         for revision in 1..=5 {
             let gateway = format!("vpn{revision}").parse().unwrap();
-            intent.send_replace(intent_with(revision, |web| web.spec.fields.egress = Some(gateway)));
+            intent.send_replace(intent_with(revision, |web| web.spec.egress = Some(gateway)));
             durable
                 .subscribe()
                 .wait_for(|durable| *durable == revision)

@@ -62,7 +62,7 @@ impl Manager {
 
     /// Like [`Manager::check_port_free_except`], for the parts of a service's ranges that are not published yet.
     pub async fn check_ranges_free(&self, name: &Name, spec: &ServiceSpec, programs: &[&str]) -> Result<(), ApiError> {
-        let ranges = &spec.fields.port_ranges;
+        let ranges = &spec.port_ranges;
         if ranges.is_empty() {
             return Ok(());
         }

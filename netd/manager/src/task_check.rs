@@ -272,7 +272,7 @@ fn eligible_nodes<'a>(intent: &'a Intent, name: &Name, spec: &ServiceSpec) -> No
 /// Keeps the nodes whose capacity covers the resource limits. Fails if there are nodes, and all are too small.
 fn keep_large_enough<'a>(nodes: Nodes<'a>, spec: &ServiceSpec) -> Result<Nodes<'a>, ApiError> {
     // Under Swarm's placement, a limit is only a ceiling, which a node need not be able to reach.
-    if spec.fields.swarm_placement {
+    if spec.swarm_placement {
         return Ok(nodes);
     }
 

@@ -91,7 +91,7 @@ fn add_local_backends(desired: &mut DesiredChecks, pass: &PassInputs<'_>) {
 ///
 /// A service without ports needs no check, because its backends have no targets.
 fn find_allowed_sources(service: &Service) -> Option<BTreeSet<IpNet>> {
-    let of_ranges = service.spec.fields.port_ranges.iter().map(|range| range.on);
+    let of_ranges = service.spec.port_ranges.iter().map(|range| range.on);
     let mut addresses = service
         .ports
         .values()
@@ -103,6 +103,6 @@ fn find_allowed_sources(service: &Service) -> Option<BTreeSet<IpNet>> {
         return Some(BTreeSet::new());
     }
 
-    let list = &service.spec.traffic.allow_from;
+    let list = &service.spec.allow_from;
     (!list.is_empty()).then(|| list.clone())
 }

@@ -79,7 +79,7 @@ impl EgressState {
         stopping: &StoppingServices,
     ) -> Arc<EgressPlan> {
         for (name, _, new) in self.intent.services.diff(&intent.services) {
-            if new.is_some_and(|service| service.spec.fields.egress.is_some()) {
+            if new.is_some_and(|service| service.spec.egress.is_some()) {
                 self.users.insert(name.clone());
             } else {
                 self.users.remove(name);

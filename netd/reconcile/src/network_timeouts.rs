@@ -43,7 +43,7 @@ impl NetworkTimeouts {
         let Some(service) = service else { return };
         for network in &service.spec.networks {
             let settings = self.settings.entry(network.clone()).or_default();
-            *settings.entry(service.spec.traffic.timeouts).or_default() += change;
+            *settings.entry(service.spec.timeouts).or_default() += change;
             settings.retain(|_, services| *services > 0);
             if settings.is_empty() {
                 self.settings.remove(network);

@@ -102,7 +102,7 @@ impl StoppingServices {
             return BTreeSet::new();
         }
         let had_egress = |name: &Name| match self.services.get(name) {
-            Some(service) => service.spec.fields.egress.is_some(),
+            Some(service) => service.spec.egress.is_some(),
             None => self.may_have_lost(intent, Some(name)),
         };
         own.iter()
@@ -138,7 +138,7 @@ impl StoppingServices {
     fn add_removed(&mut self, now: &Intent, has_guards: bool) {
         for (name, old, new) in self.intent.services.diff(&now.services) {
             if let (Some(old), None) = (old, new)
-                && (has_guards || old.spec.fields.egress.is_some() || old.spec.fields.gateway)
+                && (has_guards || old.spec.egress.is_some() || old.spec.gateway)
                 && !self.services.contains_key(name)
             {
                 let mut stopping = Service::clone(old);

@@ -221,12 +221,7 @@ impl<N: Nodes> Lookup<'_, N> {
             return None;
         }
 
-        let gateways = self
-            .view
-            .intent
-            .services
-            .values()
-            .filter(|other| other.spec.fields.gateway);
+        let gateways = self.view.intent.services.values().filter(|other| other.spec.gateway);
         let vip = gateways
             .flat_map(|gateway| gateway.networks())
             .find_map(|network| service.vips.get(network))?;

@@ -243,7 +243,7 @@ impl TargetService {
         let networks = service.networks().filter_map(|name| view.intent.networks.get(name));
         Self {
             name: name.clone(),
-            traffic: service.spec.traffic.clone(),
+            traffic: service.spec.traffic(),
             subnets: networks.flat_map(|network| network.subnets()).collect(),
             prefer,
             problem,
@@ -414,7 +414,7 @@ fn preferred_nodes(intent: &Intent, service: &Service, entry: NodeId) -> Vec<(Lo
             intent.nodes.keys().copied().filter(is_inside).collect(),
         )
     };
-    service.spec.fields.prefer.iter().map(with_nodes).collect()
+    service.spec.prefer.iter().map(with_nodes).collect()
 }
 
 /// Names a node that should run a task of a service without any endpoint.

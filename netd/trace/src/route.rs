@@ -40,7 +40,7 @@ pub fn find_way_out(intent: &Intent, facts: &Facts, question: &PolicyQuestion) -
 /// Returns `None` if the cluster has no gateway, if the client is no task, or if its node does not tell.
 pub async fn find_route(agent: &Agent, nodes: &impl Nodes, client: &str, to: IpAddr) -> Option<Route> {
     let intent = agent.intent();
-    let has_gateway = intent.services.values().any(|service| service.spec.fields.gateway);
+    let has_gateway = intent.services.values().any(|service| service.spec.gateway);
     if !has_gateway || overlay_containing(&intent, to).is_some() {
         return None;
     }

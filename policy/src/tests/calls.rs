@@ -18,7 +18,7 @@ fn guarded_cluster(rules: &[&str]) -> (Intent, PortHosts) {
     intent.fields.cluster.policy_rules = rules.iter().map(ToString::to_string).collect();
 
     let db = intent.services.get_mut(&name("db")).unwrap();
-    db.spec.fields.policy_in = Some(PolicyMode::Enforce);
+    db.spec.policy_in = Some(PolicyMode::Enforce);
     db.spec.replicas = 1;
     let spec: PortSpec = format!("{OTHER_NODE}:7000:81").parse().unwrap();
     db.ports.insert(
@@ -30,16 +30,13 @@ fn guarded_cluster(rules: &[&str]) -> (Intent, PortHosts) {
         },
     );
     let ranges = [(70, 90, PublishMode::Ingress), (9000, 9000, PublishMode::Host)];
-    db.spec
-        .fields
-        .port_ranges
-        .extend(ranges.map(|(first, last, mode)| PortRange {
-            first,
-            last,
-            mode,
-            proto: Proto::Tcp,
-            on: Default::default(),
-        }));
+    db.spec.port_ranges.extend(ranges.map(|(first, last, mode)| PortRange {
+        first,
+        last,
+        mode,
+        proto: Proto::Tcp,
+        on: Default::default(),
+    }));
 
     let mut hosts = PortHosts::default();
     for (node, prefix) in [(1, "192.0.2.1/32"), (1, "198.51.100.0/24"), (2, "192.0.2.2/32")] {

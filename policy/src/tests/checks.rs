@@ -34,7 +34,7 @@ fn a_check_includes_the_guard_of_a_gateway() {
         network.internal = is_internal;
         intent.networks.insert(name("app"), network);
         let mut spec = labelled(&[(labels::IN, "enforce"), (labels::OUT, "enforce")]);
-        spec.fields.gateway = true;
+        spec.gateway = true;
         intent.services.insert(
             name("vpn"),
             Service {
@@ -88,7 +88,7 @@ fn a_check_follows_the_way_out() {
         spec: labelled(&[(labels::IN, "enforce")]),
         ..Service::default()
     };
-    vpn.spec.fields.gateway = true;
+    vpn.spec.gateway = true;
     intent.services.insert(name("vpn"), vpn);
     intent.fields.cluster.policy_rules = ["web vpn:443".to_owned()].into();
 

@@ -22,7 +22,7 @@ fn routing_cluster() -> Intent {
     let mut web = intent.services[&name("web")].clone();
     web.vips.insert(name("app"), model::intent::Vip { v4: vip, v6: None });
     let route = model::spec::HttpsRoute::new(80, None);
-    web.spec.fields.https.insert("shop.test".into(), route);
+    web.spec.https.insert("shop.test".into(), route);
     intent.services.insert(name("web"), web);
 
     let closed = model::proxy_port::ProxyPort {

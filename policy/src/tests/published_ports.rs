@@ -77,7 +77,7 @@ fn a_check_of_a_nodes_port_names_the_rule_that_a_neighbour_lacks() {
     ] {
         let mut intent = publishing_cluster("9092:9094", &[], false);
         let db = intent.services.get_mut(&name("db")).unwrap();
-        db.spec.fields.policy_in = Some(model::spec::PolicyMode::Enforce);
+        db.spec.policy_in = Some(model::spec::PolicyMode::Enforce);
         add(&mut intent, "web", &[]);
         intent.fields.cluster.policy_rules = [format!("web db:{allowed}")].into();
         let question = model::api::PolicyQuestion {

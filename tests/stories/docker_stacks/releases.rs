@@ -157,15 +157,7 @@ impl<'a> Shop<'a> {
         self.roll_back("--detach")?;
         ensure!(self.roll_back("")?.contains("rolled back already (4/4 healthy)"));
         ensure!(self.revisions_of_siblings()? == siblings);
-        ensure!(
-            inspect_service(self.host, "shop_web")?
-                .service
-                .spec
-                .traffic
-                .allow_from
-                .len()
-                == 1
-        );
+        ensure!(inspect_service(self.host, "shop_web")?.service.spec.allow_from.len() == 1);
         self.check_web("1 one first")
     }
 

@@ -1,15 +1,16 @@
 //! Fills a cluster with every kind of object, every named field, and the names that release 0.2 refuses.
 //!
-//! [`fill`] fails until it uses each field of [`ServiceFields`] and [`NetworkFields`].
+//! [`fill`] fails until it uses each named field of [`ServiceSpec`] and [`NetworkFields`].
 
-use std::fmt::Debug;
 use std::fs;
 use std::time::Duration;
 
 use anyhow::ensure;
 use lab::{Host, eventually};
-use model::fields::{NetworkFields, ServiceFields};
-use serde::de::DeserializeOwned;
+use model::{
+    ServiceSpec,
+    fields::{FieldSet, NetworkFields},
+};
 use serde_json::{Value, json};
 use tests::managers::http_within;
 use tests::{create_app_network, start_web, tasks_of};
@@ -18,7 +19,7 @@ use crate::stored_formats::{completeness::list_field_names, fields};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Together, these services use every field of [`ServiceFields`].
+/// Together, these services use every named field of [`ServiceSpec`].
 pub(super) const SERVICES: &[&str] = &[
     "web",
     "shop_web",
@@ -139,7 +140,7 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
     add_ways_out(host)?;
     lab::eventually("the proxy", LIMIT, || service(host, "netd-proxy").map(|_| true))?;
     let specs = SERVICES.iter().map(|name| Ok(service(host, name)?["spec"].take()));
-    ensure_all_fields::<ServiceFields>(&specs.collect::<anyhow::Result<Vec<_>>>()?)
+    ensure_all_fields::<ServiceSpec>(&specs.collect::<anyhow::Result<Vec<_>>>()?)
 }
 
 /// Adds a service that leaves through a gateway, one that leaves from a floating address, and an address that a job moves.
@@ -196,8 +197,8 @@ fn run_container(host: &Host, name: &str, spec: Value) -> anyhow::Result<()> {
 }
 
 /// Fails unless each field of the struct `T` is a key of one of `specs`.
-fn ensure_all_fields<T: Debug + DeserializeOwned>(specs: &[Value]) -> anyhow::Result<()> {
-    for field in list_field_names::<T>()? {
+fn ensure_all_fields<T: FieldSet>(specs: &[Value]) -> anyhow::Result<()> {
+    for field in list_field_names::<T>() {
         ensure!(
             specs.iter().any(|spec| spec.get(field.as_str()).is_some()),
             "nothing uses the field {field} of {}; set it in {}",

@@ -1,7 +1,6 @@
 //! Checks that the fixture of the current format has everything that this format adds. These tests need no cluster.
 
 use std::collections::BTreeSet;
-use std::fmt::Debug;
 use std::path::Path;
 use std::process::Command;
 
@@ -9,22 +8,18 @@ use anyhow::{Context, ensure};
 use model::{
     Intent, fields::FieldSet, format::CURRENT, new_ports::NewPorts, register::Writers, replica_files::ReplicaFiles,
 };
-use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::fixture::parse_intent;
 
-/// Lists the fields of a struct of named fields, without the `example` of debug builds.
-pub(crate) fn list_field_names<T: Debug + DeserializeOwned>() -> anyhow::Result<Vec<String>> {
-    // serde lists the fields when it refuses a key.
-    let refusal = T::deserialize(json!({"?": 0})).unwrap_err().to_string();
-    let (_, listing) = refusal.split_once("expected one of ").context(refusal.clone())?;
-    let names = listing.split(", ").map(|name| name.trim_matches('`'));
-    Ok(names.filter(|name| *name != "example").map(str::to_owned).collect())
+/// Lists the named fields of `T`, without the `example` of debug builds.
+pub(crate) fn list_field_names<T: FieldSet>() -> Vec<String> {
+    let names = T::FIELDS.iter().map(|field| field.name);
+    names.filter(|name| *name != "example").map(str::to_owned).collect()
 }
 
 /// Lists the fields of `T` that the current format adds, and that none of `objects` sets.
-fn find_unset_fields<'a, T: FieldSet + Debug>(objects: impl Iterator<Item = &'a T>) -> anyhow::Result<Vec<String>> {
+fn find_unset_fields<'a, T: FieldSet>(objects: impl Iterator<Item = &'a T>) -> anyhow::Result<Vec<String>> {
     let mut set = BTreeSet::new();
     for object in objects {
         // The JSON has only the fields that are set.
@@ -32,7 +27,7 @@ fn find_unset_fields<'a, T: FieldSet + Debug>(objects: impl Iterator<Item = &'a 
         set.extend(json.as_object().context("the fields are no object")?.keys().cloned());
     }
 
-    let mut names = list_field_names::<T>()?;
+    let mut names = list_field_names::<T>();
     names.retain(|name| T::since(name) == Some(CURRENT) && !set.contains(name));
     Ok(names)
 }
@@ -76,7 +71,7 @@ fn the_current_fixture_sets_every_new_named_field() {
     let mut unset = find_unset_fields(clusters).unwrap();
     unset.extend(find_unset_fields(networks).unwrap());
     unset.extend(find_unset_fields(nodes).unwrap());
-    unset.extend(find_unset_fields(services.map(|service| &service.spec.fields)).unwrap());
+    unset.extend(find_unset_fields(services.map(|service| &service.spec)).unwrap());
     // It is set only for a moment. `records_that_the_fixture_lacks_keep_their_stored_form` stands in.
     unset.retain(|name| name != "new_ports");
     assert!(

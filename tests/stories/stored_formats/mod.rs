@@ -211,7 +211,7 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
 fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
     let spec = inspect_service(host, "guarded")?.service.spec;
     ensure!(
-        spec.env.is_empty() && spec.traffic.allow_from.len() == 1,
+        spec.env.is_empty() && spec.allow_from.len() == 1,
         "the rollback is lost: {spec:?}"
     );
     let plan = host.netctl("stack rollback blog --dry-run")?.ok()?.stdout;
@@ -231,7 +231,7 @@ fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
 
     let successor = inspect_service(host, "wiki_admin")?.service.spec;
     ensure!(
-        successor.traffic.allow_from.len() == 1 && successor.annotations.contains_key("netd.stack.inherited-guards"),
+        successor.allow_from.len() == 1 && successor.annotations.contains_key("netd.stack.inherited-guards"),
         "the inherited guard is lost: {successor:?}"
     );
 

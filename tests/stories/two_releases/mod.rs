@@ -166,7 +166,7 @@ fn the_old_netctl_keeps_its_exit_codes() {
             ensure!(output.code == code, "{output:?}");
         }
         n1.use_programs(None)?;
-        ensure!(tests::inspect_service(n1, "new")?.service.spec.fields.stay_all);
+        ensure!(tests::inspect_service(n1, "new")?.service.spec.stay_all);
         Ok(())
     });
 }

@@ -36,7 +36,7 @@ pub(super) async fn fetch_warnings(cx: &Context, has_leader: bool) -> BTreeSet<S
 ///
 /// Call it before the change, which may end the user's own connection.
 pub(super) async fn warn_of_fixed_addresses(cx: &Context, spec: &ServiceSpec) {
-    let fixed: BTreeSet<&IpAddr> = spec.fields.fixed_vips.iter().chain(&spec.fields.fixed_ips).collect();
+    let fixed: BTreeSet<&IpAddr> = spec.fixed_vips.iter().chain(&spec.fixed_ips).collect();
     if fixed.is_empty() {
         return;
     }

@@ -108,7 +108,7 @@ pub(crate) async fn check_tasks_ended(cx: &Context, name: &Name, spec: &ServiceS
     }
 
     // The host may only be cut off. With this option, its task then uses the shared storage until its lease ends.
-    if let Some(lease_ms) = spec.fields.stop_when_cut_off_ms {
+    if let Some(lease_ms) = spec.stop_when_cut_off_ms {
         stderr(&format!(
             "waiting until the lease of {} on {} has ended\n",
             first.id, first.hostname

@@ -1,13 +1,16 @@
-//! Specification of a service. `json` has its form in the API, `packed` its form in the log.
+//! Specification of a service. `declaration` has its fields, `json` its form in the API, `packed` its form in the log.
 
+pub(super) mod declaration;
 pub(super) mod json;
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::sync::LazyLock;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Health, Job, Limits, PlacementSpec, PortSpec, Restart, RollingUpdate, RunSpec, ServiceFields, Traffic};
-use crate::{aliases::Aliases, ids::Name};
+use super::{PlacementSpec, PortSpec, RunSpec, Traffic};
+use crate::ids::Name;
+
+pub use declaration::ServiceSpec;
 
 /// Rule for the number of a service's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -31,96 +34,6 @@ pub enum EndpointMode {
     Vip,
     /// The addresses of its ready tasks, in rotation. Such a service cannot have ingress ports.
     Dnsrr,
-}
-
-/// Specification of a service.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "schema", schemars(default, deny_unknown_fields))]
-pub struct ServiceSpec {
-    /// Networks of the tasks. Default: the network `default`.
-    pub networks: Vec<Name>,
-    /// Replicated or global.
-    pub mode: Mode,
-    /// Number of tasks of a replicated service, 0 to 1,000,000.
-    pub replicas: u32,
-    /// Command and arguments of each task. Without it, an image and `runner`, netd places no tasks: an orchestrator
-    /// attaches the endpoints.
-    pub command: Vec<String>,
-    /// Environment variables of the command, besides `NETD_SERVICE`, `NETD_SLOT` and `NETD_NODE`. Values may contain
-    /// the same templates as `hostname`.
-    pub env: BTreeMap<String, String>,
-    /// Host name inside each task, with the templates `{{.Service}}`, `{{.Slot}}` and `{{.Node}}`. Default: the host's.
-    /// Without `{{.Slot}}` all tasks have the same name. That causes no conflict, since only the task itself sees it.
-    pub hostname: Option<String>,
-    /// User-defined labels, for filters and runners. netd itself reads only those of HTTPS and of policy, and
-    /// `netd.share-data`.
-    pub labels: BTreeMap<String, String>,
-    /// Published ports.
-    pub publish: Vec<PortSpec>,
-    /// Result of a DNS query for the service's name.
-    pub endpoint_mode: EndpointMode,
-    /// In JSON, its fields stand directly in the specification.
-    #[cfg_attr(feature = "schema", schemars(flatten))]
-    pub traffic: Traffic,
-    /// Health check. Without it, a task is ready when it listens on the published ports.
-    pub health: Option<Health>,
-    /// Restart policy.
-    pub restart: Restart,
-    /// Policy of rolling updates.
-    pub update: RollingUpdate,
-    /// Policy of rollbacks.
-    pub rollback: RollingUpdate,
-    /// Constraints and preferences for nodes.
-    pub placement: PlacementSpec,
-    /// Time between SIGTERM and SIGKILL, ms.
-    pub stop_grace_ms: u64,
-    /// How long established flows may continue after a drain began, ms.
-    pub drain_timeout_ms: u64,
-    /// Whether endpoints may be attached manually (`netctl endpoint add --service`).
-    pub attachable: bool,
-    /// Whether `tasks.NAME` and the names of single tasks also resolve to tasks that are not ready. Needed by database
-    /// members that become ready only after they have found each other. The virtual address and published ports always
-    /// use ready tasks only.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
-    pub names_before_ready: bool,
-    /// Whether a task is ready without listening on a published port. Each port still prefers the tasks that listen.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
-    pub ports_optional: bool,
-    /// Whether the next batch of an update starts after a second, while earlier ones are still being watched.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
-    pub monitor_overlaps: bool,
-    /// Name of the program that starts the tasks. Default: `netd-run`. Other runners need no `command`.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
-    pub runner: Option<Name>,
-    /// Resource limits of each task, for its runner to enforce.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
-    pub limits: Limits,
-    /// Image, user, mounts, secrets and the like. Default: a plain process of root.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
-    pub run: Option<Box<RunSpec>>,
-    /// Makes the service a job, replicated or global as `mode` says. It cannot be added or removed later.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
-    pub job: Option<Job>,
-    /// Text that programs keep with the service, 512 KiB at most. A change replaces no task.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
-    pub annotations: BTreeMap<String, String>,
-    /// Further DNS names of the service, by network. Services that share one answer together.
-    #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "crate::defaults::is_default"))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.2")))]
-    #[cfg_attr(feature = "schema", schemars(extend("x-keys-are-names" = true)))]
-    pub aliases: BTreeMap<Name, Aliases>,
-    /// In JSON, its fields stand directly in the specification. Add new fields there.
-    #[cfg_attr(feature = "schema", schemars(flatten))]
-    pub fields: ServiceFields,
 }
 
 impl ServiceSpec {
@@ -165,6 +78,17 @@ impl ServiceSpec {
         self.run.get_or_insert_default()
     }
 
+    /// The options that the data path applies to the service's flows.
+    pub fn traffic(&self) -> Traffic {
+        Traffic {
+            lb: self.lb,
+            source_ip: self.source_ip,
+            allow_from: self.allow_from.clone(),
+            timeouts: self.timeouts,
+            sticky: self.sticky,
+        }
+    }
+
     pub fn runner_name(&self) -> &str {
         self.runner.as_ref().map_or(Self::DEFAULT_RUNNER, Name::as_str)
     }
@@ -188,22 +112,22 @@ impl ServiceSpec {
     pub fn replaces(&self, new: &ServiceSpec) -> bool {
         let made_from = |s: &ServiceSpec| (s.command.clone(), s.env.clone(), s.hostname.clone(), s.networks.clone());
         // A successor's wait depends on both times, so the log must know which ones each task has.
-        let cut_off = |s: &ServiceSpec| s.fields.stop_when_cut_off_ms.map(|ms| (ms, s.stop_grace_ms));
-        let names_behaviour = self.fields.behaviour.or(new.fields.behaviour).is_some();
+        let cut_off = |s: &ServiceSpec| s.stop_when_cut_off_ms.map(|ms| (ms, s.stop_grace_ms));
+        let names_behaviour = self.behaviour.or(new.behaviour).is_some();
         made_from(self) != made_from(new)
             || (self.runner_name(), self.limits) != (new.runner_name(), new.limits)
             || !self.run().runs_like(new.run())
-            || self.fields.generic_resources != new.fields.generic_resources
-            || self.fields.host_access != new.fields.host_access
-            || self.fields.gateway_hosts != new.fields.gateway_hosts
-            || self.fields.unset_env != new.fields.unset_env
-            || self.fields.bind_options != new.fields.bind_options
-            || self.fields.network_options != new.fields.network_options
-            || self.fields.default_bridge != new.fields.default_bridge
-            || self.fields.fixed_ips != new.fields.fixed_ips
-            || self.fields.keep_ips != new.fields.keep_ips
-            || self.fields.joins != new.fields.joins
-            || self.fields.tmpfs_owners != new.fields.tmpfs_owners
+            || self.generic_resources != new.generic_resources
+            || self.host_access != new.host_access
+            || self.gateway_hosts != new.gateway_hosts
+            || self.unset_env != new.unset_env
+            || self.bind_options != new.bind_options
+            || self.network_options != new.network_options
+            || self.default_bridge != new.default_bridge
+            || self.fixed_ips != new.fixed_ips
+            || self.keep_ips != new.keep_ips
+            || self.joins != new.joins
+            || self.tmpfs_owners != new.tmpfs_owners
             || cut_off(self) != cut_off(new)
             || (names_behaviour && self.behaviour() != new.behaviour())
             || lead_elsewhere(&self.publish, &new.publish)
@@ -242,45 +166,10 @@ pub fn lead_elsewhere(old: &[PortSpec], new: &[PortSpec]) -> bool {
     old.iter().any(elsewhere)
 }
 
-impl Default for ServiceSpec {
-    fn default() -> Self {
-        ServiceSpec {
-            networks: Vec::new(),
-            mode: Mode::default(),
-            replicas: 1,
-            command: Vec::new(),
-            env: BTreeMap::new(),
-            hostname: None,
-            labels: BTreeMap::new(),
-            publish: Vec::new(),
-            endpoint_mode: EndpointMode::default(),
-            traffic: Traffic::default(),
-            health: None,
-            restart: Restart::default(),
-            update: RollingUpdate::default(),
-            rollback: RollingUpdate::default(),
-            placement: PlacementSpec::default(),
-            stop_grace_ms: 10_000,
-            drain_timeout_ms: 10_000,
-            attachable: true,
-            names_before_ready: false,
-            ports_optional: false,
-            monitor_overlaps: false,
-            runner: None,
-            limits: Limits::default(),
-            run: None,
-            job: None,
-            annotations: BTreeMap::new(),
-            aliases: BTreeMap::new(),
-            fields: ServiceFields::default(),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::spec::Probe;
+    use crate::spec::{Health, Probe};
 
     #[test]
     fn what_is_asked_of_running_tasks_is_carried_out_in_batches() {

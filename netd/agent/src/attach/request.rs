@@ -148,7 +148,7 @@ pub(super) fn dns_servers(intent: &Intent, req: &EndpointCreate) -> Option<Vec<I
 /// Returns the interface name that the task's service sets for `network`, if any.
 pub(super) fn chosen_interface(intent: &Intent, req: &EndpointCreate, network: &Name) -> Option<String> {
     let (spec, _) = intent.services.get(req.service.as_ref()?)?.template(req.slot?);
-    let name = spec.fields.network_options.get(network)?.interface()?;
+    let name = spec.network_options.get(network)?.interface()?;
     if intent.fields.network(network).docker_network.is_some() {
         // The network has a local Docker driver, whose interface gets the name instead.
         return None;

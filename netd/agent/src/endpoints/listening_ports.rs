@@ -90,7 +90,7 @@ impl Endpoint {
         let ranges = self
             .find_service(intent)
             .into_iter()
-            .flat_map(|service| &service.spec.fields.port_ranges);
+            .flat_map(|service| &service.spec.port_ranges);
         let ranges = ranges.map(|range| (range.proto, range.first..=range.last));
 
         let mut whole = Vec::new();
@@ -117,7 +117,7 @@ impl Endpoint {
             return false;
         };
         let targets = self.published(intent);
-        let ranges = &service.spec.fields.port_ranges;
+        let ranges = &service.spec.port_ranges;
         let is_in_range = |(proto, port): (Proto, u16)| ranges.iter().any(|range| range.has(proto, port));
 
         let is_server = |(proto, port): (Proto, u16)| {

@@ -98,7 +98,7 @@ mod tests {
             };
             service.spec.hostname = hostname.map(str::to_owned);
             service.spec.run_mut().image = image.then(|| "mq:1".to_owned());
-            service.spec.fields.behaviour = is_swarms.then_some(model::spec::Behaviour::Swarm);
+            service.spec.behaviour = is_swarms.then_some(model::spec::Behaviour::Swarm);
             intent.services.insert("mq".parse().unwrap(), service);
             let e = Endpoint {
                 service: "mq".parse().ok(),

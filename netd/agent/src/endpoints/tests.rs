@@ -486,7 +486,7 @@ fn a_stray_socket_in_a_range_is_no_bound_target() {
         };
         phone.ports.insert(port.spec.key(), port);
     }
-    phone.spec.fields.port_ranges.push(model::PortRange {
+    phone.spec.port_ranges.push(model::PortRange {
         first: 30_000,
         last: 56_000,
         proto: Udp,

@@ -162,7 +162,7 @@ impl TaskTracker {
         }
 
         let me = self.view.me();
-        let is_fixed = service.spec.fields.has_fixed_ips();
+        let is_fixed = service.spec.has_fixed_ips();
         let table = self.endpoints.table();
         let secondaries = service.networks().filter_map(|network| table.get(&id.on(network)));
         secondaries.chain(table.get(id)).any(|endpoint| {

@@ -16,7 +16,7 @@ pub(crate) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
     let label = label_of(spec);
     let old_label = stored.and_then(label_of);
     let is_label_changed = label != old_label;
-    if spec.fields.egress.is_some() || (is_label_changed && label.is_some()) {
+    if spec.egress.is_some() || (is_label_changed && label.is_some()) {
         model::format::require(intent, Release(0, 5), "--egress")?;
     }
 
@@ -41,15 +41,15 @@ pub(crate) fn agrees_with_label(intent: &Intent, spec: &ServiceSpec) -> bool {
 fn has_way_out(intent: &Intent, spec: &ServiceSpec, label: Option<&str>) -> bool {
     let resolve = |egress: Option<Egress>| {
         let mut spec = spec.clone();
-        spec.fields.egress = egress;
+        spec.egress = egress;
         resolve_gateway_in_stack(&mut spec, |other| intent.services.contains_key(other));
-        spec.fields.egress
+        spec.egress
     };
     let Some(label) = label else {
-        return spec.fields.egress.is_none();
+        return spec.egress.is_none();
     };
     let named = Egress::parse_or_none(&label.to_ascii_lowercase());
-    named.is_ok_and(|named| resolve(named) == resolve(spec.fields.egress.clone()))
+    named.is_ok_and(|named| resolve(named) == resolve(spec.egress.clone()))
 }
 
 /// The label's value, unless that stands for the default.
@@ -72,7 +72,7 @@ mod tests {
         if !label.is_empty() {
             spec.labels.insert(LABEL.into(), label.into());
         }
-        spec.fields.egress = Egress::parse_or_none(field).unwrap();
+        spec.egress = Egress::parse_or_none(field).unwrap();
         spec
     }
 

@@ -12,11 +12,11 @@ const LABEL: &str = "netd.gateway";
 pub(crate) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     let had_label = intent.services.get(name).is_some_and(|stored| has_label(&stored.spec));
     let adds_label = has_label(spec) && !had_label;
-    if spec.fields.gateway || adds_label {
+    if spec.gateway || adds_label {
         model::format::require(intent, Release(0, 5), "a gateway")?;
     }
 
-    if adds_label && !spec.fields.gateway {
+    if adds_label && !spec.gateway {
         return Err(ApiError::new(
             Code::Invalid,
             format!("the label {LABEL} would not make {name} a gateway"),

@@ -6,7 +6,7 @@
 use cluster::{upgrade, view::node_row};
 use model::{
     ApiError, Intent, Name, Release, ServiceSpec,
-    fields::{FieldSet, ServiceFields},
+    fields::FieldSet,
     format::{self, CURRENT},
     https,
 };
@@ -85,7 +85,7 @@ fn check_features_up_to_0_5(intent: &Intent, req: &Repeatable) -> Result<(), Api
         let body: Value = serde_json::from_slice(&req.body).unwrap_or_default();
         let spec = body.get("spec").unwrap_or(&body);
         for (key, _) in spec.as_object().into_iter().flatten() {
-            if let Some(since) = ServiceFields::since(key) {
+            if let Some(since) = ServiceSpec::since(key) {
                 format::require(intent, since, &format!("the field {key}"))?;
             }
         }

@@ -101,10 +101,10 @@ async fn admit_options(state: LeaderState<'_>, name: &Name, spec: &mut ServiceSp
 /// guards without them, as when release 0.5 has stored the labels without effect.
 pub(super) fn base_of_creation(spec: &ServiceSpec, stored: Option<&ServiceSpec>) -> ServiceSpec {
     let has_same_guards = |stored: &&ServiceSpec| {
-        stored.traffic.allow_from == spec.traffic.allow_from
+        stored.allow_from == spec.allow_from
             && stored.publish == spec.publish
-            && stored.fields.port_ranges == spec.fields.port_ranges
-            && stored.fields.egress == spec.fields.egress
+            && stored.port_ranges == spec.port_ranges
+            && stored.egress == spec.egress
     };
     stored.filter(has_same_guards).cloned().unwrap_or_default()
 }

@@ -169,7 +169,7 @@ pub(crate) async fn check_service(
     task_check::before_update(&member, &name, &mut spec, &stored, checks).await?;
 
     if manager.store.with(|state| state.check_ranges(&name, &spec)).is_err() {
-        spec.fields.port_ranges.clear();
+        spec.port_ranges.clear();
     }
     manager.check_new_ports_free(&name, &spec, &stored).await?;
 

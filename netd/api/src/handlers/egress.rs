@@ -17,8 +17,8 @@ pub(super) async fn admit(state: LeaderState<'_>, name: &Name, spec: &mut Servic
     egress_label::check(&intent, name, spec)?;
 
     let stored = intent.services.get(name);
-    let before = stored.and_then(|service| service.spec.fields.egress.as_ref());
-    if spec.fields.egress.as_ref() == before {
+    let before = stored.and_then(|service| service.spec.egress.as_ref());
+    if spec.egress.as_ref() == before {
         return Ok(());
     }
     resolve_gateway_in_stack(spec, |other| intent.services.contains_key(other));
@@ -47,7 +47,7 @@ pub(super) async fn admit_rollback(
     {
         return Err(missing_gateway(&intent, name, gateway).into());
     }
-    check_new_addresses(state, current.fields.egress.as_ref(), previous).await
+    check_new_addresses(state, current.egress.as_ref(), previous).await
 }
 
 async fn check_new_addresses(
@@ -56,7 +56,7 @@ async fn check_new_addresses(
     spec: &ServiceSpec,
 ) -> Result<(), ApiError> {
     let is_new = |address: &_| !before.is_some_and(|before| before.addresses().any(|known| known == *address));
-    for address in spec.fields.egress.iter().flat_map(Egress::addresses).filter(is_new) {
+    for address in spec.egress.iter().flat_map(Egress::addresses).filter(is_new) {
         state.check_egress_address(address).await?;
     }
     Ok(())

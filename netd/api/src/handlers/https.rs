@@ -124,25 +124,19 @@ pub(super) async fn preview(
     let intent = state.intent();
     let empty_spec = ServiceSpec::default();
     let stored_spec = intent.services.get(name).map_or(&empty_spec, |service| &service.spec);
-    let plain_routes_before = spec.fields.https.clone();
-    let other_routes_before = spec.fields.https_routes.clone();
+    let plain_routes_before = spec.https.clone();
+    let other_routes_before = spec.https_routes.clone();
     follow_labels(spec, stored_spec)?;
 
     // Release 0.3 stored HTTPS labels without acting on them. Such dormant labels must not block an update, so
     // they become routes only once those are valid.
     if has_dormant_labels(spec, stored_spec) && check_routes_and_secrets(state, name, spec).await.is_err() {
-        spec.fields.https = plain_routes_before;
-        spec.fields.https_routes = other_routes_before;
+        spec.https = plain_routes_before;
+        spec.https_routes = other_routes_before;
     }
     // A choice must not outlast its route, or it would open a later one.
-    let fields = &mut spec.fields;
-    let is_open = |key: &String| {
-        fields
-            .https_routes
-            .get(key)
-            .is_some_and(|route| route.password.is_none())
-    };
-    fields.https_without_password.retain(is_open);
+    let is_open = |key: &String| spec.https_routes.get(key).is_some_and(|route| route.password.is_none());
+    spec.https_without_password.retain(is_open);
     model::https::moves::note_taken_routes(&intent, name, spec);
     check_routes(state, name, spec, taken).await
 }
@@ -159,7 +153,7 @@ async fn check_routes(
     }
 
     model::format::require(&intent, Release(0, 4), "HTTPS")?;
-    if let Some(key) = spec.fields.https_routes.keys().next() {
+    if let Some(key) = spec.https_routes.keys().next() {
         let what = format!("the path or option of https://{key:.300}");
         model::format::require(&intent, Release(0, 5), &what)?;
     }

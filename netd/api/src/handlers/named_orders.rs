@@ -21,15 +21,15 @@ const SERIALISED_KEYS: [&str; 6] = [
 pub(super) fn record(intent: &Intent, sent: &Value, spec: &mut ServiceSpec) {
     // An older format cannot store these fields, and has no such setting either.
     if model::format::of(intent) >= Release(0, 5) {
-        spec.fields.update_stops_first |= names_stop_first(&sent["update"]);
-        spec.fields.rollback_stops_first |= names_stop_first(&sent["rollback"]);
+        spec.update_stops_first |= names_stop_first(&sent["update"]);
+        spec.rollback_stops_first |= names_stop_first(&sent["rollback"]);
     }
 }
 
 /// Like [`record`], for a creation. `stored` is the service that an earlier, perhaps identical request has created.
 pub(super) fn record_at_creation(intent: &Intent, sent: &Value, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
     // A request that was first made before the upgrade to 0.5 must still find its service unchanged.
-    if stored.is_none_or(|stored| stored.fields.update_stops_first || stored.fields.rollback_stops_first) {
+    if stored.is_none_or(|stored| stored.update_stops_first || stored.rollback_stops_first) {
         record(intent, sent, spec);
     }
 }

@@ -208,8 +208,8 @@ fn parse_range(service: Option<Name>, first: PortSpec, last: u16) -> Result<(Nam
 async fn add_range(member: &ClusterMember, name: &Name, range: PortRange, take_from: &[&str]) -> Result<Command, Fail> {
     let stored = service_update::read_service(member, name).await?;
     let mut spec = stored.spec;
-    if !spec.fields.port_ranges.contains(&range) {
-        spec.fields.port_ranges.push(range);
+    if !spec.port_ranges.contains(&range) {
+        spec.port_ranges.push(range);
     }
 
     early_entrances::check_change(member, name, &spec)?;
@@ -271,7 +271,7 @@ fn find_publisher(member: &ClusterMember, port: &PortSpec) -> Result<Name, Fail>
 /// Returns whether `service` publishes `port`, singly or in a range.
 fn publishes(service: &Service, port: &PortSpec) -> bool {
     let mut ports = service.ports.values();
-    let mut ranges = service.spec.fields.port_ranges.iter();
+    let mut ranges = service.spec.port_ranges.iter();
     ports.any(|published| published.asked() == *port || published.spec.key() == port.key())
         || ranges.any(|range| range.on == port.on && range.has(port.proto, port.published))
 }

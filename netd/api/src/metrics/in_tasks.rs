@@ -116,7 +116,7 @@ fn namespace_paths(member: &ClusterMember) -> BTreeMap<PathBuf, EndpointId> {
     let mut paths = BTreeMap::new();
     for (id, endpoint) in member.endpoints().all() {
         let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
-        let reads_metrics = service.is_some_and(|service| service.spec.fields.read_metrics);
+        let reads_metrics = service.is_some_and(|service| service.spec.read_metrics);
         if reads_metrics && !endpoint.ended && endpoint.primary.is_none() {
             paths.insert(endpoint.netns.clone(), id.clone());
         }

@@ -50,10 +50,10 @@ impl SlotRule {
     }
 
     fn of(space: &AddressSpace<'_>, spec: &ServiceSpec) -> SlotRule {
-        let listed = unique_offsets(space, &spec.fields.fixed_ips);
+        let listed = unique_offsets(space, &spec.fixed_ips);
         if !listed.is_empty() {
             SlotRule::Listed(listed)
-        } else if spec.fields.keep_ips && spec.networks.contains(space.name) {
+        } else if spec.keep_ips && spec.networks.contains(space.name) {
             SlotRule::Keep
         } else {
             SlotRule::Dynamic
@@ -98,7 +98,7 @@ impl Demand {
             // that only older tasks still use.
             if needs_vips(intent, name, spec) {
                 demand.vip = Some(
-                    unique_offsets(space, &spec.fields.fixed_vips)
+                    unique_offsets(space, &spec.fixed_vips)
                         .pop()
                         .map_or(Need::Any, Need::At),
                 );
@@ -134,20 +134,19 @@ fn refuse(message: impl Into<String>, hint: impl Into<String>) -> Result<(), Api
 
 /// Checks a service's fixed addresses, apart from whether they are free.
 pub(crate) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let fields = &spec.fields;
-    if fields.has_fixed_ips() {
+    if spec.has_fixed_ips() {
         check_tasks(name, spec)?;
-    } else if fields.fixed_vips.is_empty() {
+    } else if spec.fixed_vips.is_empty() {
         return Ok(());
     }
 
-    if fields.fixed_ips.len().max(fields.fixed_vips.len()) > MAX_FIXED_ADDRESSES {
+    if spec.fixed_ips.len().max(spec.fixed_vips.len()) > MAX_FIXED_ADDRESSES {
         return refuse(
             format!("{name} lists more than {MAX_FIXED_ADDRESSES} addresses"),
             "--ip keep",
         );
     }
-    if !fields.fixed_vips.is_empty() && spec.endpoint_mode == EndpointMode::Dnsrr {
+    if !spec.fixed_vips.is_empty() && spec.endpoint_mode == EndpointMode::Dnsrr {
         return refuse(
             format!("{name} has the endpoint mode dnsrr, and so no VIP"),
             "--vip auto, or --endpoint-mode vip",
@@ -163,7 +162,7 @@ pub(crate) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) ->
         .collect();
 
     let mut seen = BTreeSet::new();
-    for address in fields.fixed_vips.iter().chain(&fields.fixed_ips) {
+    for address in spec.fixed_vips.iter().chain(&spec.fixed_ips) {
         let Some(space) = spaces.iter().find(|space| space.contains(*address)) else {
             return refuse_outside_networks(intent, name, &spaces, *address);
         };
@@ -219,7 +218,7 @@ fn refuse_outside_networks(
 
 /// Checks that the service has at most one VIP on this network, in range, and enough addresses for its replicas.
 fn check_counts(space: &AddressSpace<'_>, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
-    let vips = unique_offsets(space, &spec.fields.fixed_vips);
+    let vips = unique_offsets(space, &spec.fixed_vips);
     if vips.len() > 1 {
         return refuse(
             format!("{name} has {} VIPs on the network {space}", vips.len()),

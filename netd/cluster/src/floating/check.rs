@@ -127,7 +127,7 @@ pub fn remove_command(intent: &Intent, address: IpAddr) -> Result<Command, ApiEr
 /// Refuses if services have `address` as their `--egress`, and names them.
 fn check_no_egress(intent: &Intent, address: IpAddr) -> Result<(), ApiError> {
     let users = intent.services.iter().filter(|(_, service)| {
-        let egress = service.spec.fields.egress.as_ref();
+        let egress = service.spec.egress.as_ref();
         egress.is_some_and(|egress| egress.address_for(address) == Some(address))
     });
     let users = Vec::from_iter(users);

@@ -107,7 +107,7 @@ fn service_with_changed_ports<'a>(address: IpAddr, frozen: &'a Intent, current: 
         let ports = ports_on(now, address);
         let allow_list_differs = before
             .zip(now)
-            .is_some_and(|(before, now)| before.spec.traffic.allow_from != now.spec.traffic.allow_from);
+            .is_some_and(|(before, now)| before.spec.allow_from != now.spec.allow_from);
 
         if ports != ports_on(before, address) || (allow_list_differs && !ports.is_empty()) {
             return Some(name);
@@ -211,7 +211,7 @@ pub(super) fn ports_to_probe(address: IpAddr, view: View<'_>) -> BTreeSet<u16> {
         };
         let is_ready = endpoint.row.state == EndpointState::Ready && is_usable(view.facts, endpoint);
         // An allow list may drop the standby's connection, although the holder works.
-        if !is_ready || !service.spec.traffic.allow_from.is_empty() {
+        if !is_ready || !service.spec.allow_from.is_empty() {
             continue;
         }
 

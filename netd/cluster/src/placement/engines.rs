@@ -9,7 +9,7 @@ use model::{
     Intent, Map, Name, NodeId, ServiceSpec, Shared,
     api::EngineDescription,
     intent::{ObjectKey, Placed},
-    spec::{Limits, ServiceFields, image::runs_on},
+    spec::{Limits, image::runs_on},
 };
 
 use super::{
@@ -21,13 +21,13 @@ use super::{
 /// Whether a change of a node's engine can change the service's placement.
 pub fn uses_engines(spec: &ServiceSpec) -> bool {
     let mut keys = spec.placement.constraints.iter().chain(&spec.placement.spread);
-    reserves_generic_resources(&spec.fields)
-        || !spec.fields.host_access.is_empty()
+    reserves_generic_resources(&spec)
+        || !spec.host_access.is_empty()
         || keys.any(|key| key.trim_start().starts_with(ENGINE_LABELS))
 }
 
-fn reserves_generic_resources(fields: &ServiceFields) -> bool {
-    !fields.generic_resources.is_empty() || fields.host_access.counted_gpus() > 0
+fn reserves_generic_resources(spec: &ServiceSpec) -> bool {
+    !spec.generic_resources.is_empty() || spec.host_access.counted_gpus() > 0
 }
 
 /// The nodes that meet a service's constraints and needs, whatever their state and platform.
@@ -44,15 +44,14 @@ pub fn nodes_within_constraints(intent: &Intent, name: &Name, spec: &ServiceSpec
 impl PlacementRequest<'_> {
     /// Sets the platforms and, if the service depends on engines, its needs and each node's room for it.
     pub(crate) fn add_engines(&mut self, intent: &Intent, spec: &ServiceSpec) {
-        let fields = &spec.fields;
-        if fields.swarm_placement {
+        if spec.swarm_placement {
             self.any_case = true;
             self.limits = Limits::default();
         }
 
-        self.platforms.clone_from(&fields.platforms);
+        self.platforms.clone_from(&spec.platforms);
         let mut machines = intent.nodes.values().map(|node| &node.machine);
-        self.platforms_evict = machines.any(|machine| runs_on(&fields.platforms, &machine.os, &machine.arch));
+        self.platforms_evict = machines.any(|machine| runs_on(&spec.platforms, &machine.os, &machine.arch));
         if !uses_engines(spec) {
             return;
         }
@@ -60,21 +59,21 @@ impl PlacementRequest<'_> {
         let engine = |id: &NodeId| EngineDescription::of(&intent.record(&ObjectKey::Node(*id)).annotations);
         self.engines = intent.nodes.keys().filter_map(|id| Some((*id, engine(id)?))).collect();
         self.needs = Need::all_of(spec);
-        self.gpus = fields.host_access.counted_gpus();
-        if reserves_generic_resources(fields) {
-            self.generic = Some(self.generic_room(intent, fields));
+        self.gpus = spec.host_access.counted_gpus();
+        if reserves_generic_resources(spec) {
+            self.generic = Some(self.generic_room(intent, spec));
         }
     }
 
-    fn generic_room(&self, intent: &Intent, fields: &ServiceFields) -> BTreeMap<NodeId, GenericRoom> {
+    fn generic_room(&self, intent: &Intent, spec: &ServiceSpec) -> BTreeMap<NodeId, GenericRoom> {
         let placed = self.reserved_by_others(intent, &intent.placements);
         let leaving = self.reserved_by_others(intent, &intent.leaving);
 
         self.engines
             .iter()
             .map(|(id, engine)| {
-                let keeps = count_fitting_tasks(*id, engine, fields, &[&placed]);
-                let takes = count_fitting_tasks(*id, engine, fields, &[&placed, &leaving]);
+                let keeps = count_fitting_tasks(*id, engine, spec, &[&placed]);
+                let takes = count_fitting_tasks(*id, engine, spec, &[&placed, &leaving]);
                 (*id, GenericRoom { keeps, takes })
             })
             .collect()
@@ -88,14 +87,14 @@ impl PlacementRequest<'_> {
     ) -> ReservedUnits<'i> {
         let mut reserved = ReservedUnits::new();
         for (name, service) in &intent.services {
-            if name == self.service || !reserves_generic_resources(&service.spec.fields) {
+            if name == self.service || !reserves_generic_resources(&service.spec) {
                 continue;
             }
             let Some(placed) = placements.get(name) else { continue };
 
             for (id, slots) in placed.iter() {
                 let Some(engine) = self.engines.get(id) else { continue };
-                for (kind, per_task) in engine.reserved_by(&service.spec.fields) {
+                for (kind, per_task) in engine.reserved_by(&service.spec) {
                     let sum = reserved.entry((*id, kind)).or_default();
                     *sum = sum.saturating_add(per_task.saturating_mul(u64::from(slots.len())));
                 }
@@ -109,10 +108,10 @@ impl PlacementRequest<'_> {
 fn count_fitting_tasks(
     id: NodeId,
     engine: &EngineDescription,
-    fields: &ServiceFields,
+    spec: &ServiceSpec,
     reservations: &[&ReservedUnits<'_>],
 ) -> u32 {
-    let tasks_by_kind = engine.reserved_by(fields).into_iter().map(|(kind, per_task)| {
+    let tasks_by_kind = engine.reserved_by(spec).into_iter().map(|(kind, per_task)| {
         let total = engine.resources.get(kind).map_or(0, |resource| resource.count);
         let used = reservations.iter().filter_map(|units| units.get(&(id, kind)));
         let free = used.fold(total, |free, used| free.saturating_sub(*used));

@@ -31,7 +31,7 @@ impl Need {
     ///
     /// A service with a custom runner has none: such runners describe no engine, so their users rely on constraints.
     pub(crate) fn all_of(spec: &ServiceSpec) -> Vec<Need> {
-        let access = &spec.fields.host_access;
+        let access = &spec.host_access;
         if access.is_empty() || spec.runner.is_some() {
             return Vec::new();
         }

@@ -95,17 +95,16 @@ impl Mask<'_> {
 
     fn spec(&self, whole: &ServiceSpec) -> ServiceSpec {
         let mut spec = keep!(ServiceSpec, whole,
-            networks mode replicas hostname publish endpoint_mode traffic restart update rollback placement limits job
+            networks mode replicas hostname publish endpoint_mode restart update rollback placement limits job
+            lb source_ip allow_from timeouts sticky
             stop_grace_ms drain_timeout_ms attachable names_before_ready ports_optional monitor_overlaps runner aliases
-        );
-        spec.fields = keep!(model::fields::ServiceFields, whole.fields,
             platforms swarm_placement generic_resources move_order unplaced restart_scope restart_backoff behaviour
             literal_aliases prefer port_ranges fixed_vips fixed_ips keep_ips host_access volumes stay_all joins
             stop_when_cut_off_ms slow_start allow_link_local allow_link_local_v6 https https_routes drain_delay_ms
             read_metrics policy_in policy_out gateway egress https_without_password update_stops_first rollback_stops_first
         );
-        spec.fields.default_bridge = whole.fields.default_bridge.as_ref().map(|_| Default::default());
-        for route in spec.fields.https_routes.values_mut() {
+        spec.default_bridge = whole.default_bridge.as_ref().map(|_| Default::default());
+        for route in spec.https_routes.values_mut() {
             route.headers.clear();
         }
 

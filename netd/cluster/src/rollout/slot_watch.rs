@@ -228,7 +228,7 @@ pub(super) fn readiness_timeout(service: &Service) -> Duration {
     let spec = &service.spec;
     let start_period_ms = spec.health.as_ref().map_or(0, |check| check.start_period_ms);
     let configured_ms = [
-        spec.fields.drain_delay_ms,
+        spec.drain_delay_ms,
         spec.drain_timeout_ms,
         spec.stop_grace_ms,
         start_period_ms,

@@ -229,7 +229,7 @@ impl ReservedNames {
                     .get(network)
                     .into_iter()
                     .flat_map(|all| all.names());
-                let literal = service.spec.fields.literal_aliases.get(network).into_iter().flatten();
+                let literal = service.spec.literal_aliases.get(network).into_iter().flatten();
                 for alias in plain.chain(literal).chain(&hosts) {
                     let networks = reserved.names.entry(alias.to_ascii_lowercase()).or_default();
                     networks.insert((network.clone(), name.clone()));

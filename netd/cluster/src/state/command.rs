@@ -428,7 +428,7 @@ impl Command {
         let needs = |release, field| Some(Requirement { release, field });
         match self {
             Command::IfMatch { command, .. } | Command::Annotated { command, .. } => command.requirement(),
-            Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.fields.requirement(),
+            Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.requirement(),
             // Even an empty patch needs a release that knows the command.
             Command::SetFields { patch, .. } => patch.requirement().or(needs(Release(0, 3), "patch")),
             Command::Addresses {

@@ -15,7 +15,7 @@ use crate::view::{egress::users, is_routable_unicast, overlay_containing};
 
 /// Checks a new or changed service, as a user of a way out and as the gateway of others.
 pub(super) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    if let Some(egress) = &spec.fields.egress {
+    if let Some(egress) = &spec.egress {
         check_no_other_way(intent, spec)?;
         if let Some(gateway) = egress.gateway() {
             check_gateway(intent, name, spec, gateway)?;
@@ -26,7 +26,7 @@ pub(super) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) ->
     }
 
     // Only the users of a stack's gateway can be older than it. Other services need not pay for the search.
-    let was_gateway = intent.services.get(name).is_some_and(|old| old.spec.fields.gateway);
+    let was_gateway = intent.services.get(name).is_some_and(|old| old.spec.gateway);
     let is_new_in_stack = !intent.services.contains_key(name) && spec.labels.contains_key(model::STACK_LABEL);
     if was_gateway || is_new_in_stack {
         check_users_keep_their_way(intent, name, spec)?;
@@ -39,7 +39,7 @@ pub(super) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) ->
 /// `with_stack` says that the users in the gateway's own stack are about to go too. Until then their connections are
 /// refused, as they are before a stack's gateway is created.
 pub fn check_gateway_removal(intent: &Intent, name: &Name, with_stack: bool) -> Result<(), CommandRefusal> {
-    let Some(gateway) = intent.services.get(name).filter(|service| service.spec.fields.gateway) else {
+    let Some(gateway) = intent.services.get(name).filter(|service| service.spec.gateway) else {
         return Ok(());
     };
 
@@ -71,7 +71,7 @@ fn refuse_for_users(gateway: &Name, users: &[(&Name, &ServiceSpec)], consequence
 }
 
 fn check_users_keep_their_way(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    if !spec.fields.gateway {
+    if !spec.gateway {
         let users = Vec::from_iter(users_of(intent, name));
         return refuse_for_users(name, &users, "it needs --gateway, or the label netd.gateway");
     }
@@ -89,7 +89,7 @@ fn check_no_other_way(intent: &Intent, spec: &ServiceSpec) -> Result<(), Command
     let is_dockers = |network: &&Name| intent.fields.network(network).docker_network.is_some();
     let docker_network = match spec.networks.iter().find(is_dockers) {
         Some(network) => network.as_str(),
-        None if spec.fields.default_bridge.is_some() => "bridge",
+        None if spec.default_bridge.is_some() => "bridge",
         None => return Ok(()),
     };
     Err(CommandRefusal::invalid(
@@ -152,7 +152,7 @@ fn check_gateway(intent: &Intent, name: &Name, spec: &ServiceSpec, gateway: &Nam
 
 /// The refusal for the service `name`, whose way out `gateway` does not exist.
 pub fn missing_gateway(intent: &Intent, name: &Name, gateway: &Name) -> CommandRefusal {
-    let gateways = intent.services.iter().filter(|(_, other)| other.spec.fields.gateway);
+    let gateways = intent.services.iter().filter(|(_, other)| other.spec.gateway);
     let gateways = listed(gateways.map(|(other, _)| other.to_string()).collect());
     CommandRefusal::conflict(
         no_way_out(name),

@@ -46,46 +46,44 @@ fn is_interface_name(name: &str) -> bool {
 }
 
 fn check_lists(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    let fields = &spec.fields;
     check_entries(
         "platform",
-        fields.platforms.iter(),
+        spec.platforms.iter(),
         |text| text.contains('/'),
         "linux/arm64",
     )?;
     check_entries(
         "generic resource",
-        fields.generic_resources.keys(),
-        |kind| is_variable_name(kind) && fields.generic_resources.get(kind) != Some(&0),
+        spec.generic_resources.keys(),
+        |kind| is_variable_name(kind) && spec.generic_resources.get(kind) != Some(&0),
         "--generic-resource gpu=1",
     )?;
     check_entries(
         "hosts entry",
-        fields.gateway_hosts.iter(),
+        spec.gateway_hosts.iter(),
         is_host_name,
         "--host host.docker.internal:host-gateway",
     )?;
     check_entries(
         "variable to unset",
-        fields.unset_env.iter(),
+        spec.unset_env.iter(),
         is_variable_name,
         "--env-unset NAME",
     )?;
-    model::link_local::check(&model::link_local::opened(fields).collect())
+    model::link_local::check(&model::link_local::opened(spec).collect())
         .map_err(|why| CommandRefusal::invalid(why, model::link_local::HINT))
 }
 
 /// Refuses the settings of containers in a service without an image.
 fn check_container_only_fields(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    let fields = &spec.fields;
     for (what, used) in [
-        ("an option of a bind", !fields.bind_options.is_empty()),
-        ("an owner of a tmpfs", !fields.tmpfs_owners.is_empty()),
-        ("a shared namespace", fields.joins.services().next().is_some()),
-        ("a driver option", !fields.network_options.is_empty()),
-        ("the network bridge", fields.default_bridge.is_some()),
-        ("a generic resource", !fields.generic_resources.is_empty()),
-        ("a variable to unset", !fields.unset_env.is_empty()),
+        ("an option of a bind", !spec.bind_options.is_empty()),
+        ("an owner of a tmpfs", !spec.tmpfs_owners.is_empty()),
+        ("a shared namespace", spec.joins.services().next().is_some()),
+        ("a driver option", !spec.network_options.is_empty()),
+        ("the network bridge", spec.default_bridge.is_some()),
+        ("a generic resource", !spec.generic_resources.is_empty()),
+        ("a variable to unset", !spec.unset_env.is_empty()),
     ] {
         if used && spec.run().image.is_none() {
             return Err(CommandRefusal::invalid(
@@ -99,19 +97,18 @@ fn check_container_only_fields(spec: &ServiceSpec) -> Result<(), CommandRefusal>
 
 /// Checks the options that act on a task's endpoint.
 fn check_endpoint_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    let fields = &spec.fields;
-    if fields.drain_delay_ms > MAX_DRAIN_DELAY_MS {
-        let message = format!("drain-delay takes up to 10m, not {} ms", fields.drain_delay_ms);
+    if spec.drain_delay_ms > MAX_DRAIN_DELAY_MS {
+        let message = format!("drain-delay takes up to 10m, not {} ms", spec.drain_delay_ms);
         return Err(CommandRefusal::invalid(message, "--drain-delay 20s"));
     }
 
     for (option, used) in [
-        ("drain-delay", fields.drain_delay_ms > 0),
-        ("read-metrics", fields.read_metrics),
-        ("gateway", fields.gateway),
-        ("egress", fields.egress.is_some()),
+        ("drain-delay", spec.drain_delay_ms > 0),
+        ("read-metrics", spec.read_metrics),
+        ("gateway", spec.gateway),
+        ("egress", spec.egress.is_some()),
     ] {
-        if used && (spec.run().host_network || fields.joins.network.is_some()) {
+        if used && (spec.run().host_network || spec.joins.network.is_some()) {
             let message = format!("{option} does not work in the network namespace of the host or of another service");
             return Err(CommandRefusal::invalid(message, "leave one of them out"));
         }
@@ -121,20 +118,17 @@ fn check_endpoint_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
 
 /// Checks the settings that tie a slot to its data: `--volumes stay` and `--stop-when-cut-off`.
 fn check_single_writer(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    let fields = &spec.fields;
-    if spec.replicas > MAX_SLOTS
-        && (fields.stop_when_cut_off_ms.is_some() || fields.volumes == Some(VolumePolicy::Stay))
-    {
+    if spec.replicas > MAX_SLOTS && (spec.stop_when_cut_off_ms.is_some() || spec.volumes == Some(VolumePolicy::Stay)) {
         let message = format!(
             "a service that stays with its volumes, or stops when cut off, may have {MAX_SLOTS} replicas at most"
         );
         return Err(CommandRefusal::invalid(message, "use fewer"));
     }
 
-    let Some(ms) = fields.stop_when_cut_off_ms else {
+    let Some(ms) = spec.stop_when_cut_off_ms else {
         return Ok(());
     };
-    let orders = [Some(spec.update.order), Some(spec.rollback.order), fields.move_order];
+    let orders = [Some(spec.update.order), Some(spec.rollback.order), spec.move_order];
     let (why, hint) = if !CUT_OFF_RANGE_MS.contains(&ms) {
         (format!("takes 1s to 1h, not {ms} ms"), "--stop-when-cut-off 30s")
     } else if spec.runner.is_some() {
@@ -155,10 +149,10 @@ fn check_single_writer(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
 
 /// Checks `--volumes stay-all`, which also keeps a slot with its unnamed volumes and binds.
 fn check_stay_all(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    if !spec.fields.stay_all {
+    if !spec.stay_all {
         return Ok(());
     }
-    if spec.fields.volumes != Some(VolumePolicy::Stay) {
+    if spec.volumes != Some(VolumePolicy::Stay) {
         let message = "stay_all needs the value stay in the field volumes";
         return Err(CommandRefusal::invalid(message, "leave one of them out"));
     }
@@ -182,7 +176,7 @@ fn check_tmpfs_owners(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
             .iter()
             .any(|mount| mount.kind == MountKind::Tmpfs && mount.target == target)
     };
-    match spec.fields.tmpfs_owners.keys().find(|target| !is_tmpfs(target)) {
+    match spec.tmpfs_owners.keys().find(|target| !is_tmpfs(target)) {
         Some(target) => Err(CommandRefusal::invalid(
             format!("the service names an owner for {target:.80}, but has no tmpfs there"),
             "leave it out",
@@ -192,7 +186,7 @@ fn check_tmpfs_owners(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
 }
 
 fn check_bind_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    for (target, options) in &spec.fields.bind_options {
+    for (target, options) in &spec.bind_options {
         let mut binds = spec.run().mounts.iter().filter(|mount| mount.kind == MountKind::Bind);
         let fault = match binds.find(|mount| mount.target == *target) {
             None => "has no bind mount there",
@@ -206,19 +200,18 @@ fn check_bind_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
 }
 
 fn check_driver_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    let fields = &spec.fields;
-    if let Some(network) = fields.network_options.keys().find(|name| !spec.networks.contains(name)) {
+    if let Some(network) = spec.network_options.keys().find(|name| !spec.networks.contains(name)) {
         let message = format!("the service has driver options for the network {network}, but is not on it");
         return Err(CommandRefusal::invalid(message, format!("--network {network}")));
     }
-    if fields.default_bridge.is_some() && spec.run().host_network {
+    if spec.default_bridge.is_some() && spec.run().host_network {
         let message = "a service in the host's network cannot be on the network bridge";
         return Err(CommandRefusal::invalid(message, "leave one of them out"));
     }
 
     // These names are reserved in every namespace.
     let mut taken = BTreeSet::from(["lo", "all", "default", ".", ".."]);
-    for options in fields.network_options.values().chain(&fields.default_bridge) {
+    for options in spec.network_options.values().chain(&spec.default_bridge) {
         if let Some(name) = options.interface()
             && (!is_interface_name(name) || !taken.insert(name))
         {
@@ -260,8 +253,6 @@ fn check_entries<'a>(
 
 /// Whether a change of these fields needs a new placement.
 pub(super) fn affects_placement(old: &ServiceSpec, new: &ServiceSpec) -> bool {
-    let old = &old.fields;
-    let new = &new.fields;
     old.platforms != new.platforms
         || old.swarm_placement != new.swarm_placement
         || old.generic_resources != new.generic_resources

@@ -13,7 +13,7 @@ const MAX_ENTRIES: usize = 256;
 
 /// Checks the form of `host_access`, and that the cluster allows its privileges.
 pub(super) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    let access = &spec.fields.host_access;
+    let access = &spec.host_access;
     if !access.is_empty() && spec.run().image.is_none() {
         let flag = access
             .privilege()
@@ -63,7 +63,7 @@ pub fn check_host_access(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Re
     check(intent, name, spec)?;
 
     let mut without_access = spec.clone();
-    *without_access.fields.host_access = Default::default();
+    *without_access.host_access = Default::default();
     let mut nodes = nodes_within_constraints(intent, name, &without_access);
     if nodes.is_empty() {
         // No node matches the constraints yet, but any may get the missing label.

@@ -46,9 +46,8 @@ pub(super) fn check_removal(intent: &Intent, name: &Name) -> Result<(), CommandR
 
 /// Refuses a service whose copies could not move `address`.
 pub(crate) fn check_job(address: IpAddr, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    let fields = &spec.fields;
-    let has_ports = !spec.publish.is_empty() || !fields.port_ranges.is_empty();
-    let has_routes = !fields.https.is_empty() || !fields.https_routes.is_empty();
+    let has_ports = !spec.publish.is_empty() || !spec.port_ranges.is_empty();
+    let has_routes = !spec.https.is_empty() || !spec.https_routes.is_empty();
     let create_anew = "create a service with --mode replicated-job --replicas 0";
 
     let (requirement, hint) = if spec.job.is_none() || spec.mode != Mode::Replicated {
@@ -61,12 +60,12 @@ pub(crate) fn check_job(address: IpAddr, name: &Name, spec: &ServiceSpec) -> Res
         )
     } else if spec.runner.is_some() {
         ("must be run by netd-run", "leave --runner out".to_owned())
-    } else if has_ports || has_routes || fields.has_fixed_ips() || !fields.fixed_vips.is_empty() {
+    } else if has_ports || has_routes || spec.has_fixed_ips() || !spec.fixed_vips.is_empty() {
         (
             "may have no published port, HTTPS route or fixed address, because its copies could not share those",
             format!("netctl service inspect {name}"),
         )
-    } else if fields.egress.is_some() {
+    } else if spec.egress.is_some() {
         (
             "may have no --egress, because that way out may be down when the address must move",
             model::egress::reset_command(name, spec),
@@ -81,7 +80,7 @@ pub(crate) fn check_job(address: IpAddr, name: &Name, spec: &ServiceSpec) -> Res
 /// Refuses a service that needs the translated `address` on a node. No node ever sees that address in a packet.
 pub(crate) fn check_use_of_translated(address: IpAddr, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     let single = spec.publish.iter().map(|port| port.on);
-    let mut places = single.chain(spec.fields.port_ranges.iter().map(|range| range.on));
+    let mut places = single.chain(spec.port_ranges.iter().map(|range| range.on));
     if places.any(|place| place == PublishAddress::Address(address)) {
         return Err(CommandRefusal::invalid(
             format!("{name} cannot publish a port on {address} only, because the provider translates that address"),
@@ -89,7 +88,7 @@ pub(crate) fn check_use_of_translated(address: IpAddr, name: &Name, spec: &Servi
         ));
     }
 
-    let egress = spec.fields.egress.as_ref();
+    let egress = spec.egress.as_ref();
     if egress.is_some_and(|egress| egress.address_for(address) == Some(address)) {
         return Err(CommandRefusal::invalid(
             format!(

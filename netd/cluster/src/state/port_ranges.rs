@@ -66,7 +66,7 @@ impl State {
 
     /// Validates a spec's ranges, against its other ports and against those of other services.
     pub fn check_ranges(&self, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-        let ranges = &spec.fields.port_ranges;
+        let ranges = &spec.port_ranges;
         if ranges.is_empty() {
             return Ok(());
         }

@@ -37,7 +37,7 @@ impl State {
         if let Some(existing) = old.ports.values().find(|published| published.asked() == port) {
             return Ok(Applied::Published(existing.spec));
         }
-        if old.spec.fields.port_ranges.iter().any(|range| range.includes(&port)) {
+        if old.spec.port_ranges.iter().any(|range| range.includes(&port)) {
             return Ok(Applied::Published(port));
         }
         if let Some(existing) = old.ports.values().find(|published| published.spec.meets(&port)) {
@@ -179,7 +179,7 @@ impl State {
             check_mode(name, spec, port, port.mode)?;
         }
 
-        for range in &spec.fields.port_ranges {
+        for range in &spec.port_ranges {
             check_mode(name, spec, range, range.mode)?;
         }
         self.check_ranges(name, spec)
@@ -275,7 +275,7 @@ impl State {
     /// Takes a number that no host uses and no service publishes, including the one of `spec`.
     fn take_auto_port(&mut self, spec: &ServiceSpec, proto: Proto) -> Option<u16> {
         let ranges = self.held_ranges().map(|(_, range)| range);
-        let ranges = Vec::from_iter(ranges.chain(spec.fields.port_ranges.iter().copied()));
+        let ranges = Vec::from_iter(ranges.chain(spec.port_ranges.iter().copied()));
 
         let number = self.autos.take_if(self.now_ms, |number| {
             let Ok(number) = u16::try_from(number) else {
@@ -369,7 +369,7 @@ fn check_allocated(
     }
 
     let single = PortRange::of(&published.spec);
-    if let Some(range) = spec.fields.port_ranges.iter().find(|range| range.meets(&single)) {
+    if let Some(range) = spec.port_ranges.iter().find(|range| range.meets(&single)) {
         return Err(CommandRefusal::conflict(
             Cause::new("port_held", "port", single.key()),
             format!(
@@ -421,7 +421,7 @@ fn check_mode(
         )),
         // A replicated service can start the replacement on a free node. Release 0.2 refuses that, so it is allowed
         // only together with `move_order`, a field of release 0.3.
-        PublishMode::Host if spec.fields.move_order.is_some() && spec.mode == model::spec::Mode::Replicated => Ok(()),
+        PublishMode::Host if spec.move_order.is_some() && spec.mode == model::spec::Mode::Replicated => Ok(()),
         PublishMode::Host if starts_first => Err(CommandRefusal::invalid(
             format!(
                 "{port} of {name} is published on the node of each task, where only one task can hold it: a replacement \

@@ -94,7 +94,7 @@ impl State {
         }
         if let Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } = command {
             // Each address that the service names may be the automatic VIP of another.
-            for _ in 0..spec.fields.fixed_ips.len() + spec.fields.fixed_vips.len() {
+            for _ in 0..spec.fixed_ips.len() + spec.fixed_vips.len() {
                 let Some((vni, Step::Propose(change))) = self.vip_relocation_step(command, unix_ms) else {
                     break;
                 };
@@ -258,10 +258,10 @@ fn with_data_settings(mut spec: ServiceSpec, next: &ServiceSpec) -> ServiceSpec 
     spec.env = next.env;
     spec.labels = next.labels;
     spec.annotations = next.annotations;
-    spec.fields.volumes = next.fields.volumes;
-    spec.fields.stay_all = next.fields.stay_all;
-    spec.fields.bind_options = next.fields.bind_options;
-    spec.fields.tmpfs_owners = next.fields.tmpfs_owners;
+    spec.volumes = next.volumes;
+    spec.stay_all = next.stay_all;
+    spec.bind_options = next.bind_options;
+    spec.tmpfs_owners = next.tmpfs_owners;
 
     let next_run = next.run.unwrap_or_default();
     let run = spec.run_mut();

@@ -54,6 +54,6 @@ fn privilege_in_use(service: &Service) -> Option<&'static str> {
 
 /// A gateway counts, because it can pose as any client outside the cluster.
 fn privilege_of(spec: &ServiceSpec) -> Option<&'static str> {
-    let gateway = spec.fields.gateway.then_some("--gateway");
-    spec.fields.host_access.privilege().or(gateway)
+    let gateway = spec.gateway.then_some("--gateway");
+    spec.host_access.privilege().or(gateway)
 }

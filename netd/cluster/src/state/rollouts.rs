@@ -429,7 +429,7 @@ fn last_proven_spec(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
             aliases,
             publish,
             endpoint_mode,
-            traffic.lb,
+            lb,
             health,
             restart,
             update,
@@ -438,12 +438,12 @@ fn last_proven_spec(old: &Service, spec: &ServiceSpec) -> ServiceSpec {
             stop_grace_ms,
             drain_timeout_ms,
             attachable,
-            traffic.source_ip,
-            traffic.allow_from,
-            traffic.timeouts,
-            traffic.sticky
+            source_ip,
+            allow_from,
+            timeouts,
+            sticky
         );
-        Patch::between(&old.spec.fields, &spec.fields).apply(&mut target.fields);
+        Patch::between(&old.spec, spec).apply(&mut target);
     }
     target
 }

@@ -155,8 +155,8 @@ impl State {
         let Some(old) = old else { return };
         let leaves = |network: &Name| !spec.networks.contains(network) && old.spec.networks.contains(network);
         spec.aliases.retain(|network, _| !leaves(network));
-        spec.fields.literal_aliases.retain(|network, _| !leaves(network));
-        spec.fields.network_options.retain(|network, _| !leaves(network));
+        spec.literal_aliases.retain(|network, _| !leaves(network));
+        spec.network_options.retain(|network, _| !leaves(network));
     }
 
     fn store_new_service(&mut self, index: u64, name: &Name, service: Service) {
@@ -227,7 +227,7 @@ impl State {
         for port in service.ports.values() {
             self.hold_port(name, &port.spec);
         }
-        self.hold_ranges(name, &service.spec.fields.port_ranges);
+        self.hold_ranges(name, &service.spec.port_ranges);
     }
 
     /// Releases the VIPs and ports of `old` that `new` does not keep.
@@ -278,7 +278,7 @@ impl State {
         self.check_networks_and_aliases(name, spec)?;
         let key = ObjectKey::Service(name.clone());
         super::annotations::check(&key, &[&spec.annotations])?;
-        super::fields::check_size(&key, spec.fields.json())?;
+        super::fields::check_size(&key, spec.json())?;
         check_command_and_env(name, spec)?;
         if spec.stop_grace_ms > MAX_WAIT_MS || spec.drain_timeout_ms > MAX_WAIT_MS {
             return Err(CommandRefusal::invalid(
@@ -287,16 +287,12 @@ impl State {
             ));
         }
 
-        super::traffic::check(name, &spec.traffic)?;
+        super::traffic::check(name, &spec.traffic())?;
         super::traffic::check_preference(spec)?;
         super::task::check(name, spec)?;
         super::run_check::check_run(spec)?;
         super::field_check::check(spec)?;
-        if spec
-            .fields
-            .allow_link_local
-            .contains(&model::link_local::ALIBABA_METADATA)
-        {
+        if spec.allow_link_local.contains(&model::link_local::ALIBABA_METADATA) {
             model::format::require(
                 &self.intent,
                 model::link_local::ALIBABA_RELEASE,
@@ -333,7 +329,7 @@ impl State {
             }
         }
 
-        let literal = &spec.fields.literal_aliases;
+        let literal = &spec.literal_aliases;
         for alias in literal.values().flatten() {
             model::row::Aliases::check_literal(alias)
                 .map_err(|e| CommandRefusal::invalid(e.to_string(), "--alias db-1"))?;
@@ -502,11 +498,7 @@ fn vip_at(network: &Network, offset: u32) -> Vip {
 /// Host-mode ports, which other services may be waiting for.
 fn host_ports(ports: &BTreeMap<PortKey, PublishedPort>, spec: &ServiceSpec) -> Vec<PortKey> {
     let single = ports.iter().filter(|(_, port)| port.spec.mode == PublishMode::Host);
-    let ranges = spec
-        .fields
-        .port_ranges
-        .iter()
-        .filter(|range| range.mode == PublishMode::Host);
+    let ranges = spec.port_ranges.iter().filter(|range| range.mode == PublishMode::Host);
     single
         .map(|(key, _)| key.clone())
         .chain(ranges.map(model::PortRange::key))

@@ -46,7 +46,7 @@ pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusa
     }
     check_labels(spec)?;
 
-    match spec.fields.restart_scope {
+    match spec.restart_scope {
         Some(RestartScope::Slot) => check_slot_restart(&spec.restart)?,
         _ => check_restart(&spec.restart)?,
     }

@@ -62,7 +62,7 @@ pub(super) fn check(name: &Name, traffic: &Traffic) -> Result<(), CommandRefusal
 
 /// Checks `--prefer`, the localities in which a client's node looks for a task, nearest first.
 pub(super) fn check_preference(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    let prefer = &spec.fields.prefer;
+    let prefer = &spec.prefer;
     if prefer.len() > Locality::MAX {
         let message = format!(
             "the service has {} preferences, more than {}",

@@ -152,7 +152,7 @@ impl ChangingView {
         service.spec.replicas = u32::from(bits >> 4);
         service.spec.names_before_ready = bits & 1 == 1;
         if bits & 4 != 0 {
-            service.spec.fields.prefer = vec![model::spec::Locality::Label(model::spec::Lb::WEIGHT.into())];
+            service.spec.prefer = vec![model::spec::Locality::Label(model::spec::Lb::WEIGHT.into())];
         }
 
         match bits {

@@ -137,7 +137,7 @@ impl RuleChange<'_> {
         let spec = &self.service.spec;
         (spec.mode, spec.replicas) == (Mode::Replicated, 1)
             && is_recorded(spec)
-            && spec.fields.stop_when_cut_off_ms.is_none()
+            && spec.stop_when_cut_off_ms.is_none()
             && DataRules::hold_as_in_format_7(self.after, spec)
             && !DataRules::hold_as_in_format_7(self.before, spec)
             && volumes::writes_to_shared_storage(self.before, self.name, self.service)

@@ -18,13 +18,13 @@ use crate::rows::Facts;
 
 /// The option `--egress` of a service, if that exists and has one.
 pub fn egress_of<'a>(intent: &'a Intent, service: Option<&Name>) -> Option<&'a Egress> {
-    intent.services.get(service?)?.spec.fields.egress.as_ref()
+    intent.services.get(service?)?.spec.egress.as_ref()
 }
 
 /// The services that have the option.
 pub fn users(intent: &Intent) -> impl Iterator<Item = (&Name, &Service, &Egress)> {
     let services = intent.services.iter();
-    services.filter_map(|(name, service)| Some((name, service, service.spec.fields.egress.as_ref()?)))
+    services.filter_map(|(name, service)| Some((name, service, service.spec.egress.as_ref()?)))
 }
 
 /// The addresses that are certain to belong to nodes, so that traffic to them stays inside the cluster.
@@ -122,7 +122,7 @@ pub fn shared_network<'a>(intent: &Intent, service: &'a Service, gateway: &Name)
 /// Whether `network` leads to the gateway that is the way out of `service`.
 pub fn leads_to_gateway(intent: &Intent, service: &Service, network: &Name) -> bool {
     let gateway = model::egress::gateway_of(&service.spec).and_then(|name| intent.services.get(name));
-    gateway.is_some_and(|gateway| gateway.spec.fields.gateway && gateway.spec.networks.contains(network))
+    gateway.is_some_and(|gateway| gateway.spec.gateway && gateway.spec.networks.contains(network))
 }
 
 /// Lists a service's networks in the order in which its tasks choose their default route of each address family.
@@ -169,7 +169,7 @@ pub(super) fn gateway_obstacle(
         let why = format!("its gateway {gateway} does not exist");
         return Some((why, "netctl service ls".to_owned()));
     };
-    if !found.spec.fields.gateway {
+    if !found.spec.gateway {
         let why = format!("{gateway} is not marked as a gateway");
         return Some((why, format!("netctl service update {gateway} --gateway")));
     }

@@ -10,7 +10,7 @@ use crate::rows::Facts;
 /// Whether the log marks `service` as a gateway.
 pub fn is_gateway_service(intent: &Intent, service: Option<&Name>) -> bool {
     let service = service.and_then(|name| intent.services.get(name));
-    service.is_some_and(|service| service.spec.fields.gateway)
+    service.is_some_and(|service| service.spec.gateway)
 }
 
 /// Whether an endpoint may forward for others.
@@ -107,7 +107,7 @@ mod tests {
             let node = NodeId(node);
             let mut intent = intent();
             let mut service = intent.services.get(&web).unwrap().clone();
-            service.spec.fields.gateway = is_marked;
+            service.spec.gateway = is_marked;
             service.spec.attachable = true;
             intent.services.insert(web.clone(), service);
             let mut fields = NodeFields::default();

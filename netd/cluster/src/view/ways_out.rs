@@ -32,7 +32,7 @@ pub fn list(intent: &Intent, facts: &Facts, name: &Name) -> Vec<WayOutView> {
     let Some(service) = intent.services.get(name) else {
         return Vec::new();
     };
-    let Some(egress) = &service.spec.fields.egress else {
+    let Some(egress) = &service.spec.egress else {
         return Vec::new();
     };
 
@@ -49,7 +49,7 @@ pub fn list(intent: &Intent, facts: &Facts, name: &Name) -> Vec<WayOutView> {
 /// Finds the way of a service's connections in one family. Returns `None` for a service without the option.
 pub fn find(intent: &Intent, facts: &Facts, name: &Name, family: AddressFamily) -> Option<WayOutView> {
     let service = intent.services.get(name)?;
-    let egress = service.spec.fields.egress.as_ref()?;
+    let egress = service.spec.egress.as_ref()?;
     Some(match egress.gateway() {
         Some(gateway) => describe_gateway(intent, facts, service, gateway),
         None => describe_address(intent, facts, name, egress, family),
@@ -114,7 +114,7 @@ mod tests {
         let web: Name = "web".parse().unwrap();
         let mut intent = intent();
         let mut service = intent.services.get(&web).unwrap().clone();
-        service.spec.fields.egress = Egress::parse_or_none(egress).unwrap();
+        service.spec.egress = Egress::parse_or_none(egress).unwrap();
         intent.services.insert(web.clone(), service);
         (intent, web)
     }

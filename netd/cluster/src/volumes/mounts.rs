@@ -34,7 +34,7 @@ pub(crate) fn holds_data(intent: &Intent, spec: &ServiceSpec, mount: &Mount) -> 
             storage.is_data() || (storage == Storage::Socket && !is_format_7(intent))
         }
         // Before format 7, `stay` does not ask whether a bind is on shared storage, so only a service's own counts.
-        MountKind::Bind => spec.fields.volumes == Some(VolumePolicy::Stay),
+        MountKind::Bind => spec.volumes == Some(VolumePolicy::Stay),
     }
 }
 

@@ -232,7 +232,7 @@ pub fn all_left_behind(intent: &Intent) -> Vec<LeftBehind> {
 /// Whether the service itself has the policy `move`. The cluster's `move` is only the default, under which nobody
 /// may have thought about this service's data.
 fn accepts_loss(service: &Service) -> bool {
-    service.spec.fields.volumes == Some(VolumePolicy::Move)
+    service.spec.volumes == Some(VolumePolicy::Move)
 }
 
 fn find_abandoned<'a>(intent: &'a Intent, name: &Name, service: &Service) -> Vec<Abandoned<'a>> {

@@ -50,7 +50,7 @@ pub fn can_keep_unnamed(spec: &ServiceSpec) -> bool {
 ///
 /// The cluster's setting leaves jobs out: a job that runs `psql` from a database's image has no use for its `VOLUME`.
 pub fn keeps_unnamed(intent: &Intent, spec: &ServiceSpec) -> bool {
-    stays_with_all(intent, spec) && (spec.job.is_none() || spec.fields.volumes.is_some())
+    stays_with_all(intent, spec) && (spec.job.is_none() || spec.volumes.is_some())
 }
 
 /// All unnamed volumes that the log has recorded for a slot, by target.

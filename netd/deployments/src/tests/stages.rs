@@ -165,12 +165,12 @@ fn a_label_does_not_widen_an_allow_list_from_a_flag() {
 
         let mut stored = parse_spec(&deployed).unwrap();
         for mut next in first.into_iter().chain([restored]) {
-            let planned = next.traffic.allow_from.clone();
+            let planned = next.allow_from.clone();
             apply_narrowing_labels(&mut next, &stored).unwrap();
-            assert_eq!(next.traffic.allow_from, planned, "{list}");
+            assert_eq!(next.allow_from, planned, "{list}");
             stored = next;
         }
-        assert_eq!(stored.traffic, parse_spec(before).unwrap().traffic, "{list}");
+        assert_eq!(stored.traffic(), parse_spec(before).unwrap().traffic(), "{list}");
     }
 }
 

@@ -83,7 +83,7 @@ pub fn plan(
 }
 
 fn shares_namespace(spec: &ServiceSpec) -> bool {
-    spec.run().host_network || spec.fields.joins.network.is_some()
+    spec.run().host_network || spec.joins.network.is_some()
 }
 
 /// Gives the label `key` this value, if the failed update has changed that label. Otherwise a flag has set the guard,
@@ -96,19 +96,19 @@ fn relabel(restored: &mut ServiceSpec, failed: &ServiceSpec, key: &str, value: &
 
 /// Narrows the allow list of `restored` to the clients that `failed` admits too.
 pub fn keep_allow_list(restored: &mut ServiceSpec, failed: &ServiceSpec) {
-    let common = allow_list::intersect(&restored.traffic.allow_from, &failed.traffic.allow_from);
-    if common == restored.traffic.allow_from {
+    let common = allow_list::intersect(&restored.allow_from, &failed.allow_from);
+    if common == restored.allow_from {
         return;
     }
 
     // A list that a flag has set, even in part, must not come to look like one that a file may lift.
     let is_from_labels = [&*restored, failed]
         .iter()
-        .all(|spec| spec.traffic.allow_from.is_empty() || labels::has_labelled_allow_list(spec));
+        .all(|spec| spec.allow_from.is_empty() || labels::has_labelled_allow_list(spec));
     if is_from_labels {
         relabel(restored, failed, labels::ALLOW_FROM, &allow_list::format(&common));
     }
-    restored.traffic.allow_from = common;
+    restored.allow_from = common;
 }
 
 /// Narrows the ports of `restored` to those that `newer` publishes too, and its label for their addresses with them.
@@ -125,7 +125,7 @@ pub fn keep_closed_ports(restored: &mut ServiceSpec, newer: &ServiceSpec) {
     if has_host_port(restored) && !had_host_port {
         restored.update.order = newer.update.order;
         restored.rollback.order = newer.rollback.order;
-        restored.fields.move_order = newer.fields.move_order;
+        restored.move_order = newer.move_order;
     }
 }
 
@@ -135,40 +135,40 @@ fn has_host_port(spec: &ServiceSpec) -> bool {
 
 fn keep_disabled_options(restored: &mut ServiceSpec, failed: &ServiceSpec) {
     restored.attachable &= failed.attachable;
-    if restored.fields.gateway && !failed.fields.gateway {
-        restored.fields.gateway = false;
+    if restored.gateway && !failed.gateway {
+        restored.gateway = false;
         relabel(restored, failed, "netd.gateway", "false");
     }
-    if restored.fields.read_metrics && !failed.fields.read_metrics {
-        restored.fields.read_metrics = false;
+    if restored.read_metrics && !failed.read_metrics {
+        restored.read_metrics = false;
         relabel(restored, failed, "netd.read-metrics", "false");
     }
 
-    let [previous, newer] = [&*restored, failed].map(|spec| BTreeSet::from_iter(link_local::opened(&spec.fields)));
+    let [previous, newer] = [&*restored, failed].map(|spec| BTreeSet::from_iter(link_local::opened(&spec)));
     let common = &previous & &newer;
     if common != previous {
         let addresses = Vec::from_iter(common.iter().map(ToString::to_string)).join(",");
         let value = if common.is_empty() { "none" } else { &addresses };
         relabel(restored, failed, "netd.allow-link-local", value);
-        link_local::set(&mut restored.fields, &common);
+        link_local::set(restored, &common);
     }
 }
 
 /// Keeps the newer `--egress`, if there is one.
 fn keep_way_out(intent: &Intent, restored: &mut ServiceSpec, failed: &ServiceSpec) {
-    if failed.fields.egress.is_none() || failed.fields.egress == restored.fields.egress {
+    if failed.egress.is_none() || failed.egress == restored.egress {
         return;
     }
     let mut networks = restored
         .networks
         .iter()
         .filter_map(|network| intent.networks.get(network));
-    let had_no_way_out = restored.fields.egress.is_none() && networks.all(|network| network.internal);
+    let had_no_way_out = restored.egress.is_none() && networks.all(|network| network.internal);
     if had_no_way_out {
         return;
     }
 
-    restored.fields.egress.clone_from(&failed.fields.egress);
+    restored.egress.clone_from(&failed.egress);
     set_label(restored, egress::LABEL, label_value(failed, egress::LABEL));
 
     // The update may have joined a network to reach its gateway.

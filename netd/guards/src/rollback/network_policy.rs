@@ -48,8 +48,8 @@ fn keep_mode(intent: &Intent, direction: Direction, restored: &mut ServiceSpec, 
     let field = if modes.iter().all(|(previous, newer)| newer >= previous) {
         set_label(restored, key, label_value(failed, key));
         match direction {
-            Direction::In => failed.fields.policy_in,
-            Direction::Out => failed.fields.policy_out,
+            Direction::In => failed.policy_in,
+            Direction::Out => failed.policy_out,
         }
     } else {
         // Each is stricter on some network, and a service has only one mode for all of them.
@@ -73,7 +73,7 @@ fn on_networks(intent: &Intent, spec: &ServiceSpec, networks: &[Name]) -> Servic
 
 fn set_mode(spec: &mut ServiceSpec, direction: Direction, mode: Option<PolicyMode>) {
     match direction {
-        Direction::In => spec.fields.policy_in = mode,
-        Direction::Out => spec.fields.policy_out = mode,
+        Direction::In => spec.policy_in = mode,
+        Direction::Out => spec.policy_out = mode,
     }
 }

@@ -39,7 +39,7 @@ impl Stack {
     /// Deploys a service, too late to count as a successor by its program. It keeps its allow list.
     fn deploy(&mut self, service: &str, json: Value) -> Result<ServiceSpec, ApiError> {
         let mut spec = in_stack(json);
-        spec.traffic = self.spec_of(service).unwrap_or_default().traffic;
+        spec.allow_from = self.spec_of(service).unwrap_or_default().allow_from;
 
         let request = DeployRequest {
             now: 3600,
@@ -69,14 +69,14 @@ fn a_released_port_stays_closed_when_its_former_service_is_removed() {
     stack.remove("db");
 
     let store = stack.deploy("store", json!({"ports": "5432"})).unwrap();
-    assert_eq!(store.traffic, listed("").traffic);
+    assert_eq!(store.traffic(), listed("").traffic());
 }
 
 #[test]
 fn a_service_that_is_renamed_without_prune_passes_its_guards_on() {
     for (command, is_in_file, inherits) in [("serve", false, true), ("serve", true, false), ("work", false, false)] {
         let mut old = in_stack(json!({"command": ["serve"], "ports": "80", "allow_from": ["10.0.0.0/8"]}));
-        old.fields.policy_in = Some(model::spec::PolicyMode::Enforce);
+        old.policy_in = Some(model::spec::PolicyMode::Enforce);
         let mut stack = Stack::default();
         stack.store("web", &old);
 
@@ -95,12 +95,8 @@ fn a_service_that_is_renamed_without_prune_passes_its_guards_on() {
             omits_addresses: false,
         };
         protect_successor(&stack.intent, stack.records, &name("site"), &mut new, request).unwrap();
-        assert_eq!(
-            new.traffic.allow_from == old.traffic.allow_from,
-            inherits,
-            "{command} {is_in_file}"
-        );
-        assert_eq!(new.fields.policy_in.is_some(), inherits);
+        assert_eq!(new.allow_from == old.allow_from, inherits, "{command} {is_in_file}");
+        assert_eq!(new.policy_in.is_some(), inherits);
     }
 }
 
@@ -111,15 +107,18 @@ fn a_lifted_list_does_not_return_at_the_next_rename() {
     stack.store(
         "web",
         &ServiceSpec {
-            traffic: listed("").traffic,
+            allow_from: listed("").allow_from,
             ..in_stack(site.clone())
         },
     );
     stack.remove("web");
-    assert_eq!(stack.deploy("web2", site.clone()).unwrap().traffic, listed("").traffic);
+    assert_eq!(
+        stack.deploy("web2", site.clone()).unwrap().traffic(),
+        listed("").traffic()
+    );
 
     stack.store("web2", &in_stack(site.clone()));
-    assert!(stack.deploy("web3", site).unwrap().traffic.allow_from.is_empty());
+    assert!(stack.deploy("web3", site).unwrap().allow_from.is_empty());
 }
 
 #[test]
@@ -189,7 +188,6 @@ fn an_external_network_does_not_keep_the_guards_of_a_removed_stack() {
         stack
             .deploy("web", json!({"ports": "80"}))
             .unwrap()
-            .traffic
             .allow_from
             .is_empty()
     );
@@ -249,7 +247,7 @@ fn check_history(requests: Vec<(&str, Request)>) {
             Request::Remove => stack.remove(service),
             Request::SetList(list) => {
                 let Some(mut spec) = stored else { continue };
-                spec.traffic.allow_from = BTreeSet::from_iter(list.map(|range| range.parse().unwrap()));
+                spec.allow_from = BTreeSet::from_iter(list.map(|range| range.parse().unwrap()));
                 stack.store(service, &spec);
             }
             Request::Deploy(mut ports) => {
@@ -267,11 +265,8 @@ fn check_history(requests: Vec<(&str, Request)>) {
                 let taken = ports.iter().filter_map(|port| by_port.get(port));
                 let of_others = taken.filter(|(holder, _)| stored.is_none() || *holder != service);
                 let lists = Vec::from_iter(of_others.map(|(_, list)| list));
-                let opens_a_port = |spec: &ServiceSpec| {
-                    lists
-                        .iter()
-                        .any(|list| allow_list::is_widened(list, &spec.traffic.allow_from))
-                };
+                let opens_a_port =
+                    |spec: &ServiceSpec| lists.iter().any(|list| allow_list::is_widened(list, &spec.allow_from));
                 if let Some(stored) = &stored {
                     assert_eq!(result.is_err(), opens_a_port(stored));
                 } else {
@@ -282,16 +277,16 @@ fn check_history(requests: Vec<(&str, Request)>) {
                         .chain(by_name.get(service))
                         .any(|list| !list.is_empty());
                     assert!(!opens_a_port(&created));
-                    assert!(may_inherit || created.traffic.allow_from.is_empty());
+                    assert!(may_inherit || created.allow_from.is_empty());
                 }
             }
         }
 
         if let Some(spec) = stack.spec_of(service) {
             for port in &spec.publish {
-                by_port.insert(port.published, (service, spec.traffic.allow_from.clone()));
+                by_port.insert(port.published, (service, spec.allow_from.clone()));
             }
-            by_name.insert(service, spec.traffic.allow_from);
+            by_name.insert(service, spec.allow_from);
         }
     }
 }

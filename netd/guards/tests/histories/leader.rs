@@ -186,7 +186,7 @@ impl Leader {
 fn edited(stored: &ServiceSpec, edit: &Edit) -> ServiceSpec {
     let mut spec = stored.clone();
     match *edit {
-        Edit::AllowFrom(list) => spec.traffic.allow_from = labels::parse_allow_list(list.unwrap_or("all")).unwrap(),
+        Edit::AllowFrom(list) => spec.allow_from = labels::parse_allow_list(list.unwrap_or("all")).unwrap(),
         Edit::AllowFromLabel(list) => _ = spec.labels.insert(labels::ALLOW_FROM.into(), list.into()),
         Edit::Publish(port, is_bound) => {
             let address = if is_bound { "127.0.0.1:" } else { "" };
@@ -201,7 +201,7 @@ fn edited(stored: &ServiceSpec, edit: &Edit) -> ServiceSpec {
             https::set_route(&mut spec, &RouteKey::from_stored(key), route);
         }
         Edit::Unroute(key) => https::remove_route(&mut spec, &RouteKey::from_stored(key)),
-        Edit::Mode(mode) => spec.fields.policy_in = Some(mode),
+        Edit::Mode(mode) => spec.policy_in = Some(mode),
     }
     spec
 }

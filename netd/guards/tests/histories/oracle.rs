@@ -56,13 +56,13 @@ impl Arrival {
         match obstacle {
             Obstacle::Address => spec.labels.contains_key("netd.publish.address"),
             Obstacle::List => {
-                let list = Vec::from_iter(spec.traffic.allow_from.iter().map(ToString::to_string)).join(",");
+                let list = Vec::from_iter(spec.allow_from.iter().map(ToString::to_string)).join(",");
                 spec.labels.get("netd.allow-from") == Some(&list)
             }
             Obstacle::Password => https::routes_from_labels(spec)
                 .unwrap()
                 .contains_key(self.route.as_ref().unwrap()),
-            Obstacle::Policy => spec.fields.policy_in.is_none(),
+            Obstacle::Policy => spec.policy_in.is_none(),
             Obstacle::Inherited => false,
         }
     }
@@ -92,7 +92,7 @@ pub(crate) fn try_everything(intent: &Intent) -> BTreeMap<Attempt, Arrival> {
 }
 
 fn is_listed(spec: &ServiceSpec, client: IpAddr) -> bool {
-    let list = &spec.traffic.allow_from;
+    let list = &spec.allow_from;
     list.is_empty() || list.iter().any(|prefix| prefix.contains(&client))
 }
 
@@ -129,7 +129,7 @@ fn try_routes(intent: &Intent, client: IpAddr, arrivals: &mut BTreeMap<Attempt, 
                     .password
                     .as_deref()
                     .filter(|_| claim.route.password.is_none());
-                let has_own_list = !spec.traffic.allow_from.is_empty();
+                let has_own_list = !spec.allow_from.is_empty();
                 (asked.is_none() || asked == password)
                     && (has_own_list || is_listed(&intent.services[above.service].spec, client))
             });

@@ -125,13 +125,7 @@ fn request_headers(key: &RouteKey, route: &Route, service: &ServiceSpec) -> Valu
         // The application learns the user, but never the password, which it might log.
         set["X-Forwarded-User"] = json!(["{http.auth.user.id}"]);
         delete.push("Authorization");
-    } else if route.names_users
-        || service
-            .fields
-            .https_routes
-            .values()
-            .any(|route| route.password.is_some())
-    {
+    } else if route.names_users || service.https_routes.values().any(|route| route.password.is_some()) {
         // The tasks believe this header, since another of their routes sets it.
         delete.push("X-Forwarded-User");
     }

@@ -62,12 +62,7 @@ fn specific_routes_come_first() {
 fn a_path_of_another_service_asks_for_the_password_above_it() {
     let mut intent = cluster_with(json!({"a.test": {"port": 80, "password": "staff"}}));
     intent.fields.cluster.format = Some(model::format::CURRENT);
-    intent
-        .services
-        .or_default("web".parse().unwrap())
-        .spec
-        .traffic
-        .allow_from = ["192.0.2.0/24".parse().unwrap()].into();
+    intent.services.or_default("web".parse().unwrap()).spec.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
     intent.services.or_default("api".parse().unwrap()).spec =
         spec_with(json!({"a.test/api": {"port": 80}, "b.test": {"port": 80}}));
 

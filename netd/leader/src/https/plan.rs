@@ -166,7 +166,7 @@ mod tests {
     fn bundle(files: &str) -> Arc<Bundle> {
         let mut service = Service::default();
         let route = model::spec::HttpsRoute::new(80, None);
-        service.spec.fields.https.insert("a.test".into(), route);
+        service.spec.https.insert("a.test".into(), route);
         let mut intent = Intent::default();
         intent.services.insert("web".parse().unwrap(), service);
 

@@ -237,7 +237,7 @@ mod tests {
             service.spec.networks.push(network.clone());
             service.vips.insert(network, vip);
             let route = port.map(|port| (format!("{name}.test"), HttpsRoute::new(port, None)));
-            service.spec.fields.https.extend(route);
+            service.spec.https.extend(route);
 
             self.intent.services.insert(name.parse().unwrap(), service);
             self.intent.revision += 1;

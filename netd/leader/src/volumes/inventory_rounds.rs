@@ -176,7 +176,7 @@ fn start_inventory(
             &task.service,
             service,
             task.run.slot,
-            service.spec.fields.volumes.is_some(),
+            service.spec.volumes.is_some(),
         )
     }));
 
@@ -205,7 +205,7 @@ fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run
     // A task may start on a node that it is leaving, as after a drain during the pull of its image.
     let held = [&intent.placements, &intent.leaving].map(|by_service| by_service.get(name));
     // A job keeps its unnamed volumes only if it sets the policy itself, and not by the cluster's default.
-    let job_progress = if service.spec.fields.volumes.is_some() {
+    let job_progress = if service.spec.volumes.is_some() {
         intent.jobs.get(name)
     } else {
         None
@@ -372,7 +372,7 @@ mod tests {
     fn ended_slots_count_only_if_the_service_itself_has_the_policy() {
         for (own_policy, expected) in [(None, vec![1, 2]), (Some(VolumePolicy::Stay), vec![1, 2, 3])] {
             let mut intent = initial_intent();
-            service(&mut intent).spec.fields.volumes = own_policy;
+            service(&mut intent).spec.volumes = own_policy;
             let mut progress = JobProgress::default();
             progress.ran_on.insert(NodeId(1), [3].into_iter().collect());
             intent.jobs.insert(db(), progress);

@@ -37,15 +37,14 @@ type QueriesByNode = BTreeMap<NodeId, Vec<TaskQuery>>;
 ///
 /// `stay-all` is stored as `volumes: stay` with `stay_all: true`, because a released field can gain no value.
 pub fn complete_policy(spec: &mut ServiceSpec, current: Option<&ServiceSpec>) {
-    let fields = &mut spec.fields;
-    if !fields.stay_all || fields.volumes == Some(VolumePolicy::Stay) {
+    if !spec.stay_all || spec.volumes == Some(VolumePolicy::Stay) {
         return;
     }
-    if current.is_some_and(|current| current.fields.stay_all) {
+    if current.is_some_and(|current| current.stay_all) {
         // A client of 0.4 does not see `stay_all`, and has chosen another policy.
-        fields.stay_all = false;
+        spec.stay_all = false;
     } else {
-        fields.volumes.get_or_insert(VolumePolicy::Stay);
+        spec.volumes.get_or_insert(VolumePolicy::Stay);
     }
 }
 
@@ -53,7 +52,7 @@ pub fn complete_policy(spec: &mut ServiceSpec, current: Option<&ServiceSpec>) {
 /// first change.
 pub fn preview(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
     complete_policy(spec, intent.services.get(name).map(|current| &current.spec));
-    if spec.fields.stay_all {
+    if spec.stay_all {
         require_format(intent)?;
     }
     Ok(())
@@ -110,13 +109,7 @@ fn queries_for_change(
 
     let leader = Leader::of(daemon)?;
     let mut queries = QueriesByNode::new();
-    add_queries(
-        &mut queries,
-        &leader.intent(),
-        name,
-        current,
-        spec.fields.volumes.is_some(),
-    );
+    add_queries(&mut queries, &leader.intent(), name, current, spec.volumes.is_some());
     Ok(Some((leader, queries)))
 }
 
@@ -134,13 +127,7 @@ pub async fn prepare_cluster(daemon: &Arc<Daemon>, fields: &ClusterFields) -> Re
     let intent = leader.intent();
     let mut queries = QueriesByNode::new();
     for (name, service) in newly_covered_services(&intent, fields) {
-        add_queries(
-            &mut queries,
-            &intent,
-            name,
-            service,
-            service.spec.fields.volumes.is_some(),
-        );
+        add_queries(&mut queries, &intent, name, service, service.spec.volumes.is_some());
     }
     record_all(leader, queries).await
 }
@@ -302,7 +289,7 @@ mod tests {
             let current: ServiceSpec = serde_json::from_value(current).unwrap();
             let mut spec: ServiceSpec = serde_json::from_value(sent).unwrap();
             complete_policy(&mut spec, Some(&current));
-            assert_eq!(json!(spec.fields), expected);
+            assert_eq!(spec, serde_json::from_value(expected).unwrap());
         }
     }
 }

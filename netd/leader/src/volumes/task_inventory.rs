@@ -52,8 +52,8 @@ impl TaskQuery {
         is_own_policy: bool,
     ) -> Option<TaskQuery> {
         let mut spec = service.template(slot).0.clone();
-        spec.fields.volumes = Some(VolumePolicy::Stay);
-        spec.fields.stay_all = true;
+        spec.volumes = Some(VolumePolicy::Stay);
+        spec.stay_all = true;
         // Only netd-run answers, and an additional task of a start-first update has no data of its own.
         if spec.runner.is_some() || is_surge(service, slot) {
             return None;

@@ -167,7 +167,7 @@ impl Transfer {
         let grace_ms = services
             .keys()
             .filter_map(|name| intent.services.get(name))
-            .map(|service| service.spec.fields.drain_delay_ms + service.spec.stop_grace_ms)
+            .map(|service| service.spec.drain_delay_ms + service.spec.stop_grace_ms)
             .max();
         STOP_TIMEOUT + Duration::from_millis(grace_ms.unwrap_or(0))
     }

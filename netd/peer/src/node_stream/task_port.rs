@@ -121,7 +121,7 @@ fn find_namespace(member: &ClusterMember, target: &TaskPort) -> Result<Namespace
         .zip(endpoint.slot)
         .is_some_and(|(service, slot)| {
             let (spec, _) = service.template(slot);
-            spec.run().host_network || spec.fields.joins.network.is_some()
+            spec.run().host_network || spec.joins.network.is_some()
         });
     if !is_shared {
         return Ok(Namespace::Own(endpoint.netns));

@@ -218,7 +218,7 @@ pub(crate) fn egress_resolvers(
             resolvers.insert(id.clone(), Vec::new());
             continue;
         };
-        let Some(gateway) = service.spec.fields.egress.as_ref().and_then(Egress::gateway) else {
+        let Some(gateway) = service.spec.egress.as_ref().and_then(Egress::gateway) else {
             // The host would ask such a server for a task that lacks IPv6, and from its own address.
             if endpoint
                 .dns

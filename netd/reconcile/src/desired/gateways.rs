@@ -25,7 +25,7 @@ pub(super) fn desired_gateways(
     host: &HostFacts,
     own: &Map<EndpointId, Endpoint>,
 ) -> Gateways {
-    if !intent.services.values().any(|service| service.spec.fields.gateway) {
+    if !intent.services.values().any(|service| service.spec.gateway) {
         return Gateways::default();
     }
 

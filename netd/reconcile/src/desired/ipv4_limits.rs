@@ -32,8 +32,8 @@ pub(super) fn is_service_closed(host: &HostFacts, service: &Service) -> bool {
         takes_ipv6(port.on) && (is_named(port.published) || (port.mode == PublishMode::Host && is_named(port.target)))
     };
 
-    let mut ranges = service.spec.fields.port_ranges.iter();
-    service.spec.traffic.allow_from.is_empty()
+    let mut ranges = service.spec.port_ranges.iter();
+    service.spec.allow_from.is_empty()
         && (service.ports.values().any(|port| is_port_closed(&port.spec))
             || ranges.any(|range| takes_ipv6(range.on) && is_closed(host, range.proto, range.first..=range.last)))
 }

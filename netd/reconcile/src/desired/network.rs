@@ -222,7 +222,7 @@ pub(crate) fn desired_endpoint(
         link_local_resolvers: link_local_resolvers.collect(),
         is_proxy: model::proxy_reach::is_proxy_endpoint(endpoint.service.as_ref(), &endpoint.network),
         open_link_local: match service {
-            Some(service) if !network.internal => model::link_local::opened(&service.spec.fields).collect(),
+            Some(service) if !network.internal => model::link_local::opened(&service.spec).collect(),
             _ => Default::default(),
         },
     })

@@ -28,7 +28,7 @@ impl Guards {
         }
 
         let may_have_rules = self.verifier_error.is_none() && self.pins.is_dir();
-        if !may_have_rules || !intent.services.values().any(|service| service.spec.fields.gateway) {
+        if !may_have_rules || !intent.services.values().any(|service| service.spec.gateway) {
             return Ok(0);
         }
         self.plan(pass, stopping);
@@ -84,7 +84,7 @@ fn with_new_gateways(applied: &Intent, wanted: &Intent) -> Option<Intent> {
     let mut interim = None;
     for (name, old, new) in applied.services.diff(&wanted.services) {
         let [old_networks, new_networks] = [old, new].map(|service| {
-            let gateway = service.filter(|service| service.spec.fields.gateway);
+            let gateway = service.filter(|service| service.spec.gateway);
             BTreeSet::from_iter(gateway.into_iter().flat_map(|gateway| gateway.networks()))
         });
         if new_networks.is_subset(&old_networks) {
@@ -92,7 +92,7 @@ fn with_new_gateways(applied: &Intent, wanted: &Intent) -> Option<Intent> {
         }
 
         let mut gateway = old.cloned().unwrap_or_default();
-        gateway.spec.fields.gateway = true;
+        gateway.spec.gateway = true;
         for network in new_networks {
             if !gateway.spec.networks.contains(network) {
                 gateway.spec.networks.push(network.clone());
@@ -108,9 +108,9 @@ fn with_new_gateways(applied: &Intent, wanted: &Intent) -> Option<Intent> {
     let mut interim = interim?;
     for (name, _, new) in applied.services.diff(&wanted.services) {
         if let Some((service, new)) = interim.services.get_mut(name).zip(new)
-            && !new.spec.traffic.allow_from.is_empty()
+            && !new.spec.allow_from.is_empty()
         {
-            service.spec.traffic.allow_from.clone_from(&new.spec.traffic.allow_from);
+            service.spec.allow_from.clone_from(&new.spec.allow_from);
         }
     }
     Some(interim)
@@ -124,7 +124,7 @@ mod tests {
 
     fn with_service(is_gateway: bool, networks: &[&str]) -> Intent {
         let mut service = Service::default();
-        service.spec.fields.gateway = is_gateway;
+        service.spec.gateway = is_gateway;
         service.spec.networks = networks.iter().map(|name| name.parse().unwrap()).collect();
 
         let mut intent = Intent::default();
@@ -148,7 +148,7 @@ mod tests {
             .services
             .get_mut(&"vpn".parse::<model::Name>().unwrap())
             .unwrap();
-        service.spec.traffic.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
+        service.spec.allow_from = ["192.0.2.0/24".parse().unwrap()].into();
         assert_eq!(with_new_gateways(&ordinary, &guarded), Some(guarded));
 
         let moved = with_new_gateways(&gateway, &with_service(true, &["back"]));

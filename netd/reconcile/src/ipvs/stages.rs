@@ -128,5 +128,5 @@ impl Ipvs {
 }
 
 fn has_published_port(service: &Service) -> bool {
-    !service.ports.is_empty() || !service.spec.fields.port_ranges.is_empty()
+    !service.ports.is_empty() || !service.spec.port_ranges.is_empty()
 }

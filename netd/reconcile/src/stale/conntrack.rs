@@ -302,7 +302,7 @@ fn served_targets(intent: &Intent, endpoint: Option<&Endpoint>) -> BTreeSet<Opti
         }
     }
 
-    let mut ranges = service.spec.fields.port_ranges.iter();
+    let mut ranges = service.spec.port_ranges.iter();
     if ranges.any(|range| range.proto == Proto::Udp && range.mode == PublishMode::Host) {
         targets.insert(None);
     }

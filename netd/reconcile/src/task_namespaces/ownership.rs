@@ -49,7 +49,7 @@ impl<'a> Ownership<'a> {
         self.joined.get_or_init(|| {
             let specs = self.intent.services.values().map(|service| &service.spec);
             specs
-                .filter_map(|spec| spec.fields.joins.network.as_ref().filter(|_| may_have_net_admin(spec)))
+                .filter_map(|spec| spec.joins.network.as_ref().filter(|_| may_have_net_admin(spec)))
                 .collect()
         })
     }
@@ -67,7 +67,7 @@ fn may_be_granted_net_admin(spec: &ServiceSpec) -> bool {
 }
 
 fn grants_net_admin(spec: &ServiceSpec) -> bool {
-    spec.fields.host_access.privileged || includes_net_admin(&spec.run().cap_add)
+    spec.host_access.privileged || includes_net_admin(&spec.run().cap_add)
 }
 
 fn includes_net_admin(capabilities: &[String]) -> bool {

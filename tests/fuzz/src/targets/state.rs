@@ -240,13 +240,7 @@ fn named_fields() -> [Command; 4] {
         },
         Command::UpdateSettings(vec![]).with_fields(ObjectPatch::Cluster(patch())),
         network.with_fields(ObjectPatch::Network(name.clone(), patch())),
-        Command::CreateService {
-            name,
-            spec: ServiceSpec {
-                fields: example(),
-                ..ServiceSpec::default()
-            },
-        },
+        Command::CreateService { name, spec: example() },
     ]
 }
 

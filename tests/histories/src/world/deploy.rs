@@ -108,7 +108,7 @@ impl World {
         }
 
         let (_, mut spec, _) = translate(body).expect("the service is valid");
-        spec.fields.behaviour = Some(Behaviour::Swarm);
+        spec.behaviour = Some(Behaviour::Swarm);
         spec
     }
 

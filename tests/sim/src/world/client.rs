@@ -159,8 +159,8 @@ impl World {
                 let listed = first
                     .into_iter()
                     .flat_map(|first| World::subnet(n).hosts().skip(first as usize - 1).take(3));
-                spec.fields.fixed_ips = listed.map(Into::into).collect();
-                spec.fields.keep_ips = keep;
+                spec.fixed_ips = listed.map(Into::into).collect();
+                spec.keep_ips = keep;
                 self.awaiting_room.push(Command::CreateService {
                     name: name("svc", service),
                     spec,
@@ -179,7 +179,7 @@ impl World {
                     stop_grace_ms: grace_ms,
                     ..ServiceSpec::default()
                 };
-                spec.fields.stop_when_cut_off_ms = Some(cut_off_ms);
+                spec.stop_when_cut_off_ms = Some(cut_off_ms);
                 spec.update.order = Order::StopFirst;
                 spec.update.monitor_ms = 100;
                 spec.rollback = spec.update.clone();

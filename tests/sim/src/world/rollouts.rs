@@ -111,7 +111,7 @@ fn allowed(name: &Name, service: &model::intent::Service, slot_nodes: &[SlotNode
             }
         }
         Command::Release { slots, node, .. }
-            if service.spec.fields.has_fixed_ips() || service.spec.fields.stop_when_cut_off_ms.is_some() =>
+            if service.spec.has_fixed_ips() || service.spec.stop_when_cut_off_ms.is_some() =>
         {
             let is_released = |p: &&SlotNode| p.leaving && p.node == *node && slots.contains(p.slot);
             match slot_nodes

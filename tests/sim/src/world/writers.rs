@@ -100,7 +100,7 @@ impl World {
     fn lease(&self, host: usize, slot: &Slot) -> Option<(u64, u64)> {
         let h = &self.hosts[host];
         let spec = h.view.services.get(&slot.0)?.template(slot.1).0;
-        let lasts = spec.fields.stop_when_cut_off_ms? * 1000;
+        let lasts = spec.stop_when_cut_off_ms? * 1000;
         Some((
             h.writers.renewed.get(slot).map_or(0, |at| at + lasts),
             spec.stop_grace_ms * 1000,

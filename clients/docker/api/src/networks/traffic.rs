@@ -60,7 +60,7 @@ async fn with_traffic(api: &Api, name: &str, line: &[u8]) -> Option<Bytes> {
         .and_then(|name| cluster.services.get(name));
     let options = service
         .iter()
-        .flat_map(|info| info.service.spec.fields.network_options.values());
+        .flat_map(|info| info.service.spec.network_options.values());
     let custom_names: Vec<&str> = options.filter_map(|options| options.interface()).collect();
 
     let table = fs::read_to_string(format!("/proc/{}/net/dev", container["State"]["Pid"].as_u64()?)).ok()?;

@@ -83,7 +83,7 @@ pub(super) fn to_netd(container: ContainerSpec) -> Result<ServiceSpec> {
         run: Some(Box::new(run)),
         ..ServiceSpec::default()
     };
-    spec.fields.gateway_hosts = gateway_hosts(&container.hosts);
+    spec.gateway_hosts = gateway_hosts(&container.hosts);
 
     // Clients never see netd's internal variables. If a client sends one, it must go to the spec annotation instead.
     spec.unmark();
@@ -134,7 +134,7 @@ fn format_hosts(spec: &ServiceSpec) -> Vec<String> {
     for (name, addresses) in &spec.run().hosts {
         lines.extend(addresses.iter().map(|address| format!("{address} {name}")));
     }
-    for name in &spec.fields.gateway_hosts {
+    for name in &spec.gateway_hosts {
         lines.push(format!("{HOST_GATEWAY} {name}"));
     }
     lines
@@ -162,7 +162,7 @@ pub(super) fn to_swarm(spec: &ServiceSpec) -> ContainerSpec {
         hostname: spec.hostname.clone().unwrap_or_default(),
         env: env
             .map(|(name, value)| format!("{name}={value}"))
-            .chain(spec.fields.unset_env.iter().cloned())
+            .chain(spec.unset_env.iter().cloned())
             .collect(),
         dir: run.workdir.unwrap_or_default(),
         user: run.user.unwrap_or_default(),

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, num::NonZeroU32};
 
 use model::{
     BadValue, Name, PortRange, PortSpec, PublishMode, ServiceSpec,
-    spec::{Job, Mode, PortList, ServiceFields},
+    spec::{Job, Mode, PortList},
 };
 
 use super::{
@@ -52,7 +52,7 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
         monitor_overlaps: true,
         ..container::to_netd(task.container_spec)?
     };
-    spec.fields.generic_resources = generic_resources;
+    spec.generic_resources = generic_resources;
 
     let log = task.log_driver.unwrap_or_default();
     spec.run_mut().log_driver = non_default(log.name);
@@ -71,23 +71,19 @@ pub(super) fn to_netd(swarm: Spec, nodes: &[Node]) -> Result<ServiceSpec> {
     Ok(spec)
 }
 
-type SetAddresses = fn(&mut ServiceFields, &str) -> Result<(), BadValue>;
+type SetAddresses = fn(&mut ServiceSpec, &str) -> Result<(), BadValue>;
 
 /// The labels that give a service fixed addresses. They exist because Docker's client sends no `ipv4_address`.
-const ADDRESS_LABELS: [(&str, SetAddresses); 2] = [
-    ("netd.vip", ServiceFields::set_vips),
-    ("netd.ip", ServiceFields::set_ips),
-];
+const ADDRESS_LABELS: [(&str, SetAddresses); 2] =
+    [("netd.vip", ServiceSpec::set_vips), ("netd.ip", ServiceSpec::set_ips)];
 
 /// Applies [`ADDRESS_LABELS`]. Skips an invalid value, which a stored service may have; [`check_address_labels`]
 /// refuses a new one.
 fn set_addresses(spec: &mut ServiceSpec) {
     for (key, set) in ADDRESS_LABELS {
         let (_, text) = find_label(spec, &[key]).unwrap_or_default();
-        let mut fields = spec.fields.clone();
-        if set(&mut fields, &text).is_ok() {
-            spec.fields = fields;
-        }
+        // A setter that fails has changed nothing.
+        let _ = set(spec, &text);
     }
 }
 
@@ -97,7 +93,7 @@ pub(super) fn check_address_labels(spec: &ServiceSpec, stored: Option<&ServiceSp
         let wanted = find_label(spec, &[key]);
         if wanted != stored.and_then(|stored| find_label(stored, &[key])) {
             let (_, text) = wanted.unwrap_or_default();
-            set(&mut ServiceFields::default(), &text)?;
+            set(&mut ServiceSpec::default(), &text)?;
         }
     }
     Ok(())
@@ -141,7 +137,7 @@ fn add_alias(spec: &mut ServiceSpec, network: &Name, alias: &str) -> Result<()> 
     } else {
         let alias = alias.to_ascii_lowercase();
         model::row::Aliases::check_literal(&alias)?;
-        let literal = spec.fields.literal_aliases.entry(network.clone());
+        let literal = spec.literal_aliases.entry(network.clone());
         literal.or_default().insert(alias);
     }
     Ok(())
@@ -199,7 +195,7 @@ pub(super) fn to_swarm(name: &str, spec: &ServiceSpec) -> Spec {
             ports: ports_to_swarm(&spec.publish),
         }),
     };
-    options::add_to_swarm(&spec.fields, &mut swarm);
+    options::add_to_swarm(spec, &mut swarm);
     swarm
 }
 
@@ -229,7 +225,7 @@ fn attachments_to_swarm(spec: &ServiceSpec) -> Vec<Attachment> {
             .get(network)
             .into_iter()
             .flat_map(|aliases| aliases.names());
-        let literal = spec.fields.literal_aliases.get(network).into_iter().flatten();
+        let literal = spec.literal_aliases.get(network).into_iter().flatten();
         attachments.push(Attachment {
             target: network.as_str().to_owned(),
             aliases: plain.chain(literal).cloned().collect(),

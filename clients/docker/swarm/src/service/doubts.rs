@@ -36,13 +36,13 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
         .collect();
 
     // These settings are not stored while that alone would replace the tasks: see `request::set_newer_fields`.
-    if container::unset_variables(&task.container_spec.env) != spec.fields.unset_env {
+    if container::unset_variables(&task.container_spec.env) != spec.unset_env {
         warnings.push(
             "a variable without a value unsets the image's only in tasks that are replaced by a later change"
                 .to_owned(),
         );
     }
-    if !Options::of(swarm).are_in(&spec.fields) {
+    if !Options::of(swarm).are_in(&spec) {
         warnings.push("driver options, the network bridge, CreateMountpoint and ReadOnlyNonRecursive apply only to tasks that are replaced by a later change".to_owned());
     }
 

@@ -30,7 +30,7 @@ pub(super) fn apply_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>)
     // Forget the owners of mounts that no longer exist.
     let tmpfs = spec.run().mounts.iter().filter(|mount| mount.kind == MountKind::Tmpfs);
     let targets = BTreeSet::from_iter(tmpfs.map(|mount| mount.target.clone()));
-    spec.fields.tmpfs_owners.retain(|target, _| targets.contains(target));
+    spec.tmpfs_owners.retain(|target, _| targets.contains(target));
 
     let old_and_new = stored.into_iter().chain([&*spec]);
     let keys = old_and_new.flat_map(|spec| spec.labels.keys().chain(spec.run().container_labels.keys()));
@@ -67,10 +67,10 @@ fn is_overridden_guard(stored: &ServiceSpec, key: &str) -> bool {
 /// without effect.
 fn is_unapplied_protection(spec: &ServiceSpec, key: &str) -> bool {
     match key {
-        VOLUMES => spec.fields.volumes.is_none(),
-        ALLOW_FROM => spec.traffic.allow_from.is_empty(),
-        STOP_WHEN_CUT_OFF => spec.fields.stop_when_cut_off_ms.is_none(),
-        EGRESS => spec.fields.egress.is_none(),
+        VOLUMES => spec.volumes.is_none(),
+        ALLOW_FROM => spec.allow_from.is_empty(),
+        STOP_WHEN_CUT_OFF => spec.stop_when_cut_off_ms.is_none(),
+        EGRESS => spec.egress.is_none(),
         _ => false,
     }
 }
@@ -80,11 +80,11 @@ fn apply_label(spec: &mut ServiceSpec, key: &str, text: Option<String>) -> Resul
     let value = unquoted(text.as_deref().unwrap_or_default().trim());
     // These two labels have error messages of their own. `set_field` ignores them.
     if key == ALLOW_FROM {
-        spec.traffic.allow_from = parse_allow_list(if text.is_none() { "all" } else { value })?;
+        spec.allow_from = parse_allow_list(if text.is_none() { "all" } else { value })?;
     } else if key == "netd.allow-link-local" {
         let addresses =
             model::link_local::parse(value).map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
-        model::link_local::set(&mut spec.fields, &addresses);
+        model::link_local::set(spec, &addresses);
     }
 
     set_field(spec, key, value).map_err(|form| {
@@ -102,25 +102,21 @@ pub(super) fn postpone_unchanged(spec: &mut ServiceSpec, stored: &ServiceSpec, f
     let is_unchanged = |spec: &ServiceSpec, key| find_label(spec, &[key]) == find_label(stored, &[key]);
 
     // Both fields came with release 0.4, but the policy `stay-all` only with 0.5.
-    let volumes_release = if spec.fields.stay_all {
-        Release(0, 5)
-    } else {
-        Release(0, 4)
-    };
-    if is_unchanged(spec, VOLUMES) && spec.fields.volumes.is_some() && format < volumes_release {
-        spec.fields.volumes = None;
-        spec.fields.stay_all = false;
+    let volumes_release = if spec.stay_all { Release(0, 5) } else { Release(0, 4) };
+    if is_unchanged(spec, VOLUMES) && spec.volumes.is_some() && format < volumes_release {
+        spec.volumes = None;
+        spec.stay_all = false;
         postponed.push(VOLUMES);
     }
 
-    let stops_when_cut_off = spec.fields.stop_when_cut_off_ms.is_some();
+    let stops_when_cut_off = spec.stop_when_cut_off_ms.is_some();
     if is_unchanged(spec, STOP_WHEN_CUT_OFF) && stops_when_cut_off && format < Release(0, 4) {
-        spec.fields.stop_when_cut_off_ms = None;
+        spec.stop_when_cut_off_ms = None;
         postponed.push(STOP_WHEN_CUT_OFF);
     }
 
-    if is_unchanged(spec, EGRESS) && spec.fields.egress.is_some() && format < Release(0, 5) {
-        spec.fields.egress = None;
+    if is_unchanged(spec, EGRESS) && spec.egress.is_some() && format < Release(0, 5) {
+        spec.egress = None;
         postponed.push(EGRESS);
     }
 
@@ -130,47 +126,46 @@ pub(super) fn postpone_unchanged(spec: &mut ServiceSpec, stored: &ServiceSpec, f
 
 /// Sets the field of the label `key`. An empty text restores the default. The error describes the expected form.
 fn set_field(spec: &mut ServiceSpec, key: &str, text: &str) -> Result<(), &'static str> {
-    let fields = &mut spec.fields;
     match (key, text.to_ascii_lowercase().as_str()) {
         (VOLUMES, text) => {
-            fields.volumes = match text {
+            spec.volumes = match text {
                 "" => None,
                 "move" => Some(VolumePolicy::Move),
                 "stay" | "stay-all" => Some(VolumePolicy::Stay),
                 _ => return Err("stay or move"),
             };
-            fields.stay_all = text == "stay-all";
+            spec.stay_all = text == "stay-all";
         }
-        (STOP_WHEN_CUT_OFF, "" | "never") => fields.stop_when_cut_off_ms = None,
+        (STOP_WHEN_CUT_OFF, "" | "never") => spec.stop_when_cut_off_ms = None,
         (STOP_WHEN_CUT_OFF, time) => {
-            fields.stop_when_cut_off_ms = Some(units::parse_time(time).ok_or("a time such as 30s, or never")?)
+            spec.stop_when_cut_off_ms = Some(units::parse_time(time).ok_or("a time such as 30s, or never")?)
         }
-        ("netd.slow-start", text) => fields.slow_start = parse_bool(text)?,
+        ("netd.slow-start", text) => spec.slow_start = parse_bool(text)?,
         // Nodes read this label themselves, so only its value is checked.
         (SHARE_LABEL, text) => _ = parse_bool(text)?,
         (EGRESS, text) => {
-            fields.egress = Egress::parse_or_none(text).or(Err("an address, one of each family, a service, or none"))?
+            spec.egress = Egress::parse_or_none(text).or(Err("an address, one of each family, a service, or none"))?
         }
-        ("netd.gateway", text) => fields.gateway = parse_bool(text)?,
-        ("netd.read-metrics", text) => fields.read_metrics = parse_bool(text)?,
-        ("netd.drain-delay", "") => fields.drain_delay_ms = 0,
-        ("netd.drain-delay", text) => fields.drain_delay_ms = parse_duration_ms(text)?,
+        ("netd.gateway", text) => spec.gateway = parse_bool(text)?,
+        ("netd.read-metrics", text) => spec.read_metrics = parse_bool(text)?,
+        ("netd.drain-delay", "") => spec.drain_delay_ms = 0,
+        ("netd.drain-delay", text) => spec.drain_delay_ms = parse_duration_ms(text)?,
         ("netd.drain-timeout", "") => spec.drain_timeout_ms = ServiceSpec::default().drain_timeout_ms,
         ("netd.drain-timeout", text) => spec.drain_timeout_ms = parse_duration_ms(text)?,
-        ("netd.network", "") => fields.joins.network = None,
-        ("netd.network", text) => fields.joins.network = Some(parse_joined_service(text)?.ok_or("service:NAME")?),
+        ("netd.network", "") => spec.joins.network = None,
+        ("netd.network", text) => spec.joins.network = Some(parse_joined_service(text)?.ok_or("service:NAME")?),
         // `host_access` handles the values other than `service:NAME`.
-        ("netd.pid", text) => fields.joins.pid = parse_joined_service(text)?,
-        ("netd.ipc", text) => fields.joins.ipc = parse_joined_service(text)?,
+        ("netd.pid", text) => spec.joins.pid = parse_joined_service(text)?,
+        ("netd.ipc", text) => spec.joins.ipc = parse_joined_service(text)?,
         _ => {
             let Some(target) = key.strip_prefix(TMPFS_OWNER) else {
                 return Ok(());
             };
             if text.is_empty() {
-                fields.tmpfs_owners.remove(target);
+                spec.tmpfs_owners.remove(target);
             } else {
                 let owner = parse_owner(text).ok_or("UID:GID in numbers")?;
-                fields.tmpfs_owners.insert(target.into(), owner);
+                spec.tmpfs_owners.insert(target.into(), owner);
             }
         }
     }
@@ -207,6 +202,10 @@ mod tests {
 
     use super::*;
 
+    fn named_fields(spec: &ServiceSpec) -> serde_json::Value {
+        serde_json::from_str(model::fields::FieldSet::json(spec).as_deref().unwrap_or("{}")).unwrap()
+    }
+
     #[test]
     fn labels_set_and_unset_fields_and_leave_netctls_alone() {
         let mut spec: ServiceSpec = serde_json::from_value(json!({
@@ -222,12 +221,12 @@ mod tests {
             "volumes": "stay", "slow_start": true, "stop_when_cut_off_ms": 30_000,
             "joins": {"network": "app_vpn", "pid": "db"}, "tmpfs_owners": {"/Run": [70, 71]},
         });
-        assert_eq!(json!(spec.fields), expected);
-        spec.fields.stop_when_cut_off_ms = Some(5000);
+        assert_eq!(named_fields(&spec), expected);
+        spec.stop_when_cut_off_ms = Some(5000);
         let stored = spec.clone();
         spec.labels.clear();
         apply_labels(&mut spec, Some(&stored)).unwrap();
-        assert_eq!(json!(spec.fields), json!({"stop_when_cut_off_ms": 5000}));
+        assert_eq!(named_fields(&spec), json!({"stop_when_cut_off_ms": 5000}));
     }
 
     #[test]
@@ -242,7 +241,7 @@ mod tests {
             let stored = spec.clone();
             spec.labels.insert("netd.volumes".into(), label.into());
             apply_labels(&mut spec, Some(&stored)).unwrap();
-            assert_eq!(json!(spec.fields), expected, "{label}");
+            assert_eq!(named_fields(&spec), expected, "{label}");
         }
     }
 
@@ -295,16 +294,13 @@ mod tests {
         let labels = json!({"netd.allow-from": "192.0.2.0/24, 2001:db8::1", "netd.allow-link-local": "'169.254.7.7'"});
         let mut spec: ServiceSpec = serde_json::from_value(json!({"labels": labels})).unwrap();
         apply_labels(&mut spec, None).unwrap();
-        assert_eq!(
-            json!(spec.traffic.allow_from),
-            json!(["192.0.2.0/24", "2001:db8::1/128"])
-        );
-        assert_eq!(json!(spec.fields), json!({"allow_link_local": ["169.254.7.7"]}));
+        assert_eq!(json!(spec.allow_from), json!(["192.0.2.0/24", "2001:db8::1/128"]));
+        assert_eq!(named_fields(&spec), json!({"allow_link_local": ["169.254.7.7"]}));
         let stored = spec.clone();
         spec.labels.insert("netd.allow-from".into(), " ".into());
         assert!(apply_labels(&mut spec, Some(&stored)).is_err());
         spec.labels.clear();
         apply_labels(&mut spec, Some(&stored)).unwrap();
-        assert!(spec.traffic.allow_from.is_empty() && spec.fields.allow_link_local.is_empty());
+        assert!(spec.allow_from.is_empty() && spec.allow_link_local.is_empty());
     }
 }

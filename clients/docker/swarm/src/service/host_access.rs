@@ -29,7 +29,7 @@ pub(super) fn apply_labels(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>)
         let wanted = find_label(spec, keys);
         if wanted != stored.and_then(|stored| find_label(stored, keys)) {
             let (key, text) = wanted.unwrap_or_default();
-            set(&mut spec.fields.host_access, unquoted(text.trim()))
+            set(&mut spec.host_access, unquoted(text.trim()))
                 .map_err(|why| Error::invalid_argument(format!("label {key}: {why}")))?;
         }
     }
@@ -57,15 +57,15 @@ mod tests {
         .unwrap();
         apply_labels(&mut spec, None).unwrap();
         assert_eq!(
-            json!(spec.fields.host_access),
+            json!(spec.host_access),
             json!({"devices": ["/dev/fuse", "a.b/c=d"], "privileged": true, "ipc": "host", "shm_size": 1024, "runtime": "crun"})
         );
-        spec.fields.host_access.shm_size = 7;
+        spec.host_access.shm_size = 7;
         let stored = spec.clone();
         spec.labels.clear();
         apply_labels(&mut spec, Some(&stored)).unwrap();
         assert_eq!(
-            json!(spec.fields.host_access),
+            json!(spec.host_access),
             json!({"ipc": "none", "shm_size": 7, "runtime": "crun"})
         );
         spec.labels.insert("netd.pid".into(), "container:db".into());

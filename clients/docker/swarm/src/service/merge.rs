@@ -44,8 +44,7 @@ pub(super) fn merge(stored: &ServiceSpec, shown: &ServiceSpec, wanted: &ServiceS
     }
 
     spec.aliases.retain(|network, _| spec.networks.contains(network));
-    spec.fields
-        .literal_aliases
+    spec.literal_aliases
         .retain(|network, _| spec.networks.contains(network));
     Ok(spec)
 }

@@ -39,16 +39,11 @@ impl SentOrders {
     /// Sets the fields of `spec`, the translation of `swarm`, and the next specification of `stored`.
     pub(super) fn record(&self, name: &str, swarm: &Spec, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
         let shown = stored.map(|stored| show(name, stored)).unwrap_or_default();
-        let fields = &mut spec.fields;
-        self.record_one(
-            &self.update,
-            shown.update_config.as_ref(),
-            &mut fields.update_stops_first,
-        );
+        self.record_one(&self.update, shown.update_config.as_ref(), &mut spec.update_stops_first);
         self.record_one(
             &self.rollback,
             shown.rollback_config.as_ref(),
-            &mut fields.rollback_stops_first,
+            &mut spec.rollback_stops_first,
         );
 
         let omits_order = (swarm.update_config.is_some() && self.update.is_empty())
@@ -83,8 +78,8 @@ pub(super) fn show(name: &str, spec: &ServiceSpec) -> Spec {
     }
 
     for (config, is_named) in [
-        (&mut swarm.update_config, spec.fields.update_stops_first),
-        (&mut swarm.rollback_config, spec.fields.rollback_stops_first),
+        (&mut swarm.update_config, spec.update_stops_first),
+        (&mut swarm.rollback_config, spec.rollback_stops_first),
     ] {
         if let Some(config) = config
             && config.order == STOP_FIRST
@@ -120,7 +115,7 @@ mod tests {
         let mut spec = request::build_spec(&"web".parse().unwrap(), &swarm, service.as_ref(), &[]).unwrap();
         SentOrders::of(&body).record("web", &swarm, &mut spec, stored);
         // The leader derives this from the label.
-        spec.fields.https = serde_json::from_value(json!({"shop.test": {"port": 80}})).unwrap();
+        spec.https = serde_json::from_value(json!({"shop.test": {"port": 80}})).unwrap();
         spec
     }
 
@@ -139,26 +134,26 @@ mod tests {
 
     #[test]
     fn a_stack_file_names_an_order_until_the_line_is_removed() {
-        assert!(!send(None, "", Value::Null).fields.update_stops_first);
+        assert!(!send(None, "", Value::Null).update_stops_first);
         let unnamed = deploy(None, "");
-        assert!(!unnamed.fields.update_stops_first);
+        assert!(!unnamed.update_stops_first);
         assert_eq!(deploy(Some(&unnamed), ""), unnamed);
 
         let named = deploy(Some(&unnamed), STOP_FIRST);
-        assert!(named.fields.update_stops_first && !named.fields.rollback_stops_first);
+        assert!(named.update_stops_first && !named.rollback_stops_first);
         assert_eq!(deploy(Some(&named), STOP_FIRST), named);
-        assert!(!deploy(Some(&named), "").fields.update_stops_first);
+        assert!(!deploy(Some(&named), "").update_stops_first);
     }
 
     #[test]
     fn the_docker_command_names_an_order_only_with_its_flag() {
         let unnamed = edit(&deploy(None, ""), None);
-        assert!(!unnamed.fields.update_stops_first);
+        assert!(!unnamed.update_stops_first);
 
         let named = edit(&unnamed, Some(STOP_FIRST));
-        assert!(named.fields.update_stops_first);
-        assert!(edit(&named, None).fields.update_stops_first);
-        assert!(!edit(&named, Some("start-first")).fields.update_stops_first);
+        assert!(named.update_stops_first);
+        assert!(edit(&named, None).update_stops_first);
+        assert!(!edit(&named, Some("start-first")).update_stops_first);
     }
 
     #[test]
@@ -170,8 +165,8 @@ mod tests {
     #[test]
     fn an_order_that_netctl_has_named_lasts_until_the_next_deployment() {
         let mut stored = deploy(None, "");
-        stored.fields.update_stops_first = true;
-        assert!(edit(&stored, None).fields.update_stops_first);
-        assert!(!deploy(Some(&stored), "").fields.update_stops_first);
+        stored.update_stops_first = true;
+        assert!(edit(&stored, None).update_stops_first);
+        assert!(!deploy(Some(&stored), "").update_stops_first);
     }
 }

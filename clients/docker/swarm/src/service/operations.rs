@@ -258,7 +258,7 @@ async fn write_service(
 
     // A cluster whose format is older than 0.4 cannot store `behaviour`, and infers its value.
     if stored.is_none() && cluster_format(netd).await? >= Release(0, 4) {
-        spec.fields.behaviour = Some(model::spec::Behaviour::Swarm);
+        spec.behaviour = Some(model::spec::Behaviour::Swarm);
     }
 
     let image = &swarm.task_template.container_spec.image;
@@ -381,7 +381,9 @@ async fn build_spec(
     // A cluster in an older format would refuse the whole update for a newer field, even if the label that sets the
     // field is unchanged. Such fields are left out, with a warning.
     if let Some(stored) = stored
-        && spec.fields != stored.spec.fields
+        && model::fields::Patch::between(&stored.spec, &spec)
+            .requirement()
+            .is_some()
     {
         let format = cluster_format(netd).await?;
         let postponed = field_labels::postpone_unchanged(&mut spec, &stored.spec, format);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use model::{
     Name,
-    spec::{BindOptions, DriverOptions, ServiceFields, Submounts},
+    spec::{BindOptions, DriverOptions, ServiceSpec, Submounts},
 };
 
 use super::wire::{self, Attachment, Spec, non_default};
@@ -50,16 +50,14 @@ impl Options {
     }
 
     /// Whether `fields` hold exactly these options.
-    pub(super) fn are_in(&self, fields: &ServiceFields) -> bool {
-        self.binds == fields.bind_options
-            && self.networks == fields.network_options
-            && self.bridge == fields.default_bridge
+    pub(super) fn are_in(&self, spec: &ServiceSpec) -> bool {
+        self.binds == spec.bind_options && self.networks == spec.network_options && self.bridge == spec.default_bridge
     }
 
-    pub(super) fn store(self, fields: &mut ServiceFields) {
-        fields.bind_options = self.binds;
-        fields.network_options = self.networks;
-        fields.default_bridge = self.bridge;
+    pub(super) fn store(self, spec: &mut ServiceSpec) {
+        spec.bind_options = self.binds;
+        spec.network_options = self.networks;
+        spec.default_bridge = self.bridge;
     }
 }
 
@@ -84,10 +82,10 @@ fn bind_options(mount: &wire::Mount) -> Option<BindOptions> {
 }
 
 /// Adds the stored options to a converted specification.
-pub(super) fn add_to_swarm(fields: &ServiceFields, swarm: &mut Spec) {
+pub(super) fn add_to_swarm(spec: &ServiceSpec, swarm: &mut Spec) {
     let task = &mut swarm.task_template;
     for mount in &mut task.container_spec.mounts {
-        if let Some(options) = fields.bind_options.get(&mount.target) {
+        if let Some(options) = spec.bind_options.get(&mount.target) {
             let bind = mount.bind_options.get_or_insert_default();
             bind.create_mountpoint = options.create_source;
             bind.read_only_non_recursive = options.submounts == Some(Submounts::Writable);
@@ -97,12 +95,12 @@ pub(super) fn add_to_swarm(fields: &ServiceFields, swarm: &mut Spec) {
 
     for attachment in &mut task.networks {
         let name = attachment.target.parse::<Name>().ok();
-        if let Some(options) = name.and_then(|name| fields.network_options.get(&name)) {
+        if let Some(options) = name.and_then(|name| spec.network_options.get(&name)) {
             attachment.driver_opts.clone_from(&options.0);
         }
     }
 
-    if let Some(options) = fields.default_bridge.clone() {
+    if let Some(options) = spec.default_bridge.clone() {
         task.networks.push(Attachment {
             target: BRIDGE_ID.into(),
             driver_opts: options.0,

@@ -252,16 +252,12 @@ pub(super) fn to_netd(placement: Placement, resources: Resources, nodes: &[Node]
 
 pub(super) fn to_swarm(spec: &ServiceSpec) -> (Placement, Resources) {
     let ServiceSpec { placement, limits, .. } = spec;
-    let generic = spec
-        .fields
-        .generic_resources
-        .iter()
-        .map(|(kind, count)| GenericResource {
-            discrete_resource_spec: Some(DiscreteResource {
-                kind: kind.clone(),
-                value: count.cast_signed(),
-            }),
-        });
+    let generic = spec.generic_resources.iter().map(|(kind, count)| GenericResource {
+        discrete_resource_spec: Some(DiscreteResource {
+            kind: kind.clone(),
+            value: count.cast_signed(),
+        }),
+    });
     let resources = Resources {
         limits: non_default(Amounts {
             nano_cpus: limits.cpu_milli.saturating_mul(NANO_PER_MILLI),
@@ -279,7 +275,6 @@ pub(super) fn to_swarm(spec: &ServiceSpec) -> (Placement, Resources) {
     };
 
     let platforms = spec
-        .fields
         .platforms
         .iter()
         .filter_map(|text| text.split_once('/'))

@@ -33,12 +33,12 @@ pub(super) fn restart_to_netd(policy: Option<RestartPolicy>) -> Result<Restart> 
 /// limits, and start-first updates with a port in host mode. Other services do not get these fields.
 pub(super) fn enable_swarm_policies(spec: &mut ServiceSpec) {
     if spec.restart != clamp_restart(&spec.restart) {
-        spec.fields.restart_scope = Some(RestartScope::Slot);
+        spec.restart_scope = Some(RestartScope::Slot);
     }
 
     if starts_first_with_host_port(spec) {
         match spec.mode {
-            Mode::Replicated => spec.fields.move_order = Some(spec.update.order),
+            Mode::Replicated => spec.move_order = Some(spec.update.order),
             // A global service holds the port on every node, so no new task could start first.
             Mode::Global => stop_first(spec),
         }
@@ -53,7 +53,7 @@ fn starts_first_with_host_port(spec: &ServiceSpec) -> bool {
 fn stop_first(spec: &mut ServiceSpec) {
     spec.update.order = Order::StopFirst;
     spec.rollback.order = Order::StopFirst;
-    spec.fields.move_order = None;
+    spec.move_order = None;
 }
 
 /// Reduces a policy to the limits that apply without `restart_scope`.

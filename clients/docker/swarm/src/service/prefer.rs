@@ -18,7 +18,7 @@ pub(super) fn apply_label(spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) 
     }
 
     // In a stack file, `- key="value"` makes the quotes part of the value.
-    spec.fields.prefer = match label.map(|text| text.trim().trim_matches(['"', '\''])) {
+    spec.prefer = match label.map(|text| text.trim().trim_matches(['"', '\''])) {
         None | Some("") => Vec::new(),
         Some(text) => Locality::parse_list(text).map_err(|e| Error::invalid_argument(format!("label {LABEL}: {e}")))?,
     };
@@ -40,7 +40,7 @@ mod tests {
     fn only_a_change_of_the_label_overrides_netctl() {
         let with = |label: Option<&str>| {
             let mut spec = ServiceSpec::default();
-            spec.fields.prefer = Locality::parse_list("label:rack").unwrap();
+            spec.prefer = Locality::parse_list("label:rack").unwrap();
             spec.labels
                 .extend(label.map(|text| (LABEL.to_owned(), text.to_owned())));
             spec
@@ -53,7 +53,7 @@ mod tests {
         ] {
             let mut spec = with(new);
             apply_label(&mut spec, Some(&with(old))).unwrap();
-            assert_eq!(spec.fields.prefer, Locality::parse_list(expected).unwrap());
+            assert_eq!(spec.prefer, Locality::parse_list(expected).unwrap());
         }
         let refusal = apply_label(&mut with(Some("zone")), None).unwrap_err();
         assert!(refusal.message.contains("label:NAME"), "{refusal:?}");

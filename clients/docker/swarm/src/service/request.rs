@@ -168,21 +168,21 @@ fn with_known_words(mut swarm: Spec) -> Spec {
 /// Sets the fields that a service stored by release 0.2 lacks.
 fn set_newer_fields(spec: &mut ServiceSpec, swarm: &Spec, stored: Option<&Service>) {
     let task = &swarm.task_template;
-    spec.fields.platforms = task.placement.as_ref().map(placement::platforms).unwrap_or_default();
+    spec.platforms = task.placement.as_ref().map(placement::platforms).unwrap_or_default();
 
     // Setting these fields replaces the tasks, which must not happen when a service from release 0.2 is only scaled.
     // So they are set only when the service gets new tasks anyway.
     let gets_new_tasks = stored.is_none_or(|stored| requires_new_tasks(&stored.spec, spec, swarm));
     if gets_new_tasks {
-        spec.fields.unset_env = unset_variables(swarm);
-        Options::of(swarm).store(&mut spec.fields);
+        spec.unset_env = unset_variables(swarm);
+        Options::of(swarm).store(spec);
     }
 
     // `swarm_placement` makes constraints ignore case, and keeps limits from excluding small nodes. A stored service
     // keeps its rules of placement until the client changes one of those settings.
     if stored.is_none_or(|stored| changes_constraints_or_limits(&stored.spec, spec)) {
         let has_limits = spec.limits.cpu_milli != 0 || spec.limits.memory != 0;
-        spec.fields.swarm_placement = has_limits || !spec.placement.constraints.is_empty();
+        spec.swarm_placement = has_limits || !spec.placement.constraints.is_empty();
     }
 }
 

@@ -25,7 +25,7 @@ const VALUE: usize = 1;
 pub(super) fn store(name: &str, spec: &mut ServiceSpec, swarm: &Spec) {
     // The ports of ranges are left out. Recording their order alone could exceed the size limit of an annotation.
     let mut swarm = swarm.clone();
-    convert::remove_ranges(&mut swarm, &spec.fields.port_ranges);
+    convert::remove_ranges(&mut swarm, &spec.port_ranges);
 
     match difference(&json!(convert::to_swarm(name, spec)), &json!(swarm)) {
         Some(tree) => spec.annotations.insert(ANNOTATION.into(), tree.to_string()),
@@ -36,7 +36,7 @@ pub(super) fn store(name: &str, spec: &mut ServiceSpec, swarm: &Spec) {
 /// Returns the specification as the client sent it. Ignores a damaged annotation, which any client of netd could write.
 pub(super) fn restore(name: &str, spec: &ServiceSpec) -> Spec {
     let mut swarm = restore_without_ranges(name, spec);
-    convert::add_ranges(&mut swarm, &spec.fields.port_ranges);
+    convert::add_ranges(&mut swarm, &spec.port_ranges);
     swarm
 }
 

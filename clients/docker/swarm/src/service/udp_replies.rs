@@ -23,7 +23,7 @@ pub fn lost_udp_replies<'a>(
     });
     let name = match found {
         Some((name, ..)) => name.as_str(),
-        None if spec.fields.default_bridge.is_some() => "bridge",
+        None if spec.default_bridge.is_some() => "bridge",
         None => return None,
     };
 

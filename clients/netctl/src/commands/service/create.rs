@@ -158,16 +158,16 @@ mod tests {
         let ports: Vec<String> = s.publish.iter().map(PortSpec::to_string).collect();
         assert_eq!(ports, ["80:8080/tcp,mode=host", "[2001:db8::1]:80/tcp", "auto:9/tcp"]);
         assert_eq!(s.endpoint_mode, model::spec::EndpointMode::Dnsrr);
-        assert_eq!(s.traffic.lb, model::spec::Lb::Wlc);
+        assert_eq!(s.lb, model::spec::Lb::Wlc);
     }
 
     #[test]
     fn what_becomes_of_traffic() {
         let s = parse("web --source-ip masquerade --allow-from 192.0.2.0/24,2001:db8::/32 --allow-from 198.51.100.7 --idle-timeout tcp=15m,tcp-fin=30s --idle-timeout udp=10s").unwrap();
-        assert_eq!(s.traffic.source_ip, model::spec::SourceIp::Masquerade);
-        let from: Vec<String> = s.traffic.allow_from.iter().map(|n| n.to_string()).collect();
+        assert_eq!(s.source_ip, model::spec::SourceIp::Masquerade);
+        let from: Vec<String> = s.allow_from.iter().map(|n| n.to_string()).collect();
         assert_eq!(from, ["192.0.2.0/24", "198.51.100.7/32", "2001:db8::/32"]);
-        let t = s.traffic.timeouts;
+        let t = s.timeouts;
         assert_eq!((t.tcp_s, t.tcp_fin_s, t.udp_s), (Some(900), Some(30), Some(10)));
     }
 

@@ -90,7 +90,7 @@ impl SpecChange<'_> {
         before.networks != after.networks
             || before.labels != after.labels
             || before.publish != after.publish
-            || before.fields.port_ranges != after.fields.port_ranges
+            || before.port_ranges != after.port_ranges
             || before.run().container_labels != after.run().container_labels
             || policy::modes::of_service(before) != policy::modes::of_service(after)
     }

@@ -31,7 +31,7 @@ pub(super) fn notes_for_change(before: &ServiceSpec, after: &ServiceSpec) -> Vec
 /// Only an allow list limits the outside clients of published ports. The leader warns of the tasks that call them.
 fn has_open_ports_despite_policy(spec: &ServiceSpec) -> bool {
     policy::modes::of_service(spec).policy_in == Some(model::spec::PolicyMode::Enforce)
-        && spec.traffic.allow_from.is_empty()
+        && spec.allow_from.is_empty()
         && !model::spec::PortList::of(spec).is_empty()
 }
 

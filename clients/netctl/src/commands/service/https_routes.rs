@@ -75,7 +75,7 @@ pub(super) async fn publish(
     if !key.path.is_empty() && (flags.removes_password() || holders.iter().any(has_lifted)) {
         let upgrade: UpgradeView = cx.client.get("/v1/cluster/upgrade").await?;
         if Release::read(&upgrade.format) >= Some(routes::table::INHERITANCE) {
-            view.service.spec.fields.https_without_password.insert(key.to_string());
+            view.service.spec.https_without_password.insert(key.to_string());
         }
     }
 

@@ -195,7 +195,7 @@ impl ListFlags {
 
         self.apply_placement(name, spec)?;
 
-        let mut sources: Vec<IpNet> = spec.traffic.allow_from.iter().copied().collect();
+        let mut sources: Vec<IpNet> = spec.allow_from.iter().copied().collect();
         edit_list(
             name,
             "allowed source",
@@ -203,7 +203,7 @@ impl ListFlags {
             &self.allow_from_rm,
             &self.allow_from_add,
         )?;
-        spec.traffic.allow_from = sources.into_iter().collect();
+        spec.allow_from = sources.into_iter().collect();
         Ok(())
     }
 
@@ -245,10 +245,10 @@ fn lists_by_flag(spec: &ServiceSpec) -> Vec<(&'static str, Vec<String>)> {
         ("near", texts(&placement.near)),
         ("apart", texts(&placement.apart)),
         ("after", texts(&placement.after)),
-        ("allow-from", texts(&spec.traffic.allow_from)),
+        ("allow-from", texts(&spec.allow_from)),
         ("secret", texts(spec.run().secrets.iter().map(|file| &file.source))),
         ("config", texts(spec.run().configs.iter().map(|file| &file.source))),
-        ("device", texts(&spec.fields.host_access.devices)),
+        ("device", texts(&spec.host_access.devices)),
         ("env", texts(spec.env.keys())),
         ("label", texts(spec.labels.keys())),
     ]

@@ -38,10 +38,9 @@ impl PoliciesInEffect {
 ///
 /// Such a cluster has not finished its upgrade to 0.5. It lacks the setting too, so the service stops first anyway.
 pub(super) async fn fit_to_format(cx: &Context, spec: &mut ServiceSpec) -> CommandResult {
-    let fields = &mut spec.fields;
-    if (fields.update_stops_first || fields.rollback_stops_first) && !has_format(&cx.client, Release(0, 5)).await? {
-        fields.update_stops_first = false;
-        fields.rollback_stops_first = false;
+    if (spec.update_stops_first || spec.rollback_stops_first) && !has_format(&cx.client, Release(0, 5)).await? {
+        spec.update_stops_first = false;
+        spec.rollback_stops_first = false;
     }
     Ok(())
 }

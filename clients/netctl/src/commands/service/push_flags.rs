@@ -54,7 +54,7 @@ impl PushFlags {
         spec.annotations
             .insert(SOURCE_ANNOTATION.into(), format!("{} {local}", image.name));
         spec.run_mut().image = Some(image.name);
-        spec.fields.platforms = [image.platform].into();
+        spec.platforms = [image.platform].into();
         Ok(())
     }
 }

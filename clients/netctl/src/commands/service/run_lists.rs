@@ -113,7 +113,7 @@ impl RunListFlags {
         }
         add_hosts(spec, &self.host_add);
 
-        let access = &mut spec.fields.host_access;
+        let access = &mut spec.host_access;
         for device in &self.device_rm {
             remove_device(name, &mut access.devices, device)?;
         }
@@ -166,7 +166,7 @@ fn remove_host(name: &Name, spec: &mut ServiceSpec, entry: &str) -> Result<(), A
     match run_values::parse_host(entry) {
         Ok((host, Some(address))) => remove_host_address(name, spec, host, address),
         Ok((host, None)) => {
-            let gateways = &mut spec.fields.gateway_hosts;
+            let gateways = &mut spec.gateway_hosts;
             if gateways.remove(&host) {
                 return Ok(());
             }
@@ -179,7 +179,7 @@ fn remove_host(name: &Name, spec: &mut ServiceSpec, entry: &str) -> Result<(), A
         }
         // A bare name. Entries for `host-gateway` are stored apart, and a match in either place suffices.
         Err(_) => {
-            let was_gateway = spec.fields.gateway_hosts.remove(entry);
+            let was_gateway = spec.gateway_hosts.remove(entry);
             let removed = remove_key(name, "hosts entry", &mut spec.run_mut().hosts, entry);
             if was_gateway { Ok(()) } else { removed }
         }

@@ -74,8 +74,8 @@ fn apply_flags(args: &Update, mut spec: ServiceSpec) -> Result<(ServiceSpec, Vec
         .iter()
         .filter(|old| !spec.run().mounts.contains(old));
     for mount in Vec::from_iter(dropped) {
-        spec.fields.bind_options.remove(&mount.target);
-        spec.fields.tmpfs_owners.remove(&mount.target);
+        spec.bind_options.remove(&mount.target);
+        spec.tmpfs_owners.remove(&mount.target);
     }
 
     if !args.command.is_empty() {
@@ -321,14 +321,11 @@ mod tests {
             command: vec!["old".into()],
             env: [("A".to_owned(), "1".to_owned())].into(),
             publish: vec!["80:8080".parse().unwrap()],
-            traffic: model::spec::Traffic {
-                allow_from: ["192.0.2.0/24".parse().unwrap()].into(),
-                timeouts: model::spec::Timeouts {
-                    tcp_s: Some(60),
-                    udp_s: Some(7),
-                    tcp_fin_s: None,
-                },
-                ..Default::default()
+            allow_from: ["192.0.2.0/24".parse().unwrap()].into(),
+            timeouts: model::spec::Timeouts {
+                tcp_s: Some(60),
+                udp_s: Some(7),
+                tcp_fin_s: None,
             },
             ..ServiceSpec::default()
         };
@@ -387,7 +384,7 @@ mod tests {
              --constraint-add node.id==@2 --spread-add zone --near-add db --allow-from-rm 192.0.2.0/24 -- new -v",
         )
         .unwrap();
-        assert!(s.env.is_empty() && s.traffic.allow_from.is_empty());
+        assert!(s.env.is_empty() && s.allow_from.is_empty());
         let p = &s.placement;
         assert_eq!(
             (p.constraints[0].as_str(), p.spread[0].as_str()),
@@ -443,17 +440,17 @@ mod tests {
             serde_json::to_string(&apply(&format!("web {flags}")).unwrap().policies()).unwrap(),
             r#"{"behaviour":"netd","move_order":"stop-first","unplaced":"stop","restart_scope":"slot","restart_backoff":"constant"}"#
         );
-        assert_eq!(apply("web --move-order default").unwrap().fields.move_order, None);
-        let fields = |line| serde_json::to_value(&apply(line).unwrap().fields).unwrap();
+        assert_eq!(apply("web --move-order default").unwrap().move_order, None);
+        let fields = |line| {
+            let named = model::fields::FieldSet::json(&apply(line).unwrap());
+            serde_json::from_str::<serde_json::Value>(named.as_deref().unwrap_or("{}")).unwrap()
+        };
         assert_eq!(
             fields("web --volumes stay --stop-when-cut-off 30s --slow-start"),
             serde_json::json!({"volumes": "stay", "stop_when_cut_off_ms": 30_000, "slow_start": true})
         );
         assert_eq!(
-            apply("web --stop-when-cut-off never")
-                .unwrap()
-                .fields
-                .stop_when_cut_off_ms,
+            apply("web --stop-when-cut-off never").unwrap().stop_when_cut_off_ms,
             None
         );
     }
@@ -461,13 +458,13 @@ mod tests {
     #[test]
     fn traffic_by_parts() {
         let s = apply("web --idle-timeout tcp=usual,tcp-fin=9s").unwrap();
-        let t = s.traffic.timeouts;
+        let t = s.timeouts;
         assert_eq!((t.tcp_s, t.tcp_fin_s, t.udp_s), (None, Some(9), Some(7)));
-        assert_eq!(s.traffic.allow_from.len(), 1);
-        assert!(apply("web --allow-from all").unwrap().traffic.allow_from.is_empty());
+        assert_eq!(s.allow_from.len(), 1);
+        assert!(apply("web --allow-from all").unwrap().allow_from.is_empty());
         let s = apply("web --allow-from 198.51.100.0/24").unwrap();
         assert_eq!(
-            s.traffic.allow_from.first().unwrap().to_string(),
+            s.allow_from.first().unwrap().to_string(),
             "198.51.100.0/24",
             "in place of the others"
         );

@@ -32,7 +32,7 @@ pub(super) fn note_lost_routes(pruned: &[&ServiceInfo], kept: &[&ServiceSpec]) -
     let mut notes = Vec::new();
     for info in pruned {
         // An allow list belongs to the service, so `publish` does not bring it along.
-        let subnets = Vec::from_iter(info.service.spec.traffic.allow_from.iter().map(ToString::to_string));
+        let subnets = Vec::from_iter(info.service.spec.allow_from.iter().map(ToString::to_string));
         let mut first_commands = Vec::new();
         if !subnets.is_empty() {
             first_commands.push(format!(
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn the_note_on_a_lost_route_restores_its_allow_list_first() {
         let mut spec = spec_with(json!({"a.test": {"port": 80}}));
-        spec.traffic.allow_from.insert("192.0.2.0/24".parse().unwrap());
+        spec.allow_from.insert("192.0.2.0/24".parse().unwrap());
 
         let notes = note_lost_routes(&[&deployed("old", spec)], &[]);
         let commands = "update SERVICE --allow-from 192.0.2.0/24 && netctl service publish SERVICE https://a.test=80";

@@ -117,8 +117,8 @@ fn waits_for(services: &[PlannedService<'_>], first: usize, last: usize) -> bool
 fn can_stay_beside_others(spec: &ServiceSpec) -> bool {
     let mut mounts = spec.run().mounts.iter();
     let writes_data = mounts.any(|mount| !mount.read_only && !mount.source.is_empty());
-    let has_fixed_address = !spec.fields.fixed_vips.is_empty() || !spec.fields.fixed_ips.is_empty();
+    let has_fixed_address = !spec.fixed_vips.is_empty() || !spec.fixed_ips.is_empty();
     let has_ports = PortList::of(spec).places().next().is_some();
-    let reserves = spec.placement.reserve != Resources::default() || !spec.fields.generic_resources.is_empty();
+    let reserves = spec.placement.reserve != Resources::default() || !spec.generic_resources.is_empty();
     !writes_data && !has_fixed_address && !has_ports && !reserves
 }

@@ -178,7 +178,7 @@ mod tests {
                     "service update db --unplaced stop",
                 ),
             ] {
-                parsed.fields.unplaced = Some(unplaced);
+                parsed.unplaced = Some(unplaced);
                 let warning = describe_stranding(&"db".parse().unwrap(), &parsed, &cluster, &copies);
 
                 assert_eq!(warning.is_some(), ending.is_some(), "{spec}: {warning:?}");

@@ -106,7 +106,7 @@ fn keep_pin(name: &Name, stored: &ServiceSpec, sent: &mut ServiceSpec) -> Result
 
     sent.labels.insert(ServiceSpec::HOME_LABEL.to_owned(), home.clone());
     sent.placement.constraints.push(pin);
-    sent.fields.swarm_placement = stored.fields.swarm_placement;
+    sent.swarm_placement = stored.swarm_placement;
     Ok(())
 }
 

@@ -67,7 +67,7 @@ fn build_task(me: NodeId, intent: &Intent, slot: &Slot<'_>, older_sharers: &BTre
         mount.source = task.fill(&mount.source);
     }
     let address = intent.nodes.get(&me).and_then(|node| node.machine.address);
-    for name in &spec.fields.gateway_hosts {
+    for name in &spec.gateway_hosts {
         run.hosts.entry(name.clone()).or_default().extend(address);
     }
 
@@ -87,7 +87,7 @@ fn build_task(me: NodeId, intent: &Intent, slot: &Slot<'_>, older_sharers: &BTre
             .networks
             .iter()
             .filter_map(|name| docker_network(intent, spec, name))
-            .chain(spec.fields.default_bridge.clone().map(DockerNetwork::default_bridge))
+            .chain(spec.default_bridge.clone().map(DockerNetwork::default_bridge))
             .collect(),
         command: spec.command.clone(),
         env: expand_env(&spec.env, &task),
@@ -119,38 +119,37 @@ fn docker_network(intent: &Intent, spec: &ServiceSpec, name: &Name) -> Option<Do
     Some(DockerNetwork {
         request: intent.fields.networks.get(name)?.docker_network.clone()?,
         id: intent.meta(&ObjectKey::Network(name.clone())).id,
-        options: spec.fields.network_options.get(name).cloned().unwrap_or_default(),
+        options: spec.network_options.get(name).cloned().unwrap_or_default(),
     })
 }
 
 fn build_details(task: &TaskContext<'_>) -> TaskDetails {
-    let fields = &task.spec.fields;
     let mut details = TaskDetails::default();
     let spelling = task.spec.spelling(task.service);
     details.spelling = (spelling != task.service.as_str()).then(|| spelling.to_owned());
-    details.unset_env.clone_from(&fields.unset_env);
-    details.gateway_hosts.clone_from(&fields.gateway_hosts);
-    if !fields.bind_options.is_empty() {
+    details.unset_env.clone_from(&task.spec.unset_env);
+    details.gateway_hosts.clone_from(&task.spec.gateway_hosts);
+    if !task.spec.bind_options.is_empty() {
         let options = task
             .spec
             .run()
             .mounts
             .iter()
-            .map(|mount| fields.bind_options.get(&mount.target).copied());
+            .map(|mount| task.spec.bind_options.get(&mount.target).copied());
         details.bind_options = options.map(Option::unwrap_or_default).collect();
     }
 
-    details.network_options.clone_from(&fields.network_options);
+    details.network_options.clone_from(&task.spec.network_options);
     details
         .network_options
         .retain(|name, _| docker_network(task.intent, task.spec, name).is_none());
 
     details.invalid = task.check_settings().err().map(|e| e.message);
-    details.host_access.clone_from(&fields.host_access);
-    details.stop_when_cut_off_ms = fields.stop_when_cut_off_ms;
-    details.slow_start = fields.slow_start;
-    details.joins.clone_from(&fields.joins);
-    details.tmpfs_owners.clone_from(&fields.tmpfs_owners);
+    details.host_access.clone_from(&task.spec.host_access);
+    details.stop_when_cut_off_ms = task.spec.stop_when_cut_off_ms;
+    details.slow_start = task.spec.slow_start;
+    details.joins.clone_from(&task.spec.joins);
+    details.tmpfs_owners.clone_from(&task.spec.tmpfs_owners);
     add_resources(task, &mut details);
     details
 }
@@ -170,16 +169,15 @@ fn add_unnamed_volumes(task: &TaskContext<'_>, service: &Service, details: &mut 
 
 /// Adds the GPUs and other generic resources that the task reserves, with their names on this node.
 fn add_resources(task: &TaskContext<'_>, details: &mut TaskDetails) {
-    let fields = &task.spec.fields;
-    let counts_gpus = fields.host_access.counted_gpus() > 0;
-    if fields.generic_resources.is_empty() && !counts_gpus {
+    let counts_gpus = task.spec.host_access.counted_gpus() > 0;
+    if task.spec.generic_resources.is_empty() && !counts_gpus {
         return;
     }
 
     let engine =
         EngineDescription::of(&task.intent.record(&ObjectKey::Node(task.node)).annotations).unwrap_or_default();
     details.gpu_kind = counts_gpus.then(|| engine.gpu_kind().to_owned());
-    for (kind, count) in engine.reserved_by(fields) {
+    for (kind, count) in engine.reserved_by(task.spec) {
         let GenericResource {
             count: available,
             mut names,

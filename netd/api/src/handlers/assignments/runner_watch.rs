@@ -171,7 +171,7 @@ impl RunnerWatch {
             return false;
         }
 
-        let needs_0_4 = spec.fields.stop_when_cut_off_ms.is_some() || spec.fields.joins.services().next().is_some();
+        let needs_0_4 = spec.stop_when_cut_off_ms.is_some() || spec.joins.services().next().is_some();
         !(self.is_before_0_4 && needs_0_4)
     }
 

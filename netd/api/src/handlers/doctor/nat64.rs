@@ -62,7 +62,7 @@ fn list_published_ports(member: &ClusterMember, intent: &Intent) -> Vec<String> 
     let mut ports = Vec::new();
     for (name, service) in &intent.services {
         // An allow list without an IPv6 subnet admits no IPv6 client.
-        let allowed = &service.spec.traffic.allow_from;
+        let allowed = &service.spec.allow_from;
         if !allowed.is_empty() && allowed.iter().all(|subnet| subnet.addr().is_ipv4()) {
             continue;
         }

@@ -414,7 +414,6 @@ mod tests {
             let route = serde_json::from_value(json!({"port": 80})).unwrap();
             view.service
                 .spec
-                .fields
                 .https_routes
                 .insert("db.example.com".to_owned(), route);
             let waits = describe_unplaced(&Intent::default(), &view, &waiting_for(&[1]), &some_unavailable());

@@ -127,7 +127,7 @@ fn a_stopped_holder_is_outdated_by_the_changes_that_cost_connections() {
         ("a service without a port", nothing, |v| replace(v, "db"), None),
         ("a new port", |v| web(v).ports.clear(), |v| *web(v) = web(&mut cluster()).clone(), ports()),
         ("a removed port", nothing, |v| web(v).ports.clear(), ports()),
-        ("a new allow list", nothing, |v| _ = web(v).spec.traffic.allow_from.insert("192.0.2.0/24".parse().unwrap()), ports()),
+        ("a new allow list", nothing, |v| _ = web(v).spec.allow_from.insert("192.0.2.0/24".parse().unwrap()), ports()),
         ("a port of another address", |v| web(v).ports.values_mut().for_each(|p| p.spec.on = PublishAddress::Address([198, 18, 0, 9].into())), |v| replace(v, "web"), None),
         ("a proxy's upstream", make_proxy, |v| replace(v, "db"), backends("db")),
         ("a proxy's task elsewhere", make_proxy, |v| replace(v, "web"), None),
@@ -157,7 +157,7 @@ fn only_ports_that_must_answer_a_standby_are_probed() {
         ("a balanced port", |_| {}, &[80]),
         ("no ready task", |v| set_task(v, "web", 2, Some(EndpointState::Starting)), &[]),
         ("mode host", make_proxy, &[]),
-        ("an allow list", |v| _ = web(v).spec.traffic.allow_from.insert("192.0.2.0/24".parse().unwrap()), &[]),
+        ("an allow list", |v| _ = web(v).spec.allow_from.insert("192.0.2.0/24".parse().unwrap()), &[]),
         ("UDP", |v| web(v).ports.values_mut().for_each(|p| p.spec.proto = Proto::Udp), &[]),
         ("MySQL", |v| web(v).ports.values_mut().for_each(|p| p.spec.target = 3306), &[]),
     ];

@@ -78,19 +78,19 @@ pub fn run_spec(
     // The copy belongs to no stack, which would prune it, and answers to none of the job's names.
     spec.labels.remove(model::STACK_LABEL);
     spec.aliases.clear();
-    spec.fields.literal_aliases.clear();
+    spec.literal_aliases.clear();
 
     // Placement would still choose a manager that has just died, and would repeat a lost run by itself.
     spec.placement.constraints.push(format!("node.id=={}", manager.plain()));
 
-    spec.fields.stop_when_cut_off_ms = Some(LEASE_MS);
+    spec.stop_when_cut_off_ms = Some(LEASE_MS);
     spec.stop_grace_ms = STOP_GRACE_MS;
     spec.drain_timeout_ms = 0;
-    spec.fields.drain_delay_ms = 0;
+    spec.drain_delay_ms = 0;
     // A lease forbids the other order.
     spec.update.order = Order::StopFirst;
     spec.rollback.order = Order::StopFirst;
-    spec.fields.move_order = None;
+    spec.move_order = None;
     Ok(spec)
 }
 

@@ -33,7 +33,7 @@ fn all_tasks_that_wait_for_data_are_updated_in_one_batch() {
         let generation = world.service().generation;
         world.replace(new);
         let mut service = world.service();
-        service.spec.fields.move_order = Some(Order::StopFirst);
+        service.spec.move_order = Some(Order::StopFirst);
 
         let mut slots = Vec::new();
         for slot in 1..=3 {

@@ -66,7 +66,7 @@ fn a_gateway_stays_while_it_has_users() {
     }
 
     let generation = log.service("mail").generation;
-    log.edit("mail", |spec| spec.fields.egress = None);
+    log.edit("mail", |spec| spec.egress = None);
     assert_eq!(log.service("mail").generation, generation, "the tasks are replaced");
     log.ok(Command::RemoveService { name: name("vpn") });
 }
@@ -122,7 +122,7 @@ fn the_gateway_of_a_stack_may_go_first() {
         let removal = Command::RemoveService { name: name("shop_vpn") };
         if may_go {
             log.ok(removal);
-            assert!(log.service("shop_web").spec.fields.egress.is_some());
+            assert!(log.service("shop_web").spec.egress.is_some());
         } else {
             log.no(removal);
         }

@@ -60,9 +60,9 @@ fn platforms_bind_nodes_that_come_later() {
     assert_eq!(log.placed("agent"), "n1=[(1, 1)] n3=[(3, 3)]");
     assert_eq!(problem(&log, "agent"), "");
 
-    log.edit("web", |spec| spec.fields.platforms = ["linux/s390x".into()].into());
+    log.edit("web", |spec| spec.platforms = ["linux/s390x".into()].into());
     assert_eq!(log.placed("web"), "n2=[(1, 2)]", "no node is better");
-    log.edit("web", |spec| spec.fields.platforms = ["/amd64".into()].into());
+    log.edit("web", |spec| spec.platforms = ["/amd64".into()].into());
     assert_eq!(log.placed("web"), "n1=[(1, 1)] n3=[(2, 2)]");
 }
 
@@ -79,7 +79,7 @@ fn swarms_placement_ignores_case_and_limits() {
     ] {
         log.ok(container(name, fields));
         assert_ne!(problem(&log, name), "");
-        log.edit(name, |spec| spec.fields.swarm_placement = true);
+        log.edit(name, |spec| spec.swarm_placement = true);
         assert_eq!(log.placed(name), "n1=[(1, 1)]");
     }
 }
@@ -112,7 +112,7 @@ fn services_share_generic_resources() {
     assert!(problem(&log, "two").contains("generic resources excluded 2"));
     log.ok(engine(2, gpus(4)));
     assert_eq!(log.placed("two"), "n1=[(1, 1)] n2=[(2, 2)]");
-    log.edit("one", |spec| spec.fields.generic_resources = [("gpu".into(), 2)].into());
+    log.edit("one", |spec| spec.generic_resources = [("gpu".into(), 2)].into());
     assert_eq!(log.placed("one"), "n2=[(1, 1)]");
     let process = service_from("process", json!({"generic_resources": {"gpu": 1}}));
     assert!(log.no(process).message.contains("needs an image"));
@@ -208,7 +208,7 @@ fn no_slot_has_privileges_while_they_are_denied() {
     log.ok(engine(1, json!({})));
     log.ok(container("web", json!({"host_access": {"privileged": true}})));
     assert!(log.no(deny.clone()).message.ends_with("web (--privileged)"));
-    log.edit("web", |spec| spec.fields.host_access.privileged = false);
+    log.edit("web", |spec| spec.host_access.privileged = false);
     assert!(log.no(deny.clone()).message.contains("web"), "its old task still runs");
     log.edit("web", |spec| spec.replicas = 0);
     log.ok(deny);

@@ -199,10 +199,10 @@ fn a_rollback_keeps_a_field_that_changed_during_the_update() {
     let mut log = Log::new(1);
     log.ok(web("a"));
     log.edit("web", |spec| spec.command = vec!["other".into()]);
-    log.edit("web", |spec| spec.fields.example = vec!["b".into()]);
+    log.edit("web", |spec| spec.example = vec!["b".into()]);
     log.ok(Command::Rollback { name: name("web") });
     assert_eq!(log.service("web").spec.command, ["serve"]);
-    assert_eq!(log.service("web").spec.fields.example, ["b"]);
+    assert_eq!(log.service("web").spec.example, ["b"]);
 }
 
 #[test]

@@ -336,15 +336,13 @@ fn only_the_new_ports_of_a_service_under_policy_wait() {
     let mut log = Log::new(1);
     set_format(&mut log, model::Release(0, 7));
     log.ok(service("db", 1, &["80"]));
-    log.edit("db", |spec| spec.fields.port_ranges = vec![range(9000, 9010)]);
-    log.edit("db", |spec| {
-        spec.fields.policy_in = Some(model::spec::PolicyMode::Enforce)
-    });
+    log.edit("db", |spec| spec.port_ranges = vec![range(9000, 9010)]);
+    log.edit("db", |spec| spec.policy_in = Some(model::spec::PolicyMode::Enforce));
     assert_eq!(waiting(&log), None);
 
     log.ok(publish("db", "81"));
     let (first, _) = waiting(&log).unwrap();
-    log.edit("db", |spec| spec.fields.port_ranges = vec![range(9000, 9020)]);
+    log.edit("db", |spec| spec.port_ranges = vec![range(9000, 9020)]);
     let (second, ports) = waiting(&log).unwrap();
     assert_eq!(ports, [range(81, 81).to_string(), range(9011, 9020).to_string()]);
 
@@ -357,8 +355,6 @@ fn only_the_new_ports_of_a_service_under_policy_wait() {
         spec.publish = ["80:8080", "81"].map(|port| port.parse().unwrap()).into()
     });
     assert_eq!(waiting(&log).unwrap().1, [range(80, 80).to_string()]);
-    log.edit("db", |spec| {
-        spec.fields.policy_in = Some(model::spec::PolicyMode::Audit)
-    });
+    log.edit("db", |spec| spec.policy_in = Some(model::spec::PolicyMode::Audit));
     assert_eq!(waiting(&log), None);
 }

@@ -20,7 +20,7 @@ fn a_route_gives_a_dnsrr_service_a_vip_that_stays() {
             command: vec!["serve".into()],
             ..Default::default()
         };
-        spec.fields.keep_ips = keep_ips;
+        spec.keep_ips = keep_ips;
         for service in ["web", "plain"] {
             log.ok(Command::CreateService {
                 name: name(service),
@@ -29,7 +29,7 @@ fn a_route_gives_a_dnsrr_service_a_vip_that_stays() {
         }
 
         log.edit("web", |spec| {
-            spec.fields.https.insert("shop.test".into(), HttpsRoute::new(80, None));
+            spec.https.insert("shop.test".into(), HttpsRoute::new(80, None));
         });
         assert!(log.service("web").vips.is_empty(), "release 0.4 would allocate none");
 
@@ -41,7 +41,7 @@ fn a_route_gives_a_dnsrr_service_a_vip_that_stays() {
         assert_eq!(vips.len(), 1, "{keep_ips}");
         assert!(log.service("plain").vips.is_empty());
 
-        log.edit("web", |spec| spec.fields.https.clear());
+        log.edit("web", |spec| spec.https.clear());
         log.ok(scale("web", 3));
         assert_eq!(log.service("web").vips, vips, "{keep_ips}");
         assert_eq!(log.service("web").generation, generation, "no task is replaced");

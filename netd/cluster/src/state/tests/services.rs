@@ -250,10 +250,7 @@ fn what_a_service_says_of_its_traffic_is_checked_and_changed_around_its_tasks() 
         spec,
     };
     let from = |nets: &[&str]| model::ServiceSpec {
-        traffic: model::spec::Traffic {
-            allow_from: nets.iter().map(|n| n.parse().unwrap()).collect(),
-            ..Default::default()
-        },
+        allow_from: nets.iter().map(|n| n.parse().unwrap()).collect(),
         ..web("a", &[])
     };
     let many: Vec<String> = (0..257).map(|n| format!("10.{}.{}.0/24", n / 256, n % 256)).collect();
@@ -267,17 +264,17 @@ fn what_a_service_says_of_its_traffic_is_checked_and_changed_around_its_tasks() 
         assert!(e.message.contains(word) || e.hint.contains(word), "{e}");
     }
     let mut late = web("a", &[]);
-    late.traffic.timeouts.udp_s = Some(0);
+    late.timeouts.udp_s = Some(0);
     assert!(log.no(make(late)).message.contains("between 1 s and 24 days"));
     log.ok(make(from(&["0.0.0.0/0", "2001:db8::/32"])));
     let made = log.service("web").generation;
     let mut other = from(&["192.0.2.0/24"]);
-    other.traffic.source_ip = model::spec::SourceIp::Masquerade;
-    other.traffic.timeouts.tcp_s = Some(60);
+    other.source_ip = model::spec::SourceIp::Masquerade;
+    other.timeouts.tcp_s = Some(60);
     log.replace("web", other.clone());
     let s = log.service("web");
     assert_eq!(s.generation, made, "no task is replaced");
-    assert_eq!(s.spec.traffic, other.traffic);
+    assert_eq!(s.spec.traffic(), other.traffic());
 }
 
 impl Log {

@@ -88,7 +88,7 @@ pub(crate) fn writes_files(intent: &Intent, name: &Name, spec: &ServiceSpec) -> 
 pub(crate) fn stays_with(intent: &Intent, spec: &ServiceSpec, source: &str) -> bool {
     match DataRules::of(intent, spec) {
         DataRules::Move => false,
-        rules => rules.covers_all_data() || !is_bind(source) || spec.fields.volumes.is_some(),
+        rules => rules.covers_all_data() || !is_bind(source) || spec.volumes.is_some(),
     }
 }
 

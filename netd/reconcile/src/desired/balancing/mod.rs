@@ -257,14 +257,9 @@ impl<'a> MeshInputs<'a> {
         let closed = new_ports.map_or(&[][..], |new| &new.ports);
         let is_open = |port: &&PublishedPort| !PortRange::of(&port.spec).except(closed).is_empty();
         let ports = service.ports.values().filter(is_open);
-        let ranges = service
-            .spec
-            .fields
-            .port_ranges
-            .iter()
-            .flat_map(|range| range.except(closed));
+        let ranges = service.spec.port_ranges.iter().flat_map(|range| range.except(closed));
         let mut wanted = mesh::MeshService {
-            traffic: service.spec.traffic.clone(),
+            traffic: service.spec.traffic(),
             ports: ports.map(|port| mesh_port(port, self.host)).collect(),
             ranges: ranges.map(|range| mesh_range(&range, self.host)).collect(),
             nat64: nat64::for_service(self.intent, self.host, Some(name), service.networks()),
@@ -309,7 +304,7 @@ impl<'a> MeshInputs<'a> {
             frozen_routes: BTreeMap::new(),
             order_ignoring_gateway,
             sticky_over_tcp: BTreeSet::new(),
-            prefer: service.spec.fields.prefer.clone(),
+            prefer: service.spec.prefer.clone(),
         }
     }
 
@@ -398,7 +393,7 @@ impl<'a> MeshInputs<'a> {
         if keeps_udp_flows(endpoint) {
             draft.service.keeps_udp_flows.insert(id.clone());
         }
-        if service.spec.traffic.sticky.is_some() && has_listener(endpoint, Proto::Tcp) {
+        if service.spec.sticky.is_some() && has_listener(endpoint, Proto::Tcp) {
             draft.sticky_over_tcp.insert(id.clone());
         }
         draft.service.backends.insert(id, backend);

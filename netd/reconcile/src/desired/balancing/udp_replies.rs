@@ -48,7 +48,7 @@ pub(super) fn frozen_gateway_networks(
 
 pub(crate) fn publishes_udp(service: &Service) -> bool {
     let of_ports = service.ports.values().map(|port| port.spec.proto);
-    let of_ranges = service.spec.fields.port_ranges.iter().map(|range| range.proto);
+    let of_ranges = service.spec.port_ranges.iter().map(|range| range.proto);
     of_ports.chain(of_ranges).any(|proto| proto == Proto::Udp)
 }
 

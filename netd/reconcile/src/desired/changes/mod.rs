@@ -95,7 +95,7 @@ impl ViewInputs {
         !changed.any(|endpoint| gateways::is_gateway_service(&self.intent, endpoint.service.as_ref()))
             && !gateways::may_differ((&before.intent, &before.facts), (&self.intent, &self.facts))
             && (before.intent.fields.cluster.addresses == self.intent.fields.cluster.addresses
-                || !self.intent.services.values().any(|service| service.spec.fields.gateway))
+                || !self.intent.services.values().any(|service| service.spec.gateway))
     }
 
     /// Whether each service allows its tasks the same link-local addresses as before.
@@ -103,10 +103,10 @@ impl ViewInputs {
         before.intent.services.diff(&self.intent.services).all(|(_, old, new)| {
             let old = old
                 .into_iter()
-                .flat_map(|service| model::link_local::opened(&service.spec.fields));
+                .flat_map(|service| model::link_local::opened(&service.spec));
             let new = new
                 .into_iter()
-                .flat_map(|service| model::link_local::opened(&service.spec.fields));
+                .flat_map(|service| model::link_local::opened(&service.spec));
             old.eq(new)
         })
     }

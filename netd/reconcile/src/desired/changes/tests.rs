@@ -418,7 +418,7 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
 
     let web = intent.services.get_mut(&name("web")).unwrap();
     web.spec.networks = ["closed", "app", "back"].map(name).into();
-    web.spec.fields.egress = Some("api".parse().unwrap());
+    web.spec.egress = Some("api".parse().unwrap());
     let port = model::intent::PublishedPort {
         spec: "53/udp".parse().unwrap(),
         auto: false,
@@ -437,7 +437,7 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
     ] {
         let mut now = before.clone();
         let gateway = Arc::make_mut(&mut now.intent).services.get_mut(&name("api")).unwrap();
-        gateway.spec.fields.gateway = is_gateway;
+        gateway.spec.gateway = is_gateway;
         gateway.spec.networks = gateway_networks.iter().copied().map(name).collect();
 
         let change = follower.follow(&now).unwrap();
@@ -450,7 +450,7 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
         .services
         .get_mut(&name("api"))
         .unwrap();
-    gateway.spec.fields.gateway = true;
+    gateway.spec.gateway = true;
     gateway.spec.networks = vec![name("back")];
 
     // A stopped netd has not moved its task's default route, and its rows name no gateway.

@@ -83,8 +83,8 @@ impl<'a> Move<'a> {
             };
         }
 
-        let has_allow_list = !spec.traffic.allow_from.is_empty()
-            || existing.is_some_and(|existing| !existing.traffic.allow_from.is_empty());
+        let has_allow_list =
+            !spec.allow_from.is_empty() || existing.is_some_and(|existing| !existing.allow_from.is_empty());
         if !has_allow_list {
             notes.extend(firewall_notes(inputs, original, &spec));
         }
@@ -112,7 +112,7 @@ impl<'a> Move<'a> {
             netd_swarm::derived_id(&[&planned.body.to_string()])
         );
         if inputs.shares_hosts() {
-            planned.use_trial_ports(spec.fields.port_ranges);
+            planned.use_trial_ports(spec.port_ranges);
         }
         Ok(Some(planned))
     }
@@ -268,7 +268,7 @@ impl<'a> Move<'a> {
         ranges.retain(|range| {
             !self
                 .existing
-                .is_some_and(|existing| existing.fields.port_ranges.contains(range))
+                .is_some_and(|existing| existing.port_ranges.contains(range))
         });
         self.ranges_to_take = ranges;
         let is_held = |port: &&PortSpec| {

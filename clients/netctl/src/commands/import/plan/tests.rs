@@ -77,7 +77,7 @@ fn apply(step: &Step, swarm: &mut Swarm, cluster: &mut Cluster) {
         }
         Step::TakeRange(name, range) => {
             let view = cluster.services.iter_mut().find(|own| own.name == *name).unwrap();
-            view.service.spec.fields.port_ranges.push(*range);
+            view.service.spec.port_ranges.push(*range);
         }
         Step::StopOriginal { original, .. } => {
             let stopped =

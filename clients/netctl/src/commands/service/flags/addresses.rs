@@ -28,10 +28,10 @@ impl AddressFlags {
     /// Writes the given flags into `spec`. Repeating a flag is the same as separating its values by commas.
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         if !self.vip.is_empty() {
-            spec.fields.set_vips(&self.vip.join(","))?;
+            spec.set_vips(&self.vip.join(","))?;
         }
         if !self.ip.is_empty() {
-            spec.fields.set_ips(&self.ip.join(","))?;
+            spec.set_ips(&self.ip.join(","))?;
         }
         Ok(())
     }

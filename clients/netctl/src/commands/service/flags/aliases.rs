@@ -45,7 +45,7 @@ impl Alias {
 
         for network in networks {
             if self.name.contains('*') {
-                let literal = spec.fields.literal_aliases.entry(network);
+                let literal = spec.literal_aliases.entry(network);
                 literal.or_default().insert(self.name.clone());
             } else {
                 spec.aliases.entry(network).or_default().add(&self.name)?;
@@ -57,7 +57,7 @@ impl Alias {
     /// Removes the alias from `spec`. Returns whether the service had it.
     pub(crate) fn remove_from(&self, spec: &mut ServiceSpec) -> bool {
         let mut found = false;
-        spec.fields.literal_aliases.retain(|network, aliases| {
+        spec.literal_aliases.retain(|network, aliases| {
             found |= self.applies_to(network) && aliases.remove(&self.name);
             !aliases.is_empty()
         });

@@ -72,11 +72,11 @@ impl ImageFlags {
         }
         if run.image != spec.run().image {
             // They belong to the old image. netd fills them in again when it resolves the new one.
-            spec.fields.platforms.clear();
+            spec.platforms.clear();
         }
 
         if !self.env_unset.is_empty() {
-            spec.fields.unset_env = self.env_unset.iter().filter(|name| !name.is_empty()).cloned().collect();
+            spec.unset_env = self.env_unset.iter().filter(|name| !name.is_empty()).cloned().collect();
         }
         if let Some(line) = &self.entrypoint {
             let unclosed = || {

@@ -61,7 +61,7 @@ pub(super) struct SpecFlags {
 impl SpecFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
         self.image.apply(spec)?;
-        self.host_access.apply(&mut spec.fields.host_access)?;
+        self.host_access.apply(&mut spec.host_access)?;
         self.task.apply(spec)?;
         self.policies.apply(spec);
         self.publish.apply(spec)?;

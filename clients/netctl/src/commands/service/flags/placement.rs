@@ -184,10 +184,9 @@ impl PlacementFlags {
         placement.reserve.cpu_milli = self.reserve_cpu.unwrap_or(placement.reserve.cpu_milli);
         placement.reserve.memory = self.reserve_memory.unwrap_or(placement.reserve.memory);
 
-        let fields = &mut spec.fields;
-        fields.generic_resources.extend(self.generic_resource.iter().cloned());
-        fields.generic_resources.retain(|_, count| *count > 0);
-        fields.swarm_placement = self.swarm_placement.unwrap_or(fields.swarm_placement);
+        spec.generic_resources.extend(self.generic_resource.iter().cloned());
+        spec.generic_resources.retain(|_, count| *count > 0);
+        spec.swarm_placement = self.swarm_placement.unwrap_or(spec.swarm_placement);
         Ok(())
     }
 }

@@ -112,29 +112,26 @@ enum VolumesArg {
 
 impl PolicyFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) {
-        let fields = &mut spec.fields;
-        fields.behaviour = self.behaviour.map_or(fields.behaviour, Into::into);
-        fields.restart_scope = self.restart_scope.map_or(fields.restart_scope, Into::into);
-        fields.restart_backoff = self.restart_backoff.map_or(fields.restart_backoff, Into::into);
-        fields.move_order = self.move_order.map_or(fields.move_order, Into::into);
-        fields.unplaced = self.unplaced.map_or(fields.unplaced, Into::into);
+        spec.behaviour = self.behaviour.map_or(spec.behaviour, Into::into);
+        spec.restart_scope = self.restart_scope.map_or(spec.restart_scope, Into::into);
+        spec.restart_backoff = self.restart_backoff.map_or(spec.restart_backoff, Into::into);
+        spec.move_order = self.move_order.map_or(spec.move_order, Into::into);
+        spec.unplaced = self.unplaced.map_or(spec.unplaced, Into::into);
 
         if let Some(policy) = self.volumes {
-            fields.volumes = match policy {
+            spec.volumes = match policy {
                 VolumesArg::Move => Some(VolumePolicy::Move),
                 VolumesArg::Stay | VolumesArg::StayAll => Some(VolumePolicy::Stay),
                 VolumesArg::Default => None,
             };
-            fields.stay_all = policy == VolumesArg::StayAll;
+            spec.stay_all = policy == VolumesArg::StayAll;
         }
 
-        fields.stop_when_cut_off_ms = self
-            .stop_when_cut_off
-            .map_or(fields.stop_when_cut_off_ms, |time| time.0);
-        fields.policy_in = self.policy_in.map_or(fields.policy_in, Into::into);
-        fields.policy_out = self.policy_out.map_or(fields.policy_out, Into::into);
-        fields.slow_start = self.slow_start.unwrap_or(fields.slow_start);
-        fields.read_metrics = self.read_metrics.unwrap_or(fields.read_metrics);
+        spec.stop_when_cut_off_ms = self.stop_when_cut_off.map_or(spec.stop_when_cut_off_ms, |time| time.0);
+        spec.policy_in = self.policy_in.map_or(spec.policy_in, Into::into);
+        spec.policy_out = self.policy_out.map_or(spec.policy_out, Into::into);
+        spec.slow_start = self.slow_start.unwrap_or(spec.slow_start);
+        spec.read_metrics = self.read_metrics.unwrap_or(spec.read_metrics);
 
         // Unlike a stored field, a label also works while an upgrade is not finished.
         if let Some(share_data) = self.share_data {

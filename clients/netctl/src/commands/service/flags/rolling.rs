@@ -168,10 +168,10 @@ impl RollingFlags {
 
         // `order` alone cannot tell a chosen stop-first from the default.
         if let Some(order) = self.update_order {
-            spec.fields.update_stops_first = order == OrderArg::StopFirst;
+            spec.update_stops_first = order == OrderArg::StopFirst;
         }
         if let Some(order) = self.rollback_order {
-            spec.fields.rollback_stops_first = order == OrderArg::StopFirst;
+            spec.rollback_stops_first = order == OrderArg::StopFirst;
         }
         Ok(())
     }

@@ -172,7 +172,7 @@ pub(crate) fn add_hosts(spec: &mut ServiceSpec, hosts: &[HostEntry]) {
     for (name, address) in hosts {
         match address {
             Some(address) => add_missing(spec.run_mut().hosts.entry(name.clone()).or_default(), &[*address]),
-            None => drop(spec.fields.gateway_hosts.insert(name.clone())),
+            None => drop(spec.gateway_hosts.insert(name.clone())),
         }
     }
 }

@@ -155,7 +155,7 @@ impl TaskFlags {
 
         spec.stop_grace_ms = self.stop_grace.map_or(spec.stop_grace_ms, as_millis);
         spec.drain_timeout_ms = self.drain_timeout.map_or(spec.drain_timeout_ms, as_millis);
-        spec.fields.drain_delay_ms = self.drain_delay.map_or(spec.fields.drain_delay_ms, as_millis);
+        spec.drain_delay_ms = self.drain_delay.map_or(spec.drain_delay_ms, as_millis);
         Ok(())
     }
 }

@@ -179,8 +179,8 @@ impl FromStr for Timeout {
 
 impl TrafficFlags {
     pub(super) fn apply(&self, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-        spec.traffic.lb = self.lb.unwrap_or(spec.traffic.lb);
-        spec.fields.gateway = self.gateway.unwrap_or(spec.fields.gateway);
+        spec.lb = self.lb.unwrap_or(spec.lb);
+        spec.gateway = self.gateway.unwrap_or(spec.gateway);
         if !self.egress.is_empty() {
             let text = self.egress.join(",");
             // An unset variable in a script must not open the default way.
@@ -188,7 +188,7 @@ impl TrafficFlags {
                 let hint = "name an address or a service, or use --egress none";
                 return Err(ApiError::new(Code::Invalid, "--egress is empty", hint));
             }
-            spec.fields.egress = model::spec::Egress::parse_or_none(&text)?;
+            spec.egress = model::spec::Egress::parse_or_none(&text)?;
         }
         if !self.allow_link_local.is_empty() {
             let addresses = model::link_local::parse(&self.allow_link_local.join(",")).map_err(|why| {
@@ -198,24 +198,24 @@ impl TrafficFlags {
                     format!("{}, or none", model::link_local::HINT),
                 )
             })?;
-            model::link_local::set(&mut spec.fields, &addresses);
+            model::link_local::set(spec, &addresses);
         }
 
         if !self.prefer.is_empty() {
-            spec.fields.prefer = Locality::parse_list(&self.prefer.join(","))?;
+            spec.prefer = Locality::parse_list(&self.prefer.join(","))?;
         }
-        spec.traffic.sticky = self.sticky.map_or(spec.traffic.sticky, |sticky| sticky.0);
-        spec.traffic.source_ip = self.source_ip.unwrap_or(spec.traffic.source_ip);
+        spec.sticky = self.sticky.map_or(spec.sticky, |sticky| sticky.0);
+        spec.source_ip = self.source_ip.unwrap_or(spec.source_ip);
 
         if !self.allow_from.is_empty() {
-            spec.traffic.allow_from = match &*self.allow_from {
+            spec.allow_from = match &*self.allow_from {
                 // An empty list restricts nothing.
                 [Source::All] => Default::default(),
                 sources => sources.iter().map(require_subnet).collect::<Result<_, _>>()?,
             };
         }
 
-        self.apply_idle_timeouts(&mut spec.traffic.timeouts)
+        self.apply_idle_timeouts(&mut spec.timeouts)
     }
 
     fn apply_idle_timeouts(&self, timeouts: &mut Timeouts) -> Result<(), ApiError> {

@@ -77,7 +77,7 @@ fn check_changes(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Ve
         };
 
         let is_mounted = is_mounted_by_name(changes, &copy.name);
-        if is_mounted || before.fields.volumes == Some(VolumePolicy::Move) {
+        if is_mounted || before.volumes == Some(VolumePolicy::Move) {
             continue;
         }
 

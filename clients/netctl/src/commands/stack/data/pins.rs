@@ -63,8 +63,7 @@ fn creates_source(deployed: &ServiceInfo, mount: &Value) -> Option<bool> {
         return None;
     }
     Some(
-        spec.fields
-            .bind_options
+        spec.bind_options
             .get(target)
             .is_some_and(|options| options.create_source),
     )

@@ -131,7 +131,7 @@ async fn find_unplaced_successor(planner: &Planner<'_>, plan: &Plan<'_>) -> Resu
         // A preview still counts the reservations of the pruned services, so an open node could look full.
         let mut spec = planned.spec().clone();
         spec.placement.reserve = Resources::default();
-        spec.fields.generic_resources.clear();
+        spec.generic_resources.clear();
 
         // Only the leader knows whether the policy and the constraints let the tasks start elsewhere.
         let successor = &planned.name;

@@ -87,7 +87,7 @@ impl Plan<'_> {
             // Another placement, mount or policy may free the service from that node.
             let stays = stored.spec.run().mounts == planned.spec.run().mounts
                 && stored.spec.placement == planned.spec.placement
-                && stored.spec.fields.volumes == planned.spec.fields.volumes;
+                && stored.spec.volumes == planned.spec.volumes;
             if stored.problem.is_some() && stays && planned.spec.job.is_none() && planned.has_same_image() {
                 let awaited = wait::awaited_nodes(cx, &planned.name).await?;
                 planned.waits_for_node = awaited.is_some_and(|awaited| awaited.tasks >= planned.spec.replicas);
@@ -144,7 +144,7 @@ impl PlannedService<'_> {
     /// Returns the bodies of the hooks' jobs. `body` is the service's next one, and `spec` its translation.
     pub(super) fn jobs(&self, body: &Value, spec: &ServiceSpec) -> Vec<Value> {
         let mut jobs = Vec::from_iter(self.hooks.iter().map(|hook| hook.job(body)));
-        if let Some(egress) = &spec.fields.egress {
+        if let Some(egress) = &spec.egress {
             // A job must not leave under another address than its service.
             for job in &mut jobs {
                 job["Labels"][model::egress::LABEL] = egress.to_string().into();
@@ -523,9 +523,9 @@ fn takes_port_or_name_of(taker: &PlannedService, holder: &PlannedService) -> boo
 /// Whether `taker` asks for a fixed virtual address that `holder` gives up.
 pub(super) fn takes_vip_of(taker: &PlannedService, holder: &PlannedService) -> bool {
     let Some(stored) = holder.stored else { return false };
-    let old_vips = &stored.service.spec.fields.fixed_vips;
-    let mut released = old_vips.difference(&holder.spec.fields.fixed_vips);
-    released.any(|vip| taker.spec.fields.fixed_vips.contains(vip))
+    let old_vips = &stored.service.spec.fixed_vips;
+    let mut released = old_vips.difference(&holder.spec.fixed_vips);
+    released.any(|vip| taker.spec.fixed_vips.contains(vip))
 }
 
 pub(super) fn takes_port_of(taker: &PlannedService, holder: &ServiceInfo) -> bool {

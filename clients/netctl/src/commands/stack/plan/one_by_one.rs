@@ -122,11 +122,9 @@ impl Planner<'_> {
         }
         spec.networks.retain(|network| self.cluster.network(network).is_some());
         spec.aliases.retain(|network, _| spec.networks.contains(network));
-        spec.fields
-            .literal_aliases
+        spec.literal_aliases
             .retain(|network, _| spec.networks.contains(network));
-        spec.fields
-            .network_options
+        spec.network_options
             .retain(|network, _| spec.networks.contains(network));
     }
 
@@ -134,8 +132,7 @@ impl Planner<'_> {
     fn omit_contested_ports(&self, name: &Name, spec: &mut ServiceSpec) {
         spec.publish
             .retain(|port| !self.is_published_by_other(&PortRange::of(port), name));
-        spec.fields
-            .port_ranges
+        spec.port_ranges
             .retain(|range| !self.is_published_by_other(range, name));
     }
 
@@ -177,18 +174,18 @@ fn omit_released_addresses(plan: &Plan<'_>, planned: &PlannedService<'_>, spec: 
     // A service that stays frees a VIP only if it gets another fixed one on that network. Otherwise the old address
     // becomes its automatic VIP. Networks are not compared here: in doubt, the leader decides when it gets the service.
     let mut holders = plan.services.iter().filter(|holder| takes_vip_of(planned, holder));
-    if holders.any(|holder| !holder.spec.fields.fixed_vips.is_empty()) {
-        spec.fields.fixed_vips.clear();
+    if holders.any(|holder| !holder.spec.fixed_vips.is_empty()) {
+        spec.fixed_vips.clear();
     }
 }
 
 fn fixed_addresses(spec: &ServiceSpec) -> impl Iterator<Item = IpAddr> {
-    spec.fields.fixed_ips.iter().chain(&spec.fields.fixed_vips).copied()
+    spec.fixed_ips.iter().chain(&spec.fixed_vips).copied()
 }
 
 fn omit_fixed_addresses(spec: &mut ServiceSpec) {
-    spec.fields.fixed_ips.clear();
-    spec.fields.fixed_vips.clear();
+    spec.fixed_ips.clear();
+    spec.fixed_vips.clear();
 }
 
 /// Prepares the preview of a gateway, so that the leader does not refuse it for users that the plan changes first.
@@ -197,7 +194,7 @@ fn keep_serving_users(name: &Name, spec: &mut ServiceSpec, cluster: &Inventory) 
     let Some(stored) = cluster.service(name).filter(|_| is_in_use) else {
         return;
     };
-    spec.fields.gateway = true;
+    spec.gateway = true;
     for network in &stored.service.spec.networks {
         if !spec.networks.contains(network) {
             spec.networks.push(network.clone());
@@ -207,7 +204,7 @@ fn keep_serving_users(name: &Name, spec: &mut ServiceSpec, cluster: &Inventory) 
 
 /// Prepares the preview of a service whose way out does not exist yet.
 fn omit_egress(spec: &mut ServiceSpec) {
-    spec.fields.egress = None;
+    spec.egress = None;
     spec.labels.remove(egress::LABEL);
     spec.run_mut().container_labels.remove(egress::LABEL);
 }
@@ -230,8 +227,8 @@ fn remove_contested_names(name: &Name, spec: &mut ServiceSpec, services: &[Servi
         let is_unrelated = |key: &String, _: &mut String| !key.to_ascii_lowercase().starts_with(https::LABEL);
         spec.labels.retain(is_unrelated);
         spec.run_mut().container_labels.retain(is_unrelated);
-        spec.fields.https.clear();
-        spec.fields.https_routes.clear();
+        spec.https.clear();
+        spec.https_routes.clear();
     }
 }
 

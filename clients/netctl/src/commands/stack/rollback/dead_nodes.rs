@@ -50,7 +50,7 @@ pub(super) async fn free_services(
 /// Returns an error once all replicas of the service wait for dead nodes, and otherwise never returns.
 pub(super) async fn until_blocked(cx: &Context, name: &Name, spec: &ServiceSpec) -> ApiError {
     // A global service has no task for a dead node. A task with a lease moves by itself when that ends.
-    if spec.mode == Mode::Global || spec.fields.stop_when_cut_off_ms.is_some() {
+    if spec.mode == Mode::Global || spec.stop_when_cut_off_ms.is_some() {
         return std::future::pending().await;
     }
 

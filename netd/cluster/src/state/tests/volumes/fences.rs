@@ -65,7 +65,7 @@ fn each_way_to_lose_a_slot_holds_its_successor_back() {
 #[test]
 fn each_leader_waits_the_whole_time_that_the_old_task_had() {
     let mut log = written_on_n2(writer());
-    log.edit("db", |spec| spec.fields.stop_when_cut_off_ms = Some(1000));
+    log.edit("db", |spec| spec.stop_when_cut_off_ms = Some(1000));
     log.ok(down(N2, true));
     for elected in [Duration::ZERO, WAIT * 5] {
         let mut timers = FenceTimers::default();

@@ -71,7 +71,7 @@ fn each_way_out_starts_a_waiting_slot() {
         |log| _ = log.ok(forget(N2)),
         |log| _ = log.ok(choose(N1)),
         |log| _ = log.ok(setting(log, "volumes", "move")),
-        |log| log.edit("db", |spec| spec.fields.volumes = Some(model::spec::VolumePolicy::Move)),
+        |log| log.edit("db", |spec| spec.volumes = Some(model::spec::VolumePolicy::Move)),
         |log| log.edit("db", |spec| spec.run = Default::default()),
     ];
     for way in ways {

@@ -127,15 +127,15 @@ pub fn before_mount_change(intent: &Intent, name: &Name, slot: u32, node: NodeId
 fn keep_reachable(former: &mut ServiceSpec, update: &ServiceSpec) {
     // The service's name and virtual addresses have moved to the new networks, and its clients follow them.
     let gains_network = update.networks.iter().any(|name| !former.networks.contains(name));
-    let has_own_namespace = |spec: &ServiceSpec| !spec.run().host_network && spec.fields.joins.network.is_none();
+    let has_own_namespace = |spec: &ServiceSpec| !spec.run().host_network && spec.joins.network.is_none();
     if gains_network && has_own_namespace(former) && has_own_namespace(update) {
         former.networks.clone_from(&update.networks);
-        former.fields.network_options.clone_from(&update.fields.network_options);
+        former.network_options.clone_from(&update.network_options);
     }
 
     // The slot's node no longer renews a lease, so a task that needed one would stop.
-    if update.fields.stop_when_cut_off_ms.is_none() {
-        former.fields.stop_when_cut_off_ms = None;
+    if update.stop_when_cut_off_ms.is_none() {
+        former.stop_when_cut_off_ms = None;
     }
 }
 

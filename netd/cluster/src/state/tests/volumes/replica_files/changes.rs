@@ -156,7 +156,7 @@ fn the_former_task_needs_no_lease_that_its_update_has_ended() {
     cluster.update("db", store("rows"));
 
     let former = volumes::before_mount_change(&cluster.log.state.intent, &name("db"), 1, N2).unwrap();
-    assert_eq!(former.template(1).0.fields.stop_when_cut_off_ms, None);
+    assert_eq!(former.template(1).0.stop_when_cut_off_ms, None);
 }
 
 #[test]
