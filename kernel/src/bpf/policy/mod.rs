@@ -3,7 +3,7 @@
 //! The program enforces network policy at the veth of each endpoint that has a *guard*: an entry in the `guards` array,
 //! with the endpoint's identity and a *mode* (off, audit or enforce) for each direction. A *cell* is an index of that
 //! array, and a *stream* an established TCP connection. The reconciler drives [`PolicyProgram`]. See
-//! `policy/src/lib.rs`.
+//! `mesh/policy/src/lib.rs`.
 
 mod attachment;
 mod counters;

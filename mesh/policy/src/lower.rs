@@ -2,7 +2,7 @@
 //!
 //! An *endpoint* is a task's interface on one network, and its *guard* holds its modes. Endpoints that match the same
 //! rules share a *class*. The trie `rules` maps a class, direction, peer and port to the rule that allows the flow.
-//! Peers and rules are known by the hashes of [`identity`]. The reconciler writes the maps (`policy/src/lib.rs`).
+//! Peers and rules are known by the hashes of [`identity`]. The reconciler writes the maps (`mesh/policy/src/lib.rs`).
 //!
 //! A [`Party`] is an actual client or server, with its service, network and addresses. An [`End`] is a rule's pattern
 //! for its clients or its servers, such as a label or a range. One party may match many ends.
