@@ -23,7 +23,7 @@ use netd_agent::{
 };
 use netd_identity::{JoinToken, NodeKey, Tls};
 use netd_rpc::{IntentWatch, message::NodeReport};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage, setrlimit};
 use nix::sys::time::TimeValLike;
 use tokio::sync::mpsc;

@@ -32,7 +32,7 @@ use netd_agent::{
 use netd_config::{Config, Mode};
 use netd_reconcile::{KernelHandles, PassOutcome};
 use netd_rpc::NodeAddresses;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 /// Nodes that have the backends.
 const NODES: u32 = 20;

@@ -42,14 +42,14 @@ struct Args {
 /// Runs the program with the arguments and the environment of this process.
 pub fn main() -> ExitCode {
     kernel::nss::avoid_modules_if_static();
-    netd_startup::man::write_if_requested::<Args>("8");
+    netd_support::startup::man::write_if_requested::<Args>("8");
     // A task's query must not be able to end the daemon. netd reopens the socket whose handler has panicked.
-    netd_startup::panic::exit_on_panic(&["dns"]);
+    netd_support::startup::panic::exit_on_panic(&["dns"]);
     let args = Args::parse();
     match run(args) {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
-            netd_startup::log::fatal(&format!("netd: {e:#}"));
+            netd_support::startup::log::fatal(&format!("netd: {e:#}"));
             ExitCode::FAILURE
         }
     }
@@ -152,43 +152,43 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     };
     let (daemon, mut fatal) = Daemon::start(config, plugins).await?;
 
-    let api = netd_sync::spawn(watch_task(
+    let api = netd_support::sync::spawn(watch_task(
         "the API's socket",
         netd_api::serve(listener, netd_api::router(daemon.clone()), roles),
     ));
-    let feeds = netd_sync::spawn(watch_task("the feeds of watches", netd_api::run_feeds(daemon.clone())));
-    let metrics = netd_sync::spawn(watch_task("the metrics", netd_api::run_metrics(daemon.clone())));
-    let streams = netd_sync::spawn(watch_task(
+    let feeds = netd_support::sync::spawn(watch_task("the feeds of watches", netd_api::run_feeds(daemon.clone())));
+    let metrics = netd_support::sync::spawn(watch_task("the metrics", netd_api::run_metrics(daemon.clone())));
+    let streams = netd_support::sync::spawn(watch_task(
         "the streams between nodes",
         netd_api::serve_streams(daemon.clone()),
     ));
-    let volumes = netd_sync::spawn(watch_task(
+    let volumes = netd_support::sync::spawn(watch_task(
         "the register of volumes",
         netd_leader::volumes::controller::run(daemon.clone()),
     ));
-    let https = netd_sync::spawn(watch_task(
+    let https = netd_support::sync::spawn(watch_task(
         "the HTTPS controller",
         netd_leader::https::controller::run(daemon.clone()),
     ));
-    let https_requests = netd_sync::spawn(watch_task(
+    let https_requests = netd_support::sync::spawn(watch_task(
         "the access log of HTTPS",
         netd_api::run_https_traffic(daemon.clone()),
     ));
-    let https_figures = netd_sync::spawn(watch_task(
+    let https_figures = netd_support::sync::spawn(watch_task(
         "the figures of HTTPS routes",
         netd_leader::https::traffic::run(daemon.clone()),
     ));
-    let images = netd_sync::spawn(watch_task(
+    let images = netd_support::sync::spawn(watch_task(
         "the image controller",
         netd_leader::images::controller::run(daemon.clone()),
     ));
-    let addresses = netd_sync::spawn(watch_task(
+    let addresses = netd_support::sync::spawn(watch_task(
         "the moves of addresses",
         netd_leader::addresses::run(daemon.clone()),
     ));
     let ready = {
         let daemon = daemon.clone();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             daemon.wait_ready().await;
             tracing::info!("ready: the first plan is applied");
             notify::ready();
@@ -234,12 +234,12 @@ async fn serve(config: Config) -> anyhow::Result<()> {
 }
 
 fn init_logging(level: &str, format: LogFormat) -> anyhow::Result<()> {
-    let filter = netd_startup::log::adjustable(level, |level| {
+    let filter = netd_support::startup::log::adjustable(level, |level| {
         tracing_subscriber::EnvFilter::try_new(log_filter::translate(level))
     })?;
     match format {
-        LogFormat::Json => netd_startup::log::init_json(filter),
-        LogFormat::Text => netd_startup::log::init_text(filter),
+        LogFormat::Json => netd_support::startup::log::init_json(filter),
+        LogFormat::Text => netd_support::startup::log::init_text(filter),
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ type CommandResult = Result<(), ApiError>;
 /// Parses the process's arguments, runs the command, and returns its exit code.
 pub fn main() -> ExitCode {
     kernel::nss::avoid_modules_if_static();
-    netd_startup::man::write_if_requested::<Cli>("1");
+    netd_support::startup::man::write_if_requested::<Cli>("1");
     tab_candidates::complete_if_requested();
 
     let cli = match Cli::try_parse() {
@@ -62,7 +62,7 @@ pub fn main() -> ExitCode {
 
     // These hold the terminal in raw mode, and only unwinding restores it.
     if !matches!(cli.noun, Noun::Exec(_) | Noun::Top(_)) {
-        netd_startup::panic::exit_on_panic(&[]);
+        netd_support::startup::panic::exit_on_panic(&[]);
     }
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

@@ -38,7 +38,7 @@ impl TaskChecker {
         }
 
         let permit = THREADS.acquire().await;
-        let checked = netd_sync::spawn_blocking(move || {
+        let checked = netd_support::sync::spawn_blocking(move || {
             let _permit = permit;
             check_host(&self.processes, &task).map(|()| task)
         });

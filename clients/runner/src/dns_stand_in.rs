@@ -60,7 +60,7 @@ fn drop_privileges() -> std::io::Result<()> {
 
 /// Starts the process whenever it is needed.
 pub(crate) fn launch_when_needed(netd_socket: &Path) {
-    netd_sync::spawn(Launcher::new(netd_socket, build_command).run());
+    netd_support::sync::spawn(Launcher::new(netd_socket, build_command).run());
 }
 
 fn build_command(netd_socket: &Path, outage: Outage) -> Command {

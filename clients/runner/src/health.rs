@@ -121,7 +121,7 @@ impl Checker {
             Probe::Command(words) => {
                 let permit = self.commands.clone().acquire_owned().await;
                 let words = words.clone();
-                let ran = netd_sync::spawn_blocking(move || {
+                let ran = netd_support::sync::spawn_blocking(move || {
                     let _permit = permit;
                     probe_command(&words, &task, limit)
                 });
@@ -137,7 +137,7 @@ async fn connect(task: &CheckedTask, port: u16) -> Result<TcpStream, String> {
     for ip in &task.addresses {
         let netns = task.netns.clone();
         let v4 = ip.is_ipv4();
-        let made = netd_sync::spawn_blocking(move || create_socket_in(&netns, v4)).await;
+        let made = netd_support::sync::spawn_blocking(move || create_socket_in(&netns, v4)).await;
         let socket = made.map_err(|e| e.to_string())??;
         let to = SocketAddr::new(*ip, port);
         match socket.connect(to).await {

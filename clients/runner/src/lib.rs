@@ -135,11 +135,11 @@ pub fn main() -> ExitCode {
     }
 
     kernel::nss::avoid_modules_if_static();
-    netd_startup::man::write_if_requested::<Cli>("8");
+    netd_support::startup::man::write_if_requested::<Cli>("8");
     let cli = Cli::parse();
-    netd_startup::log::init();
+    netd_support::startup::log::init();
     // One task's query must not end `forward-names` for all others.
-    netd_startup::panic::exit_on_panic(&["dns"]);
+    netd_support::startup::panic::exit_on_panic(&["dns"]);
 
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -201,13 +201,13 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
 
     let vitals = vitals::Vitals::start(&cli.socket, store.clone(), checker.engine.docker().clone());
     dns_stand_in::launch_when_needed(&cli.socket);
-    netd_sync::spawn(images::remove_unused(
+    netd_support::sync::spawn(images::remove_unused(
         checker.engine.clone(),
         Client::new(&cli.socket),
         cli.keep_images,
     ));
     let secrets = secret_files::SecretFiles::new(&cli.state_dir, Client::new(&cli.socket));
-    netd_sync::spawn(socket::serve(cli.socket, checker, store, secrets));
+    netd_support::sync::spawn(socket::serve(cli.socket, checker, store, secrets));
 
     let stops_tasks = tokio::select! {
         _ = terminate.recv() => cli.stop_tasks,

@@ -93,7 +93,7 @@ pub(crate) async fn send(sender: &mpsc::Sender<SupervisorMessage>, message: Supe
 /// Tells the loop when a process ends.
 pub(crate) fn watch_process(id: EndpointId, process: &Process, sender: mpsc::Sender<SupervisorMessage>) {
     let exit = pidfd::wait_for_exit(process);
-    netd_sync::spawn(async move {
+    netd_support::sync::spawn(async move {
         match exit.await {
             Ok(()) => send(&sender, SupervisorMessage::ProcessExited(id)).await,
             Err(e) => tracing::error!("{id}: cannot be watched: {e}"),

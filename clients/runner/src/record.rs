@@ -20,7 +20,7 @@ use model::{
     problem::{Cause, Problem},
     reasons::TaskReason,
 };
-use netd_problems::Reporter;
+use netd_support::problems::Reporter;
 use netd_util::IgnorePoison;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};

@@ -111,7 +111,7 @@ impl Reports {
 
     fn with_queues<T>(&self, f: impl FnOnce(&mut Queues) -> T) -> T {
         // A panic under the lock would leave the queues consistent.
-        netd_sync::without_reentry("the waiting reports", || f(&mut self.queues.lock().ignore_poison()))
+        netd_support::sync::without_reentry("the waiting reports", || f(&mut self.queues.lock().ignore_poison()))
     }
 }
 
@@ -144,7 +144,7 @@ pub(crate) async fn report_problems(netd: Client) {
     let mut repeat_at = None;
     loop {
         tokio::time::sleep(PROBLEM_CHECK_INTERVAL).await;
-        let problems = error_lines(&limit_each_cause(netd_problems::current()));
+        let problems = error_lines(&limit_each_cause(netd_support::problems::current()));
         if problems == sent && repeat_at.is_none_or(|at| Instant::now() < at) {
             continue;
         }

@@ -51,7 +51,7 @@ pub(crate) async fn serve(netd_socket: PathBuf, checker: TaskChecker, store: Rec
                 let (stream, _) = listener.accept().await?;
                 let connection =
                     serve_connection(BufReader::new(stream), checker.clone(), store.clone(), secrets.clone());
-                netd_sync::spawn(async move {
+                netd_support::sync::spawn(async move {
                     if let Err(e) = connection.await {
                         tracing::debug!("a request of netd ended: {e}");
                     }

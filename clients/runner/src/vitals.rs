@@ -9,7 +9,7 @@ use std::{
 };
 
 use kernel::netns::Process;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_witness::{
     Witness,
     pulse::{self, RunnerPulse},
@@ -45,12 +45,12 @@ impl Vitals {
 
         let is_engine_silent = watch::Sender::new(false);
         let mut tasks = JoinSet::new();
-        tasks.spawn(netd_sync::boxed(write_heartbeats(
+        tasks.spawn(netd_support::sync::boxed(write_heartbeats(
             folder.clone(),
             witness.is_some(),
             is_engine_silent.subscribe(),
         )));
-        tasks.spawn(netd_sync::boxed(ping_docker(docker, is_engine_silent)));
+        tasks.spawn(netd_support::sync::boxed(ping_docker(docker, is_engine_silent)));
         Vitals { folder, witness, tasks }
     }
 

@@ -8,7 +8,7 @@ use std::{fs::File, io::Read, net::IpAddr, os::unix::fs::PermissionsExt, path::P
 
 use axum::http::uri::Authority;
 use model::{ApiError, Code};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::shell::Word;
 use ring::{
     digest::{SHA256, digest},

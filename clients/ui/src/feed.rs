@@ -8,7 +8,7 @@ use std::{convert::Infallible, time::Duration};
 use axum::body::Bytes;
 use model::ApiError;
 use netd_client::Target;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::monitor::Monitor;

@@ -72,7 +72,7 @@ async fn accept_connections(listener: TcpListener, router: Router) -> Infallible
         tokio::select! {
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(netd_sync::boxed(serve_connection(stream, router.clone())))),
+                Ok((stream, _)) => drop(connections.spawn(netd_support::sync::boxed(serve_connection(stream, router.clone())))),
                 // The client has gone, or descriptors are short until another connection ends.
                 Err(_) => sleep(ACCEPT_RETRY).await,
             },

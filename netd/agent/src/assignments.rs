@@ -13,7 +13,7 @@ use std::{
 };
 
 use model::{Intent, problem::Cause};
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use netd_util::IgnorePoison;
 use serde::{Deserialize, Serialize};
 

@@ -14,7 +14,7 @@ impl BackgroundTasks {
         if let Ok(mut running) = self.0.lock() {
             // A `JoinSet` keeps finished tasks until they are joined.
             while running.try_join_next().is_some() {}
-            running.spawn(netd_sync::boxed(task));
+            running.spawn(netd_support::sync::boxed(task));
         }
     }
 

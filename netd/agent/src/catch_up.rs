@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 use cluster::{rows::Facts, view};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::{Intent, NodeId};
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 use crate::{dispatcher_client::DispatcherClient, gossip::Gossip};
 

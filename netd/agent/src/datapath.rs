@@ -20,7 +20,7 @@ use model::{
 };
 use netd_config::Config;
 use netd_rpc::NodeAddresses;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 use crate::endpoints::Endpoints;
 
@@ -170,6 +170,6 @@ pub type OpenDatapath = fn(&Config, bool) -> Result<StartDatapath, ApiError>;
 /// Calls `open` on a thread that may block.
 pub async fn open_kernel(open: OpenDatapath, config: &Config, only_add: bool) -> Result<StartDatapath, ApiError> {
     let config = config.clone();
-    let opened = netd_sync::spawn_blocking(move || open(&config, only_add)).await;
+    let opened = netd_support::sync::spawn_blocking(move || open(&config, only_add)).await;
     opened.map_err(|e| ApiError::internal("the kernel", e))?
 }

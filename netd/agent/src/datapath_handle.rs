@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 use crate::{
     datapath::{ChosenDatapath, Reconcile, Reconciled},
@@ -46,7 +46,7 @@ impl DatapathHandle {
     /// Reads [`Self::counters`] on a thread that may block.
     pub async fn read_counters(&self) -> BTreeMap<String, u64> {
         let reconciler = self.reconciler.clone();
-        netd_sync::spawn_blocking(move || reconciler.counters())
+        netd_support::sync::spawn_blocking(move || reconciler.counters())
             .await
             .unwrap_or_default()
     }

@@ -64,7 +64,7 @@ fn served_ports(endpoint: &Endpoint, spec: Option<&ServiceSpec>) -> BTreeSet<(Pr
 
 /// Lists inbound connections to these ports. Returns none if the namespace cannot be read.
 async fn list_connections(netns: PathBuf, ports: BTreeSet<(Proto, u16)>) -> Connections {
-    let listed = netd_sync::spawn_blocking(move || {
+    let listed = netd_support::sync::spawn_blocking(move || {
         let netns = Netns::open(&netns).ok()?;
         netns::run_in(&netns, || sockdiag::connections(&ports)).ok()?.ok()
     });

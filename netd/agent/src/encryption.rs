@@ -48,7 +48,7 @@ pub async fn observe_abilities(addresses: &NodeAddresses) -> Result<TunnelAbilit
             is_on_loopback,
         })
     };
-    netd_sync::spawn_blocking(observe)
+    netd_support::sync::spawn_blocking(observe)
         .await
         .map_err(|e| ApiError::internal("looking for WireGuard", e))?
 }

@@ -19,7 +19,7 @@ use netd_rpc::{
     HANDSHAKE_TIMEOUT, IntentWatch, MAX_JOIN, MAX_MESSAGE_TO_NODE, frame,
     message::{JoinAnswer, JoinRequest, ListAnswer, Opening, ToManager, ToNode, prefer_address},
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::Backoff;
 use rustls::pki_types::pem::PemObject;
 use serde::de::DeserializeOwned;

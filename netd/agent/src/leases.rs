@@ -17,7 +17,7 @@ use std::{
 
 use cluster::fences;
 use model::{EndpointId, Intent, api::Leases, problem::Cause};
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use tokio::time::{sleep, timeout};
 
 use crate::Agent;

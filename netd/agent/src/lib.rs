@@ -95,7 +95,7 @@ use netd_rpc::{
     IntentWatch, LocalManager, NodeAddresses,
     message::{NodeAnswer, NodeQuery},
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use node_credentials::NodeCredentials;
 use row_publisher::RowPublisher;
 use runner_presence::Runners;
@@ -483,7 +483,7 @@ impl Agent {
     /// Removes all of netd's objects from the kernel.
     pub async fn unload(&self) -> Result<(), String> {
         netd_witness::pulse::end::<netd_witness::pulse::DaemonPulse>(&self.config.socket().with_file_name(""));
-        netd_problems::forget_failures();
+        netd_support::problems::forget_failures();
         let names_unloaded = self.names.server().unload().await;
 
         let owned_namespaces: BTreeSet<_> = self
@@ -494,7 +494,7 @@ impl Agent {
             .map(|endpoint| endpoint.netns.clone())
             .collect();
         let reconciler = self.datapath.reconciler();
-        let cleared = netd_sync::spawn_blocking(move || {
+        let cleared = netd_support::sync::spawn_blocking(move || {
             let unloaded = reconciler.unload();
             for path in owned_namespaces {
                 if let Err(e) = kernel::netns::remove(&path) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use cluster::{rows::Facts, view::differ_in_remote_endpoints_alone};
 use model::{Intent, NodeId};
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 /// The cluster as one node sees it. Clones share the same channels.
 #[derive(Clone)]

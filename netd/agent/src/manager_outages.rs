@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::time::timeout;
 
 /// Shorter gaps are routine: an election or a manager's restart causes one.

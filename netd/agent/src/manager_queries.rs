@@ -61,15 +61,15 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
                     follow,
                 };
                 // Reading logs may be slow and must not block the next request.
-                netd_sync::spawn(read_logs(tasks.log_paths(from), limits, reply));
+                netd_support::sync::spawn(read_logs(tasks.log_paths(from), limits, reply));
             }
             NodeQuery::CanRun(task) => {
-                netd_sync::spawn(task_check::answer(config.clone(), task, reply));
+                netd_support::sync::spawn(task_check::answer(config.clone(), task, reply));
             }
             NodeQuery::HostRoutes => {
                 let pools = SubnetPools::of(&view.intent());
                 let resolv_conf = config.dns.resolv_conf.clone();
-                netd_sync::spawn(reply_from_blocking(reply, move || routes_answer(&pools, &resolv_conf)));
+                netd_support::sync::spawn(reply_from_blocking(reply, move || routes_answer(&pools, &resolv_conf)));
             }
             query => {
                 let ports = PortRegister::for_cluster(&view.intent(), &endpoints.table());
@@ -81,7 +81,7 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
 
 /// Computes an answer on a thread that may block, and sends it.
 async fn reply_from_blocking(reply: oneshot::Sender<NodeAnswer>, work: impl FnOnce() -> NodeAnswer + Send + 'static) {
-    let answer = netd_sync::spawn_blocking(work).await;
+    let answer = netd_support::sync::spawn_blocking(work).await;
     let _ = reply.send(answer.unwrap_or_else(|e| NodeAnswer::Failed { why: e.to_string() }));
 }
 

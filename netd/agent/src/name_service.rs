@@ -7,7 +7,7 @@ use std::{net::Ipv4Addr, path::Path, sync::Arc, time::Duration};
 
 use model::problem::{Cause, Problem};
 use netd_config::Config;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::{

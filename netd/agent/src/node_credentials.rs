@@ -9,9 +9,8 @@ use model::{
     problem::{Cause, Problem},
 };
 use netd_identity::{Credentials, Holding, Issued, NodeKey, Tls, Vault};
-use netd_problems::Reporter;
 use netd_rpc::LocalManager;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 
 use crate::{
     cert_renewal::{self, CredentialRenewer},

@@ -19,7 +19,7 @@ use model::{
     Intent, Name, Release, data_sharing, format,
     problem::{Cause, Problem},
 };
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use netd_util::IgnorePoison;
 
 /// The file's name in the state directory.

@@ -8,7 +8,7 @@ use model::{
     EndpointId,
     problem::{Cause, Problem},
 };
-use netd_problems::Reporter;
+use netd_support::problems::Reporter;
 
 use crate::{Agent, datapath::Reconciled};
 
@@ -43,7 +43,7 @@ impl Agent {
     /// Returns the problems that can change without a notice: the verdicts of probes, and those in the register.
     pub(crate) fn unannounced_problems(&self) -> Vec<Problem> {
         let mut problems = cluster::verdict::own_problems(&self.intent(), &self.facts(), self.me);
-        problems.extend(netd_problems::current());
+        problems.extend(netd_support::problems::current());
         problems
     }
 }
@@ -54,7 +54,9 @@ pub(crate) async fn watch_disk_space(agent: &Agent) {
     let reporter = Reporter::new(Cause::Disk);
     loop {
         let dirs = [agent.config.node.state_dir.clone(), agent.config.log_dir()];
-        if let Ok(warning) = netd_sync::spawn_blocking(move || netd_config::disk_space::find_warning(&dirs)).await {
+        if let Ok(warning) =
+            netd_support::sync::spawn_blocking(move || netd_config::disk_space::find_warning(&dirs)).await
+        {
             reporter.set(warning);
         }
         tokio::time::sleep(DISK_SPACE_INTERVAL).await;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use model::{ApiError, EndpointId, problem::Cause};
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::{
@@ -38,9 +38,9 @@ pub(crate) async fn watch_processes(agent: Arc<Agent>) {
             keep
         });
         for key in wanted {
-            watched
-                .entry(key)
-                .or_insert_with_key(|key| tasks.spawn(netd_sync::boxed(watch_process(agent.clone(), key.clone()))));
+            watched.entry(key).or_insert_with_key(|key| {
+                tasks.spawn(netd_support::sync::boxed(watch_process(agent.clone(), key.clone())))
+            });
         }
 
         while tasks.try_join_next().is_some() {}

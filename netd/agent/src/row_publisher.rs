@@ -12,9 +12,8 @@ use model::{
     spec::PolicyMode,
 };
 use netd_identity::NodeKey;
-use netd_problems::record_result;
 use netd_rpc::NodeAddresses;
-use netd_sync::watch;
+use netd_support::{problems::record_result, sync::watch};
 use overlay::NamespaceFault;
 use tokio::time::{Instant, sleep_until};
 

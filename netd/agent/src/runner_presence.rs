@@ -15,7 +15,7 @@ use model::{
     problem::{Cause, Problem},
     reasons::v0_5,
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 /// A runner counts as missing after this long, which exceeds a restart.
 pub const MISSING_AFTER: Duration = Duration::from_secs(10);

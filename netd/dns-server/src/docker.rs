@@ -111,6 +111,6 @@ impl DockerResolver {
 
     async fn open_in_namespace<T: Send + 'static>(&self, open: fn() -> io::Result<T>) -> io::Result<T> {
         let netns = self.netns.clone();
-        netd_sync::spawn_blocking(move || visit(&netns, open).map_err(io::Error::other)?).await?
+        netd_support::sync::spawn_blocking(move || visit(&netns, open).map_err(io::Error::other)?).await?
     }
 }

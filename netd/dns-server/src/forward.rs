@@ -256,7 +256,7 @@ impl DnsForwarder {
         let answer = waiter.answer.get_or_init(|| async {
             let _permits = (acquire(Limit::Namespace)?, acquire(Limit::Node)?);
             // Boxed, so that the clients which only wait do not carry this large future.
-            let answer = Arc::new(netd_sync::boxed(self.ask_and_correct(query, servers, stats)).await?);
+            let answer = Arc::new(netd_support::sync::boxed(self.ask_and_correct(query, servers, stats)).await?);
             lock(&self.cache).put(query.key().clone(), answer.clone(), Instant::now());
             Ok(answer)
         });
@@ -355,7 +355,7 @@ impl DnsForwarder {
                     mode.limit = grace;
                 }
 
-                let mut attempt = netd_sync::boxed(self.attempt(query, resolver.clone(), mode, stats));
+                let mut attempt = netd_support::sync::boxed(self.attempt(query, resolver.clone(), mode, stats));
                 let result = tokio::select! {
                     biased;
                     result = &mut attempt => result,
@@ -433,7 +433,7 @@ impl DnsForwarder {
         let forwarder = self.clone();
         let query = query.clone();
         let server = server.clone();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             let address = server.address;
             let uncounted = Counters::default();
             if forwarder.attempt(&query, server, mode, &uncounted).await.is_ok() {

@@ -3,7 +3,7 @@
 use std::{net::SocketAddrV4, sync::Arc, time::Duration};
 
 use model::problem::Problem;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 use super::{
     own_servers::OwnServers,

@@ -12,7 +12,7 @@ use std::{
 use dns::NameTable;
 use model::{Vni, problem::Problem};
 use netd_config::Config;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -71,7 +71,7 @@ impl KernelNamesDriver {
             });
             result
         };
-        netd_sync::spawn_blocking(run).await.ok()
+        netd_support::sync::spawn_blocking(run).await.ok()
     }
 
     pub(super) fn report(&self) -> KernelReport {

@@ -29,7 +29,7 @@ use model::{
     problem::{Explain, Problem},
 };
 use netd_config::Config;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 /// Wait after a failure. A retry may load the program and build the whole table.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);

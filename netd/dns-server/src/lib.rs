@@ -63,7 +63,7 @@ use model::{
     problem::{Explain, Problem},
 };
 use netd_config::Config;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use own_servers::{OwnServers, ServerSettings};
 use quota::Quota;
 use serde::{Deserialize, Serialize};
@@ -238,13 +238,13 @@ impl DnsServer {
         server
             .tasks
             .get_mut()
-            .spawn(netd_sync::boxed(recorder.clone().follow_table()));
+            .spawn(netd_support::sync::boxed(recorder.clone().follow_table()));
 
         let kernel = server.kernel.insert(KernelNamesDriver::new(config, table.clone()));
         server
             .tasks
             .get_mut()
-            .spawn(netd_sync::boxed(kernel.clone().run(table)));
+            .spawn(netd_support::sync::boxed(kernel.clone().run(table)));
         server
     }
 
@@ -252,7 +252,7 @@ impl DnsServer {
     pub async fn serve_host(&self, config: &Config) {
         if let Some(address) = config.dns.host_listen {
             let listener = host_listener::run(self.context.clone(), address, self.host_listener.clone());
-            self.tasks.lock().await.spawn(netd_sync::boxed(listener));
+            self.tasks.lock().await.spawn(netd_support::sync::boxed(listener));
         }
     }
 
@@ -260,7 +260,7 @@ impl DnsServer {
     fn new(table: watch::Receiver<Arc<NameTable>>, forward: ForwardConfig) -> DnsServer {
         let context = Context::new(table.clone(), DnsForwarder::new(forward));
         let mut tasks = JoinSet::new();
-        tasks.spawn(netd_sync::boxed(context.prepared.clone().run(table)));
+        tasks.spawn(netd_support::sync::boxed(context.prepared.clone().run(table)));
         DnsServer {
             context: Arc::new(context),
             listeners: Mutex::default(),
@@ -590,7 +590,7 @@ fn open_sockets(
 
 /// Runs `f` on a thread that may block, and passes its panic on. Returns `None` if the runtime is stopping.
 async fn blocking<T: Send + 'static>(f: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    match netd_sync::spawn_blocking(f).await {
+    match netd_support::sync::spawn_blocking(f).await {
         Ok(value) => Some(value),
         Err(e) if e.is_panic() => std::panic::resume_unwind(e.into_panic()),
         Err(_) => None,

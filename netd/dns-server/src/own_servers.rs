@@ -128,7 +128,7 @@ impl TaskSide {
         f: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let _thread = self.threads.acquire().await.map_err(io::Error::other)?;
-        netd_sync::spawn_blocking(f).await?
+        netd_support::sync::spawn_blocking(f).await?
     }
 
     /// Takes one query past the task's outward policy, which has no rule for it.

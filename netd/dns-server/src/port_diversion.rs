@@ -18,7 +18,7 @@ use kernel::{
     netns::{Netns, run_in},
 };
 use model::problem::{Cause, Explain};
-use netd_problems::record_failure;
+use netd_support::problems::record_failure;
 
 /// Least time between two checks of a namespace's rules. Each new endpoint syncs all namespaces.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(4);
@@ -80,7 +80,7 @@ impl Diversion {
     pub(super) fn remove(self) {
         let removed = match run_in(&self.netns, dns_port::remove) {
             Ok(Ok(socket)) => {
-                netd_sync::spawn_blocking(move || drop(socket));
+                netd_support::sync::spawn_blocking(move || drop(socket));
                 Ok(())
             }
             Ok(Err(e)) => Err(io::Error::other(e)),

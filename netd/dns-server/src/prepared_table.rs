@@ -10,7 +10,7 @@ use std::{
 
 use dns::{NameTable, PreparedNames, View, kernel_table::KernelTable};
 use model::Vni;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 pub(super) struct Prepared {
     /// What `names` was built from.

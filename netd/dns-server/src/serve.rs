@@ -17,7 +17,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use kernel::{datagrams::DatagramBatch, firewall::NatBypass};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Handle,
@@ -247,7 +247,7 @@ impl Context {
         quota: Arc<Quota>,
     ) -> Option<Vec<u8>> {
         let context = self.clone();
-        let mut lookup = netd_sync::boxed(async move {
+        let mut lookup = netd_support::sync::boxed(async move {
             let mut reply = Vec::new();
             let failure = context
                 .forwarder
@@ -261,7 +261,7 @@ impl Context {
 
         // The forwarder learns which resolvers are dead only when a later one responds. If the lookup ended here,
         // the next one would spend its time on the same dead resolvers. It still counts towards the quota.
-        netd_sync::spawn(lookup);
+        netd_support::sync::spawn(lookup);
         None
     }
 }
@@ -319,7 +319,7 @@ impl Listener {
         };
         let handler = Box::new(move |socket: &UdpSocket, buffers: &mut DatagramBatch| udp.serve_batch(socket, buffers));
         let udp = context.udp_thread.serve(socket, handler)?;
-        let tcp = netd_sync::spawn(accept_connections(context, view.clone(), upstreams.clone(), tcp));
+        let tcp = netd_support::sync::spawn(accept_connections(context, view.clone(), upstreams.clone(), tcp));
 
         Ok(Listener {
             view,
@@ -443,7 +443,7 @@ async fn accept_connections(context: Arc<Context>, view: SharedView, upstreams: 
             }
         };
 
-        connections.spawn(netd_sync::boxed(serve_connection(
+        connections.spawn(netd_support::sync::boxed(serve_connection(
             context.clone(),
             view.clone(),
             upstreams.clone(),

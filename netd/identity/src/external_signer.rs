@@ -203,7 +203,7 @@ async fn post_sign_request(
         .body(Full::new(Bytes::from(body)))
         .map_err(|e| e.to_string())?;
 
-    let (head, body) = netd_http::send(stream, request)
+    let (head, body) = netd_support::http::send(stream, request)
         .await
         .map_err(|e| describe_disconnect(&e))?;
     let status = head.status;

@@ -15,7 +15,7 @@ use model::{
     ids::NodeId,
     intent::{Intent, Role},
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::clock::since_epoch;
 use rustls::{
     ClientConfig, CommonState, DigitallySignedStruct, DistinguishedName, RootCertStore, ServerConfig, SignatureScheme,

@@ -22,7 +22,7 @@ use futures_util::future::join_all;
 use model::{ApiError, Code, Intent, NodeId, floating::MoveProgress, intent::ObjectKey, problem::Cause};
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_manager::Manager;
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use tokio::{sync::Mutex, time::sleep};
 
 use crate::{job, leading::while_leading};

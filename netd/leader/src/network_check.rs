@@ -186,7 +186,8 @@ pub async fn clear_removed_networks(
             let intent = intent.clone();
             let removed = removed.clone();
             // The client's request id is task-local. Spawning keeps this command from using it.
-            let deleted = netd_sync::spawn(async move { manager.delete_removed_network(&intent, &removed).await });
+            let deleted =
+                netd_support::sync::spawn(async move { manager.delete_removed_network(&intent, &removed).await });
             deleted
                 .await
                 .map_err(|e| ApiError::internal("deleting a removed network", e))??;

@@ -6,7 +6,7 @@ use cluster::placement::nodes_within_constraints;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::{ApiError, Code, Intent, Name, NodeId, STACK_LABEL, ServiceSpec, intent::Role, pushed_image};
 use netd_lifecycle::MemberLocal;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -64,7 +64,7 @@ fn start_pulls(leader: Leader, name: &Name, spec: ServiceSpec, image: String) ->
     nodes.truncate(MAX_NODES);
 
     let (sender, outcome) = watch::channel(Ok(()));
-    netd_sync::spawn(async move {
+    netd_support::sync::spawn(async move {
         let mut pulls = FuturesUnordered::new();
         for node in nodes {
             pulls.push(pull_on(&leader, &spec, &image, node));

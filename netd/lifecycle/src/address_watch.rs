@@ -13,8 +13,8 @@ use std::{
 use cluster::{rows::Facts, state::Command};
 use model::{ApiError, Intent, NodeId, api::NodeHealth, intent::Role, problem::Cause};
 use netd_agent::address::NodeAddress;
-use netd_problems::record_result;
 use netd_rpc::NodeAddresses;
+use netd_support::problems::record_result;
 use netd_util::IgnorePoison;
 
 use crate::{

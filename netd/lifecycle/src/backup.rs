@@ -36,7 +36,7 @@ pub async fn backup(manager: &Manager, secret: &str) -> Result<BackupAnswer, Api
 
     // A large state takes long to encode. On a copy and on another thread, that holds up neither Raft nor the API.
     let store = manager.store.clone();
-    let encoded = netd_sync::spawn_blocking(move || {
+    let encoded = netd_support::sync::spawn_blocking(move || {
         let state = store.with(State::clone);
         (state.applied(), state.intent().cluster.clone(), state.encode())
     });
@@ -48,7 +48,7 @@ pub async fn backup(manager: &Manager, secret: &str) -> Result<BackupAnswer, Api
         version: env!("CARGO_PKG_VERSION").to_owned(),
         state: state.map_err(|e| ApiError::internal("the state", e))?,
     };
-    let sealed = netd_sync::spawn_blocking(move || backup::seal(&content, &secret));
+    let sealed = netd_support::sync::spawn_blocking(move || backup::seal(&content, &secret));
     let file = sealed.await.map_err(|e| ApiError::internal("the backup", e))??;
     Ok(BackupAnswer {
         cluster,
@@ -61,7 +61,7 @@ pub async fn backup(manager: &Manager, secret: &str) -> Result<BackupAnswer, Api
 async fn open_backup(request: &Restore) -> Result<(BackupContent, State), ApiError> {
     let file = decode_base64(&request.file, "the file")?;
     let secret = decode_base64(&request.secret, "the passphrase")?;
-    let opened = netd_sync::spawn_blocking(move || backup::open(&file, &secret));
+    let opened = netd_support::sync::spawn_blocking(move || backup::open(&file, &secret));
     let content = opened.await.map_err(|e| ApiError::internal("the backup", e))??;
     let state = State::decode(&content.state).map_err(|e| ApiError::internal("the backup's state", e))?;
     Ok((content, state))
@@ -244,7 +244,7 @@ impl Daemon {
 
         let entered = async {
             addressing.save(&self.config)?;
-            let restored = netd_sync::spawn_blocking(move || Store::restore(&dir, log_key, raft_id, &state));
+            let restored = netd_support::sync::spawn_blocking(move || Store::restore(&dir, log_key, raft_id, &state));
             restored
                 .await
                 .map_err(|e| ApiError::internal("the log", e))?

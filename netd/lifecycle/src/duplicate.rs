@@ -9,7 +9,7 @@ use model::{
     ApiError,
     problem::{Cause, Problem},
 };
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 
 use crate::{Daemon, member::ClusterMember};
 
@@ -20,7 +20,7 @@ impl Daemon {
     pub(crate) fn watch_for_original(self: &Arc<Self>, member: &Arc<ClusterMember>) {
         let daemon = Arc::downgrade(self);
         let mut refusal = member.to_manager.duplicate();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             if refusal.wait_for(Option::is_some).await.is_err() {
                 return;
             }
@@ -65,7 +65,7 @@ impl Daemon {
     /// Forgets the identity without telling the managers, who would remove the original.
     pub(crate) fn reset_copy(&self) -> Result<(), ApiError> {
         self.wipe_state()?;
-        netd_problems::forget_failures();
+        netd_support::problems::forget_failures();
         self.duplicate.send_replace(None);
         self.reporter.set_for(PROBLEM_KEY, None);
         Ok(())

@@ -22,7 +22,7 @@ impl Daemon {
     /// Fails if the kernel lacks a feature of the data path, or refuses it to netd.
     pub(crate) async fn ensure_host_usable(&self) -> Result<(), ApiError> {
         let mode = self.config.datapath.mode;
-        netd_sync::spawn_blocking(move || netd_doctor::host::ensure_usable(mode))
+        netd_support::sync::spawn_blocking(move || netd_doctor::host::ensure_usable(mode))
             .await
             .map_err(|e| ApiError::internal("probing the kernel", e))?
     }
@@ -48,7 +48,7 @@ impl Daemon {
             sandboxes: config.netns_dir(),
             wireguard_namespace: config.tunnel_namespace(),
         };
-        netd_sync::spawn_blocking(move || address::check_ports_free(&ports))
+        netd_support::sync::spawn_blocking(move || address::check_ports_free(&ports))
             .await
             .map_err(|e| ApiError::internal("listing the ports in use", e))?
     }

@@ -77,7 +77,7 @@ impl Daemon {
         let rpc = addresses.rpc;
         let mut avoid = host::routed_subnets().map_err(|e| ApiError::internal("routes of this host", e))?;
         let resolv_conf = self.config.dns.resolv_conf.clone();
-        let peers = netd_sync::spawn_blocking(move || host_peers::recent_peers(&resolv_conf))
+        let peers = netd_support::sync::spawn_blocking(move || host_peers::recent_peers(&resolv_conf))
             .await
             .map_err(|e| ApiError::internal("peers of this host", e))?;
         // The first network comes from the first pool, since the log learns of the others later.

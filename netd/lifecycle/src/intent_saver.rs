@@ -19,8 +19,7 @@ use model::{
     problem::{Cause, Problem},
 };
 use netd_manager::Manager;
-use netd_problems::Reporter;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use netd_util::{IgnorePoison, shell::Word};
 
 use crate::intent_file::{self, IntentFile};
@@ -143,7 +142,7 @@ impl Saver {
 
             let disk = disk.clone();
             // After a panic, the next write is a full one.
-            let done = netd_sync::spawn_blocking(move || disk.lock().ignore_poison().write(&current));
+            let done = netd_support::sync::spawn_blocking(move || disk.lock().ignore_poison().write(&current));
             if let Ok(Err(e)) = done.await {
                 self.report(Some(Problem::new(
                     format!("cannot save the cluster's changes, so a restart without managers would miss them: {e}"),
@@ -267,7 +266,7 @@ mod tests {
         std::fs::create_dir_all(&directory).unwrap();
         let intent = watch::Sender::default();
         let durable = watch::Sender::new(0);
-        netd_sync::spawn(keep_intent_saved(
+        netd_support::sync::spawn(keep_intent_saved(
             directory.clone(),
             intent.subscribe(),
             watch::Sender::new(None).subscribe(),

@@ -59,7 +59,7 @@ pub(crate) fn ensure_outside_networks(intent: &Intent, addresses: &NodeAddresses
 ///
 /// Returns a warning if such a machine lies in a network, at an address that is not given out yet.
 async fn check_peers(intent: &Intent, resolv_conf: PathBuf) -> Result<Option<Problem>, ApiError> {
-    let peers = netd_sync::spawn_blocking(move || netd_agent::host_peers::current_peers(&resolv_conf))
+    let peers = netd_support::sync::spawn_blocking(move || netd_agent::host_peers::current_peers(&resolv_conf))
         .await
         .map_err(|e| ApiError::internal("peers of this host", e))?;
 

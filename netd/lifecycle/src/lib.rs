@@ -52,8 +52,7 @@ use model::{
 use netd_agent::{assignments::AssignmentWatch, datapath::OpenDatapath, runner_presence::Runners};
 use netd_config::{Config, ConfigError};
 use netd_identity::{Credentials, IdentityError, TokenLimiter, Vault};
-use netd_problems::Reporter;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use nix::fcntl::{Flock, FlockArg};
 use tokio::sync::mpsc;
 
@@ -181,7 +180,7 @@ impl Daemon {
         }
 
         if !daemon.config.cluster.join.is_empty() {
-            netd_sync::spawn(autojoin::run(Arc::downgrade(&daemon)));
+            netd_support::sync::spawn(autojoin::run(Arc::downgrade(&daemon)));
         }
         Ok((daemon, fatal_errors))
     }
@@ -262,7 +261,7 @@ impl Daemon {
                 let of_manager = member.manager_now().map(|manager| manager.startup_problems());
                 [member.problems(), of_manager.unwrap_or_default()].concat()
             }
-            None => netd_problems::current(),
+            None => netd_support::problems::current(),
         };
         problems.extend(self.audit.problem());
         problems

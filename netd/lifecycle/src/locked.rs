@@ -20,7 +20,7 @@ use netd_agent::{
 use netd_config::Config;
 use netd_identity::LockedNode;
 use netd_rpc::NodeAddresses;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 use tokio::task::JoinSet;
 
@@ -91,9 +91,9 @@ impl LockedManager {
 
         let reconciled = reconciler.status();
         let mut tasks = JoinSet::new();
-        tasks.spawn(netd_sync::boxed(netd_agent::floating::yield_while_locked()));
+        tasks.spawn(netd_support::sync::boxed(netd_agent::floating::yield_while_locked()));
         let keep_serving = serve_names_in_tasks(dns_server.clone(), config.dns.address, endpoints, reconciled.clone());
-        tasks.spawn(netd_sync::boxed(async move {
+        tasks.spawn(netd_support::sync::boxed(async move {
             // Must live as long as the DNS server.
             let _table = table;
             keep_serving.await;
@@ -120,14 +120,14 @@ impl LockedManager {
     pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
         self.dns_server.hand_over().await;
-        let _ = netd_sync::spawn_blocking(move || self.reconciler.stop()).await;
+        let _ = netd_support::sync::spawn_blocking(move || self.reconciler.stop()).await;
     }
 
     /// Stops the subsystems and removes netd's kernel objects.
     pub(crate) async fn stop_and_unload(mut self) -> Result<(), String> {
         self.tasks.shutdown().await;
         let dns_unloaded = self.dns_server.unload().await;
-        let done = netd_sync::spawn_blocking(move || self.reconciler.unload());
+        let done = netd_support::sync::spawn_blocking(move || self.reconciler.unload());
         done.await.map_err(|e| e.to_string())?.and(dns_unloaded)
     }
 }

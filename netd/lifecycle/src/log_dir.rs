@@ -41,7 +41,7 @@ pub(crate) async fn open_log(
     let key = log_key(vault)?;
     let (transport, send) = deferred_transport();
 
-    let opened = netd_sync::spawn_blocking(move || match first {
+    let opened = netd_support::sync::spawn_blocking(move || match first {
         Some(first) => Store::create_with(&dir, key, first.commands, send).map(Some),
         None => Store::open(&dir, key, send).or_else(|e| match e {
             StoreError::Manager(RaftNodeError::Log(LogError::Damaged { .. })) if has_other_managers(&state_dir) => {
@@ -107,7 +107,7 @@ pub(crate) async fn create_empty_log(config: &Config, vault: &Vault, id: u64) ->
     let dir = config.log_dir();
     let key = log_key(vault)?;
     let (transport, send) = deferred_transport();
-    let created = netd_sync::spawn_blocking(move || Store::join(&dir, key, id, send));
+    let created = netd_support::sync::spawn_blocking(move || Store::join(&dir, key, id, send));
     let store = created.await.map_err(|e| ApiError::internal("the log", e))?;
     let store = store.map_err(|e| ApiError::internal("the log", e))?;
     record_dir(config)?;

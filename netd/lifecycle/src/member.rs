@@ -19,9 +19,8 @@ use netd_agent::{
 use netd_config::Config;
 use netd_identity::{Credentials, NodeKey, Tls, Vault};
 use netd_manager::{FirstCommand, Manager, OwnNode, QueryHandler};
-use netd_problems::Reporter;
 use netd_rpc::IntentWatch;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use tokio::{net::TcpListener, sync::mpsc};
 
 use crate::{
@@ -256,7 +255,7 @@ impl ClusterMember {
         self.stop_subsystems().await;
         self.names().server().hand_over().await;
         let member = self.clone();
-        let _ = netd_sync::spawn_blocking(move || member.datapath().stop()).await;
+        let _ = netd_support::sync::spawn_blocking(move || member.datapath().stop()).await;
     }
 
     /// Stops all subsystems and removes netd's kernel objects.

@@ -57,7 +57,7 @@ pub(crate) async fn wait_for_tunnel(agent: &Agent, manager: IpAddr) -> Result<()
 /// too, so the warning also requires that no gossip datagram arrives.
 pub(crate) async fn undeclared_nat_warning(agent: &Agent, observed: IpAddr) -> Option<Problem> {
     let advertised = agent.addresses().advertise;
-    let local = netd_sync::spawn_blocking(local_addresses).await.ok()?.ok()?;
+    let local = netd_support::sync::spawn_blocking(local_addresses).await.ok()?.ok()?;
     if observed.is_loopback() || local.iter().any(|own| own.address == observed) {
         return None;
     }

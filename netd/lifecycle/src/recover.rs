@@ -25,7 +25,7 @@ pub(crate) fn other_managers(intent: &Intent, me: Option<NodeId>) -> Vec<String>
 /// Runs a step of the recovery that blocks on the disk.
 async fn run_on_log(step: impl FnOnce() -> Result<(), StoreError> + Send + 'static) -> Result<(), ApiError> {
     const OUTCOME: &str = "the recovery has failed, and this manager keeps its old log";
-    let result = netd_sync::spawn_blocking(step)
+    let result = netd_support::sync::spawn_blocking(step)
         .await
         .map_err(|e| ApiError::internal(OUTCOME, e))?;
 

@@ -12,7 +12,7 @@ use netd_agent::{
 };
 use netd_manager::{Leader, Manager, ManagerParts};
 use netd_rpc::LocalManager;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::net::TcpListener;
 
 use crate::{

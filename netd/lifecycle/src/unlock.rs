@@ -28,7 +28,7 @@ impl Daemon {
 
         let mut reconciled = subsystems.reconciled();
         let daemon = self.clone();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             if reconciled.wait_for(|status| status.writes.runs > 0).await.is_ok() {
                 daemon.locked_ready.send_replace(true);
             }
@@ -75,7 +75,7 @@ impl Daemon {
         let vault = self.vault.clone();
         // Between unsealing and starting the subsystems, the node must not seem to be in no cluster.
         self.restarting.store(true, Ordering::Release);
-        let opened = netd_sync::spawn_blocking(move || vault.unlock(&key)).await;
+        let opened = netd_support::sync::spawn_blocking(move || vault.unlock(&key)).await;
         if !matches!(opened, Ok(Ok(()))) {
             self.restarting.store(false, Ordering::Release);
         }

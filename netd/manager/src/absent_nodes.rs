@@ -17,7 +17,7 @@ use model::{
     problem::{Cause, Problem},
 };
 use netd_guards::absent_nodes::{AbsentNodes, DETECTION_TIME, Presence, Workload};
-use netd_problems::Reporter;
+use netd_support::problems::Reporter;
 use netd_util::{IgnorePoison, shell::Word};
 use tokio::time::sleep;
 
@@ -175,5 +175,5 @@ pub(crate) async fn run(weak: Weak<Manager>) {
 async fn write_file(state_dir: &Path, missing: &GuardsByNode) -> std::io::Result<()> {
     let path = state_dir.join(FILE);
     let json = serde_json::to_vec(missing)?;
-    netd_sync::spawn_blocking(move || netd_config::write_atomic(&path, &json, 0o600)).await?
+    netd_support::sync::spawn_blocking(move || netd_config::write_atomic(&path, &json, 0o600)).await?
 }

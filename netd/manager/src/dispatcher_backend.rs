@@ -18,7 +18,7 @@ use model::{ApiError, Code, Intent, NodeId, Vni, api::NodeHealth, intent::Role};
 use netd_identity::{CertificateSigner, ClusterSecrets, Csr, Issued, PeerId, Subject, admit_manager};
 use netd_raft::peer::Message;
 use netd_rpc::IntentWatch;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 use crate::{
     Manager,

@@ -13,8 +13,7 @@ use model::{
     Intent,
     problem::{Cause, Problem},
 };
-use netd_problems::Reporter;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use netd_util::shell::Word;
 
 use crate::dispatcher::{Dispatcher, HeldSlots};
@@ -51,7 +50,7 @@ pub(crate) async fn save_on_change(
 
         let path = state_dir.join(FILE);
         let write = move || netd_config::write_atomic(&path, &serde_json::to_vec(&slots)?, 0o600).map(|()| slots);
-        match netd_sync::spawn_blocking(write).await {
+        match netd_support::sync::spawn_blocking(write).await {
             Ok(Ok(slots)) => {
                 saved = slots;
                 reporter.clear();

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use model::Intent;
 use netd_rpc::IntentWatch;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 /// The pause after a notice, for each change that it carried.
 const PAUSE_PER_CHANGE: Duration = Duration::from_millis(5);

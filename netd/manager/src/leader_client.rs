@@ -23,7 +23,7 @@ use hyper_util::{
 use model::{ApiError, Code, Intent, NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
 use netd_rpc::{CHANGE_TIMEOUT, HANDSHAKE_TIMEOUT, MAX_MESSAGE_TO_NODE, frame, message::ToManager};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 use netd_watchdog::with_keepalive;
 use tokio::{net::TcpStream, time::timeout};
@@ -179,7 +179,7 @@ impl LeaderClient {
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
             .map_err(Error::other)?;
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             // The caller waiting for the response gets the error too.
             let _ = connection.await;
         });

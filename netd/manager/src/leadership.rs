@@ -7,7 +7,7 @@ use std::{
 
 use model::{ApiError, Code, Intent, NodeId, intent::Node};
 use netd_raft::{membership, node::Input};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::shell::Word;
 
 use crate::{Manager, dispatcher::Leader};

@@ -70,10 +70,9 @@ use key_rotation::{LogClock, SecretsCache};
 use leader_client::LeaderClient;
 use model::{Intent, problem::Cause};
 use netd_identity::Tls;
-use netd_problems::Reporter;
 use netd_raft::membership::Members;
 use netd_rpc::{IntentWatch, NodeAddresses};
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use netd_util::IgnorePoison;
 use netd_watchdog::{watch_controller, watch_task};
 use raft_transport::RaftTransportConfig;
@@ -207,39 +206,40 @@ impl Manager {
         let tls = self.tls.clone();
 
         let mut running = self.running();
-        running.spawn(netd_sync::boxed(held_slots_file::save_on_change(
+        running.spawn(netd_support::sync::boxed(held_slots_file::save_on_change(
             self.node.state_dir.clone(),
             dispatcher.clone(),
             known.watch(),
         )));
-        running.spawn(netd_sync::boxed(absent_nodes::run(weak.clone())));
+        running.spawn(netd_support::sync::boxed(absent_nodes::run(weak.clone())));
 
-        running.spawn(netd_sync::boxed(watch_task("the managers' port", async move {
-            dispatcher.serve(listener, tls).await
-        })));
-        running.spawn(netd_sync::boxed(watch_task(
+        running.spawn(netd_support::sync::boxed(watch_task(
+            "the managers' port",
+            async move { dispatcher.serve(listener, tls).await },
+        )));
+        running.spawn(netd_support::sync::boxed(watch_task(
             "the tracking of the leader",
             leadership::follow(weak.clone(), reachable_intent),
         )));
 
-        running.spawn(netd_sync::boxed(watch_controller(
+        running.spawn(netd_support::sync::boxed(watch_controller(
             "the node monitor",
             node_monitor::run(weak.clone()),
         )));
-        running.spawn(netd_sync::boxed(watch_controller(
+        running.spawn(netd_support::sync::boxed(watch_controller(
             "the rollouts",
             rollouts::run(weak.clone()),
         )));
-        running.spawn(netd_sync::boxed(watch_controller(
+        running.spawn(netd_support::sync::boxed(watch_controller(
             "Raft's membership",
             raft_members::run(weak.clone(), known.clone()),
         )));
-        running.spawn(netd_sync::boxed(watch_controller(
+        running.spawn(netd_support::sync::boxed(watch_controller(
             "the rotation of keys",
             key_rotation::run(weak),
         )));
 
-        running.spawn(netd_sync::boxed(watch_task(
+        running.spawn(netd_support::sync::boxed(watch_task(
             "the notices of the intent",
             intent_notices::run(self.store.intent(), known),
         )));

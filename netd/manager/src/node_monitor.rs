@@ -23,7 +23,7 @@ use model::{
     ApiError, Code, Intent, NodeId,
     problem::{Explain, Problem},
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 
 use crate::{
@@ -337,7 +337,7 @@ impl Manager {
 
     pub(crate) fn with_board<T>(&self, f: impl FnOnce(&mut ClusterTasks) -> T) -> T {
         // A panic under the lock would leave the board consistent.
-        netd_sync::without_reentry("the task board", || f(&mut self.board.lock().ignore_poison()))
+        netd_support::sync::without_reentry("the task board", || f(&mut self.board.lock().ignore_poison()))
     }
 }
 

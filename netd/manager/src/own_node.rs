@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use model::{ApiError, Intent, NodeId, NodeRow};
 use netd_identity::{LockedNode, UnlockKey, Vault};
 use netd_rpc::NodeAddresses;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 /// Answers a query from a node's stream: status code and JSON.
 pub type QueryHandler = fn(axum::Router, NodeId, String) -> BoxFuture<'static, (u16, String)>;
@@ -52,7 +52,7 @@ impl OwnNode {
             node: self.me,
         };
         let vault = self.vault.clone();
-        let result = netd_sync::spawn_blocking(move || vault.keep_sealed(key.as_ref(), &about)).await;
+        let result = netd_support::sync::spawn_blocking(move || vault.keep_sealed(key.as_ref(), &about)).await;
         Ok(result.map_err(|e| ApiError::internal("sealing", e))??)
     }
 }

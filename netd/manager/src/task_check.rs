@@ -149,7 +149,9 @@ impl Manager {
                 let hostname = node.hostname.clone();
                 // The dispatcher forgets a query only when `ask` ends. Spawning lets it end after an early return.
                 let answer =
-                    netd_sync::spawn(async move { (hostname, dispatcher.ask(id, query, CHECK_TIMEOUT).await) });
+                    netd_support::sync::spawn(
+                        async move { (hostname, dispatcher.ask(id, query, CHECK_TIMEOUT).await) },
+                    );
                 in_flight.push(self.while_living(id, answer));
             }
 

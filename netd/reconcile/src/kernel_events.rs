@@ -15,7 +15,7 @@ use std::{
 
 use kernel::rtnl::{Events, RtnlError};
 use netd_agent::datapath::Reconciled;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 use crate::{
     veth_events::VethEvents,

@@ -74,7 +74,7 @@ use netd_agent::{
     datapath_choice,
 };
 use netd_config::{Config, Mode};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use pass_loop::PassLoop;
 use wake::{ResyncHandle, Wake};
 

@@ -93,7 +93,7 @@ pub(crate) mod testing {
     use netd_agent::{endpoints::Endpoints, host::read_host};
     use netd_config::Config;
     use netd_rpc::NodeAddresses;
-    use netd_sync::watch;
+    use netd_support::sync::watch;
 
     use super::*;
 

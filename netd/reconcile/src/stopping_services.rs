@@ -22,7 +22,7 @@ use model::{
 };
 use netd_agent::endpoints::Endpoint;
 use netd_config::Config;
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 
 pub(crate) struct StoppingServices {
     /// In the run directory, so that it lasts as long as the policy program in the kernel: until a reboot.

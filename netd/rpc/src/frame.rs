@@ -6,7 +6,7 @@ use std::{
 };
 
 use model::Intent;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -93,7 +93,7 @@ where
     T: serde::de::DeserializeOwned + Send + 'static,
 {
     let (tx, rx) = mpsc::channel(16);
-    netd_sync::spawn(async move {
+    netd_support::sync::spawn(async move {
         loop {
             let frame = tokio::select! {
                 frame = read_unless_silent(&mut reader, max, &intent) => frame,

@@ -8,7 +8,7 @@ use std::sync::{
 
 use cluster::redaction::edition_of;
 use model::Intent;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 /// A shared handle to the newest intent.
 #[derive(Debug, Clone)]

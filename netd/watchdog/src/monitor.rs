@@ -13,7 +13,7 @@ use std::{
 
 use model::problem::Cause;
 use netd_config::disk_writes;
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use tokio::{
     runtime::{Builder, Handle, RuntimeMetrics},
     signal::unix::{Signal, SignalKind, signal},

@@ -65,7 +65,7 @@ pub async fn main() -> ExitCode {
         );
         Ok(Value::Null)
     } else {
-        netd_startup::man::write_if_requested::<Cli>("8");
+        netd_support::startup::man::write_if_requested::<Cli>("8");
         serve_netavark(Cli::parse())
             .await
             .map_err(|error| json!({"error": hint::inline(&error.message, &error.hint)}))

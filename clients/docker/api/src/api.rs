@@ -60,7 +60,7 @@ impl Api {
             event_log.record(before, after);
             departed_nodes.record(before, after);
         });
-        netd_sync::spawn(orphaned_credentials::sweep(netd.clone(), mirror.clone()));
+        netd_support::sync::spawn(orphaned_credentials::sweep(netd.clone(), mirror.clone()));
 
         Api {
             netd,

@@ -48,7 +48,7 @@ pub(crate) struct AuditLog(mpsc::Sender<QueuedLine>);
 impl AuditLog {
     pub(crate) fn start(netd: Client) -> AuditLog {
         let (queue, lines) = mpsc::channel(QUEUE_CAPACITY);
-        netd_sync::spawn(deliver(netd, lines));
+        netd_support::sync::spawn(deliver(netd, lines));
         AuditLog(queue)
     }
 

@@ -83,7 +83,7 @@ impl Dockerd {
         if known.refreshed_at.is_none_or(|at| at.elapsed() > VERSIONS_MAX_AGE) {
             known.refreshed_at = Some(Instant::now());
             let dockerd = self.clone();
-            netd_sync::spawn(async move { dockerd.read_versions().await });
+            netd_support::sync::spawn(async move { dockerd.read_versions().await });
         }
         known.last.clone()
     }

@@ -10,8 +10,8 @@ use model::{
     api::{FileInfo, NetworkInfo, NodeInfo, ServiceInfo},
     spec::Mode,
 };
+use netd_support::sync::watch;
 use netd_swarm::node;
-use netd_sync::watch;
 use netd_util::clock::unix_nanos;
 use serde_json::{Value, json};
 

@@ -86,9 +86,9 @@ struct Cli {
 /// Runs the program with the arguments and the environment of this process.
 pub fn main() -> anyhow::Result<()> {
     kernel::nss::avoid_modules_if_static();
-    netd_startup::man::write_if_requested::<Cli>("8");
-    netd_startup::log::init();
-    netd_startup::panic::exit_on_panic(&[]);
+    netd_support::startup::man::write_if_requested::<Cli>("8");
+    netd_support::startup::log::init();
+    netd_support::startup::panic::exit_on_panic(&[]);
     run(Cli::parse())
 }
 
@@ -117,8 +117,8 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
         HealthFiles::beside(&cli.socket),
     );
     task_containers::record_health_events(api.clone());
-    netd_sync::spawn(events::record_task_networks(api.clone()));
-    netd_sync::spawn(overlay_twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
+    netd_support::sync::spawn(events::record_task_networks(api.clone()));
+    netd_support::sync::spawn(overlay_twins::keep_swept(api.dockerd.clone(), api.mirror.clone()));
     tracing::info!("ready on {}", cli.listen.display());
 
     let local = Server {

@@ -42,7 +42,7 @@ pub(crate) struct Texts {
 impl RenderedServices {
     /// Calls `read` with the mirror's newest snapshot and its cache. The callback runs under the cache's lock.
     pub(crate) fn with<T>(&self, mirror: &Mirror, read: impl FnOnce(&Cluster, &mut Texts) -> T) -> T {
-        netd_sync::without_reentry("the rendered services", || {
+        netd_support::sync::without_reentry("the rendered services", || {
             let mut texts = self.0.lock().ignore_poison();
             let cluster = mirror.last();
             texts.advance(cluster.clone());

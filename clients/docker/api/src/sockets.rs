@@ -54,7 +54,7 @@ impl Server {
     pub(crate) async fn serve_nodes(&self, listener: UnixListener) {
         loop {
             match listener.accept().await {
-                Ok((stream, _)) => drop(netd_sync::spawn(self.clone().serve_stream(stream))),
+                Ok((stream, _)) => drop(netd_support::sync::spawn(self.clone().serve_stream(stream))),
                 Err(e) => {
                     tracing::warn!("cannot accept another node's stream: {e}");
                     tokio::time::sleep(ACCEPT_PAUSE).await;

@@ -54,10 +54,10 @@ struct Cli {
 /// Runs the program with the arguments and the environment of this process.
 #[tokio::main(flavor = "current_thread")]
 pub async fn main() -> anyhow::Result<()> {
-    netd_startup::man::write_if_requested::<Cli>("8");
+    netd_support::startup::man::write_if_requested::<Cli>("8");
     let cli = Cli::parse();
-    netd_startup::log::init();
-    netd_startup::panic::exit_on_panic(&[]);
+    netd_support::startup::log::init();
+    netd_support::startup::panic::exit_on_panic(&[]);
 
     // Only root may connect: a caller can attach any namespace.
     umask(Mode::S_IRWXG | Mode::S_IRWXO);

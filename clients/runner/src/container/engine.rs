@@ -19,8 +19,7 @@ use model::{
     problem::{Cause, Problem},
 };
 use netd_client::Client;
-use netd_problems::Reporter;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use netd_util::IgnorePoison;
 use tokio::{
     sync::{Notify, OnceCell, RwLock, Semaphore},

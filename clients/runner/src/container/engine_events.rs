@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use netd_sync::watch;
+use netd_support::sync::watch;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kernel::netns::Process;
 use model::reasons::{TaskReason, v0_4::EXIT_STATUS};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -91,7 +91,7 @@ impl Engine {
         if is_paused {
             let docker = self.docker.clone();
             let path = format!("/containers/{name}/unpause");
-            netd_sync::spawn(async move {
+            netd_support::sync::spawn(async move {
                 if let Err(e) = docker.post::<()>(&path, &()).await {
                     tracing::warn!("{path} failed, and is tried again with SIGKILL: {e}");
                 }
@@ -106,7 +106,7 @@ impl Engine {
 
         let docker = self.docker.clone();
         let path = format!("/containers/{name}/kill?signal={}", escape(signal));
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             if let Err(e) = docker.post::<()>(&path, &()).await {
                 tracing::warn!("{path} failed, so SIGKILL follows after the grace period: {e}");
             }

@@ -77,7 +77,7 @@ pub(crate) type VolumesInUse = OwnedRwLockReadGuard<OnceCell<()>>;
 
 /// Fails if `to` has files.
 async fn move_directory(from: PathBuf, to: PathBuf) -> anyhow::Result<()> {
-    let moved = netd_sync::spawn_blocking(move || {
+    let moved = netd_support::sync::spawn_blocking(move || {
         fs::rename(&from, &to).with_context(|| format!("cannot move {} to {}", from.display(), to.display()))?;
         sync_parents(&to)?;
         sync_parents(&from)
@@ -108,7 +108,7 @@ impl Engine {
                 inspected => inspected?,
             };
             if volume.is_prunable() {
-                netd_sync::spawn_blocking(move || mark_volume(&volume.mountpoint)).await??;
+                netd_support::sync::spawn_blocking(move || mark_volume(&volume.mountpoint)).await??;
                 needs_sweep = true;
             }
         }
@@ -149,7 +149,7 @@ impl Engine {
 
         let needs_sweep = !marked.is_empty() || !unmarked.is_empty();
         for volume in unmarked {
-            netd_sync::spawn_blocking(move || mark_volume(&volume.mountpoint)).await??;
+            netd_support::sync::spawn_blocking(move || mark_volume(&volume.mountpoint)).await??;
         }
         if needs_sweep {
             self.request_sweep();

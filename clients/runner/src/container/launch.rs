@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, fs, io, pin::Pin, time::Duration};
 
 use kernel::netns::{Netns, NetnsId, Process};
 use model::{api::Assignment, data_sharing::written_mounts, pushed_image, reasons::TaskReason, spec::Health};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};

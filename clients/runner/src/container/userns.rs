@@ -120,7 +120,7 @@ impl Engine {
             fs::write(path.with_extension(MAPS_EXTENSION), maps)?;
             netns::create_user_owned(&path, &path.with_extension(USERNS_EXTENSION), &users, &groups)
         };
-        let created = netd_sync::spawn_blocking(create).await?;
+        let created = netd_support::sync::spawn_blocking(create).await?;
         created.context("cannot create a user namespace for Docker's userns-remap")
     }
 

@@ -49,7 +49,7 @@ pub(super) async fn compute(folder: &Path) -> anyhow::Result<String> {
         buffer: vec![0; BLOCK],
         caller_alive: Arc::downgrade(&caller_alive),
     };
-    netd_sync::spawn_blocking(move || hasher.hash_tree(&folder)).await?
+    netd_support::sync::spawn_blocking(move || hasher.hash_tree(&folder)).await?
 }
 
 struct TreeHasher {

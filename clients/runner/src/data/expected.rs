@@ -288,7 +288,7 @@ async fn with_timeout<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyho
 
 async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + Send + 'static) -> anyhow::Result<T> {
     let permit = THREADS.acquire().await?;
-    let thread = netd_sync::spawn_blocking(move || {
+    let thread = netd_support::sync::spawn_blocking(move || {
         let _permit = permit;
         work()
     });

@@ -31,7 +31,7 @@ pub(crate) async fn keep_unnamed_volumes(
     let contents =
         contents.map_err(|e| ApiError::new(Code::Unavailable, format!("{e:#}"), "systemctl status docker"))?;
 
-    let kept = netd_sync::spawn_blocking(move || keep_on_disk(&contents, &processes, &records, tasks));
+    let kept = netd_support::sync::spawn_blocking(move || keep_on_disk(&contents, &processes, &records, tasks));
     let kept = kept
         .await
         .map_err(|e| ApiError::internal("keeping unnamed volumes", e))?;

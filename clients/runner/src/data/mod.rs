@@ -81,7 +81,7 @@ pub(crate) async fn find(
 
     let folder = processes.volume_folder();
     let permit = THREADS.acquire().await;
-    let found = netd_sync::spawn_blocking(move || {
+    let found = netd_support::sync::spawn_blocking(move || {
         let _permit = permit;
         find_on_disk(contents, &folder, &records, &search).map(|data| NodeData { images, ..data })
     });

@@ -123,7 +123,7 @@ impl Volume {
         mounts.extend(mounts_of_processes(&self.records, &self.volume_folder)?);
 
         let docker_name = self.is_docker_volume.then(|| self.name.clone());
-        let matching = netd_sync::spawn_blocking(move || {
+        let matching = netd_support::sync::spawn_blocking(move || {
             let folder = folder.and_then(|folder| folder.canonicalize().ok());
             mounts.retain(|mount| {
                 let is_by_name = docker_name.is_some() && mount.volume == docker_name;

@@ -143,7 +143,7 @@ async fn resolve_with_timeout(location: Location) -> Location {
     let spelled = location.clone();
     let resolved = async {
         let permit = THREADS.acquire().await.ok()?;
-        let thread = netd_sync::spawn_blocking(move || {
+        let thread = netd_support::sync::spawn_blocking(move || {
             let _permit = permit;
             resolve_path(location)
         });

@@ -37,7 +37,7 @@ pub(crate) async fn start(
             Err(e) if e.has_status(404) => return Err(not_running(task)),
             started => started.map_err(|e| (e.to_string(), "on its node: systemctl status docker")),
         },
-        None => netd_sync::spawn_blocking(move || process::start(record.order, &leader, &exec))
+        None => netd_support::sync::spawn_blocking(move || process::start(record.order, &leader, &exec))
             .await
             .unwrap_or_else(|e| Err(e.into()))
             .map_err(|e| (e.to_string(), "on its node: journalctl -u netd-run")),

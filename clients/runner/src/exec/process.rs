@@ -17,7 +17,7 @@ use std::{
 
 use kernel::{netns::Process, pty};
 use model::api::{Exec, ExecFrame, TerminalSize};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use nix::{
     fcntl::{FcntlArg, OFlag, fcntl},
     sys::stat::{Mode, fchmod},

@@ -89,7 +89,7 @@ impl Session {
         }
 
         if let Some(leader) = self.leader {
-            let _ = netd_sync::spawn_blocking(move || hang_up(&leader)).await;
+            let _ = netd_support::sync::spawn_blocking(move || hang_up(&leader)).await;
         }
     }
 }

@@ -16,7 +16,7 @@ use model::{
     pushed_image,
 };
 use netd_images::Archive;
-use netd_problems::Reporter;
+use netd_support::problems::Reporter;
 use tokio::sync::Mutex;
 
 use super::{
@@ -64,7 +64,7 @@ impl Archives {
     /// Returns `None` if the image has no readable file.
     pub(crate) async fn open(&self, image: &str) -> Option<Archive> {
         let path = self.path(image);
-        let opened = netd_sync::spawn_blocking(|| Archive::open(File::open(path)?)).await;
+        let opened = netd_support::sync::spawn_blocking(|| Archive::open(File::open(path)?)).await;
         opened.ok()?.ok()
     }
 
@@ -90,7 +90,7 @@ impl Archives {
         ensure!(free / ROOM_FACTOR > inspected.size, "the disk has too little room");
 
         let file = export_to(docker, image, File::create(incomplete)?).await?;
-        netd_sync::spawn_blocking(move || file.sync_all()).await??;
+        netd_support::sync::spawn_blocking(move || file.sync_all()).await??;
         Ok(fs::rename(incomplete, self.path(image))?)
     }
 

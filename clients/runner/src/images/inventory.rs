@@ -69,7 +69,7 @@ async fn list_pushed(engine: &Engine) -> Result<BTreeMap<String, ImageFacts>, Do
 
     tags.extend_from_slice(&pruned);
     let engine = engine.clone();
-    let restore = netd_sync::spawn(async move {
+    let restore = netd_support::sync::spawn(async move {
         for image in pruned {
             engine.archives().restore(engine.docker(), &image).await;
         }

@@ -20,7 +20,7 @@ pub(super) fn to_api_error(error: anyhow::Error) -> ApiError {
 pub(super) async fn export_image(docker: &Docker, image: &str) -> anyhow::Result<Archive> {
     let file = export_to(docker, image, spool_file()?).await;
     let file = file.context("cannot export it to /var/tmp or $TMPDIR")?;
-    Ok(netd_sync::spawn_blocking(|| Archive::open(file)).await??)
+    Ok(netd_support::sync::spawn_blocking(|| Archive::open(file)).await??)
 }
 
 /// Serves one transfer of the image `name`.

@@ -94,7 +94,7 @@ impl Volumes {
 
         let trash = folder.with_file_name(format!(".{}", unix_nanos()));
         fs::rename(folder, &trash)?;
-        netd_sync::spawn_blocking(move || {
+        netd_support::sync::spawn_blocking(move || {
             if let Err(e) = fs::remove_dir_all(&trash) {
                 tracing::warn!("cannot remove {}; the next netd-run tries again: {e}", trash.display());
             }

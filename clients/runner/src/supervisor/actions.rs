@@ -96,7 +96,7 @@ impl Supervisor {
             .filter(|run| run.image.is_some() && !run.host_network)
             .cloned();
         let awaits_container = container_spec.is_some() && slot.container.is_none();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             if awaits_container && let Err(e) = engine.prepare_namespaces(&netd, endpoint_lock.clone(), &id).await {
                 let failure = AttachFailure::local(crate::process::format_error(e.as_ref()));
                 return send(&sender, SupervisorMessage::Attached(id, Err(failure))).await;
@@ -123,7 +123,7 @@ impl Supervisor {
         let netd = self.netd.clone();
         let endpoint_lock = slot.endpoint_lock.clone();
         let task = id.clone();
-        slot.drain = Some(netd_sync::spawn(async move {
+        slot.drain = Some(netd_support::sync::spawn(async move {
             netd.drain(endpoint_lock, &task, timeout_ms).await;
             send(&sender, SupervisorMessage::Task(task, TaskEvent::Drained)).await;
         }));
@@ -153,7 +153,7 @@ impl Supervisor {
         let engine = self.engine.clone();
         let client = self.client.clone();
         let has_unreadable_record = slot.has_unreadable_record;
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             // A request to detach that has timed out may still take effect, under the restarted task. So ask first.
             if is_renewal && !netd.is_answering(&id).await {
                 return send(&sender, SupervisorMessage::Task(id, TaskEvent::NotRenewed)).await;
@@ -226,7 +226,7 @@ impl Supervisor {
 
         let checker = self.checker.clone();
         let sender = self.sender.clone();
-        slot.probe = Some(netd_sync::spawn(async move {
+        slot.probe = Some(netd_support::sync::spawn(async move {
             let (answer, run) = checker.run_probe(&health, target).await;
             let event = TaskEvent::Probed { number, answer };
             send(&sender, SupervisorMessage::Probed(id, event, run)).await;
@@ -266,7 +266,9 @@ impl Supervisor {
 
     fn reject_start(&self, id: EndpointId, why: String) {
         let sender = self.sender.clone();
-        netd_sync::spawn(async move { send(&sender, SupervisorMessage::Task(id, TaskEvent::NotStarted(why))).await });
+        netd_support::sync::spawn(async move {
+            send(&sender, SupervisorMessage::Task(id, TaskEvent::NotStarted(why))).await
+        });
     }
 
     fn fetch_files(&self, id: EndpointId, order: TaskOrder) {
@@ -274,7 +276,7 @@ impl Supervisor {
         let sender = self.sender.clone();
         let run = self.slots.get(&id).and_then(|slot| slot.run.as_ref());
         let run = run.map(|run| run.details.id.clone());
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             let message = match secrets.prepare(&order.task, run).await {
                 Ok(files) => SupervisorMessage::Prepared(id, Box::new(files)),
                 Err(error) => SupervisorMessage::NotPrepared(id, error),
@@ -287,7 +289,7 @@ impl Supervisor {
     pub(super) fn delay_start(&self, id: &EndpointId, why: String) {
         let id = id.clone();
         let sender = self.sender.clone();
-        netd_sync::spawn(async move { retry_start(&sender, id, why).await });
+        netd_support::sync::spawn(async move { retry_start(&sender, id, why).await });
     }
 
     /// Retries or fails a start that could not be prepared. A retryable error, such as an absent manager, is no

@@ -7,7 +7,7 @@ use std::{convert::Infallible, path::PathBuf, time::Duration};
 
 use kernel::netns::Process;
 use model::{EndpointId, api::TaskState, replica_files::Expectation};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::{sync::mpsc, time::sleep};
 
 use super::{
@@ -115,9 +115,9 @@ impl Supervisor {
         let engine = self.engine.clone();
         let process_volumes = self.processes.volume_folder();
         let sender = self.sender.clone();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             // `track_for_service` logs its own failures, none of which should prevent the start.
-            let _ = netd_sync::spawn_blocking(move || logs.track_for_service(&task, &identity)).await;
+            let _ = netd_support::sync::spawn_blocking(move || logs.track_for_service(&task, &identity)).await;
             engine.use_host_gateway(&mut start.order.task).await;
             let prepare_files = prepare_files(engine.clone(), process_volumes.clone());
             let (delay, delays) = watch::channel(Delay::default());
@@ -195,7 +195,7 @@ impl Supervisor {
 
         if let Some(order) = &slot.order {
             let (engine, task) = (self.engine.clone(), order.task.clone());
-            netd_sync::spawn(async move {
+            netd_support::sync::spawn(async move {
                 match engine.mark_mounted_volumes(&task).await {
                     Ok(true) => engine.request_sweep(),
                     Ok(false) => {}
@@ -217,7 +217,7 @@ impl Supervisor {
         let engine = self.engine.clone();
         let sender = self.sender.clone();
 
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             let ended = async {
                 if let Some(exit) = exit
                     && let Err(e) = exit.await

@@ -69,7 +69,7 @@ impl Supervisor {
         let engine = self.engine.clone();
         let process_volumes = self.processes.volume_folder();
         let sender = self.sender.clone();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             let files = TaskFiles {
                 engine: &engine,
                 process_volumes: &process_volumes,
@@ -151,7 +151,7 @@ impl Supervisor {
         let netd = self.client.clone();
         let process_volumes = self.processes.volume_folder();
         let sender = self.sender.clone();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             let inspection = data_guard::inspect(questions, &engine, &netd, &process_volumes).await;
             send(&sender, SupervisorMessage::DataInspected(id, Box::new(inspection))).await;
         });

@@ -35,7 +35,7 @@ impl Supervisor {
         let serve_until = Instant::now() + slot.task.stop_grace().saturating_sub(FINISHING_TIME);
         let netd = self.netd.clone();
         let id = id.clone();
-        let offer = netd_sync::spawn(async move {
+        let offer = netd_support::sync::spawn(async move {
             sleep(REACTION_TIME).await;
             let time = serve_until.saturating_duration_since(Instant::now());
             if !time.is_zero() && process_ignores(pid, signal) {

@@ -139,13 +139,13 @@ impl Supervisor {
 
     /// Spawns the background tasks, and runs the event loop for ever.
     pub(crate) async fn run(&mut self) {
-        netd_sync::spawn(watch_assignments(self.client.clone(), self.sender.clone()));
-        netd_sync::spawn(self.reports.clone().run(self.client.clone()));
-        netd_sync::spawn(report_problems(self.client.clone()));
-        netd_sync::spawn(self.engine.clone().run_maintenance());
-        netd_sync::spawn(self.engine.clone().report_description(self.client.clone()));
-        netd_sync::spawn(self.engine.clone().follow_events());
-        netd_sync::spawn(self.engine.clone().follow_register());
+        netd_support::sync::spawn(watch_assignments(self.client.clone(), self.sender.clone()));
+        netd_support::sync::spawn(self.reports.clone().run(self.client.clone()));
+        netd_support::sync::spawn(report_problems(self.client.clone()));
+        netd_support::sync::spawn(self.engine.clone().run_maintenance());
+        netd_support::sync::spawn(self.engine.clone().report_description(self.client.clone()));
+        netd_support::sync::spawn(self.engine.clone().follow_events());
+        netd_support::sync::spawn(self.engine.clone().follow_register());
 
         let mut maintenance = tokio::time::interval(MAINTENANCE_INTERVAL);
         loop {
@@ -235,7 +235,7 @@ impl Supervisor {
             None => (id.clone(), Writer::Process),
         });
         let living = writers.collect();
-        netd_sync::spawn_blocking(move || logs.maintain(&living));
+        netd_support::sync::spawn_blocking(move || logs.maintain(&living));
     }
 
     /// Updates the tasks' copies of host files, and removes leftover secrets and namespaces.
@@ -251,7 +251,9 @@ impl Supervisor {
         let hosts_files: Vec<_> = running
             .map(|(id, slot)| (self.store.files(id), slot.file_settings()))
             .collect();
-        netd_sync::spawn_blocking(move || hosts_files.iter().for_each(|(files, own)| files.refresh_hosts(own)));
+        netd_support::sync::spawn_blocking(move || {
+            hosts_files.iter().for_each(|(files, own)| files.refresh_hosts(own))
+        });
     }
 
     fn handle_message(&mut self, message: SupervisorMessage) {

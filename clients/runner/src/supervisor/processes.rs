@@ -62,7 +62,7 @@ impl Supervisor {
         let processes = self.processes.clone();
         let engine = self.engine.clone();
 
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             let task_files = TaskFiles {
                 engine: &engine,
                 process_volumes: &processes.volume_folder(),
@@ -74,7 +74,7 @@ impl Supervisor {
 
             let task = id.clone();
             let log = logs.path(&id);
-            let started = netd_sync::spawn_blocking(move || {
+            let started = netd_support::sync::spawn_blocking(move || {
                 logs.track_for_service(&task, &order.task.identity);
                 logs.trim(&task, crate::logs::Writer::NetdRun);
                 let files = store.files(&task).write(&resolv_conf, &settings)?;
@@ -129,7 +129,7 @@ impl Supervisor {
             let id = id.clone();
             let session = slot.session;
             let sender = self.sender.clone();
-            slot.leftover_watch = Some(netd_sync::spawn(async move {
+            slot.leftover_watch = Some(netd_support::sync::spawn(async move {
                 // Only the first search skips the other tasks' main processes, whose ids may be reused later.
                 while !list_members(netns, &id, session, std::mem::take(&mut others))
                     .await
@@ -169,7 +169,7 @@ async fn list_members(
     others: BTreeSet<u32>,
 ) -> Vec<process::TaskProcess> {
     let id = id.clone();
-    netd_sync::spawn_blocking(move || process::list_task_processes_except(netns, &id, session, &others))
+    netd_support::sync::spawn_blocking(move || process::list_task_processes_except(netns, &id, session, &others))
         .await
         .unwrap_or_default()
 }

@@ -58,7 +58,7 @@ impl Supervisor {
     /// Stops the tasks that an earlier netd-run has left. Call it instead of [`Supervisor::run`].
     pub(crate) async fn stop_adopted_tasks(&mut self) {
         if !self.slots.values().all(|slot| slot.task.is_ready_for_shutdown()) {
-            netd_sync::spawn(self.reports.clone().run(self.client.clone()));
+            netd_support::sync::spawn(self.reports.clone().run(self.client.clone()));
             self.stop_tasks().await;
         }
     }

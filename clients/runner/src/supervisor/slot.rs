@@ -7,7 +7,7 @@ use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use kernel::netns::{NetnsId, Process};
 use model::api::{ContainerHealth, TaskState, TaskStatus};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::clock::unix_secs;
 use tokio::task::JoinHandle;
 

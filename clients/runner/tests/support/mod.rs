@@ -26,7 +26,7 @@ use model::{
     api::{Assignment, Assignments, EndpointCreate, EndpointView, TaskState, TaskStatus},
     spec::Restart,
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,

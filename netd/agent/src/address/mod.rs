@@ -189,7 +189,7 @@ impl NodeAddress {
     pub async fn detect(&self, config: &Config) -> Result<NodeAddresses, ApiError> {
         let local = local_addresses().await?;
         let toward = self.toward;
-        let route_source = netd_sync::spawn_blocking(move || match toward {
+        let route_source = netd_support::sync::spawn_blocking(move || match toward {
             Some(manager) => host::source_towards(manager),
             None => host::source_towards(PROBE_ADDRESS.into()).or_else(|| host::source_towards(PROBE_ADDRESS6.into())),
         })
@@ -333,7 +333,7 @@ fn parse_listen_address(text: &str) -> Result<ListenAddress, BadValue> {
 }
 
 async fn local_addresses() -> Result<Vec<LocalAddress>, ApiError> {
-    netd_sync::spawn_blocking(host::local_addresses)
+    netd_support::sync::spawn_blocking(host::local_addresses)
         .await
         .map_err(|e| ApiError::internal("addresses of this host", e))?
         .map_err(|e| ApiError::internal("addresses of this host", kernel::explain(&e)))

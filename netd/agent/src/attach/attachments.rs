@@ -88,7 +88,7 @@ impl Agent {
         let ports = port_mappings::allocate(&self.endpoints(), &endpoint.netns, &request.ports)?;
         let owner = request.owner.clone();
         let request = request.clone();
-        let checked = netd_sync::spawn_blocking(move || {
+        let checked = netd_support::sync::spawn_blocking(move || {
             if let Some(register) = register {
                 port_mappings::check_free(&register, &request.ports)?;
             }
@@ -116,7 +116,7 @@ impl Agent {
     /// its `problem`, and makes the reconciler read the namespace again.
     pub async fn check_attachment(&self, id: &EndpointId) -> Result<AttachmentView, ApiError> {
         let mut view = self.attachment(id)?;
-        let checked = netd_sync::spawn_blocking(move || {
+        let checked = netd_support::sync::spawn_blocking(move || {
             if view.endpoint.problem.is_none()
                 && let Err(error) = check_interface(&view)
             {

@@ -33,7 +33,7 @@ impl Agent {
 
         let register = PortRegister::for_cluster(&intent, &self.endpoints());
         let has_run_here = self.tasks.has_run(&EndpointId::task(name, slot));
-        let checked = netd_sync::spawn_blocking(move || {
+        let checked = netd_support::sync::spawn_blocking(move || {
             for port in &ports {
                 let holder = match register.check_range(port, &SWARM_PROGRAMS.map(str::to_owned)) {
                     NodeAnswer::Taken { owner, .. } if !has_run_here => Some(owner),

@@ -340,7 +340,7 @@ impl Agent {
 
         let opened = {
             let path = path.clone();
-            netd_sync::spawn_blocking(move || match Netns::open(&path) {
+            netd_support::sync::spawn_blocking(move || match Netns::open(&path) {
                 Err(e) if owns_netns && e.is_absent() => (netns::create(&path), true),
                 opened => (opened, false),
             })
@@ -398,7 +398,7 @@ impl Agent {
         }
 
         let netns_path = path.to_owned();
-        let mut taken = netd_sync::spawn_blocking(move || list_interfaces(&netns_path))
+        let mut taken = netd_support::sync::spawn_blocking(move || list_interfaces(&netns_path))
             .await
             .map_err(|e| ApiError::internal("the namespace", e))?
             .map_err(|e| ApiError::internal("the namespace's devices", e.explain()))?;
@@ -553,17 +553,17 @@ impl Agent {
     async fn remove_namespace(&self, path: PathBuf) {
         // Close the DNS sockets first: they would keep the namespace alive.
         self.names.sync_namespaces(&self.endpoints, &self.datapath).await;
-        let done = netd_sync::spawn_blocking(move || netns::remove(&path)).await;
+        let done = netd_support::sync::spawn_blocking(move || netns::remove(&path)).await;
         if let Ok(removed) = done {
             let failure = removed.err().map(|e| e.explain().caused_by(Cause::Kernel));
-            netd_problems::record_failure("remove the namespace of an endpoint", failure);
+            netd_support::problems::record_failure("remove the namespace of an endpoint", failure);
         }
     }
 }
 
 /// Whether the namespace has a default route that netd has not written.
 async fn has_foreign_default_route(path: PathBuf) -> Result<bool, ApiError> {
-    let routes = netd_sync::spawn_blocking(move || {
+    let routes = netd_support::sync::spawn_blocking(move || {
         let mut rtnl = Netns::open(&path)?.rtnl()?;
         rtnl.routes_of_any_kind().map_err(netns::NetnsError::Rtnl)
     });

@@ -17,7 +17,7 @@ use model::{
     api::{AttachmentCreate, DETACH_FOLDER},
     problem::{Cause, Explain},
 };
-use netd_problems::Reporter;
+use netd_support::problems::Reporter;
 
 use crate::{
     Agent,

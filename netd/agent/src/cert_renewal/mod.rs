@@ -21,9 +21,8 @@ use model::{
     intent::{Intent, Role},
 };
 use netd_identity::{Credentials, Csr, Holding, IdentityError, Issued, NodeKey, Tls, Vault, fingerprint};
-use netd_problems::Reporter;
 use netd_rpc::{LocalDispatcher, LocalManager};
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use netd_util::clock::since_epoch;
 use state_machine::{RenewalAction, RenewalEvent, RenewalMachine, RenewalNow, WantedCertificate};
 

@@ -22,7 +22,7 @@ use netd_rpc::{
     message::{DUPLICATE, NodeAnswer, NodeQuery, NodeReport, ToManager, ToNode},
     report_changes::ReportSender,
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::{Notify, mpsc, oneshot},
@@ -201,7 +201,8 @@ impl ClientDriver {
             ClientAction::DialLeader { addr, trust_roles } => {
                 let tls = self.config.tls.clone();
                 let intent = self.config.intent.now();
-                let task = netd_sync::spawn(async move { dial::dial_one(&tls, &intent, addr, trust_roles).await });
+                let task =
+                    netd_support::sync::spawn(async move { dial::dial_one(&tls, &intent, addr, trust_roles).await });
                 if let Some(earlier) = self.stream()?.leader_dial.replace(task) {
                     earlier.abort();
                 }
@@ -297,7 +298,7 @@ impl ClientDriver {
         let (sender, answer) = oneshot::channel();
         let queued = self.outputs.queries.try_send((query, sender)).is_ok();
 
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             let failed = |why: &str| NodeAnswer::Failed { why: why.into() };
             let answer = match queued {
                 true => answer

@@ -30,7 +30,7 @@ use netd_rpc::{
     CHANGE_TIMEOUT, IntentWatch, LocalManager, MAX_REQUESTS,
     message::{ManagerReply, ManagerRequest, NodeAnswer, NodeQuery, NodeReport, QueryText},
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use pending::PendingRequest;
 use tokio::{
     sync::{Notify, mpsc, oneshot},
@@ -122,7 +122,7 @@ impl DispatcherClient {
             duplicate,
         };
 
-        netd_sync::spawn(driver::run(config, inputs, outputs));
+        netd_support::sync::spawn(driver::run(config, inputs, outputs));
         (handle, queries)
     }
 

@@ -39,7 +39,7 @@ pub async fn refresh(endpoints: &Mutex<Endpoints>) {
         by_path.entry(endpoint.netns.clone()).or_default().push(id.clone());
     }
 
-    let scan = netd_sync::spawn_blocking(move || {
+    let scan = netd_support::sync::spawn_blocking(move || {
         by_path
             .into_iter()
             .filter_map(|(path, ids)| {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use model::{ApiError, Code, EndpointId, Vni};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 
 use super::{Endpoint, Endpoints};

@@ -14,7 +14,7 @@ use model::{
     ledger::Owner,
     problem::{Cause, Explain, Problem},
 };
-use netd_problems::Reporter;
+use netd_support::problems::Reporter;
 use netd_util::clock::unix_secs;
 
 use super::{Endpoint, Endpoints, LocalEndpoints};

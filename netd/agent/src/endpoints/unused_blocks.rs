@@ -12,7 +12,7 @@ use std::{
 };
 
 use model::{Intent, NodeId, Vni, intent::BLOCK, problem::Cause};
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use netd_util::clock::unix_secs;
 
 use super::{Endpoints, LocalEndpoints};

@@ -20,7 +20,7 @@ use cluster::{
     view,
 };
 use model::{ApiError, Intent, NodeId, Vni, api::NodeHealth, intent::BLOCK, problem::Cause};
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use netd_util::clock::unix_secs;
 use policy::frozen::find_trusting_nodes;
 use serde::{Deserialize, Serialize};

@@ -23,8 +23,7 @@ use model::{
     api::{AddressHandover, AddressView},
     problem::Cause,
 };
-use netd_problems::Reporter;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use tokio::{
     task::block_in_place,
     time::{sleep, timeout},

@@ -19,7 +19,7 @@ pub(super) struct PortProbe {
 impl PortProbe {
     /// Connects in the background, and closes the connection at once.
     pub(super) fn start(to: SocketAddr) -> PortProbe {
-        let connect = netd_sync::spawn(async move {
+        let connect = netd_support::sync::spawn(async move {
             match timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await {
                 Ok(Ok(_)) => true,
                 // A refusal is an answer too, and a local error says nothing about the holder.

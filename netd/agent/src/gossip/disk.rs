@@ -18,8 +18,7 @@ use std::{
 use cluster::gossip::{Counters, Reservation, SavedView};
 use model::problem::Cause;
 use netd_config::{disk_writes, write_atomic};
-use netd_problems::record_result;
-use netd_sync::watch;
+use netd_support::{problems::record_result, sync::watch};
 use netd_util::{IgnorePoison, clock::unix_secs};
 
 use super::GossipError;
@@ -149,7 +148,7 @@ impl GossipDisk {
             let path = self.dir.join(VIEW_FILE);
             let queue = self.queue.clone();
             let is_deleted = self.is_deleted.clone();
-            netd_sync::spawn_blocking(move || write_views(&path, &queue, &is_deleted));
+            netd_support::sync::spawn_blocking(move || write_views(&path, &queue, &is_deleted));
         }
     }
 

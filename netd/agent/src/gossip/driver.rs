@@ -14,7 +14,7 @@ use cluster::{
 };
 use model::{ids::NodeId, problem::Cause};
 use netd_identity::random;
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use tokio::{
     net::UdpSocket,
     task::JoinSet,

@@ -54,8 +54,7 @@ use model::{
     row::{RowBody, RowKey},
 };
 use netd_identity::{IdentityError, LockedNode, NodeKey, Tls, random};
-use netd_problems::Reporter;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use netd_util::IgnorePoison;
 use tokio::{
     net::{TcpListener, TcpStream, UdpSocket},
@@ -271,9 +270,9 @@ impl Gossip {
 
         let serving = shared.clone();
         let tasks = vec![
-            netd_sync::spawn(driver::run(shared.clone(), udp)),
-            netd_sync::spawn(async move { tcp::serve(&serving, &tcp).await }),
-            netd_sync::spawn(tunnel::run(shared.clone(), config.tunnel)),
+            netd_support::sync::spawn(driver::run(shared.clone(), udp)),
+            netd_support::sync::spawn(async move { tcp::serve(&serving, &tcp).await }),
+            netd_support::sync::spawn(tunnel::run(shared.clone(), config.tunnel)),
         ];
         Ok(Gossip {
             shared,

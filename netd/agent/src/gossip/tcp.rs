@@ -21,7 +21,7 @@ use cluster::{
 use model::{Intent, ids::NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_node};
 use netd_rpc::{frame, node_stream};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -160,7 +160,7 @@ pub(super) async fn serve(shared: &Arc<GossipShared>, tcp: &TcpListener) {
         while connections.try_join_next().is_some() {}
         let shared = shared.clone();
         let idle_permits = idle_permits.clone();
-        connections.spawn(netd_sync::boxed(async move {
+        connections.spawn(netd_support::sync::boxed(async move {
             let _permit = permit;
             if let Err(e) = serve_connection(&shared, stream, &idle_permits).await {
                 tracing::debug!(%from, error = %e, "gossip: a connection ended");
@@ -347,7 +347,7 @@ impl GossipShared {
             cert_generation: *self.tls.watch_replacements().borrow(),
         };
         // A panic under the lock would leave the map consistent.
-        netd_sync::without_reentry("gossip's connections", || {
+        netd_support::sync::without_reentry("gossip's connections", || {
             f(&mut self.pool.lock().ignore_poison(), context)
         })
     }

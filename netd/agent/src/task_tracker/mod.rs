@@ -24,9 +24,8 @@ use model::{
     intent::{Availability, Service, SlotSet},
     problem::{Cause, Problem},
 };
-use netd_problems::record_result;
 use netd_rpc::task_reports::LogFrom;
-use netd_sync::watch;
+use netd_support::{problems::record_result, sync::watch};
 pub(crate) use report::TaskReport;
 pub use withheld::Withheld;
 

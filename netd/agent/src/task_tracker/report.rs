@@ -12,7 +12,7 @@ use model::{
     api::{TaskState, TaskStatus},
 };
 use netd_rpc::task_reports::PastTasks;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 use super::TaskTracker;
 use crate::{

@@ -16,8 +16,7 @@ use cluster::{
     view::each_difference,
 };
 use model::{NodeId, problem::Cause};
-use netd_problems::record_result;
-use netd_sync::watch;
+use netd_support::{problems::record_result, sync::watch};
 use netd_util::shell::Word;
 pub(crate) use own_host::daemon_pulse;
 use tokio::{
@@ -67,7 +66,7 @@ async fn run_judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
                         Some(end) if tests_tunnel => open_arrivals(agent, end),
                         _ => None,
                     });
-                    in_flight.spawn(netd_sync::boxed(agent.gossip.clone().probe(
+                    in_flight.spawn(netd_support::sync::boxed(agent.gossip.clone().probe(
                         node,
                         has_news,
                         arrivals.clone(),
@@ -75,7 +74,7 @@ async fn run_judge(agent: &Arc<Agent>, own: &watch::Sender<OwnState>) {
                 }
                 Question::Inquire { node, knocks } => {
                     let agent = agent.clone();
-                    in_flight.spawn(netd_sync::boxed(async move {
+                    in_flight.spawn(netd_support::sync::boxed(async move {
                         let limit = agent.gossip.answer_timeout(node);
                         let knocking = knock::knock_at_all(agent.clone(), knocks, limit);
                         agent.gossip.inquire(node, knocking).await;

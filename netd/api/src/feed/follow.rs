@@ -9,7 +9,7 @@ use cluster::redaction::edition_of;
 use futures_util::future::join_all;
 use model::ApiError;
 use netd_lifecycle::ClusterMember;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::time::sleep;
 
 use super::{Feeds, Resource, task_mirror};

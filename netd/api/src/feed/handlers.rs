@@ -17,7 +17,7 @@ use model::api::{
     EndpointInfo, Event, FileInfo, JobInfo, NetworkInfo, NodeInfo, ServiceInfo, TaskHistory, TaskInfo, WatchLine,
 };
 use netd_peer::Caller;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use serde::Deserialize;
 use tokio::time::timeout;
 

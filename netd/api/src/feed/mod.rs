@@ -26,7 +26,7 @@ use std::{sync::Arc, time::Duration};
 
 use model::{ApiError, api::FileKind};
 use netd_lifecycle::{ClusterMember, MemberLocal};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::sync::{Mutex, Notify, OwnedMutexGuard};
 
 use self::{
@@ -162,7 +162,7 @@ async fn run_blocking(
     mut writer: WriterGuard,
     step: impl FnOnce(&mut Writer) + Send + 'static,
 ) -> Result<WriterGuard, ApiError> {
-    let done = netd_sync::spawn_blocking(move || {
+    let done = netd_support::sync::spawn_blocking(move || {
         step(&mut writer);
         writer
     });

@@ -13,8 +13,7 @@ use model::{
     problem::{Cause, Problem},
 };
 use netd_lifecycle::Daemon;
-use netd_problems::Reporter;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 
 use super::{
     Resource,

@@ -328,7 +328,7 @@ pub(crate) async fn transfer(
 async fn run_to_end<T: Send + 'static>(
     change: impl Future<Output = Result<T, ApiError>> + Send + 'static,
 ) -> Result<T, ApiError> {
-    netd_sync::spawn(change)
+    netd_support::sync::spawn(change)
         .await
         .map_err(|e| ApiError::internal("the change of membership", e))?
 }

@@ -117,7 +117,7 @@ async fn check_finish(member: &ClusterMember, intent: &Intent, finish: &Finish) 
 /// The handler of [`READINESS_PATH`].
 pub(crate) async fn readiness(State(daemon): State<ApiState>) -> Result<Answer<impl Serialize>, Fail> {
     let member = daemon.cluster()?;
-    let final_drops = netd_sync::spawn_blocking(foreign_chains::find_final_drops)
+    let final_drops = netd_support::sync::spawn_blocking(foreign_chains::find_final_drops)
         .await
         .map_err(|e| ApiError::internal("reading DOCKER-USER", e))?
         .map_err(|e| ApiError::internal("reading DOCKER-USER", e))?;
@@ -181,7 +181,7 @@ async fn propose_all(member: &Arc<ClusterMember>, commands: Vec<Command>) -> Res
         }
         Ok(())
     };
-    netd_sync::spawn(proposals)
+    netd_support::sync::spawn(proposals)
         .await
         .map_err(|e| ApiError::internal("giving workers their access", e))?
 }

@@ -63,7 +63,7 @@ pub(crate) async fn verdict(
 
 pub(crate) async fn log_level() -> Answer<LogLevel> {
     Answer(LogLevel {
-        level: netd_startup::log::level(),
+        level: netd_support::startup::log::level(),
     })
 }
 
@@ -85,6 +85,6 @@ pub(crate) async fn set_log_level(Body(req): Body<LogLevel>) -> Result<Answer<Lo
     }
 
     tracing::info!(level, "the log level changes");
-    netd_startup::log::set_level(&level).map_err(|why| invalid(&format!("cannot be set: {why}")))?;
+    netd_support::startup::log::set_level(&level).map_err(|why| invalid(&format!("cannot be set: {why}")))?;
     Ok(Answer(LogLevel { level }))
 }

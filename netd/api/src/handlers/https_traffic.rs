@@ -123,7 +123,7 @@ pub(crate) async fn local_log(
         (None, None) => LogFrom::Start,
     };
 
-    let piece = netd_sync::spawn_blocking(move || traffic.log.read(from, &filter))
+    let piece = netd_support::sync::spawn_blocking(move || traffic.log.read(from, &filter))
         .await
         .map_err(|e| ApiError::internal("reading the access log", e))?
         .map_err(|e| ApiError::internal("reading the access log", e))?;

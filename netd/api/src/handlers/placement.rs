@@ -83,7 +83,7 @@ pub(crate) async fn preview(
 
     let store = manager.store.clone();
     // Placing up to a million tasks must not block an async thread.
-    let preview = netd_sync::spawn_blocking(move || {
+    let preview = netd_support::sync::spawn_blocking(move || {
         let state = store.with(cluster::state::State::clone);
         let intent = state.intent();
         (state.preview(&name, &proposal), intent)
@@ -122,7 +122,7 @@ pub(crate) async fn awaited_nodes(
     }
 
     let store = member.manager()?.store.clone();
-    let awaited = netd_sync::spawn_blocking(move || {
+    let awaited = netd_support::sync::spawn_blocking(move || {
         let copy = store.with(|state| state.may_await_nodes(&name).then(|| state.clone()));
         copy.map(|state| state.awaited_nodes(&name)).unwrap_or_default()
     });

@@ -42,7 +42,7 @@ const LONGEST_RETRY: Duration = Duration::from_secs(1);
 pub(crate) struct ForwardFrames(EndpointId);
 
 impl Protocol for ForwardFrames {
-    const NAME: &str = netd_tcp_forward::PROTOCOL;
+    const NAME: &str = netd_support::tcp_forward::PROTOCOL;
 
     fn header(&self) -> Option<(&'static str, &str)> {
         Some(("netd-task", self.0.as_str()))

@@ -47,7 +47,7 @@ pub(crate) async fn trace(
     let permit = TRACE_SLOTS.acquire().await;
 
     // In a task of its own, the trace stops the nodes' packet captures even if the client hangs up.
-    let task = netd_sync::spawn(async move {
+    let task = netd_support::sync::spawn(async move {
         let _permit = permit;
         netd_trace::trace(&member, &RemoteNodes { daemon, caller }, &request).await
     });

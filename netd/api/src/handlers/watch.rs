@@ -20,7 +20,7 @@ use model::{
 use netd_agent::assignments::AssignmentWatch;
 use netd_lifecycle::ClusterMember;
 use netd_peer::Caller;
-use netd_sync::watch::Receiver;
+use netd_support::sync::watch::Receiver;
 use serde::Deserialize;
 
 use super::assignments::RunnerWatch;

@@ -32,7 +32,7 @@ use netd_https::{
     traffic::{LoggedRequest, NodeTraffic, targets_of},
 };
 use netd_lifecycle::{ClusterMember, Daemon, MemberLocal};
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use netd_util::{IgnorePoison, clock::unix_ms};
 use tokio::{task::block_in_place, time::sleep};
 

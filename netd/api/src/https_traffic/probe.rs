@@ -36,7 +36,8 @@ pub(super) async fn run(member: &ClusterMember, traffic: &LocalTraffic) {
         };
 
         let orders = traffic.counters().probe_orders(unix_ms());
-        let probes = stream::iter(orders).map(|order| netd_sync::spawn_blocking(move || (probe(pid, &order), order)));
+        let probes =
+            stream::iter(orders).map(|order| netd_support::sync::spawn_blocking(move || (probe(pid, &order), order)));
         let mut results = probes.buffer_unordered(MAX_CONCURRENT_PROBES);
         while let Some(Ok((result, order))) = results.next().await {
             tracing::debug!(route = %order.route, address = %order.address, "probed a route after a 502: {result:?}");

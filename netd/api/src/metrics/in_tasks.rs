@@ -27,7 +27,7 @@ use model::{
 use netd_agent::dns_server;
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeCall};
-use netd_problems::Reporter;
+use netd_support::problems::Reporter;
 use serde_json::{Value, json};
 use tokio::{
     net::TcpListener,

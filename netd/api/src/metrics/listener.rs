@@ -8,7 +8,7 @@ use axum::Router;
 use hyper::server::conn::http1;
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
 use model::problem::{Cause, Problem};
-use netd_problems::Reporter;
+use netd_support::problems::Reporter;
 use tokio::{
     net::TcpListener,
     sync::Semaphore,
@@ -48,7 +48,7 @@ pub(super) async fn accept(listener: TcpListener, address: SocketAddr, router: R
         let served = http1::Builder::new()
             .keep_alive(false)
             .serve_connection(stream, service);
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             let _ = timeout(CONNECTION_TIMEOUT, served).await;
             drop(slot);
         });

@@ -34,7 +34,11 @@ async fn accept_streams(daemon: &ApiState, member: Arc<ClusterMember>) {
     while let Some(stream) = incoming.recv().await {
         while open.try_join_next().is_some() {}
         if open.len() < MAX_CONNECTIONS {
-            open.spawn(netd_sync::boxed(serve_stream(daemon.clone(), member.clone(), stream)));
+            open.spawn(netd_support::sync::boxed(serve_stream(
+                daemon.clone(),
+                member.clone(),
+                stream,
+            )));
         }
     }
 }

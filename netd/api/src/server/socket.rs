@@ -96,7 +96,7 @@ pub async fn serve(listener: UnixListener, router: Router, roles: BTreeMap<u32, 
         };
 
         let router = router.clone();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             caller.user = user_name(caller.uid).await;
             serve_connection(stream, router, caller, admission).await;
             drop(permit);

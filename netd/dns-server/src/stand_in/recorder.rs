@@ -14,8 +14,7 @@ use std::{
 use dns::{NameTable, outline::Outline};
 use model::problem::Cause;
 use netd_config::Config;
-use netd_problems::record_result;
-use netd_sync::watch;
+use netd_support::{problems::record_result, sync::watch};
 use netd_util::{IgnorePoison, shell::Word};
 use tokio::time::sleep;
 

@@ -11,7 +11,7 @@ use std::{
 
 use dns::NameTable;
 use kernel::netns::{Netns, visit};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_witness::pulse::{DaemonPulse, PulseReader};
 use tokio::time::sleep;
 

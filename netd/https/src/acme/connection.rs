@@ -11,7 +11,7 @@ use hyper::{
     header::{HOST, HeaderValue, USER_AGENT},
 };
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
-use netd_http::BoxError;
+use netd_support::http::BoxError;
 use rustls::{
     ClientConfig, RootCertStore,
     pki_types::{CertificateDer, ServerName, pem::PemObject},
@@ -128,7 +128,7 @@ impl Connector {
         let agent = request.headers_mut().entry(USER_AGENT);
         agent.or_insert(HeaderValue::from_static("netd"));
         *request.uri_mut() = uri.path_and_query().map_or("/", |path| path.as_str()).parse()?;
-        let (parts, body) = netd_http::send(tls, request).await?;
+        let (parts, body) = netd_support::http::send(tls, request).await?;
         Ok(Response::from_parts(parts, body.read(MAX_RESPONSE_BYTES).await?))
     }
 }

@@ -19,7 +19,7 @@ use model::{
 };
 use netd_https::{has_routes, proxy};
 use netd_manager::{Condition, Manager};
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use tokio::time::{sleep, timeout};
 
 /// How long a former port stays open after all proxy tasks have loaded the change. A request that began before may

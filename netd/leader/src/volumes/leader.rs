@@ -115,7 +115,7 @@ impl Leader {
     pub async fn dry_run(&self, change: &VolumeChange) -> Result<(), ApiError> {
         let store = self.manager.store.clone();
         let change = change.clone();
-        let trial = netd_sync::spawn_blocking(move || store.with(State::clone).try_volume_change(&change));
+        let trial = netd_support::sync::spawn_blocking(move || store.with(State::clone).try_volume_change(&change));
         Ok(trial.await.map_err(|e| ApiError::internal("trying the change", e))??)
     }
 

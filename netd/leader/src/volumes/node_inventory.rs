@@ -106,7 +106,7 @@ async fn search_new_volumes(
             findings,
         };
         // The client's request id is task-local. Spawning keeps these commands from using it.
-        netd_sync::spawn(search.run())
+        netd_support::sync::spawn(search.run())
             .await
             .map_err(|e| ApiError::internal("looking for volumes", e))??;
     }

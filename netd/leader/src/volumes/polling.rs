@@ -23,7 +23,7 @@ pub(super) struct Job(JoinHandle<()>);
 impl Job {
     /// Spawns `work`. A failure is only logged, because a later round starts the work again.
     pub(super) fn start(work: impl Future<Output = Result<(), ApiError>> + Send + 'static) -> Job {
-        Job(netd_sync::spawn(async {
+        Job(netd_support::sync::spawn(async {
             if let Err(e) = work.await {
                 tracing::debug!("the register of volumes is not up to date yet: {}", e.message);
             }

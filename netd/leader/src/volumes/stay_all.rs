@@ -213,7 +213,7 @@ async fn record_all(leader: Leader, queries: QueriesByNode) -> Result<(), ApiErr
         .collect::<Vec<_>>();
 
     // The client's request id is task-local. Spawning keeps these commands from using it.
-    let results = netd_sync::spawn(all_results)
+    let results = netd_support::sync::spawn(all_results)
         .await
         .map_err(|e| ApiError::internal("recording the data of tasks", e))?;
     refuse_unsecured(results)

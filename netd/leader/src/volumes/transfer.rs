@@ -51,7 +51,7 @@ pub struct Progress {
 }
 
 fn with_progress<T>(access: impl FnOnce(&mut BTreeMap<u64, Progress>) -> T) -> T {
-    netd_sync::without_reentry("the progress of moves", || access(&mut PROGRESS.lock().ignore_poison()))
+    netd_support::sync::without_reentry("the progress of moves", || access(&mut PROGRESS.lock().ignore_poison()))
 }
 
 /// Returns the progress of a move, or `None` if this node is not running it.

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use model::problem::Cause;
 use netd_config::registry_url::Url;
-use netd_problems::Reporter;
-use netd_sync::watch;
+use netd_support::{problems::Reporter, sync::watch};
 use netd_util::Backoff;
 use tokio::{task::JoinHandle, time::timeout};
 
@@ -29,7 +28,7 @@ impl Announcer {
         let ttl = url.parse::<Url>()?.ttl;
         let registry = open(url, context)?;
         let addr = watch::Sender::new(None);
-        let task = netd_sync::spawn(keep_announced(registry, ttl, addr.subscribe()));
+        let task = netd_support::sync::spawn(keep_announced(registry, ttl, addr.subscribe()));
         Ok(Announcer { addr, task })
     }
 

@@ -3,7 +3,7 @@
 use http_body_util::Full;
 use hyper::{Method, Request, body::Bytes, header};
 use netd_config::registry_url::Url;
-use netd_http::BoxError;
+use netd_support::http::BoxError;
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
 
@@ -78,7 +78,7 @@ async fn request_host(host: &str, method: Method, path: &str, body: Bytes) -> Re
         .header(header::CONNECTION, "close")
         .body(Full::new(body))?;
 
-    let (head, body) = netd_http::send(stream, request).await?;
+    let (head, body) = netd_support::http::send(stream, request).await?;
     Ok(HttpAnswer {
         status: head.status.as_u16(),
         body: body.read(MAX_BODY_BYTES).await?,

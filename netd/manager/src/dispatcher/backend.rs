@@ -12,7 +12,7 @@ use model::{
     intent::{Availability, Intent, Role},
 };
 use netd_identity::{ClusterSecrets, Csr, Issued, PeerId};
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 /// A joining node whose token passed the local check. The state machine checks it again.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -23,7 +23,7 @@ use model::{
     intent::{Intent, Role},
 };
 use netd_rpc::{CompactDelta, frame, message::ToNode};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 
 use super::backend::DispatcherBackend;
@@ -159,7 +159,7 @@ pub(super) fn start(
     let first = IntentBroadcast::new(intent.borrow_and_update().clone());
     let (tx, rx) = watch::channel(Arc::new(first));
 
-    netd_sync::spawn(async move {
+    netd_support::sync::spawn(async move {
         loop {
             tokio::select! {
                 r = intent.changed() => if r.is_err() { return },

@@ -42,7 +42,7 @@ use netd_rpc::{
     message::{NodeAnswer, NodeQuery, NodeReport, ToNode},
     task_reports::is_valid_transition,
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::{IgnorePoison, shell::Word};
 use report_filter::{ReportFilter, escape_messages};
 use tokio::{
@@ -409,7 +409,7 @@ impl LocalDispatcher for Dispatcher {
     fn open(&self, node: NodeId, revision: u64, version: String) -> DuplexStream {
         let (ours, theirs) = tokio::io::duplex(256 << 10);
         let dispatcher = self.clone();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             if let Err(e) = session::serve(&dispatcher, ours, node, None, None, (revision, None), version).await {
                 tracing::debug!(%node, error = %e, "local stream ended");
             }

@@ -77,7 +77,7 @@ impl Dispatcher {
             let dispatcher = self.clone();
             let tls = tls.clone();
             let limiter = limiter.clone();
-            netd_sync::spawn(async move {
+            netd_support::sync::spawn(async move {
                 let _permit = conn_permit;
                 let handshake = timeout(HANDSHAKE_TIMEOUT, dispatcher.handshake(tcp, &tls)).await;
                 drop(handshake_permit);

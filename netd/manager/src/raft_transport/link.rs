@@ -12,7 +12,7 @@ use cluster::recovery::EPOCH;
 use netd_identity::IdentityError;
 use netd_raft::peer::Message;
 use netd_rpc::{IDLE_TIMEOUT, frame, message::ToManager};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::Backoff;
 use tokio::{
     io::{AsyncRead, AsyncWrite},

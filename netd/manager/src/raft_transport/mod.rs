@@ -30,7 +30,7 @@ use model::{
 };
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
 use netd_raft::peer::Message;
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 use queue::Queue;
 use tokio::{sync::Notify, task::JoinHandle};
@@ -175,7 +175,7 @@ impl RaftTransport {
         });
 
         shared.sync_links();
-        let follow = thread::handle().spawn(netd_sync::boxed({
+        let follow = thread::handle().spawn(netd_support::sync::boxed({
             let shared = shared.clone();
             let mut intent = shared.intent.clone();
             async move {
@@ -274,7 +274,7 @@ impl TransportShared {
                     wake: Notify::new(),
                     view: Mutex::default(),
                 });
-                let task = thread::handle().spawn(netd_sync::boxed(link::run(self.clone(), peer.clone())));
+                let task = thread::handle().spawn(netd_support::sync::boxed(link::run(self.clone(), peer.clone())));
                 (peer, task)
             });
         }

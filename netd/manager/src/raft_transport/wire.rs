@@ -90,7 +90,7 @@ pub(super) async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<Frame>
 /// Reads frames in a separate task, until the stream ends or the receiver is dropped.
 pub(super) fn read_all(mut reader: impl AsyncRead + Unpin + Send + 'static) -> mpsc::Receiver<Result<Frame>> {
     let (tx, rx) = mpsc::channel(64);
-    netd_sync::spawn(async move {
+    netd_support::sync::spawn(async move {
         loop {
             let frame = tokio::select! {
                 frame = read(&mut reader) => frame,

@@ -20,7 +20,7 @@ use netd_raft::{
     node::{Input, Limits, MemberStatus, Options, Output, RaftNode, RaftNodeError, RequestError, Status},
     peer::{Conf, Message, MessageKind},
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use tokio::sync::oneshot;
 
 use super::{

@@ -31,7 +31,7 @@ use netd_raft::{
     node::{Input, RaftNodeError, Status},
     peer::{Conf, Entry, EntryBody, Message},
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 use netd_watchdog::with_keepalive;
 use tokio::sync::oneshot;
@@ -329,7 +329,7 @@ impl Store {
     ///
     /// The state is too large to copy for each reader, so `f` runs under its lock, and must not call this method again.
     pub fn with<T>(&self, f: impl FnOnce(&State) -> T) -> T {
-        netd_sync::without_reentry("the managers' state", || f(&self.shared.state.read().ignore_poison()))
+        netd_support::sync::without_reentry("the managers' state", || f(&self.shared.state.read().ignore_poison()))
     }
 
     /// Describes the damage that was repaired when the log was opened, for `netctl status`.
@@ -365,7 +365,7 @@ impl Store {
         let _ = self.requests.send(StoreRequest::Stop);
         let thread = self.thread.lock().ignore_poison().take();
         if let Some(thread) = thread {
-            let _ = netd_sync::spawn_blocking(move || thread.join()).await;
+            let _ = netd_support::sync::spawn_blocking(move || thread.join()).await;
         }
     }
 }

@@ -20,7 +20,7 @@ use model::{ApiError, Code, api::ExecFrame, problem::Explain, row::EndpointState
 use netd_agent::{Agent, dns_server};
 use netd_lifecycle::ClusterMember;
 use netd_rpc::node_stream::TaskPort;
-use netd_tcp_forward::{End, end_check, relay};
+use netd_support::tcp_forward::{End, end_check, relay};
 use tokio::{
     io::{DuplexStream, duplex, split},
     net::{TcpSocket, TcpStream},

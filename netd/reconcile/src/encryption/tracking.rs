@@ -12,7 +12,7 @@ use std::{fs, io, path::PathBuf};
 
 use model::problem::Cause;
 use netd_config::Config;
-use netd_problems::record_result;
+use netd_support::problems::record_result;
 use overlay::UntrackedWireguard;
 
 /// The length of a trial probe's IP packet inside the tunnel.

@@ -26,7 +26,7 @@ use netd_agent::{
     datapath::{DatapathInputs, Reconciled, check_interval},
     endpoints::Endpoint,
 };
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::Backoff;
 
 use self::{

@@ -14,7 +14,7 @@ use model::{
     problem::{Cause, Explain, Problem},
 };
 use netd_agent::datapath::Reconciled;
-use netd_sync::watch;
+use netd_support::sync::watch;
 
 use super::PassLoop;
 use crate::outcome::PassOutcome;

@@ -25,7 +25,7 @@ use model::{
 };
 use netd_agent::endpoints::Endpoint;
 use netd_config::Config;
-use netd_problems::{record_failure, record_result};
+use netd_support::problems::{record_failure, record_result};
 use overlay::{Impairment, NamespaceFault, Ns, OverlayPlan, Rule, WantedNamespace, WantedObjects, names};
 use ownership::Ownership;
 use store::HandoverStore;

@@ -13,7 +13,7 @@ use model::{
     api::{LineKind, NodeView, WatchLine},
 };
 use netd_client::{Client, WatchEvent};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
@@ -41,7 +41,7 @@ impl Shared {
     /// Publishes a new version of the cluster, after showing it to the observer.
     fn change(&self, edit: impl FnOnce(&mut Cluster)) {
         // The observer writes to a channel of its own, so it cannot run within an update of this one.
-        netd_sync::without_reentry("the mirror", || {
+        netd_support::sync::without_reentry("the mirror", || {
             let _changing = self.changing.lock().ignore_poison();
             let before = self.cluster.borrow();
             let mut after = Cluster::clone(&before);
@@ -120,7 +120,7 @@ impl<T: Clone + DeserializeOwned + Send + Sync + 'static> Follower<T> {
             objects: Map::new(),
             position: None,
         };
-        netd_sync::spawn(follower.run());
+        netd_support::sync::spawn(follower.run());
     }
 
     async fn run(mut self) {

@@ -10,8 +10,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use netd_client::Client;
+use netd_support::sync::watch;
 use netd_swarm::{Error, Result};
-use netd_sync::watch;
 
 pub(crate) use cluster::{Cluster, Kind};
 use follower::{Follower, Shared};

@@ -12,7 +12,7 @@ use clap::Args;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use model::{ApiError, Code, api::Version};
 use netd_client::{Client, ExecStream, Target};
-use netd_tcp_forward::{End, PROTOCOL, RelayError, relay, reset};
+use netd_support::tcp_forward::{End, PROTOCOL, RelayError, relay, reset};
 use serde_json::{Value, json};
 use tokio::{
     net::TcpStream,

@@ -52,7 +52,7 @@ pub(crate) async fn list_file_waits(
 
     let store = leader.manager.store.clone();
     let path = format!("/v1/services/{name}/file-waits");
-    let preview = netd_sync::spawn_blocking(move || {
+    let preview = netd_support::sync::spawn_blocking(move || {
         let updated = store
             .with(cluster::state::State::clone)
             .preview_mount_change(&name, &spec)?;

@@ -252,7 +252,7 @@ impl Drop for Examination {
     fn drop(&mut self) {
         let call = self.call(&Step::Stop { run: self.run });
         let nodes = self.listening();
-        netd_sync::spawn(async move { call.on_each::<Done>(nodes).await });
+        netd_support::sync::spawn(async move { call.on_each::<Done>(nodes).await });
     }
 }
 

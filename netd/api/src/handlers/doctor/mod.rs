@@ -113,7 +113,7 @@ pub(crate) async fn fix(State(daemon): State<ApiState>) -> Result<Answer<DoctorR
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
     static THREADS: Semaphore = Semaphore::const_new(8);
     let permit = THREADS.acquire().await;
-    let done = netd_sync::spawn_blocking(move || {
+    let done = netd_support::sync::spawn_blocking(move || {
         let _permit = permit;
         work()
     })

@@ -28,7 +28,7 @@ static READ_LOCK: Mutex<()> = Mutex::const_new(());
 /// Fails as a whole: a row that is missing once would later look like a burst of traffic.
 pub(crate) async fn read(member: Arc<ClusterMember>) -> Result<NodeFlows, ApiError> {
     let guard = READ_LOCK.lock().await;
-    let reading = netd_sync::spawn_blocking(move || {
+    let reading = netd_support::sync::spawn_blocking(move || {
         // The thread holds the lock, since it outlives a cancelled request.
         let _guard = guard;
         read_kernel(&member).map_err(|e| {

@@ -31,7 +31,7 @@ use crate::{
 const MAX_EDGES: usize = 2_000;
 
 async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
-    netd_sync::spawn_blocking(work)
+    netd_support::sync::spawn_blocking(work)
         .await
         .map_err(|e| ApiError::internal("policy", e))
 }

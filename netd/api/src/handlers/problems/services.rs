@@ -70,7 +70,7 @@ async fn find_waits(member: &ClusterMember, manager: &Arc<Manager>) -> Waits {
     let store = manager.store.clone();
     let last_preview = LAST_PREVIEW.get(member);
     // Placing up to a million tasks must not block an async thread.
-    let unplaced = netd_sync::spawn_blocking(move || {
+    let unplaced = netd_support::sync::spawn_blocking(move || {
         let mut last_preview = last_preview.lock().ignore_poison();
         let state = store.with(cluster::state::State::clone);
         let revision = state.intent().revision;

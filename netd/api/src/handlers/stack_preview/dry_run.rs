@@ -47,7 +47,7 @@ impl<'a> DryRun<'a> {
     pub(super) async fn begin(member: &'a ClusterMember) -> Result<Self, ApiError> {
         let manager = member.manager()?;
         let store = manager.store.clone();
-        let copy = netd_sync::spawn_blocking(move || store.with(State::clone)).await;
+        let copy = netd_support::sync::spawn_blocking(move || store.with(State::clone)).await;
         Ok(DryRun {
             member,
             manager,
@@ -226,7 +226,7 @@ impl<'a> DryRun<'a> {
     async fn apply(&mut self, command: Command) -> Result<(), ApiError> {
         // Placing up to a million tasks must not block an async thread.
         let mut state = std::mem::take(&mut self.copy.state);
-        let applied = netd_sync::spawn_blocking(move || {
+        let applied = netd_support::sync::spawn_blocking(move || {
             let result = state.preview_command(&command, unix_ms());
             (state, result)
         });

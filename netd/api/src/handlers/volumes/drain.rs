@@ -40,7 +40,7 @@ pub(crate) async fn prepare(
     let node = node_ref::find_node(&leader.member, &request.node)?;
 
     // In a task of their own, the checks' commands do not use the ids of the client's request.
-    let checks = netd_sync::spawn(prepare_node(leader, node, request.ignore_binds));
+    let checks = netd_support::sync::spawn(prepare_node(leader, node, request.ignore_binds));
     checks
         .await
         .map_err(|e| ApiError::internal("preparing the drain", e))??;

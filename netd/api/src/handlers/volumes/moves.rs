@@ -119,7 +119,7 @@ pub(crate) async fn begin(
     }
 
     // In a task of its own, this step's commands do not use the ids of the client's request.
-    let kept = netd_sync::spawn(keep_unnamed_of_group(leader.clone(), name.clone(), from));
+    let kept = netd_support::sync::spawn(keep_unnamed_of_group(leader.clone(), name.clone(), from));
     kept.await
         .map_err(|e| ApiError::internal("keeping unnamed volumes", e))??;
 

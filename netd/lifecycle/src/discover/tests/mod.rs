@@ -174,7 +174,7 @@ async fn an_announcer_keeps_an_address_and_takes_it_away() {
     // A lost entry is restored within a third of its TTL.
     end_session(&mut mock.lock().unwrap(), &session_id(1));
     wait_until_listed(true).await;
-    let mut problems = netd_problems::current();
+    let mut problems = netd_support::problems::current();
     // The tests share the register, and the next one makes ZooKeeper fail.
     problems.retain(|problem| problem.message.contains("cannot be announced") && !problem.message.contains("zk://"));
     assert_eq!(problems, []);
@@ -193,7 +193,7 @@ async fn an_announcer_reports_an_unreachable_registry() {
     let a = Announcer::start(&url, &context()).unwrap();
     a.set_address(Some("198.51.100.1:2377".into()));
     let is_reported = || {
-        let mut problems = netd_problems::current().into_iter();
+        let mut problems = netd_support::problems::current().into_iter();
         problems.any(|problem| problem.message.contains(&format!("{url} cannot be asked")))
     };
     let reported = tokio::time::timeout(Duration::from_secs(30), async {
@@ -272,7 +272,7 @@ async fn what_a_registry_loses_is_announced_again_at_once() {
         announced,
         cut: cut.clone(),
     };
-    let addr = netd_sync::watch::Sender::new(Some("a:1".to_owned()));
+    let addr = netd_support::sync::watch::Sender::new(Some("a:1".to_owned()));
     let day = Duration::from_secs(86_400);
     tokio::spawn(announce::keep_announced(Box::new(registry), day, addr.subscribe()));
     for _ in 0..3 {
@@ -289,7 +289,7 @@ async fn announcing_ends_when_the_source_of_the_address_is_dropped() {
         announced,
         cut: Arc::default(),
     });
-    let addr = netd_sync::watch::Sender::new(Some("a:1".to_owned()));
+    let addr = netd_support::sync::watch::Sender::new(Some("a:1".to_owned()));
     let day = Duration::from_secs(86_400);
     tokio::spawn(announce::keep_announced(registry, day, addr.subscribe()));
     assert_eq!(announcements.recv().await.as_deref(), Some("a:1"));

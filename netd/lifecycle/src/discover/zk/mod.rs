@@ -86,7 +86,7 @@ impl Zk {
 
         let (end, ended) = oneshot::channel();
         let session_timeout = session.session_timeout;
-        let task = netd_sync::spawn(session.keep_alive(ended));
+        let task = netd_support::sync::spawn(session.keep_alive(ended));
         self.announcement = Some(ZkAnnouncement {
             addr: addr.to_owned(),
             session_timeout,

@@ -23,7 +23,7 @@ use model::{
 };
 use netd_identity::{IdentityError, PeerId, admit_node};
 use netd_rpc::{HANDSHAKE_TIMEOUT, MAX_MESSAGE_TO_MANAGER, frame, message::ToNode};
-use netd_sync::watch;
+use netd_support::sync::watch;
 use requests::RunningRequests;
 use state_machine::{IntentUpdate, SessionAction, SessionEvent, SessionMachine, SessionNow};
 use tokio::{

@@ -83,7 +83,7 @@ impl RunningRequests {
 
         let sender = self.sender.clone();
         let large = self.large.clone();
-        netd_sync::spawn(async move {
+        netd_support::sync::spawn(async move {
             let permits = Permits {
                 _request: permit,
                 _large_reply: if is_large {

@@ -566,7 +566,7 @@ async fn the_managers_own_node_needs_no_socket() {
 async fn a_silent_stream_ends_after_four_heartbeats_as_they_are_by_then() {
     let mut i = Intent::default();
     i.settings.dispatcher_heartbeat_ms = 500;
-    let intent = netd_sync::watch::Sender::new(Arc::new(i.clone()));
+    let intent = netd_support::sync::watch::Sender::new(Arc::new(i.clone()));
     let (ours, _theirs) = tokio::io::duplex(64);
     let mut messages = frame::read_all::<ToNode>(ours, 64, intent.subscribe());
     let start = std::time::Instant::now();

@@ -11,7 +11,7 @@ struct Node {
     to_manager: DispatcherClient,
     vault: Arc<Vault>,
     holding: watch::Receiver<Holding>,
-    failure: Arc<netd_problems::Reporter>,
+    failure: Arc<netd_support::problems::Reporter>,
     tls: Arc<Tls>,
     task: tokio::task::JoinHandle<()>,
     _proved: watch::Sender<Option<Issued>>,
@@ -45,7 +45,9 @@ async fn keeper(m: &TestManager, name: &str) -> Node {
         intent: sink,
     });
     let holding = watch::Sender::default();
-    let failure = Arc::new(netd_problems::Reporter::new(model::problem::Cause::Certificate));
+    let failure = Arc::new(netd_support::problems::Reporter::new(
+        model::problem::Cause::Certificate,
+    ));
     let proved = watch::Sender::new(None);
     let custody = CredentialRenewer {
         me: joined.credentials.node,

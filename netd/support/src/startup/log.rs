@@ -22,7 +22,7 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-use crate::journal::Journal;
+use crate::startup::journal::Journal;
 
 /// Makes the filter for a level as users write it.
 pub type ParseLevel = fn(&str) -> Result<EnvFilter, ParseError>;

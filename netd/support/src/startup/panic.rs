@@ -16,10 +16,10 @@ pub fn exit_on_panic(except: &'static [&'static str]) {
         let name = thread.name().unwrap_or("without a name");
 
         // Bypass tracing, whose locks this thread may hold.
-        crate::log::fatal(&format!("thread {name} {panic}"));
+        crate::startup::log::fatal(&format!("thread {name} {panic}"));
         let backtrace = Backtrace::capture();
         if backtrace.status() == BacktraceStatus::Captured {
-            crate::log::fatal(&backtrace.to_string());
+            crate::startup::log::fatal(&backtrace.to_string());
         }
 
         if !except.contains(&name) {

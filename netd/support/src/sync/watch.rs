@@ -19,7 +19,7 @@ use netd_util::IgnorePoison;
 use tokio::sync::watch as tokio_watch;
 pub use tokio::sync::watch::error;
 
-use crate::without_reentry;
+use crate::sync::without_reentry;
 
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
     let sender = Sender::new(value);
