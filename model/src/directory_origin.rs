@@ -197,9 +197,11 @@ mod tests {
         task.run.mounts = vec![mount("new", if name == "other-path" { "/logs" } else { "/data/" })];
         task.run.mounts[0].read_only = name == "reader";
 
-        let mut writer = DataWriter::default();
-        writer.is_job = name == "job";
-        writer.environment = if name == "other-variables" { "b" } else { "a" }.to_owned();
+        let writer = DataWriter {
+            is_job: name == "job",
+            environment: if name == "other-variables" { "b" } else { "a" }.to_owned(),
+            ..DataWriter::default()
+        };
         task.details.data_writer = Some(Box::new(writer));
         task.details.records_origins = true;
         task

@@ -14,7 +14,7 @@ use clap::Parser;
 use netd_config::{Config, ConfigError, LogFormat};
 use netd_dns_server::stand_in::announce_daemon;
 use netd_lifecycle::{Daemon, Plugins};
-use netd_watchdog::watch_task;
+use netd_liveness::watchdog::watch_task;
 use tokio::signal::unix::{SignalKind, signal};
 
 // The daemon must never contain the simulator's injected faults.
@@ -133,7 +133,8 @@ const LAST_RESPONSE_GRACE: std::time::Duration = std::time::Duration::from_milli
 async fn serve(config: Config) -> anyhow::Result<()> {
     let mut sigterm = signal(SignalKind::terminate())?;
     let mut sigint = signal(SignalKind::interrupt())?;
-    netd_watchdog::start(&tokio::runtime::Handle::current(), FORCED_STOP_LIMIT).context("the watchdog cannot start")?;
+    netd_liveness::watchdog::start(&tokio::runtime::Handle::current(), FORCED_STOP_LIMIT)
+        .context("the watchdog cannot start")?;
 
     // This precedes the socket, or the stand-in for DNS would take this netd for an older one, and end too early.
     let presence = announce_daemon(&config.node.run_dir);

@@ -19,12 +19,14 @@ mod interrupt;
 mod local_image;
 mod output;
 mod progress;
+pub mod provision;
 mod push;
 mod shell_words;
 mod swarm_syntax;
 mod tab_candidates;
 mod terminal;
 mod timestamps;
+mod ui;
 mod wait;
 mod words;
 

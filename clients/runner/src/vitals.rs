@@ -9,12 +9,12 @@ use std::{
 };
 
 use kernel::netns::Process;
-use netd_support::sync::watch;
-use netd_witness::{
+use netd_liveness::witness::{
     Witness,
     pulse::{self, RunnerPulse},
     wire::{self, Answer},
 };
+use netd_support::sync::watch;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until},

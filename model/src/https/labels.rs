@@ -150,8 +150,10 @@ fn parse_route_list(text: &str) -> Result<RouteSpecs, ApiError> {
     let entries = unquoted(text).split([',', '\n']);
     for entry in entries.filter(|entry| !entry.trim().is_empty()) {
         let (key, port) = parse_route(entry)?;
-        let mut route = HttpsRouteSpec::default();
-        route.port = port;
+        let route = HttpsRouteSpec {
+            port,
+            ..HttpsRouteSpec::default()
+        };
         if routes
             .insert(key.clone(), route)
             .is_some_and(|other| other.port != port)

@@ -482,7 +482,9 @@ impl Agent {
 
     /// Removes all of netd's objects from the kernel.
     pub async fn unload(&self) -> Result<(), String> {
-        netd_witness::pulse::end::<netd_witness::pulse::DaemonPulse>(&self.config.socket().with_file_name(""));
+        netd_liveness::witness::pulse::end::<netd_liveness::witness::pulse::DaemonPulse>(
+            &self.config.socket().with_file_name(""),
+        );
         netd_support::problems::forget_failures();
         let names_unloaded = self.names.server().unload().await;
 

@@ -5,7 +5,7 @@
 
 use model::{Intent, NodeId};
 use netd_config::Config;
-pub use netd_witness::LockNotice;
+pub use netd_liveness::witness::LockNotice;
 
 use crate::verdict::daemon_pulse;
 

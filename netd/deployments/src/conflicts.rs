@@ -53,12 +53,12 @@ pub fn check_result(before: &Intent, written: &[NamedSpec<'_>], pruned: &[&Name]
         check_routes(&untouched, written)?;
     }
 
-    netd_guards::admission::admit_deployment(before, written, pruned.iter().copied())?;
+    crate::guards::admission::admit_deployment(before, written, pruned.iter().copied())?;
     let created = written.iter().filter(|(name, _)| !before.services.contains_key(*name));
     let created = Vec::from_iter(created.map(|(_, spec)| *spec));
     for &name in pruned {
         if let Some(service) = before.services.get(name) {
-            netd_guards::renames::check_pruned(name, &service.spec, &created)?;
+            crate::guards::renames::check_pruned(name, &service.spec, &created)?;
         }
     }
     Ok(())

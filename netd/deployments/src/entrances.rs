@@ -14,11 +14,11 @@ use model::{
     spec::Mode,
     task_data::{mount_at, normalize_target},
 };
-use netd_guards::ports::{Place, places_beyond};
 
 use crate::{
     aliases::{aliases_on, has_alias},
     files::{written_directories, written_mounts},
+    guards::ports::{Place, places_beyond},
 };
 
 #[derive(Debug)]

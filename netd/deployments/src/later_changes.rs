@@ -7,7 +7,8 @@ use model::{
     https::{self, routes_of},
     spec::PortList,
 };
-use netd_guards::port_addresses;
+
+use crate::guards::port_addresses;
 
 /// The beginnings of netd's labels that say who may reach a service, and what it may reach.
 const ACCESS_LABELS: [&str; 9] = [

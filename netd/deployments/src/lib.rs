@@ -20,6 +20,7 @@ mod aliases;
 pub mod conflicts;
 mod entrances;
 mod files;
+pub mod guards;
 mod later_changes;
 mod order;
 mod plan;

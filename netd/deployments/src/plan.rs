@@ -15,13 +15,13 @@ use model::{
     spec::{Mode, PortList},
     task_data::may_be_kept_for,
 };
-use netd_guards::{Guard, LostGuard, is_moved_port, lost_guards, with_service};
 use netd_util::shell::Word;
 
 use crate::{
     aliases::{has_alias, retain_aliases},
     differs,
     files::written_sources,
+    guards::{Guard, LostGuard, is_moved_port, lost_guards, with_service},
     order, restored_spec,
     stages::{self, may_run_on_other_files},
     step::{Action, Step, publishes, spec_of},
@@ -385,7 +385,7 @@ fn check_later_allow_list(intent: &Intent, record: &DeploymentRecord, loss: &Los
             Some(_) => format!("netctl service update {successor} --allow-from {}", Word(&subnets)),
             None => format!("deploy the former file, with the label netd.allow-from: {subnets}"),
         };
-        return Err(ApiError::new(Code::Conflict, message, hint).because(netd_guards::admission::GUARD_LOST));
+        return Err(ApiError::new(Code::Conflict, message, hint).because(crate::guards::admission::GUARD_LOST));
     }
     Ok(())
 }

@@ -4,9 +4,9 @@
 //! concern the service's surroundings: how many tasks it has, where they run, and who may reach them.
 
 use model::{Intent, Name, ServiceSpec, data_rules::DataRules, intent::Rollout, spec::DockerHealth};
-use netd_guards::labels::keep_label_of_allow_list;
 
 use crate::{
+    guards::labels::keep_label_of_allow_list,
     later_changes::{copy_label, keep_later_changes},
     stages,
 };
@@ -56,8 +56,8 @@ pub fn restored_spec(
     if has_rolled_back {
         // An automatic rollback closes the ports and routes in which the two versions differ. Nobody has asked for
         // that, so it does not count as a later change.
-        let failed = netd_guards::with_service(intent, name, &deployed);
-        if let Ok(rollback) = netd_guards::rollback::plan(&failed, name, &deployed, before) {
+        let failed = crate::guards::with_service(intent, name, &deployed);
+        if let Ok(rollback) = crate::guards::rollback::plan(&failed, name, &deployed, before) {
             deployed = rollback.spec;
         }
     }

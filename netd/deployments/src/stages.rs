@@ -15,17 +15,17 @@ use model::{
     problem::Problem,
     spec::{FailureAction, Mode, PortList},
 };
-use netd_guards::{
-    labels::{ALLOW_FROM, keep_label_of_allow_list},
-    port_addresses,
-    rollback::{keep_allow_list, keep_closed_ports},
-};
 use netd_util::shell::Word;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     aliases::{has_alias, retain_aliases},
     files::has_same_files,
+    guards::{
+        labels::{ALLOW_FROM, keep_label_of_allow_list},
+        port_addresses,
+        rollback::{keep_allow_list, keep_closed_ports},
+    },
     later_changes::{copy_label, keep_later_changes},
 };
 

@@ -19,7 +19,7 @@ use model::{
     ApiError, Code, Intent, Name, NetworkSpec, Vni,
     fields::{NetworkFields, ObjectPatch, Patch},
 };
-use netd_guards::known_labels::Labelled;
+use netd_deployments::guards::known_labels::Labelled;
 use netd_lifecycle::ClusterMember;
 use tokio::time::{Instant, timeout_at};
 

@@ -1,4 +1,4 @@
-//! Tracks the guards that nodes miss while their netd is away. [`netd_guards::absent_nodes`] decides.
+//! Tracks the guards that nodes miss while their netd is away. [`netd_deployments::guards::absent_nodes`] decides.
 //!
 //! Every manager does this, because the node that stops may be the leader. The results are saved, since a restarted
 //! manager no longer knows the states from which they came.
@@ -16,7 +16,7 @@ use model::{
     api::{Convergence, MissingGuard},
     problem::{Cause, Problem},
 };
-use netd_guards::absent_nodes::{AbsentNodes, DETECTION_TIME, Presence, Workload};
+use netd_deployments::guards::absent_nodes::{AbsentNodes, DETECTION_TIME, Presence, Workload};
 use netd_support::problems::Reporter;
 use netd_util::{IgnorePoison, shell::Word};
 use tokio::time::sleep;

@@ -5,7 +5,7 @@ use model::{
     Intent,
     format::{self, FINISH_COMMAND},
 };
-use netd_guards::rollback::{self, WouldLoosen};
+use netd_deployments::guards::rollback::{self, WouldLoosen};
 
 /// Replaces a command that would restore a service's previous specification as it is. Returns any other unchanged.
 pub fn keep_guards(intent: &Intent, mut command: Command) -> Command {

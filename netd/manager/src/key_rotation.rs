@@ -19,8 +19,8 @@ use model::{
     intent::{Intent, Role},
 };
 use netd_identity::{ClusterSecrets, IdentityError, Root, UnlockKey, Vault};
+use netd_liveness::watchdog::with_keepalive;
 use netd_util::IgnorePoison;
-use netd_watchdog::with_keepalive;
 
 use crate::{Manager, store::Store};
 

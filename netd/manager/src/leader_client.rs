@@ -22,10 +22,10 @@ use hyper_util::{
 };
 use model::{ApiError, Code, Intent, NodeId};
 use netd_identity::{IdentityError, PeerId, Tls, admit_manager};
+use netd_liveness::watchdog::with_keepalive;
 use netd_rpc::{CHANGE_TIMEOUT, HANDSHAKE_TIMEOUT, MAX_MESSAGE_TO_NODE, frame, message::ToManager};
 use netd_support::sync::watch;
 use netd_util::IgnorePoison;
-use netd_watchdog::with_keepalive;
 use tokio::{net::TcpStream, time::timeout};
 use tower::ServiceExt;
 

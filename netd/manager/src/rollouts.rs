@@ -24,8 +24,8 @@ use model::{
     reasons::TaskReason,
     spec::Condition,
 };
+use netd_liveness::watchdog::with_keepalive;
 use netd_util::IgnorePoison;
-use netd_watchdog::with_keepalive;
 use tokio::time::sleep_until;
 
 use crate::{Manager, dispatcher::Leader, image_gate, outages};

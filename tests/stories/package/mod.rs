@@ -19,8 +19,8 @@ const INSTALL: &str = "dpkg -i /packages/netd_*.deb";
 const UNENCRYPTED: &str = "--set encryption=off";
 /// The script with which `netctl node add` installs a package.
 const INSTALL_SCRIPT: &str = concat!(
-    include_str!("../../../clients/provision/src/scripts/rpm_lock.sh"),
-    include_str!("../../../clients/provision/src/scripts/install.sh")
+    include_str!("../../../clients/netctl/src/provision/scripts/rpm_lock.sh"),
+    include_str!("../../../clients/netctl/src/provision/scripts/install.sh")
 );
 
 /// Starts the service `web`, and publishes its port 80.

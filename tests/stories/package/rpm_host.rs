@@ -6,8 +6,8 @@ use tests::in_lab;
 use super::{INSTALL_SCRIPT, debian};
 
 const INSTALL_ARCHIVER: &str = concat!(
-    include_str!("../../../clients/provision/src/scripts/rpm_lock.sh"),
-    include_str!("../../../clients/provision/src/scripts/install_archiver.sh")
+    include_str!("../../../clients/netctl/src/provision/scripts/rpm_lock.sh"),
+    include_str!("../../../clients/netctl/src/provision/scripts/install_archiver.sh")
 );
 
 /// Runs the script `$2` in a throwaway copy of the root `$1`.

@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::{has_extension, read_text_files, repository};
 
 const PAGE: &str = "docs/reference/labels.md";
-const TABLE: &str = "netd/guards/src/known_labels/table.rs";
+const TABLE: &str = "netd/deployments/src/guards/known_labels/table.rs";
 
 /// Literals that only look like labels: names of files, and prefixes by which policy recognises a misspelt label.
 const NOT_LABELS: [&str; 6] = [

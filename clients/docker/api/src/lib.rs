@@ -22,6 +22,7 @@ mod event_log;
 mod events;
 mod files;
 mod health_files;
+pub mod http;
 mod last_answer;
 mod listen;
 mod logs;
@@ -52,7 +53,6 @@ use std::path::{PathBuf, absolute};
 use anyhow::ensure;
 use clap::Parser;
 use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV};
-use netd_docker_http as http;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use crate::{

@@ -9,7 +9,6 @@ use std::{
 };
 
 use model::{ApiError, Code};
-use netd_provision::{Options, Outcome, User};
 use serde::Serialize;
 use serde_json::json;
 
@@ -18,6 +17,7 @@ use crate::{
     commands::identity::read_secret,
     context::{Context, parse_duration},
     output::{Format, stderr, stdout},
+    provision::{Options, Outcome, User},
     words::role_word,
 };
 
@@ -35,7 +35,7 @@ pub(crate) struct AddArgs {
 
 pub(crate) async fn run(cx: &Context, args: AddArgs) -> CommandResult {
     let mut terminal = Terminal::new(cx);
-    let mut run = netd_provision::Run::prepare(&cx.client, &args.options, &mut terminal).await?;
+    let mut run = crate::provision::Run::prepare(&cx.client, &args.options, &mut terminal).await?;
     match cx.out.format {
         Format::Table | Format::Wide => stdout(&run.plan().to_string())?,
         // Scripts parse standard output in the other formats.

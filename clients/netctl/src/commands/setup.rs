@@ -6,13 +6,13 @@
 use std::{net::IpAddr, time::Duration};
 
 use model::{ApiError, api::AddressRequest};
-use netd_provision::{Outcome, Request, Setup, SetupOptions, User};
 
 use super::{address, node_add, settings};
 use crate::{
     CommandResult,
     context::{Context, WaitArgs, parse_duration},
     output::{Format, stderr, stdout},
+    provision::{Outcome, Request, Setup, SetupOptions, User},
     terminal,
 };
 

@@ -7,7 +7,6 @@ use std::{net::SocketAddr, path::PathBuf};
 
 use clap::Args;
 use model::{ApiError, Code};
-use netd_ui::Access;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::net::TcpListener;
@@ -16,6 +15,7 @@ use crate::{
     CommandResult,
     context::Context,
     output::{self, Format},
+    ui::Access,
 };
 
 const EXAMPLES: &str = "\
@@ -53,7 +53,7 @@ pub(crate) async fn run(cx: &Context, args: UiArgs) -> CommandResult {
 
     print_url(cx, &url)?;
     // The server never returns.
-    match netd_ui::serve(listener, cx.client.target().clone(), access).await {}
+    match crate::ui::serve(listener, cx.client.target().clone(), access).await {}
 }
 
 /// Serves the page, and prints a new link whenever a browser has used the last one.
@@ -67,7 +67,7 @@ async fn serve_with_one_time_links(cx: &Context, args: UiArgs) -> CommandResult 
     cx.client.get::<IgnoredAny>("/v1/healthz").await?;
     let (access, mut tokens) = Access::one_time(args.host)?;
     let (listener, url) = listen(args.listen).await?;
-    let mut server = std::pin::pin!(netd_ui::serve(listener, cx.client.target().clone(), access));
+    let mut server = std::pin::pin!(crate::ui::serve(listener, cx.client.target().clone(), access));
 
     output::stderr("Open this link; it works once. Ctrl-C ends the page.\n");
     loop {

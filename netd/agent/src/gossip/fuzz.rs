@@ -18,7 +18,7 @@ use model::{
     Intent, NodeId,
     row::{Row, RowBody, RowKey},
 };
-use netd_witness::wire::Answer;
+use netd_liveness::witness::wire::Answer;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 
 use super::probes::{Probe, ProbeMessage, Reply};

@@ -25,7 +25,7 @@ use model::{
     EndpointId, NodeId,
     api::{Evidence, NodeHealth, VerdictView},
 };
-use netd_witness::wire::{self, Nonce};
+use netd_liveness::witness::wire::{self, Nonce};
 use tokio::time::sleep;
 
 use super::{

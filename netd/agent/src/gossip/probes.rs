@@ -30,8 +30,8 @@ use cluster::{
 use kernel::underlay::allow_fragments;
 use model::NodeId;
 use netd_identity::random;
+use netd_liveness::witness::wire::{self, Answer, Nonce};
 use netd_util::IgnorePoison;
-use netd_witness::wire::{self, Answer, Nonce};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::oneshot, time::timeout};
 

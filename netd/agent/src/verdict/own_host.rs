@@ -10,8 +10,8 @@ use cluster::{verdict::OwnState, view::endpoints_of};
 use kernel::netns::{self, Netns, Process};
 use model::{Intent, NodeId, problem::Cause, verdict::Condition};
 use netd_config::{Config, disk_writes};
+use netd_liveness::witness::pulse::{self, DaemonPulse, PulseReader, RunnerPulse};
 use netd_support::{problems::record_result, sync::watch};
-use netd_witness::pulse::{self, DaemonPulse, PulseReader, RunnerPulse};
 use overlay::wireguard::GOSSIP_PORT;
 use tokio::{task::JoinSet, time::sleep};
 

@@ -4,7 +4,7 @@
 
 use axum::http::HeaderMap;
 use model::{Intent, Name, ServiceSpec, format};
-use netd_guards::admission;
+use netd_deployments::guards::admission;
 use netd_https::check::TakenRoutes;
 use netd_leader::task_check::CheckQuery;
 

@@ -1,7 +1,7 @@
 //! The checks of access that every new specification of a service passes on the leader, whichever client sent it.
 
 use model::{ApiError, Name, ServiceSpec};
-use netd_guards::{
+use netd_deployments::guards::{
     admission::{self, SideEffects},
     known_labels, labels, port_addresses, released,
 };
@@ -117,6 +117,6 @@ pub(super) fn warn_of_rollback(intent: &model::Intent, name: &Name, revision: u6
         .services
         .get(name)
         .filter(|service| service.changed == revision)?;
-    let before = netd_guards::with_service(intent, name, service.previous.as_ref()?);
+    let before = netd_deployments::guards::with_service(intent, name, service.previous.as_ref()?);
     Some(admission::admit_rollback(&before, name, &service.spec))
 }

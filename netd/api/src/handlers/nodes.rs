@@ -20,7 +20,7 @@ use model::{
     row::RowBody,
     spec::Resources,
 };
-use netd_guards::known_labels::Labelled;
+use netd_deployments::guards::known_labels::Labelled;
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use serde::Deserialize;

@@ -1,10 +1,10 @@
-//! Stores the records of [`netd_guards::released`] among the managers' secrets, since no other node needs them.
+//! Stores the records of [`netd_deployments::guards::released`] among the managers' secrets, since no other node needs them.
 
 use std::collections::BTreeMap;
 
 use cluster::state::{Command, Secret};
 use model::{ApiError, Name, ServiceSpec};
-use netd_guards::released::{self, DeployRequest, ReleaseRecords, UnreadableRecord};
+use netd_deployments::guards::released::{self, DeployRequest, ReleaseRecords, UnreadableRecord};
 use netd_leader::task_check::CheckQuery;
 use netd_manager::Manager;
 use netd_util::clock::unix_secs;

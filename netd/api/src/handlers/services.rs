@@ -400,7 +400,7 @@ pub(crate) async fn rollback(
             manager.check_new_ports_free(&name, previous, &service.spec).await?;
             early_entrances::check_change(&member, &name, previous)?;
             stay_all::prepare_service(&daemon, &name, service, previous).await?;
-            warnings = netd_guards::admission::admit_rollback(&intent, &name, previous);
+            warnings = netd_deployments::guards::admission::admit_rollback(&intent, &name, previous);
         }
         Ok(Command::Rollback { name: name.clone() })
     };
@@ -475,7 +475,7 @@ pub(crate) async fn remove(
 ) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
-    let warnings = netd_guards::admission::admit_removal(&member.intent(), &name);
+    let warnings = netd_deployments::guards::admission::admit_removal(&member.intent(), &name);
     let mut retraction = Retraction::default();
     let prepare = async {
         check_gateway_removal(&member.intent(), &name, query.with_stack == Some(true))

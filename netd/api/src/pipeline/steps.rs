@@ -39,7 +39,7 @@ pub(crate) struct Steps {
 
 /// The middleware of every route. Runs the steps and the handler under the watchdog, which detects a hang.
 pub(crate) async fn run(State(steps): State<Arc<Steps>>, req: Request, next: Next) -> Response {
-    netd_watchdog::watch_task(steps.access.path, run_steps(&steps, req, next)).await
+    netd_liveness::watchdog::watch_task(steps.access.path, run_steps(&steps, req, next)).await
 }
 
 async fn run_steps(steps: &Steps, mut req: Request, next: Next) -> Response {

@@ -21,7 +21,7 @@ use super::{
 /// Whether a change of a node's engine can change the service's placement.
 pub fn uses_engines(spec: &ServiceSpec) -> bool {
     let mut keys = spec.placement.constraints.iter().chain(&spec.placement.spread);
-    reserves_generic_resources(&spec)
+    reserves_generic_resources(spec)
         || !spec.host_access.is_empty()
         || keys.any(|key| key.trim_start().starts_with(ENGINE_LABELS))
 }

@@ -10,10 +10,14 @@ use model::{
     https::routes_of,
     intent::{Rollout, RolloutState},
 };
-use netd_guards::{labels::ALLOW_FROM, port_addresses, with_service};
 use serde_json::json;
 
-use crate::{RollbackPlan, differs, plan_rollback, step::spec_of};
+use crate::{
+    RollbackPlan, differs,
+    guards::{labels::ALLOW_FROM, port_addresses, with_service},
+    plan_rollback,
+    step::spec_of,
+};
 
 /// Marks a current specification as the result of the service's own rollback.
 const BY_ITS_OWN_ROLLBACK: &str = "(undone)";
@@ -81,7 +85,7 @@ fn parse_spec(text: &str) -> Option<ServiceSpec> {
 
 /// Reads rows of the form `NAME | BEFORE | DEPLOYED | CURRENT | EXPECTED`. An empty cell repeats the one on its left.
 fn parse_rows(rows: &[&str]) -> (Intent, DeploymentRecord, Vec<(Name, Option<ServiceSpec>)>) {
-    let mut intent = netd_guards::intent_of([]);
+    let mut intent = crate::guards::intent_of([]);
     intent.fields.cluster.format = Some(model::format::CURRENT);
     let mut record = DeploymentRecord::default();
     let mut outcome = Vec::new();

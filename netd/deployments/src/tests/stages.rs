@@ -1,10 +1,14 @@
 //! Rollbacks that give a service its files before its ports, and the guards that hold in between.
 
 use model::{Intent, Name, ServiceSpec, api::DeploymentRecord, https::routes_of, spec::FailureAction};
-use netd_guards::{labels::apply_narrowing_labels, port_addresses, with_service};
 
 use super::{parse_rows, parse_spec};
-use crate::{end_first_stage, plan_rollback, second_stage, step::spec_of};
+use crate::{
+    end_first_stage,
+    guards::{labels::apply_narrowing_labels, port_addresses, with_service},
+    plan_rollback, second_stage,
+    step::spec_of,
+};
 
 /// Plans the rollback of the only service, and returns its final specification and its first stage.
 fn plan_stages(intent: &Intent, record: &DeploymentRecord) -> (ServiceSpec, Option<ServiceSpec>) {

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use netd_witness::pulse::{self, DaemonPulse, PulseReader};
+use netd_liveness::witness::pulse::{self, DaemonPulse, PulseReader};
 
 use super::{
     Outage,

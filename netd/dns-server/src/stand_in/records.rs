@@ -12,7 +12,7 @@ use std::{
 
 use dns::{View, outline::Outline};
 use kernel::netns::Netns;
-use netd_witness::pulse::{DaemonPulse, PulseReader};
+use netd_liveness::witness::pulse::{DaemonPulse, PulseReader};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::DIRECTORY;

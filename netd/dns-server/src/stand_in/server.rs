@@ -11,8 +11,8 @@ use std::{
 
 use dns::NameTable;
 use kernel::netns::{Netns, visit};
+use netd_liveness::witness::pulse::{DaemonPulse, PulseReader};
 use netd_support::sync::watch;
-use netd_witness::pulse::{DaemonPulse, PulseReader};
 use tokio::time::sleep;
 
 use super::{

@@ -218,7 +218,7 @@ impl<D: Disk> StoreThread<D> {
             if !keeps_holding {
                 self.release_proposals();
             }
-            netd_watchdog::check_if_overdue();
+            netd_liveness::watchdog::check_if_overdue();
             self.handle(Input::Tick);
             self.process_ready()?;
         }

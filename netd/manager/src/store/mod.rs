@@ -26,6 +26,7 @@ use cluster::state::{Applied, CodecError, Command, CommandRefusal, ConfChange, I
 use driver::{StoreRequest, StoreShared, StoreThread};
 use files::LogFiles;
 use model::{Code, Intent, problem::Problem};
+use netd_liveness::watchdog::with_keepalive;
 use netd_raft::{
     log::Disk,
     node::{Input, RaftNodeError, Status},
@@ -33,7 +34,6 @@ use netd_raft::{
 };
 use netd_support::sync::watch;
 use netd_util::IgnorePoison;
-use netd_watchdog::with_keepalive;
 use tokio::sync::oneshot;
 
 pub use stall_filter::RaftSender;

@@ -11,7 +11,7 @@ pub type RaftSender = Box<dyn FnMut(Message) + Send>;
 /// entries, so the majority does not shrink. Raft tolerates the loss of any message.
 pub(super) fn withhold_claims_while_stalled(mut transport: RaftSender) -> RaftSender {
     Box::new(move |message| {
-        if !(claims_lead(message.kind) && netd_watchdog::is_stalled()) {
+        if !(claims_lead(message.kind) && netd_liveness::watchdog::is_stalled()) {
             transport(message);
         }
     })

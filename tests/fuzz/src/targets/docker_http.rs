@@ -3,7 +3,7 @@
 use std::{io::Cursor, time::Duration};
 
 use futures_util::TryStreamExt;
-use netd_docker_http::{Answer, Request, Response, exchange, tunnel};
+use netd_docker_api::http::{Answer, Request, Response, exchange, tunnel};
 use tokio::io::{AsyncWriteExt, copy, duplex, join, sink};
 
 use super::sure;

@@ -3,7 +3,7 @@
 //! Any client can write these. The input is the value of each label and annotation in turn.
 
 use model::{ServiceSpec, data_sharing, handover};
-use netd_guards::{labels, port_addresses};
+use netd_deployments::guards::{labels, port_addresses};
 
 use super::sure;
 

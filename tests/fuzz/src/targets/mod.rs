@@ -198,8 +198,8 @@ pub fn all() -> Vec<FuzzTarget> {
         },
         FuzzTarget {
             name: "new-hosts",
-            seeds: netd_provision::fuzz::seeds,
-            open: netd_provision::fuzz::read,
+            seeds: netctl::provision::fuzz::seeds,
+            open: netctl::provision::fuzz::read,
         },
         FuzzTarget {
             name: "compose-project",

@@ -2,7 +2,7 @@
 //! directory.
 
 use model::{Intent, Name, STACK_LABEL, ServiceSpec, api::DeploymentRecord, directory_origin::Origin};
-use netd_guards::released::{DeployRequest, ReleaseRecord, ReleaseRecords, protect_successor};
+use netd_deployments::guards::released::{DeployRequest, ReleaseRecord, ReleaseRecords, protect_successor};
 
 use super::sure;
 

@@ -42,7 +42,7 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
                 .to_owned(),
         );
     }
-    if !Options::of(swarm).are_in(&spec) {
+    if !Options::of(swarm).are_in(spec) {
         warnings.push("driver options, the network bridge, CreateMountpoint and ReadOnlyNonRecursive apply only to tasks that are replaced by a later change".to_owned());
     }
 

@@ -13,7 +13,7 @@ use model::{
     spec::{Egress, MountKind, VolumePolicy},
     units,
 };
-use netd_guards::labels::{ALLOW_FROM, has_labelled_allow_list, has_labelled_egress, parse_allow_list};
+use netd_deployments::guards::labels::{ALLOW_FROM, has_labelled_allow_list, has_labelled_egress, parse_allow_list};
 
 use super::labels::{find_label, joined_service, unquoted};
 use crate::{Error, Result};

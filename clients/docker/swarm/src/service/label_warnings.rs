@@ -1,7 +1,7 @@
 //! Warnings for the labels of a service that have no effect, and for guards that it has got without a label.
 
 use model::ServiceSpec;
-use netd_guards::{known_labels::Labelled, port_addresses};
+use netd_deployments::guards::{known_labels::Labelled, port_addresses};
 
 use super::{convert, field_labels};
 
@@ -14,7 +14,10 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     let keys = spec.labels.keys().chain(only_of_containers);
     let mut warnings = Vec::from_iter(keys.filter_map(|key| Labelled::Service.find_fault(key)));
     warnings.extend(port_addresses::misplaced_label(spec));
-    if let Some(guards) = spec.annotations.get(netd_guards::released::INHERITED_GUARDS) {
+    if let Some(guards) = spec
+        .annotations
+        .get(netd_deployments::guards::released::INHERITED_GUARDS)
+    {
         warnings.push(format!("it has inherited guards that no label names: {guards:.1000}"));
     }
 
@@ -46,7 +49,7 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
 /// It leaves out the note on inherited guards if the leader will drop that note, or report the inheritance itself.
 pub fn label_warnings_for_change(spec: &ServiceSpec, stored: Option<&ServiceSpec>) -> Vec<String> {
     let mut spec = spec.clone();
-    netd_guards::released::drop_outdated_note(&mut spec, stored.unwrap_or(&ServiceSpec::default()));
+    netd_deployments::guards::released::drop_outdated_note(&mut spec, stored.unwrap_or(&ServiceSpec::default()));
     label_warnings(&spec)
 }
 

@@ -68,7 +68,7 @@ fn apply_difference(target: &mut Value, shown: &Value, wanted: &Value) {
 fn on_same_addresses(wanted: &PortList, stored: &ServiceSpec) -> PortList {
     let mut bound: BTreeMap<_, Vec<PublishAddress>> = BTreeMap::new();
     // A port whose published number changes is recognised by its target. A label speaks for its own ports.
-    let bound_by_flag = netd_guards::port_addresses::bound_without_label(stored);
+    let bound_by_flag = netd_deployments::guards::port_addresses::bound_without_label(stored);
     let mut renumbered: BTreeMap<_, Vec<PublishAddress>> = BTreeMap::new();
     let remaining = BTreeSet::from_iter(wanted.expanded().map(|port| port_identity(&port)));
     for old in PortList::of(stored).expanded() {

@@ -12,8 +12,10 @@ use model::{
     handover::{self, Deployment},
 };
 use netd_client::Client;
-use netd_deployments::end_first_stage;
-use netd_guards::{admission, port_addresses};
+use netd_deployments::{
+    end_first_stage,
+    guards::{admission, port_addresses},
+};
 use serde_json::Value;
 
 use super::{

@@ -1,7 +1,7 @@
 //! Keeps the label `netd.publish.address` through a `docker stack deploy`.
 
 use model::{PortSpec, Proto, STACK_LABEL, ServiceSpec};
-use netd_guards::port_addresses::{LABEL, carry_over_label};
+use netd_deployments::guards::port_addresses::{LABEL, carry_over_label};
 
 use super::wire::Spec;
 

@@ -39,8 +39,10 @@ mod tests {
     #[test]
     fn only_a_change_of_the_label_overrides_netctl() {
         let with = |label: Option<&str>| {
-            let mut spec = ServiceSpec::default();
-            spec.prefer = Locality::parse_list("label:rack").unwrap();
+            let mut spec = ServiceSpec {
+                prefer: Locality::parse_list("label:rack").unwrap(),
+                ..ServiceSpec::default()
+            };
             spec.labels
                 .extend(label.map(|text| (LABEL.to_owned(), text.to_owned())));
             spec

@@ -112,7 +112,7 @@ pub(super) fn build_spec(name: &Name, swarm: &Spec, stored: Option<&Service>, no
         spec = merge_update(name, swarm, &spec, stored, nodes)?;
     }
 
-    netd_guards::port_addresses::apply(&mut spec, stored_spec)?;
+    netd_deployments::guards::port_addresses::apply(&mut spec, stored_spec)?;
     host_access::apply_labels(&mut spec, stored_spec)?;
     field_labels::apply_labels(&mut spec, stored_spec)?;
     set_newer_fields(&mut spec, swarm, stored);

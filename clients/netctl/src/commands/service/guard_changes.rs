@@ -7,7 +7,7 @@ use model::{
     api::{ChangeAnswer, ProxyView, ServiceAnswer},
     https::{PROXY, has_routes},
 };
-use netd_guards::{Guard, added_guards, admission, intent_of};
+use netd_deployments::guards::{Guard, added_guards, admission, intent_of};
 
 use crate::{
     CommandResult,

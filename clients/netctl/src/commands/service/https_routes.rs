@@ -12,7 +12,7 @@ use model::{
     https::{self as routes, PROXY, RouteKey, routes_of},
     spec::HttpsRouteSpec,
 };
-use netd_guards::admission::{self, GUARD_LOST, SideEffects};
+use netd_deployments::guards::admission::{self, GUARD_LOST, SideEffects};
 use netd_util::shell::quote_words;
 use serde_json::{Value, json};
 
@@ -217,7 +217,7 @@ fn check_move(holder: &ServiceView, taker: &ServiceView, key: &RouteKey, route: 
     });
     let mut without_route = taken.clone();
     routes::remove_route(&mut without_route, key);
-    let before = netd_guards::intent_of([(&holder.name, &held), (&taker.name, &without_route)]);
+    let before = netd_deployments::guards::intent_of([(&holder.name, &held), (&taker.name, &without_route)]);
     admission::admit_service(&before, &taker.name, &taken, SideEffects::Refuse).map(drop)
 }
 

@@ -9,7 +9,7 @@ use model::{
     api::{ChangeAnswer, Preview, Replace, ServiceView},
     spec::PortList,
 };
-use netd_guards::admission;
+use netd_deployments::guards::admission;
 
 use super::{
     dry_run,
@@ -89,7 +89,7 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
     let view: ServiceView = cx.client.get(&path).await?;
     let (mut spec, notes) = apply_flags(&args, view.service.spec.clone())?;
     // A leader of release 0.5 would store these labels without effect.
-    netd_guards::labels::apply_narrowing_labels(&mut spec, &view.service.spec)?;
+    netd_deployments::guards::labels::apply_narrowing_labels(&mut spec, &view.service.spec)?;
     super::orders::fit_to_format(cx, &mut spec).await?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
 
@@ -236,7 +236,7 @@ pub(super) async fn rollback(cx: &Context, args: Rollback) -> CommandResult {
 
     let current = &view.service.spec;
     let previous = view.service.previous.as_deref().unwrap_or(current);
-    let lifted = admission::admit_rollback(&netd_guards::intent_of([(name, current)]), name, previous);
+    let lifted = admission::admit_rollback(&netd_deployments::guards::intent_of([(name, current)]), name, previous);
     let answer = print_warnings_or(cx, answer, lifted).await;
     note_removed_routes(current, previous);
 

@@ -12,7 +12,7 @@ use model::{
     api::{FileKind, NewNetwork, ServiceInfo, StackChange, StackPreview, StackStep},
     https::routes_of,
 };
-use netd_guards::admission::GUARD_LOST;
+use netd_deployments::guards::admission::GUARD_LOST;
 use netd_swarm::{file, file_versions::replace_in_routes, network, service};
 
 use super::{

@@ -3,13 +3,15 @@
 
 use console::Style;
 use model::api::{NodeHealth, TerminalSize};
-use netd_ui::overview::{BackendState, Overview};
 
 use super::{
     keys::Key,
     rows::{FIGURES, Order, Row, build_rows, caveats, figures, format_compact, printable},
 };
-use crate::output::counted;
+use crate::{
+    output::counted,
+    ui::overview::{BackendState, Overview},
+};
 
 /// Readings in the column TREND.
 const TREND_READINGS: usize = 12;

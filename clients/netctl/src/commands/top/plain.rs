@@ -2,7 +2,6 @@
 //! empty column.
 
 use model::{ApiError, Code};
-use netd_ui::overview::Overview;
 use netd_util::clock::unix_ms;
 use serde_json::json;
 
@@ -14,6 +13,7 @@ use crate::{
     CommandResult,
     output::{self, Format},
     timestamps,
+    ui::overview::Overview,
 };
 
 /// Prints `count` readings, or goes on for ever.

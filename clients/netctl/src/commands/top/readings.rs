@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use model::{ApiError, Code, Name};
 use netd_client::Target;
-use netd_ui::{Monitor, overview::Overview};
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior, interval_at},
 };
+
+use crate::ui::{Monitor, overview::Overview};
 
 pub(super) struct Readings {
     /// The initial reading. It has no rates, since those need two readings.

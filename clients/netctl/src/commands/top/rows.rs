@@ -1,7 +1,8 @@
 //! Turns a reading of `netctl top` into table rows, for both the full screen and the plain output.
 
 use clap::ValueEnum;
-use netd_ui::overview::{Backend, Overview, Rates, Service};
+
+use crate::ui::overview::{Backend, Overview, Rates, Service};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub(super) enum Order {

@@ -11,8 +11,7 @@ use model::{
     ApiError, Code, Intent, Name, ServiceSpec,
     api::{FileKind, FileSpec, NewNetwork, Payload, StackChange, StackStep},
 };
-use netd_deployments::has_same_files;
-use netd_guards::released::INHERITED_GUARDS;
+use netd_deployments::{guards::released::INHERITED_GUARDS, has_same_files};
 use netd_https::proxy;
 use netd_leader::{
     network_check,

@@ -11,8 +11,7 @@ use model::{
         routes_of,
     },
 };
-use netd_deployments::differs;
-use netd_guards::effects;
+use netd_deployments::{differs, guards::effects};
 
 use super::{data::describe_data, dry_run::Warnings};
 

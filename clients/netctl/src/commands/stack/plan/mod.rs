@@ -19,8 +19,7 @@ use model::{
 };
 use netd_client::Client;
 use netd_compose::{Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_START_LABEL};
-use netd_deployments::conflicts;
-use netd_guards::released::INHERITED_GUARDS;
+use netd_deployments::{conflicts, guards::released::INHERITED_GUARDS};
 use netd_swarm::{file, file_versions::Replacements, network, service};
 use netd_util::shell::Word;
 use serde_json::Value;
@@ -315,7 +314,7 @@ impl<'a> Planner<'a> {
     /// Fails if the result of the plan has a conflict. The leader's preview includes this check.
     fn check_conflicts(&self, plan: &Plan<'_>) -> CommandResult {
         let deployed = self.cluster.services.iter();
-        let before = netd_guards::intent_of(deployed.map(|info| (&info.name, &info.service.spec)));
+        let before = netd_deployments::guards::intent_of(deployed.map(|info| (&info.name, &info.service.spec)));
         let written = Vec::from_iter(plan.services.iter().map(|planned| (&planned.name, &planned.spec)));
         conflicts::check_result(
             &before,
