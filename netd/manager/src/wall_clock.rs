@@ -5,7 +5,10 @@
 
 use std::time::Instant;
 
-use cluster::state::{Applied, Command, wall_clock};
+use cluster::{
+    state::{Applied, Command, State, wall_clock},
+    upgrade,
+};
 use netd_util::{IgnorePoison, clock::unix_ms};
 
 use crate::{Manager, store::ProposeError};
@@ -32,11 +35,8 @@ impl ClockReading {
 impl Manager {
     /// Proposes a command to this manager's own log, after the time if the command needs it.
     pub async fn propose_here(&self, request: u128, command: Command) -> Result<(u64, Applied), ProposeError> {
-        let facts = self.node.facts();
-        let readable = self
-            .store
-            .with(|state| cluster::upgrade::check_command(state, &facts, &command));
-        readable.map_err(|refusal| ProposeError::Refused(refusal.into()))?;
+        let intent = self.store.with(State::intent);
+        upgrade::check_command(&intent, &command).map_err(|refusal| ProposeError::Refused(refusal.into()))?;
 
         if command.object().is_some() || matches!(command, Command::Join { .. }) {
             self.write_clock().await?;

@@ -24,44 +24,21 @@ pub use finish::{Finish, Readiness};
 
 use crate::{
     rows::Facts,
-    state::{Command, State, listed},
+    state::{Command, listed},
     view::node_row,
 };
 
 /// Refuses a command that some member could not read, now or after a downgrade.
-pub fn check_command(state: &State, facts: &Facts, command: &Command) -> Result<(), ApiError> {
-    let needed = command.requirement();
-    let intent = state.intent();
-
-    // The format cannot protect members of 0.1 and 0.2, which may remain if this manager has skipped a release.
-    // A command has a requirement exactly if it needs a release after 0.2.
-    let is_too_new_for_0_2 = needed.is_some();
-    if locks_out_early_release(state, command, is_too_new_for_0_2)
-        && let Some(refusal) = refused_nodes(&intent, facts).next()
-    {
-        return Err(refusal);
-    }
-
-    let Some(needed) = needed else {
+pub fn check_command(intent: &Intent, command: &Command) -> Result<(), ApiError> {
+    let Some(needed) = command.requirement() else {
         return Ok(());
     };
-    let format = format_set_by(command).unwrap_or(format::of(&intent));
+    let format = format_set_by(command).unwrap_or(format::of(intent));
     if format < needed.release {
         let what = format!("the field {}", needed.field);
         return Err(format::upgrade_unfinished_error(&what, needed.release, format));
     }
     Ok(())
-}
-
-/// Whether this is the log's first command that release 0.2 cannot decode, or its first that 0.1 cannot.
-fn locks_out_early_release(state: &State, command: &Command, is_too_new_for_0_2: bool) -> bool {
-    if is_too_new_for_0_2 {
-        // Release 0.2 knows nothing of `model::fields`, so it can read the log until that has held such a field.
-        state.fields_release().is_none()
-    } else {
-        let log_is_readable_by_0_1 = !state.has_newer_commands();
-        command.is_too_new_for_0_1() && log_is_readable_by_0_1
-    }
 }
 
 /// The format that `cluster init` or `cluster upgrade --finish` sets. The other fields of that command may need it.
@@ -78,27 +55,18 @@ fn format_set_by(command: &Command) -> Option<Release> {
 }
 
 /// Refuses a node that cannot read the cluster's format, or that is too old to run beside this release.
-///
-/// A joining node of release 0.1 sends no version.
 pub fn admit(intent: &Intent, hostname: &str, version: Option<&str>) -> Result<(), ApiError> {
-    let version = version.unwrap_or("0.1");
-    let release = Release::read(version);
+    let release = version.and_then(Release::read);
     let needed = format::of(intent).max(PREVIOUS);
     if release >= Some(needed) {
         return Ok(());
     }
 
+    let version = version.unwrap_or("of an unknown release");
     let message = format!("{hostname} runs netd {version:.40}, and this cluster needs {needed} or newer");
-    // An upgrade must pass through every release. All releases are 0.x, so the hint counts only minor numbers.
-    // An unreadable version counts as 0.1.
-    let Release(_, running_minor) = release.unwrap_or(Release(0, 1));
-    let Release(_, needed_minor) = needed;
-    let steps: Vec<String> = (running_minor + 1..=needed_minor)
-        .map(|minor| Release(0, minor).to_string())
-        .collect();
-    let mut hint = format!("upgrade netd on {hostname} to {}", steps.join(", then "));
-    if steps.len() > 1 {
-        hint.push_str("; bring all older nodes to one release before the next, as docs/guides/upgrades.md describes");
+    let mut hint = format!("upgrade netd on {hostname} to {needed}");
+    if release < Some(PREVIOUS) {
+        hint.push_str("; skip no release on the way, as docs/reference/upgrade-notes.md describes");
     }
     Err(ApiError::new(Code::Unsupported, message, hint))
 }

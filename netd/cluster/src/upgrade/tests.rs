@@ -179,23 +179,22 @@ fn the_upgrade_waits_for_each_older_or_silent_node() {
 }
 
 #[test]
-fn an_older_node_is_refused_with_the_steps_of_its_upgrade() {
-    for (format, version, steps) in [
+fn an_older_node_is_refused_with_the_release_that_it_needs() {
+    for (format, version, needed) in [
         (None, Some("0.6.0"), None),
         (None, Some("0.5.0"), Some("0.6")),
-        (None, Some("0.4.0"), Some("0.5, then 0.6")),
-        (None, None, Some("0.2, then 0.3, then 0.4, then 0.5, then 0.6")),
+        (None, None, Some("0.6")),
         (Some(Release(0, 5)), Some("0.6.0"), None),
         (Some(Release(0, 5)), Some("0.5.0"), Some("0.6")),
         (Some(PREVIOUS), Some("0.6.0"), None),
-        (Some(CURRENT), Some("0.5.0"), Some("0.6, then 0.7")),
+        (Some(CURRENT), Some("0.5.0"), Some("0.7")),
         (Some(CURRENT), Some("0.6.0"), Some("0.7")),
         (Some(CURRENT), Some("0.7.0"), None),
     ] {
         let mut intent = Intent::default();
         intent.fields.cluster.format = format;
         let hint = admit(&intent, "h2", version).err().map(|refusal| refusal.hint);
-        let expected = steps.map(|steps| format!("upgrade netd on h2 to {steps}"));
+        let expected = needed.map(|needed| format!("upgrade netd on h2 to {needed}"));
         assert_eq!(
             hint.as_ref().and_then(|hint| hint.split(';').next()),
             expected.as_deref()

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::{rows::Facts, state::fields::MAX_BYTES, testing::members, upgrade};
+use crate::{state::fields::MAX_BYTES, upgrade};
 
 const NODE: NodeId = NodeId(2);
 
@@ -251,7 +251,7 @@ fn wrappers_nest_three_deep_at_most() {
 
 #[test]
 fn a_field_waits_for_the_format_of_its_release() {
-    let gate = |log: &Log, command: &Command| upgrade::check_command(&log.state, &Facts::default(), command);
+    let gate = |log: &Log, command: &Command| upgrade::check_command(&log.state.intent(), command);
     let mut log = Log::new(0);
     let of_0_3 = service_from("web", json!({"keep_ips": true}));
     let of_0_4 = service_from("web", json!({"behaviour": "swarm"}));
@@ -270,23 +270,6 @@ fn a_field_waits_for_the_format_of_its_release() {
             "{refusal}"
         );
     }
-}
-
-#[test]
-fn a_manager_that_skipped_a_release_writes_no_field_beside_older_members() {
-    let (_, mut facts) = members(&["198.18.0.1", "198.18.0.2"]);
-    for (id, version) in [(NodeId(1), env!("CARGO_PKG_VERSION")), (NODE, "0.2.0")] {
-        let rows = facts.rows.get_mut(&id).unwrap();
-        if let model::RowBody::Node(row) = &mut rows.get_mut(&model::RowKey::Node).unwrap().body {
-            row.version = version.into();
-        }
-    }
-    let gate = |command| upgrade::check_command(&Log::new(2).state, &facts, &command);
-    let refusal = gate(service_from("web", json!({"keep_ips": true}))).unwrap_err();
-    assert!(refusal.message.contains("runs netd 0.2.0"), "{refusal}");
-    assert!(gate(service_from("web", json!({"runner": "mine"}))).is_err());
-    let unchanged = Patch::between(&Default::default(), &Default::default());
-    assert!(gate(Command::UpdateSettings(vec![]).with_fields(ObjectPatch::Cluster(unchanged))).is_ok());
 }
 
 fn any_command() -> impl Strategy<Value = Command> {

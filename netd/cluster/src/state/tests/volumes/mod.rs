@@ -166,7 +166,7 @@ fn assert_waits(log: &Log, text: &str) {
 
 #[test]
 fn the_register_waits_for_format_4() {
-    let gate = |log: &Log, command: &Command| upgrade::check_command(&log.state, &Facts::default(), command);
+    let gate = |log: &Log, command: &Command| upgrade::check_command(&log.state.intent(), command);
     let mut log = Log::new(0);
     let commands = [
         found(N1),

@@ -206,7 +206,7 @@ fn stay_all_waits_for_format_5() {
         report_unnamed(N1, DERIVED),
     ];
     for command in &commands {
-        let refusal = upgrade::check_command(&log.state, &Facts::default(), command).unwrap_err();
+        let refusal = upgrade::check_command(&log.state.intent(), command).unwrap_err();
         assert_eq!(refusal.hint, "netctl cluster upgrade --finish");
     }
 }
