@@ -2,17 +2,15 @@
 //!
 //! Saving the credentials commits the membership. A failure before that leaves the node in no cluster.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use cluster::{
     outside_peers::SubnetPools,
     settings::{Founder, NewCluster},
-    state::Command,
 };
 use model::{
     ApiError, ClusterSettings,
-    api::{CallerRole, ClusterInit, ClusterInitAnswer},
-    fields::ClusterFields,
+    api::{ClusterInit, ClusterInitAnswer},
     intent::Role,
 };
 use netd_agent::{
@@ -22,31 +20,10 @@ use netd_agent::{
 use netd_config::AddressName;
 use netd_identity::NodeKey;
 
-use crate::{ClusterMember, Daemon, entry::ExtraPorts, member::MemberStart};
+use crate::{Daemon, entry::ExtraPorts, member::MemberStart};
 
 fn is_loopback(listen: &str) -> bool {
     matches!(listen.parse(), Ok(ListenAddress { at: AddressName::Address(address), .. }) if address.is_loopback())
-}
-
-/// Removes and returns the workers' access if the cluster has the format of release 0.3, which is `None`.
-///
-/// That format has no such field. It keeps the setting among the managers' secrets, which takes its own command.
-fn take_v0_3_worker_access(fields: &mut ClusterFields) -> Option<CallerRole> {
-    match fields.format {
-        None => fields.worker_access.take(),
-        Some(_) => None,
-    }
-}
-
-/// Commits the workers' access in the format of release 0.3.
-async fn commit_v0_3_worker_access(member: &ClusterMember, role: CallerRole) -> Result<(), ApiError> {
-    let no_other_change = Command::UpdateSettings(Vec::new());
-    let no_annotations = BTreeMap::new();
-    member
-        .manager()?
-        .change_with_older_worker_access(role, no_other_change, no_annotations)
-        .await
-        .map(drop)
 }
 
 impl Daemon {
@@ -63,8 +40,7 @@ impl Daemon {
             encrypt: self.config.cluster.encrypt,
             abilities: encryption::observe_abilities(&addresses).await?,
         };
-        let mut cluster = NewCluster::plan(request.settings, &founder)?;
-        let v0_3_worker_access = take_v0_3_worker_access(&mut cluster.fields);
+        let cluster = NewCluster::plan(request.settings, &founder)?;
 
         let config = addressing.effective(&self.config);
         let ports = ExtraPorts {
@@ -91,9 +67,6 @@ impl Daemon {
             addressing.save(&self.config)?;
             let start = MemberStart::NewCluster(Box::new(first_command));
             let member = self.start_member(credentials.clone(), start).await?;
-            if let Some(role) = v0_3_worker_access {
-                commit_v0_3_worker_access(&member, role).await?;
-            }
             self.save_credentials(&credentials)?;
             Ok::<_, ApiError>(member)
         };

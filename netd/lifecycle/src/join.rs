@@ -85,12 +85,9 @@ async fn check_peers(intent: &Intent, resolv_conf: PathBuf) -> Result<Option<Pro
 
     Ok(first_remedy.map(|remedy| {
         let peers = netd_util::text::list_at_most(at_risk, MAX_NAMED_PEERS);
-        let when = if model::format::of(intent) < outside_peers::RELEASE {
-            "as soon as the cluster gives that address out"
-        } else {
-            "if a user asks for that address, or no other one is free"
-        };
-        let message = format!("this host talks to {peers}, and will lose it {when}");
+        let message = format!(
+            "this host talks to {peers}, and will lose it if a user asks for that address, or no other one is free"
+        );
         Problem::new(message, remedy)
     }))
 }

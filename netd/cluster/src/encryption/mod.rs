@@ -25,7 +25,7 @@ use model::{
 use netd_util::shell::Word;
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::{ports::SHARED_PORT_RELEASE, requirement::no_wireguard_error};
+pub(crate) use self::requirement::no_wireguard_error;
 pub use self::{
     ports::{check_ports, turn_off_command},
     requirement::{check_join, encrypt_or_waive, is_waived, must_encrypt_before_move, outside_vpn},

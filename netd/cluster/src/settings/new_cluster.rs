@@ -9,13 +9,13 @@ use model::{
     api::worker_access,
     encryption::EncryptionPhase,
     fields::{ClusterFields, Fields},
-    format::{CURRENT, PREVIOUS, UNNAMED},
+    format::{self, CURRENT, PREVIOUS},
     spec::VolumePolicy,
 };
 use netd_util::shell::Word;
 
 use super::{SettingsChange, named_secrets};
-use crate::encryption::{self, SHARED_PORT_RELEASE};
+use crate::encryption;
 
 /// The prefix length of networks. Every stack has one, and the default pool holds 512 of this size.
 pub(super) const MASK_LENGTH: u8 = 20;
@@ -80,7 +80,7 @@ impl NewCluster {
             // The intermediate phases only keep several nodes in step, so a single node skips them.
             fields.encryption_phase = EncryptionPhase::On;
             // The plain tunnel never exists, so WireGuard can have the port that firewalls already pass.
-            if !names_encryption_port && format >= Some(SHARED_PORT_RELEASE) {
+            if !names_encryption_port && format::is_finished(&fields) {
                 fields.encryption_port = Some(settings.data_path_port);
             }
         }
@@ -94,43 +94,27 @@ impl NewCluster {
     }
 }
 
-/// Parses the requested data format of a new cluster. The default is [`CURRENT`], and [`PREVIOUS`] lets nodes of that
-/// release join. Every format that `cluster init` has ever accepted stays valid.
-///
-/// Returns `None` for [`UNNAMED`], which predates the field.
-fn initial_format(requested: Option<String>) -> Result<Option<Release>, ApiError> {
+/// Parses the requested format of a new cluster. The default is [`CURRENT`], and [`PREVIOUS`] lets nodes of that
+/// release join.
+fn initial_format(requested: Option<String>) -> Result<Release, ApiError> {
     let Some(requested) = requested else {
-        return Ok(Some(CURRENT));
+        return Ok(CURRENT);
     };
     match Release::read(requested.trim()) {
-        Some(UNNAMED) => Ok(None),
-        Some(format) if (UNNAMED..=CURRENT).contains(&format) => Ok(Some(format)),
+        Some(format @ (PREVIOUS | CURRENT)) => Ok(format),
         _ => {
-            let message = format!("format: \"{requested:.80}\" is not a release from {UNNAMED} to {CURRENT}");
+            let message = format!("format: \"{requested:.80}\" is neither {PREVIOUS} nor {CURRENT}");
             Err(ApiError::new(Code::Invalid, message, format!("format={PREVIOUS}")))
         }
     }
 }
 
-/// Returns the defaults that `format` can store. Every format has `worker-access`, though 0.3 keeps it elsewhere.
-fn default_fields(format: Option<Release>) -> ClusterFields {
+fn default_fields(format: Release) -> ClusterFields {
     let mut fields = ClusterFields::default();
-    fields.format = format;
+    fields.format = Some(format);
+    fields.nat64 = Some(true);
+    fields.https_image = Some(model::https::DEFAULT_IMAGE.to_owned());
     safe_defaults(&mut fields);
-
-    if format < Some(Release(0, 6)) {
-        fields.strict_protection = false;
-    }
-    if format < Some(Release(0, 5)) {
-        fields.stay_all = false;
-        fields.sites_start_first = false;
-    } else {
-        fields.nat64 = Some(true);
-        fields.https_image = Some(model::https::DEFAULT_IMAGE.to_owned());
-    }
-    if format < Some(Release(0, 4)) {
-        fields.volumes = None;
-    }
     fields
 }
 

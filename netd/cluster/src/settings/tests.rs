@@ -70,16 +70,15 @@ fn a_new_cluster_is_plain_only_by_an_opt_out_or_a_waiver() {
 
 #[test]
 fn a_new_cluster_stores_only_what_its_format_has() {
-    for minor in 3..=CURRENT.1 {
-        let mut fields = new_cluster(&[&format!("format=0.{minor}")], true, CAPABLE)
+    for minor in [CURRENT.1 - 1, CURRENT.1] {
+        let fields = new_cluster(&[&format!("format=0.{minor}")], true, CAPABLE)
             .unwrap()
             .fields;
-        assert_eq!(fields.format, (minor > 3).then_some(Release(0, minor)));
-        // The format of 0.3 stores this setting outside of the fields.
-        assert_eq!(fields.worker_access.take(), Some(CallerRole::Read));
+        assert_eq!(fields.format, Some(Release(0, minor)));
+        assert_eq!(fields.worker_access, Some(CallerRole::Read));
         assert!(fields.requirement().unwrap().release <= Release(0, minor));
     }
-    for refused in ["0.2", &format!("0.{}", CURRENT.1 + 1), "1.0", "new", ""] {
+    for refused in ["0.3", "0.5", &format!("0.{}", CURRENT.1 + 1), "1.0", "new", ""] {
         let planned = new_cluster(&[&format!("format={refused}")], true, CAPABLE);
         assert_eq!(planned.map_err(|error| error.code), Err(Code::Invalid), "{refused}");
     }
