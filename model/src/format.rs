@@ -2,6 +2,8 @@
 //!
 //! During an upgrade, nodes of two releases run side by side, and the cluster keeps its old format. Features that
 //! need the new one are refused until the operator runs [`FINISH_COMMAND`].
+//!
+//! This release cannot serve a format before [`PREVIOUS`]. A node that starts in such a cluster is [on hold](is_held).
 
 use crate::{ApiError, Code, Intent, Release, fields::ClusterFields};
 
@@ -26,6 +28,35 @@ pub fn of(intent: &Intent) -> Release {
 /// Whether the cluster has the format [`CURRENT`], so that no node of [`PREVIOUS`] can be a member.
 pub fn is_finished(cluster: &ClusterFields) -> bool {
     cluster.format >= Some(CURRENT)
+}
+
+/// Whether the node is *on hold*, because its cluster has not finished the upgrade to [`PREVIOUS`].
+///
+/// Such a node runs Raft and gossip, and answers reads. It leaves the kernel and the tasks as they are, and as the
+/// leader it changes only the format and the set of nodes. So no other code needs the rules of an older format.
+///
+/// Revision 0 is the placeholder for an intent that has not arrived yet, which has no format either.
+pub fn is_held(intent: &Intent) -> bool {
+    intent.revision > 0 && of(intent) < PREVIOUS
+}
+
+/// Refuses a change while the node is [on hold](is_held).
+pub fn refuse_if_held(intent: &Intent) -> Result<(), ApiError> {
+    if !is_held(intent) {
+        return Ok(());
+    }
+    let message = format!(
+        "the cluster still has the format of {}, so netd {CURRENT} changes no task, network or setting until the \
+         upgrade to {PREVIOUS} is finished",
+        of(intent)
+    );
+    let refusal = ApiError::new(Code::Unsupported, message, FINISH_COMMAND);
+    Err(refusal.because("upgrade_unfinished").about("cluster", "self"))
+}
+
+/// Whether `version`, such as `0.7.1`, belongs to [`CURRENT`] or a later release.
+pub fn is_current_release(version: &str) -> bool {
+    Release::read(version) >= Some(CURRENT)
 }
 
 /// Refuses `what` until the upgrade from [`PREVIOUS`] is finished.

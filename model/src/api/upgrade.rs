@@ -9,12 +9,15 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[non_exhaustive]
 pub struct UpgradeView {
-    /// Release of the node that answers, such as `0.4`.
+    /// Release of the node that answers, as `MAJOR.MINOR`.
     pub release: String,
-    /// The oldest release that can read all that the cluster stores, such as `0.3`.
+    /// The oldest release that can read all that the cluster stores, as `MAJOR.MINOR`.
     pub format: String,
     /// Whether the cluster has the format of `release`. Until then, nodes can return to the release in `format`.
     pub finished: bool,
+    /// Whether `format` is too old for `release`, so that the node changes nothing until an upgrade is finished.
+    #[serde(default)]
+    pub on_hold: bool,
     /// Why the upgrade cannot be finished yet: a sentence for each node that is older or does not answer.
     pub waits_for: Vec<String>,
     /// What can happen only because the upgrade is not finished, a clause for each protection that is missing.

@@ -61,6 +61,8 @@ pub struct Reconciled {
     /// For each node with a draining endpoint, the newest version of its gossip that the kernel reflects.
     pub held: BTreeMap<NodeId, u64>,
     pub writes: KernelWrites,
+    /// Whether no pass runs because the node is [on hold](model::format::is_held).
+    pub is_on_hold: bool,
     pub problems: Vec<Problem>,
     /// With eBPF, the host's forwarding rules that refuse clients of published ports.
     pub bypassed: Vec<model::api::PortGuard>,
@@ -92,6 +94,11 @@ pub struct Reconciled {
 }
 
 impl Reconciled {
+    /// Whether the reconciler has done all that it will do at netd's start.
+    pub fn is_ready(&self) -> bool {
+        self.writes.runs > 0 || self.is_on_hold
+    }
+
     /// Whether WireGuard's device has a problem, and reaches no peer.
     pub fn has_lost_tunnel(&self) -> bool {
         self.encryption

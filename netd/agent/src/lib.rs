@@ -255,7 +255,7 @@ impl Agent {
         let rebooted = !assignments::were_sent(&config.node.run_dir);
         let ended_jobs = EndedJobs::open(&state_dir, &credentials.cluster, &view.intent(), me, rebooted);
         let history = task_history_file::History::load(&state_dir, rebooted);
-        let sharers = older_sharers::OlderSharers::open(&state_dir, &view.intent());
+        let sharers = older_sharers::OlderSharers::open(&state_dir);
         let tasks = TaskTracker::new(view.clone(), runners, endpoints.clone(), ended_jobs, history, sharers);
 
         let agent = Arc::new(Agent {
@@ -286,11 +286,11 @@ impl Agent {
         self.publish_node();
         self.spawn_with(|agent| async move { agent.rows().keep_node_row().await });
         self.spawn_with(|agent| async move { agent.rows().keep_endpoint_rows().await });
-        self.spawn_with(process_watch::watch_processes);
+        self.spawn_after_hold(process_watch::watch_processes);
         self.spawn_with(leases::renew_leases);
         self.spawn_with(verdict::run);
-        self.spawn_with(attach::reap_attachments);
-        self.spawn_with(attach::remove_orphaned_namespaces);
+        self.spawn_after_hold(attach::reap_attachments);
+        self.spawn_after_hold(attach::remove_orphaned_namespaces);
         self.spawn_with(|agent| async move { agent.floating.keep(&agent.gossip, &agent.datapath).await });
         self.spawn_with(encryption::follow_switch);
         self.spawn_with(encryption::follow_probes);
@@ -304,13 +304,13 @@ impl Agent {
                 .await
         });
         self.spawn_with(|agent| async move { agent.names.keep_namespaces(&agent.endpoints, &agent.datapath).await });
-        self.spawn_with(|agent| async move { withhold_trusted_addresses(&agent.endpoints, &agent.view).await });
-        self.spawn_with(|agent| async move {
+        self.spawn_after_hold(|agent| async move { withhold_trusted_addresses(&agent.endpoints, &agent.view).await });
+        self.spawn_after_hold(|agent| async move {
             release_unused_blocks(&agent.endpoints, &agent.view, &agent.to_manager).await
         });
-        self.spawn_with(
-            |agent| async move { return_addresses(&agent.endpoints, &agent.view, &agent.to_manager).await },
-        );
+        self.spawn_after_hold(|agent| async move {
+            return_addresses(&agent.endpoints, &agent.view, &agent.to_manager).await
+        });
         self.spawn(manager_outages::log_outages(self.to_manager.connected()));
         self.spawn_with(|agent| async move { agent.tasks.keep_history(&agent.config.node.state_dir).await });
 
@@ -350,6 +350,19 @@ impl Agent {
 
     fn spawn_with<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, task: impl FnOnce(Arc<Agent>) -> F) {
         self.spawn(task(self.clone()));
+    }
+
+    /// Spawns a task that changes endpoints or addresses, and so must not begin [on hold](model::format::is_held).
+    ///
+    /// Rows, names and floating addresses need no such care: they wait for the reconciler's first pass.
+    fn spawn_after_hold<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, task: impl FnOnce(Arc<Agent>) -> F) {
+        let mut intents = self.intent_changes();
+        let task = task(self.clone());
+        self.spawn(async move {
+            if intents.wait_for(|intent| !model::format::is_held(intent)).await.is_ok() {
+                task.await;
+            }
+        });
     }
 
     /// Ends every task started with [`Agent::spawn`].

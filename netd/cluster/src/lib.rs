@@ -57,6 +57,7 @@ pub mod settings;
 mod sightings;
 pub mod site_order;
 pub mod state;
+pub mod stored;
 pub mod task_changes;
 pub mod testing;
 pub mod upgrade;

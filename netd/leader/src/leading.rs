@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use model::{Intent, NodeId, intent::Role};
+use model::{Intent, NodeId, format, intent::Role};
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_manager::{Leader, Manager};
 use netd_util::IgnorePoison;
@@ -16,8 +16,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Starts `work` each time this node becomes the leader, and cancels it when the node loses the lead.
 ///
-/// `work` starts only after this manager has applied all changes of earlier leaders. If it returns while the node
-/// still leads, it is started again. This function runs until it is dropped.
+/// `work` starts only after this manager has applied all changes of earlier leaders, and never on hold. If it returns
+/// while the node still leads, it is started again. This function runs until it is dropped.
 pub(crate) async fn while_leading<F: Future<Output = ()>>(
     daemon: &Daemon,
     work: impl Fn(Arc<ClusterMember>, Arc<Manager>) -> F,
@@ -30,7 +30,8 @@ async fn follow_elections<F: Future<Output = ()>>(
     work: impl Fn(Arc<ClusterMember>, Arc<Manager>) -> F,
 ) {
     let mut intents = member.intent_changes();
-    while intents.wait_for(|intent| is_manager(intent, member.me)).await.is_ok() {
+    let may_work = |intent: &Arc<Intent>| is_manager(intent, member.me) && !format::is_held(intent);
+    while intents.wait_for(may_work).await.is_ok() {
         let Some(manager) = member.manager_now() else {
             sleep(RESTART_DELAY).await;
             continue;

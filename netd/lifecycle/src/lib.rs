@@ -236,10 +236,10 @@ impl Daemon {
         self.cluster.subscribe()
     }
 
-    /// Whether the first plan is applied; without a cluster the plan is empty.
+    /// Whether the first plan is applied. Without a cluster, and on hold, the plan is empty.
     pub fn is_ready(&self) -> bool {
         match self.cluster_now() {
-            Some(member) => member.reconciled().writes.runs > 0,
+            Some(member) => member.reconciled().is_ready(),
             None => !self.is_locked() || *self.locked_ready.borrow(),
         }
     }
@@ -248,7 +248,7 @@ impl Daemon {
     pub async fn wait_ready(&self) {
         if let Some(member) = self.cluster_now() {
             let mut status = member.reconcile_changes();
-            let _ = status.wait_for(|status| status.writes.runs > 0).await;
+            let _ = status.wait_for(|status| status.is_ready()).await;
         } else if self.is_locked() {
             let _ = self.locked_ready.subscribe().wait_for(|ready| *ready).await;
         }

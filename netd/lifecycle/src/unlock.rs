@@ -29,7 +29,7 @@ impl Daemon {
         let mut reconciled = subsystems.reconciled();
         let daemon = self.clone();
         netd_support::sync::spawn(async move {
-            if reconciled.wait_for(|status| status.writes.runs > 0).await.is_ok() {
+            if reconciled.wait_for(|status| status.is_ready()).await.is_ok() {
                 daemon.locked_ready.send_replace(true);
             }
         });

@@ -292,7 +292,7 @@ impl Manager {
             }
         }
 
-        if !self.leads() {
+        if !self.leads() || model::format::is_held(&self.node.intent()) {
             return Ok(());
         }
         // An intent that is older than the secrets could lack the `autolock` that their unlock key was made for.

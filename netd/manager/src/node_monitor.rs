@@ -129,6 +129,11 @@ impl MonitorState {
             manager.node.streamless.send_replace(streamless.clone());
         }
 
+        // The steps above serve reads. All others would propose commands.
+        if model::format::is_held(intent) {
+            return;
+        }
+
         let elapsed = now - started;
         // This comes first, or the completed slots of a dead node would be placed again.
         self.record_task_ends(manager, intent).await;

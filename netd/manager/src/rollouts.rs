@@ -82,6 +82,10 @@ pub(crate) async fn run(weak: Weak<Manager>) {
         }
 
         let intent = intents.borrow_and_update().clone();
+        if model::format::is_held(&intent) {
+            continue;
+        }
+
         let current_facts = manager.node.facts();
         let now = started.elapsed();
         for finished in open.follow(&intent) {

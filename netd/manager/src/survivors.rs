@@ -27,7 +27,9 @@ impl Manager {
     /// be in use.
     pub(crate) async fn await_survivors(&self) -> Result<(), ApiError> {
         let mut intents = self.store.intent();
-        let wait_ended = intents.wait_for(|intent| !intent.fields.cluster.awaits_survivors);
+        // A leader on hold allocates nothing, and cannot end the wait before its upgrade is finished.
+        let wait_ended =
+            intents.wait_for(|intent| !intent.fields.cluster.awaits_survivors || model::format::is_held(intent));
         match tokio::time::timeout(SURVIVOR_WAIT * 2, wait_ended).await {
             Ok(_) => Ok(()),
             Err(_) => Err(ApiError::new(

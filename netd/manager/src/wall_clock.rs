@@ -36,7 +36,9 @@ impl Manager {
     /// Proposes a command to this manager's own log, after the time if the command needs it.
     pub async fn propose_here(&self, request: u128, command: Command) -> Result<(u64, Applied), ProposeError> {
         let intent = self.store.with(State::intent);
-        upgrade::check_command(&intent, &command).map_err(|refusal| ProposeError::Refused(refusal.into()))?;
+        upgrade::check_hold(&intent, &command)
+            .and_then(|()| upgrade::check_command(&intent, &command))
+            .map_err(|refusal| ProposeError::Refused(refusal.into()))?;
 
         if command.object().is_some() || matches!(command, Command::Join { .. }) {
             self.write_clock().await?;

@@ -6,9 +6,9 @@
 
 use clap::Args;
 use model::{
-    ApiError, Code, Release,
+    ApiError, Code,
     api::{ChangeAnswer, FinishUpgrade, UpgradePreview, UpgradeView},
-    format::{CURRENT, FINISH_COMMAND},
+    format::{self, FINISH_COMMAND},
 };
 use serde::Serialize;
 
@@ -39,7 +39,7 @@ struct Report {
 }
 
 pub(super) async fn run(cx: &Context, args: UpgradeArgs) -> CommandResult {
-    let view: UpgradeView = cx.client.get(PATH).await.map_err(explain_older_netd)?;
+    let view: UpgradeView = cx.client.get(PATH).await?;
     if args.finish {
         let set = settings::prepare_settings(args.set)?;
         let answer: ChangeAnswer = cx.client.post(PATH, &FinishUpgrade { set }).await?;
@@ -57,7 +57,7 @@ pub(super) async fn run(cx: &Context, args: UpgradeArgs) -> CommandResult {
 
 /// Whether netd is of this release, and its cluster waits for nothing but the operator.
 fn could_be_finished(view: &UpgradeView) -> bool {
-    !view.finished && view.waits_for.is_empty() && Release::read(&view.release) >= Some(CURRENT)
+    !view.finished && view.waits_for.is_empty() && format::is_current_release(&view.release)
 }
 
 fn describe(Report { view, preview }: &Report) -> String {
@@ -67,7 +67,11 @@ fn describe(Report { view, preview }: &Report) -> String {
     }
 
     let indented = |lines: &[String]| String::from_iter(lines.iter().map(|line| format!("\n  {line}")));
-    let mut text = format!("the upgrade {}{}", describe_unfinished(view), indented(&view.waits_for));
+    let mut text = format!("the upgrade {}", describe_unfinished(view));
+    // Nodes of the previous release are no obstacle to the end of a hold.
+    if !view.on_hold {
+        text += &indented(&view.waits_for);
+    }
     if !preview.notices.is_empty() {
         text += &format!("\nwhat changes when you finish:{}", indented(&preview.notices));
     }
@@ -78,14 +82,16 @@ fn describe(Report { view, preview }: &Report) -> String {
 pub(super) async fn reminder(cx: &Context) -> Result<Option<String>, ApiError> {
     match cx.client.get::<UpgradeView>(PATH).await {
         Ok(view) if view.finished => Ok(None),
-        Ok(view) if could_be_finished(&view) && !view.missing_protections.is_empty() => Ok(Some(format!(
-            "to {} is not finished, so {}; \
+        Ok(view) if !view.on_hold && could_be_finished(&view) && !view.missing_protections.is_empty() => {
+            Ok(Some(format!(
+                "to {} is not finished, so {}; \
              to see what will change: netctl cluster upgrade; then: {FINISH_COMMAND}",
-            view.release,
-            view.missing_protections.join("; ")
-        ))),
+                view.release,
+                view.missing_protections.join("; ")
+            )))
+        }
         Ok(view) => Ok(Some(describe_unfinished(&view))),
-        Err(e) if matches!(e.code, Code::NotFound | Code::NoCluster) => Ok(None),
+        Err(e) if e.code == Code::NoCluster => Ok(None),
         Err(e) => Err(e),
     }
 }
@@ -93,6 +99,12 @@ pub(super) async fn reminder(cx: &Context) -> Result<Option<String>, ApiError> {
 /// Continues a sentence that begins with "the upgrade".
 fn describe_unfinished(view: &UpgradeView) -> String {
     let UpgradeView { release, format, .. } = view;
+    if view.on_hold {
+        return format!(
+            "from {format} is not finished, so nodes of {release} change nothing; to finish it: {FINISH_COMMAND}"
+        );
+    }
+
     let when = if view.waits_for.is_empty() {
         "to finish it".to_owned()
     } else {

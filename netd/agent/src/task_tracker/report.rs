@@ -167,7 +167,7 @@ mod tests {
             Arc::new(LocalEndpoints::new(table.into())),
             EndedJobs::open(state_dir, &intent.cluster, &intent, ME, false),
             History::default(),
-            OlderSharers::open(state_dir, &intent),
+            OlderSharers::open(state_dir),
         )
     }
 

@@ -47,7 +47,8 @@ pub(crate) fn check(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiE
         return Ok(());
     }
 
-    if req.path == "/v1/cluster/upgrade" {
+    // That leader can end a hold, by finishing its own upgrade.
+    if req.path == "/v1/cluster/upgrade" && !format::is_held(&intent) {
         upgrade::refuse_obstacles(upgrade::view(&intent, &facts, member.me).waits_for)?;
     }
     if req.path == "/v1/cluster/update"

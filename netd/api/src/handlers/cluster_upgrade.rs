@@ -2,19 +2,23 @@
 //!
 //! A cluster keeps the previous release's data format and defaults until an administrator finishes the upgrade. After
 //! that, older releases can no longer run in it. [`cluster::upgrade::Finish`] decides what changes.
+//!
+//! A cluster [on hold](format::is_held) first gets the previous release's format. It stays there while a node runs that
+//! release.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use axum::{Extension, extract::State};
 use cluster::{
     state::{Applied, Command},
+    stored,
     upgrade::{self, Finish, Readiness},
 };
 use kernel::firewall::foreign_chains::{self, FinalDrop};
 use model::{
     ApiError, Intent, NodeId,
     api::{ChangeAnswer, FinishUpgrade, UpgradePreview, UpgradeView},
-    format::{self, CURRENT},
+    format::{self, CURRENT, FINISH_COMMAND, PREVIOUS},
 };
 use netd_leader::volumes::stay_all;
 use netd_lifecycle::ClusterMember;
@@ -31,6 +35,8 @@ use crate::{
         body::Body,
     },
 };
+
+const PATH: &str = "/v1/cluster/upgrade";
 
 /// The route by which the leader asks a node for its [`Readiness`]. An answer also proves that the node runs this
 /// release, so the next release needs another path.
@@ -49,11 +55,12 @@ pub(crate) async fn preview(
 ) -> Result<Answer<UpgradePreview>, Fail> {
     let member = daemon.cluster()?;
     let intent = member.intent();
-    if format::of(&intent) >= CURRENT {
+    if format::is_finished(&intent.fields.cluster) {
         return Ok(Answer(UpgradePreview::default()));
     }
 
     let nodes = ask_all_nodes(&daemon, &caller, &member, &intent).await?;
+    let intent = stored::finish::outcome(&intent, member.tasks().older_sharers(&intent));
     let finish = Finish::plan(&intent, &nodes, BTreeMap::new())?;
     let mut notices = stay_all::list_notices(&daemon, &finish.fields).await?;
     notices.extend(finish.operating_workers.values().cloned());
@@ -77,19 +84,29 @@ pub(crate) async fn finish(
     Body(FinishUpgrade { set }): Body<FinishUpgrade>,
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let member = daemon.cluster()?;
-    let intent = member.intent();
-    let is_unfinished = format::of(&intent) < CURRENT;
-    let nodes = if is_unfinished {
-        ask_all_nodes(&daemon, &caller, &member, &intent).await?
-    } else {
+    let before = member.intent();
+    let is_held = format::is_held(&before);
+    if is_held && upgrade::has_older_nodes(&before, &member.facts()) {
+        return end_only_hold(&daemon, &caller, &member, !set.is_empty()).await;
+    }
+
+    let nodes = if format::is_finished(&before.fields.cluster) {
         BTreeMap::new()
+    } else {
+        ask_all_nodes(&daemon, &caller, &member, &before).await?
     };
+    let older_sharers = member.tasks().older_sharers(&before);
+    let intent = stored::finish::outcome(&before, older_sharers.clone());
     let finish = Finish::plan(&intent, &nodes, set)?;
     check_finish(&member, &intent, &finish).await?;
 
+    // The hold ends after all checks, so that a refusal changes nothing, and before the commands that it would refuse.
+    if is_held {
+        propose_all(&member, vec![stored::finish::command(&before, older_sharers)]).await?;
+    }
     stay_all::prepare_cluster(&daemon, &finish.fields).await?;
     propose_all(&member, finish.access_commands()).await?;
-    let command = finish.command(&intent, member.tasks().older_sharers(&intent));
+    let command = finish.command(&intent);
     let Changed { revision, applied, .. } = commit(&member, &Condition::None, async { Ok(command) }).await?;
 
     let mut lines = vec![match applied {
@@ -107,10 +124,32 @@ pub(crate) async fn finish(
     Ok(Answer(ChangeAnswer { revision, message }))
 }
 
+/// Finishes the upgrade to the previous release, which some nodes still run. That step has no choices.
+async fn end_only_hold(
+    daemon: &ApiState,
+    caller: &Caller,
+    member: &Arc<ClusterMember>,
+    has_choices: bool,
+) -> Result<Answer<ChangeAnswer>, Fail> {
+    let intent = member.intent();
+    let nodes = intent.nodes.keys().copied().collect();
+    upgrade::check_end_of_hold(&intent, NodeCall::get(daemon, caller, PATH).on_each(nodes).await)?;
+
+    let command = stored::finish::command(&intent, member.tasks().older_sharers(&intent));
+    let Changed { revision, .. } = commit(member, &Condition::None, async { Ok(command) }).await?;
+
+    let mut message =
+        format!("the upgrade to {PREVIOUS} is finished; when all nodes run {CURRENT}, repeat: {FINISH_COMMAND}");
+    if has_choices {
+        message.push_str("\n--set has had no effect, so repeat it too");
+    }
+    Ok(Answer(ChangeAnswer { revision, message }))
+}
+
 /// Fails if the cluster cannot have these changes, for example because another program holds WireGuard's port.
 async fn check_finish(member: &ClusterMember, intent: &Intent, finish: &Finish) -> Result<(), ApiError> {
     finish.check()?;
-    let command = finish.command(intent, BTreeMap::new());
+    let command = finish.command(intent);
     member.manager()?.check_tunnel_ports_free(&command).await
 }
 
@@ -183,5 +222,5 @@ async fn propose_all(member: &Arc<ClusterMember>, commands: Vec<Command>) -> Res
     };
     netd_support::sync::spawn(proposals)
         .await
-        .map_err(|e| ApiError::internal("giving workers their access", e))?
+        .map_err(|e| ApiError::internal("preparing the end of the upgrade", e))?
 }

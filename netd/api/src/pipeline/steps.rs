@@ -9,7 +9,7 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use model::Code;
+use model::{ApiError, Code, api::CallerRole, format};
 use netd_peer::CalledByNode;
 
 use super::{condition, guard, version};
@@ -86,10 +86,33 @@ impl Steps {
                 parameters::refuse_any(&req)?;
             }
             if !req.method().is_safe() {
+                self.check_hold()?;
                 return condition::check(signature.condition.clone(), req, route).await;
             }
         }
         Ok(route(req).await)
+    }
+
+    /// Refuses a write to services, data or endpoints on a node that is [on hold](format::is_held), before its handler
+    /// can touch a host. The leader judges the administrators' commands; see [`cluster::upgrade::check_hold`].
+    fn check_hold(&self) -> Result<(), ApiError> {
+        let Some(member) = self.daemon.cluster_now() else {
+            return Ok(());
+        };
+        let Err(refusal) = format::refuse_if_held(&member.intent()) else {
+            return Ok(());
+        };
+
+        let Access { path, by, role, .. } = self.access;
+        if matches!(by, AnsweredBy::Leader(_)) && role == CallerRole::Operate {
+            return Err(refusal);
+        }
+        if path.starts_with("/v1/endpoints/") || path.starts_with("/v1/attachments/") || path.ends_with("/reservations")
+        {
+            // A runner must try again, as it does while netd is down, instead of giving up its task.
+            return Err(ApiError::new(Code::Unavailable, refusal.message, refusal.hint));
+        }
+        Ok(())
     }
 
     /// Fails unless the request may be addressed to a particular node.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use model::{
-    ApiError, Code, Intent, Name, NodeId, Release, TunnelAbilities,
+    ApiError, Code, Intent, NodeId, TunnelAbilities,
     api::CallerRole,
     data_rules::DataRules,
     fields::{ClusterFields, NodeFields, ObjectPatch, Patch},
@@ -26,10 +26,6 @@ use crate::{
 
 /// The settings that finishing changes, and for which the operator can choose another value.
 const CHOICES: [&str; 4] = ["encryption", "site-update-order", "volumes", "worker-access"];
-
-/// Maximum entries in [`ClusterFields::older_sharers`]. With the longest names they take 150 KiB of the 256 KiB that
-/// the cluster's fields may have. Only nodes that join later need the field; the present ones keep complete lists.
-const MAX_OLDER_SHARERS: usize = 2000;
 
 /// What the leader asks each node before it finishes an upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,7 +74,7 @@ impl Finish {
             notices: Vec::new(),
             refusal: None,
         };
-        let is_unfinished = format::of(intent) < CURRENT;
+        let is_unfinished = !format::is_finished(&intent.fields.cluster);
         if is_unfinished {
             finish.fields.format = Some(CURRENT);
             settings::safe_defaults(&mut finish.fields);
@@ -112,7 +108,7 @@ impl Finish {
     pub fn outcome(&self, intent: &Intent) -> Intent {
         let mut after = intent.clone();
         let commands = self.access_commands().into_iter();
-        for command in commands.chain([self.command(intent, BTreeMap::new())]) {
+        for command in commands.chain([self.command(intent)]) {
             if let Command::SetFields { patch, .. } = command {
                 after.fields.apply(&patch);
             }
@@ -131,14 +127,10 @@ impl Finish {
         self.operating_workers.keys().map(set_access).collect()
     }
 
-    /// The command that raises the format. `older_sharers` is the leader's value for [`ClusterFields::older_sharers`].
-    pub fn command(&self, intent: &Intent, older_sharers: BTreeMap<Name, u32>) -> Command {
-        let mut fields = self.fields.clone();
-        if format::of(intent) < Release(0, 5) {
-            fields.older_sharers = older_sharers.into_iter().take(MAX_OLDER_SHARERS).collect();
-        }
+    /// The command that raises the format.
+    pub fn command(&self, intent: &Intent) -> Command {
         Command::SetFields {
-            patch: ObjectPatch::Cluster(Patch::between(&intent.fields.cluster, &fields)),
+            patch: ObjectPatch::Cluster(Patch::between(&intent.fields.cluster, &self.fields)),
             command: None,
         }
     }

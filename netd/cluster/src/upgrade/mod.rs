@@ -4,13 +4,15 @@
 //! stops at a command that it cannot decode, even at one that the state machine would refuse. So the leader checks
 //! each command before it proposes it, and only the operator raises the format, once all nodes are upgraded.
 //!
-//! Finishing an upgrade also records the *older sharers*: services that may have shared their files before release 0.5.
-//! They are exempt from that release's rule which keeps two copies of one program off the same files.
+//! A cluster that has not even finished its previous upgrade is [on hold](format::is_held), until the command of
+//! [`crate::stored::finish`] releases it.
 
 mod data_notices;
 mod finish;
 #[cfg(test)]
 pub(crate) mod tests;
+
+use std::collections::BTreeMap;
 
 pub use data_notices::data_notices;
 use model::{
@@ -39,6 +41,20 @@ pub fn check_command(intent: &Intent, command: &Command) -> Result<(), ApiError>
         return Err(format::upgrade_unfinished_error(&what, needed.release, format));
     }
     Ok(())
+}
+
+/// Refuses a command that a leader [on hold](format::is_held) must not propose.
+///
+/// It may raise the format, and do what that can need first: remove nodes, and restore the managers' majority.
+pub fn check_hold(intent: &Intent, command: &Command) -> Result<(), ApiError> {
+    match command {
+        Command::IfMatch { command, .. } => check_hold(intent, command),
+        Command::RemoveNode { .. } | Command::SetRole { .. } | Command::RenewRaft { .. } | Command::Meet { .. } => {
+            Ok(())
+        }
+        _ if format_set_by(command).is_some() => Ok(()),
+        _ => format::refuse_if_held(intent),
+    }
 }
 
 /// The format that `cluster init` or `cluster upgrade --finish` sets. The other fields of that command may need it.
@@ -85,6 +101,7 @@ pub fn view(intent: &Intent, facts: &Facts, me: NodeId) -> UpgradeView {
     view.release = CURRENT.to_string();
     view.format = format::of(intent).to_string();
     view.finished = format::of(intent) >= CURRENT;
+    view.on_hold = format::is_held(intent);
     if !view.finished {
         let others = intent.nodes.iter().filter(|(id, _)| **id != me);
         let obstacles = others.filter_map(|(id, node)| reason_to_wait(facts, *id, &node.hostname));
@@ -97,20 +114,46 @@ pub fn view(intent: &Intent, facts: &Facts, me: NodeId) -> UpgradeView {
 /// Explains why the upgrade must wait for `node`. Returns `None` if it is up and runs this release.
 fn reason_to_wait(facts: &Facts, node: NodeId, hostname: &str) -> Option<String> {
     match node_row(facts, node) {
-        Some(row) if Release::read(&row.version) < Some(CURRENT) => Some(format!("{hostname} runs {}", row.version)),
+        Some(row) if !format::is_current_release(&row.version) => Some(format!("{hostname} runs {}", row.version)),
         Some(_) if facts.health.get(&node) == Some(&NodeHealth::Ready) => None,
         // Its row proves nothing: the node may be in the middle of a downgrade.
         _ => Some(format!("{hostname} does not answer")),
     }
 }
 
+/// Whether some member gossips a release before this one.
+pub fn has_older_nodes(intent: &Intent, facts: &Facts) -> bool {
+    let mut rows = intent.nodes.keys().filter_map(|id| node_row(facts, *id));
+    rows.any(|row| !format::is_current_release(&row.version))
+}
+
 /// Refuses to finish the upgrade if it waits for any node.
 pub fn refuse_obstacles(waits_for: Vec<String>) -> Result<(), ApiError> {
-    if !waits_for.is_empty() {
-        let message = format!("the upgrade to {CURRENT} cannot be finished: {}", listed(waits_for));
-        let hint = format!("start netd {CURRENT} on each of these nodes, or remove the node\n{FINISH_COMMAND}");
-        let refusal = ApiError::new(Code::Conflict, message, hint);
-        return Err(refusal.because("wrong_state").about("cluster", "self"));
+    refuse_obstacles_to(CURRENT, waits_for)
+}
+
+/// Refuses to end the hold unless every node has answered, and can read the format [`PREVIOUS`].
+pub fn check_end_of_hold(
+    intent: &Intent,
+    answers: BTreeMap<NodeId, Result<UpgradeView, ApiError>>,
+) -> Result<(), ApiError> {
+    let obstacles = answers.into_iter().filter_map(|(id, answer)| {
+        let hostname = &intent.nodes[&id].hostname;
+        match answer {
+            Ok(view) if Release::read(&view.release) >= Some(PREVIOUS) => None,
+            Ok(view) => Some(format!("{hostname} runs {}", view.release)),
+            Err(e) => Some(format!("{hostname} does not answer ({})", e.message)),
+        }
+    });
+    refuse_obstacles_to(PREVIOUS, obstacles.collect())
+}
+
+fn refuse_obstacles_to(release: Release, obstacles: Vec<String>) -> Result<(), ApiError> {
+    if obstacles.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    let message = format!("the upgrade to {release} cannot be finished: {}", listed(obstacles));
+    let hint = format!("start netd {release} on each of these nodes, or remove the node\n{FINISH_COMMAND}");
+    let refusal = ApiError::new(Code::Conflict, message, hint);
+    Err(refusal.because("wrong_state").about("cluster", "self"))
 }

@@ -23,7 +23,7 @@ const VPN: TunnelAbilities = TunnelAbilities {
 /// The command that finishes the upgrade of a cluster without encryption.
 pub(crate) fn finish_command(intent: &Intent) -> Command {
     let finish = Finish::plan(intent, &BTreeMap::new(), choices("encryption=off")).unwrap();
-    finish.command(intent, BTreeMap::new())
+    finish.command(intent)
 }
 
 fn choices(text: &str) -> BTreeMap<String, String> {
@@ -199,5 +199,76 @@ fn an_older_node_is_refused_with_the_release_that_it_needs() {
             hint.as_ref().and_then(|hint| hint.split(';').next()),
             expected.as_deref()
         );
+    }
+}
+
+#[test]
+fn a_leader_on_hold_changes_only_the_format_and_the_nodes() {
+    let mut intent = cluster_of_0_6();
+    let removal = Command::RemoveNode { node: NodeId(2) };
+    let conditional_removal = Command::IfMatch {
+        tags: Vec::new(),
+        command: Box::new(removal.clone()),
+    };
+    let demotion = Command::SetRole {
+        node: NodeId(2),
+        role: Role::Worker,
+        rpc: None,
+    };
+    let others = [
+        Command::UpdateSettings(Vec::new()),
+        Command::SetNodeDown {
+            node: NodeId(2),
+            down: true,
+        },
+        Command::SetFields {
+            patch: crate::nat::mark_behind_nat(NodeId(2)),
+            command: None,
+        },
+    ];
+
+    for (revision, format, is_held) in [
+        (0, None, false),
+        (9, None, true),
+        (9, Some(Release(0, 5)), true),
+        (9, Some(PREVIOUS), false),
+        (9, Some(CURRENT), false),
+    ] {
+        (intent.revision, intent.fields.cluster.format) = (revision, format);
+        assert_eq!(view(&intent, &Facts::default(), NodeId(1)).on_hold, is_held);
+
+        let end_of_hold = crate::stored::finish::command(&intent, BTreeMap::new());
+        for command in [&removal, &conditional_removal, &demotion, &end_of_hold] {
+            assert!(check_hold(&intent, command).is_ok(), "{command:?} in {format:?}");
+        }
+        for command in &others {
+            let hint = check_hold(&intent, command).err().map(|refusal| refusal.hint);
+            assert_eq!(
+                hint.as_deref(),
+                is_held.then_some(FINISH_COMMAND),
+                "{command:?} in {format:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_hold_ends_only_if_every_node_can_read_the_previous_format() {
+    for (release, obstacle) in [
+        (Some("0.7"), None),
+        (Some("0.6"), None),
+        (Some("0.5"), Some("h2 runs 0.5")),
+        (None, Some("h2 does not answer (silent)")),
+    ] {
+        let answer = release
+            .ok_or(ApiError::new(Code::Unavailable, "silent", ""))
+            .map(|release| {
+                let mut view = UpgradeView::default();
+                view.release = release.to_owned();
+                view
+            });
+        let refusal = check_end_of_hold(&cluster_of_0_6(), [(NodeId(2), answer)].into()).err();
+        let expected = obstacle.map(|obstacle| format!("the upgrade to 0.6 cannot be finished: {obstacle}"));
+        assert_eq!(refusal.map(|refusal| refusal.message), expected);
     }
 }

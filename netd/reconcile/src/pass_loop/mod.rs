@@ -429,6 +429,12 @@ impl PassLoop {
             return PassEnd::Clean;
         }
 
+        if let Err(refusal) = model::format::refuse_if_held(&intent) {
+            // This counts as no pass, so that the agent withdraws no row and no name either.
+            self.publish_hold(&before, refusal.explain());
+            return PassEnd::Clean;
+        }
+
         let publish_addresses = |addresses: &BTreeSet<IpAddr>| publish_host_addresses(&self.status, addresses);
         let outcome = self
             .kernel

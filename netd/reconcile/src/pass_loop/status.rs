@@ -98,6 +98,18 @@ impl PassLoop {
         self.status.send_replace(Arc::new(status));
     }
 
+    pub(super) fn publish_hold(&self, before: &Reconciled, problem: Problem) {
+        if before.is_on_hold {
+            return;
+        }
+        tracing::warn!("{problem}");
+        self.status.send_replace(Arc::new(Reconciled {
+            is_on_hold: true,
+            problems: vec![problem.caused_by(Cause::Membership)],
+            ..before.clone()
+        }));
+    }
+
     /// Hands the outcome to the agent's table of endpoints and to the subscribers of the status. Keeps `facts` for
     /// the next comparison.
     pub(super) fn publish_status(
@@ -128,6 +140,7 @@ impl PassLoop {
                 total: self.total_writes,
                 runs: self.runs,
             },
+            is_on_hold: false,
             problems: outcome.all_problems(),
             bypassed: outcome.bypassed,
             peers: self.kernel.peers().clone(),

@@ -111,6 +111,8 @@ impl RunnerWatch {
         let changes = match member.zip(intent.as_ref()) {
             // The intent is missing, or older than before the restart. That must not look like an empty assignment.
             Some((_, intent)) if !assigned.allows(intent) => return None,
+            // Without a line, the runner keeps the tasks that it has, and starts no others.
+            Some((_, intent)) if model::format::is_held(intent) => return None,
             Some((member, intent)) => self.update_list(member, intent),
             None => {
                 self.list = AssignmentList::default();

@@ -1,0 +1,3 @@
+//! What stored data of older releases needs.
+
+pub mod finish;
