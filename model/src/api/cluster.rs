@@ -316,6 +316,9 @@ pub struct AloneAnswer {
     pub revision: u64,
     /// The other managers of the old cluster, each as `HOSTNAME (ID)`. They are workers now.
     pub former: Vec<String>,
+    /// The backup's format, if that was too old to serve. The cluster then has the format of the previous release.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raised_from: Option<String>,
 }
 
 /// `GET /v1/cluster`: the cluster as a whole.

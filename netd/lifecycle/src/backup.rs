@@ -6,7 +6,10 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use cluster::state::{NewNode, Restart, State};
+use cluster::{
+    state::{NewNode, Restart, State},
+    stored,
+};
 use model::{
     ApiError, Code, Intent, NodeId,
     api::{AloneAnswer, BackupAnswer, BackupView, Restore},
@@ -216,6 +219,8 @@ impl Daemon {
             at_ms: unix_ms(),
             from_backup: true,
         };
+        // This comes first, because an older format cannot record the recovery.
+        let raised_from = stored::finish::raise_backup(&mut state, u128::from_le_bytes(netd_identity::random()?))?;
         let (node, raft_id) = state.recover_as_only_manager(&me, restart)?;
         let credentials = issue_manager_credentials(&state, &csr, node, &managers)?;
 
@@ -227,6 +232,7 @@ impl Daemon {
             node: member.me,
             revision: member.intent().revision,
             former,
+            raised_from: raised_from.map(|format| format.to_string()),
         })
     }
 

@@ -106,6 +106,7 @@ impl Daemon {
             node: member.me,
             revision: member.intent().revision,
             former,
+            raised_from: None,
         })
     }
 }

@@ -86,7 +86,7 @@ pub struct BackupContent {
     pub version: String,
     /// The state machine, encoded.
     pub state: Vec<u8>,
-    /// In ms since 1970. It follows the other fields, where releases before 0.4 neither write nor read.
+    /// In ms since 1970. It is stored after the other fields, and an old backup lacks it.
     #[serde(skip)]
     pub made_ms: Option<u64>,
 }
@@ -228,7 +228,7 @@ pub fn open(file: &[u8], secret: &[u8]) -> Result<BackupContent, BackupError> {
     let (content, rest) =
         postcard::take_from_bytes(&plain).map_err(|_| BackupError::Damaged("its content cannot be read"))?;
     Ok(BackupContent {
-        // A backup of a release before 0.4 ends after the content, so its time is unknown.
+        // An old backup ends after the content, so its time is unknown.
         made_ms: postcard::from_bytes(rest).unwrap_or_default(),
         ..content
     })

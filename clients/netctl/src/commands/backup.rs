@@ -327,6 +327,12 @@ fn print_sole_manager(cx: &Context, answer: &AloneAnswer) -> CommandResult {
             answer.former.join(", ")
         ));
     }
+    if let Some(format) = &answer.raised_from {
+        sentence.push_str(&format!(
+            "\nthe backup had the format of {format}, and the cluster now has that of {}, which older nodes cannot read",
+            model::format::PREVIOUS
+        ));
+    }
     cx.out.print_result(&sentence, &answer.node.to_string(), answer)
 }
 
