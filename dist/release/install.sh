@@ -119,17 +119,14 @@ examine_installation() {
     fi
 }
 
-# A cluster runs only two successive releases, and a downgrade needs the manual's steps.
-# The first release of a new major version must name its predecessor here.
+@check-upgrade.sh@
+
+# A downgrade needs the manual's steps.
 check_upgrade_from() {
-    if [ "$(printf '%s\n' "$1" "$version" | sort -V | tail -n 1)" != "$version" ]; then
+    if is_older "$version" "$1"; then
         fail "netd $1 is installed, which is newer than $version; hint: see Downgrade in the manual's upgrades.md"
     fi
-    old_minor=$(echo "$1" | cut -d. -f2)
-    new_minor=$(echo "$version" | cut -d. -f2)
-    if [ "${1%%.*}" != "${version%%.*}" ] || [ $((new_minor - old_minor)) -gt 1 ]; then
-        fail "netd $1 is installed, and an upgrade to $version would skip a release; hint: see the manual's upgrade-notes.md"
-    fi
+    check_upgrade "$1" "$version" "$prefix" || exit 1
 }
 
 # Nothing runs before the last line, so a download of this script that breaks off changes nothing.

@@ -1,4 +1,4 @@
-# `cargo xtask package` defines netd_version and netd_tree. The files in that tree are final.
+# `cargo xtask package` defines netd_version, netd_tree and netd_dist. The files in that tree are final.
 %global __os_install_post %{nil}
 %global debug_package %{nil}
 %global _build_id_links none
@@ -20,6 +20,10 @@ netctl, the task runner, the CNI plug-in and the programs for Docker.
 %install
 mkdir -p "%{buildroot}"
 cp -a "%{netd_tree}/." "%{buildroot}"
+
+%pre
+%(cat "%{netd_dist}/check-upgrade.sh")
+check_package_upgrade %{netd_version}
 
 %post
 systemd-sysusers netd.conf

@@ -8,7 +8,7 @@ pub fn run() -> anyhow::Result<()> {
     packages::ensure(packages::SHELLCHECK)?;
     process::succeed(
         Command::new("shellcheck")
-            .arg("dist/release/install.sh")
+            .args(["--shell=sh", "dist/release/install.sh", "dist/check-upgrade.sh"])
             .current_dir(build::root()),
     )?;
 

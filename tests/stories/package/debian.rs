@@ -28,7 +28,7 @@ fi
 echo "$root"
 "#;
 
-/// Fills the folder `$1` by the xtask `$2`. `older.deb` has a lower version, and the programs of 0.1 if there are any.
+/// Fills the folder `$1` by the xtask `$2`. `older.deb` has a lower version, and the previous programs if there are any.
 const PACK: &str = r#"
 rm -rf "$1"
 if [ "$NETD_PACKAGE_DIR" ]; then
@@ -41,7 +41,6 @@ dpkg-deb --raw-extract netd_*.deb older
 sed -i 's/^Version: .*/Version: 0.1.0-1/' older/DEBIAN/control
 if [ "$NETD_OLD_BIN_DIR" ]; then
     for name in netd netctl netd-run; do strip "$NETD_OLD_BIN_DIR/$name" -o older/usr/bin/$name; done
-    sed -i /^WatchdogSec/d older/usr/lib/systemd/system/netd.service
     : >older/etc/netd/config.toml
 fi
 dpkg-deb -Znone --build older older.deb

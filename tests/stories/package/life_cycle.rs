@@ -214,7 +214,6 @@ fn the_deb_replaces_an_installation_by_hand() {
             cp /tmp/older/usr/lib/systemd/system/netd{,-run}.service /etc/systemd/system
             sed -i s,/usr/bin/netd,/usr/local/bin/netd, /etc/systemd/system/netd*
             systemctl enable --now netd netd-run";
-        // The lines of docs/reference/upgrade-notes.md.
         let replace = "
             systemctl disable netd netd-run
             rm /etc/systemd/system/netd{,-run}.service /usr/local/bin/{netd,netctl,netd-run}

@@ -1,6 +1,6 @@
 //! The packages and their units, on hosts that boot Debian with systemd.
 //!
-//! `NETD_PACKAGE_DIR` names ready packages. `NETD_OLD_BIN_DIR` names programs of 0.1 for the older package.
+//! `NETD_PACKAGE_DIR` names ready packages. `NETD_OLD_BIN_DIR` names the previous release's programs for the older package.
 //!
 //! These hosts can write only the sysctls of their network namespace, see only their own cgroups, and load no modules.
 //! So only the lane `host` tests the packaged sysctls and modules, and the limits of tasks under systemd.
@@ -10,6 +10,7 @@ mod life_cycle;
 mod release;
 mod rpm_host;
 mod units;
+mod upgrade_check;
 
 use lab::Host;
 use tests::{create_app_network, running};

@@ -11,7 +11,7 @@ use tests::ssh::allow_ssh;
 use tests::web_server::serve_site;
 
 use super::debian::{on_debian, on_machine, sh, xtask_and_programs};
-use super::publish_web;
+use super::{publish_web, upgrade_check};
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/host");
 const INSTALL: &str = "curl -fsS http://198.18.0.101:8000/install.sh | sh 2>&1";
@@ -159,7 +159,9 @@ fn the_script_respects_what_is_installed() {
 
         // An older tarball is upgraded in its place, although apt could be used now.
         let task = sh(n1, "pidof lab-tool")?;
-        pretend("/opt/netd/bin/netd", "0.6.0")?;
+        sh(n1, &upgrade_check::pretend("/opt/netd", "0.6.0", "0.5"))?;
+        refuses("netctl cluster upgrade --finish")?;
+        sh(n1, &upgrade_check::pretend("/opt/netd", "0.6.0", "0.6"))?;
         // Also after a failed attempt, that is an upgrade, and so enables no unit.
         sh(n1, "systemctl disable netd-run; chmod o+w /opt")?;
         refuses("another user can change /opt")?;

@@ -1,4 +1,4 @@
-//! Fills a cluster with every kind of object, every named field, and the names that release 0.2 refuses.
+//! Fills a cluster with every kind of object, every named field, and the names that need the extended syntax.
 //!
 //! [`fill`] fails until it uses each named field of [`ServiceSpec`] and [`NetworkFields`].
 
@@ -116,7 +116,7 @@ fn add_services(host: &Host) -> anyhow::Result<()> {
         "publish": [{"published": 8080, "target": 80, "proto": "tcp"}],
     });
     run_container(host, "container", container)?;
-    // From an older client, these flags with an image ask for Swarm's behaviour. Its update must not switch to that.
+    // Without the field `behaviour`, these flags with an image ask for Swarm's behaviour. Its update must not switch to that.
     let native = json!({
         "runner": "mine", "run": {"image": "web"}, "ports_optional": true, "monitor_overlaps": true,
         "behaviour": "netd", "https": {"shop.test": {"port": 80}}, "allow_link_local": ["169.254.77.7"], "drain_delay_ms": 1, "read_metrics": true,

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{Contact, VERSION, tree};
+use super::{CHECK_UPGRADE, Contact, VERSION, tree};
 use crate::arch::Arch;
 use crate::build;
 use crate::process::output;
@@ -75,6 +75,10 @@ impl Packing<'_> {
         }
         let sources = build::root().join("dist/deb");
         tree::copy(&sources, &scratch.join("scripts"))?;
+        let preinst = fs::read_to_string(sources.join("preinst"))?
+            .replace("@check-upgrade.sh@", CHECK_UPGRADE.trim())
+            .replace("@VERSION@", VERSION);
+        fs::write(scratch.join("scripts/preinst"), preinst)?;
         // Debian requires a mail address in this field.
         let maintainer = match self.contact {
             Some(Contact::Mail(address)) => address,
@@ -102,6 +106,7 @@ impl Packing<'_> {
         let macros = [
             format!("netd_version {VERSION}"),
             format!("netd_tree {}", root.display()),
+            format!("netd_dist {}", build::root().join("dist").display()),
             format!("_topdir {}/rpm", scratch.display()),
             format!("_dbpath {}/rpmdb", scratch.display()),
             format!("_rpmdir {}", self.out.display()),

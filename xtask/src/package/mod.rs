@@ -16,6 +16,8 @@ pub(crate) use publisher::{Contact, Url};
 pub(crate) use tree::{PROGRAMS, files};
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The shell functions that refuse an upgrade, for the scripts that run before any file is installed.
+pub(crate) const CHECK_UPGRADE: &str = include_str!("../../../dist/check-upgrade.sh");
 
 #[derive(clap::Args)]
 pub struct Args {

@@ -183,6 +183,7 @@ fn write_entry_points(site: &Path, version: &str, args: &Args, key: &Key) -> any
     let values = [
         ("@netd.sources@", read("netd.sources")?.trim().to_owned()),
         ("@netd.repo@", read("netd.repo")?.trim().to_owned()),
+        ("@check-upgrade.sh@", crate::package::CHECK_UPGRADE.trim().to_owned()),
         ("@URL@", args.url.to_string()),
         ("@VERSION@", version.to_owned()),
         ("@CONTACT@", args.contact.as_uri()),
