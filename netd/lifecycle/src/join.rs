@@ -155,7 +155,7 @@ impl Daemon {
                     .join_at(&request, &token, addr, behind_nat)
                     .await
                     .map_err(|e| e.message),
-                Err(e) => Err(e),
+                Err(e) => Err(e.to_string()),
             };
             match result {
                 Ok(joined) => return Ok(joined),

@@ -1,6 +1,7 @@
 //! Resolves the managers' addresses, and probes them concurrently.
 
 use std::{
+    io,
     net::{IpAddr, SocketAddr},
     time::Duration,
 };
@@ -50,12 +51,14 @@ pub(crate) async fn resolve(hosts: &[String], port: u16) -> Result<Vec<SocketAdd
 }
 
 /// Tries a TCP connection to each address, and yields the results in order of completion.
-pub(crate) fn probe(addresses: Vec<SocketAddr>) -> impl Stream<Item = (SocketAddr, Result<(), String>)> + Unpin {
+pub(crate) fn probe(addresses: Vec<SocketAddr>) -> impl Stream<Item = (SocketAddr, io::Result<()>)> + Unpin {
     let connect = |addr: SocketAddr| async move {
         let reached = match timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(e)) => Err(e.to_string()),
-            Err(_) => Err(format!("no answer within {} s", CONNECT_TIMEOUT.as_secs())),
+            Ok(connected) => connected.map(drop),
+            Err(_) => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("no answer within {} s", CONNECT_TIMEOUT.as_secs()),
+            )),
         };
         (addr, reached)
     };

@@ -102,9 +102,9 @@ pub(super) async fn keep_announced(
     }
 }
 
-async fn with_timeout<T>(operation: impl Future<Output = Result<T, DiscoverError>>) -> Result<T, String> {
+async fn with_timeout<T>(operation: impl Future<Output = Result<T, DiscoverError>>) -> anyhow::Result<T> {
     match timeout(OPERATION_TIMEOUT, operation).await {
-        Ok(result) => result.map_err(|e| e.to_string()),
-        Err(_) => Err(format!("no answer within {} s", OPERATION_TIMEOUT.as_secs())),
+        Ok(result) => Ok(result?),
+        Err(_) => anyhow::bail!("no answer within {} s", OPERATION_TIMEOUT.as_secs()),
     }
 }

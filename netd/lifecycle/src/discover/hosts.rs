@@ -1,6 +1,7 @@
 //! Failover between the hosts in a registry's URL, such as `etcd://a,b,c/path`.
 
 use std::{
+    fmt::Display,
     sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
@@ -26,9 +27,9 @@ impl Hosts {
     }
 
     /// Tries the hosts in turn, and returns the first answer.
-    pub(super) async fn try_each<T, F>(&self, request: impl Fn(String) -> F) -> Result<T, DiscoverError>
+    pub(super) async fn try_each<T, E: Display, F>(&self, request: impl Fn(String) -> F) -> Result<T, DiscoverError>
     where
-        F: Future<Output = Result<T, String>>,
+        F: Future<Output = Result<T, E>>,
     {
         let hosts = &self.url.hosts;
         let limit = host_timeout(hosts.len());

@@ -58,11 +58,11 @@ pub(super) async fn request(
             let method = method.clone();
             let body = body.clone();
             async move {
-                match request_host(&host, method, path, body).await {
-                    Ok(answer) if (502..=504).contains(&answer.status) => Err(format!("HTTP status {}", answer.status)),
-                    Ok(answer) => Ok(answer),
-                    Err(e) => Err(e.to_string()),
+                let answer = request_host(&host, method, path, body).await?;
+                if (502..=504).contains(&answer.status) {
+                    return Err(BoxError::from(format!("HTTP status {}", answer.status)));
                 }
+                Ok(answer)
             }
         })
         .await

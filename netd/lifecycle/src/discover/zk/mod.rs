@@ -58,7 +58,7 @@ impl Zk {
     }
 
     async fn open_session(&self, session_timeout: Duration) -> std::result::Result<ZkSession, DiscoverError> {
-        let open = async |host: String| ZkSession::open(&host, session_timeout).await.map_err(|e| e.to_string());
+        let open = async |host: String| ZkSession::open(&host, session_timeout).await;
         self.hosts.try_each(open).await
     }
 
