@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use lab::{Host, eventually};
-use model::{api::UpgradeView, format::CURRENT, spec::Behaviour};
+use model::spec::Behaviour;
 use serde_json::{Value, json};
 use tests::managers::{SETTLED, http};
 use tests::{in_lab, inspect_service, status};
@@ -62,16 +62,12 @@ fn finishing_lists_who_will_notice_and_then_turns_the_protections_on() {
 #[test]
 fn only_the_operator_raises_the_format() {
     in_lab("finish", 2, |lab| {
-        lab.form_cluster_with("--set format=0.3 --set worker-access=read")?;
+        lab.form_cluster_with("--set format=0.6 --set worker-access=read")?;
         let n1 = lab.host("n1")?;
         let n2 = lab.host("n2")?;
         eventually("a reminder that is no failure", SETTLED, || {
             Ok(n2.netctl("status")?.ok()?.stdout.contains(REMINDER))
         })?;
-        let newer = "service create new --behaviour swarm";
-        let refused = n1.netctl(newer)?;
-        ensure!(refused.code == 1 && refused.stderr.contains(REMINDER), "{refused:?}");
-        ensure!(put_as_older_client(n1, "before")?.is_none());
 
         n2.stop_netd()?;
         // At once, before gossip can know.
@@ -85,9 +81,7 @@ fn only_the_operator_raises_the_format() {
         ensure!(n1.netctl(FINISH)?.ok()?.stdout.contains("already"));
         ensure!(!n1.netctl("status")?.stdout.contains(REMINDER));
 
-        n1.netctl(newer)?.ok()?;
-        ensure!(put_as_older_client(n1, "before")?.is_none(), "a repeat has changed it");
-        ensure!(put_as_older_client(n1, "after")? == Some(Behaviour::Swarm));
+        ensure!(put_without_behaviour(n1, "web")? == Some(Behaviour::Swarm));
         ensure!(
             !n2.netctl("network create x")?.success(),
             "the worker has gained rights"
@@ -97,37 +91,12 @@ fn only_the_operator_raises_the_format() {
     });
 }
 
-#[test]
-fn an_older_format_keeps_its_features_and_one_step_finishes_all_upgrades() {
-    for (format, has_features_of_0_5) in [("0.4", false), ("0.5", true)] {
-        in_lab("older-format", 1, |lab| {
-            lab.form_cluster_with(&format!("--set format={format}"))?;
-            let n1 = lab.host("n1")?;
-            let upgrade = || n1.netctl("cluster upgrade -o json")?.json::<UpgradeView>();
-            let nat64 = || anyhow::Ok(n1.netctl("cluster inspect -f key=nat64")?.ok()?.stdout);
-
-            let before = upgrade()?;
-            ensure!(before.format == format && !before.finished, "{before:?}");
-            n1.netctl("service create of-4 --behaviour swarm")?.ok()?;
-            let of_0_5 = n1.netctl("service create of-5 --volumes stay-all")?;
-            ensure!(of_0_5.success() == has_features_of_0_5, "{of_0_5:?}");
-            let nat64_before = nat64()?;
-
-            n1.netctl(FINISH)?.ok()?;
-            let after = upgrade()?;
-            ensure!(after.format == CURRENT.to_string() && after.finished, "{after:?}");
-            ensure!(nat64()? == nat64_before, "the upgrade has changed a default");
-            n1.netctl("service create later --volumes stay-all")?.ok().map(drop)
-        });
-    }
-}
-
 fn setting<'a>(table: &'a Value, key: &str) -> Option<&'a str> {
     table.as_array()?.iter().find(|row| row["key"] == key)?["value"].as_str()
 }
 
-/// Creates a service as Docker's API of 0.3 does. Returns the stored field.
-fn put_as_older_client(host: &Host, name: &str) -> anyhow::Result<Option<Behaviour>> {
+/// Creates a service whose flags and image imply Swarm's behaviour. Returns the stored field.
+fn put_without_behaviour(host: &Host, name: &str) -> anyhow::Result<Option<Behaviour>> {
     put_with_both_flags(
         host,
         name,

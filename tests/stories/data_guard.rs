@@ -1,7 +1,7 @@
 //! The node that starts a task keeps a second writer off its files. These tasks are processes.
 
 use anyhow::{Result, ensure};
-use lab::{Host, Lab, eventually};
+use lab::{Host, eventually};
 use model::api::{TaskState, TaskView};
 use model::handover::Deployment;
 use serde_json::json;
@@ -183,50 +183,26 @@ fn hand_over(host: &Host, parent: &str) -> Result<()> {
 
 #[test]
 fn a_pair_from_before_the_upgrade_keeps_starting() {
-    tests::in_lab("data-guard-upgrade", 2, |lab| {
-        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-        n1.start_netd()?;
-        n1.start_runner()?;
-        n1.init_cluster_with("--set format=0.4")?;
+    tests::in_cluster("data-guard-upgrade", 1, |lab| {
+        let n1 = lab.host("n1")?;
         let data = format!("{}/data", create_directory(n1)?);
-
-        // The guard works before the upgrade is finished.
         create_writer(n1, "one", &data, IN_STACK)?;
         create_writer(n1, "two", &data, IN_STACK)?;
         waits(n1, "two", "waits for one.1")?;
 
-        // A node of release 0.4 has no such file, so the next start is that of an upgrade.
+        // An earlier netd has listed the pair in this file.
         let before = runs(n1, "one")?;
-        n1.stop_netd()?;
-        std::fs::remove_file(n1.folder().join("state/older-sharers.json"))?;
+        let index = |name| anyhow::Ok(inspect_service(n1, name)?.service.index);
+        let sharers = json!({"one": index("one")?, "two": index("two")?});
+        std::fs::write(n1.folder().join("state/older-sharers.json"), sharers.to_string())?;
         reboot(n1)?;
-        let pair = [runs_anew(n1, &before)?, runs(n1, "two")?];
+        runs_anew(n1, &before)?;
+        runs(n1, "two")?;
 
         create_writer(n1, "three", &data, IN_STACK)?;
         waits(n1, "three", "runs the same program")?;
-        n1.netctl("service restart two")?.ok()?;
-
-        // A node that joins later learns of the pair from the cluster, but not of the newer copy.
-        n1.netctl("cluster upgrade --finish --set encryption=off")?.ok()?;
-        join(lab, n2)?;
-        n1.netctl("service scale three=0")?.ok()?;
-        n1.netctl("node drain n1 --detach")?.ok()?;
-        for task in &pair {
-            wait_for_task(n1, task.service.as_str(), "to run on n2", |task| {
-                task.state == TaskState::Running && task.hostname == "n2"
-            })?;
-        }
-        n1.netctl("service scale three=1 --detach")?.ok()?;
-        waits(n1, "three", "runs the same program")
+        n1.netctl("service restart two")?.ok().map(drop)
     });
-}
-
-fn join(lab: &Lab, node: &Host) -> Result<()> {
-    let manager = lab.host("n1")?;
-    node.start_netd()?;
-    node.start_runner()?;
-    node.join(manager, &manager.join_token()?)?.ok()?;
-    manager.sees_ready(2, SETTLED).map(drop)
 }
 
 #[test]

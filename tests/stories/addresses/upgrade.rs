@@ -9,7 +9,7 @@ use anyhow::{Context, ensure};
 use tests::{in_lab, managers::http, vip_of};
 
 use super::steps::{answers, refused, serve};
-use crate::stored_formats::fixture::tar;
+use crate::stored_formats::fixture::{finish_upgrade, tar};
 
 fn archive() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("stories/addresses/full-24-of-0.2.tar.gz")
@@ -25,6 +25,7 @@ fn a_full_24_of_release_0_2_takes_a_16th_service() {
         let own = n1.make_netns("own")?;
         n1.start_netd()?;
         n1.start_runner()?;
+        finish_upgrade(n1)?;
         // The log has refused this name once, and must do so again when it is read.
         serve(n1, "s16", "--replicas 1")?;
         answers(n1, &own, &[&vip_of(n1, "s16")?.v4.to_string()], "s16.1")?;

@@ -1,4 +1,4 @@
-//! Stacks come and go beside an open stream, in a cluster whose proxy dates from the format of release 0.4.
+//! Stacks come and go beside an open stream.
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, Process, eventually};
@@ -27,7 +27,7 @@ services:
 fn the_real_caddy_keeps_its_tasks_and_streams_while_stacks_are_added() {
     tests::in_lab("https-stacks", 2, |lab| {
         let n1 = lab.host("n1")?;
-        let root = serve_shop_in_older_format(lab)?;
+        let root = serve_shop(lab)?;
         let containers = proxy_containers(n1)?;
         let websocket = start_client(lab, &root, "websocket")?;
 
@@ -53,7 +53,6 @@ fn the_real_caddy_keeps_its_tasks_and_streams_while_stacks_are_added() {
         ensure!(proxy_containers(n1)? == containers, "a task of the proxy was replaced");
         expect_no_loss("a WebSocket beside new stacks", websocket)?;
 
-        // The proxy leaves the network that it has joined when its tasks are replaced anyway.
         let load = start_client(lab, &root, "load")?;
         ok(n1, "service restart netd-proxy")?;
         eventually("the proxy to leave its older network", SOON, || {
@@ -61,18 +60,18 @@ fn the_real_caddy_keeps_its_tasks_and_streams_while_stacks_are_added() {
             Ok(proxy.networks().count() == 1 && proxy_containers(n1)?.lines().count() == 1)
         })?;
         expect_answer(lab, &root, "https://shop.test", "web")?;
-        expect_no_loss("the proxy's leaving", load)
+        expect_no_loss("the proxy's restart", load)
     });
 }
 
-/// The proxy runs on n1, and has joined the network of `web`. Returns the file with the sites' certificate.
-fn serve_shop_in_older_format(lab: &Lab) -> Result<String> {
+/// The proxy runs on n1. Returns the file with the sites' certificate.
+fn serve_shop(lab: &Lab) -> Result<String> {
     let n1 = lab.host("n1")?;
     lab.start_docker()?;
     for node in lab.nodes() {
         node.sh("netd-run setup-docker")?.ok()?;
     }
-    lab.form_cluster_with("--set format=0.4")?;
+    lab.form_cluster_with("--set format=0.6")?;
     import_caddy(n1)?;
     ok(
         n1,
@@ -96,7 +95,7 @@ fn serve_shop_in_older_format(lab: &Lab) -> Result<String> {
     )?;
     ok(n1, "service publish web https://shop.test --certificate sites")?;
     let networks = tests::inspect_service(n1, "netd-proxy")?.service.spec.networks;
-    ensure!(networks.len() == 2, "{networks:?}");
+    ensure!(networks.len() == 1, "{networks:?}");
     Ok(format!("{files}.pem"))
 }
 

@@ -30,7 +30,7 @@ fn the_real_caddy_follows_a_release_and_its_rollback() {
         let n1 = lab.host("n1")?;
         lab.start_docker()?;
         n1.sh("netd-run setup-docker")?.ok()?;
-        lab.form_cluster_with("--set format=0.5")?;
+        lab.form_cluster()?;
         import_caddy(n1)?;
         n1.import_image("lab:1", &[], &[])?;
         ok(
@@ -56,17 +56,10 @@ fn the_real_caddy_follows_a_release_and_its_rollback() {
             })
         };
 
-        println!("step: new versions need no finished upgrade, but a rollback does");
+        println!("step: a route follows new versions of its secrets");
         deploy("blue", &old, "me:zero")?.ok()?;
         deploy("blue", &old, "me:one")?.ok()?;
         expect("hostname", &old, "me:one", "blue\n200")?;
-        ensure!(n1.netctl("stack rollback shop")?.stderr.contains("upgrade --finish"));
-        ok(n1, "cluster upgrade --finish --set encryption=off")?;
-        ensure!(
-            n1.netctl("stack rollback shop")?
-                .stderr
-                .contains("no deployment of shop is recorded")
-        );
 
         println!("step: a route that netctl has published follows too");
         ok(

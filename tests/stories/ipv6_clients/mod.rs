@@ -46,27 +46,15 @@ fn large_replies_pass_the_narrowest_path() {
 }
 
 #[test]
-fn an_older_cluster_opens_nothing_by_itself() {
+fn the_setting_opens_and_closes_the_ports() {
     in_lab("nat64-off", 2, |lab| {
         let n1 = lab.host("n1")?;
         let client = lab.client()?;
-        lab.form_cluster_with("--set format=0.4")?;
+        lab.form_cluster_with("--set nat64=off")?;
         publish_on_ipv4_network(lab)?;
-        let early = n1.netctl("cluster update nat64=on")?;
-        ensure!(
-            early.code == 1 && early.stderr.contains("upgrade --finish"),
-            "{early:?}"
-        );
-
-        n1.netctl("cluster upgrade --finish --set encryption=off")?.ok()?;
         expect(client, &[n1.at_v6(8080)], REFUSED)?;
         let to = format!("n2 {}", n1.at_v6(8080));
         trace_fails(n1, &to, (HopKind::Port, "n1", "ipv4_only"), "nat64 is off")?;
-        let report = n1.netctl("doctor")?.stdout;
-        ensure!(
-            report.contains("8080/tcp of four") && report.contains("nat64=on"),
-            "{report}"
-        );
 
         // A client that keeps its socket follows the setting, whatever conntrack remembers.
         let mut kept = client.spawn("kept", &peer(&["repeat", &n1.at_v6(8080)]))?;

@@ -28,7 +28,7 @@ fn groups_reach_their_network_and_nobody_else() {
 
 pub(crate) fn story(lab: &Lab) -> Result<()> {
     let scene = &mut Scene::new(lab)?;
-    waits_for_the_format(scene)?;
+    reaches_all_listeners(scene)?;
     stays_in_its_network(scene)?;
     nobody_forges_or_configures(scene)?;
     no_outsider_poses_as_a_task(scene)?;
@@ -52,11 +52,7 @@ fn await_listeners(scene: &Scene<'_>, words: &str, count: usize) -> Result<()> {
     .map(drop)
 }
 
-fn waits_for_the_format(scene: &mut Scene<'_>) -> Result<()> {
-    scene.ask("old-format", "asker", &[])?;
-    trace_fails(scene.n1, TO_MDNS, (HopKind::Source, "n1", "upgrade_unfinished"), "0.5")?;
-
-    scene.netctl("cluster upgrade --finish --set encryption=off")?;
+fn reaches_all_listeners(scene: &Scene<'_>) -> Result<()> {
     await_listeners(scene, "asker [ff02::fb]:5353", 2)?;
     await_listeners(scene, "insider 10.78.0.255:5353", 2)
 }

@@ -30,7 +30,7 @@ pub(super) struct Scene<'a> {
 impl<'a> Scene<'a> {
     pub(super) fn new(lab: &'a Lab) -> Result<Self> {
         lab.nodes().iter().try_for_each(tests::encryption::provide_wireguard)?;
-        lab.form_cluster_with("--set format=0.4 --set worker-access=operate")?;
+        lab.form_cluster_with("--set worker-access=operate")?;
         let mut scene = Scene {
             lab,
             n1: lab.host("n1")?,

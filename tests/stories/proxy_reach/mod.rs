@@ -20,7 +20,7 @@ pub(crate) const STAND_IN: &str = "proxy";
 #[test]
 fn only_the_proxy_reaches_only_the_routed_ports() {
     in_lab("reach", 2, |lab| {
-        let scene = Scene::new(lab, "")?;
+        let scene = Scene::new(lab)?;
         scene.both_tasks_see_the_proxys_address()?;
         scene.the_proxy_reaches_nothing_else()?;
         scene.nobody_else_gains_a_way()?;
@@ -34,7 +34,7 @@ fn only_the_proxy_reaches_only_the_routed_ports() {
 #[test]
 fn changes_under_policy_cut_no_connection() {
     in_lab("reach-changes", 2, |lab| {
-        let scene = Scene::new(lab, "")?;
+        let scene = Scene::new(lab)?;
         scene.enforce_policy()?;
         scene.the_tools_know_the_way()?;
         scene.a_former_port_closes_and_keeps_its_connections()?;
@@ -47,7 +47,7 @@ fn many_networks_have_routes() {
     // The guest with IPVS has one slow CPU, and each network costs it a namespace with rules of its own.
     let count = if by_ipvs() { 20 } else { 200 };
     in_lab("reach-many", 1, |lab| {
-        let scene = Scene::new(lab, "")?;
+        let scene = Scene::new(lab)?;
         // The default pool has room for 64 networks of the default size.
         scene.netctl("cluster update default-addr-pool-mask-length=20")?;
         let generation = inspect_service(scene.n1, PROXY)?.service.generation;
@@ -79,34 +79,6 @@ fn many_networks_have_routes() {
     });
 }
 
-#[test]
-fn an_older_proxy_keeps_its_networks_until_one_is_to_go() {
-    in_lab("reach-upgrade", 1, |lab| {
-        let scene = Scene::new(lab, "--set format=0.4")?;
-        let networks = || -> Result<String> {
-            let joined = inspect_service(scene.n1, PROXY)?.service.spec.networks;
-            Ok(Vec::from_iter(joined.iter().map(ToString::to_string)).join(" "))
-        };
-        let web = scene.vip_port("web", 80)?;
-        ensure!(networks()? == "netd-proxy shop", "{}", networks()?);
-        ensure!(
-            !reaches(scene.n1, Some(STAND_IN), &web)?,
-            "the format of 0.4 has no such way"
-        );
-
-        scene.netctl("cluster upgrade --finish --set encryption=off")?;
-        scene.wait_for_tasks(&web, 2)?;
-        scene.netctl("network create blog")?;
-        scene.create_service("blog", "--network blog")?;
-        scene.publish("blog", 80)?;
-        scene.wait_for_tasks(&scene.vip_port("blog", 80)?, 2)?;
-        ensure!(networks()? == "netd-proxy shop", "{}", networks()?);
-
-        scene.netctl("service rm web")?;
-        eventually("the proxy to leave", WAIT, || Ok(networks()? == PROXY)).map(drop)
-    });
-}
-
 /// Runs the proxy on each data path, and a task on the other.
 pub(crate) fn cross_datapaths() {
     for modes in [["ipvs", "ebpf"], ["ebpf", "ipvs"]] {
@@ -114,7 +86,7 @@ pub(crate) fn cross_datapaths() {
             for (node, mode) in lab.nodes().iter().zip(modes) {
                 node.use_data_path(mode)?;
             }
-            let scene = Scene::new(lab, "")?;
+            let scene = Scene::new(lab)?;
             scene.both_tasks_see_the_proxys_address()?;
             scene.the_host_reaches_no_remote_task()
         });
@@ -160,8 +132,8 @@ struct Scene<'a> {
 }
 
 impl<'a> Scene<'a> {
-    fn new(lab: &'a Lab, init_flags: &str) -> Result<Self> {
-        lab.form_cluster_with(init_flags)?;
+    fn new(lab: &'a Lab) -> Result<Self> {
+        lab.form_cluster()?;
         let n1 = lab.host("n1")?;
         let mut scene = Scene {
             lab,
@@ -181,9 +153,7 @@ impl<'a> Scene<'a> {
         );
         scene.proxy = attach_stand_in(n1)?;
         n1.serve_in_netns(STAND_IN, "serve-proxy", &["lab-tool", "serve", "--port", "80"])?;
-        if init_flags.is_empty() {
-            scene.wait_for_tasks(&scene.vip_port("web", 80)?, 2)?;
-        }
+        scene.wait_for_tasks(&scene.vip_port("web", 80)?, 2)?;
         Ok(scene)
     }
 

@@ -15,27 +15,8 @@ use super::fixture::{
     wait_for_text_in_intent,
 };
 
-/// Finishes the upgrade of a cluster in which two services share their files, and then keeps an unnamed volume.
+/// Turns `nat64` on, and keeps an unnamed volume.
 pub(super) fn set_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
-    for name in ["twin1", "twin2"] {
-        let mount = "--mount type=volume,source=shared,target=/mnt";
-        host.netctl(&format!(
-            "service create {name} --replicas 0 {mount} -d -- sleep 1000000"
-        ))?
-        .ok()?;
-    }
-    // A node lists such pairs at its first start with release 0.5.
-    wait_for_text_in_intent(host, "twin2")?;
-    host.stop_netd()?;
-    fs::remove_file(host.folder().join("state/older-sharers.json"))?;
-    host.start_netd()?;
-    eventually("the upgrade to finish", Duration::from_secs(20), || {
-        Ok(host
-            .netctl("cluster upgrade --finish --set encryption=off")?
-            .ok()?
-            .success())
-    })?;
-
     host.netctl("cluster update nat64=on")?.ok()?;
     host.start_runner()?;
     host.netctl("service create keeps --volumes stay-all --mount type=volume,target=/mnt -- sleep 1000000")?

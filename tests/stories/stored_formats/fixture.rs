@@ -62,7 +62,6 @@ pub(super) const FIELDS: &[Asked] = &[
 ];
 /// Since format 4.
 pub(super) const NAMED_FACTS: &[Asked] = &[
-    ("cluster upgrade -o json", &["/format"]),
     ("service inspect shop_web -o json", &["/spec/behaviour"]),
     ("service inspect store -o json", &["/spec"]),
     ("service inspect site -o json", &["/spec"]),
@@ -186,7 +185,8 @@ pub(super) fn back_up(host: &Host) -> anyhow::Result<PathBuf> {
     Ok(file)
 }
 
-pub(super) fn restore(host: &Host, file: &Path) -> anyhow::Result<()> {
+/// Returns what netctl has printed.
+pub(super) fn restore(host: &Host, file: &Path) -> anyhow::Result<String> {
     host.start_netd()?;
     let key = host.folder().join("key");
     fs::write(&key, KEY)?;
@@ -196,5 +196,12 @@ pub(super) fn restore(host: &Host, file: &Path) -> anyhow::Result<()> {
         key.display(),
         host.v4()
     );
-    host.netctl(&line)?.ok().map(drop)
+    Ok(host.netctl(&line)?.ok()?.stdout)
+}
+
+/// Finishes the upgrade of a single node, which may lack WireGuard.
+pub(crate) fn finish_upgrade(host: &Host) -> anyhow::Result<()> {
+    host.netctl("cluster upgrade --finish --set encryption=off")?
+        .ok()
+        .map(drop)
 }

@@ -36,7 +36,8 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, eventually};
-use model::api::TaskFiles;
+use model::api::{TaskFiles, UpgradeView};
+use model::format::FINISH_COMMAND;
 use serde_json::Value;
 use tests::encryption::provide_wireguard;
 use tests::{in_lab, in_lab_with, inspect_service, managers::http, without_addresses};
@@ -108,10 +109,11 @@ fn has_setting(host: &Host, key: &str, value: &str) -> anyhow::Result<()> {
 fn same_answers(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<()> {
     let mut then: Value = serde_json::from_slice(&fs::read(format.join("told.json"))?)?;
     let recovery: Value = serde_json::from_str(&http(&host.socket(), "GET", RECOVERY, None, "")?.1)?;
-    if recovery["at_ms"] != 0
+    let is_raised = !is_format_6_or_later(format) && !upgrade_view(host)?.on_hold;
+    if (recovery["at_ms"] != 0 || is_raised)
         && let Some(meta) = then["cluster inspect -o json"]["/meta"].as_object_mut()
     {
-        // The record of a restore is a change of the cluster.
+        // The record of a restore is a change of the cluster, and so is a new format.
         meta.retain(|key, _| key != "version" && key != "updated_ms");
     }
     let newer = if format.ends_with("1") { &[] } else { FILES_AND_JOBS };
@@ -164,6 +166,10 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
         has_setting(host, "volumes", policy)?;
         has_fields_of_format_5(host)?;
     }
+    // The writers of these fixtures could still begin in format 4.
+    if ["5", "6", "7"].iter().any(|name| format.ends_with(name)) {
+        wait_for_text_in_intent(host, r#""older_sharers":{"twin1":"#)?;
+    }
     if is_format_6_or_later(format) {
         has_guards_of_format_6(host)?;
         has_files_of_format_6(host)?;
@@ -204,8 +210,7 @@ fn has_fields_of_format_5(host: &Host) -> anyhow::Result<()> {
 
     wait_for_text_in_intent(host, ADDRESS_MOVES)?;
     wait_for_text_in_intent(host, r#""proxy_ports":{"routed":"#)?;
-    wait_for_text_in_intent(host, r#""outside_peers":["10.77.200.9"]"#)?;
-    wait_for_text_in_intent(host, r#""older_sharers":{"twin1":"#)
+    wait_for_text_in_intent(host, r#""outside_peers":["10.77.200.9"]"#)
 }
 
 fn has_guards_of_format_6(host: &Host) -> anyhow::Result<()> {
@@ -274,16 +279,71 @@ fn what_an_older_release_wrote_opens_whole() {
                 access.contains(if reads_only { " read " } else { " operate " }),
                 "an upgrade gives workers no rights: {access}"
             );
+            if !is_format_6_or_later(&format) {
+                is_on_hold(n1)?;
+                return serves_after_the_finish(n1, &format);
+            }
+
             n1.netctl("service scale db=2 --detach")?.ok()?;
-            let upgrade: Value = n1.netctl("cluster upgrade -o json")?.json()?;
+            let upgrade = upgrade_view(n1)?;
             let current_directory = model::format::CURRENT.1.to_string();
             let is_current = format
                 .file_name()
                 .is_some_and(|name| name == current_directory.as_str());
-            ensure!(upgrade["finished"] == is_current, "{upgrade}");
+            ensure!(upgrade.finished == is_current && !upgrade.on_hold, "{upgrade:?}");
             Ok(())
         });
     }
+}
+
+/// The node names the step to take, refuses changes, and has written nothing to the kernel.
+fn is_on_hold(host: &Host) -> anyhow::Result<()> {
+    let status = tests::status(host)?;
+    let names_step = status.problems.iter().any(|problem| problem.contains(FINISH_COMMAND));
+    ensure!(names_step && status.writes.runs == 0, "{status:?}");
+    let links = host.script("ip -brief link", &[])?.stdout;
+    ensure!(!links.lines().any(|link| link.starts_with("nv")), "{links}");
+
+    for line in ["service scale db=2 --detach", "node label n1 a=b", "endpoint rm own"] {
+        let refused = host.netctl(line)?;
+        ensure!(
+            !refused.success() && refused.stderr.contains(FINISH_COMMAND),
+            "{refused:?}"
+        );
+    }
+    let log = host.netd_log()?;
+    ensure!(
+        log.matches(FINISH_COMMAND).count() < 5,
+        "the log repeats itself:\n{log}"
+    );
+    Ok(())
+}
+
+fn serves_after_the_finish(host: &Host, format: &Path) -> anyhow::Result<()> {
+    if has_fields(format) {
+        // The fixture's worker is absent, and the upgrade waits for it.
+        let refused = host.netctl("cluster upgrade --finish")?;
+        ensure!(refused.stderr.contains("n2 does not answer"), "{refused:?}");
+        ensure!(upgrade_view(host)?.on_hold, "a refused finish has ended the hold");
+        host.netctl("node rm --force n2")?.ok()?;
+    }
+    let encryption = if has_fields(format) { "on" } else { "off" };
+    host.netctl(&format!("cluster upgrade --finish --set encryption={encryption}"))?
+        .ok()?;
+    ensure!(upgrade_view(host)?.finished);
+
+    eventually("the node to serve", Duration::from_secs(30), || {
+        let status = tests::status(host)?;
+        let names_step = status.problems.iter().any(|problem| problem.contains(FINISH_COMMAND));
+        let endpoint: Value = host.netctl("endpoint inspect own -o json")?.json()?;
+        Ok(!names_step && status.writes.total > 0 && endpoint["attached"] == true)
+    })?;
+    same_answers(host, format, &[CLUSTER, NODE])?;
+    host.netctl("service scale db=2 --detach")?.ok().map(drop)
+}
+
+fn upgrade_view(host: &Host) -> anyhow::Result<UpgradeView> {
+    host.netctl("cluster upgrade -o json")?.json()
 }
 
 fn unpack_state(host: &Host, archive: &Path) -> anyhow::Result<()> {
@@ -352,7 +412,12 @@ fn an_older_backup_is_restored_whole() {
             if has_fields(&format) {
                 lab.nodes().iter().try_for_each(provide_wireguard)?;
             }
-            restore(n1, &format.join("backup.netd"))?;
+            let said = restore(n1, &format.join("backup.netd"))?;
+            let is_raised = said.contains("now has that of 0.6");
+            ensure!(is_raised != is_format_6_or_later(&format), "{said}");
+            let expected = if is_format_7_or_later(&format) { "0.7" } else { "0.6" };
+            let upgrade = upgrade_view(n1)?;
+            ensure!(upgrade.format == expected && !upgrade.on_hold, "{upgrade:?}");
             as_written(n1, &format, &[CLUSTER])?;
             if has_records(&format) {
                 let backup = back_up(n1)?;

@@ -54,7 +54,7 @@ fn write() {
         let n1 = lab.host("n1")?;
         n1.start_netd()?;
         // The certificates must still be valid years later, and the log must have a snapshot.
-        let settings = "--set cert-expiry=87600h --set snapshot-interval=10 --set format=0.4";
+        let settings = "--set cert-expiry=87600h --set snapshot-interval=10";
         n1.netctl(&format!("cluster init --advertise-addr eth0 {settings}"))?
             .ok()?;
         set_fields_of_format_5(n1)?;

@@ -5,7 +5,7 @@
 mod containers;
 mod forward;
 mod gateways;
-mod older_format;
+mod hold;
 mod values;
 mod way_back;
 

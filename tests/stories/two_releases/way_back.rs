@@ -56,43 +56,6 @@ fn an_upgrade_and_a_downgrade_keep_tasks_and_connections() {
     });
 }
 
-/// Such a cluster still has the format of 0.3, which is older than any of its nodes.
-#[test]
-#[ignore = "needs old programs: cargo xtask test --old-release REV"]
-fn a_cluster_that_never_finished_its_last_upgrade_is_upgraded_too() {
-    in_lab("unfinished", 2, |lab| {
-        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
-        let old = old_programs()?;
-        for node in lab.nodes() {
-            node.use_programs(Some(&old))?;
-        }
-        lab.form_cluster_with("--set format=0.3")?;
-        create_app_network(n1)?;
-        create_and_publish(lab, n1)?;
-
-        // The manager goes to the new release, back, and forth again. The worker follows last.
-        for (node, programs) in [(n1, None), (n1, Some(old.as_path())), (n1, None), (n2, None)] {
-            install(node, programs)?;
-            n1.sees_ready(2, SETTLED)?;
-            n1.netctl(&format!("node label n2 programs={}", programs.is_some()))?
-                .ok()?;
-            let upgrade: Value = n1.netctl("cluster upgrade -o json")?.json()?;
-            ensure!(upgrade["format"] == "0.3", "{upgrade}");
-            address_kept(lab.client()?, None, &format!("--to {} -n 20", n2.at(80)))?;
-        }
-
-        let needs_format_4 = "service create newer --behaviour swarm";
-        for line in [needs_format_4, FEATURE_OF_0_5] {
-            let refused = n1.netctl(line)?;
-            ensure!(refused.stderr.contains("cluster upgrade --finish"), "{refused:?}");
-        }
-        finish(n1, UNENCRYPTED)?;
-        n1.netctl(needs_format_4)?.ok()?;
-        n1.netctl(FEATURE_OF_0_5)?.ok()?;
-        change_and_remove(lab, n1)
-    });
-}
-
 /// The steps of docs/guides/upgrades.md.
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]

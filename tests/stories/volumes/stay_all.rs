@@ -16,7 +16,7 @@ const READ: &str = "cat /mnt/rows";
 
 pub(super) fn story(lab: &Lab) -> Result<()> {
     let n1 = lab.host("n1")?;
-    lab.form_cluster_with("--set format=0.4")?;
+    lab.form_cluster_with("--set format=0.6 --set volumes=move")?;
     tests::create_app_network(n1)?;
     n1.netctl("cluster update node-grace=1s")?.ok()?;
     for node in lab.nodes() {
@@ -32,7 +32,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
         in_task(n1, &format!("{name}.1"), "echo row >/mnt/rows")?;
     }
 
-    format_4_refuses_what_it_cannot_keep(n1).context("an unfinished upgrade")?;
+    n1.netctl("node activate n2")?.ok()?;
     running_tasks_keep_their_data(n1).context("finishing the upgrade")?;
     only_data_waits_for_its_node(n1, lab.host("n2")?).context("an outage")?;
     a_drain_moves_all_data_or_stops_nothing(n1).context("a drain")?;
@@ -56,31 +56,11 @@ fn pid_of(manager: &Host, name: &str) -> Result<u32> {
         .context("no task runs")
 }
 
-fn format_4_refuses_what_it_cannot_keep(n1: &Host) -> Result<()> {
-    let finish = "cluster upgrade --finish";
-    let stack = "services: {db: {image: db, deploy: {labels: {netd.volumes: stay-all}}}}";
-    n1.script(r#"printf %s "$1" >/run/stack.yml"#, &[stack])?;
-    for line in [
-        "cluster update volumes=stay-all",
-        "service update unnamed --volumes stay-all",
-        "service create other --volumes stay-all",
-        "stack deploy --dry-run --resolve-image never -c /run/stack.yml shop",
-    ] {
-        refuses(n1, line, finish)?;
-    }
-    for words in ["unnamed has files in an unnamed volume at /mnt", "bound may write to"] {
-        refuses(n1, "node drain n2 --move-volumes", words)?;
-    }
-
-    n1.netctl("node activate n2")?.ok().map(drop)
-}
-
 fn running_tasks_keep_their_data(n1: &Host) -> Result<()> {
     let before = pid_of(n1, "unnamed")?;
     says(n1, "cluster upgrade", "unnamed will keep its unnamed volume at /mnt")?;
     n1.netctl("cluster upgrade --finish --set encryption=off")?.ok()?;
 
-    // Format 4 has no place for the volume, so the leader records it only now.
     eventually("the unnamed volume to be recorded", SETTLED, || {
         Ok(fresh(n1, "/v1/volumes/register")?.contains(r#""unnamed_target":"/mnt""#))
     })?;
