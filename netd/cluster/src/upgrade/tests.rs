@@ -272,3 +272,8 @@ fn the_hold_ends_only_if_every_node_can_read_the_previous_format() {
         assert_eq!(refusal.map(|refusal| refusal.message), expected);
     }
 }
+
+#[test]
+fn the_current_release_is_the_version_of_the_packages() {
+    assert_eq!(Release::read(env!("CARGO_PKG_VERSION")), Some(CURRENT));
+}
