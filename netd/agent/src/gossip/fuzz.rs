@@ -11,7 +11,7 @@ use cluster::{
         SavedView, TcpMessage,
     },
     membership::{Liveness, Member, MemberState},
-    rows::{Page, PageRow, RowSigner},
+    rows::{Page, PageRow, RowSigner, names::NameCheck},
     testing,
 };
 use model::{
@@ -54,6 +54,7 @@ fn start_node(id: u8, last: SavedView) -> Option<GossipNode> {
         signer: RowSigner::new("c1", key_pair(id)?),
         seed: 1,
         limits: GossipLimits::default(),
+        names: Box::new(NameCheck::default()),
     };
     let reservation = Reservation::after(Counters::default(), 0);
     let mut core = GossipNode::new(Duration::ZERO, options, reservation, last, Arc::new(two_node_intent()));

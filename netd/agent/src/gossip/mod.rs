@@ -41,7 +41,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use cluster::{
     gossip::{GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, GossipStats},
     nat,
-    rows::{Facts, RowError, RowSigner},
+    rows::{Facts, RowError, RowSigner, names::NameCheck},
     seal::{GossipKey, Keyring, SealError},
     verdict::Judge,
 };
@@ -191,6 +191,7 @@ pub fn last_facts(
         signer: NodeKey::generate()?.signer(&node.cluster)?,
         seed: 0,
         limits: GossipLimits::default(),
+        names: Box::new(NameCheck::default()),
     };
     let mut core = GossipNode::new(Duration::ZERO, options, reservation, saved_view, intent);
     let _ = core.handle(Duration::ZERO, GossipEvent::PublishNow);
@@ -231,6 +232,7 @@ impl Gossip {
             signer: config.signer,
             seed: u64::from_be_bytes(random()?),
             limits: GossipLimits::default(),
+            names: Box::new(NameCheck::default()),
         };
         let dead = saved_view
             .health

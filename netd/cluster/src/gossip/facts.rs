@@ -120,7 +120,7 @@ impl GossipNode {
 
     /// Returns the row as it takes effect, if at all. An unaltered row shares its memory with the table.
     fn granted_part(&self, row: &Shared<Row>) -> Option<Shared<Row>> {
-        let granted = grant::with_allowed_names(&self.intent, &self.names, row)?;
+        let granted = grant::with_allowed_names(&self.intent, &*self.names, row)?;
         Some(if granted == **row { row.clone() } else { granted.into() })
     }
 

@@ -18,11 +18,7 @@ use model::{
 };
 
 use super::GossipNode;
-use crate::{
-    rows::{SignedRow, names::NameCheck},
-    task_changes,
-    view::each_difference,
-};
+use crate::{rows::SignedRow, task_changes, view::each_difference};
 
 impl GossipNode {
     pub(super) fn on_intent(&mut self, now: Duration, intent: Arc<Intent>) {
@@ -35,7 +31,7 @@ impl GossipNode {
         self.highest_node_id = self.highest_node_id.max(highest_id);
         self.reach.on_intent(now, self.me, &self.intent, &intent);
         let before = std::mem::replace(&mut self.intent, intent);
-        self.names = NameCheck::default();
+        self.names.clear_cache();
 
         // Rows loaded from disk wait for the first intent.
         if self.intent.revision == 0 {

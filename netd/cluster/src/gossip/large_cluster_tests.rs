@@ -4,7 +4,7 @@ use model::{EndpointId, EndpointRow, EndpointState, Row, RowBody, RowKey, Shared
 use proptest::prelude::*;
 
 use super::{
-    tests::{T0, addr, compare, node, put, sends_rows},
+    tests::{AnyAlias, T0, addr, compare, node, put, sends_rows},
     *,
 };
 use crate::{
@@ -12,7 +12,6 @@ use crate::{
     placement::slots,
     rows::{
         grant,
-        names::NameCheck,
         tests::{endpoint, intent, signer},
     },
 };
@@ -37,6 +36,7 @@ fn resumed(rows: Vec<u8>, verified: usize, intent: Intent) -> GossipNode {
         signer: signer(2),
         seed: 2,
         limits: GossipLimits::default(),
+        names: Box::new(AnyAlias),
     };
     let view = SavedView {
         members: many_members(),
@@ -164,9 +164,8 @@ proptest! {
             }
 
             let _ = owner.handle(now + Duration::from_millis(900), GossipEvent::Tick);
-            let names = NameCheck::default();
             let rows = owner.table().rows_of(me);
-            let granted = rows.filter_map(|signed| grant::with_allowed_names(&next, &names, signed.row()));
+            let granted = rows.filter_map(|signed| grant::with_allowed_names(&next, &AnyAlias, signed.row()));
             let published = owner.facts().rows.get(&me).cloned().unwrap_or_default();
             let published = published.values().map(|row| Row::clone(row));
             prop_assert_eq!(Vec::from_iter(published), Vec::from_iter(granted));

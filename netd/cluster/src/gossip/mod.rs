@@ -56,7 +56,7 @@ pub use saved_view::SavedView;
 use self::{datagrams::RelayedDatagram, reach::Reachability, schedule::Schedule};
 use crate::{
     membership::{HealthTracker, Member, MemberState, Membership, PingLimits, Silence},
-    rows::{Deltas, Facts, RowSigner, RowTable, SignedRow, decode_all, names::NameCheck},
+    rows::{Deltas, Facts, RowSigner, RowTable, SignedRow, decode_all, grant::AliasCheck},
 };
 
 /// No node counts as missing this soon after startup.
@@ -94,6 +94,7 @@ pub struct GossipOptions {
     /// Seeds every random choice.
     pub seed: u64,
     pub limits: GossipLimits,
+    pub names: Box<dyn AliasCheck>,
 }
 
 /// The gossip state of one node. All times are monotonic, and count from any fixed moment.
@@ -121,7 +122,7 @@ pub struct GossipNode {
     fanout_peers: Vec<NodeId>,
 
     intent: Arc<Intent>,
-    names: NameCheck,
+    names: Box<dyn AliasCheck>,
     /// The highest node id seen in any intent. A lower unknown id belongs to a removed node.
     highest_node_id: NodeId,
     /// Last known gossip addresses.
@@ -170,6 +171,7 @@ impl GossipNode {
             signer,
             seed,
             limits,
+            names,
         } = options;
         let me = Member {
             node: me,
@@ -192,7 +194,7 @@ impl GossipNode {
             deltas: Deltas::new(limits.queue),
             fanout_peers: Vec::new(),
             intent: Arc::default(),
-            names: NameCheck::default(),
+            names,
             highest_node_id: NodeId(0),
             addrs: saved
                 .members

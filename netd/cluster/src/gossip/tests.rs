@@ -8,6 +8,15 @@ use crate::{
 
 pub(super) const T0: Duration = Duration::ZERO;
 
+#[derive(Debug)]
+pub(super) struct AnyAlias;
+
+impl AliasCheck for AnyAlias {
+    fn remove_refused(&self, _: &Intent, _: NodeId, _: &mut model::EndpointRow) {}
+
+    fn clear_cache(&mut self) {}
+}
+
 fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
@@ -23,6 +32,7 @@ pub(super) fn node(n: u8, saved: Counters) -> GossipNode {
         signer: signer(n),
         seed: n.into(),
         limits: GossipLimits::default(),
+        names: Box::new(AnyAlias),
     };
     GossipNode::new(
         T0,

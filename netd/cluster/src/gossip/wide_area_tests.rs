@@ -3,7 +3,7 @@
 use model::{Mac, NodeRow, api::NodeHealth, encryption::EncryptionPhase, row::Datapath};
 use rand::RngExt;
 
-use super::*;
+use super::{tests::AnyAlias, *};
 use crate::{
     membership::PingOutcome,
     nat,
@@ -59,6 +59,7 @@ fn start(me: NodeId, seed: u64, last: SavedView, intent: &Arc<Intent>) -> Gossip
         signer: signer(me.0 as u8),
         seed: seed * 100 + me.0,
         limits: GossipLimits::default(),
+        names: Box::new(AnyAlias),
     };
     let mut node = GossipNode::new(
         Duration::ZERO,

@@ -4,7 +4,10 @@
 //! that were allocated to it, and the task slots that were placed on it. A *confined* worker is one that the
 //! cluster does not trust, and its rows are checked more strictly. A row that fails is *masked*: stored, but unused.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::{
+    fmt,
+    net::{IpAddr, Ipv6Addr},
+};
 
 use model::{
     ids::NodeId,
@@ -12,10 +15,18 @@ use model::{
     row::{EndpointRow, EndpointState, NodeRow, Row, RowBody},
 };
 
-use super::{
-    macs::{endpoint_mac, node_mac},
-    names::NameCheck,
-};
+use super::macs::{endpoint_mac, node_mac};
+
+/// Decides which DNS aliases an endpoint's row may announce.
+///
+/// The caller of gossip supplies it, because the answer depends on the templates of services.
+pub trait AliasCheck: fmt::Debug + Send + Sync {
+    /// Removes the aliases that `owner` may not announce from `row`.
+    fn remove_refused(&self, intent: &Intent, owner: NodeId, row: &mut EndpointRow);
+
+    /// Drops whatever the check has cached. Gossip calls it whenever the intent changes.
+    fn clear_cache(&mut self);
+}
 
 /// Why a row is ignored for now. It is kept, because the intent that grants it may still arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -82,12 +93,10 @@ pub fn effective(intent: &Intent, row: &Row) -> Option<Row> {
 }
 
 /// Like [`effective`], but also removes the DNS names that the row's owner may not announce.
-pub fn with_allowed_names(intent: &Intent, names: &NameCheck, row: &Row) -> Option<Row> {
+pub fn with_allowed_names(intent: &Intent, names: &dyn AliasCheck, row: &Row) -> Option<Row> {
     let mut row = effective(intent, row)?;
     if let RowBody::Endpoint(endpoint) = &mut row.body {
-        for (name, _) in names.refused(intent, row.owner, endpoint) {
-            endpoint.extras.aliases.remove(&name);
-        }
+        names.remove_refused(intent, row.owner, endpoint);
     }
     Some(row)
 }

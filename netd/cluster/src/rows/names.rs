@@ -20,7 +20,7 @@ use std::{
 
 use model::{EndpointRow, Intent, Name, NodeId, intent::Service, spec::template::MAX_HOSTNAME};
 
-use crate::files::TaskContext;
+use crate::{files::TaskContext, rows::grant::AliasCheck};
 
 /// Characters of a container's id that Docker shows and resolves.
 pub const SHORT_ID: usize = 12;
@@ -141,9 +141,16 @@ impl NameCheck {
     }
 }
 
-/// Whether a change of any service may change which names of the row count.
-pub(crate) fn depends_on_all_services(row: &EndpointRow) -> bool {
-    row.slot.is_none() && !row.extras.aliases.names().is_empty()
+impl AliasCheck for NameCheck {
+    fn remove_refused(&self, intent: &Intent, owner: NodeId, row: &mut EndpointRow) {
+        for (name, _) in self.refused(intent, owner, row) {
+            row.extras.aliases.remove(&name);
+        }
+    }
+
+    fn clear_cache(&mut self) {
+        self.reserved.take();
+    }
 }
 
 fn is_short_id(name: &str) -> bool {

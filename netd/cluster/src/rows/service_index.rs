@@ -5,14 +5,17 @@
 
 use std::collections::BTreeMap;
 
-use model::{Name, NodeId, Row, RowBody};
-
-use super::names::depends_on_all_services;
+use model::{EndpointRow, Name, NodeId, Row, RowBody};
 
 /// The number of rows, by service and owner. The key `None` counts the rows that depend on every service,
 /// because their DNS aliases may collide with the names of any.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ServiceIndex(BTreeMap<Option<Name>, BTreeMap<NodeId, u32>>);
+
+/// Whether a change of any service may change which names of the row count.
+fn depends_on_all_services(row: &EndpointRow) -> bool {
+    row.slot.is_none() && !row.extras.aliases.names().is_empty()
+}
 
 /// Returns the keys under which a row is counted: at most its own service and `None`.
 fn index_keys(row: &Row) -> Vec<Option<Name>> {

@@ -8,7 +8,7 @@ use cluster::{
         TcpMessage,
     },
     membership::{PingLimits, PingOutcome},
-    rows::{RowSigner, SignedRow},
+    rows::{RowSigner, SignedRow, names::NameCheck},
 };
 use model::{
     NodeId,
@@ -53,6 +53,7 @@ impl World {
                 burst: 4,
                 page_rows: 16,
             },
+            names: Box::new(NameCheck::default()),
         };
         let now = self.local(host);
         let h = &mut self.hosts[host];
