@@ -26,6 +26,9 @@ use crate::{
     task_data::{mount_at, normalize_target},
 };
 
+/// Maximum replicas of a service whose data is tracked. Unlike other placement, tracking costs time for each slot.
+pub const MAX_SLOTS: u32 = 1000;
+
 /// The first format that records the files of replicas.
 pub const RELEASE: Release = Release(0, 6);
 

@@ -1,12 +1,13 @@
 //! Intent: the part of the replicated state that is not secret, as every node holds it. Managers derive it from the
 //! log's state machine. Workers receive it as a stream of [`IntentDelta`]. Both keep the last version on disk.
 
+pub mod changes;
 mod delta;
 mod holders;
 mod job;
 mod record;
 mod service;
-mod slots;
+pub mod slots;
 mod subnets;
 mod vip_range_and_blocks;
 

@@ -2,6 +2,7 @@
 
 use std::{
     borrow::Borrow,
+    cmp::Ordering,
     collections::BTreeMap,
     fmt,
     marker::PhantomData,
@@ -241,6 +242,42 @@ impl<'de, K: Ord + Clone + Deserialize<'de>, V: Clone + Deserialize<'de>> Deseri
             }
         }
         d.deserialize_map(Entries(PhantomData))
+    }
+}
+
+/// Calls `visit` with the key, old and new value of every entry that was added, changed or removed, in key order.
+pub fn each_difference<'a, K: Ord, V: PartialEq>(
+    old: &'a BTreeMap<K, V>,
+    new: &'a BTreeMap<K, V>,
+    mut visit: impl FnMut(&'a K, Option<&'a V>, Option<&'a V>),
+) {
+    let mut old = old.iter().peekable();
+    let mut new = new.iter().peekable();
+    while let (Some(&(old_key, old_value)), Some(&(new_key, new_value))) = (old.peek(), new.peek()) {
+        match old_key.cmp(new_key) {
+            Ordering::Less => {
+                visit(old_key, Some(old_value), None);
+                old.next();
+            }
+            Ordering::Greater => {
+                visit(new_key, None, Some(new_value));
+                new.next();
+            }
+            Ordering::Equal => {
+                if old_value != new_value {
+                    visit(old_key, Some(old_value), Some(new_value));
+                }
+                old.next();
+                new.next();
+            }
+        }
+    }
+
+    for (key, value) in old {
+        visit(key, Some(value), None);
+    }
+    for (key, value) in new {
+        visit(key, None, Some(value));
     }
 }
 

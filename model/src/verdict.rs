@@ -1,4 +1,4 @@
-//! One node's judgement of whether another node can serve traffic. `cluster::verdict` explains how it is formed.
+//! One node's judgement of whether another node can serve traffic. `netd_gossip::verdict` explains how it is formed.
 //!
 //! A host can be half alive: its kernel answers, but its programs or its tunnel do not. So each node keeps a
 //! [`Verdict`] on each peer, from the [`Fault`] that it observes and the [`Condition`]s that the peer reports. Load

@@ -16,7 +16,6 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use cluster::rows::Facts;
 use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Mac, Name, NodeId, NodeRow, PortSpec, Proto, Row, RowBody, RowKey,
     ServiceSpec, Vni,
@@ -30,6 +29,7 @@ use netd_agent::{
     endpoints::{Endpoints, endpoint_mac, node_mac},
 };
 use netd_config::{Config, Mode};
+use netd_gossip::facts::Facts;
 use netd_reconcile::{KernelHandles, PassOutcome};
 use netd_rpc::NodeAddresses;
 use netd_support::sync::watch;

@@ -19,8 +19,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 // The daemon must never contain the simulator's injected faults.
 const _: () = assert!(
-    !cluster::fault_injection::PLANTED,
-    "build netd without the feature `mutants` of cluster"
+    !netd_util::fault_injection::PLANTED,
+    "build netd without the feature `mutants` of netd-util"
 );
 
 /// The networking daemon of a cluster node: overlay networks, DNS, published ports and task placement.

@@ -5,9 +5,9 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
-use cluster::{rows::Facts, view};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use model::{Intent, NodeId};
+use netd_gossip::facts::{self, Facts};
 use netd_support::sync::watch;
 
 use crate::{dispatcher_client::DispatcherClient, gossip::Gossip};
@@ -25,11 +25,11 @@ const PEERS_ASKED: usize = 8;
 pub(crate) async fn sync_with_peers(gossip: &Gossip, facts: &Facts, me: NodeId, seeds: &[SocketAddr]) {
     let mut peers = Vec::from_iter(facts.rows.keys().filter(|id| **id != me));
     // Reachable peers come first. Each node starts after its own id, to spread the load if all start at once.
-    peers.sort_by_cached_key(|id| (!view::is_reached(facts, **id), id.0.wrapping_sub(me.0)));
+    peers.sort_by_cached_key(|id| (!facts::is_reached(facts, **id), id.0.wrapping_sub(me.0)));
     let known = peers
         .into_iter()
         .filter_map(|id| {
-            let row = view::node_row(facts, *id)?;
+            let row = facts::node_row(facts, *id)?;
             Some(gossip.dial_address(*id, row.gossip))
         })
         .take(PEERS_ASKED);

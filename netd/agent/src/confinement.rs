@@ -3,7 +3,7 @@
 //! A worker is *confined* if the cluster trusts it only with its own tasks. The other nodes enforce that by
 //! ignoring what it may not announce. The checks here only turn that into a visible error.
 
-use cluster::rows::names::NameCheck;
+use cluster::endpoint_names::NameCheck;
 use model::{
     ApiError, EndpointRow, EndpointState, Intent, Mac, Name, NodeId,
     api::{CallerRole, worker_access::confined},

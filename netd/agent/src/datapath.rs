@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::{encryption::EncryptionReport, rows::Facts};
+use cluster::encryption::EncryptionReport;
 use model::{
     ApiError, EndpointId, Intent, Map, NodeId, Shared, Vni,
     api::{DatapathLocation, KernelWrites},
@@ -19,6 +19,7 @@ use model::{
     row::Datapath,
 };
 use netd_config::Config;
+use netd_gossip::facts::Facts;
 use netd_rpc::NodeAddresses;
 use netd_support::sync::watch;
 

@@ -298,7 +298,7 @@ fn read_file(file: &Path) -> io::Result<Stored> {
 fn slots_that_can_end(intent: &Intent, me: NodeId) -> BTreeMap<EndpointId, u64> {
     let slots = intent.tasks_on(me).filter_map(|(name, service, slot)| {
         let (spec, generation) = service.template(slot);
-        (job::can_complete(spec) || job::can_fail(spec)).then(|| (EndpointId::task(name, slot), generation))
+        (spec.can_complete() || job::can_fail(spec)).then(|| (EndpointId::task(name, slot), generation))
     });
     slots.collect()
 }

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 
-use cluster::rows::names::NameCheck;
+use cluster::endpoint_names::NameCheck;
 use model::{
     ApiError, Code, EndpointId,
     api::EndpointView,

@@ -262,7 +262,7 @@ async fn fetch_keys_and_intent(
     tls: &Tls,
     addr: SocketAddr,
     me: model::NodeId,
-) -> std::io::Result<(Vec<cluster::seal::GossipKey>, Intent)> {
+) -> std::io::Result<(Vec<netd_gossip::seal::GossipKey>, Intent)> {
     let tcp = TcpStream::connect(addr).await?;
     tcp.set_nodelay(true)?;
     let (mut stream, _) = tls.connect(tcp).await?;

@@ -78,7 +78,6 @@ use std::{
 use address::wildcard;
 use background_tasks::BackgroundTasks;
 use catch_up::{sync_with_peers, wait_for_current_intent};
-use cluster::rows::Facts;
 use datapath::{DatapathInputs, Reconciled, StartDatapath};
 use datapath_handle::DatapathHandle;
 use dispatcher_client::{DispatcherClient, DispatcherClientConfig};
@@ -90,6 +89,7 @@ use local_view::LocalView;
 use model::{ApiError, Code, EndpointId, Intent, NodeId, api::TaskStatus, problem::Explain};
 use name_service::NameService;
 use netd_config::Config;
+use netd_gossip::facts::Facts;
 use netd_identity::{Credentials, NodeKey, Tls, Vault};
 use netd_rpc::{
     IntentWatch, LocalManager, NodeAddresses,

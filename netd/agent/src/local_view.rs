@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
-use cluster::{rows::Facts, view::differ_in_remote_endpoints_alone};
+use cluster::view::differ_in_remote_endpoints_alone;
 use model::{Intent, NodeId};
+use netd_gossip::facts::Facts;
 use netd_support::sync::watch;
 
 /// The cluster as one node sees it. Clones share the same channels.

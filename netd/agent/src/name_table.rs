@@ -5,12 +5,9 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr, sync::Arc};
 
-use cluster::{
-    rows::Facts,
-    task_changes,
-    view::{self, EndpointFact, EndpointIndex, endpoints, endpoints_at, is_usable},
-};
-use model::{EndpointId, EndpointRow, Intent, Map, NodeId};
+use cluster::view::{self, EndpointIndex, endpoints, endpoints_at};
+use model::{EndpointId, EndpointRow, Intent, Map, NodeId, intent::changes::changed_services};
+use netd_gossip::facts::{EndpointFact, Facts, is_usable};
 
 use crate::{
     datapath::Reconciled,
@@ -97,7 +94,7 @@ impl NameTableUpdater {
 
     /// Rebuilds the names of the changed services. The index must be up to date.
     fn update_services(&mut self, intent: &Intent, facts: &Facts) {
-        let changed = self.index.select(task_changes::changed_services(&self.intent, intent));
+        let changed = self.index.select(changed_services(&self.intent, intent));
         if changed.services.is_empty() {
             return;
         }

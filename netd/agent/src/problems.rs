@@ -42,7 +42,7 @@ impl Agent {
 
     /// Returns the problems that can change without a notice: the verdicts of probes, and those in the register.
     pub(crate) fn unannounced_problems(&self) -> Vec<Problem> {
-        let mut problems = cluster::verdict::own_problems(&self.intent(), &self.facts(), self.me);
+        let mut problems = netd_gossip::verdict::own_problems(&self.intent(), &self.facts(), self.me);
         problems.extend(netd_support::problems::current());
         problems
     }

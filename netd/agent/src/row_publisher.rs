@@ -6,11 +6,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use cluster::{rows::Rows, task_changes::changed_services, view::egress::leads_to_gateway};
+use cluster::view::egress::leads_to_gateway;
 use model::{
-    EndpointId, EndpointRow, Intent, Map, NodeRow, RowBody, RowKey, problem::Cause, row::EndpointExtras,
-    spec::PolicyMode,
+    EndpointId, EndpointRow, Intent, Map, NodeRow, RowBody, RowKey, intent::changes::changed_services, problem::Cause,
+    row::EndpointExtras, spec::PolicyMode,
 };
+use netd_gossip::facts::Rows;
 use netd_identity::NodeKey;
 use netd_rpc::NodeAddresses;
 use netd_support::{problems::record_result, sync::watch};

@@ -83,9 +83,10 @@ pub fn describe_unconfirmed(intent: &Intent) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use model::{Release, api::CallerRole};
+    use netd_gossip::{facts::Facts, testing::members};
 
     use super::*;
-    use crate::{rows::Facts, testing::members, view::egress::proven_node_addresses};
+    use crate::view::egress::proven_node_addresses;
 
     const RELEASE: Release = Release(0, 6);
     const WORKER: NodeId = NodeId(2);

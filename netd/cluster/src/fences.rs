@@ -27,13 +27,11 @@ use model::{
     register::{UNLIMITED_MS, Writers},
     spec::Mode,
 };
+use netd_util::fault_injection::{self, Mutant};
 
-use crate::{
-    fault_injection::{self, Mutant},
-    volumes::{
-        self,
-        replica_files::{is_recorded, next_turns},
-    },
+use crate::volumes::{
+    self,
+    replica_files::{is_recorded, next_turns},
 };
 
 /// Added to each fence, for the runner's timer and for SIGKILL to take effect.

@@ -19,11 +19,6 @@ pub fn restart_policy(spec: &ServiceSpec) -> Restart {
     policy
 }
 
-/// Whether a task that succeeds ends its slot.
-pub fn can_complete(spec: &ServiceSpec) -> bool {
-    spec.job.is_some() || spec.restart.condition != Condition::Any
-}
-
 /// Whether failures can end a slot.
 pub fn can_fail(spec: &ServiceSpec) -> bool {
     if spec.job.is_some() || spec.restart.condition == Condition::None {
@@ -62,7 +57,7 @@ pub fn is_final(service: &Service, slot: u32, status: &TaskStatus) -> bool {
     }
 
     if status.state == TaskState::Complete {
-        return can_complete(spec);
+        return spec.can_complete();
     }
     let is_out_of_restarts = status.exhausted || spec.restart.condition == Condition::None;
     status.state.is_failure() && can_fail(spec) && is_out_of_restarts

@@ -11,8 +11,9 @@
 use std::time::Duration;
 
 use model::{EndpointState, Intent, Name, NodeId};
+use netd_gossip::facts::{self, Facts};
 
-use crate::{moves::Moves, rows::Facts, view};
+use crate::moves::Moves;
 
 /// The longest time for which the last task turns clients away while it finishes its newest connections.
 const FINAL_WAIT: Duration = Duration::from_secs(10);
@@ -52,10 +53,10 @@ impl DrainingTask<'_> {
         let nodes = placed.chain(intent.leaving.get(self.service)).flatten();
 
         nodes
-            .flat_map(|(node, _)| view::endpoints_of(facts, *node))
+            .flat_map(|(node, _)| facts::endpoints_of(facts, *node))
             .filter(|endpoint| endpoint.row.service.as_ref() == Some(self.service))
             .filter(|endpoint| endpoint.node != self.node || endpoint.row.slot != Some(self.slot))
-            .any(|endpoint| endpoint.row.state == EndpointState::Ready && view::is_usable(facts, endpoint))
+            .any(|endpoint| endpoint.row.state == EndpointState::Ready && facts::is_usable(facts, endpoint))
     }
 }
 
@@ -77,9 +78,9 @@ mod tests {
         EndpointId, EndpointRow, Mac, Row, RowBody, RowKey, Vni,
         intent::{Placed, Service, SlotSet},
     };
+    use netd_gossip::testing::members;
 
     use super::*;
-    use crate::testing::members;
 
     const HERE: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);

@@ -16,8 +16,9 @@ use model::{
     intent::{Availability, Service},
     spec::{Mode, Order, Unplaced},
 };
+use netd_gossip::facts::Facts;
 
-use crate::{behaviour, rows::Facts, site_order, view::attached_slots};
+use crate::{behaviour, site_order, view::attached_slots};
 
 /// Like [`order`], for a service as the log has it: the setting `site-update-order` may change its default.
 pub fn order_in(intent: &Intent, name: &Name, service: &Service) -> Order {

@@ -6,61 +6,23 @@
 use std::collections::BTreeSet;
 
 use model::{
-    Intent, Name, NodeId, ServiceSpec,
+    Intent, Name, NodeId,
     data_rules::DataRules,
     fields::Fields,
-    intent::{ObjectKey, ObjectRecord, Service, SlotSet},
+    intent::{
+        ObjectKey, ObjectRecord, SlotSet,
+        changes::{changed_services, gained_or_lost_slots, held_slots},
+    },
+    map::each_difference,
 };
 
 use crate::{
-    placement::slots,
     recovery::EPOCH,
-    view::each_difference,
     volumes::{
-        MAX_SLOTS,
         replica_files::{service_entries, stack_of},
         templates,
     },
 };
-
-/// The services that differ in more than their number of replicas.
-///
-/// Tasks, endpoints and names that exist do not depend on that number, so scaling leaves them alone.
-pub fn changed_services(before: &Intent, now: &Intent) -> BTreeSet<Name> {
-    let changes = before.services.diff(&now.services);
-    changes
-        .filter(|(_, old, new)| old.map(without_size) != new.map(without_size))
-        .map(|(name, ..)| name.clone())
-        .collect()
-}
-
-/// Returns `service` without the values that scaling it changes.
-fn without_size(service: &Service) -> Service {
-    let spec_without_size = |spec: &ServiceSpec| ServiceSpec {
-        // Of the number, only one thing matters: services up to `MAX_SLOTS` keep their slots with their volumes.
-        replicas: u32::from(spec.replicas > MAX_SLOTS),
-        ..spec.clone()
-    };
-    // Scaling clears a rollout that has ended, and which holds no task back any more.
-    let unfinished_rollout = service
-        .rollout
-        .clone()
-        .filter(|rollout| rollout.is_open() || !rollout.pending.is_empty() || !rollout.surge.is_empty());
-
-    Service {
-        index: service.index,
-        spec: spec_without_size(&service.spec),
-        vips: service.vips.clone(),
-        ports: service.ports.clone(),
-        generation: service.generation,
-        changed: 0,
-        // Scaling makes the current specification the previous one.
-        previous: Some(spec_without_size(service.previous.as_deref().unwrap_or(&service.spec)).into()),
-        rollout: unfinished_rollout,
-        // A message for users, such as why a slot has no node.
-        problem: None,
-    }
-}
 
 /// The slots that `node` gains or loses, and those of its other slots whose running task may need another assignment,
 /// or may have to stop. Returns `None` if that may be true of all.
@@ -159,19 +121,6 @@ pub fn cluster_differs_outside_replica_files(before: &Fields, now: &Fields) -> b
     cluster != *now.cluster
 }
 
-/// The slots of a service that `node` holds in one of the two intents, and not in the other.
-pub(crate) fn gained_or_lost_slots(before: &Intent, now: &Intent, service: &Name, node: NodeId) -> SlotSet {
-    let old = held_slots(before, service, node);
-    let new = held_slots(now, service, node);
-    slots::union(&slots::minus(&old, &new), &slots::minus(&new, &old))
-}
-
-/// The slots for which [`Intent::holds`] is true.
-fn held_slots(intent: &Intent, service: &Name, node: NodeId) -> SlotSet {
-    let both = [&intent.placements, &intent.leaving];
-    slots::union_all(both.into_iter().filter_map(|all| all.get(service)?.get(&node)))
-}
-
 fn differ_outside_services(before: &Intent, now: &Intent, node: NodeId) -> bool {
     // No `..` here, so that the author of a new field has to decide about it.
     let Intent {
@@ -240,6 +189,8 @@ fn services_with_changed_records(before: &Intent, now: &Intent) -> Option<Vec<Na
 
 #[cfg(test)]
 mod tests {
+    use model::data_rules::MAX_SLOTS;
+
     use super::*;
     use crate::testing::example_intent;
 

@@ -6,10 +6,10 @@ use std::{collections::BTreeMap, ops::Deref, time::Duration};
 
 use cluster::{
     key_rotation::{CA_SECRET, CaRoots, GOSSIP_SECRET, GossipKeys, KeyRotation, RootCertificate, RotationStep},
-    seal::MAX_KEYS,
     state::{TOKEN_MANAGER, TOKEN_WORKER},
 };
 use model::intent::{Role, Trust};
+use netd_gossip::seal::MAX_KEYS;
 use serde::{Deserialize, Serialize};
 
 use crate::{

@@ -3,8 +3,8 @@
 //! The [`NodeKey`] lasts as long as the node is in its cluster. The [`Credentials`] change with each renewal of
 //! the certificate. Both are files in the [`Vault`].
 
-use cluster::{rows::RowSigner, seal::GossipKey};
 use model::{ids::NodeId, intent::Role};
+use netd_gossip::{rows::RowSigner, seal::GossipKey};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, PKCS_ED25519};
 use ring::signature::Ed25519KeyPair;
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};

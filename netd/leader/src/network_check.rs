@@ -12,7 +12,6 @@ use cluster::{
     addresses::LONGEST_WITH_POOLS,
     outside_peers::SubnetPools,
     state::{Command, check_subnet_count},
-    view,
 };
 use ipnet::IpNet;
 use model::{
@@ -20,6 +19,7 @@ use model::{
     fields::{NetworkFields, ObjectPatch, Patch},
 };
 use netd_deployments::guards::known_labels::Labelled;
+use netd_gossip::facts;
 use netd_lifecycle::ClusterMember;
 use tokio::time::{Instant, timeout_at};
 
@@ -223,7 +223,7 @@ fn member_addresses(member: &ClusterMember) -> BTreeMap<IpAddr, String> {
         if let Some(rpc) = node.rpc.as_ref().and_then(|text| text.parse::<SocketAddr>().ok()) {
             hostnames.insert(rpc.ip(), node.hostname.clone());
         }
-        if let Some(row) = view::node_row(&facts, *id) {
+        if let Some(row) = facts::node_row(&facts, *id) {
             hostnames.insert(row.datapath_addr, node.hostname.clone());
             hostnames.insert(row.gossip.ip(), node.hostname.clone());
         }

@@ -10,9 +10,10 @@ use std::{
     time::Duration,
 };
 
-use cluster::{rows::Facts, state::Command};
+use cluster::state::Command;
 use model::{ApiError, Intent, NodeId, api::NodeHealth, intent::Role, problem::Cause};
 use netd_agent::address::NodeAddress;
+use netd_gossip::facts::Facts;
 use netd_rpc::NodeAddresses;
 use netd_support::problems::record_result;
 use netd_util::IgnorePoison;
@@ -41,7 +42,7 @@ fn gossiped_manager_addresses(intent: &Intent, facts: &Facts, me: NodeId) -> BTr
         .filter(|(id, node)| node.role == Role::Manager && **id != me)
         .filter_map(|(id, node)| {
             let rpc: SocketAddr = node.rpc.as_ref()?.parse().ok()?;
-            let row = cluster::view::node_row(facts, *id)?;
+            let row = netd_gossip::facts::node_row(facts, *id)?;
             Some((*id, SocketAddr::new(row.gossip.ip(), rpc.port())))
         })
         .collect()
@@ -94,7 +95,7 @@ impl ClusterMember {
     fn ipv6_tunnels(&self) -> Option<bool> {
         let oldest = self.intent().nodes.keys().next().copied().filter(|id| *id != self.me)?;
         let facts = self.facts();
-        Some(cluster::view::node_row(&facts, oldest)?.datapath_addr.is_ipv6())
+        Some(netd_gossip::facts::node_row(&facts, oldest)?.datapath_addr.is_ipv6())
     }
 
     /// Detects this node's addresses, and saves and publishes them if they have changed.

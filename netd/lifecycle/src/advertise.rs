@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use cluster::{encryption, state::Command, view::node_row};
+use cluster::{encryption, state::Command};
 use futures_util::{StreamExt, stream};
 use model::{
     ApiError, NodeId,
@@ -14,6 +14,7 @@ use netd_agent::{
     address::{AddressFlags, NodeAddress},
     datapath::Reconciled,
 };
+use netd_gossip::facts::node_row;
 use tokio::time::timeout;
 
 use crate::{ClusterMember, Daemon, join, resolve};

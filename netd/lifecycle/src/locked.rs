@@ -6,7 +6,6 @@
 
 use std::sync::{Arc, Mutex};
 
-use cluster::rows::Facts;
 use model::{ApiError, Intent};
 use netd_agent::{
     address::{self, NodeAddress},
@@ -18,6 +17,7 @@ use netd_agent::{
     name_table,
 };
 use netd_config::Config;
+use netd_gossip::facts::Facts;
 use netd_identity::LockedNode;
 use netd_rpc::NodeAddresses;
 use netd_support::sync::watch;

@@ -6,9 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::rows::Facts;
 use model::{ApiError, Code, api::NodeHealth, problem::Problem};
 use netd_agent::{Agent, host::local_addresses};
+use netd_gossip::facts::Facts;
 use netd_util::shell::Word;
 use tokio::time::{sleep, timeout};
 

@@ -10,13 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{rows::Facts, view};
 use model::{
     Intent, NodeId,
     api::{Convergence, MissingGuard},
     problem::{Cause, Problem},
 };
 use netd_deployments::guards::absent_nodes::{AbsentNodes, DETECTION_TIME, Presence, Workload};
+use netd_gossip::facts::{self, Facts};
 use netd_support::problems::Reporter;
 use netd_util::{IgnorePoison, shell::Word};
 use tokio::time::sleep;
@@ -63,7 +63,7 @@ fn read_file(state_dir: &Path) -> std::io::Result<GuardsByNode> {
 
 fn workload_of(facts: &Facts, node: NodeId) -> Workload {
     let mut workload = Workload::default();
-    for endpoint in view::endpoints_of(facts, node) {
+    for endpoint in facts::endpoints_of(facts, node) {
         workload.has_endpoints = true;
         workload.services.extend(endpoint.row.service.clone());
     }

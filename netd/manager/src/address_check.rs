@@ -6,9 +6,10 @@ use std::net::IpAddr;
 
 use cluster::{
     floating::{self, Eligibility},
-    view::{node_row, overlay_containing},
+    view::overlay_containing,
 };
 use model::{ApiError, Code, Intent, NodeId, Release, floating::AddressSpec, reasons::v0_4};
+use netd_gossip::facts::node_row;
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::Manager;

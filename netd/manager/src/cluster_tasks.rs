@@ -11,13 +11,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{job, rows::Facts, view};
+use cluster::{job, view};
 use model::{
     EndpointId, Intent, Name, NodeId, RowBody, RowKey,
     api::{TaskState, TaskStatus, TaskView},
     intent::{Service, SlotSet},
     spec::Order,
 };
+use netd_gossip::facts::Facts;
 use netd_rpc::task_reports::PastTasks;
 use netd_util::clock::unix_secs;
 
@@ -358,9 +359,9 @@ impl ClusterTasks {
         }
         if status.state == TaskState::Assigned
             && let Some(service) = intent.services.get(name)
-            && let Some(outage) = cluster::outage::affecting(facts, node, &service.spec)
+            && let Some(outage) = netd_gossip::outage::affecting(facts, node, &service.spec)
         {
-            status.message = cluster::outage::describe_wait(intent, node, outage).to_string();
+            status.message = netd_gossip::outage::describe_wait(intent, node, outage).to_string();
         }
         if !desired && !status.state.is_end() && status.message.is_empty() {
             status.message = "keeps running until it is ready elsewhere".to_owned();
@@ -679,7 +680,7 @@ mod tests {
 
     #[test]
     fn a_task_has_the_addresses_of_its_own_endpoints_alone() {
-        let mut rows = cluster::rows::Rows::new();
+        let mut rows = netd_gossip::facts::Rows::new();
         for (id, host) in [("web.1", 1), ("web.1-debug", 2), ("web.1.db", 3), ("web.10", 4)] {
             let endpoint = serde_json::json!({
                 "vni": 4096, "v4": format!("10.0.0.{host}"), "mac": "02:6e:0a:00:00:01", "state": "ready", "listening": [],

@@ -8,13 +8,12 @@ use std::collections::BTreeMap;
 use cluster::{
     job,
     node_monitor::OutageTimers,
-    placement::slots,
     state::{Command, JobEnds},
 };
 use model::{
     ApiError, EndpointId, Intent, Name, NodeId,
     api::{TaskState, TaskStatus},
-    intent::SlotSet,
+    intent::{SlotSet, slots},
 };
 
 use crate::Manager;
@@ -64,7 +63,7 @@ impl Ends {
 /// Whether [`record_ends`] can find anything. Reads every service.
 pub(crate) fn any_can_end(intent: &Intent) -> bool {
     let mut specs = intent.services.values().map(|service| &service.spec);
-    specs.any(|spec| job::can_complete(spec) || job::can_fail(spec))
+    specs.any(|spec| spec.can_complete() || job::can_fail(spec))
 }
 
 /// Proposes the final states that the nodes report and the log lacks.

@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
-use cluster::rows::Facts;
 use futures_util::future::join_all;
 use model::{
     ApiError, Code, EndpointId, Name, NodeId,
     api::{LogLine, Logs, LogsRequest},
     stamps::STDERR_MARK,
 };
+use netd_gossip::facts::Facts;
 use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
     task_reports::LogFrom,

@@ -1,15 +1,12 @@
 //! Opens the new published ports of a service when the nodes have their policy. [`NewPorts`] says why they wait.
 
-use cluster::{
-    rows::Facts,
-    state::{Command, State},
-    view,
-};
+use cluster::state::{Command, State};
 use model::{
     ApiError, Intent, Name,
     api::{GuardOwner, MissingGuard, NodeProgress},
     new_ports::NewPorts,
 };
+use netd_gossip::facts::{self, Facts};
 
 use crate::{Manager, node_queries::still_serves};
 
@@ -24,7 +21,7 @@ fn holds_back(intent: &Intent, facts: &Facts, node: &NodeProgress, (name, new): 
     };
     node.applied < new.revision
         && (node.living || still_serves(intent, facts, node.id))
-        && view::endpoints_of(facts, node.id).any(|endpoint| is_shared(endpoint.row.vni))
+        && facts::endpoints_of(facts, node.id).any(|endpoint| is_shared(endpoint.row.vni))
 }
 
 /// Names the new ports that stay closed because of the absent `node`.

@@ -15,14 +15,13 @@ use cluster::{
     DECISIONS, address_claims,
     fences::FenceTimers,
     node_monitor::{DaemonView, ExhaustedSlots, HealthView, MonitorAction, NodeMonitor, OutageTimers},
-    rows::Facts,
     state::{Applied, Command, NewNode},
-    view,
 };
 use model::{
     ApiError, Code, Intent, NodeId,
     problem::{Explain, Problem},
 };
+use netd_gossip::facts::{self, Facts};
 use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 
@@ -365,7 +364,7 @@ async fn record_machines(manager: &Manager, intent: &Intent) -> Result<(), ApiEr
 /// secrets.
 async fn record_hostnames(manager: &Manager, intent: &Intent, facts: &Facts) -> Result<(), ApiError> {
     for (id, node) in intent.nodes.iter().filter(|(id, _)| !intent.is_confined(**id)) {
-        let Some(row) = view::node_row(facts, *id).filter(|row| row.hostname != node.hostname) else {
+        let Some(row) = facts::node_row(facts, *id).filter(|row| row.hostname != node.hostname) else {
             continue;
         };
         let renamed = NewNode {

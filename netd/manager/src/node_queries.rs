@@ -2,7 +2,6 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
-use cluster::rows::Facts;
 use futures_util::future::join_all;
 use ipnet::IpNet;
 use model::{
@@ -12,6 +11,7 @@ use model::{
     reasons::v0_5,
     verdict::Fault,
 };
+use netd_gossip::facts::Facts;
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::{Manager, ReceivedReport};
@@ -42,8 +42,9 @@ impl Manager {
                 let seen_as = report
                     .filter(|received| received.connected)
                     .and_then(|received| received.from);
-                seen_by_leader
-                    .extend(seen_as.and_then(|from| cluster::verdict::undeclared_nat(intent, facts, *id, from.ip())));
+                seen_by_leader.extend(
+                    seen_as.and_then(|from| netd_gossip::verdict::undeclared_nat(intent, facts, *id, from.ip())),
+                );
                 problems.extend_from_slice(&seen_by_leader);
 
                 let living = is_living(facts, me, *id, report);

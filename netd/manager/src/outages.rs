@@ -5,11 +5,15 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{outage, rollout::SlotNode, rows::Facts, view};
+use cluster::rollout::SlotNode;
 use model::{
     Intent, Name, NodeId, Outage,
     intent::{Availability, Service},
     problem::{Cause, Problem},
+};
+use netd_gossip::{
+    facts::{self, Facts},
+    outage,
 };
 use netd_util::shell::Word;
 use policy::{RuleSet, frozen};
@@ -27,7 +31,7 @@ impl Manager {
                 .is_some_and(|received| received.connected && (received.report.lacks_netd_run || received.report.idle));
             if let Some(outage) = outage::observed(facts, node) {
                 outages.insert(node, outage);
-            } else if lacks_runner && view::is_forwarding(facts, node) {
+            } else if lacks_runner && facts::is_forwarding(facts, node) {
                 outages.insert(node, Outage::NoRunner);
             }
         }

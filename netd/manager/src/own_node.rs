@@ -3,9 +3,9 @@
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc};
 
-use cluster::{rows::Facts, view};
 use futures_util::future::BoxFuture;
 use model::{ApiError, Intent, NodeId, NodeRow};
+use netd_gossip::facts::{self, Facts};
 use netd_identity::{LockedNode, UnlockKey, Vault};
 use netd_rpc::NodeAddresses;
 use netd_support::sync::watch;
@@ -42,7 +42,7 @@ impl OwnNode {
 
     /// Returns the record that `node` gossips about itself.
     pub fn node_row<'a>(&self, facts: &'a Facts, node: NodeId) -> Option<&'a NodeRow> {
-        view::node_row(facts, node)
+        facts::node_row(facts, node)
     }
 
     /// Seals this manager's keys on disk with `key`, or unseals them permanently for `None`.

@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::{
     addresses::pause,
-    outage,
     state::{Command, State},
-    view,
 };
 use model::{ApiError, NodeId, api::NodeHealth};
+use netd_gossip::{facts, outage};
 use policy::frozen::find_trusting_nodes;
 
 use crate::Manager;
@@ -28,7 +27,7 @@ impl Manager {
             if intent
                 .nodes
                 .get(&id)
-                .is_none_or(|node| node.down && !view::is_forwarding(&facts, id))
+                .is_none_or(|node| node.down && !facts::is_forwarding(&facts, id))
             {
                 ended.insert(id);
             } else if id == self.node.me || facts.health.get(&id) == Some(&NodeHealth::Ready) {

@@ -3,10 +3,11 @@
 //! The state machine that decides this is pure and does no logging. So the node monitor passes two successive intents
 //! here, and the reasons are inferred from their difference.
 
-use cluster::{DECISIONS, view::each_difference};
+use cluster::DECISIONS;
 use model::{
     Intent, Name, NodeId,
     intent::{Availability, Placed, SlotSet},
+    map::each_difference,
 };
 use tracing::{Level, debug, debug_span, enabled};
 

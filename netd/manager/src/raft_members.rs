@@ -9,9 +9,9 @@ use std::{
 use cluster::{
     state::{Applied, Command},
     upgrade,
-    view::node_row,
 };
 use model::{ApiError, Code, Intent, NodeId, api::NodeHealth, intent::Role};
+use netd_gossip::facts::node_row;
 use netd_raft::membership::{Demotion, DemotionStep, ManagersView, Members, RETRY_PAUSE};
 use netd_rpc::{
     IntentWatch,

@@ -1,8 +1,9 @@
 //! Finishes the removal of networks. A network whose tasks are still stopping is only marked as removed. The leader's
 //! node monitor deletes it when the last of them has gone.
 
-use cluster::{rows::Facts, state::Command, view};
+use cluster::{state::Command, view};
 use model::{ApiError, Intent, Name, api::NodeHealth, fields::ObjectPatch, intent::ObjectKey};
+use netd_gossip::facts::Facts;
 
 use crate::Manager;
 

@@ -10,9 +10,8 @@ use std::{
 };
 
 use cluster::{
-    DECISIONS, outage,
+    DECISIONS,
     rollout::{ObservedTask, Rollouts, SlotNode},
-    rows::Facts,
     state::Command,
     view,
 };
@@ -24,6 +23,7 @@ use model::{
     reasons::TaskReason,
     spec::Condition,
 };
+use netd_gossip::{facts::Facts, outage};
 use netd_liveness::watchdog::with_keepalive;
 use netd_util::IgnorePoison;
 use tokio::time::sleep_until;

@@ -7,11 +7,9 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    node_monitor::{OutageTimers, is_rejected, unstarted},
-    rows::Facts,
-};
+use cluster::node_monitor::{OutageTimers, is_rejected, unstarted};
 use model::{EndpointId, Intent, Name, NodeId, api::TaskState};
+use netd_gossip::facts::Facts;
 
 use crate::{Manager, ReceivedReport};
 

@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use cluster::rows::Facts;
 use model::{
     EndpointId, Intent, Name,
     api::{MAX_TASKS, TaskView},
 };
+use netd_gossip::facts::Facts;
 
 use crate::{
     Manager,

@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use cluster::{rows::Facts, view::node_row};
 use ebpf_abi::client_checks::CheckKey;
 use ipnet::IpNet;
 use kernel::bpf::{BpfError, MirroredMap};
 use mesh::client_checks::{DesiredChecks, interim_rows};
 use model::{Intent, PublishAddress, Release, api::NodeHealth, intent::Service};
+use netd_gossip::facts::{Facts, node_row};
 
 use crate::pass_inputs::PassInputs;
 

@@ -20,7 +20,6 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
-use cluster::rows::Facts;
 use kernel::{
     Extent,
     bpf::ipvs_datagrams::DatagramFlows,
@@ -37,6 +36,7 @@ use model::{
 };
 use netd_agent::{endpoints::Endpoint, host_peers};
 use netd_config::Config;
+use netd_gossip::facts::Facts;
 use overlay::{EgressPlan, GatewayRows, names};
 
 use crate::{

@@ -5,12 +5,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use cluster::view::each_difference;
 use kernel::{
     fabric::{self, OverlayKind},
     netns::Netns,
 };
-use model::EndpointId;
+use model::{EndpointId, map::each_difference};
 use overlay::{ChangedEndpoints, DesiredOverlay, EndpointPart, ObservedObjects, names};
 
 use crate::{

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use cluster::rows::Facts;
 use ebpf_abi::multicast::MAX_COPIES;
 use kernel::{
     Extent,
@@ -11,6 +10,7 @@ use kernel::{
 };
 use model::{EndpointId, Intent, Map, Vni, problem::Problem};
 use netd_agent::endpoints::node_mac;
+use netd_gossip::facts::Facts;
 use overlay::multicast::{Segment, completed_rows, replace_endpoints, wanted_rows};
 
 use crate::{

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use cluster::{port_set::PortSet, rows::Facts};
+use cluster::port_set::PortSet;
 use kernel::{
     Extent,
     fabric::{self, NamespaceCache, Round},
 };
 use model::{EndpointId, Intent, Map};
 use netd_agent::{datapath::DatapathInputs, endpoints::Endpoint, host::Host};
+use netd_gossip::facts::Facts;
 use overlay::WantedObjects;
 
 use crate::{

@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{rows::Facts, view};
+use cluster::view;
 use model::{
     EndpointId, Intent, Map, Name,
     intent::Service,
@@ -22,6 +22,7 @@ use model::{
 };
 use netd_agent::endpoints::Endpoint;
 use netd_config::Config;
+use netd_gossip::facts::{self, Facts};
 use netd_support::problems::record_result;
 
 pub(crate) struct StoppingServices {
@@ -155,7 +156,7 @@ impl StoppingServices {
             // The facts may lack this node's own endpoints, for example just after a restart.
             own.values().any(|endpoint| endpoint.service.as_ref() == Some(name))
                 || view::endpoints(now, facts).any(|endpoint| {
-                    endpoint.row.service.as_ref() == Some(name) && view::is_forwarding(facts, endpoint.node)
+                    endpoint.row.service.as_ref() == Some(name) && facts::is_forwarding(facts, endpoint.node)
                 })
         };
 

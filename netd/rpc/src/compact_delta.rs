@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use cluster::view::each_difference;
 use model::{
     Intent, Name, NodeId, Vni,
     intent::{IntentDelta, SlotSet},
+    map::each_difference,
 };
 use serde::{Deserialize, Serialize};
 

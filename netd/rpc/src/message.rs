@@ -18,7 +18,6 @@ use cluster::{
     fences::FenceId,
     recovery::Survivor,
     redaction::{Edition, OwnServices},
-    seal::GossipKey,
 };
 use model::{
     Map,
@@ -29,6 +28,7 @@ use model::{
     problem::Problem,
     spec::PortSpec,
 };
+use netd_gossip::seal::GossipKey;
 use netd_identity::{Credentials, Holding, Issued};
 use serde::{Deserialize, Serialize};
 

@@ -8,12 +8,13 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use cluster::{floating, view};
+use cluster::floating;
 use model::{
     ApiError, Code, Name, NodeId, Proto, PublishAddress,
     api::{Hop, HopKind},
     intent::Service,
 };
+use netd_gossip::facts;
 use netd_util::{shell::Word, text::and_more};
 
 use crate::{
@@ -235,7 +236,7 @@ impl<N: Nodes> Lookup<'_, N> {
     /// Finds a node's address of the wanted family. Asks the node if the one that it gossips from does not fit.
     async fn node_address(&self, node: NodeId, what: &str) -> Result<Destination, ApiError> {
         let has_wanted_family = |address: &IpAddr| address.is_ipv6() == self.ipv6;
-        let known = view::node_row(self.view.facts, node).map(|row| row.gossip.ip());
+        let known = facts::node_row(self.view.facts, node).map(|row| row.gossip.ip());
         let mut address = known.filter(has_wanted_family);
         if address.is_none() {
             let all: Vec<IpAddr> = self.nodes.ask(node, Step::Addresses {}).await?;

@@ -10,6 +10,7 @@ use std::{
 
 use cluster::view;
 use model::{NodeId, Proto};
+use netd_gossip::facts;
 
 use crate::{
     plan::publisher,
@@ -32,7 +33,7 @@ pub(crate) async fn find_owner(
     }
 
     let gossips_address = |node: &NodeId| {
-        view::node_row(facts, *node).is_some_and(|row| [row.datapath_addr, row.gossip.ip()].contains(&address))
+        facts::node_row(facts, *node).is_some_and(|row| [row.datapath_addr, row.gossip.ip()].contains(&address))
     };
     let known = intent
         .nodes
@@ -42,7 +43,7 @@ pub(crate) async fn find_owner(
         // Nodes behind different NATs may have the same address. Prefer a live one, and then the client's own.
         .max_by_key(|node| {
             let is_client_behind_nat = intent.fields.is_behind_nat(*node) && Some(*node) == source.node();
-            (view::is_forwarding(facts, *node), is_client_behind_nat)
+            (facts::is_forwarding(facts, *node), is_client_behind_nat)
         });
     if known.is_some() || view::overlay_containing(intent, address).is_some() {
         return known;
@@ -100,7 +101,7 @@ pub(crate) async fn owners_by_address(view: View<'_>, nodes: &impl Nodes) -> BTr
     addresses.extend(
         members
             .iter()
-            .filter_map(|node| Some((*node, view::node_row(view.facts, *node)?.datapath_addr))),
+            .filter_map(|node| Some((*node, facts::node_row(view.facts, *node)?.datapath_addr))),
     );
     addresses.retain(|(node, _)| !view.intent.fields.is_behind_nat(*node));
     addresses.sort_unstable();

@@ -2,14 +2,12 @@
 
 use std::net::IpAddr;
 
-use cluster::view::{
-    EndpointFact,
-    gateways::{choose_for_vip, is_gateway, is_gateway_service},
-};
+use cluster::view::gateways::{choose_for_vip, is_gateway, is_gateway_service};
 use model::{
     EndpointId, Name, NodeId,
     api::{Hop, HopKind},
 };
+use netd_gossip::facts::EndpointFact;
 
 use crate::{
     hop::failed,

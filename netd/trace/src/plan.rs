@@ -8,7 +8,7 @@ use std::{
 };
 
 use cluster::outside_peers::is_given_out;
-use cluster::view::{self, EndpointFact, kept_ports::keeps_port};
+use cluster::view::{self, kept_ports::keeps_port};
 use ipnet::IpNet;
 use model::{
     EndpointId, Intent, Name, NodeId, Proto, PublishAddress, PublishMode, Vni,
@@ -16,6 +16,7 @@ use model::{
     row::listens,
     spec::{Lb, Locality, Traffic},
 };
+use netd_gossip::facts::{self, EndpointFact};
 
 use crate::{
     next_hop::{Detour, Gateway},
@@ -261,7 +262,7 @@ fn plan_nat64(
 ) -> Nat64 {
     let usable = endpoints
         .iter()
-        .filter(|endpoint| view::is_usable(view.facts, **endpoint));
+        .filter(|endpoint| facts::is_usable(view.facts, **endpoint));
     let rows = Vec::from_iter(
         usable
             .map(|endpoint| endpoint.row)

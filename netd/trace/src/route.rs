@@ -2,15 +2,13 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use cluster::{
-    rows::Facts,
-    view::{overlay_containing, service_at, ways_out},
-};
+use cluster::view::{overlay_containing, service_at, ways_out};
 use model::{
     Intent, Proto,
     api::{AddressFamily, PolicyQuestion},
 };
 use netd_agent::Agent;
+use netd_gossip::facts::Facts;
 use policy::Route;
 
 use crate::{

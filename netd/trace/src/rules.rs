@@ -5,16 +5,14 @@
 
 use std::net::IpAddr;
 
-use cluster::{
-    outage,
-    view::{node_row, port_hosts::find_port_hosts, service_at, trusted_addresses::trusted_node_addresses},
-};
+use cluster::view::{port_hosts::find_port_hosts, service_at, trusted_addresses::trusted_node_addresses};
 use model::{
     NodeId, Proto,
     api::{Hop, HopKind, HopState},
     reasons::v0_4::POLICY_EVIDENCE,
     spec::PolicyMode,
 };
+use netd_gossip::{facts::node_row, outage};
 use netd_util::shell::Word;
 use policy::{Party, Port, RuleSet, Verdict, frozen};
 

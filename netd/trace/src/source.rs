@@ -2,11 +2,9 @@
 
 use std::net::IpAddr;
 
-use cluster::{
-    rows::Facts,
-    view::{self, EndpointFact},
-};
+use cluster::view;
 use model::{ApiError, Code, EndpointId, Intent, Name, NodeId, Vni, proxy_port::ProxyPort, proxy_reach, reasons::v0_4};
+use netd_gossip::facts::{self, EndpointFact, Facts};
 
 use crate::step::Nodes;
 
@@ -117,7 +115,7 @@ impl<'a> View<'a> {
         for endpoint in self.endpoints().filter(|endpoint| endpoint.id.as_str() == id) {
             let node_matches = match named_node {
                 Some(node) => node == endpoint.node,
-                None => view::is_forwarding(self.facts, endpoint.node),
+                None => facts::is_forwarding(self.facts, endpoint.node),
             };
             if node_matches {
                 let full_name = format!("{}/{id}", self.hostname(endpoint.node));
@@ -162,7 +160,7 @@ impl<'a> View<'a> {
         let first_of_service = self
             .endpoints()
             .filter(|endpoint| endpoint.row.service.as_ref().is_some_and(|name| name.as_str() == text))
-            .filter(|endpoint| view::is_forwarding(self.facts, endpoint.node))
+            .filter(|endpoint| facts::is_forwarding(self.facts, endpoint.node))
             .min_by_key(|endpoint| endpoint.id);
         first_of_service.map(task).ok_or_else(|| {
             let message = format!("{text:?} is no running task, no node and no address, nor the word outside");

@@ -6,7 +6,6 @@
 use std::net::IpAddr;
 
 use cluster::view::{
-    EndpointFact,
     egress::{egress_of, gateway_endpoint},
     ways_out,
 };
@@ -14,6 +13,7 @@ use model::{
     Name, NodeId,
     api::{AddressFamily, Hop, HopKind, WayOutView},
 };
+use netd_gossip::facts::EndpointFact;
 
 use crate::{
     hop::{failed, passed},

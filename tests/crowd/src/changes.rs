@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use cluster::gossip::ROWS_TAG;
 use model::intent::Role;
 use model::{EndpointState, RowBody};
+use netd_gossip::node::ROWS_TAG;
 
 use crate::world::World;
 

@@ -5,9 +5,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use cluster::gossip::{GossipLimits, TcpMessage};
-use cluster::membership::digest;
 use model::NodeId;
+use netd_gossip::{
+    membership::digest,
+    node::{GossipLimits, TcpMessage},
+};
 use netd_identity::PeerId;
 use netd_rpc::{MAX_MESSAGE_TO_MANAGER, frame};
 use tokio::io::{AsyncRead, AsyncWrite};

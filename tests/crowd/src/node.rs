@@ -4,11 +4,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use cluster::rows::RowSigner;
 use model::intent::{Availability, Machine};
 use model::spec::Resources;
 use model::{NodeId, Vni};
 use netd_agent::join_client::{self, JoinOffer, Joined};
+use netd_gossip::rows::RowSigner;
 use netd_identity::{JoinToken, NodeKey, Tls};
 use netd_rpc::message::{ManagerRequest, NodeReport, ToManager, ToNode};
 use netd_rpc::{MAX_MESSAGE_TO_NODE, frame};

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use cluster::gossip::PROBE_TAG;
-use cluster::verdict::{TunnelDelivery, Vitals};
 use model::NodeId;
 use netd_agent::gossip::{Probe, ProbeMessage, Reply};
+use netd_gossip::{
+    node::PROBE_TAG,
+    verdict::{TunnelDelivery, Vitals},
+};
 
 use crate::world::World;
 

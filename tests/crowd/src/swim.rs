@@ -1,11 +1,13 @@
 //! Answers datagrams, and probes each real node as often as all its peers together would.
 
 use anyhow::Context;
-use cluster::gossip::{PROBE_TAG, ROWS_TAG, SWIM_TAG};
-use cluster::membership::{Codec, Liveness, Member, MemberState, PROBE_PERIOD};
-use cluster::seal::MAX_PACKET;
 use foca::{Codec as _, Header, Message};
 use model::NodeId;
+use netd_gossip::{
+    membership::{Codec, Liveness, Member, MemberState, PROBE_PERIOD},
+    node::{PROBE_TAG, ROWS_TAG, SWIM_TAG},
+    seal::MAX_PACKET,
+};
 
 use crate::world::World;
 

@@ -6,13 +6,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context;
-use cluster::membership::{Liveness, Member, MemberState};
-use cluster::rows::{RowTable, SignedRow, decode_all, endpoint_mac, node_mac};
-use cluster::seal::Keyring;
 use model::intent::{BLOCK, Role};
 use model::row::Datapath;
 use model::{EndpointId, EndpointRow, EndpointState, Intent, NodeId, NodeRow, Proto, Row, RowBody, RowKey, Vni};
 use netd_agent::join_client::Joined;
+use netd_gossip::{
+    membership::{Liveness, Member, MemberState},
+    rows::{RowTable, SignedRow, decode_all, endpoint_mac, node_mac},
+    seal::Keyring,
+};
 use tokio::net::UdpSocket;
 
 use crate::node::{GOSSIP_PORT, Node, VERSION};

@@ -45,7 +45,7 @@ fn examples_are_taken() {
     let all = fuzz::all();
     let seeds = |name: &str| (all.iter().find(|t| t.name == name).unwrap().seeds)();
     for m in seeds("row-stream") {
-        assert!(!cluster::rows::decode_all(&m).unwrap().is_empty());
+        assert!(!netd_gossip::rows::decode_all(&m).unwrap().is_empty());
     }
     for s in seeds("state-snapshot") {
         cluster::state::State::decode(&s).unwrap();

@@ -2,12 +2,12 @@
 
 use std::{cmp::Ordering, rc::Rc};
 
-use cluster::{
-    gossip::{Comparison, TcpMessage},
-    membership::PingOutcome,
-    state::{Command, RequestOutcome},
-};
+use cluster::state::{Command, RequestOutcome};
 use model::{NodeId, intent::IntentDelta};
+use netd_gossip::{
+    membership::PingOutcome,
+    node::{Comparison, TcpMessage},
+};
 use netd_raft::{node::RequestError, peer::Message};
 
 #[derive(Debug, Clone)]

@@ -90,8 +90,8 @@ fn start(cli: &Cli) -> anyhow::Result<bool> {
 }
 
 /// Runs one script and says what happens.
-fn run_and_print(script: &Script, planted: Option<cluster::fault_injection::Mutant>) -> bool {
-    cluster::fault_injection::plant(planted);
+fn run_and_print(script: &Script, planted: Option<netd_util::fault_injection::Mutant>) -> bool {
+    netd_util::fault_injection::plant(planted);
     let report = run(script, true);
     println!("{report:#?}");
     report.violation.is_none()
@@ -107,7 +107,7 @@ struct Sums {
     time: AtomicU64,
 }
 
-fn many(cli: &Cli, threads: usize, planted: Option<cluster::fault_injection::Mutant>) -> anyhow::Result<bool> {
+fn many(cli: &Cli, threads: usize, planted: Option<netd_util::fault_injection::Mutant>) -> anyhow::Result<bool> {
     let begun = Instant::now();
     let limit = cli.minutes.map(|m| Duration::from_secs_f64(m * 60.0));
     let next = AtomicU64::new(cli.from);
@@ -118,7 +118,7 @@ fn many(cli: &Cli, threads: usize, planted: Option<cluster::fault_injection::Mut
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
-                cluster::fault_injection::plant(planted);
+                netd_util::fault_injection::plant(planted);
                 while !stop.load(Ordering::Relaxed) {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     let late = limit.is_some_and(|l| begun.elapsed() >= l) && seed >= cli.from + cli.at_least;
@@ -180,8 +180,8 @@ fn many(cli: &Cli, threads: usize, planted: Option<cluster::fault_injection::Mut
 }
 
 /// Shrinks and prints the script of a failing seed.
-fn fail(seed: u64, planted: Option<cluster::fault_injection::Mutant>) -> anyhow::Result<()> {
-    cluster::fault_injection::plant(planted);
+fn fail(seed: u64, planted: Option<netd_util::fault_injection::Mutant>) -> anyhow::Result<()> {
+    netd_util::fault_injection::plant(planted);
     let script = Script::generate(seed);
     let Some((_, violation)) = run(&script, false).violation else {
         anyhow::bail!("seed {seed} failed and does not fail again: the simulation is not deterministic");
@@ -191,7 +191,7 @@ fn fail(seed: u64, planted: Option<cluster::fault_injection::Mutant>) -> anyhow:
         violation.invariant, violation.what
     );
     eprintln!("shrinking {} acts ...", script.acts.len());
-    let short = shrink(&script, &violation, || cluster::fault_injection::plant(planted));
+    let short = shrink(&script, &violation, || netd_util::fault_injection::plant(planted));
     let text = short.print()?;
     let file = std::env::temp_dir().join(format!("netd-sim-{seed}.script"));
     std::fs::write(&file, &text)?;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use cluster::fault_injection::{self, Mutant};
+use netd_util::fault_injection::{self, Mutant};
 use sim::{Script, run};
 
 /// The fault of a name.

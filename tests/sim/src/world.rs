@@ -20,7 +20,6 @@ use std::{
 
 use cluster::{
     fences::FenceId,
-    gossip::ROWS_TAG,
     settings::safe_defaults,
     state::{Command, InitCluster, NewNode, Secret, TOKEN_WORKER},
 };
@@ -30,6 +29,7 @@ use model::{
     fields::{ClusterFields, ObjectPatch, Patch},
     intent::Role,
 };
+use netd_gossip::node::ROWS_TAG;
 use netd_raft::node::Input;
 
 use self::{

@@ -2,7 +2,7 @@
 //! text.
 #![cfg(feature = "mutants")]
 
-use cluster::fault_injection::{Mutant, plant};
+use netd_util::fault_injection::{Mutant, plant};
 use sim::{Script, run, shrink};
 
 #[test]

@@ -3,9 +3,9 @@
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 
 use anyhow::{Context, Result};
-use cluster::{gossip::ROWS_TAG, seal::Keyring};
 use lab::{Host, eventually};
 use model::{NodeId, NodeRow, Row, RowBody, RowKey, api::CallerRole, row::Datapath};
+use netd_gossip::{node::ROWS_TAG, seal::Keyring};
 use netd_identity::{Credentials, NodeKey, Tls, Vault};
 use netd_rpc::{
     frame,
@@ -155,7 +155,7 @@ pub(super) fn node_row(host: &Host, id: NodeId, version: &str) -> NodeRow {
         datapath_addr: host.address(),
         datapath_port: 4789,
         gossip: (host.address(), GOSSIP_PORT).into(),
-        mac: cluster::rows::node_mac(id),
+        mac: netd_gossip::rows::node_mac(id),
         datapath: Datapath::Ipvs,
         version: version.to_owned(),
         other_addresses: Vec::new(),

@@ -158,6 +158,11 @@ impl ServiceSpec {
             self.env.remove(key);
         }
     }
+
+    /// Whether a task that succeeds ends its slot.
+    pub fn can_complete(&self) -> bool {
+        self.job.is_some() || self.restart.condition != super::Condition::Any
+    }
 }
 
 /// Whether a port that both publish has another target in `new`.

@@ -5,7 +5,7 @@
 
 use std::{net::IpAddr, path::Path};
 
-use cluster::{addresses::AddressSpace, rows::names::NameCheck};
+use cluster::{addresses::AddressSpace, endpoint_names::NameCheck};
 use kernel::netns::Netns;
 use model::{
     ApiError, Code, EndpointId, Intent,

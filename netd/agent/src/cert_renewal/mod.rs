@@ -15,11 +15,11 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use cluster::seal::GossipKey;
 use model::{
     ids::NodeId,
     intent::{Intent, Role},
 };
+use netd_gossip::seal::GossipKey;
 use netd_identity::{Credentials, Csr, Holding, IdentityError, Issued, NodeKey, Tls, Vault, fingerprint};
 use netd_rpc::{LocalDispatcher, LocalManager};
 use netd_support::{problems::Reporter, sync::watch};

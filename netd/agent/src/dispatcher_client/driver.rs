@@ -10,13 +10,13 @@ use std::{
     time::Instant,
 };
 
-use cluster::seal::GossipKey;
 use futures_util::future::OptionFuture;
 use model::{
     api::IntentTransfers,
     error::{ApiError, Code},
     ids::NodeId,
 };
+use netd_gossip::seal::GossipKey;
 use netd_rpc::{
     LocalManager, MAX_MESSAGE_TO_NODE, frame,
     message::{DUPLICATE, NodeAnswer, NodeQuery, NodeReport, ToManager, ToNode},

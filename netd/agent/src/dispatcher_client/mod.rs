@@ -18,13 +18,14 @@ use std::{
     time::Duration,
 };
 
-use cluster::{addresses::AddressRequest, fences::FenceId, seal::GossipKey};
+use cluster::{addresses::AddressRequest, fences::FenceId};
 use driver::{ClientInputs, ClientOutputs};
 use model::{
     api::IntentTransfers,
     error::{ApiError, Code},
     ids::{NodeId, Vni},
 };
+use netd_gossip::seal::GossipKey;
 use netd_identity::{Issued, Tls};
 use netd_rpc::{
     CHANGE_TIMEOUT, IntentWatch, LocalManager, MAX_REQUESTS,

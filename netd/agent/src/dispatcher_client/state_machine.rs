@@ -24,13 +24,13 @@ use std::{
 use cluster::{
     recovery::{self, Survivor},
     redaction::{self, Edition, Merger},
-    seal::GossipKey,
 };
 use model::{
     error::ApiError,
     ids::NodeId,
     intent::{Intent, IntentDelta, Node, Role},
 };
+use netd_gossip::seal::GossipKey;
 use netd_identity::{PeerId, check_manager_role};
 use netd_rpc::{
     Heartbeat,

@@ -32,12 +32,12 @@ use std::{
 };
 
 use cluster::addresses::{AddressSpace, Returned};
-pub use cluster::rows::{endpoint_mac, node_mac};
 use extras_log::{ExtrasChange, ExtrasLog};
 use model::{
     EndpointId, EndpointState, Intent, Map, NodeId, Row, RowBody, RowKey, Vni,
     api::{TaskState, TaskStatus},
 };
+pub use netd_gossip::rows::{endpoint_mac, node_mac};
 use netd_util::clock::unix_secs;
 use serde::{Deserialize, Serialize};
 

@@ -4,8 +4,8 @@
 //! the task's runner reports or, after a restart of netd, from the *row* that this node last gossiped.
 
 use cluster::{
+    endpoint_names::{SHORT_ID, container_name, host_name},
     files::TaskContext,
-    rows::names::{SHORT_ID, container_name, host_name},
 };
 use model::{
     EndpointRow, Intent, NodeId,

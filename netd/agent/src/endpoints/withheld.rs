@@ -15,11 +15,10 @@ use std::{
 
 use cluster::{
     addresses::{self, AddressSpace},
-    outage,
-    rows::Facts,
     view,
 };
 use model::{ApiError, Intent, NodeId, Vni, api::NodeHealth, intent::BLOCK, problem::Cause};
+use netd_gossip::{facts::Facts, outage};
 use netd_support::problems::record_result;
 use netd_util::clock::unix_secs;
 use policy::frozen::find_trusting_nodes;

@@ -20,13 +20,13 @@ use cluster::{
         self, Election, ElectionAction, LinkPacket, LocalLink, OutdatedHolder, Peers, Penalties, PenaltyWatch,
         StandbyView, StoppedHolderWatch,
     },
-    rows::Facts,
 };
 use kernel::{
     rtnl::{Rtnl, RtnlError},
     underlay::{NeighbourMessage, NeighbourPacket, NeighbourSocket},
 };
 use model::{Intent, NodeId, floating::AddressRow, problem::Explain};
+use netd_gossip::facts::Facts;
 
 use super::{
     links::{Attachment, HostLinks},

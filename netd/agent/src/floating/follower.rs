@@ -8,15 +8,13 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    floating::{
-        PenaltyWatch,
-        moved::{NodePart, should_have},
-    },
-    rows::Facts,
+use cluster::floating::{
+    PenaltyWatch,
+    moved::{NodePart, should_have},
 };
 use kernel::rtnl::Rtnl;
 use model::{Intent, NodeId, floating::AddressRow, problem::Explain};
+use netd_gossip::facts::Facts;
 
 use super::{
     candidate::REFUSAL_PAUSE,

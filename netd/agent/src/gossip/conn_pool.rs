@@ -6,8 +6,8 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use cluster::gossip::POOL_SIZE;
 use model::{ids::NodeId, intent::Intent};
+use netd_gossip::node::POOL_SIZE;
 use netd_identity::{PeerId, admit_node};
 
 /// Idle timeout. The accepting side waits longer, so that this side closes first.

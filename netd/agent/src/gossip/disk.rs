@@ -15,9 +15,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use cluster::gossip::{Counters, Reservation, SavedView};
 use model::problem::Cause;
 use netd_config::{disk_writes, write_atomic};
+use netd_gossip::node::{Counters, Reservation, SavedView};
 use netd_support::{problems::record_result, sync::watch};
 use netd_util::{IgnorePoison, clock::unix_secs};
 

@@ -6,13 +6,13 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use cluster::{
-    gossip::{GossipAction, GossipEvent, GossipLog, GossipNode, PROBE_TAG},
+use model::{ids::NodeId, problem::Cause};
+use netd_gossip::{
     membership::PingOutcome,
     nat,
+    node::{GossipAction, GossipEvent, GossipLog, GossipNode, PROBE_TAG},
     seal::{MAX_PACKET, NONCE},
 };
-use model::{ids::NodeId, problem::Cause};
 use netd_identity::random;
 use netd_support::problems::record_result;
 use tokio::{

@@ -5,18 +5,18 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use cluster::{
-    gossip::{
-        Comparison, Counters, GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, Reservation,
-        SavedView, TcpMessage,
-    },
-    membership::{Liveness, Member, MemberState},
-    rows::{Page, PageRow, RowSigner, names::NameCheck},
-    testing,
-};
+use cluster::{endpoint_names::NameCheck, testing};
 use model::{
     Intent, NodeId,
     row::{Row, RowBody, RowKey},
+};
+use netd_gossip::{
+    membership::{Liveness, Member, MemberState},
+    node::{
+        Comparison, Counters, GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, Reservation,
+        SavedView, TcpMessage,
+    },
+    rows::{Page, PageRow, RowSigner},
 };
 use netd_liveness::witness::wire::Answer;
 use ring::signature::{Ed25519KeyPair, KeyPair};

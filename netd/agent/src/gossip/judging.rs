@@ -1,4 +1,4 @@
-//! Connects the [`cluster::verdict::Judge`] to gossip.
+//! Connects the [`netd_gossip::verdict::Judge`] to gossip.
 //!
 //! The judge decides whether each peer still serves traffic, and that decision is its *verdict*. It has no I/O,
 //! and returns *questions* that this module answers:
@@ -14,16 +14,16 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    gossip::{GossipEvent, TcpMessage},
-    membership::PingOutcome,
-    verdict::{KnockResult, Observed, OwnState, ProbeOutcome, Question, RunnerReport, TunnelDelivery},
-    view::{endpoints_of, is_reached},
-};
 use kernel::underlay::MarkedDatagrams;
 use model::{
     EndpointId, NodeId,
     api::{Evidence, NodeHealth, VerdictView},
+};
+use netd_gossip::{
+    facts::{endpoints_of, is_reached},
+    membership::PingOutcome,
+    node::{GossipEvent, TcpMessage},
+    verdict::{KnockResult, Observed, OwnState, ProbeOutcome, Question, RunnerReport, TunnelDelivery},
 };
 use netd_liveness::witness::wire::{self, Nonce};
 use tokio::time::sleep;

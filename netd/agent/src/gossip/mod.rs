@@ -8,11 +8,11 @@
 //! TLS, on the same port, makes up for lost datagrams. Every second or two, a node compares members and rows with
 //! another one (anti-entropy). A death that SWIM reports counts only after a direct ping has confirmed it.
 //!
-//! - [`cluster::gossip`] decides, and `driver` performs its actions.
+//! - [`netd_gossip::node`] decides, and `driver` performs its actions.
 //! - `tcp` carries comparisons and pings, on connections from `conn_pool`.
 //! - `disk` saves the last view, so that a restarted daemon withdraws nothing.
 //! - `tunnel` reaches nodes behind NAT.
-//! - `judging` and `probes` gather the evidence for [`cluster::verdict`].
+//! - `judging` and `probes` gather the evidence for [`netd_gossip::verdict`].
 
 mod conn_pool;
 mod disk;
@@ -38,13 +38,7 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use cluster::{
-    gossip::{GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, GossipStats},
-    nat,
-    rows::{Facts, RowError, RowSigner, names::NameCheck},
-    seal::{GossipKey, Keyring, SealError},
-    verdict::Judge,
-};
+use cluster::endpoint_names::NameCheck;
 use disk::GossipDisk;
 use model::{
     api::NodeHealth,
@@ -52,6 +46,14 @@ use model::{
     intent::Intent,
     problem::{Cause, Problem},
     row::{RowBody, RowKey},
+};
+use netd_gossip::{
+    facts::Facts,
+    nat,
+    node::{GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, GossipStats},
+    rows::{RowError, RowSigner},
+    seal::{GossipKey, Keyring, SealError},
+    verdict::Judge,
 };
 use netd_identity::{IdentityError, LockedNode, NodeKey, Tls, random};
 use netd_support::{problems::Reporter, sync::watch};

@@ -7,7 +7,7 @@
 //! - If a peer's netd is silent, its *witness* answers: netd-run, which has no key. These messages are unsealed.
 //! - A *lock question*, unsealed too, asks a silent manager whether it is waiting to be unlocked.
 //!
-//! [`cluster::verdict`] explains the method.
+//! [`netd_gossip::verdict`] explains the method.
 
 use std::{
     collections::BTreeMap,
@@ -20,15 +20,15 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    gossip::PROBE_TAG,
-    nat,
-    seal::NONCE,
-    verdict::{Judge, TunnelDelivery, Vitals},
-    view::node_row,
-};
 use kernel::underlay::allow_fragments;
 use model::NodeId;
+use netd_gossip::{
+    facts::node_row,
+    nat,
+    node::PROBE_TAG,
+    seal::NONCE,
+    verdict::{Judge, TunnelDelivery, Vitals},
+};
 use netd_identity::random;
 use netd_liveness::witness::wire::{self, Answer, Nonce};
 use netd_util::IgnorePoison;

@@ -14,11 +14,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    gossip::{Comparison, GossipEvent, TcpMessage},
-    membership::{PingLimits, PingOutcome},
-};
 use model::{Intent, ids::NodeId};
+use netd_gossip::{
+    membership::{PingLimits, PingOutcome},
+    node::{Comparison, GossipEvent, TcpMessage},
+};
 use netd_identity::{IdentityError, PeerId, Tls, admit_node};
 use netd_rpc::{frame, node_stream};
 use netd_support::sync::watch;
@@ -478,7 +478,7 @@ mod tests {
         // The others go on.
         write(&mut all[0], &offer).await.unwrap();
         assert!(matches!(read(&mut all[0]).await, Ok(TcpMessage::Answer { .. })));
-        let limits = cluster::membership::Allowance::default().ping();
+        let limits = netd_gossip::membership::Allowance::default().ping();
         assert_eq!(
             ping(&one.shared, one.listen(), NodeId(1), limits).await,
             PingOutcome::Pong

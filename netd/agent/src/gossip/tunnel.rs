@@ -11,9 +11,9 @@ use std::{
     time::Duration,
 };
 
-use cluster::nat;
 use kernel::netns::{self, Netns};
 use model::{Intent, NodeId};
+use netd_gossip::nat;
 use overlay::{inner_address, wireguard::GOSSIP_PORT};
 use tokio::{
     net::{TcpListener, TcpSocket, UdpSocket},

@@ -357,7 +357,7 @@ fn slot_generation(intent: &Intent, id: &EndpointId) -> u64 {
 fn replaced_slot(service: &Service, slot: u32) -> Option<u32> {
     let rollout = service.rollout.as_ref()?;
     let position = rollout.surge.iter().position(|extra| extra == slot)?;
-    let pending = cluster::placement::slots::union_all(rollout.pending.iter().map(|group| &group.slots));
+    let pending = model::intent::slots::union_all(rollout.pending.iter().map(|group| &group.slots));
     // Unless its number says which, the extra slots are paired with the pending ones in order.
     SlotSet::stands_for(slot).or_else(|| pending.iter().take(position + 1).last())
 }

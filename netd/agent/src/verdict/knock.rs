@@ -18,7 +18,6 @@ use std::{
     time::Duration,
 };
 
-use cluster::verdict::{KnockResult, KnockTarget};
 use futures_util::future::join_all;
 use kernel::{
     bpf::policy::{GuardedProbe, Probe},
@@ -26,6 +25,7 @@ use kernel::{
     socket_option::set_initial_sequence,
 };
 use model::{EndpointId, Intent, Vni, row::ProbeKey, spec::PolicyMode};
+use netd_gossip::verdict::{KnockResult, KnockTarget};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpSocket,

@@ -1,4 +1,4 @@
-//! Gathers the evidence on which [`cluster::verdict`] judges this node and the others.
+//! Gathers the evidence on which [`netd_gossip::verdict`] judges this node and the others.
 //!
 //! A *verdict* says whether a node still serves traffic, when it is neither plainly healthy nor dead: its tunnel may be
 //! cut, or its netd may hang. The *judge* decides, and returns questions that gossip answers over the network.
@@ -9,13 +9,12 @@ mod own_host;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use cluster::{
-    DECISIONS,
-    rows::Facts,
+use cluster::DECISIONS;
+use model::{NodeId, map::each_difference, problem::Cause};
+use netd_gossip::{
+    facts::Facts,
     verdict::{OwnState, Question, TICK},
-    view::each_difference,
 };
-use model::{NodeId, problem::Cause};
 use netd_support::{problems::record_result, sync::watch};
 use netd_util::shell::Word;
 pub(crate) use own_host::daemon_pulse;

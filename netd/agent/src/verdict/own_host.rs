@@ -6,10 +6,10 @@
 
 use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Instant};
 
-use cluster::{verdict::OwnState, view::endpoints_of};
 use kernel::netns::{self, Netns, Process};
 use model::{Intent, NodeId, problem::Cause, verdict::Condition};
 use netd_config::{Config, disk_writes};
+use netd_gossip::{facts::endpoints_of, verdict::OwnState};
 use netd_liveness::witness::pulse::{self, DaemonPulse, PulseReader, RunnerPulse};
 use netd_support::{problems::record_result, sync::watch};
 use overlay::wireguard::GOSSIP_PORT;
@@ -170,7 +170,7 @@ fn have_all_tasks_ended(agent: &Agent) -> bool {
     // A task that can complete may have done so, and must not run again.
     let is_inconclusive = specs
         .iter()
-        .any(|spec| spec.runner.is_some() || spec.run().host_network || cluster::job::can_complete(spec));
+        .any(|spec| spec.runner.is_some() || spec.run().host_network || spec.can_complete());
     if specs.is_empty() || is_inconclusive {
         return false;
     }

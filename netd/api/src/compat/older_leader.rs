@@ -3,13 +3,14 @@
 //! During an upgrade, the leader may still run the previous release. It would call a newer route or field
 //! unknown, and the user would not learn that the upgrade must be finished first.
 
-use cluster::{upgrade, view::node_row};
+use cluster::upgrade;
 use model::{
     ApiError, Intent, Name, Release, ServiceSpec,
     fields::FieldSet,
     format::{self, CURRENT},
     https,
 };
+use netd_gossip::facts::node_row;
 use netd_lifecycle::ClusterMember;
 use serde_json::Value;
 

@@ -4,11 +4,12 @@
 
 use std::fmt::Display;
 
-use cluster::view::{each_difference, for_each_changed_row};
+use cluster::view::for_each_changed_row;
 use model::{
     Intent,
     api::{Event, EventAction, FileKind, NodeHealth, TaskInfo},
     intent::ObjectKey,
+    map::each_difference,
 };
 use netd_util::clock::unix_ms;
 use serde::Serialize;

@@ -10,15 +10,14 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{
-    rows::Facts,
-    view::{changed_node_rows, each_difference, for_each_changed_row, node_row, service_of},
-};
+use cluster::view::{changed_node_rows, for_each_changed_row, service_of};
 use model::{
     EndpointId, Intent, Map, Name, NodeId, Row, RowKey, Shared,
     api::{FileInfo, FileKind, NetworkInfo, NodeHealth, NodeInfo, ServiceInfo, TaskInfo, TaskState, TaskStatus},
     intent::{ObjectKey, Service, SlotSet},
+    map::each_difference,
 };
+use netd_gossip::facts::{Facts, node_row};
 use netd_lifecycle::ClusterMember;
 use netd_manager::ReceivedReport;
 

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use cluster::view::each_difference;
 use model::{
     EndpointId, Intent, Map, Name, NodeId, Shared,
     api::{JobInfo, TaskHistory, TaskState, TaskStatus},
     intent::{ObjectKey, Service},
+    map::each_difference,
 };
 
 use super::{

@@ -12,8 +12,9 @@ use axum::{
     http::header,
     response::{IntoResponse, Response},
 };
-use cluster::{rows::Facts, view};
+use cluster::view;
 use model::{ApiError, Code, NodeId, api::CallerRole};
+use netd_gossip::facts::{self, Facts};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Manager, leader_client::NOT_LEADER};
 use netd_peer::Caller;
@@ -60,7 +61,7 @@ async fn wait_for_leader_loss(member: &ClusterMember) {
     /// The stream may work although gossip does not.
     const GRACE_PERIOD: Duration = Duration::from_secs(1);
     let is_lost = |facts: &Arc<Facts>| {
-        view::is_stuck(facts, member.me) || member.leader().is_some_and(|leader| !view::is_reached(facts, leader))
+        view::is_stuck(facts, member.me) || member.leader().is_some_and(|leader| !facts::is_reached(facts, leader))
     };
     // An error means that this node stops.
     let _ = member.facts_changes().wait_for(is_lost).await;

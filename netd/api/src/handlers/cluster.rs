@@ -179,7 +179,7 @@ pub(crate) fn member_views(member: &ClusterMember) -> Vec<MemberView> {
             id: *id,
             hostname: node.hostname.clone(),
             role: node.role,
-            addr: cluster::view::node_row(&facts, *id).map(|row| row.gossip.to_string()),
+            addr: netd_gossip::facts::node_row(&facts, *id).map(|row| row.gossip.to_string()),
             health: if is_me {
                 NodeHealth::Ready
             } else {

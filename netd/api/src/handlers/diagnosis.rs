@@ -46,7 +46,7 @@ pub(crate) async fn outages(State(daemon): State<ApiState>) -> Result<Answer<Vec
         .unwrap_or_default();
 
     let outages = intent.nodes.keys().filter_map(|&node| {
-        let cause = cluster::outage::observed(&facts, node).or(of_leader.get(&node).copied())?;
+        let cause = netd_gossip::outage::observed(&facts, node).or(of_leader.get(&node).copied())?;
         Some(NodeOutage { node, cause })
     });
     Ok(Answer(outages.collect()))

@@ -6,7 +6,6 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use axum::{Extension, extract::State};
-use cluster::view::is_forwarding;
 use hyper_util::rt::TokioIo;
 use model::{
     ApiError, Code, NodeId,
@@ -16,6 +15,7 @@ use model::{
     spec::image::runs_on,
 };
 use netd_agent::runner_socket;
+use netd_gossip::facts::is_forwarding;
 use netd_leader::{images::controller, task_check::check_pushed_image};
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeStream};

@@ -19,6 +19,7 @@ use model::{
     https::PROXY,
     intent::{Network, ObjectKey},
 };
+use netd_gossip::facts::EndpointFact;
 use netd_leader::network_check::prepare_creation;
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
@@ -309,7 +310,7 @@ async fn wait_for_tasks(
 }
 
 /// Whether an endpoint on a network that no service uses any more will go away by itself.
-fn is_ending_task(intent: &Intent, endpoint: &view::EndpointFact<'_>) -> bool {
+fn is_ending_task(intent: &Intent, endpoint: &EndpointFact<'_>) -> bool {
     match (&endpoint.row.service, endpoint.row.slot) {
         // A task of the proxy keeps its slot, but is being replaced by one without this network.
         (Some(service), Some(slot)) => !intent.holds(service, endpoint.node, slot) || service.as_str() == PROXY,
@@ -318,7 +319,7 @@ fn is_ending_task(intent: &Intent, endpoint: &view::EndpointFact<'_>) -> bool {
     }
 }
 
-fn endpoints_in_use_error(name: &Name, endpoints: &[view::EndpointFact<'_>]) -> ApiError {
+fn endpoints_in_use_error(name: &Name, endpoints: &[EndpointFact<'_>]) -> ApiError {
     let named: Vec<String> = endpoints
         .iter()
         .take(MAX_NAMED_ENDPOINTS)

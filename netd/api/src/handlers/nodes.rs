@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use axum::extract::{Path, State};
 use cluster::{
     placement::NodeLoad,
-    rows::Facts,
     state::{Command, NodeUpdate, Note, etag},
     view::shown_health,
 };
@@ -21,6 +20,7 @@ use model::{
     spec::Resources,
 };
 use netd_deployments::guards::known_labels::Labelled;
+use netd_gossip::facts::Facts;
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use serde::Deserialize;
@@ -76,7 +76,7 @@ fn views_of(
     ids.iter()
         .filter_map(|id| intent.nodes.get_key_value(id))
         .map(|(id, node)| {
-            let row = cluster::view::node_row(&facts, *id);
+            let row = netd_gossip::facts::node_row(&facts, *id);
             let report = reported.get(id);
             let load = loads.get(id).copied().unwrap_or_default();
             let problems = problems::nodes::of_node(&intent, &facts, *id, report.copied());

@@ -7,7 +7,6 @@ use std::{collections::BTreeSet, time::Duration};
 
 use axum::{Extension, extract::State};
 use cluster::{
-    rows::Facts,
     state::{Applied, Command, Note},
     view::endpoints,
 };
@@ -16,6 +15,7 @@ use model::{
     api::{CallerRole, Publish, PublishAnswer, TaskState, TaskView},
     intent::Service,
 };
+use netd_gossip::facts::Facts;
 use netd_leader::volumes::early_entrances;
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Manager};
@@ -352,7 +352,7 @@ mod tests {
                 extras: Default::default(),
             }),
         };
-        let rows = cluster::rows::Rows::from_iter([(key, row.into())]);
+        let rows = netd_gossip::facts::Rows::from_iter([(key, row.into())]);
         let facts = Facts {
             rows: BTreeMap::from([(NodeId(1), rows)]).into(),
             ..Facts::default()

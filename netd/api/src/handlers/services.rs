@@ -11,9 +11,7 @@ use axum::{
     extract::{Path, State},
 };
 use cluster::{
-    placement::slots,
     rollout::Rollouts,
-    rows::Facts,
     state::{Applied, Command, check_gateway_removal, etag},
     view,
 };
@@ -24,10 +22,11 @@ use model::{
         TaskView,
     },
     data_rules::DataRules,
-    intent::{ObjectKey, Service, SlotSet},
+    intent::{ObjectKey, Service, SlotSet, slots},
     reasons::FailingReason,
     spec::Mode,
 };
+use netd_gossip::facts::Facts;
 use netd_leader::{
     deployments::{self, Retraction, ServiceWrite},
     task_check,
@@ -157,7 +156,7 @@ fn count_ready_tasks(name: &Name, backends: &[BackendView]) -> u32 {
 /// Describes a service, or returns `None` if it does not exist. `stuck` has the reasons for stalled rollouts.
 pub(crate) fn service_view(
     intent: &Intent,
-    facts: &cluster::rows::Facts,
+    facts: &netd_gossip::facts::Facts,
     name: &Name,
     backends: Vec<BackendView>,
     stuck: &BTreeMap<Name, String>,
@@ -615,7 +614,7 @@ mod tests {
         }
 
         let facts = Facts {
-            rows: BTreeMap::from([(NodeId(1), cluster::rows::Rows::from_iter(rows))]).into(),
+            rows: BTreeMap::from([(NodeId(1), netd_gossip::facts::Rows::from_iter(rows))]).into(),
             ..Facts::default()
         };
         (intent, facts)

@@ -9,9 +9,10 @@ use axum::{
     Extension,
     extract::{Path, State},
 };
-use cluster::view::{self, EndpointFact, gateways::has_place_in_service};
+use cluster::view::{self, gateways::has_place_in_service};
 use hyper_util::rt::TokioIo;
 use model::{ApiError, Code, EndpointId, Name, NodeId, Proto, row::EndpointState};
+use netd_gossip::facts::{self, EndpointFact};
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeStream, StreamRequest};
 use netd_rpc::node_stream::{LocalSocket, TaskPort};
@@ -192,11 +193,11 @@ fn rank_tasks(member: &ClusterMember, destination: &Destination) -> Vec<(NodeId,
     let facts = member.facts();
     let mut candidates: Vec<EndpointFact<'_>> = view::endpoints(&intent, &facts)
         .filter(|endpoint| is_candidate(destination, *endpoint))
-        .filter(|endpoint| has_place_in_service(&intent, *endpoint) && view::is_forwarding(&facts, endpoint.node))
+        .filter(|endpoint| has_place_in_service(&intent, *endpoint) && facts::is_forwarding(&facts, endpoint.node))
         .collect();
 
     candidates.sort_by_cached_key(|endpoint| {
-        let is_ready = endpoint.row.state == EndpointState::Ready && view::is_usable(&facts, *endpoint);
+        let is_ready = endpoint.row.state == EndpointState::Ready && facts::is_usable(&facts, *endpoint);
         // A row lists only some ports, and none on loopback, so a task without the port is still worth a try.
         let lists_port = endpoint.row.listening.contains(&(Proto::Tcp, destination.port.get()));
         let is_local = endpoint.node == member.me;

@@ -10,7 +10,6 @@ use std::{collections::BTreeMap, convert::Infallible, sync::Arc};
 
 use axum::{Extension, body::Body as HttpBody, extract::State, response::IntoResponse};
 use bytes::Bytes;
-use cluster::rows::Facts;
 use futures_util::stream;
 use model::{
     Code, Intent, Name, NodeId, Shared,
@@ -18,6 +17,7 @@ use model::{
     row::RowKey,
 };
 use netd_agent::assignments::AssignmentWatch;
+use netd_gossip::facts::Facts;
 use netd_lifecycle::ClusterMember;
 use netd_peer::Caller;
 use netd_support::sync::watch::Receiver;
@@ -258,7 +258,7 @@ mod tests {
     use super::*;
 
     fn facts(endpoints: &[(u64, &str, u64)]) -> Facts {
-        let mut rows: BTreeMap<NodeId, cluster::rows::Rows> = BTreeMap::new();
+        let mut rows: BTreeMap<NodeId, netd_gossip::facts::Rows> = BTreeMap::new();
         for (node, id, version) in endpoints {
             let key = RowKey::Endpoint(id.parse().unwrap());
             let body = RowBody::Endpoint(EndpointRow {

@@ -10,6 +10,7 @@ use model::{
     encryption::EncryptionPhase,
     row::{Datapath, EndpointState},
 };
+use netd_gossip::facts;
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_util::clock::since_epoch;
 
@@ -65,10 +66,9 @@ fn write_peer_health(out: &mut Exposition, member: &ClusterMember) {
     let health = |id| view::shown_health(&facts, member.me, id);
 
     out.family(&catalog::NODE_FINDING);
-    let unreached = facts
-        .unreached
-        .iter()
-        .filter(|id| view::is_forwarding(&facts, **id) && !cluster::nat::are_both_behind_nat(&intent, member.me, **id));
+    let unreached = facts.unreached.iter().filter(|id| {
+        facts::is_forwarding(&facts, **id) && !netd_gossip::nat::are_both_behind_nat(&intent, member.me, **id)
+    });
     let findings = facts
         .verdicts
         .iter()

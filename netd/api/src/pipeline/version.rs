@@ -21,7 +21,7 @@ pub(crate) fn version(daemon: &ApiState, features: &[&str]) -> Answer<Version> {
         let rows = intent
             .nodes
             .keys()
-            .filter_map(|id| cluster::view::node_row(&facts, *id));
+            .filter_map(|id| netd_gossip::facts::node_row(&facts, *id));
         cluster_versions.extend(rows.map(|row| row.version.clone()));
     }
 

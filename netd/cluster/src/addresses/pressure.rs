@@ -11,6 +11,7 @@ use model::{
     intent::BLOCK,
     ledger::{Grant, Owner},
 };
+use netd_gossip::facts::{self, EndpointFact, Facts};
 
 use super::{
     allocator::Allocator,
@@ -19,10 +20,7 @@ use super::{
     refusals,
     space::offsets_of,
 };
-use crate::{
-    rows::Facts,
-    view::{self, EndpointFact},
-};
+use crate::view;
 
 /// Blocks recalled in one step. Their nodes then need a manager for each new endpoint, so the others keep theirs.
 const MAX_RECALLS_PER_STEP: usize = 4;
@@ -248,7 +246,7 @@ impl Pressure<'_> {
     /// Whether a node is down and forwards no traffic. The log alone cannot tell: it also marks a node as down that
     /// only lacks its runner or its daemon. A node can be neither alive nor dead.
     fn is_dead(&self, node: NodeId) -> bool {
-        self.allocator.is_down(node) && !view::is_forwarding(self.observed.facts, node)
+        self.allocator.is_down(node) && !facts::is_forwarding(self.observed.facts, node)
     }
 }
 

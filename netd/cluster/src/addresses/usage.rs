@@ -9,9 +9,10 @@ use std::{
 };
 
 use model::{Intent, Name, Vni, api::AddressUsage, intent::Network, ledger::Owner};
+use netd_gossip::facts::Facts;
 
 use super::{refusals::describe_holder, space::AddressSpace};
-use crate::{rows::Facts, view};
+use crate::view;
 
 /// The usage of the `wanted` networks. Idle parts of blocks and quarantined addresses count as free, since the leader
 /// frees them when they are needed.

@@ -1,7 +1,7 @@
 use model::encryption::{DEFAULT_PORT, EncryptionPhase::*, WireguardKey};
+use netd_gossip::testing::members;
 
 use super::*;
-use crate::testing::members;
 
 const SECOND: NodeId = NodeId(2);
 

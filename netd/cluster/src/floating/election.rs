@@ -13,12 +13,12 @@ use model::{
     floating::{AddressRow, AddressState},
     intent::Availability,
 };
+use netd_util::{
+    Sightings,
+    fault_injection::{self, Mutant},
+};
 
 use super::{link_watch::LinkWatch, peers::Peers, penalties::Penalties, site::SiteCheck};
-use crate::{
-    fault_injection::{self, Mutant},
-    sightings::Sightings,
-};
 
 /// Interval between calls of [`Election::tick`].
 pub const TICK: Duration = Duration::from_millis(100);

@@ -16,11 +16,9 @@ use model::{
     intent::Service,
     spec::{PortList, PortRange},
 };
+use netd_gossip::facts::{EndpointFact, Facts, endpoints_of, is_reached, is_usable, node_row};
 
-use crate::{
-    rows::Facts,
-    view::{EndpointFact, endpoints, endpoints_of, is_reached, is_usable, node_row},
-};
+use crate::view::endpoints;
 
 /// Why a holder without a netd no longer serves its address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -220,7 +218,7 @@ pub(super) fn ports_to_probe(address: IpAddr, view: View<'_>) -> BTreeSet<u16> {
             let is_on_address = port.on == PublishAddress::All || port.on == PublishAddress::Address(address);
             let is_balanced_tcp = port.mode == PublishMode::Ingress && port.proto == model::Proto::Tcp;
             // MySQL bans a client that keeps connecting without a login.
-            if is_on_address && is_balanced_tcp && port.target != crate::verdict::MYSQL_PORT {
+            if is_on_address && is_balanced_tcp && port.target != netd_gossip::verdict::MYSQL_PORT {
                 ports.insert(port.published);
             }
         }

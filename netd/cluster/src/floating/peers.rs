@@ -13,15 +13,10 @@ use model::{
     intent::Availability,
     reasons::{AddressPenalty, v0_4},
 };
+use netd_gossip::facts::{Facts, node_row};
 
 use super::{eligibility::Eligibility, turn::Turn};
-use crate::{
-    rows::Facts,
-    view::{
-        holders::{address_rows, has_address},
-        node_row,
-    },
-};
+use crate::view::holders::{address_rows, has_address};
 
 /// The number of standbys that query the link for a missing holder. This bounds the broadcasts of a large cluster.
 const MAX_SEARCHING_STANDBYS: u32 = 3;

@@ -16,11 +16,9 @@ use model::{
     reasons::{AddressPenalty, v0_4},
     spec::Mode,
 };
+use netd_gossip::facts::{Facts, endpoints_of, is_reached};
 
-use crate::{
-    rows::Facts,
-    view::{endpoints_of, is_reached, is_stuck},
-};
+use crate::view::is_stuck;
 
 /// Maximum services named in penalties, so that they fit into a gossip row.
 const MAX_SERVICES: usize = 6;

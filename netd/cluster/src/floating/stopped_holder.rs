@@ -11,12 +11,12 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use model::{Intent, Mac, NodeId, api::NodeHealth, reasons::v0_4};
+use netd_gossip::facts::Facts;
 
 use super::{
     frozen_tables::{self, Outdated, View},
     penalties::Penalties,
 };
-use crate::rows::Facts;
 use crate::view::holders::{address_rows, elected_holder};
 
 /// A netd that returns within this time has merely restarted, and brings its tables up to date by itself.

@@ -1,12 +1,10 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
 use model::{Intent, Mac, NodeId, Row, RowBody, RowKey, api::NodeHealth, floating::AddressSpec, intent::Availability};
+use netd_gossip::{facts::Facts, testing::members};
 
 use super::*;
-use crate::{
-    rows::Facts,
-    testing::{example_intent, members},
-};
+use crate::testing::example_intent;
 
 /// Its succession among three nodes begins at the first.
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 18, 0, 81));

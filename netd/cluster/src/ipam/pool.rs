@@ -5,9 +5,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use netd_util::fault_injection::{self, Mutant};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
-
-use crate::fault_injection::{self, Mutant};
 
 /// The most numbers that [`Pool::skip_after_recovery`] quarantines one by one. It covers the blocks and VIPs of a
 /// network.

@@ -3,12 +3,9 @@
 //! A new key is first distributed for decryption only, and encrypts once all nodes have it. Keys rotate
 //! periodically, and after a node's removal, since that node still knows them.
 
+use netd_gossip::seal::{GossipKey, MAX_KEYS};
+use netd_util::fault_injection::{self, Mutant};
 use serde::{Deserialize, Serialize};
-
-use crate::{
-    fault_injection::{self, Mutant},
-    seal::{GossipKey, MAX_KEYS},
-};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

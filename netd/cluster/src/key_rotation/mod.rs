@@ -9,13 +9,13 @@ mod gossip_keys;
 use std::{collections::BTreeMap, time::Duration};
 
 use model::{Intent, NodeId, api::NodeHealth, intent::Trust};
+use netd_util::fault_injection::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 pub use self::{
     ca_roots::{CaChange, CaPhase, CaRoots, RootCertificate},
     gossip_keys::{GossipKeys, GossipPhase},
 };
-use crate::fault_injection::{self, Mutant};
 
 /// Name of [`CaRoots`] among the managers' secrets.
 pub const CA_SECRET: &str = "ca";

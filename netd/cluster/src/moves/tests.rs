@@ -2,9 +2,9 @@ use model::{
     EndpointId, EndpointRow, EndpointState, Mac, Row, RowBody, RowKey, ServiceSpec, Vni,
     intent::{Pending, Placed, Rollout, RolloutState, SlotSet},
 };
+use netd_gossip::testing::members;
 
 use super::*;
-use crate::testing::members;
 
 const OLD: NodeId = NodeId(1);
 const NEW: NodeId = NodeId(2);

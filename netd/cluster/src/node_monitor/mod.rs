@@ -2,7 +2,7 @@
 //!
 //! A whole node is marked down once it has been dead or unfit for a grace period, or if it has no runner to start
 //! tasks. Single slots move if their task cannot start there, or has used up its restarts. The inputs are gossip's
-//! health, the leader's [verdicts](crate::verdict) from probing, and the nodes' own reports.
+//! health, the leader's [verdicts](netd_gossip::verdict) from probing, and the nodes' own reports.
 
 pub(crate) mod outages;
 mod stranded;
@@ -20,14 +20,12 @@ use model::{
     intent::{Availability, SlotSet},
     verdict::{Condition, Fault, Verdict},
 };
+use netd_util::fault_injection::{self, Mutant};
 
 pub use outages::{DaemonView, OutageTimers};
 pub use stranded::{is_rejected, unstarted};
 
-use crate::{
-    fault_injection::{self, Mutant},
-    state::Command,
-};
+use crate::state::Command;
 
 /// How long a returning node stays down while the leader waits to learn whether it has a runner.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);

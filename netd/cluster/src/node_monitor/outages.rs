@@ -143,12 +143,10 @@ pub(crate) fn set_outage(node: NodeId, before: Option<Outage>, after: Option<Out
 #[cfg(test)]
 mod tests {
     use model::{ServiceSpec, intent::SlotSet, spec::Job};
+    use netd_gossip::testing::members;
 
     use super::*;
-    use crate::{
-        node_monitor::unstarted,
-        testing::{example_intent, members},
-    };
+    use crate::{node_monitor::unstarted, testing::example_intent};
 
     const N1: NodeId = NodeId(1);
     const N2: NodeId = NodeId(2);

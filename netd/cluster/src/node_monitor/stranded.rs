@@ -22,9 +22,10 @@ use model::{
     spec::{Mode, MountKind},
     verdict::{Condition, Verdict},
 };
+use netd_gossip::facts::Facts;
 
 use super::OutageTimers;
-use crate::{job, rows::Facts, volumes};
+use crate::{job, volumes};
 
 /// Whether `node` keeps refusing a task, and its slot should move. `past` has the final states of the slot's
 /// earlier tasks on that node.
@@ -146,7 +147,7 @@ pub fn unstarted(
 /// Whether a slot without an endpoint may start elsewhere, even if its task has run on its node before.
 fn is_second_run_harmless(spec: &ServiceSpec) -> bool {
     // The endpoint may be missing because the task has ended for good, as in a job.
-    if job::can_complete(spec) || job::can_fail(spec) {
+    if spec.can_complete() || job::can_fail(spec) {
         return false;
     }
     // A task in its host's network needs no endpoint to keep running, so a missing one proves nothing about it.
@@ -176,7 +177,7 @@ pub(super) fn evacuable_slots(intent: &Intent, node: NodeId) -> impl Iterator<It
         .tasks_on(node)
         .filter(move |(name, service, slot)| {
             let spec = &service.spec;
-            !job::can_complete(spec) && moves_without_data_loss(intent, name, service, *slot, node)
+            !spec.can_complete() && moves_without_data_loss(intent, name, service, *slot, node)
         })
         .map(move |(name, _, slot)| (name.clone(), node, slot))
 }

@@ -8,9 +8,9 @@ use std::fmt;
 use model::intent::{Availability, Node};
 use model::spec::{Resources, image::runs_on};
 use model::{NodeId, Outage};
+use netd_util::fault_injection::{self, Mutant};
 
 use super::{CandidateNode, OtherService, PlacementRequest, constraint::Constraint};
-use crate::fault_injection::{self, Mutant};
 
 /// The number of a service's tasks that fit into a node's generic resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -41,7 +41,6 @@ mod filter;
 mod needs;
 mod rebalance;
 mod replace_lost_node;
-pub mod slots;
 mod strategy;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -51,7 +50,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     Name, NodeId, Outage,
     api::EngineDescription,
-    intent::{Node, Placed, PortKey, SlotSet},
+    intent::{Node, Placed, PortKey, SlotSet, slots},
     spec::{Limits, Mode, PlacementSpec, Resources},
 };
 

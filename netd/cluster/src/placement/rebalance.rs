@@ -5,7 +5,7 @@
 
 use model::{
     NodeId,
-    intent::{Availability, Placed, SlotSet},
+    intent::{Availability, Placed, SlotSet, slots},
     spec::{Mode, Strategy},
 };
 
@@ -13,7 +13,7 @@ use super::{
     CandidateNode, NodeQuota, PlacementPlan, PlacementRequest, add_slots, derive_moves,
     even_spread::{self, Bin, TieBreak},
     filter::Filters,
-    place, ranges_on, slots, slots_in, strategy,
+    place, ranges_on, slots_in, strategy,
 };
 
 /// The number of slots that a node should give up, or receive.

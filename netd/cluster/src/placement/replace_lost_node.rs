@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     NodeId,
-    intent::{Availability, Node, Placed, SlotSet},
+    intent::{Availability, Node, Placed, SlotSet, slots},
     spec::{Mode, Strategy},
 };
+use netd_util::fault_injection::{self, Mutant};
 
-use super::{CandidateNode, NodeLoad, PlacementRequest, filter::Filters, slots};
-use crate::fault_injection::{self, Mutant};
+use super::{CandidateNode, NodeLoad, PlacementRequest, filter::Filters};
 
 /// Maximum slots to assign one by one. For more, `place` is faster.
 const MAX_FAST_PATH_SLOTS: u32 = 8;

@@ -4,11 +4,12 @@ use model::{
     register::{VolumeCopy, VolumeRecord},
     replica_files::DirectoryWriter,
 };
+use netd_gossip::{facts::Facts, testing::members};
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{rows::Facts, state::etag, testing::members, volumes};
+use crate::{state::etag, volumes};
 
 const ME: NodeId = NodeId(1);
 const OTHER: NodeId = NodeId(2);

@@ -12,9 +12,10 @@ use model::{
     https::PROXY,
     intent::{Availability, Service},
 };
+use netd_gossip::facts::Facts;
 
 use super::SlotNode;
-use crate::{rows::Facts, view};
+use crate::view;
 
 /// Returns a frozen node for whose sake the update of `service` must replace no task that serves.
 ///

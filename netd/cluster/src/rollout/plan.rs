@@ -7,16 +7,13 @@ use std::time::Duration;
 
 use model::{
     Name,
-    intent::{Rollout, Service, SlotSet},
+    intent::{Rollout, Service, SlotSet, slots::union},
     spec::{FailureAction, Mode, Monitor, Order, RollingUpdate},
 };
+use netd_util::fault_injection::{self, Mutant};
 
 use super::{RolloutMemory, RolloutStep, SlotStatus, slot_watch::readiness_timeout, stand_ins};
-use crate::{
-    fault_injection::{self, Mutant},
-    placement::slots::union,
-    state::{Command, GLOBAL_SURGE_BASE, RolloutEnd},
-};
+use crate::state::{Command, GLOBAL_SURGE_BASE, RolloutEnd};
 
 /// With `monitor_overlaps`, a batch is watched this long before the next. That still stops a task that fails at once.
 const OVERLAP_AFTER: Duration = Duration::from_secs(1);

@@ -9,14 +9,11 @@
 
 use model::{
     Name, NodeId, ServiceSpec,
-    intent::{JobProgress, Placed, Service, SlotSet},
+    intent::{JobProgress, Placed, Service, SlotSet, slots},
 };
 
 use super::{Applied, CommandRefusal, JobEnds, State, graceful_move};
-use crate::{
-    behaviour, job,
-    placement::{self, slots},
-};
+use crate::{behaviour, job, placement};
 
 impl State {
     /// The record of a service's ended slots. `None` if it has none, or is a job.
@@ -195,7 +192,7 @@ impl State {
 
     /// Forgets the ends after which the restart policy of `spec` would have started another task.
     fn forget_restartable_ends(&mut self, index: u64, name: &Name, ends: &JobProgress, spec: &ServiceSpec) {
-        if !job::can_complete(spec) {
+        if !spec.can_complete() {
             self.forget_ends(index, name, &ends.completed);
         }
         // Whether failures end a slot depends on whether the service follows Swarm's rules. Release 0.3 inferred

@@ -7,11 +7,11 @@ use std::{collections::BTreeSet, ops::RangeInclusive};
 
 use model::{
     ServiceSpec,
+    data_rules::MAX_SLOTS,
     spec::{MountKind, Order, VolumePolicy},
 };
 
 use super::CommandRefusal;
-use crate::volumes::MAX_SLOTS;
 
 /// The maximum number of entries in each list or map.
 const MAX_ENTRIES: usize = 256;

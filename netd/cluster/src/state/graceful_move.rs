@@ -7,11 +7,13 @@
 
 use model::{
     Map, Name, NodeId, Shared,
-    intent::{Placed, SlotSet},
+    intent::{
+        Placed, SlotSet,
+        slots::{drop_highest, intersection, minus, take_lowest, union, union_all},
+    },
 };
 
 use super::State;
-use crate::placement::slots::{drop_highest, intersection, minus, take_lowest, union, union_all};
 
 /// Places leaving slots back on their old node if they have no live new one, so that they keep their numbers.
 pub(super) fn restore_unplaced(placed: &Placed, leaving: &Placed, is_alive: impl Fn(&NodeId) -> bool) -> Placed {

@@ -5,12 +5,12 @@
 
 use model::{
     Name, ServiceSpec,
-    intent::{JobProgress, Placed, SlotSet},
+    intent::{JobProgress, Placed, SlotSet, slots},
     spec::Mode,
 };
 
 use super::{Applied, CommandRefusal, JobEnds, State, graceful_move};
-use crate::placement::{OtherService, PlacementRequest, slots};
+use crate::placement::{OtherService, PlacementRequest};
 
 impl State {
     /// Validates the settings of a job, and refuses to turn a job into an ordinary service or back.

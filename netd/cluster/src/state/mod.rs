@@ -82,14 +82,10 @@ use model::{
     Intent, Name, NodeId, PortSpec, Release, Vni,
     intent::{Availability, BLOCK},
 };
+use netd_util::fault_injection::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    fault_injection::{self, Mutant},
-    files::Files,
-    ipam::Pool,
-    placement::NodeLoad,
-};
+use crate::{files::Files, ipam::Pool, placement::NodeLoad};
 
 pub use annotations::has_room_for;
 pub use command::{

@@ -9,12 +9,10 @@ use model::{
     ClusterSettings, Code, Name, NodeId,
     intent::{Availability, Node, ObjectKey, Role},
 };
+use netd_util::fault_injection::{self, Mutant};
 
 use super::{Applied, Cause, CommandRefusal, InitCluster, NewNode, Pools, State, listed, settings};
-use crate::{
-    fault_injection::{self, Mutant},
-    ipam::BLOCK_QUARANTINE_MS,
-};
+use crate::ipam::BLOCK_QUARANTINE_MS;
 
 /// The maximum length of a host name, in bytes (RFC 1035 2.3.4).
 const MAX_HOSTNAME: usize = 253;

@@ -3,11 +3,14 @@
 //! One node's death affects hundreds of services at once. They share a [`NodeBoard`], a table of all nodes and their
 //! loads, which chooses the new nodes. This module decides when that is enough, and stores the result.
 
-use model::{Name, Shared, intent::Service};
+use model::{
+    Name, Shared,
+    intent::{Service, slots},
+};
+use netd_util::fault_injection::{self, Mutant};
 
 use super::State;
-use crate::fault_injection::{self, Mutant};
-use crate::placement::{NodeBoard, Refill, slots};
+use crate::placement::{NodeBoard, Refill};
 use crate::volumes::{
     self,
     replica_files::{service_entries, stack_of},

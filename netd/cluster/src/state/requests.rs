@@ -8,10 +8,10 @@ use std::{
     ops::RangeInclusive,
 };
 
+use netd_util::fault_injection::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use super::{Applied, Cause, CommandRefusal, Note};
-use crate::fault_injection::{self, Mutant};
 
 /// How long an outcome is kept, in ms of log time. A manager that waits for a leader retries for 10 s, and each attempt
 /// may be in flight for 10 s more.

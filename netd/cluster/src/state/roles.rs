@@ -10,12 +10,12 @@ use model::{
     NodeId,
     intent::{Availability, Node, Role},
 };
+use netd_util::fault_injection::{self, Mutant};
 
 use super::{
     Applied, Cause, CommandRefusal, ConfChange, ConfStep, FOUNDER, NewNode, Restart, State, nodes::check_node,
 };
 use crate::{
-    fault_injection::{self, Mutant},
     ipam::{BLOCK_QUARANTINE_MS, QUARANTINE_MS},
     recovery::EPOCH,
 };

@@ -10,14 +10,14 @@ use model::{
     data_rules::DataRules,
     fields::Patch,
     https::routes_of,
-    intent::{Pending, Rollout, RolloutState, Service, SlotSet},
+    intent::{
+        Pending, Rollout, RolloutState, Service, SlotSet,
+        slots::{intersection, minus, union_all},
+    },
 };
 
 use super::{Applied, Cause, CommandRefusal, GuardedRollback, RolloutEnd, State};
-use crate::{
-    placement::slots::{intersection, minus, union_all},
-    volumes::replica_files::{drop_unused_templates, writes_files},
-};
+use crate::volumes::replica_files::{drop_unused_templates, writes_files};
 
 /// Maximum number of old templates in one rollout. This limits how many updates can interrupt each other.
 const MAX_PENDING: usize = 8;

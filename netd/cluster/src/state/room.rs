@@ -14,12 +14,10 @@
 use std::borrow::Cow;
 
 use model::{ApiError, Name, Release, STACK_LABEL, ServiceSpec, Vni, intent::ObjectKey, ledger::Owner};
+use netd_gossip::facts::Facts;
 
 use super::{Command, State};
-use crate::{
-    addresses::{self, AddressChange, AddressRequest, AddressSpace, Demand, Need, Observed, Step, Want},
-    rows::Facts,
-};
+use crate::addresses::{self, AddressChange, AddressRequest, AddressSpace, Demand, Need, Observed, Step, Want};
 
 /// With fewer free VIPs in a pool, concurrent commands may take the last ones from each other.
 const SCARCE_VIPS: u32 = 256;

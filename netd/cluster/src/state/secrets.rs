@@ -9,9 +9,9 @@ use model::{
     Code,
     intent::{Availability, Role, Trust},
 };
+use netd_util::fault_injection::{self, Mutant};
 
 use super::{Applied, Cause, CommandRefusal, NewNode, Secret, State};
-use crate::fault_injection::{self, Mutant};
 
 /// Name of the secret that workers join with.
 pub const TOKEN_WORKER: &str = "token.worker";

@@ -8,17 +8,15 @@ use std::collections::BTreeSet;
 
 use model::{
     Name, NodeId,
-    intent::{Placed, SlotSet},
+    data_rules::MAX_SLOTS,
+    intent::{Placed, SlotSet, slots},
     register::{CopyState, VolumeMove},
     spec::Mode,
 };
 use netd_util::shell::Word;
 
 use super::{Cause, CommandRefusal, State, volumes::assign};
-use crate::{
-    placement::slots,
-    volumes::{self, Group},
-};
+use crate::volumes::{self, Group};
 
 /// The reason for a failed move is cut to this length.
 const MAX_FAILURE_CHARS: usize = 1000;
@@ -138,7 +136,7 @@ impl State {
     fn check_movable(&self, name: &Name, volume: &str, from: NodeId) -> Result<(), CommandRefusal> {
         let service = self.service(name)?;
         let spec = &service.spec;
-        let (why, hint) = if spec.mode == Mode::Global || spec.replicas > volumes::MAX_SLOTS {
+        let (why, hint) = if spec.mode == Mode::Global || spec.replicas > MAX_SLOTS {
             (
                 "uses each node's own copy",
                 "remove that service or its mount first".to_owned(),

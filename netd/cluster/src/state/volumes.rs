@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Name, NodeId, ServiceSpec,
-    data_rules::DataRules,
+    data_rules::{DataRules, MAX_SLOTS},
     reasons::v0_4,
     register::{CopyState, Register, Users, VolumeCopy, VolumeRecord},
     replica_files::DirectoryWriter,
@@ -17,7 +17,7 @@ use model::{
 use netd_util::shell::Word;
 
 use super::{Applied, Cause, CommandRefusal, State};
-use crate::volumes::{self, Group, MAX_SLOTS, Use, VolumeChange};
+use crate::volumes::{self, Group, Use, VolumeChange};
 
 impl State {
     /// Applies a change, and then places the services whose data it concerns.
@@ -127,8 +127,7 @@ impl State {
             !slots.is_empty() && on_node.is_some_and(|on_node| slots.iter().all(|slot| on_node.contains(*slot)));
 
         let placed = self.intent.placements.get(name).into_iter().flatten();
-        let elsewhere =
-            crate::placement::slots::union_all(placed.filter(|(id, _)| **id != node).map(|(_, slots)| slots));
+        let elsewhere = model::intent::slots::union_all(placed.filter(|(id, _)| **id != node).map(|(_, slots)| slots));
         let ended = self.ended_slots(name);
         let runs_elsewhere = slots
             .iter()

@@ -2,12 +2,11 @@
 
 use model::{
     EndpointId, Intent, Name, NodeId,
-    intent::{Availability, ObjectKey, Pending, Rollout, RolloutState, SlotSet},
+    intent::{Availability, ObjectKey, Pending, Rollout, RolloutState, SlotSet, slots},
     spec::Order,
 };
 
 use super::example_intent;
-use crate::placement::slots;
 
 /// Two nodes and up to two services, with the slots 1 to 3.
 #[derive(Debug, Clone)]

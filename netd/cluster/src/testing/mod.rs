@@ -3,55 +3,10 @@
 
 mod changing_tasks;
 
-use std::collections::BTreeMap;
-
-use model::{
-    EndpointRow, EndpointState, Intent, Mac, NodeId, NodeRow, Proto, Row, RowBody, RowKey, api::NodeHealth, intent,
-    row::Datapath,
-};
+use model::{EndpointRow, EndpointState, Intent, Mac, NodeId, Proto, Row, RowBody, RowKey, api::NodeHealth};
+use netd_gossip::{facts::Facts, testing::members};
 
 pub use self::changing_tasks::ChangingTasks;
-use crate::rows::{Facts, Rows};
-
-/// Builds a cluster of workers with these data-path addresses, numbered from 1, and their node rows.
-pub fn members(addresses: &[&str]) -> (Intent, Facts) {
-    let mut intent = Intent::default();
-    let mut facts = Facts::default();
-    for (id, address) in (1..).map(NodeId).zip(addresses) {
-        let node = intent::Node {
-            hostname: format!("h{}", id.0),
-            role: intent::Role::Worker,
-            availability: intent::Availability::Active,
-            key: Vec::new(),
-            down: false,
-            rpc: None,
-            raft: None,
-            labels: BTreeMap::new(),
-            max_tasks: None,
-            machine: intent::Machine::default(),
-        };
-        intent.nodes.insert(id, node);
-
-        let body = RowBody::Node(NodeRow {
-            hostname: format!("h{}", id.0),
-            datapath_addr: address.parse().unwrap(),
-            datapath_port: 4789,
-            gossip: "[fd18::1]:7946".parse().unwrap(),
-            mac: Mac([6, 0x6e, 0, 0, 0, id.0 as u8]),
-            datapath: Datapath::Ipvs,
-            version: "0.1.0".into(),
-            other_addresses: Vec::new(),
-        });
-        let row = Row {
-            owner: id,
-            key: RowKey::Node,
-            version: 1,
-            body,
-        };
-        facts.rows.insert(id, Rows::from_iter([(RowKey::Node, row.into())]));
-    }
-    (intent, facts)
-}
 
 /// An intent that has one of everything.
 pub fn example_intent() -> Intent {
@@ -77,6 +32,30 @@ pub fn example_intent() -> Intent {
     });
     // A test checks that this parses.
     serde_json::from_value(json).unwrap_or_default()
+}
+
+/// The ready endpoint of the task `web.1` of [`example_intent`].
+#[cfg(test)]
+pub(crate) fn example_endpoint() -> EndpointRow {
+    EndpointRow {
+        vni: 4096.try_into().unwrap(),
+        v4: Some([10, 77, 1, 65].into()),
+        v6: None,
+        mac: Mac([2, 0x6e, 0, 0, 0, 1]),
+        service: Some("web".parse().unwrap()),
+        slot: Some(1),
+        state: EndpointState::Ready,
+        listening: vec![(Proto::Tcp, 8080)],
+        ipv4_only: false,
+        ipv4_ports: Default::default(),
+        awaits_ack: false,
+        probe_key: None,
+        namespace_fault: None,
+        unlisted_ports: Vec::new(),
+        has_bound_target: false,
+        is_beside_gateway: false,
+        extras: Default::default(),
+    }
 }
 
 /// A small view in which nodes, services and rows change, for tests of incremental results.
@@ -136,7 +115,9 @@ impl ChangingView {
     }
 
     fn move_node_to_subnet(&mut self, node: NodeId, subnet: u8) {
-        let mut row = crate::view::node_row(&Self::default().facts, node).unwrap().clone();
+        let mut row = netd_gossip::facts::node_row(&Self::default().facts, node)
+            .unwrap()
+            .clone();
         row.datapath_addr = [198, 18, subnet, node.0 as u8].into();
         self.put(node, RowKey::Node, RowBody::Node(row));
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Intent, Name,
-    data_rules::DataRules,
+    data_rules::{DataRules, MAX_SLOTS},
     data_sharing::SHARE_LABEL,
     fields::ClusterFields,
     intent::Service,
@@ -88,7 +88,7 @@ impl RuleChange<'_> {
             awaited.push("that volume".to_owned());
         }
         // The tasks of a global service never change their node.
-        if !awaited.is_empty() && spec.mode == Mode::Replicated && spec.replicas <= volumes::MAX_SLOTS {
+        if !awaited.is_empty() && spec.mode == Mode::Replicated && spec.replicas <= MAX_SLOTS {
             effects.push(format!(
                 "wait for the node with {} while that node is down or drained",
                 awaited.join(", ")

@@ -21,14 +21,11 @@ use model::{
     fields::{ClusterFields, ObjectPatch},
     format::{self, CURRENT, FINISH_COMMAND, PREVIOUS},
 };
+use netd_gossip::facts::{Facts, node_row};
 
 pub use finish::{Finish, Readiness};
 
-use crate::{
-    rows::Facts,
-    state::{Command, listed},
-    view::node_row,
-};
+use crate::state::{Command, listed};
 
 /// Refuses a command that some member could not read, now or after a downgrade.
 pub fn check_command(intent: &Intent, command: &Command) -> Result<(), ApiError> {

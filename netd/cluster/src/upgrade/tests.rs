@@ -1,10 +1,11 @@
 use std::collections::BTreeMap;
 
 use model::{RowBody, RowKey, TunnelAbilities, api::CallerRole, intent::Role, intent::Service};
+use netd_gossip::testing::members;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{settings, testing::members};
+use crate::settings;
 
 const WIREGUARD: TunnelAbilities = TunnelAbilities {
     has_wireguard: true,

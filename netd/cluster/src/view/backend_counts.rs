@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use model::{EndpointId, Intent, Name, NodeId};
+use netd_gossip::facts::Facts;
 
 use super::{endpoints, explain_unready, ports_without_listener};
-use crate::rows::Facts;
 
 /// The backends of a service, if all of them are in use and listen on all its published ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

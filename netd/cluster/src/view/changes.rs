@@ -4,15 +4,12 @@
 //! Successive snapshots share their unchanged parts, so the cost follows the size of the change.
 
 use std::{
-    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     ops::Deref,
 };
 
-use model::{EndpointId, EndpointRow, Intent, Name, NodeId, Row, RowBody, RowKey};
-
-use super::{is_forwarding, node_row};
-use crate::rows::Facts;
+use model::{EndpointId, EndpointRow, Intent, Name, NodeId, Row, RowBody, RowKey, map::each_difference};
+use netd_gossip::facts::{Facts, is_forwarding, node_row};
 
 /// Some services, with the owner and id of each of their endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -201,40 +198,4 @@ pub fn differ_in_remote_endpoints_alone(before: &Facts, now: &Facts, me: NodeId)
         && before.verdicts == now.verdicts
         && before.rows.get(&me) == now.rows.get(&me)
         && changed_node_rows(before, now).next().is_none()
-}
-
-/// Calls `visit` with the key, old and new value of every entry that was added, changed or removed, in key order.
-pub fn each_difference<'a, K: Ord, V: PartialEq>(
-    old: &'a BTreeMap<K, V>,
-    new: &'a BTreeMap<K, V>,
-    mut visit: impl FnMut(&'a K, Option<&'a V>, Option<&'a V>),
-) {
-    let mut old = old.iter().peekable();
-    let mut new = new.iter().peekable();
-    while let (Some(&(old_key, old_value)), Some(&(new_key, new_value))) = (old.peek(), new.peek()) {
-        match old_key.cmp(new_key) {
-            Ordering::Less => {
-                visit(old_key, Some(old_value), None);
-                old.next();
-            }
-            Ordering::Greater => {
-                visit(new_key, None, Some(new_value));
-                new.next();
-            }
-            Ordering::Equal => {
-                if old_value != new_value {
-                    visit(old_key, Some(old_value), Some(new_value));
-                }
-                old.next();
-                new.next();
-            }
-        }
-    }
-
-    for (key, value) in old {
-        visit(key, Some(value), None);
-    }
-    for (key, value) in new {
-        visit(key, None, Some(value));
-    }
 }

@@ -8,13 +8,13 @@ use model::{
     problem::{Cause, Problem},
     spec::Egress,
 };
+use netd_gossip::facts::{EndpointFact, Facts, is_forwarding, node_row};
 
 use super::{
-    EndpointFact, changed_endpoints, changed_nodes, endpoints,
+    changed_endpoints, changed_nodes, endpoints,
     gateways::{choose_for_vip, is_gateway},
-    holders, is_forwarding, node_row,
+    holders,
 };
-use crate::rows::Facts;
 
 /// The option `--egress` of a service, if that exists and has one.
 pub fn egress_of<'a>(intent: &'a Intent, service: Option<&Name>) -> Option<&'a Egress> {

@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use model::{EndpointState, Intent, Name};
+use netd_gossip::facts::{EndpointFact, Facts, is_usable, node_row};
 
-use super::{EndpointFact, changed_endpoints, changed_nodes, is_usable, node_row};
-use crate::rows::Facts;
+use super::{changed_endpoints, changed_nodes};
 
 /// Whether the log marks `service` as a gateway.
 pub fn is_gateway_service(intent: &Intent, service: Option<&Name>) -> bool {
@@ -89,7 +89,7 @@ mod tests {
     use model::{EndpointId, EndpointRow, NodeId, api::CallerRole, fields::NodeFields};
 
     use super::*;
-    use crate::rows::tests::{endpoint, intent};
+    use crate::testing::{ChangingView, example_endpoint};
 
     #[test]
     fn a_confined_worker_cannot_declare_a_gateway() {
@@ -105,7 +105,7 @@ mod tests {
             (true, 2, CallerRole::Operate, None, true),
         ] {
             let node = NodeId(node);
-            let mut intent = intent();
+            let mut intent = ChangingView::default().intent;
             let mut service = intent.services.get(&web).unwrap().clone();
             service.spec.gateway = is_marked;
             service.spec.attachable = true;
@@ -114,7 +114,10 @@ mod tests {
             fields.access = Some(access);
             intent.fields.nodes.insert(node, fields);
 
-            let row = &EndpointRow { slot, ..endpoint() };
+            let row = &EndpointRow {
+                slot,
+                ..example_endpoint()
+            };
             let found = is_gateway(&intent, EndpointFact { node, id: &id, row });
             assert_eq!(found, expected, "{is_marked} {node} {access:?} {slot:?}");
         }
@@ -133,7 +136,7 @@ mod tests {
             let rows = [1, 2].map(|slot| EndpointRow {
                 slot: Some(slot),
                 state: states[slot as usize - 1],
-                ..endpoint()
+                ..example_endpoint()
             });
             let node = NodeId(1);
             let gateways = rows.iter().rev().map(|row| EndpointFact { node, id: &id, row });

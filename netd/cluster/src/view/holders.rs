@@ -6,9 +6,7 @@ use model::{
     Intent, NodeId, RowBody, RowKey,
     floating::{AddressRow, AddressState},
 };
-
-use super::is_forwarding;
-use crate::rows::Facts;
+use netd_gossip::facts::{Facts, is_forwarding};
 
 /// Returns the living node that holds an address.
 ///

@@ -7,9 +7,9 @@ use model::{
     intent::{PublishedPort, Service},
     kept_ports::{KeptPort, KeptPorts},
 };
+use netd_gossip::facts::{EndpointFact, Facts, is_usable};
 
-use super::{EndpointFact, endpoints, is_usable, remote_target_port};
-use crate::rows::Facts;
+use super::{endpoints, remote_target_port};
 
 /// Older nodes translate every published port, and their policy judges its target. All nodes must agree on that.
 const FIRST_FORMAT: Release = Release(0, 6);

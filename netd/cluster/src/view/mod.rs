@@ -1,7 +1,7 @@
 //! Queries on a node's view of the cluster: which endpoints exist, and which may get new connections.
 //!
 //! The view joins the [`Intent`], the desired state from the Raft log, with the [`Facts`]: the rows that nodes gossip,
-//! their health, and this node's [verdicts](crate::verdict) from probing them. DNS, load balancing and status all use
+//! their health, and this node's [verdicts](netd_gossip::verdict) from probing them. DNS, load balancing and status all use
 //! these functions, so they agree.
 
 mod backend_counts;
@@ -22,32 +22,21 @@ use std::{
 
 use ipnet::IpNet;
 use model::{
-    EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, NodeRow, Proto, RowBody, RowKey,
+    EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, Proto, RowBody, RowKey,
     api::{BackendView, NodeHealth},
     intent::{PortKey, PublishedPort, Service},
     reasons::{BackendReason, v0_4, v0_5},
     row::{describe_silence, listens},
     verdict::Verdict,
 };
-
-use crate::rows::Facts;
+use netd_gossip::facts::{EndpointFact, Facts, endpoints_of, is_forwarding, node_row};
 
 pub use backend_counts::{BackendCounts, HealthyBackends, count_backends};
 pub use changes::{
     EndpointChange, EndpointIndex, ServiceSelection, changed_endpoints, changed_node_rows, changed_nodes,
-    differ_in_remote_endpoints_alone, each_difference, for_each_changed_row, service_of,
+    differ_in_remote_endpoints_alone, for_each_changed_row, service_of,
 };
 pub use locality::distance;
-
-/// An endpoint as known from gossip.
-#[derive(Debug, Clone, Copy)]
-pub struct EndpointFact<'a> {
-    /// The node that owns the endpoint.
-    pub node: NodeId,
-    /// Unique on that node.
-    pub id: &'a EndpointId,
-    pub row: &'a EndpointRow,
-}
 
 /// Whether a router forwards packets to this address, and they have one recipient.
 pub fn is_routable_unicast(address: IpAddr) -> bool {
@@ -62,15 +51,6 @@ pub fn is_routable_unicast(address: IpAddr) -> bool {
 pub fn endpoints<'a>(intent: &'a Intent, facts: &'a Facts) -> impl Iterator<Item = EndpointFact<'a>> {
     let members = facts.rows.keys().filter(|node| intent.nodes.contains_key(node));
     members.flat_map(|node| endpoints_of(facts, *node))
-}
-
-/// The endpoints of one node.
-pub fn endpoints_of(facts: &Facts, node: NodeId) -> impl Iterator<Item = EndpointFact<'_>> {
-    let rows = facts.rows.get(&node).into_iter().flat_map(|rows| rows.iter());
-    rows.filter_map(move |(key, row)| match (key, &row.body) {
-        (RowKey::Endpoint(id), RowBody::Endpoint(row)) => Some(EndpointFact { node, id, row }),
-        _ => None,
-    })
 }
 
 /// The slots of a service that have an endpoint on a living node, each with that node. The service may be removed.
@@ -127,50 +107,10 @@ pub fn service_at<'a>(intent: &'a Intent, facts: &'a Facts, address: IpAddr) -> 
     endpoint.row.service.as_ref()
 }
 
-/// A node's own row.
-pub fn node_row(facts: &Facts, node: NodeId) -> Option<&NodeRow> {
-    match &facts.rows.get(&node)?.get(&RowKey::Node)?.body {
-        RowBody::Node(row) => Some(row),
-        _ => None,
-    }
-}
-
 /// Whether any member lacks late translation, so that senders must translate packets for its backends.
 pub fn some_translate_early(intent: &Intent, facts: &Facts) -> bool {
     let mut rows = intent.nodes.keys().filter_map(|id| node_row(facts, *id));
     rows.any(|row| !row.datapath.supports(model::Feature::LateTranslation))
-}
-
-/// Whether a node's endpoints may get new connections. A live host keeps forwarding while its daemon is down
-/// (docs/design/contracts.md, "Death").
-pub fn is_forwarding(facts: &Facts, node: NodeId) -> bool {
-    !matches!(facts.health.get(&node), Some(NodeHealth::Down))
-}
-
-/// Whether a node is up, and this node has found no fault in it or in the tunnel to it.
-pub fn is_reached(facts: &Facts, node: NodeId) -> bool {
-    let has_fault = facts.verdicts.get(&node).is_some_and(|verdict| verdict.fault.is_some());
-    is_forwarding(facts, node) && !facts.unreached.contains(&node) && !has_fault
-}
-
-/// Whether this node's balancing and names may lead to an endpoint, whatever its state.
-pub fn is_usable(facts: &Facts, endpoint: EndpointFact<'_>) -> bool {
-    match facts.verdicts.get(&endpoint.node) {
-        Some(verdict) if verdict.ended.contains(endpoint.id) => false,
-        Some(verdict) if is_spared(verdict, endpoint) => !facts.unreached.contains(&endpoint.node),
-        _ => is_reached(facts, endpoint.node),
-    }
-}
-
-/// Whether an endpoint stays in use although its node is suspected, because no other could replace it. That always
-/// holds for an endpoint without a service.
-fn is_spared(verdict: &Verdict, endpoint: EndpointFact<'_>) -> bool {
-    verdict.fault.is_some_and(|fault| fault.is_inferred())
-        && endpoint
-            .row
-            .service
-            .as_ref()
-            .is_none_or(|service| verdict.spared.contains(service))
 }
 
 /// A node's health as users see it. One whose netd answers is not ready while it cannot do its work.

@@ -4,9 +4,9 @@ use std::{collections::BTreeSet, net::SocketAddr};
 
 use ipnet::IpNet;
 use model::{Intent, Name, PublishAddress, PublishMode, intent::Service, port_hosts::PortHosts};
+use netd_gossip::facts::{Facts, node_row};
 
-use super::{endpoints, node_row};
-use crate::rows::Facts;
+use super::endpoints;
 
 /// Collects what the log and the rows tell. The caller adds the `local` routes of its own host.
 ///

@@ -5,9 +5,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use model::{Intent, NodeId, NodeRow};
-
-use super::node_row;
-use crate::rows::Facts;
+use netd_gossip::facts::{Facts, node_row};
 
 /// The addresses to which such a rule leads from `client_node`, or from every node if that is `None`.
 pub fn trusted_node_addresses(intent: &Intent, facts: &Facts, client_node: Option<NodeId>) -> BTreeSet<IpAddr> {

@@ -10,13 +10,13 @@ use model::{
     intent::Service,
     spec::Egress,
 };
+use netd_gossip::facts::Facts;
 use netd_util::shell::Word;
 
 use super::{
     egress::{address_obstacle, gateway_endpoint, gateway_obstacle, holder, proven_node_addresses, shared_network},
     is_routable_unicast, overlay_containing,
 };
-use crate::rows::Facts;
 
 /// Whether `--egress` applies to connections to `address`.
 pub fn is_outside(intent: &Intent, facts: &Facts, address: IpAddr) -> bool {
@@ -107,12 +107,12 @@ fn describe_state(intent: &Intent, node: Option<NodeId>, obstacle: Option<(Strin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rows::tests::intent;
+    use crate::testing::ChangingView;
 
     /// A cluster without any row, in which `web` has this option.
     fn with_option(egress: &str) -> (Intent, Name) {
         let web: Name = "web".parse().unwrap();
-        let mut intent = intent();
+        let mut intent = ChangingView::default().intent;
         let mut service = intent.services.get(&web).unwrap().clone();
         service.spec.egress = Egress::parse_or_none(egress).unwrap();
         intent.services.insert(web.clone(), service);

@@ -42,7 +42,7 @@ pub use replica_files::{
     file_questions, files_replaced_by, note_waiting_successors, refuse_gone_files, refuse_held_update,
 };
 pub(crate) use scope::templates;
-pub use scope::{DataMount, MAX_SLOTS, is_surge, stays, stays_with_all};
+pub use scope::{DataMount, is_surge, stays, stays_with_all};
 pub use shared_storage::find_shared_writer;
 pub(crate) use surge::{has_data_for_surge, must_stop_first};
 pub use swaps::slots_in_circle;

@@ -4,14 +4,14 @@
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
-    data_rules::is_format_7,
+    data_rules::{MAX_SLOTS, is_format_7},
     register::{Users, VolumeCopy},
     spec::{Mode, Mount, MountKind, VolumePolicy},
     storage::Storage,
 };
 
 use super::{
-    scope::{DataMount, MAX_SLOTS, stays_with_all},
+    scope::{DataMount, stays_with_all},
     unnamed,
 };
 use crate::{

@@ -5,9 +5,6 @@
 
 use model::{Intent, ServiceSpec, data_rules::DataRules, intent::Service};
 
-/// Maximum replicas of a service whose data is tracked. Unlike other placement, tracking costs time for each slot.
-pub const MAX_SLOTS: u32 = 1000;
-
 /// A mount in which a task keeps data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DataMount {

@@ -22,17 +22,14 @@ use model::{
     replica_files::FilesState,
     rivalry::{Access, Rivalry},
 };
+use netd_gossip::facts::{Facts, endpoints_of};
 
 use super::{
     notices::{Hold, describe_end_of_wait},
     replica_files::{is_recorded, service_entries, turn_of},
     writers::{PlacedWriter, compare_names, describe_source, expand_mounts, is_on_shared_storage, may_have_written},
 };
-use crate::{
-    job::logged_end,
-    rows::Facts,
-    view::{attached_slots, endpoints_of},
-};
+use crate::{job::logged_end, view::attached_slots};
 
 /// Returns why a new task in this slot must wait for another service's task on shared storage, if it must.
 pub fn find_shared_writer(intent: &Intent, facts: &Facts, name: &Name, slot: u32, node: NodeId) -> Option<Hold> {

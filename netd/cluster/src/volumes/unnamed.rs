@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 
 use model::{
     Intent, Name, ServiceSpec,
+    data_rules::MAX_SLOTS,
     register::UnnamedVolume,
     spec::Mode,
     task_data::{is_random_name, is_unnamed_volume, mount_at, normalize_target, slot_in_derived_name},
 };
 use serde::{Deserialize, Serialize};
 
-use super::scope::{DataMount, MAX_SLOTS, stays_with_all};
+use super::scope::{DataMount, stays_with_all};
 
 /// Longest target that the log records, in bytes.
 const MAX_TARGET: usize = 1024;

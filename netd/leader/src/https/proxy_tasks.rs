@@ -4,11 +4,11 @@
 
 use std::{io, time::Duration};
 
-use cluster::rows::Facts;
 use model::{
     ApiError, Code, EndpointId, EndpointState, Intent, Name, NodeId, RowBody, RowKey,
     api::{Done, Exec, ExecFrame, RunnerRequest, TaskState},
 };
+use netd_gossip::facts::Facts;
 use netd_https::{Bundle, proxy};
 use netd_images::transfer::{read_answer, stream_error};
 use netd_lifecycle::ClusterMember;
@@ -47,7 +47,7 @@ pub(super) fn find_ready(member: &ClusterMember, manager: &Manager, intent: &Int
 
     let mut tasks = Vec::new();
     for (&node, slots) in intent.placements.get(&proxy::name()).into_iter().flatten() {
-        if !cluster::view::is_reached(&facts, node) {
+        if !netd_gossip::facts::is_reached(&facts, node) {
             continue;
         }
         let hostname = intent.nodes.get(&node).map_or("", |node| &node.hostname);

@@ -9,11 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{
-    view::is_forwarding,
-    volumes::{self, Use},
-};
+use cluster::volumes::{self, Use};
 use model::{Intent, api::TaskState, intent::Role};
+use netd_gossip::facts::is_forwarding;
 use netd_lifecycle::{ClusterMember, Daemon};
 use tokio::time::sleep;
 

@@ -8,14 +8,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    view::is_forwarding,
-    volumes::{self, FileQuestion, VolumeChange, is_bind},
-};
+use cluster::volumes::{self, FileQuestion, VolumeChange, is_bind};
 use model::{
     ApiError, Intent, NodeId,
     api::{DataStore, NodeData, TaskState},
 };
+use netd_gossip::facts::is_forwarding;
 
 use super::{
     leader::{Leader, search_for},

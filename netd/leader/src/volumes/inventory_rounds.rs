@@ -9,8 +9,9 @@ use std::{
     sync::Arc,
 };
 
-use cluster::{view::is_forwarding, volumes};
+use cluster::volumes;
 use model::{Intent, Name, NodeId, api::TaskState, data_rules::DataRules, format, intent::Service};
+use netd_gossip::facts::is_forwarding;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::{

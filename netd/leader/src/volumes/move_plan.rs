@@ -6,10 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{
-    view::is_forwarding,
-    volumes::{self, Group, VolumeChange},
-};
+use cluster::volumes::{self, Group, VolumeChange};
 use model::{
     ApiError, Code, Intent, Name, NodeId,
     api::{DataSearch, NodeData, VolumeAction, VolumeFacts},
@@ -18,6 +15,7 @@ use model::{
     spec::{Mount, MountKind},
     task_data,
 };
+use netd_gossip::facts::is_forwarding;
 use netd_util::shell::Word;
 use tokio::time::Instant;
 

@@ -17,6 +17,7 @@ use cluster::{
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     api::{NodeData, TaskState},
+    data_rules::MAX_SLOTS,
     data_sharing::{Relation, SHARE_LABEL, has_share_label},
     intent::Availability,
     register::{CopyState, VolumeCopy},
@@ -115,7 +116,7 @@ async fn search_new_volumes(
 
 /// Returns the volumes that the slots of a service mount, without binds.
 fn volume_names(intent: &Intent, service: &Name, spec: &ServiceSpec) -> BTreeSet<String> {
-    let slots = 1..=spec.replicas.min(volumes::MAX_SLOTS);
+    let slots = 1..=spec.replicas.min(MAX_SLOTS);
     let mounts = slots.flat_map(|slot| volumes::slot_mounts(intent, service, spec, slot));
     BTreeSet::from_iter(mounts.map(|mount| mount.source).filter(|source| !is_bind(source)))
 }

@@ -11,7 +11,8 @@ use cluster::volumes::{self, UnnamedUse, Use, VolumeChange, is_bind, is_surge};
 use model::{
     ApiError, Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{KeptVolumes, NodeData, RunnerRequest},
-    data_rules, format,
+    data_rules::{self, MAX_SLOTS},
+    format,
     intent::Service,
     register::Users,
     spec::{Mode, VolumePolicy},
@@ -239,10 +240,10 @@ async fn find_endangered_volumes(
 
 /// Explains why netd cannot keep the unnamed volume that the service `name` mounts at `target`.
 fn cannot_keep_error(name: &Name, spec: &ServiceSpec, target: &str, host: &str) -> ApiError {
-    if spec.mode == Mode::Replicated && spec.replicas > volumes::MAX_SLOTS {
+    if spec.mode == Mode::Replicated && spec.replicas > MAX_SLOTS {
         let message = format!(
             "{name} has files in an unnamed volume at {target} on {host}, and netd keeps none for more than {} replicas",
-            volumes::MAX_SLOTS
+            MAX_SLOTS
         );
         return ApiError::new(Code::Conflict, message, "if they may be lost, mount a tmpfs there");
     }

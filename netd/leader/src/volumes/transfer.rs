@@ -10,15 +10,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{
-    view::is_forwarding,
-    volumes::{Group, VolumeChange},
-};
+use cluster::volumes::{Group, VolumeChange};
 use model::{
     ApiError, Code, NodeId,
     api::{DataSearch, Done, VolumeAction, VolumeFacts, archive_frame},
     register::VolumeMove,
 };
+use netd_gossip::facts::is_forwarding;
 use netd_peer::{NodeStream, read_available};
 use netd_util::IgnorePoison;
 use tokio::{

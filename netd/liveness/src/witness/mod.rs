@@ -2,7 +2,7 @@
 //!
 //! From outside, a frozen host looks like one whose netd is only stopped: both complete TCP handshakes and say nothing
 //! more. So while netd is silent, the task runner netd-run answers probes on the gossip port, as the *witness* of its
-//! tasks. `cluster::verdict` judges the answers.
+//! tasks. `netd_gossip::verdict` judges the answers.
 //!
 //! - [`pulse`] has the heartbeat files by which netd and netd-run notice each other's silence.
 //! - [`Witness`] is the responder in netd-run, and [`LockNotice`] the one in a netd whose keys are locked.

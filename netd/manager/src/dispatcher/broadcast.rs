@@ -13,15 +13,13 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    redaction::{Edition, OwnServices, Redacted, Redactor},
-    seal::GossipKey,
-};
+use cluster::redaction::{Edition, OwnServices, Redacted, Redactor};
 use model::{
     Name, NodeId,
     error::ApiError,
     intent::{Intent, Role},
 };
+use netd_gossip::seal::GossipKey;
 use netd_rpc::{CompactDelta, frame, message::ToNode};
 use netd_support::sync::watch;
 use netd_util::IgnorePoison;

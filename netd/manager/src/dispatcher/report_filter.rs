@@ -8,11 +8,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use cluster::placement::slots;
 use model::{
     EndpointId, Intent, Map, Name, NodeId,
     api::TaskStatus,
-    intent::{Placed, SlotSet},
+    intent::{Placed, SlotSet, slots},
     problem::Subject,
 };
 use netd_rpc::message::NodeReport;

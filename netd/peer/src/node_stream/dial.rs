@@ -5,10 +5,6 @@
 
 use std::{fmt::Display, io, time::Duration};
 
-use cluster::{
-    nat,
-    view::{is_forwarding, node_row},
-};
 use model::{
     ApiError, Code, NodeId,
     api::NodeHealth,
@@ -17,6 +13,10 @@ use model::{
         ErrorReason, UNREACHABLE_MANAGER,
         v0_4::{CANNOT_REACH, THE_MANAGER},
     },
+};
+use netd_gossip::{
+    facts::{is_forwarding, node_row},
+    nat,
 };
 use netd_identity::{PeerId, admit_manager, admit_node, is_clock_skew};
 use netd_lifecycle::ClusterMember;

@@ -14,13 +14,13 @@ mod task_port;
 
 use std::{io, time::Duration};
 
-use cluster::view::is_forwarding;
 use futures_util::FutureExt;
 use model::{
     ApiError, Code, Intent, NodeId,
     api::{Done, RunnerRequest},
 };
 use netd_agent::runner_socket;
+use netd_gossip::facts::is_forwarding;
 use netd_identity::{PeerId, admit_node};
 use netd_images::transfer;
 use netd_lifecycle::ClusterMember;

@@ -26,7 +26,7 @@ use std::{
     sync::Arc,
 };
 
-use cluster::fault_injection::{self, Mutant};
+use netd_util::fault_injection::{self, Mutant};
 
 use crate::peer::{Conf, Entry, HardState, Snapshot, Start};
 pub use disk::Disk;

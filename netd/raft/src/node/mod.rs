@@ -36,11 +36,11 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
+use cluster::state::{FOUNDER, State};
+use netd_util::{
+    IgnorePoison,
     fault_injection::{self, Mutant},
-    state::{FOUNDER, State},
 };
-use netd_util::IgnorePoison;
 
 use crate::{
     log::{self, Disk, Log},

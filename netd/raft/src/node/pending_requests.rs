@@ -9,10 +9,8 @@ use std::{
     time::Duration,
 };
 
-use cluster::{
-    fault_injection::{self, Mutant},
-    state::{Command, Envelope, RequestOutcome},
-};
+use cluster::state::{Command, Envelope, RequestOutcome};
+use netd_util::fault_injection::{self, Mutant};
 
 use super::{Output, RaftNode, RequestError};
 use crate::{

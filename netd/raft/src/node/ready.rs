@@ -8,11 +8,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::{
+use cluster::state::{ConfChange, Envelope, State};
+use netd_util::{
+    IgnorePoison,
     fault_injection::{self, Mutant},
-    state::{ConfChange, Envelope, State},
 };
-use netd_util::IgnorePoison;
 
 use super::{Output, RaftNode, RaftNodeError, SNAPSHOT_RETRY_DELAY, SnapshotTransfer};
 use crate::{

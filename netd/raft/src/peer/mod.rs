@@ -16,10 +16,8 @@ mod tests;
 
 use std::sync::Arc;
 
-use cluster::{
-    fault_injection::{self, Mutant},
-    state::ConfChange,
-};
+use cluster::state::ConfChange;
+use netd_util::fault_injection::{self, Mutant};
 use raft::{RawNode, StateRole};
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 

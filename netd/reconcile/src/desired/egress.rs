@@ -7,17 +7,15 @@ use std::{
     net::IpAddr,
 };
 
-use cluster::{
-    rows::Facts,
-    view::{
-        self,
-        egress::{egress_of, gateway_endpoint, holder, leads_to_gateway, proven_node_addresses},
-        gateways::has_place_in_service,
-    },
+use cluster::view::{
+    self,
+    egress::{egress_of, gateway_endpoint, holder, leads_to_gateway, proven_node_addresses},
+    gateways::has_place_in_service,
 };
 use mesh::{rules::EgressRules, stale::EgressSources};
 use model::{EndpointId, Intent, Map, Name, NodeId, Vni, spec::Egress};
 use netd_agent::endpoints::Endpoint;
+use netd_gossip::facts::Facts;
 use overlay::{EgressPlan, RemoteClient, WayOut};
 
 use super::HostFacts;

@@ -8,11 +8,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use cluster::{
-    rows::Facts,
-    view::{is_forwarding, node_row},
-};
 use model::{Intent, NodeId, encryption::WireguardKey};
+use netd_gossip::facts::{Facts, is_forwarding, node_row};
 
 /// In bytes, over either family: IPv6 40, UDP 8, header and tag 32.
 const WIREGUARD_OVERHEAD: u32 = 80;

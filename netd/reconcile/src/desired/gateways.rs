@@ -5,15 +5,13 @@ use std::{
     net::IpAddr,
 };
 
-use cluster::{
-    rows::Facts,
-    view::{
-        self, EndpointFact,
-        gateways::{choose_for_vip, is_gateway, is_gateway_service, node_addresses},
-    },
+use cluster::view::{
+    self,
+    gateways::{choose_for_vip, is_gateway, is_gateway_service, node_addresses},
 };
 use model::{EndpointId, Intent, Map, Name, Vni};
 use netd_agent::endpoints::Endpoint;
+use netd_gossip::facts::{EndpointFact, Facts};
 use overlay::{Gateway, Gateways};
 
 use super::HostFacts;

@@ -5,10 +5,10 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
-use cluster::{rows::Facts, view};
 use ipnet::IpNet;
 use model::{Intent, NodeId, Vni, intent::Network, row::Datapath};
 use netd_agent::endpoints::endpoint_mac;
+use netd_gossip::facts::{self, Facts};
 use overlay::multicast::{LocalEndpoint, OuterAddresses, PeerNode, RELEASE, Segment};
 
 use super::{ViewInputs, underlay};
@@ -85,7 +85,7 @@ pub(crate) fn has_same_peers(before: &ViewInputs, now: &ViewInputs, segments: &[
 }
 
 fn has_endpoint(facts: &Facts, node: NodeId, vni: Vni) -> bool {
-    view::endpoints_of(facts, node).any(|endpoint| endpoint.row.vni == vni)
+    facts::endpoints_of(facts, node).any(|endpoint| endpoint.row.vni == vni)
 }
 
 /// The blocks and single addresses that the log gives to each node.
@@ -116,7 +116,7 @@ fn describe_peer(view: &ViewInputs, vni: Vni, node: NodeId, prefixes: Vec<IpNet>
     if node == host.me || !intent.nodes.contains_key(&node) {
         return None;
     }
-    let row = view::node_row(facts, node)?;
+    let row = facts::node_row(facts, node)?;
     let remote = underlay::tunnel_destination(intent, host, node, row).ok()?;
 
     let outer = match host.datapath {
@@ -134,7 +134,7 @@ fn describe_peer(view: &ViewInputs, vni: Vni, node: NodeId, prefixes: Vec<IpNet>
     Some(PeerNode {
         mac: row.mac,
         prefixes,
-        receives: view::is_forwarding(facts, node) && has_endpoint(facts, node, vni),
+        receives: facts::is_forwarding(facts, node) && has_endpoint(facts, node, vni),
         outer,
     })
 }

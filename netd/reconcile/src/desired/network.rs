@@ -7,13 +7,11 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use cluster::{
-    rows::Facts,
-    view::{node_row, some_translate_early},
-};
+use cluster::view::some_translate_early;
 use ipnet::IpNet;
 use model::{EndpointId, Intent, Map, Name, NodeId, Vni, intent::Network};
 use netd_agent::endpoints::{Endpoint, endpoint_mac, node_mac};
+use netd_gossip::facts::{Facts, node_row};
 
 use super::{HostFacts, gateways::desired_gateways, underlay};
 

@@ -8,12 +8,12 @@ use std::{
     net::IpAddr,
 };
 
-use cluster::{rows::Facts, view::node_row};
 use ebpf_abi::{
     Addr,
     policy::{HERE, NODES, VIP},
 };
 use model::{Intent, Name, NodeId, RowBody};
+use netd_gossip::facts::{Facts, node_row};
 use overlay::names::{GATEWAY4, GATEWAY6};
 use policy::identity::{self, encode_address};
 

@@ -6,10 +6,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use cluster::{nat, rows::Facts, view::node_row};
 use model::{
     Intent, NodeId, NodeRow,
     problem::{Cause, Problem},
+};
+use netd_gossip::{
+    facts::{Facts, node_row},
+    nat,
 };
 
 use super::HostFacts;
@@ -106,7 +109,7 @@ pub(super) fn holds_ipv4(host: &HostFacts) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use cluster::testing::members;
+    use netd_gossip::testing::members;
 
     use model::row::Datapath;
 

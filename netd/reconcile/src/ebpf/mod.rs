@@ -17,7 +17,6 @@ use std::{
 };
 
 use balancing::{BalancingMaps, PortRules};
-use cluster::rows::Facts;
 use detour::DetourRules;
 use filtered_ports::FilteredPorts;
 use kernel::{
@@ -29,6 +28,7 @@ use kernel::{
 use mesh::filtered_ports::ConcernedPorts;
 use model::{Intent, api::DatapathLocation, problem::Problem};
 use netd_agent::datapath::RuleLocations;
+use netd_gossip::facts::Facts;
 
 use crate::{
     desired::ViewInputs,

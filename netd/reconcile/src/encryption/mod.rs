@@ -18,12 +18,7 @@ mod tracking;
 
 use std::{collections::BTreeSet, path::PathBuf, time::Instant};
 
-use cluster::{
-    encryption::{EncryptionReport, describe_unreached},
-    nat,
-    rows::Facts,
-    view,
-};
+use cluster::encryption::{EncryptionReport, describe_unreached};
 use device::{DesiredDevice, Device};
 use kernel::{
     Extent,
@@ -32,6 +27,10 @@ use kernel::{
 use model::{Intent, NodeId, encryption::EncryptionPhase, problem::Problem};
 use netd_agent::datapath::EncryptionStatus;
 use netd_config::Config;
+use netd_gossip::{
+    facts::{self, Facts},
+    nat,
+};
 use overlay::{Protection, UntrackedWireguard};
 use phase::SavedPhase;
 use tracking::Tracking;
@@ -168,7 +167,7 @@ impl Encryption {
         let is_behind_nat = |id| intent.fields.node(id).behind_nat;
         device
             .probes
-            .excuse_from_trials(|id| !view::is_forwarding(facts, id) && !is_behind_nat(id));
+            .excuse_from_trials(|id| !facts::is_forwarding(facts, id) && !is_behind_nat(id));
         // A node behind NAT begins all its sessions, so its firewall has no reason to open the port.
         let untracked = (!is_behind_nat(me)).then(|| self.tracking.decide(port, device.probes.trials().into_values()));
 
@@ -214,7 +213,7 @@ fn describe_problems(device: &Device, intent: &Intent, facts: &Facts, me: NodeId
         .silent()
         .into_iter()
         // The device's own problem explains the silence better than a closed port.
-        .filter(|id| view::is_forwarding(facts, *id) && device.problem.is_none());
+        .filter(|id| facts::is_forwarding(facts, *id) && device.problem.is_none());
     let (apart, silent): (Vec<_>, Vec<_>) = silent.partition(|id| nat::are_both_behind_nat(intent, me, *id));
 
     let silent = silent

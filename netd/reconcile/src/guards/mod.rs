@@ -17,12 +17,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{
-    rows::Facts,
-    view::{
-        changed_endpoints, changed_node_rows, gateways::node_addresses, kept_ports, port_hosts::find_port_hosts,
-        trusted_addresses::further_node_addresses,
-    },
+use cluster::view::{
+    changed_endpoints, changed_node_rows, gateways::node_addresses, kept_ports, port_hosts::find_port_hosts,
+    trusted_addresses::further_node_addresses,
 };
 use ebpf_abi::policy::{Guard, MAX_EDGES, MAX_RULE_ENTRIES, MAX_STREAMS, SHARED_CLASS};
 use ipnet::IpNet;
@@ -43,6 +40,7 @@ use model::{
 };
 use netd_agent::endpoints::Endpoint;
 use netd_config::Config;
+use netd_gossip::facts::Facts;
 use policy::lower::{self, Local, ROOM_FOR_RULES, Tables};
 
 use crate::{

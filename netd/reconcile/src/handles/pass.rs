@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Instant};
 
-use cluster::{port_set::PortSet, rows::Facts};
+use cluster::port_set::PortSet;
 use kernel::Extent;
 use model::{
     EndpointId, Intent, Map,
@@ -16,6 +16,7 @@ use netd_agent::{
     endpoints::Endpoint,
     host::{self, Host},
 };
+use netd_gossip::facts::Facts;
 use overlay::TunnelKind;
 
 use super::{DatapathHandles, KernelHandles, stages::STAGES};

@@ -19,7 +19,6 @@ use std::{
     sync::Arc,
 };
 
-use cluster::rows::Facts;
 use kernel::{Extent, fabric};
 use mesh::{
     DesiredMesh,
@@ -27,6 +26,7 @@ use mesh::{
     rules::SandboxRules,
 };
 use model::{Intent, Vni};
+use netd_gossip::facts::Facts;
 use overlay::{ChangedEndpoints, DesiredOverlay};
 
 use super::{AppliedOverlay, AppliedServices, Ipvs, SandboxHandles, port_moves::PortDestinations};

@@ -20,12 +20,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{rows::Facts, task_changes, view};
+use cluster::{task_changes, view};
 use model::{EndpointId, Intent, Map, api::KernelWrites, problem::Explain};
 use netd_agent::{
     datapath::{DatapathInputs, Reconciled, check_interval},
     endpoints::Endpoint,
 };
+use netd_gossip::facts::Facts;
 use netd_support::sync::watch;
 use netd_util::Backoff;
 

@@ -7,13 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{rows::Facts, view};
+use cluster::view;
 use model::{
     Intent, Shared,
     api::KernelWrites,
     problem::{Cause, Explain, Problem},
 };
 use netd_agent::datapath::Reconciled;
+use netd_gossip::facts::Facts;
 use netd_support::sync::watch;
 
 use super::PassLoop;

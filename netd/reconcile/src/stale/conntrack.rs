@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{rows::Facts, view::egress::networks_by_default_route};
+use cluster::view::egress::networks_by_default_route;
 use kernel::conntrack::ConntrackError;
 use mesh::{
     rules::Transport,
@@ -23,6 +23,7 @@ use model::{
     row::Datapath,
 };
 use netd_agent::endpoints::Endpoint;
+use netd_gossip::facts::Facts;
 
 use crate::desired::{ViewInputs, publishes_udp};
 

@@ -9,11 +9,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::view::{self, gateways::is_gateway};
+use cluster::view::gateways::is_gateway;
 use model::{
     ApiError, Code, EndpointId, NodeId,
     api::{Hop, HopKind},
 };
+use netd_gossip::facts;
 
 use super::{Coordinator, MAX_MASQUERADE_ADDRESSES};
 use crate::{
@@ -244,7 +245,7 @@ fn list_gateways(view: View<'_>, address: IpAddr) -> Vec<Gateway> {
         .map(|network| network.vni);
     view.endpoints()
         .filter(|endpoint| Some(endpoint.row.vni) == vni && is_gateway(view.intent, *endpoint))
-        .filter(|endpoint| view::is_forwarding(view.facts, endpoint.node))
+        .filter(|endpoint| facts::is_forwarding(view.facts, endpoint.node))
         .filter_map(|endpoint| {
             Some(Gateway {
                 node: endpoint.node,

@@ -416,7 +416,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
         let far = self.view.hostname(to);
         let report_of = |node| observations.reports.get(&node).and_then(|report| report.as_ref().ok());
 
-        if cluster::nat::is_either_behind_nat(self.view.intent, from, to) {
+        if netd_gossip::nat::is_either_behind_nat(self.view.intent, from, to) {
             let peer = report_of(from).and_then(|report| report.encryption.as_ref()?.peer(to));
             return mtu::hop_across_nat(&near, &far, peer.is_some_and(|peer| peer.reached));
         }
@@ -432,7 +432,7 @@ impl<'a, N: Nodes> Coordinator<'a, N> {
 
 /// Judges a probe that a task sends out through its `node`. Not even a gateway may use a foreign source there.
 fn check_source_towards_node(view: View<'_>, node: NodeId, from: IpAddr) -> Option<Detour> {
-    let mut endpoints = cluster::view::endpoints_of(view.facts, node);
+    let mut endpoints = netd_gossip::facts::endpoints_of(view.facts, node);
     if endpoints.any(|endpoint| address_of(&endpoint, from.is_ipv6()) == Some(from)) {
         return None;
     }

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use cluster::view::EndpointFact;
 use model::{
     ApiError, NodeId,
     api::{Hop, HopKind, HopState},
     spec::PolicyMode,
 };
+use netd_gossip::facts::EndpointFact;
 use netd_util::shell::Word;
 use overlay::multicast::{COPIES_PER_SECOND, COPIES_PER_SECOND_FOR_NODE, PACKETS_PER_SECOND, is_dhcp_port};
 use policy::{Party, Port, RuleSet, Verdict};

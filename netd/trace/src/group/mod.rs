@@ -11,12 +11,12 @@ use std::{
     time::Duration,
 };
 
-use cluster::view::{self, EndpointFact};
 use model::{
     ApiError, Code, EndpointId, NodeId, Proto,
     api::{Hop, HopKind, TraceRequest},
     format,
 };
+use netd_gossip::facts::{self, EndpointFact};
 use overlay::multicast::RELEASE;
 
 use crate::{
@@ -73,7 +73,7 @@ pub(crate) async fn trace(
             )]);
         }
     };
-    let Some(sender) = view::endpoints_of(view.facts, node).find(|known| *known.id == endpoint) else {
+    let Some(sender) = facts::endpoints_of(view.facts, node).find(|known| *known.id == endpoint) else {
         let message = format!("the endpoint {endpoint} is not known on all nodes yet");
         return Err(ApiError::new(Code::Unavailable, message, "repeat the command"));
     };
@@ -159,7 +159,7 @@ fn list_receivers<'a>(view: View<'a>, sender: EndpointFact<'a>) -> Vec<EndpointF
     let mut nodes = BTreeSet::new();
     let (mut receivers, further): (Vec<_>, Vec<_>) = view
         .endpoints()
-        .filter(|endpoint| endpoint.row.vni == sender.row.vni && view::is_forwarding(view.facts, endpoint.node))
+        .filter(|endpoint| endpoint.row.vni == sender.row.vni && facts::is_forwarding(view.facts, endpoint.node))
         .filter(|endpoint| endpoint.node != sender.node || endpoint.id != sender.id)
         .partition(|endpoint| nodes.insert(endpoint.node));
     receivers.extend(further);

@@ -2,15 +2,15 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use cluster::{
-    membership::{Liveness, Member, MemberState, Membership, Output},
-    rows::{Page, PageRow, RowSigner, RowTable, Summary, decode_all},
-    seal::{GossipKey, Keyring},
-};
 use model::{
     EndpointRow, EndpointState, Intent, NodeId, Vni,
     floating::{AddressRow, AddressState},
     row::{Datapath, NamespaceFault, NodeRow, ProbeKey, Row, RowBody, RowKey},
+};
+use netd_gossip::{
+    membership::{Liveness, Member, MemberState, Membership, Output},
+    rows::{Page, PageRow, RowSigner, RowTable, Summary, decode_all},
+    seal::{GossipKey, Keyring},
 };
 use ring::signature::Ed25519KeyPair;
 
@@ -160,7 +160,7 @@ pub(super) fn open(octets: &[u8]) {
     let intent = intent();
     for row in rows {
         let (owner, key, version) = (row.row().owner, row.row().key.clone(), row.row().version);
-        let _ = cluster::rows::grant::effective(&intent, row.row());
+        let _ = netd_gossip::rows::grant::effective(&intent, row.row());
         let _ = table.merge(Duration::ZERO, &intent, row, None);
         let page = Page {
             owner,

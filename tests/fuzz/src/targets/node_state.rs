@@ -1,8 +1,8 @@
 //! Runs an untrusted intent through the code that a node runs on it.
 
-use cluster::rows::Facts;
 use model::Intent;
 use netd_agent::name_table;
+use netd_gossip::facts::Facts;
 use netd_reconcile::desired::{self, HostFacts};
 
 /// Derives everything that a node computes from an intent.

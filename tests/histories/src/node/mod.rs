@@ -8,7 +8,6 @@ use std::{
     time::Duration,
 };
 
-use cluster::rows::Facts;
 use model::{
     EndpointId, Intent, NodeId,
     api::{Assignment, DataStore, DataUser, NodeData, TaskStatus},
@@ -18,6 +17,7 @@ use model::{
     replica_files::DirectoryId,
     spec::Mount,
 };
+use netd_gossip::facts::Facts;
 use stack_edits::{DATABASE_PATHS, Rng};
 
 use self::product::{

@@ -8,7 +8,6 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use cluster::{
     fences,
-    rows::Facts,
     settings::SettingsChange,
     state::{Command, CommandRefusal, Envelope, InitCluster, NewNode, State},
 };
@@ -17,6 +16,7 @@ use model::{
     fields::{ClusterFields, ObjectPatch, Patch},
     intent::Role,
 };
+use netd_gossip::facts::Facts;
 use stack_edits::Rng;
 
 use self::leader::LeaderMemory;

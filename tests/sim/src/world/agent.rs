@@ -16,9 +16,7 @@ use std::{
 
 use cluster::{
     addresses::{Returned, Want, is_lost},
-    gossip::{Counters, GossipEvent, SavedView},
     moves::Moves,
-    rows::Facts,
     state::Command,
 };
 use model::{
@@ -26,6 +24,10 @@ use model::{
     ids::Mac,
     intent::BLOCK,
     row::{Datapath, EndpointRow, EndpointState, NodeRow, RowBody, RowKey},
+};
+use netd_gossip::{
+    facts::Facts,
+    node::{Counters, GossipEvent, SavedView},
 };
 use ring::signature::{Ed25519KeyPair, KeyPair};
 

@@ -5,16 +5,16 @@ mod saved;
 
 use std::{collections::BTreeMap, net::Ipv4Addr, path::Path};
 
-use cluster::{
-    membership::{PROBE_PERIOD, SUSPICION_TIMEOUT},
-    seal::{MAX_PLAIN, NONCE},
-};
 use model::{
     Row,
     api::NodeHealth,
     ids::{EndpointId, Mac, Name, Vni},
     intent::{Availability, Network, Node, Role},
     row::{Datapath, EndpointRow, EndpointState, NodeRow},
+};
+use netd_gossip::{
+    membership::{PROBE_PERIOD, SUSPICION_TIMEOUT},
+    seal::{MAX_PLAIN, NONCE},
 };
 use netd_identity::{CERTIFICATE_LIFETIME, ClusterSecrets, Credentials, Csr, Subject, connect_pinned};
 use tokio::{io::AsyncReadExt, net::TcpSocket, time::timeout};
@@ -451,9 +451,9 @@ async fn a_removed_node_is_forgotten_and_refused() {
         })
         .await;
     }
-    let limits = cluster::membership::Allowance::default().ping();
+    let limits = netd_gossip::membership::Allowance::default().ping();
     let outcome = tcp::ping(&g[2].shared, g[0].listen(), NodeId(1), limits).await;
-    assert_ne!(outcome, cluster::membership::PingOutcome::Pong);
+    assert_ne!(outcome, netd_gossip::membership::PingOutcome::Pong);
     // Its packets change nothing, for longer than a probe takes.
     let seq = g[0].facts().borrow().seq;
     tokio::time::sleep(PROBE_PERIOD * 6).await;
@@ -471,7 +471,7 @@ async fn leaving_is_heard() {
     let gone = |g: &Gossip| {
         members(g)
             .iter()
-            .any(|m| m.member.node == NodeId(3) && m.liveness == cluster::membership::Liveness::Down)
+            .any(|m| m.member.node == NodeId(3) && m.liveness == netd_gossip::membership::Liveness::Down)
     };
     timeout(Duration::from_secs(5), async {
         while !g[..2].iter().all(gone) {

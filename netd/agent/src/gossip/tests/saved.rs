@@ -1,6 +1,6 @@
 //! Tests of the saved view from which a killed daemon resumes.
 
-use cluster::gossip::{Counters, SavedView};
+use netd_gossip::node::{Counters, SavedView};
 
 use super::*;
 

@@ -113,7 +113,8 @@ impl AssignmentList {
 
 #[cfg(test)]
 mod tests {
-    use cluster::{moves::Moves, rows::Facts, testing::ChangingTasks};
+    use cluster::{moves::Moves, testing::ChangingTasks};
+    use netd_gossip::facts::Facts;
     use proptest::prelude::*;
 
     use super::{super::build::build_assignment, *};

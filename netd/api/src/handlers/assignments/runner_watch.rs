@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::{moves::Moves, rows::Facts};
+use cluster::moves::Moves;
 use model::{
     EndpointId, Intent, Name, NodeId, Release, ServiceSpec,
     api::{AssignmentChanges, Assignments, CallerRole},
@@ -18,6 +18,7 @@ use netd_agent::{
     runner_presence::{RunnerGuard, RunnerName, Runners},
     task_tracker::Withheld,
 };
+use netd_gossip::facts::Facts;
 use netd_lifecycle::ClusterMember;
 use netd_peer::Caller;
 

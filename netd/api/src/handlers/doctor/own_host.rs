@@ -5,7 +5,6 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster::view::node_row;
 use kernel::sockdiag;
 use model::{
     ApiError, Code, Proto, PublishMode,
@@ -25,6 +24,7 @@ use netd_doctor::{
     Check, assign_to_node,
     host::{self, address, firewall, listeners, resolvers, tunnel_source},
 };
+use netd_gossip::facts::node_row;
 use netd_lifecycle::{ClusterMember, Daemon};
 use netd_rpc::message::NodeAnswer;
 
@@ -177,7 +177,7 @@ fn check_ebpf_limits(daemon: &Daemon, member: &ClusterMember) -> Vec<Finding> {
     let peers = intent
         .nodes
         .keys()
-        .filter(|id| **id != member.me && !cluster::nat::is_either_behind_nat(&intent, member.me, **id));
+        .filter(|id| **id != member.me && !netd_gossip::nat::is_either_behind_nat(&intent, member.me, **id));
     let peers = Vec::from_iter(peers.filter_map(|id| Some(node_row(&facts, *id)?.datapath_addr)));
     let wrong_source = tunnel_source::examine(member.addresses().source, &peers);
     bypassed.into_iter().chain(wrong_source).collect()

@@ -14,7 +14,6 @@ use axum::{
     extract::State,
     response::{IntoResponse, Response},
 };
-use cluster::{rows::Facts, view::node_row};
 use futures_util::{StreamExt, stream};
 use kernel::rtnl::Rtnl;
 use model::{
@@ -30,6 +29,7 @@ use netd_doctor::{
     },
     members::HostNetwork,
 };
+use netd_gossip::facts::{Facts, node_row};
 use netd_lifecycle::ClusterMember;
 use serde::{Deserialize, Serialize};
 use tokio::{net::TcpStream, time::timeout};

@@ -5,12 +5,9 @@ use std::{
     net::IpAddr,
 };
 
-use cluster::{
-    nat64,
-    rows::Facts,
-    view::{self, EndpointFact},
-};
+use cluster::{nat64, view};
 use model::{Intent, Name, PortRange, api::PolicyQuestion};
+use netd_gossip::facts::{EndpointFact, Facts};
 use policy::{ClientFacts, Party};
 
 pub(super) fn describe_client(intent: &Intent, facts: &Facts, question: &PolicyQuestion) -> ClientFacts {

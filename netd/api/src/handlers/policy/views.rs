@@ -6,13 +6,14 @@
 use std::collections::BTreeMap;
 
 use axum::{Extension, extract::State};
-use cluster::{outage, rows::Facts, view};
+use cluster::view;
 use kernel::bpf::policy::Counters;
 use model::{
     ApiError, Intent,
     api::{CallerRole, Done, NodePolicy, PolicyAnswer, PolicyModes, PolicyQuestion, PolicyRule, PolicyView},
     problem::Explain,
 };
+use netd_gossip::{facts::Facts, outage};
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeCall};
 use policy::{Route, RuleSet, edges, frozen, modes};

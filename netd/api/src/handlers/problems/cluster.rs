@@ -1,11 +1,12 @@
 //! Finds the problems that belong to the cluster as a whole, or to its addresses, routes and volumes.
 
-use cluster::{floating, rows::Facts, upgrade, view::egress};
+use cluster::{floating, upgrade, view::egress};
 use model::{
     Intent,
     api::{Convergence, CustodyView},
     problem::{Cause, Explain, Problem, Subject},
 };
+use netd_gossip::facts::Facts;
 use netd_lifecycle::ClusterMember;
 
 use super::leader;
@@ -68,7 +69,7 @@ fn missing_guards(progress: &Convergence) -> impl Iterator<Item = Problem> {
 
 /// One problem for each service whose policy the kernel of a node without netd enforces.
 fn frozen_policy(intent: &Intent, facts: &Facts) -> Vec<Problem> {
-    let mut guards = policy::frozen::find_guards(intent, cluster::outage::frozen_endpoints(facts));
+    let mut guards = policy::frozen::find_guards(intent, netd_gossip::outage::frozen_endpoints(facts));
     guards.dedup_by_key(|guard| (guard.node, guard.party.end()));
     guards.iter().map(|guard| guard.problem()).collect()
 }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use cluster::{outage, rows::Facts, verdict, view::shown_health};
+use cluster::view::shown_health;
 use model::{
     Intent, NodeId, Outage,
     api::{Convergence, NodeHealth, NodeProgress},
     problem::{Cause, Problem},
 };
+use netd_gossip::{facts::Facts, outage, verdict};
 
 /// The nodes that are dead, that cannot serve, or that lack netd or netd-run.
 pub(super) struct UnavailableNodes(BTreeMap<NodeId, UnavailableNode>);

@@ -3,7 +3,12 @@
 //! This half of the [`Allocator`] serves [`AddressRequest`]s. A node gets a whole block, or borrows a single address,
 //! which the ledger then records as a grant. Addresses are given as offsets in their network.
 
-use model::{ApiError, Code, EndpointId, Name, NodeId, intent::SlotSet, ledger::Owner};
+use model::{
+    ApiError, Code, EndpointId, Name, NodeId,
+    intent::{SlotSet, slots},
+    ledger::Owner,
+};
+use netd_util::fault_injection::{self, Mutant};
 
 use super::Allocator;
 use crate::{
@@ -13,9 +18,7 @@ use crate::{
         refusals,
         space::offsets_of,
     },
-    fault_injection::{self, Mutant},
     ipam::BLOCK_QUARANTINE_MS,
-    placement::slots,
 };
 
 impl Allocator<'_> {

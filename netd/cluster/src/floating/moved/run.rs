@@ -13,8 +13,9 @@ use model::{
     spec::Order,
     units::show_time,
 };
+use netd_gossip::facts::Facts;
 
-use crate::{address_runs::RunPurpose, floating::Eligibility, rows::Facts, view::holders::address_rows};
+use crate::{address_runs::RunPurpose, floating::Eligibility, view::holders::address_rows};
 
 /// A run stops after this long without word from a leader. That outlasts an election, and it is about how long the
 /// successor of a lost run waits.

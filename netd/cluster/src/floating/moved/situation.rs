@@ -9,16 +9,16 @@ use model::{
     intent::{Availability, ObjectKey, Role},
     reasons::{AddressPenalty, v0_4},
 };
+use netd_gossip::facts::{Facts, is_reached};
 
 use super::{Rivals, run::eligible_managers};
 use crate::{
     address_runs::{purpose, run_name},
     floating::Eligibility,
     job::logged_end,
-    rows::Facts,
     view::{
         holders::{address_rows, has_address},
-        is_reached, shown_health,
+        shown_health,
     },
 };
 

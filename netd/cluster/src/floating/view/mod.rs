@@ -12,15 +12,13 @@ use model::{
     floating::AddressRow,
     problem::{Cause, Problem, Subject},
 };
+use netd_gossip::facts::Facts;
 
 use super::{
     eligibility::{Eligibility, UNMET_CONSTRAINTS},
     moved::Rivals,
 };
-use crate::{
-    rows::Facts,
-    view::holders::{address_rows, has_address, holder},
-};
+use crate::view::holders::{address_rows, has_address, holder};
 
 /// Maximum nodes named in the message about an address without a holder.
 const MAX_NAMED: usize = 3;

@@ -7,12 +7,12 @@ use model::{
     problem::Problem,
     reasons::v0_5,
 };
+use netd_gossip::facts::{Facts, is_forwarding};
 
 use super::describe_vacancy;
 use crate::{
     floating::moved::Rivals,
-    rows::Facts,
-    view::{egress, holders::address_rows, is_forwarding},
+    view::{egress, holders::address_rows},
 };
 
 /// The most services that a problem names.

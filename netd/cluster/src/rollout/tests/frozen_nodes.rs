@@ -1,9 +1,9 @@
 //! Updates beside a node whose netd is stopped.
 
 use model::{api::NodeHealth, spec::Mode};
+use netd_gossip::facts::Facts;
 
 use super::*;
-use crate::rows::Facts;
 
 #[test]
 fn an_update_that_keeps_serving_tasks_replaces_only_failing_ones() {

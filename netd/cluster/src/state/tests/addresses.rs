@@ -4,13 +4,13 @@ use model::{
     fields::{NetworkFields, ObjectPatch, Patch},
     ledger::Owner,
 };
+use netd_gossip::facts::Facts;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
     addresses::{AddressChange, AddressRequest, AddressSpace, InUse, Observed, Returned, SlotRule, Step, Want, pause},
     outside_peers::{self, PeerReport},
-    rows::Facts,
 };
 
 /// A cluster with the network `app`.

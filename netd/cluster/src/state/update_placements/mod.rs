@@ -20,7 +20,7 @@ mod surge;
 
 use model::{
     Name,
-    intent::{Placed, Rollout, SlotSet},
+    intent::{Placed, Rollout, SlotSet, slots},
     spec::Mode,
 };
 
@@ -28,7 +28,7 @@ pub use surge::GLOBAL_SURGE_BASE;
 
 use self::run::PlacementRun;
 use super::{Applied, CommandRefusal, State, graceful_move};
-use crate::placement::{self, CandidateNode, PlacementPlan, PlacementRequest, slots};
+use crate::placement::{self, CandidateNode, PlacementPlan, PlacementRequest};
 
 #[derive(Default)]
 struct PlacementOutcome {

@@ -2,14 +2,14 @@
 
 use model::{
     NodeId,
-    intent::{Placed, Service, SlotSet},
+    intent::{Placed, Service, SlotSet, slots},
     spec::Mode,
 };
+use netd_util::fault_injection::{self, Mutant};
 
 use super::request::seek;
 use crate::{
-    fault_injection::{self, Mutant},
-    placement::{self, CandidateNode, PlacementPlan, PlacementRequest, slots},
+    placement::{self, CandidateNode, PlacementPlan, PlacementRequest},
     state::{State, graceful_move},
     volumes::{self, Seeded},
 };

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use model::{
     NodeId,
-    intent::{Placed, SlotSet},
+    intent::{Placed, SlotSet, slots},
     spec::Mode,
 };
 
 use super::run::PlacementRun;
 use crate::{
-    placement::{self, CandidateNode, PlacementRequest, slots},
+    placement::{self, CandidateNode, PlacementRequest},
     state::graceful_move,
     volumes,
 };

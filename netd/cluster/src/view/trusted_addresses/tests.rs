@@ -1,7 +1,7 @@
 use model::{Row, RowBody, RowKey};
+use netd_gossip::{facts::Rows, testing::members};
 
 use super::*;
-use crate::{rows::Rows, testing::members};
 
 #[test]
 fn a_further_private_address_counts_only_on_its_own_node() {

@@ -47,7 +47,7 @@ use std::{
 use model::{
     Intent, Name, NodeId,
     data_sharing::{Program, Relation},
-    intent::{Placed, Service, SlotSet},
+    intent::{Placed, Service, SlotSet, slots},
     register::{CopyState, VolumeCopy},
     spec::Mode,
 };
@@ -62,7 +62,7 @@ use super::{
     notices,
     scope::{DataMount, stays, stays_with_all},
 };
-use crate::placement::{CandidateNode, Filter, NodeCheck, PlacementRequest, slots};
+use crate::placement::{CandidateNode, Filter, NodeCheck, PlacementRequest};
 
 /// No node has this id, so placement finds a node for each slot that is listed under it.
 pub(crate) const NOWHERE: NodeId = NodeId(0);
@@ -317,7 +317,7 @@ impl<'a> Seeder<'a> {
         };
         // The node is not lost, so even a slot that may move does not start without its data.
         if let Filter::Outage(outage) = filter {
-            return Err(crate::outage::describe_wait(self.intent, location.node, outage).to_string());
+            return Err(netd_gossip::outage::describe_wait(self.intent, location.node, outage).to_string());
         }
 
         // A move leaves an unfinished or outdated copy on another node, where ordinary placement might put the slot.

@@ -4,10 +4,13 @@
 //! a node that it is leaving. So a slot that writes files must move just when the update reaches it. Otherwise one of
 //! its tasks would run on an empty directory.
 
-use model::{NodeId, intent::SlotSet, replica_files::FilesState};
+use model::{
+    NodeId,
+    intent::{SlotSet, slots},
+    replica_files::FilesState,
+};
 
 use super::{NOWHERE, Seeder, Slot};
-use crate::placement::slots;
 use crate::volumes::{
     mounts::{contains_slot, find_copy, slot_mounts},
     replica_files::{Entry, entries_of, replica_key, stack_of},

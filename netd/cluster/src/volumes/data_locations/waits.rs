@@ -170,7 +170,7 @@ impl Seeder<'_> {
         let host = entry.hostname(self.intent);
         let obstacle = match filter {
             Filter::Outage(outage) => {
-                return crate::outage::describe_wait(self.intent, entry.files.node, outage).to_string();
+                return netd_gossip::outage::describe_wait(self.intent, entry.files.node, outage).to_string();
             }
             Filter::Health => format!("is down; {AWAIT_NODE}"),
             Filter::Availability => format!("is not active; to run it there: netctl node activate {}; ", Word(&host)),

@@ -38,7 +38,7 @@ mod successors;
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
-    data_rules::{self, DataRules},
+    data_rules::{self, DataRules, MAX_SLOTS},
     format,
     handover::departed_siblings,
     intent::Service,
@@ -60,12 +60,7 @@ pub(super) use servers::turn_of;
 pub use successors::note_waiting_successors;
 pub(crate) use successors::{successors_on_other_copy, waiting_successors};
 
-use super::{
-    is_on_shared_storage,
-    mounts::is_bind,
-    scope::{MAX_SLOTS, is_surge},
-    unnamed,
-};
+use super::{is_on_shared_storage, mounts::is_bind, scope::is_surge, unnamed};
 use crate::files::TaskContext;
 pub(crate) use crate::replica_record::{replica_key, stack_of};
 

@@ -17,15 +17,13 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use cluster::{
-    redaction::{self, Edition},
-    seal::GossipKey,
-};
+use cluster::redaction::{self, Edition};
 use model::{
     error::ApiError,
     ids::NodeId,
     intent::{Intent, Role},
 };
+use netd_gossip::seal::GossipKey;
 use netd_identity::{IdentityError, PeerId, admit_node_at};
 use netd_rpc::{
     HANDSHAKE_TIMEOUT, Heartbeat,

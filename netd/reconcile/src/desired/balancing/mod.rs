@@ -11,12 +11,9 @@ use std::{
     net::IpAddr,
 };
 
-use cluster::{
-    rows::Facts,
-    view::{
-        EndpointFact, ServiceSelection, distance, endpoints, endpoints_at, is_usable, kept_ports::ports_kept_by,
-        node_row, remote_target_port, some_translate_early,
-    },
+use cluster::view::{
+    ServiceSelection, distance, endpoints, endpoints_at, kept_ports::ports_kept_by, remote_target_port,
+    some_translate_early,
 };
 use mesh::{Backend, BackendId, BackendLocation, BackendState, MeshPort};
 use model::{
@@ -26,6 +23,7 @@ use model::{
     spec::{Lb, Locality},
 };
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
+use netd_gossip::facts::{EndpointFact, Facts, is_usable, node_row};
 
 use self::udp_replies::{
     cannot_report_binding, first_of_each_family, frozen_gateway_networks, networks_with_internal_last, reply_networks,

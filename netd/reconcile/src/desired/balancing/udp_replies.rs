@@ -2,16 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{
-    rows::Facts,
-    view::{egress::networks_by_default_route, node_row},
-};
+use cluster::view::egress::networks_by_default_route;
 use mesh::BackendId;
 use model::{
     Intent, NodeId, Proto, Release, Vni,
     api::NodeHealth,
     intent::{Network, Service},
 };
+use netd_gossip::facts::{Facts, node_row};
 
 /// The first release whose nodes report [`model::EndpointRow::has_bound_target`].
 const REPORTS_BOUND_TARGETS: Release = Release(0, 6);

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::view::{self, EndpointChange, EndpointFact, EndpointIndex, some_translate_early};
+use cluster::view::{self, EndpointChange, EndpointIndex, some_translate_early};
 use mesh::{BackendId, DesiredMesh};
 use model::{EndpointRow, Name, RowBody, RowKey};
+use netd_gossip::facts::EndpointFact;
 
 use super::ViewInputs;
 use crate::desired::balancing::{DraftEntry, Drafts};

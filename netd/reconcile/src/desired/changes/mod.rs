@@ -10,13 +10,10 @@ mod vips;
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use cluster::{
-    rows::Facts,
-    task_changes::changed_services,
-    view::{EndpointIndex, changed_node_rows, egress, gateways},
-};
-use model::{EndpointId, Intent, Map, Name, Shared, proxy_reach};
+use cluster::view::{EndpointIndex, changed_node_rows, egress, gateways};
+use model::{EndpointId, Intent, Map, Name, Shared, intent::changes::changed_services, proxy_reach};
 use netd_agent::endpoints::Endpoint;
+use netd_gossip::facts::Facts;
 
 use super::{
     HostFacts,

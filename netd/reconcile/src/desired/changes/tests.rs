@@ -71,7 +71,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
 
 /// Two services; a backend of each on node 2.
 fn view() -> ViewInputs {
-    let (mut intent, _) = cluster::testing::members(&["198.18.0.1", "198.18.0.2"]);
+    let (mut intent, _) = netd_gossip::testing::members(&["198.18.0.1", "198.18.0.2"]);
     let network = Network {
         vni: vni(),
         subnet: "10.77.0.0/16".parse().unwrap(),

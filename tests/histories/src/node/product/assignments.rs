@@ -2,8 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use cluster::{fences, job, moves::Moves, rows::Facts, volumes};
+use cluster::{fences, job, moves::Moves, volumes};
 use model::{EndpointId, Intent, NodeId, api::AssignmentChanges, spec::Unplaced};
+use netd_gossip::facts::Facts;
 
 use super::{
     build::build_assignment,

@@ -1,7 +1,8 @@
 //! Checks that the cluster has converged after the last fault.
 
-use cluster::{fences, rows::grant};
+use cluster::fences;
 use model::{api::NodeHealth, ledger::Owner};
+use netd_gossip::rows::grant;
 
 use super::*;
 

@@ -114,7 +114,7 @@ impl World {
         }
     }
 
-    fn count_rivals(&mut self, host: usize, facts: &cluster::rows::Facts) -> Check {
+    fn count_rivals(&mut self, host: usize, facts: &netd_gossip::facts::Facts) -> Check {
         let rows = floating::address_rows(facts, ADDRESS);
         for other in 0..self.hosts.len() {
             // A holder whose daemon has stopped cannot let go. The other one announces over it.
@@ -142,7 +142,7 @@ impl World {
         Ok(())
     }
 
-    fn check_takeover(&self, host: usize, facts: &cluster::rows::Facts) -> Check {
+    fn check_takeover(&self, host: usize, facts: &netd_gossip::facts::Facts) -> Check {
         let rows = floating::address_rows(facts, ADDRESS);
         let offers = |other| {
             rows.iter()

@@ -2,17 +2,18 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, rc::Rc, sync::Arc};
 
-use cluster::{
-    gossip::{
-        Comparison, GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, ROWS_TAG, Reservation,
-        TcpMessage,
-    },
-    membership::{PingLimits, PingOutcome},
-    rows::{RowSigner, SignedRow, names::NameCheck},
-};
+use cluster::endpoint_names::NameCheck;
 use model::{
     NodeId,
     row::{Row, RowBody, RowKey},
+};
+use netd_gossip::{
+    membership::{PingLimits, PingOutcome},
+    node::{
+        Comparison, GossipAction, GossipEvent, GossipLimits, GossipNode, GossipOptions, ROWS_TAG, Reservation,
+        TcpMessage,
+    },
+    rows::{RowSigner, SignedRow},
 };
 
 use super::{CLUSTER, gossip_addr, key_pair};

@@ -7,7 +7,7 @@ type Layout<'a> = &'a [(&'a str, &'a [u64])];
 
 /// Builds a state in which all services write to `volume`.
 fn state(volume: &str, layout: Layout<'_>) -> Intent {
-    let (mut intent, _) = cluster::testing::members(&["198.18.0.1", "198.18.0.2"]);
+    let (mut intent, _) = netd_gossip::testing::members(&["198.18.0.1", "198.18.0.2"]);
     for (name, nodes) in layout {
         let mount = serde_json::json!({"type": "volume", "source": volume, "target": "/data"});
         let spec = serde_json::json!({"replicas": nodes.len(), "run": {"mounts": [mount]}});

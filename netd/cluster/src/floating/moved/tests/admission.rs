@@ -8,6 +8,7 @@ use model::{
     floating::{AddressMover, AddressSpec},
     intent::{Availability, Role, Service},
 };
+use netd_gossip::{facts::Facts, testing::members};
 use serde_json::{Value, json};
 
 use crate::{
@@ -16,9 +17,7 @@ use crate::{
         moved::{NodePart, Situation, abandoned_runs, run_name, run_spec, situation::RunState},
         remove_command, view,
     },
-    rows::Facts,
     state::{Command, moved_addresses},
-    testing::members,
     view::egress::clients_may_differ,
 };
 

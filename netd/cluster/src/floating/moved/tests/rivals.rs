@@ -3,15 +3,13 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use model::{Intent, NodeId, api::NodeHealth, floating::AddressSpec, intent::Availability};
+use netd_gossip::facts::Facts;
 
 use super::admission::{apply, cluster, mover, report_serving};
-use crate::{
-    floating::{
-        Eligibility, add_moved_command, holder,
-        moved::{MovePlanner, MoveStep, Situation, after_success},
-        record_move_command, remove_command, views,
-    },
-    rows::Facts,
+use crate::floating::{
+    Eligibility, add_moved_command, holder,
+    moved::{MovePlanner, MoveStep, Situation, after_success},
+    record_move_command, remove_command, views,
 };
 
 const PAIR: [&str; 2] = ["203.0.113.7", "203.0.113.8"];

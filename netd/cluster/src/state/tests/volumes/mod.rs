@@ -13,12 +13,12 @@ use model::{
     intent::SlotSet,
     register::CopyState,
 };
+use netd_gossip::facts::Facts;
 use serde_json::{Value, json};
 
 use super::*;
 use crate::{
     fences::FenceId,
-    rows::Facts,
     settings::SettingsChange,
     upgrade,
     volumes::{self, VolumeChange},

@@ -36,7 +36,7 @@ fn attached(log: &Log, service: &str) -> Facts {
     let body = RowBody::Endpoint(EndpointRow {
         service: Some(name(service)),
         slot: Some(1),
-        ..crate::rows::tests::endpoint()
+        ..crate::testing::example_endpoint()
     });
     let row = Row {
         owner,
