@@ -28,7 +28,6 @@ pub(super) static DESTINATIONS: ArrayLayout = ArrayLayout {
     key_size: size_of::<TargetKey>(),
     value_size: size_of::<Destination>(),
     initial_entries: &[2048],
-    released_maps: &["destinations"],
 };
 
 pub(super) const NODE_RANGES: &str = "node_ranges";

@@ -56,7 +56,6 @@ static TARGETS: ArrayLayout = ArrayLayout {
     key_size: size_of::<TargetKey>(),
     value_size: size_of::<u32>(),
     initial_entries: &[1024],
-    released_maps: &["targets"],
 };
 
 static TASKS: ArrayLayout = ArrayLayout {
@@ -65,7 +64,6 @@ static TASKS: ArrayLayout = ArrayLayout {
     key_size: size_of::<Addr>(),
     value_size: size_of::<ShortcutTask>(),
     initial_entries: &[256],
-    released_maps: &["tasks"],
 };
 
 static PINNED: PinnedProgram = PinnedProgram {
@@ -372,94 +370,31 @@ mod tests {
     use crate::{bpf::lru_tables::LruTable, testing::Folder};
 
     #[test]
-    fn the_flows_of_release_0_5_stay_in_their_maps_and_keep_their_pins() {
-        let folder = Folder::new("released-flows");
+    fn flows_outlast_another_program_and_a_growth() {
+        let folder = Folder::new("kept-flows");
         let bpffs = folder.path().join("bpf");
         let dir = bpffs.join("pins");
-        bpffs::ensure_dir(&dir).unwrap();
-        let layout = &lru_tables::FLOW_TABLES;
-        for (table, name) in FlowTable::ALL.into_iter().zip(layout.released_maps) {
-            let map = layout.create_table(table.full_size()).unwrap();
-            sys::update(map.as_fd(), &FlowKey::default(), &Flow::default()).unwrap();
-            sys::pin(map.as_fd(), &PINNED.map_pin(&dir, name)).unwrap();
-        }
-
-        FlowProgram::open(&dir).unwrap();
-        let tables = find_lru_tables(&dir).unwrap().unwrap();
-        let sizes = FlowTable::ALL.map(|table| tables.usage(LruTable::Flows(table)).unwrap().size);
-        let has_flow = FlowTable::ALL.map(|table| {
-            let map = tables.flows.open_table(table.cell()).unwrap();
-            sys::lookup::<_, Flow>(map.fd.as_fd(), &FlowKey::default())
-                .unwrap()
-                .is_some()
-        });
-        let has_pins = PINNED.map_pin(&dir, "streams").exists();
-        umount2(&bpffs, MntFlags::MNT_DETACH).unwrap();
-
-        assert_eq!(sizes, FlowTable::ALL.map(FlowTable::full_size));
-        assert_eq!(has_flow, [true; 3]);
-        assert!(has_pins, "a downgrade would lose the flows");
-    }
-
-    #[test]
-    fn flows_outlast_a_downgrade_an_upgrade_and_a_growth() {
-        let folder = Folder::new("downgraded-flows");
-        let bpffs = folder.path().join("bpf");
-        let dir = bpffs.join("pins");
-        let layout = &lru_tables::FLOW_TABLES;
         let key = FlowKey::default();
-        // The capacity of each map that release 0.5 would find, and whether it has the flow.
-        let read_released_maps = || {
-            Vec::from_iter(layout.released_maps.iter().map(|name| {
-                let map = PINNED.map(&dir, name).unwrap();
-                let flow = sys::lookup::<_, Flow>(map.as_fd(), &key).unwrap();
-                (sys::shape(map.as_fd()).unwrap().entries, flow.is_some())
-            }))
-        };
 
         FlowProgram::open(&dir).unwrap();
-        let array = PINNED.array(&dir, layout).unwrap();
+        let array = PINNED.array(&dir, &lru_tables::FLOW_TABLES).unwrap();
         for table in FlowTable::ALL {
             let map = array.open_table(table.cell()).unwrap();
             sys::update(map.fd.as_fd(), &key, &Flow::default()).unwrap();
         }
-        let at_downgrade = read_released_maps();
 
-        // Release 0.5 removes the pins that it does not know.
-        bpffs::unpin(&PINNED.map_pin(&dir, layout.name)).unwrap();
+        // After an upgrade or a downgrade, netd finds no program with its object's hash.
+        bpffs::unpin(&dir.join(format!("prog_{}", PINNED.hash))).unwrap();
         FlowProgram::open(&dir).unwrap();
         let tables = find_lru_tables(&dir).unwrap().unwrap();
-        for table in FlowTable::ALL {
+        let after_growth = FlowTable::ALL.map(|table| {
             tables.grow(LruTable::Flows(table), table.full_size()).unwrap();
-        }
-        let after_growth = read_released_maps();
+            let map = tables.flows.open_table(table.cell()).unwrap();
+            let flow = sys::lookup::<_, Flow>(map.fd.as_fd(), &key).unwrap();
+            (map.shape.entries, flow.is_some())
+        });
         umount2(&bpffs, MntFlags::MNT_DETACH).unwrap();
 
-        assert_eq!(
-            at_downgrade,
-            Vec::from_iter(layout.initial_entries.iter().map(|size| (*size, true)))
-        );
         assert_eq!(after_growth, FlowTable::ALL.map(|table| (table.full_size(), true)));
-    }
-
-    #[test]
-    fn pinned_maps_that_do_not_fit_one_array_are_replaced() {
-        let folder = Folder::new("unlike-flows");
-        let bpffs = folder.path().join("bpf");
-        let dir = bpffs.join("pins");
-        bpffs::ensure_dir(&dir).unwrap();
-        let layout = &lru_tables::FLOW_TABLES;
-        for (name, like) in layout
-            .released_maps
-            .iter()
-            .zip([layout, &lru_tables::PORT_TABLES, layout])
-        {
-            sys::pin(like.create_table(1024).unwrap().as_fd(), &PINNED.map_pin(&dir, name)).unwrap();
-        }
-
-        FlowProgram::open(&dir).unwrap();
-        let streams = sys::shape(PINNED.map(&dir, "streams").unwrap().as_fd()).unwrap();
-        umount2(&bpffs, MntFlags::MNT_DETACH).unwrap();
-        assert_eq!(streams.value as usize, size_of::<Flow>());
     }
 }

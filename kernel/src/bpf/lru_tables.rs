@@ -27,7 +27,6 @@ pub(super) static FLOW_TABLES: ArrayLayout = ArrayLayout {
     value_size: size_of::<Flow>(),
     // An evicted connection is reset if its task speaks first, so the table of those starts largest.
     initial_entries: &[16_384, 32_768, 16_384],
-    released_maps: &["transient", "streams", "datagrams"],
 };
 
 pub(super) static PORT_TABLES: ArrayLayout = ArrayLayout {
@@ -36,7 +35,6 @@ pub(super) static PORT_TABLES: ArrayLayout = ArrayLayout {
     key_size: size_of::<FlowKey>(),
     value_size: size_of::<PortEntry>(),
     initial_entries: &[8192; PortTable::ALL.len()],
-    released_maps: &[],
 };
 
 /// A sample of this many buckets gives the use of a full table to about 3 %.
@@ -171,8 +169,7 @@ mod tests {
         };
         let create_array = |layout: &'static ArrayLayout| TableArray {
             layout,
-            fd: layout.create(Vec::new()).unwrap(),
-            released_pins: Vec::new(),
+            fd: layout.create().unwrap(),
         };
         LruTables {
             flows: create_array(&FLOW_TABLES),

@@ -5,7 +5,7 @@
 //! program keeps the existing maps, and no netd opens a map with a layout that it does not know.
 
 use std::{
-    fs, io,
+    fs,
     os::fd::{AsFd as _, OwnedFd},
     path::{Path, PathBuf},
 };
@@ -59,13 +59,11 @@ impl PinnedProgram {
     ) -> Result<OwnedFd, BpfError> {
         bpffs::ensure_dir(dir)?;
         let pin = dir.join(format!("prog_{}", self.hash));
-        let mut maps = Vec::from_iter(self.map_names().map(|map| self.map_pin(dir, map)));
+        let maps = Vec::from_iter(self.map_names().map(|map| self.map_pin(dir, map)));
 
         let is_fully_pinned =
             pin.exists() && (other.is_none() || dir.join(OTHER_PIN).exists()) && maps.iter().all(|map| map.exists());
         if !is_fully_pinned {
-            // The maps of release 0.5 become tables. They keep their pins, so that a downgrade finds them again.
-            maps.extend(self.arrays.iter().flat_map(|layout| self.released_pins(dir, layout)));
             // A running program keeps its maps without their pins, until its filters are replaced.
             unpin_except(dir, &maps)?;
 
@@ -95,42 +93,10 @@ impl PinnedProgram {
             return Ok(());
         }
 
-        let released_pins = self.released_pins(dir, layout);
-        let inherited: Vec<OwnedFd> = if released_pins.iter().all(|pin| pin.exists()) {
-            released_pins
-                .iter()
-                .map(|pin| open_pin(pin))
-                .collect::<Result<_, _>>()?
-        } else {
-            Vec::new()
-        };
-        let has_inherited = !inherited.is_empty();
-        let created = match layout.create(inherited) {
-            // A downgrade after an interrupted first start can leave maps of both releases, which do not fit one array.
-            Err(e) if has_inherited && e.kind() == io::ErrorKind::InvalidInput => {
-                tracing::warn!(
-                    map = layout.name,
-                    "the pinned maps cannot be inherited, so the tables start empty: {e}"
-                );
-                layout.create(Vec::new())
-            }
-            created => created,
-        };
-        let fd = created.map_err(|e| object::syscall_error("create BPF maps", e, dir))?;
-
-        let array = TableArray {
-            layout,
-            fd,
-            released_pins,
-        };
-        array
-            .pin_for_downgrade()
-            .map_err(|e| bpffs::path_error("pin tables in", dir, e))?;
-        sys::pin(array.fd.as_fd(), &pin).map_err(|e| bpffs::path_error("pin a map at", &pin, e))
-    }
-
-    fn released_pins(&self, dir: &Path, layout: &ArrayLayout) -> Vec<PathBuf> {
-        layout.released_maps.iter().map(|map| self.map_pin(dir, map)).collect()
+        let array = layout
+            .create()
+            .map_err(|e| object::syscall_error("create BPF maps", e, dir))?;
+        sys::pin(array.as_fd(), &pin).map_err(|e| bpffs::path_error("pin a map at", &pin, e))
     }
 
     /// Opens one of the pinned arrays of maps.
@@ -138,7 +104,6 @@ impl PinnedProgram {
         Ok(TableArray {
             layout,
             fd: self.map(dir, layout.name)?,
-            released_pins: self.released_pins(dir, layout),
         })
     }
 

@@ -16,24 +16,15 @@
 //! The copy can bring back an entry that the program has just removed, or miss its last change. Such an entry only
 //! holds its client port for longer.
 //!
-//! # The maps of release 0.5
-//!
-//! Release 0.5 has plain maps of the full size. If netd finds their pins, it makes them the tables. So the old and the
-//! new program share them during an upgrade, and a downgrade finds them again. Their memory is freed at the next
-//! reboot.
-//!
-//! If netd was killed during a growth, a downgrade lacks the flows that began after that growth started. A downgrade
-//! after an interrupted first start can leave pinned maps with and without BTF, which cannot share an array. The next
-//! upgrade then starts with empty tables, and logs that.
+//! An array that netd finds pinned may have tables with BTF, which only tables with BTF could replace. Those have their
+//! full size already, so they never grow.
 
 use std::{
-    fs, io,
+    io,
     os::fd::{AsFd as _, OwnedFd},
-    path::PathBuf,
 };
 
 use super::{
-    bpffs,
     map_copy::UntypedMap,
     sys::{self, Shape},
 };
@@ -66,22 +57,17 @@ pub(super) struct ArrayLayout {
     pub(super) value_size: usize,
     /// The capacity of each table on an idle node, in the order of the cells.
     pub(super) initial_entries: &'static [u32],
-    /// The plain maps that release 0.5 has in place of the tables, in the order of the cells.
-    pub(super) released_maps: &'static [&'static str],
 }
 
 impl ArrayLayout {
-    /// Creates the array. Its tables are the maps `inherited`, or new ones if that is empty.
+    /// Creates the array, with empty tables.
     ///
     /// netd does this in place of the loader, which would give its template BTF. Linux 6.1 then refuses each table
-    /// without BTF, since their `timer_off` differs (`bpf_map_meta_equal`, kernel/bpf/map_in_map.c). For the same reason
-    /// a map that release 0.5 has created, with BTF, cannot be replaced. It need not be, since it has its full size.
-    pub(super) fn create(&self, inherited: Vec<OwnedFd>) -> io::Result<OwnedFd> {
-        let mut tables = inherited;
-        if tables.is_empty() {
-            for &entries in self.initial_entries {
-                tables.push(self.create_table(entries)?);
-            }
+    /// without BTF, since their `timer_off` differs (`bpf_map_meta_equal`, kernel/bpf/map_in_map.c).
+    pub(super) fn create(&self) -> io::Result<OwnedFd> {
+        let mut tables = Vec::new();
+        for &entries in self.initial_entries {
+            tables.push(self.create_table(entries)?);
         }
 
         let cells = match self.kind {
@@ -122,29 +108,9 @@ impl ArrayLayout {
 pub(super) struct TableArray {
     pub(super) layout: &'static ArrayLayout,
     pub(super) fd: OwnedFd,
-    /// The pins of [`ArrayLayout::released_maps`].
-    pub(super) released_pins: Vec<PathBuf>,
 }
 
 impl TableArray {
-    /// Pins the LRU tables where release 0.5 looks for its maps, so that a downgrade keeps the flows.
-    ///
-    /// The tables that netd writes get no such pin, because 0.5 could not enlarge them. It creates and fills its own.
-    pub(super) fn pin_for_downgrade(&self) -> io::Result<()> {
-        if self.layout.kind != TableKind::Lru {
-            return Ok(());
-        }
-
-        for (cell, pin) in (0..).zip(&self.released_pins) {
-            // A pin cannot be overwritten, but a rename replaces it atomically.
-            let temporary = pin.with_file_name("map_being_pinned");
-            bpffs::unpin(&temporary).map_err(io::Error::other)?;
-            sys::pin(self.open_table(cell)?.fd.as_fd(), &temporary)?;
-            fs::rename(&temporary, pin)?;
-        }
-        Ok(())
-    }
-
     /// Opens the table that the program writes to.
     pub(super) fn open_table(&self, cell: u32) -> io::Result<UntypedMap> {
         self.open_cell(cell)?.ok_or_else(|| io::ErrorKind::NotFound.into())
@@ -182,8 +148,6 @@ impl TableArray {
             return Ok(());
         };
         former.merge_into(&self.open_table(cell)?)?;
-        // Pin before dropping the predecessor, so that the next call repeats this after an interruption.
-        self.pin_for_downgrade()?;
         sys::delete(self.fd.as_fd(), &self.former_cell(cell)).map(drop)
     }
 
@@ -259,14 +223,12 @@ mod tests {
         key_size: 4,
         value_size: 4,
         initial_entries: &[4],
-        released_maps: &[],
     };
 
-    fn open_numbers(inherited: Vec<OwnedFd>) -> GrowingTable {
+    fn open_numbers() -> GrowingTable {
         let array = TableArray {
             layout: &NUMBERS,
-            fd: NUMBERS.create(inherited).unwrap(),
-            released_pins: Vec::new(),
+            fd: NUMBERS.create().unwrap(),
         };
         GrowingTable::open(array, 100).unwrap()
     }
@@ -282,19 +244,11 @@ mod tests {
 
     #[test]
     fn a_table_keeps_its_entries_while_it_grows_to_its_limit() {
-        let mut table = open_numbers(Vec::new());
+        let mut table = open_numbers();
         for (key, (entries, capacity)) in (0u32..).zip([(4, 4), (5, 16), (16, 16), (17, 64), (5000, 100)]) {
             table.reserve(entries).unwrap();
             sys::update(table.fd().as_fd(), &key, &1u32).unwrap();
             assert_eq!(read_installed(&table), (capacity, Vec::from_iter(0..=key)));
         }
-    }
-
-    #[test]
-    fn an_inherited_map_is_shared_with_the_program_of_its_release() {
-        let released = NUMBERS.create_table(100).unwrap();
-        let table = open_numbers(vec![released.try_clone().unwrap()]);
-        sys::update(released.as_fd(), &7u32, &1u32).unwrap();
-        assert_eq!(read_installed(&table), (100, vec![7]));
     }
 }

@@ -21,7 +21,6 @@ pub(super) static NAMES: ArrayLayout = ArrayLayout {
     key_size: size_of::<NameKey>(),
     value_size: size_of::<NameEntry>(),
     initial_entries: &[1024],
-    released_maps: &["names"],
 };
 
 static PINNED: PinnedProgram = PinnedProgram {
