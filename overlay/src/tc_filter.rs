@@ -72,8 +72,6 @@ pub enum FilterAction {
     SetDestination(Mac),
     /// Sets the packet's mark and continues with the next filter.
     Tag(u32),
-    /// Takes the mark of the packet's conntrack entry, or 0 without one. Continues with the next filter.
-    Recall,
     /// Collects fragments (tc's `ct`, without commit). The whole packet continues with the next filter.
     Reassemble,
     /// The program decides.
@@ -179,7 +177,6 @@ impl fmt::Display for Classifier {
             FilterAction::SetMark(mark) => write!(f, " mark {mark:#x}"),
             FilterAction::SetDestination(mac) => write!(f, " dst_mac {mac} mark 0x0"),
             FilterAction::Tag(mark) => write!(f, " mark {mark:#x} continue"),
-            FilterAction::Recall => f.write_str(" mark 0x0 connmark continue"),
             FilterAction::Reassemble => f.write_str(" ct continue"),
             FilterAction::OfProgram => f.write_str(" direct-action"),
             FilterAction::Redirect { tunnel, kind, source } => {

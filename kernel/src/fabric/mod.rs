@@ -237,7 +237,6 @@ impl OverlayKind<'_> {
                 let options = overlay::ipvs::RoutedOptions {
                     folder,
                     abilities: abilities(),
-                    connmark: tc_probe::has_connmark(),
                     ipvs: sysctl::read("net/ipv4/vs/conntrack").is_ok_and(|value| value.is_some()),
                     classifiers,
                     program,

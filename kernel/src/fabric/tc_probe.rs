@@ -2,10 +2,7 @@
 //!
 //! Each probe adds a filter to the loopback device of a temporary namespace.
 
-use std::{
-    os::fd::{AsRawFd as _, OwnedFd},
-    sync::OnceLock,
-};
+use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use model::Mac;
 use overlay::{Classifier, FIRST_PRIORITY, FilterAction, FilterHook, MaskedMark, Match};
@@ -68,7 +65,6 @@ const SAMPLE_MARK: MaskedMark = MaskedMark {
 
 const DROP_ALL: Probe = Probe::ingress(ANY_FRAME, FilterAction::Drop);
 const SET_MAC: Probe = Probe::egress(ANY_FRAME, FilterAction::SetDestination(SAMPLE_MAC));
-const RESTORE_CONNMARK: Probe = Probe::ingress(ANY_FRAME, FilterAction::Recall);
 
 /// The required features, each with what to report if its probe fails.
 const REQUIRED: [(Probe, MissingFeature); 7] = [
@@ -110,15 +106,7 @@ const REQUIRED: [(Probe, MissingFeature); 7] = [
     ),
 ];
 
-static HAS_CONNMARK: OnceLock<bool> = OnceLock::new();
-
-/// Whether the kernel has the optional action connmark. True until the first call of [`lacks`] finds
-/// otherwise.
-pub(super) fn has_connmark() -> bool {
-    HAS_CONNMARK.get() != Some(&false)
-}
-
-/// Finds missing tc features by trying them in a temporary namespace. Notes which of the optional ones work.
+/// Finds missing tc features by trying them in a temporary namespace. Notes which MAC editor works.
 pub(crate) fn lacks() -> Result<Vec<MissingFeature>, NetnsError> {
     let empty_program = ipvs_flows::empty_program().ok();
     netns::run_in_new(|| run_probes(empty_program.as_ref()))?.map_err(NetnsError::Rtnl)
@@ -134,20 +122,16 @@ fn run_probes(empty_program: Option<&OwnedFd>) -> Result<Vec<MissingFeature>, Rt
         )]);
     }
 
-    // The optional features come first, because `add` below uses the chosen MAC editor.
+    // The MAC editor is chosen first, because `add` below uses it.
     let mut priorities = FIRST_PRIORITY..;
-    let mut is_accepted = |editor, probe: Probe| {
-        let classifier = probe.at_priority(priorities.next().unwrap_or_default());
-        let request = add_with(editor, LOOPBACK_IFINDEX, &classifier, LOOPBACK_IFINDEX);
-        rtnl.execute_all(&[request]).is_ok()
-    };
     for editor in [MacEditor::Skbmod, MacEditor::Pedit] {
-        if is_accepted(editor, SET_MAC) {
+        let classifier = SET_MAC.at_priority(priorities.next().unwrap_or_default());
+        let request = add_with(editor, LOOPBACK_IFINDEX, &classifier, LOOPBACK_IFINDEX);
+        if rtnl.execute_all(&[request]).is_ok() {
             MAC_EDITOR.get_or_init(|| editor);
             break;
         }
     }
-    HAS_CONNMARK.get_or_init(|| is_accepted(MacEditor::Skbmod, RESTORE_CONNMARK));
 
     let mut missing = Vec::new();
     for (priority, (probe, lack)) in priorities.zip(REQUIRED) {

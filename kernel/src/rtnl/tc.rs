@@ -548,7 +548,7 @@ mod tests {
                 FilterHook::Ingress,
                 9,
                 frame(None, Some("10.77.16.5/32")),
-                FilterAction::Recall,
+                FilterAction::Tag(0),
             ),
             at(
                 FilterHook::Ingress,

@@ -48,15 +48,12 @@ const MEMBER_SOURCE: PriorityPair = PriorityPair(FIRST_PRIORITY + 1);
 const FORGED_SOURCE: PriorityPair = PriorityPair(FIRST_PRIORITY + 3);
 const TO_MEMBER: u16 = FIRST_PRIORITY + 5;
 const CLEAR_SERVICE_MARK: u16 = FIRST_PRIORITY + 6;
-// Release 0.1 did these two jobs with other filters, at lower priorities. During an upgrade those run first,
-// and so keep deciding until all of the new ones exist.
 const MARK_EXTERNAL: u16 = FIRST_PRIORITY + 8;
 const DROP_REST: u16 = FIRST_PRIORITY + 9;
 
 // Priorities at a veth's ingress, which sees packets from the task.
-/// Ahead of all other filters, except those of release 0.1.
+/// Ahead of the other filters that every task has.
 const SHORTCUT: u16 = FIRST_PRIORITY + 0xd;
-/// Release 0.4 has filters that only pass at `VETH_BASE`, unless the tunnel is protected.
 const ACCEPT_TO_NETWORK: PriorityPair = PriorityPair(FIRST_PRIORITY + 0xe);
 const VETH_BASE: u16 = FIRST_PRIORITY + 0x10;
 const TAG_OWN_SOURCE: PriorityPair = PriorityPair(VETH_BASE + 2);
@@ -242,11 +239,8 @@ fn reply_filters(node: &OverlayNode, vni: Vni, kind: TunnelKind) -> Vec<Classifi
         Classifier::ingress(first, marked_reply, to_tunnel),
         // The sandbox marks packets to the node's published ports by their port, which only a first fragment has.
         Classifier::ingress(first + 1, Match::Fragment, FilterAction::Reassemble),
-        // Release 0.1 kept the ingress node in conntrack. After an upgrade, the program learns a connection only
-        // from its client's next packet, and the task may send first.
-        Classifier::ingress(first + 2, own_source, FilterAction::Recall),
-        // Redirect the replies that got their mark from conntrack.
-        Classifier::ingress(first + 3, marked_reply, to_tunnel),
+        // Any other packet is routed, and needs its mark no longer.
+        Classifier::ingress(first + 2, own_source, FilterAction::Tag(0)),
     ];
     if kind == TunnelKind::Encrypted {
         // A redirect needs its device. Without one the reply would leave by the host's routes, unencrypted.

@@ -50,7 +50,6 @@ use crate::{
         WantedObjects,
     },
     protection::{Protection, TunnelKind, inner_address, inner_address_of},
-    tc_filter::FilterAction,
     vpn_routes,
 };
 
@@ -72,8 +71,6 @@ pub struct RoutedOptions<'a> {
     /// The kernel has `flower`, `fw` and their actions. Without them, senders go unchecked and replies miss the ingress
     /// node, so only tests may pass `false`.
     pub classifiers: bool,
-    /// The kernel has the action `connmark`. Only connections from release 0.1 need it.
-    pub connmark: bool,
     /// Id of the flow program. Endpoints get no filters without it, so it must be loaded before the first one.
     pub program: Option<u32>,
 }
@@ -198,9 +195,7 @@ fn add_endpoint_filters(
     let to_task = filters::to_task_filters(endpoint, network, host_mac, program);
     let from_task = filters::from_task_filters(node, endpoint, network, protection, program, is_restricted);
     for filter in to_task.into_iter().chain(from_task) {
-        if options.connmark || filter.verdict != FilterAction::Recall {
-            space.classifiers.insert((names::veth(id), filter));
-        }
+        space.classifiers.insert((names::veth(id), filter));
     }
 
     space

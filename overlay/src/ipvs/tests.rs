@@ -17,7 +17,6 @@ const FULL: Abilities = Abilities {
 
 fn setting() -> RoutedOptions<'static> {
     RoutedOptions {
-        connmark: true,
         folder: Path::new("/n"),
         abilities: FULL,
         ipvs: true,
@@ -67,7 +66,7 @@ fn an_upgrade_leaves_no_device_without_filters() {
     let wanted = wanted_objects(&d, &older);
     k.observe_sandboxes(&wanted);
     k.run(&plan(&wanted, &k.seen)).unwrap();
-    // Filters of release 0.1, which this release cannot express.
+    // Filters that netd cannot express, such as the previous release's with the action connmark.
     let (veth, tunnel) = (names::veth(&id("web.1")), "nx4096".to_owned());
     let old = [(&veth, 7), (&veth, 5), (&tunnel, 6), (&tunnel, 5)].map(|(link, n)| crate::FilterPosition {
         link: link.clone(),

@@ -119,7 +119,6 @@ fn wish(d: &DesiredOverlay, routed: bool, abilities: Abilities) -> WantedObjects
         true => ipvs::wanted_objects(
             d,
             &ipvs::RoutedOptions {
-                connmark: true,
                 folder,
                 abilities,
                 ipvs: true,

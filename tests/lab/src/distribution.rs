@@ -24,14 +24,14 @@ impl Distribution {
 
 #[rustfmt::skip]
     pub const ALL: &[Distribution] = &[
-        system("raspberry-pi-os", EBPF, "udp_diag act_skbmod act_connmark act_ct ip_vs_mh btf"),
-        system("rhel", IPVS, "act_skbmod act_connmark"),
+        system("raspberry-pi-os", EBPF, "udp_diag act_skbmod act_ct ip_vs_mh btf"),
+        system("rhel", IPVS, "act_skbmod"),
         system("amazon-linux", EBPF, "act_skbmod act_ct"),
         system("alpine", EBPF, "act_ct"),
-        system("flatcar-6.1", EBPF, "cls_flower act_skbmod act_connmark act_ct nft_socket"),
+        system("flatcar-6.1", EBPF, "cls_flower act_skbmod act_ct nft_socket"),
         system("flatcar-6.12", IPVS, "nft_socket"),
         system("flatcar-6.12-arm64", IPVS, "nft_socket ip_vs_mh"),
-        system("wsl2", EBPF, "act_skbmod act_connmark act_ct nft_socket"),
+        system("wsl2", EBPF, "act_skbmod act_ct nft_socket"),
         system("debian-ubuntu-proxmox", IPVS, ""),
         system("ubuntu-raspi-without-extra", None, "vxlan"),
     ];

@@ -1,8 +1,7 @@
 //! Translates between a [`FilterAction`] and the list of tc actions that implements it (linux/tc_act/).
 //!
-//! gact passes or drops, skbedit sets the mark or packet type, ct reassembles fragments, connmark restores
-//! a connection's mark, and mirred redirects. Each action has a *control* code that says what happens after
-//! it.
+//! gact passes or drops, skbedit sets the mark or packet type, ct reassembles fragments, and mirred redirects.
+//! Each action has a *control* code that says what happens after it.
 
 use model::Mac;
 use overlay::{FilterAction, names};
@@ -14,7 +13,7 @@ const TCA_ACT_KIND: u16 = 1;
 const TCA_ACT_OPTIONS: u16 = 2;
 /// `TCA_GACT_PARMS`; skbedit, skbmod and mirred use the same number.
 const PARMS: u16 = 2;
-/// `TCA_CT_PARMS` and `TCA_CONNMARK_PARMS`.
+/// `TCA_CT_PARMS`.
 const CT_PARMS: u16 = 1;
 const TCA_SKBEDIT_MARK: u16 = 5;
 const TCA_SKBEDIT_PTYPE: u16 = 7;
@@ -106,13 +105,6 @@ pub(super) fn write(writer: &mut Writer, verdict: FilterAction, target: u32, edi
         FilterAction::Tag(mark) => actions.set_mark(mark, TC_ACT_UNSPEC),
         FilterAction::OfProgram => {}
         FilterAction::Reassemble => actions.push_parms("ct", CT_PARMS, &generic_parms(TC_ACT_UNSPEC)),
-        FilterAction::Recall => {
-            actions.set_mark(0, TC_ACT_PIPE);
-            // `struct tc_connmark`: zone 0 and two bytes of padding.
-            let mut parms = generic_parms(TC_ACT_UNSPEC);
-            parms.extend([0; 4]);
-            actions.push_parms("connmark", CT_PARMS, &parms);
-        }
         FilterAction::Redirect { source, .. } => {
             actions.set_mac(editor, MacField::Source, source);
             actions.redirect(target);
@@ -141,7 +133,7 @@ impl<'a> TcAction<'a> {
 
     fn parms(&self) -> Option<&'a [u8]> {
         let key = match self.kind.as_str() {
-            "ct" | "connmark" => CT_PARMS,
+            "ct" => CT_PARMS,
             "pedit" => PEDIT_PARMS_EX,
             _ => PARMS,
         };
@@ -196,10 +188,6 @@ pub(super) fn read(list: &[u8], device_name: &dyn Fn(u32) -> Option<String>) -> 
             is_plain.then_some(FilterAction::Reassemble)
         }
         [("skbedit", TC_ACT_UNSPEC)] => Some(FilterAction::Tag(first.mark()?)),
-        [("skbedit", TC_ACT_PIPE), ("connmark", TC_ACT_UNSPEC)] => {
-            let zone = last.parms()?.get(TC_GEN_LEN..TC_GEN_LEN + 2)?;
-            (first.mark()? == 0 && zone == [0, 0]).then_some(FilterAction::Recall)
-        }
         [("skbmod" | "pedit", TC_ACT_PIPE), ("mirred", TC_ACT_STOLEN)] => {
             let parms = last.parms()?;
             let direction = super::u32_at(parms, TC_GEN_LEN)?;

@@ -46,7 +46,6 @@ impl Node {
 
     fn wanted(&self) -> WantedObjects {
         let options = RoutedOptions {
-            connmark: true,
             folder: Path::new("/n"),
             abilities: ABILITIES,
             ipvs: true,
