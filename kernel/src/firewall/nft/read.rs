@@ -33,7 +33,7 @@ fn read_error(what: &'static str) -> impl Fn(NetlinkError) -> FirewallError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::firewall) enum Unmarked {
     Adopt,
-    /// Fail with [`FirewallError::ForeignTable`], unless an older netd made the table.
+    /// Fail with [`FirewallError::ForeignTable`], unless the table has no chains.
     Refuse,
 }
 
@@ -82,7 +82,7 @@ pub(super) fn table(
         ..TableShape::default()
     };
     read_chains(socket, table, &mut shape)?;
-    if !is_marked && unmarked == Unmarked::Refuse && !is_of_an_older_release(&shape) {
+    if !is_marked && unmarked == Unmarked::Refuse && !shape.chains.is_empty() {
         let chains: Vec<String> = shape.chains.keys().map(|chain| format!("chain {chain}")).collect();
         return Err(FirewallError::ForeignTable {
             chains: chains.join(", "),
@@ -177,12 +177,6 @@ fn parse_chain_shape(chain: Attrs<'_>) -> ChainShape {
         policy_drops: chain.be32(NFTA_CHAIN_POLICY) == Some(NF_DROP),
         rules: Vec::new(),
     }
-}
-
-/// Older releases made the table of the eBPF data path with these chains and without a comment.
-fn is_of_an_older_release(shape: &TableShape) -> bool {
-    let chains = ["tunnel", "spoof", "guard", "outside"];
-    shape.chains.keys().all(|chain| chains.contains(&chain.as_str()))
 }
 
 /// Parses the elements of a set with these `flags`. The kernel stores a single-field range as two bounds,

@@ -9,18 +9,18 @@ use crate::desired::MeshProblem;
 
 /// Entries that the programs may make before the maps of flows get their full size.
 const BUSY_FLOW_ENTRIES: u64 = 2048;
-/// The size of the flow maps in release 0.1, which accepts no other. An upgraded node keeps it, to allow a downgrade.
-const FLOWS_OF_0_1: u32 = 262_144;
+/// The most flows that a small machine gets. A larger one gets more only by a smaller share of its memory.
+const SMALL_MACHINE_FLOWS: u32 = 262_144;
 /// An LRU map keeps up to 128 free entries for each CPU (`LOCAL_FREE_TARGET`, kernel/bpf/bpf_lru_list.c).
 const FLOWS_PER_CPU: u32 = 512;
 /// Each growth reloads the programs, so the steps are large.
 const GROWTH_FACTOR: u64 = 4;
 /// Most entries that a growth adds beyond the need: 64 MiB of `lut`.
 const MAX_SPARE: u64 = 1 << 23;
-/// Cells of `lut` in release 0.1.
-const LUT_OF_0_1: u32 = 1 << 22;
-/// Entries of `services`, `backends` and `targets` in release 0.1, and of multicast's maps in 0.5.
-const RELEASED_ENTRIES: u32 = 1 << 16;
+/// Cells to which `lut` may grow on any machine.
+const GUARANTEED_CELLS: u32 = 1 << 22;
+/// Entries to which `services`, `backends`, `targets` and multicast's maps may grow on any machine.
+const GUARANTEED_ENTRIES: u32 = 1 << 16;
 /// The memory that one cell of `lut` costs.
 const LUT_CELL_BYTES: u64 = 8;
 /// The memory that one entry of any other growing map is assumed to cost.
@@ -136,8 +136,7 @@ impl Sizing {
     /// Gives the flow maps their full size, once the programs have made enough `entries`. `None` means no change.
     pub fn for_traffic(&self, current: Sizes, entries: u64) -> Option<Sizes> {
         let flows = self.full_flows();
-        let is_fixed = self.flows.is_some() || current.flows == FLOWS_OF_0_1;
-        if is_fixed || entries < BUSY_FLOW_ENTRIES || current.flows >= flows {
+        if self.flows.is_some() || entries < BUSY_FLOW_ENTRIES || current.flows >= flows {
             return None;
         }
         Some(Sizes { flows, ..current })
@@ -197,19 +196,27 @@ impl Sizing {
     /// Grows each map by at least the entries that `missing` returns for it, as far as the memory allows.
     fn grow_maps(&self, current: Sizes, missing: impl Fn(GrowingMap) -> u64) -> Option<Sizes> {
         let limit = |guaranteed| self.max_entries(guaranteed, ENTRY_BYTES);
-        let lut_limit = self.max_entries(LUT_OF_0_1, LUT_CELL_BYTES);
+        let lut_limit = self.max_entries(GUARANTEED_CELLS, LUT_CELL_BYTES);
         let sizes = Sizes {
             flows: current.flows,
-            services: grown_size(current.services, missing(GrowingMap::Services), limit(RELEASED_ENTRIES)),
-            backends: grown_size(current.backends, missing(GrowingMap::Backends), limit(RELEASED_ENTRIES)),
+            services: grown_size(
+                current.services,
+                missing(GrowingMap::Services),
+                limit(GUARANTEED_ENTRIES),
+            ),
+            backends: grown_size(
+                current.backends,
+                missing(GrowingMap::Backends),
+                limit(GUARANTEED_ENTRIES),
+            ),
             lut: grown_size(current.lut, missing(GrowingMap::Lut), lut_limit),
-            targets: grown_size(current.targets, missing(GrowingMap::Targets), limit(RELEASED_ENTRIES)),
+            targets: grown_size(current.targets, missing(GrowingMap::Targets), limit(GUARANTEED_ENTRIES)),
             options: grown_size(current.options, missing(GrowingMap::Options), limit(size::OPTIONS)),
             routes: grown_size(current.routes, missing(GrowingMap::Routes), limit(size::ROUTES)),
             group_members: grown_size(
                 current.group_members,
                 missing(GrowingMap::GroupMembers),
-                limit(RELEASED_ENTRIES),
+                limit(GUARANTEED_ENTRIES),
             ),
         };
         (sizes != current).then_some(sizes)
@@ -217,10 +224,12 @@ impl Sizing {
 
     /// The cells that `lut` has, or may grow to.
     pub fn most_cells(&self, current: Sizes) -> u32 {
-        current.lut.max(self.max_entries(LUT_OF_0_1, LUT_CELL_BYTES) as u32)
+        current
+            .lut
+            .max(self.max_entries(GUARANTEED_CELLS, LUT_CELL_BYTES) as u32)
     }
 
-    /// The size up to which a map may grow. Even a small machine may reach `guaranteed`, the size in release 0.1.
+    /// The size up to which a map may grow. Even a small machine may reach `guaranteed`.
     fn max_entries(&self, guaranteed: u32, entry_bytes: u64) -> u64 {
         (self.memory / MEMORY_DIVISOR / entry_bytes).clamp(guaranteed.into(), MAX_ENTRIES)
     }
@@ -230,7 +239,7 @@ impl Sizing {
     /// A flow costs about 400 bytes. So the maps take 2 to 5 % of a small machine, and less of a large one.
     fn full_flows(&self) -> u32 {
         const KIB: u64 = 1024;
-        let on_small_machine = (self.memory / (16 * KIB)).min(FLOWS_OF_0_1.into());
+        let on_small_machine = (self.memory / (16 * KIB)).min(SMALL_MACHINE_FLOWS.into());
         let on_large_machine = self.memory / (128 * KIB);
         let flows = on_small_machine.max(on_large_machine);
         flows.clamp(MIN_FULL_FLOWS, MAX_FULL_FLOWS).next_power_of_two() as u32
@@ -369,13 +378,13 @@ mod tests {
     }
 
     #[test]
-    fn settings_decide_and_the_maps_of_release_0_1_stay() {
+    fn settings_decide_and_existing_maps_stay() {
         let old = Sizes {
-            flows: FLOWS_OF_0_1,
+            flows: SMALL_MACHINE_FLOWS,
             lut: 1 << 22,
             ..Sizes::default()
         };
-        assert!(machine(512).at_start(old) == old && !machine(512).awaits_traffic(old));
+        assert_eq!(machine(512).at_start(old), old);
         let set = |flows, cells| Sizing {
             flows: Some(flows),
             lookup_cells: Some(cells),

@@ -31,7 +31,6 @@ use record::{present_objects, wanted_objects};
 use super::{Planner, Stage};
 use crate::{
     handover::{Handover, Interface, ObjectKey},
-    names,
     objects::{Ns, ObservedNamespace, RouteKey, WantedNamespace},
     step::{LinkUpdate, OverlayStep},
 };
@@ -75,12 +74,6 @@ impl Planner<'_> {
         };
         let mut steps = self.staged.split_off(first_step);
         steps.retain(|(_, step)| merge.allows(step));
-        for (stage, step) in &mut steps {
-            // A rule of release 0.4 leads all packets to a table that may now carry only replies. It must not linger.
-            if matches!(step, OverlayStep::DeleteRule { rule, .. } if rule.priority == names::RULE_PRIORITY) {
-                *stage = Stage::Tasks;
-            }
-        }
 
         record.written.extend(present_objects(observed));
         for (_, step) in &steps {

@@ -29,7 +29,7 @@ impl Handover {
         let wanted = all_wanted.tasks.get(path)?;
         let observed = all_observed.tasks.get(path)?.as_ref()?;
 
-        let mut record = if self.cookie == Some(observed.cookie) && !self.predates_downgrade(wanted, observed) {
+        let mut record = if self.cookie == Some(observed.cookie) {
             self.clone()
         } else {
             Handover::adopt(wanted, observed, all_wanted)
@@ -82,30 +82,6 @@ impl Handover {
             }
             _ => self.repairs_veths && !interface.is_deleted,
         }
-    }
-
-    /// Whether release 0.4 has rewritten the namespace since this record was stored.
-    ///
-    /// That release gives its source rules another priority. Without such rules, it writes no route to a subnet.
-    fn predates_downgrade(&self, wanted: &WantedNamespace, observed: &ObservedNamespace) -> bool {
-        if self.is_from_this_run {
-            return false;
-        }
-        if observed.rules.iter().any(|rule| rule.priority == names::RULE_PRIORITY) {
-            return true;
-        }
-
-        let ipv4_routes = observed.routes.keys().filter(|key| key.to.addr().is_ipv4());
-        let longest_prefix = ipv4_routes
-            .map(|key| key.to.prefix_len())
-            .filter(|length| *length < 32)
-            .max();
-        let has_default_alone = longest_prefix == Some(0) && observed.rules.is_empty();
-        has_default_alone
-            && !self
-                .removed_subnets(wanted)
-                .iter()
-                .any(|subnet| subnet.addr().is_ipv4())
     }
 
     /// The subnets whose on-link route the task has deleted or replaced.

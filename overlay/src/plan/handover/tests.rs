@@ -262,20 +262,6 @@ fn changes_of_the_network_still_reach_the_task() {
 }
 
 #[test]
-fn routes_that_a_downgrade_has_removed_return() {
-    let mut node = Node::new(true, false);
-    node.desired.endpoints.remove(&id("b"));
-    node.settle();
-    let complete = node.task().clone();
-
-    node.task().routes.retain(|key, _| key.to.prefix_len() == 0);
-    node.task().rules.clear();
-    node.record.is_from_this_run = false;
-    node.settle();
-    assert_eq!(*node.task(), complete);
-}
-
-#[test]
 fn a_deleted_route_to_the_subnet_takes_its_halves_along_for_good() {
     let mut node = Node::new(true, false);
     node.desired.endpoints.remove(&id("b"));

@@ -24,7 +24,6 @@ use crate::{
             world::{set_up, wire},
         },
     },
-    netlink::Request,
     netns::{self, Netns},
     sysctl,
     testing::{Folder, hear},
@@ -58,26 +57,14 @@ fn nft(command: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Makes the table as release 698042e did, and returns the filter that it holds.
-fn old_table() -> Filter {
-    let message = |line: &str| {
-        let word = |at: usize| u16::from_str_radix(&line[at..at + 4], 16).unwrap();
-        let byte = |at: usize| u8::from_str_radix(&line[at..at + 2], 16).unwrap();
-        Request {
-            kind: word(0),
-            flags: word(5),
-            body: (10..line.len()).step_by(2).map(byte).collect(),
-        }
-    };
-    let lines = include_str!("ebpf_table_698042e.txt").lines().skip(1);
-    open()
-        .unwrap()
-        .transaction(&Vec::from_iter(lines.map(message)))
-        .unwrap();
-    filter(
+/// Writes the table, and returns the filter that it holds.
+fn write_table() -> Filter {
+    let wanted = filter(
         &["10.77.0.0/16", "10.99.0.0/16", "fd00:77::/64"],
         &["10.77.0.0/16", "fd00:77::/64"],
-    )
+    );
+    assert!(set(&wanted).unwrap());
+    wanted
 }
 
 /// The sets and chains as nft prints them, sorted and without comments.
@@ -94,11 +81,11 @@ fn listing() -> Vec<String> {
 }
 
 #[test]
-fn one_transaction_replaces_the_table_of_an_older_release() {
+fn one_transaction_replaces_a_table_with_other_chains() {
     netns::run_in_new(|| {
-        let wanted = old_table();
-        let (before, at) = (listing(), generation());
-        assert_eq!(before.len(), 8, "four sets and four chains: {before:?}");
+        let wanted = write_table();
+        nft("add chain inet netd former");
+        let at = generation();
         assert!(set(&wanted).unwrap());
         let replaced = listing();
         assert!(holds(&wanted) && !set(&wanted).unwrap());
@@ -131,7 +118,7 @@ fn one_transaction_replaces_the_table_of_an_older_release() {
 #[test]
 fn each_data_path_replaces_the_table_of_the_other() {
     netns::run_in_new(|| {
-        let wanted = old_table();
+        let wanted = write_table();
         let mut ipvs = Firewall::open(&Netns::current().unwrap()).unwrap();
         for _ in 0..2 {
             assert!(ipvs.apply(&everything()).unwrap());
