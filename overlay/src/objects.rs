@@ -346,7 +346,7 @@ pub struct ObservedLink {
     pub vxlan_port: Option<u16>,
     /// Set for a network's VXLAN device that has its socket in another namespace.
     pub tunnel: Option<Tunnel>,
-    /// Whether this VXLAN device accepts a node's MAC from any address, as those made before release 0.3 do.
+    /// Whether this VXLAN device accepts a node's MAC from any address. netd corrects that.
     pub trusts_senders: bool,
     /// Index of a veth's peer in the peer's namespace.
     pub peer: Option<u32>,

@@ -120,7 +120,7 @@ impl Netd {
         let client = self.client.clone().with_timeout(DRAIN_TIMEOUT);
         let path = format!("/v1/endpoints/{id}/drain?serve_ms={}", time.as_millis());
 
-        // A netd before 0.5 refuses the parameter, and the task stays drained.
+        // After a failure, the task stays drained.
         if let Err(e) = client.post::<serde_json::Value>(&path, &EndpointDrain::default()).await {
             tracing::debug!("{id}: takes no connections until it is killed: {e}");
         }

@@ -307,8 +307,6 @@ fn apply_sizes(shapes: &mut Shapes, sizes: Sizes) {
             "forward" | "sticky" | "probation" | "direct_open" | "direct_recent" => sizes.flows / FLOWS_PER_EXTRA,
             "services" => sizes.services,
             "backends" => sizes.backends,
-            // Release 0.5 resizes its `port_loads` to `backends`, and fails if the entries do not fit. So this map has
-            // another name.
             "backend_loads" => sizes.backends.max(LOADS),
             "lut" => sizes.lut,
             "targets" => sizes.targets,

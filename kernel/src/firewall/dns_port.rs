@@ -2,7 +2,7 @@
 //!
 //! The rules keep no state. They change a query last and a reply first, so conntrack, the task's own rules and the
 //! DNS program see only port 53. They outlive netd, and then yield to whoever binds exactly the server's address and
-//! port 53, as older releases do.
+//! port 53.
 //!
 //! The table has no owner, because the kernel would take an RCU grace period for each namespace when netd ends.
 

@@ -234,7 +234,6 @@ fn fail_closed(
     if protection.is_wanted() {
         close_veth(space, id);
     }
-    // Not for the plain device: after a downgrade, release 0.2 would remove all of these rules but the drop.
     if protection.phase.receives_encrypted() {
         rules::drop_unmarked_external(space, network, &names::encrypted_tunnel(vni));
     }

@@ -24,7 +24,7 @@ use crate::{
 const DRIVER: &str = "netd";
 /// The label of a twin that holds its overlay's id.
 pub(crate) const LABEL: &str = DockerNetwork::LABEL;
-/// Marks a twin that accepts `--ip`. Those of release 0.2 do not.
+/// Marks a twin that accepts `--ip`. Twins outlive upgrades, so one may lack it.
 const FIXED_ADDRESSES_LABEL: &str = "netd.fixed-addresses";
 /// Pause after a removal that failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -104,7 +104,7 @@ pub(crate) async fn ensure(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> 
     })
 }
 
-/// Replaces the twin of `info` if it was made by release 0.2, and so refuses `--ip`.
+/// Replaces the twin of `info` if it lacks [`FIXED_ADDRESSES_LABEL`], and so refuses `--ip`.
 ///
 /// Fails while that twin has containers, since they refer to it by id.
 pub(crate) async fn allow_fixed_addresses(dockerd: &Dockerd, info: &NetworkInfo) -> Result<()> {

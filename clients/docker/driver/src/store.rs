@@ -66,7 +66,7 @@ pub(crate) struct Endpoint {
     /// The container's name when `aliases` were read.
     pub(crate) container: Option<String>,
     pub(crate) aliases: Aliases,
-    /// The container's `--dns` servers. `None` until they are read, as in a record of release 0.4.
+    /// The container's `--dns` servers. `None` until they are read. A stored record may lack them.
     #[serde(default)]
     pub(crate) dns: Option<Vec<std::net::IpAddr>>,
     /// Whether netd has been given `dns`. Its view of an endpoint does not show them.

@@ -38,9 +38,9 @@ const RUNTIME_FILE: &str = "netd-runtime";
 const SUBMOUNTS_FILE: &str = "submounts";
 /// netd-run's file beside the link to the namespace: the binds of the task's secrets, configs and files in `/etc`.
 const BINDS_FILE: &str = "binds";
-/// The runtime's `argv` for a container that release 0.2 started. That release wrote no [`RUNTIME_FILE`], because it
-/// put its link into the shim's PATH only to add this flag.
-const ARGV_OF_RELEASE_0_2: &str = "runc\n--systemd-cgroup";
+/// The runtime's `argv` for a container without a [`RUNTIME_FILE`]. Containers outlive upgrades, and such a one has
+/// netd-runc in its shim's PATH only to get this flag.
+const ARGV_WITHOUT_RUNTIME_FILE: &str = "runc\n--systemd-cgroup";
 
 fn main() -> ExitCode {
     let mut args = env::args_os();
@@ -132,7 +132,7 @@ fn runc_for_shim() -> anyhow::Result<Command> {
     let (own, others): (Vec<_>, Vec<_>) = search_path().into_iter().partition(|f| f.ends_with(SHIM_PATH));
     let folder = own.first().context("it must not be installed under the name runc")?;
     let argv = match fs::read_to_string(folder.with_file_name(RUNTIME_FILE)) {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => ARGV_OF_RELEASE_0_2.to_owned(),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => ARGV_WITHOUT_RUNTIME_FILE.to_owned(),
         argv => argv?,
     };
 

@@ -79,8 +79,8 @@ impl ContainerStart {
         let task = &self.order.task;
         let mut env = self.order.environment();
         // netd-runc reads and removes this variable. Its first line is the namespace, and further lines are the
-        // runtime's command. A separate variable for the command would be unsafe: an older netd-run does not set
-        // it, so an image could supply it, and choose a program for the host to execute.
+        // runtime's command. A separate variable for the command would be unsafe: where netd-run did not set
+        // it, an image could supply it, and choose a program for the host to execute.
         let netns = own_files::netns_link(folder).display().to_string();
         let runtime = info.command_of(task.details.host_access.runtime.as_deref());
         let lines = [vec![netns.as_str()], runtime.unwrap_or_default()].concat();

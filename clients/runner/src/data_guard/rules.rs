@@ -522,7 +522,7 @@ fn list_accesses(task: &Assignment) -> Vec<Access<'_>> {
             writer,
             &task.run.mounts,
         ),
-        // A netd before 0.5 let any two services share data, and sends no `data_writer`. Its tasks must keep starting.
+        // netd describes only the tasks that write to data.
         None => Vec::new(),
     }
 }

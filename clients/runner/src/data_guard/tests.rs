@@ -99,7 +99,7 @@ fn a_copy_waits() {
             old.run.image = None;
             new.run.image = None;
         }),
-        ("only one shared before 0.5", |old, _| {
+        ("only one is an older sharer", |old, _| {
             description(old).is_older_sharer = true
         }),
         ("a rename that a later node has taken for an older pair", |old, new| {
@@ -224,11 +224,11 @@ fn ordinary_sharing_starts() {
             replace_with_other_environment(old, new);
             description(new).shares_with.insert(old.service.clone());
         }),
-        ("a pair from before 0.5", |old, new| {
+        ("a pair of older sharers", |old, new| {
             description(old).is_older_sharer = true;
             description(new).is_older_sharer = true;
         }),
-        ("a netd of 0.4", |old, new| {
+        ("tasks without a description", |old, new| {
             old.details.data_writer = None;
             new.details.data_writer = None;
         }),
@@ -327,7 +327,7 @@ fn take_over(old: &Assignment, new: &mut Assignment) {
 
 #[test]
 fn each_rule_holds_from_its_setting_on() {
-    /// Each level includes the earlier ones. `OlderStayAll` is `stay-all` without all rules, before format 7.
+    /// Each level includes the earlier ones. `OlderStayAll` is `stay-all` without all rules, until the upgrade is finished.
     #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
     enum Level {
         Move,

@@ -16,7 +16,7 @@
 //! A task with a packet socket can watch a probe that borrows its address, and repeat it. That gains it nothing: the
 //! number fits only those addresses and ports, and both guards drop every segment of the client that has data.
 //!
-//! A guarded endpoint without a key in its row belongs to release 0.4, and gets no probe.
+//! A guarded endpoint without a key in its row gets no probe.
 
 use std::{
     net::SocketAddrV4,

@@ -254,7 +254,7 @@ fn another_object_is_replaced_where_it_runs() {
             assert_eq!(path.attach(Hook::Endpoint, index).unwrap(), Attached::New);
             assert_eq!(path.attach(Hook::Endpoint, index).unwrap(), Attached::Kept);
             drop(path);
-            // As an older netd would have left it.
+            // As a netd with another object would have left it.
             overwrite_config(
                 &dir,
                 &NodeCfg {

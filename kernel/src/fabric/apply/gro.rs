@@ -7,8 +7,8 @@ use overlay::{OverlayStep, names};
 
 use crate::offload::{self, Offload};
 
-/// Disables GRO if `step` brings up a network's VXLAN device or the encrypted one, or upgrades one that
-/// release 0.2 created. Other steps leave it alone, so an operator's later choice stays.
+/// Disables GRO if `step` brings up a network's VXLAN device or the encrypted one, or makes one check
+/// its senders. Other steps leave it alone, so an operator's later choice stays.
 pub(super) fn disable_before(step: &OverlayStep) {
     let OverlayStep::ChangeLink { name, change, .. } = step else {
         return;

@@ -56,7 +56,7 @@ pub struct RequiredTraffic {
     /// The device of the tunnel's packets.
     pub uplink: String,
     /// Whether netd's rules stay behind `DOCKER-USER` even if that chain ends by refusing everything. It is false
-    /// only until the upgrade to release 0.7 is finished, so that a node's restart alone cuts no task off.
+    /// only until the upgrade is finished, so that a node's restart alone cuts no task off.
     pub yields_to_user_chain: bool,
 }
 

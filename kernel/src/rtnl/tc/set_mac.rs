@@ -26,7 +26,7 @@ const PEDIT_KEY_VALUE: std::ops::Range<usize> = 4..8;
 /// The action that netd uses on this kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MacEditor {
-    /// Preferred: it sets the address with a single copy, and netd 0.3 recognizes it too.
+    /// Preferred: it sets the address with a single copy.
     Skbmod,
     /// For kernels without skbmod, such as RHEL's.
     Pedit,

@@ -90,7 +90,7 @@ pub(super) fn adapt_to_task(record: &mut Handover, wanted: &WantedNamespace, obs
             if exit.uses_gateway {
                 adapted.carry_only_replies(&table);
             } else {
-                // Programs written for earlier releases may bind to this address to reach the outside.
+                // Programs may bind to this address to reach the outside.
                 adapted.wanted.routes.insert(table.default, table.via_node);
             }
         }

@@ -104,7 +104,7 @@ pub fn has_encrypted_option(annotations: &Annotations) -> bool {
 
 /// Returns a warning if the network has `--opt encrypted`, but its traffic is not encrypted.
 ///
-/// That happens to a network that netd 0.2 has stored: its tasks run even without encryption.
+/// A stored network may have the option only in its annotation. Its tasks then run even without encryption.
 pub fn unmet_protection(name: &Name, annotations: &Annotations, encryption: Option<&EncryptionView>) -> Option<String> {
     let is_encrypted = encryption.is_some_and(|view| view.phase == EncryptionPhase::On || view.networks.contains(name));
     if is_encrypted || !has_encrypted_option(annotations) {

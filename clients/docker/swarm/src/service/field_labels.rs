@@ -63,8 +63,8 @@ fn is_overridden_guard(stored: &ServiceSpec, key: &str) -> bool {
 
 /// Whether `key` is a label that protects data or traffic, and its field is unset.
 ///
-/// Older releases stored these labels without acting on them. After an upgrade they look unchanged, but must not stay
-/// without effect.
+/// A stored service may have such a label without its field. The label then looks unchanged, but must not stay without
+/// effect.
 fn is_unapplied_protection(spec: &ServiceSpec, key: &str) -> bool {
     match key {
         VOLUMES => spec.volumes.is_none(),

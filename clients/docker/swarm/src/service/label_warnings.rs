@@ -7,7 +7,7 @@ use super::{convert, field_labels};
 
 /// Names each unknown `netd.*` label, and each known one with a wrong value.
 ///
-/// Such a label is refused if it is new. So it was stored by an earlier release.
+/// Such a label is refused if it is new, but a stored service may have one.
 pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     let container_labels = &spec.run().container_labels;
     let only_of_containers = container_labels.keys().filter(|key| !spec.labels.contains_key(*key));

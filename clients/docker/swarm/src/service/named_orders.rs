@@ -15,8 +15,8 @@ use super::{
 use crate::json;
 
 const STOP_FIRST: &str = "stop-first";
-/// Marks a service whose client has sent an empty `Order`. `spec_annotation` cannot hold that, because netctl 0.4
-/// reads it too, and would refuse the empty word.
+/// Marks a service whose client has sent an empty `Order`. `spec_annotation` cannot hold that, because it
+/// has the specification with Swarm's defaults filled in.
 const OMITTED_ANNOTATION: &str = "docker.omits-order";
 
 /// The orders of a request, before Swarm's defaults are filled in. An empty one is not named.
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_netctl_finds_an_order_that_it_knows() {
+    fn the_annotation_has_the_default_order() {
         let restored = spec_annotation::restore("web", &deploy(None, ""));
         assert_eq!(order_of(restored.update_config.as_ref()), STOP_FIRST);
     }

@@ -1,6 +1,6 @@
 //! Converts the options of bind mounts and network attachments, and the attachment to the network `bridge`.
 //!
-//! Services from release 0.2 lack these fields, and setting them replaces a service's tasks. They are therefore
+//! A stored service may lack these fields, and setting them replaces a service's tasks. They are therefore
 //! converted apart from the rest, so that `request` can decide when to store them.
 
 use std::collections::BTreeMap;

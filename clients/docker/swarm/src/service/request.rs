@@ -165,12 +165,12 @@ fn with_known_words(mut swarm: Spec) -> Spec {
     swarm
 }
 
-/// Sets the fields that a service stored by release 0.2 lacks.
+/// Sets the fields that a stored service may lack.
 fn set_newer_fields(spec: &mut ServiceSpec, swarm: &Spec, stored: Option<&Service>) {
     let task = &swarm.task_template;
     spec.platforms = task.placement.as_ref().map(placement::platforms).unwrap_or_default();
 
-    // Setting these fields replaces the tasks, which must not happen when a service from release 0.2 is only scaled.
+    // Setting these fields replaces the tasks, which must not happen when a service that lacks them is only scaled.
     // So they are set only when the service gets new tasks anyway.
     let gets_new_tasks = stored.is_none_or(|stored| requires_new_tasks(&stored.spec, spec, swarm));
     if gets_new_tasks {

@@ -197,7 +197,6 @@ fn what_a_task_is_made_from_still_replaces_it() {
         (|o: &mut TaskOrder| o.task.env = BTreeMap::from([("NETD_RESTART".into(), "9".into())])) as fn(&mut TaskOrder),
         |o| o.task.command.push("-v".into()),
         |o| o.task.hostname = Some("a".into()),
-        // As an older netd sends it.
         |o| o.task.published = None,
     ] {
         let mut t = unchecked();
