@@ -77,12 +77,8 @@ async fn find_unused_tags(present: &[String], netd: &Client) -> anyhow::Result<B
 
     // Only the managers know what `stack rollback` returns to, so they are asked last.
     if !tags.is_empty() {
-        match netd.get::<BTreeSet<String>>("/v1/images/rollbacks").await {
-            Ok(needed) => tags = &tags - &needed,
-            // A manager of release 0.5 has no such route, and records no deployments.
-            Err(e) if e.code == model::Code::NotFound => {}
-            Err(e) => return Err(e.into()),
-        }
+        let needed: BTreeSet<String> = netd.get("/v1/images/rollbacks").await?;
+        tags = &tags - &needed;
     }
     Ok(tags)
 }

@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 
 use model::{
-    Name, Release, ServiceSpec,
+    Name, ServiceSpec,
     data_sharing::SHARE_LABEL,
     egress::LABEL as EGRESS,
-    format::FINISH_COMMAND,
     spec::{Egress, MountKind, VolumePolicy},
     units,
 };
@@ -91,37 +90,6 @@ fn apply_label(spec: &mut ServiceSpec, key: &str, text: Option<String>) -> Resul
         let text = text.as_deref().unwrap_or_default();
         Error::invalid_argument(format!("label {key}: \"{text:.80}\" is not {form}"))
     })
-}
-
-/// Takes back the fields that [`apply_labels`] has set for unchanged labels, if a cluster in this `format` would refuse
-/// the whole update for them. Returns a warning for each.
-///
-/// `format` is the release whose data the cluster stores. It stays the old one until an upgrade is finished.
-pub(super) fn postpone_unchanged(spec: &mut ServiceSpec, stored: &ServiceSpec, format: Release) -> Vec<String> {
-    let mut postponed = Vec::new();
-    let is_unchanged = |spec: &ServiceSpec, key| find_label(spec, &[key]) == find_label(stored, &[key]);
-
-    // Both fields came with release 0.4, but the policy `stay-all` only with 0.5.
-    let volumes_release = if spec.stay_all { Release(0, 5) } else { Release(0, 4) };
-    if is_unchanged(spec, VOLUMES) && spec.volumes.is_some() && format < volumes_release {
-        spec.volumes = None;
-        spec.stay_all = false;
-        postponed.push(VOLUMES);
-    }
-
-    let stops_when_cut_off = spec.stop_when_cut_off_ms.is_some();
-    if is_unchanged(spec, STOP_WHEN_CUT_OFF) && stops_when_cut_off && format < Release(0, 4) {
-        spec.stop_when_cut_off_ms = None;
-        postponed.push(STOP_WHEN_CUT_OFF);
-    }
-
-    if is_unchanged(spec, EGRESS) && spec.egress.is_some() && format < Release(0, 5) {
-        spec.egress = None;
-        postponed.push(EGRESS);
-    }
-
-    let warning = |key| format!("the label {key} has no effect until an update after `{FINISH_COMMAND}`");
-    postponed.into_iter().map(warning).collect()
 }
 
 /// Sets the field of the label `key`. An empty text restores the default. The error describes the expected form.
@@ -268,24 +236,6 @@ mod tests {
                 message.contains(&format!("label netd.{key}: \"service:\" is not")),
                 "{message}"
             );
-        }
-    }
-
-    #[test]
-    fn an_unchanged_label_waits_for_the_format_that_it_needs() {
-        for (value, format, is_postponed) in [
-            ("stay", Release(0, 3), true),
-            ("stay", Release(0, 4), false),
-            ("stay-all", Release(0, 4), true),
-            ("stay-all", Release(0, 5), false),
-        ] {
-            let stored: ServiceSpec = serde_json::from_value(json!({"labels": {"netd.volumes": value}})).unwrap();
-            let mut spec = stored.clone();
-            apply_labels(&mut spec, Some(&stored)).unwrap();
-
-            let warnings = postpone_unchanged(&mut spec, &stored, format);
-            assert_eq!(spec == stored, is_postponed, "{value} in {format}");
-            assert_eq!(warnings.len(), usize::from(is_postponed));
         }
     }
 

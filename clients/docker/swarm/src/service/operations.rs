@@ -7,22 +7,18 @@ use std::sync::Arc;
 
 use model::{
     ApiError, Code, Name, PublishMode, Release, ServiceSpec,
-    api::{DeploymentRecord, HostCheck, Replace, ServiceAnswer, ServiceInfo},
+    api::{HostCheck, Replace, ServiceAnswer, ServiceInfo, UpgradeView},
     format,
-    handover::{self, Deployment},
+    handover::Deployment,
 };
 use netd_client::Client;
-use netd_deployments::{
-    end_first_stage,
-    guards::{admission, port_addresses},
-};
+use netd_deployments::{end_first_stage, guards::port_addresses};
 use serde_json::Value;
 
 use super::{
     check,
     credentials::{self, credentials_of},
     doubts::{self, Doubts},
-    field_labels,
     named_orders::SentOrders,
     networks, render, request,
     wire::Spec,
@@ -136,7 +132,7 @@ pub async fn dry_run(netd: &Client, body: &Value) -> Result<(Name, ServiceSpec)>
     Ok((name, spec))
 }
 
-/// Has the hosts check the image, binds and ports of `spec`, without storing it. Needs a leader of release 0.6.
+/// Has the hosts check the image, binds and ports of `spec`, without storing it.
 ///
 /// With `pull`, some of its nodes also pull the image.
 pub async fn check_on_hosts(
@@ -190,10 +186,6 @@ pub async fn remove(netd: &Client, info: &ServiceInfo) -> Result<Outcome> {
 ///
 /// `deployment_id` is set if a deployment prunes the service.
 pub async fn remove_with_stack(netd: &Client, info: &ServiceInfo, deployment_id: Option<u64>) -> Result<Outcome> {
-    // A leader of release 0.5 does not know the parameters.
-    if cluster_format(netd).await? < DeploymentRecord::RELEASE {
-        return remove(netd, info).await;
-    }
     let deployment = deployment_id.map(|id| format!("&deployment={id}")).unwrap_or_default();
     remove_with_query(netd, info, &format!("?with_stack=true{deployment}")).await
 }
@@ -248,9 +240,6 @@ async fn write_service(
 
     if let Some(deployment) = &options.deployment {
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
-        if spec.annotations.contains_key(handover::ANNOTATION) && cluster_format(netd).await? < handover::RELEASE {
-            spec.annotations.remove(handover::ANNOTATION);
-        }
     }
     let mut network_warnings = networks::prepare(netd, &spec, &networks).await?;
     let known = networks
@@ -258,8 +247,7 @@ async fn write_service(
         .map(|info| (&info.name, &info.network, &info.annotations));
     network_warnings.extend(super::lost_udp_replies(&spec, known));
 
-    // A cluster whose format is older than 0.4 cannot store `behaviour`, and infers its value.
-    if stored.is_none() && cluster_format(netd).await? >= Release(0, 4) {
+    if stored.is_none() {
         spec.behaviour = Some(model::spec::Behaviour::Swarm);
     }
 
@@ -268,17 +256,6 @@ async fn write_service(
     let mut secrets = Vec::from_iter(spec.run().registry_secret.clone());
     if let Some(stored) = stored {
         secrets.extend(credentials_of(&stored.service).cloned());
-    }
-
-    let mut lifted = stored.map_or_else(Vec::new, |stored| {
-        admission::warn_of_change(name, &stored.service.spec, &spec)
-    });
-    if !lifted.is_empty()
-        && cluster_format(netd)
-            .await
-            .is_ok_and(|format| format >= admission::RELEASE)
-    {
-        lifted.clear();
     }
 
     // Unused credentials are released after a failure too, so that a refused request leaves no secret behind.
@@ -291,12 +268,7 @@ async fn write_service(
         Ok(answer) => answer,
         Err(refusal) => return Err(translate_refusal(netd, &swarm.name, refusal).await),
     };
-    // A leader of release 0.5 sends no warnings.
-    warnings.extend(if answer.warnings.is_empty() {
-        lifted
-    } else {
-        answer.warnings.clone()
-    });
+    warnings.extend(answer.warnings.clone());
     let id = match stored {
         Some(stored) => stored.meta.id.clone(),
         None => fetch_service(netd, name.as_str(), None).await?.meta.id,
@@ -329,15 +301,12 @@ async fn set_registry_secret(
     Ok(())
 }
 
-/// Returns the newest release whose stored fields the cluster accepts.
+/// Whether the cluster's upgrade is finished, so that its leader knows all parameters of this release.
 ///
-/// If netd lacks the route or names no readable format, this is the format of a cluster that was never upgraded.
-async fn cluster_format(netd: &Client) -> Result<Release, ApiError> {
-    match netd.get::<model::api::UpgradeView>("/v1/cluster/upgrade").await {
-        Ok(view) => Ok(Release::read(&view.format).unwrap_or(format::UNNAMED)),
-        Err(e) if e.code == Code::NotFound => Ok(format::UNNAMED),
-        Err(e) => Err(e),
-    }
+/// The view's `finished` would not do, since a node of the previous release answers for its own release.
+async fn is_upgrade_finished(netd: &Client) -> Result<bool, ApiError> {
+    let view: UpgradeView = netd.get("/v1/cluster/upgrade").await?;
+    Ok(Release::read(&view.format) >= Some(format::CURRENT))
 }
 
 /// Whether the service has limits, reservations or placement rules, whose translation needs the list of nodes.
@@ -366,31 +335,8 @@ async fn build_spec(
     };
 
     let mut spec = request::build_spec(name, swarm, stored, &nodes)?;
-    let mut doubts = doubts::find(swarm, &spec, stored, &nodes);
-
-    // An older format cannot store a named order. It has no setting that would override the order either.
-    let mut with_orders = spec.clone();
-    orders.record(
-        name.as_str(),
-        swarm,
-        &mut with_orders,
-        stored.map(|stored| &stored.spec),
-    );
-    if with_orders != spec && cluster_format(netd).await? >= Release(0, 5) {
-        spec = with_orders;
-    }
-
-    // A cluster in an older format would refuse the whole update for a newer field, even if the label that sets the
-    // field is unchanged. Such fields are left out, with a warning.
-    if let Some(stored) = stored
-        && model::fields::Patch::between(&stored.spec, &spec)
-            .requirement()
-            .is_some()
-    {
-        let format = cluster_format(netd).await?;
-        let postponed = field_labels::postpone_unchanged(&mut spec, &stored.spec, format);
-        doubts.warnings.extend(postponed);
-    }
+    let doubts = doubts::find(swarm, &spec, stored, &nodes);
+    orders.record(name.as_str(), swarm, &mut spec, stored.map(|stored| &stored.spec));
     Ok((spec, doubts))
 }
 
@@ -437,12 +383,9 @@ async fn send_spec(
         MountCheck::Run => format!("resolve_image={}", options.resolve_image),
         MountCheck::Skip => format!("resolve_image={}&check_mounts=false", options.resolve_image),
     };
-    // Only netd-docker-api is lenient. A leader of release 0.5 would refuse the parameter.
+    // Only netd-docker-api is lenient.
     let is_docker_stack_deploy = options.lenient && options.deployment.is_some();
-    if is_docker_stack_deploy
-        && !model::spec::PortList::of(&spec).is_empty()
-        && cluster_format(netd).await? >= admission::RELEASE
-    {
+    if is_docker_stack_deploy && !model::spec::PortList::of(&spec).is_empty() {
         query.push_str("&omits_addresses=true");
     }
     // The leader decides, since a renamed service may yet inherit a guard.
@@ -452,13 +395,11 @@ async fn send_spec(
         && open
             .iter()
             .any(|(port, _)| options.short_ports.contains(&port.published))
-        && cluster_format(netd).await? >= Release(0, 7)
+        && is_upgrade_finished(netd).await?
     {
         query.push_str("&check_databases=true");
     }
-    if let Some(id) = options.deployment_id
-        && cluster_format(netd).await? >= DeploymentRecord::RELEASE
-    {
+    if let Some(id) = options.deployment_id {
         query.push_str(&format!("&deployment={id}"));
         if options
             .deployment
