@@ -111,8 +111,7 @@ pub(crate) async fn watch_assignments(netd: Client, sender: mpsc::Sender<Supervi
     let open_watch = || netd.watch::<AssignmentsLine>("/v1/watch?resource=assignments&runner=netd-run", |_| None);
     let mut watch = open_watch();
 
-    // Older netd releases also send "no cluster" during shutdown, when they accept no new connections. So stop the
-    // tasks only if a second connection confirms it.
+    // "No cluster" stops every task, which cannot be undone. So a second connection must confirm it.
     let mut saw_no_cluster = false;
     loop {
         let message = match watch.next().await {

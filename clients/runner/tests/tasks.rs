@@ -308,7 +308,7 @@ async fn the_last_line_of_an_earlier_netd_ends_no_task() {
     node.want(std::slice::from_ref(&web));
     node.line().await;
     let pid = node.report("web.1", TaskState::Running).await.pid;
-    node.stop_as_of_old().await;
+    node.stop_after_no_cluster().await;
     node.want(&[web]);
     node.fresh();
     node.netd_up();
@@ -327,7 +327,7 @@ async fn a_netd_that_is_back_at_once_gets_the_reports_again() {
     let pid = node.report("web.1", TaskState::Running).await.pid;
     // netd-run reads the old netd's last line only when the new one listens, so no connect fails.
     node.signal_runner(Signal::SIGSTOP);
-    node.stop_as_of_old().await;
+    node.stop_after_no_cluster().await;
     node.want(&[node.task("web.1", 1, SERVE)]);
     node.fresh();
     node.netd_up();

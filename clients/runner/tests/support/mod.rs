@@ -223,8 +223,8 @@ impl Node {
         }
     }
 
-    /// Stops as older netd releases do: refuses new connections, then reports that the node is in no cluster.
-    pub(crate) async fn stop_as_of_old(&mut self) {
+    /// Refuses new connections, then reports that the node is in no cluster.
+    pub(crate) async fn stop_after_no_cluster(&mut self) {
         fs::remove_file(self.folder().join("netd.sock")).unwrap();
         let lines = self.inner.seen.lock().unwrap().lines;
         self.leave();

@@ -10,11 +10,7 @@ use std::{
 
 use netd_liveness::witness::pulse::{self, DaemonPulse, PulseReader};
 
-use super::{
-    Outage,
-    presence::{Presence, is_older_daemon_running},
-    records::{self, Records},
-};
+use super::{Outage, presence::Presence, records::Records};
 use crate::DaemonState;
 
 /// A netd that has missed so many beats is frozen. Clients repeat a query after 5 s.
@@ -89,10 +85,8 @@ impl Launcher {
     fn is_stand_in_missing(&self) -> bool {
         let records = Records::new(&self.run_dir);
         !Presence::StandIn.is_held(&self.run_dir)
-            && !records::are_outdated(&self.run_dir)
             && records.open_namespaces().next().is_some()
             && records.read_node().is_some()
-            && !is_older_daemon_running(&self.socket)
     }
 
     /// Blocks until the stand-in has ended.

@@ -28,9 +28,6 @@
 //!
 //! The stand-in's socket has netd's mark, so the kernel's DNS program goes on answering from its table. A release that
 //! changes that mark must end an older stand-in before it attaches its program.
-//!
-//! A netd of release 0.5 cannot share a port, so the stand-in ends as soon as such a netd's API answers. That netd
-//! keeps no records either. Its pulse shows this, so nobody uses the records from before a downgrade.
 
 mod launcher;
 mod presence;

@@ -6,7 +6,7 @@
 use std::{
     fs::{DirBuilder, File, TryLockError},
     io,
-    os::unix::{fs::DirBuilderExt, net::UnixStream},
+    os::unix::fs::DirBuilderExt,
     path::Path,
     time::Duration,
 };
@@ -20,7 +20,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// What the holder of a lock states.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Presence {
-    /// A netd runs that can bind its ports beside the stand-in.
+    /// A netd runs that can bind its ports beside the stand-in. Only the previous release's netd-run asks.
     Daemon,
     /// netd listens in the namespaces.
     DaemonServing,
@@ -75,8 +75,8 @@ impl Presence {
     }
 }
 
-/// Tells a stand-in that it may keep its sockets while this netd starts. netd must call this before it opens its
-/// API's socket, and keep the result.
+/// Tells a stand-in of the previous release that it may keep its sockets while this netd starts. netd must call this
+/// before it opens its API's socket, and keep the result.
 ///
 /// After a failure, the stand-in only ends early.
 pub fn announce_daemon(run_dir: &Path) -> io::Result<File> {
@@ -86,11 +86,4 @@ pub fn announce_daemon(run_dir: &Path) -> io::Result<File> {
         .mode(0o700)
         .create(run_dir.join(DIRECTORY))?;
     Presence::Daemon.hold(run_dir)
-}
-
-/// Whether a netd of release 0.5 or older listens on `socket`. It cannot share its ports with the stand-in.
-pub(super) fn is_older_daemon_running(socket: &Path) -> bool {
-    let run_dir = socket.with_file_name("");
-    // The second check covers a netd that has started since the first.
-    !Presence::Daemon.is_held(&run_dir) && UnixStream::connect(socket).is_ok() && !Presence::Daemon.is_held(&run_dir)
 }

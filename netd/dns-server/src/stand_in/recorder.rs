@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use super::{
     presence::Presence,
-    records::{self, NODE_FILE, NamespaceRecord, NodeRecord, NodeSettings, Records},
+    records::{NODE_FILE, NamespaceRecord, NodeRecord, NodeSettings, Records},
 };
 use crate::{DaemonState, SyncScope};
 
@@ -54,9 +54,6 @@ impl Recorder {
     pub(crate) fn new(config: &Config, daemon: DaemonState, table: watch::Receiver<Arc<NameTable>>) -> Recorder {
         let run_dir = config.node.run_dir.clone();
         let records = Records::new(&run_dir);
-        if records::are_outdated(&run_dir) {
-            records.remove_all();
-        }
 
         Recorder {
             run_dir,
@@ -174,9 +171,7 @@ impl Recorder {
     /// Makes netd-run start the stand-in, and waits until that listens. Returns at once if none will come.
     pub(crate) async fn hand_over(&self) {
         self.update_outline();
-        let is_expected = Presence::Launcher.is_held(&self.run_dir)
-            && !records::are_outdated(&self.run_dir)
-            && self.records.open_namespaces().next().is_some();
+        let is_expected = Presence::Launcher.is_held(&self.run_dir) && self.records.open_namespaces().next().is_some();
         let was_serving = self.written.lock().ignore_poison().serving.take().is_some();
         if !was_serving || !is_expected {
             return;

@@ -12,7 +12,6 @@ use std::{
 
 use dns::{View, outline::Outline};
 use kernel::netns::Netns;
-use netd_liveness::witness::pulse::{DaemonPulse, PulseReader};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::DIRECTORY;
@@ -110,10 +109,4 @@ impl Records {
             .inspect_err(|e| tracing::debug!("ignoring the DNS record {name}: {e}"))
             .ok()
     }
-}
-
-/// Whether the last netd that took part in the cluster was too old to keep the records current.
-pub(super) fn are_outdated(run_dir: &Path) -> bool {
-    let mut pulse = PulseReader::<DaemonPulse>::new(run_dir);
-    pulse.read().is_some_and(|(pulse, _)| !pulse.keeps_dns_records)
 }

@@ -17,8 +17,8 @@ use tokio::time::sleep;
 
 use super::{
     Outage,
-    presence::{Presence, is_older_daemon_running},
-    records::{self, NamespaceRecord, NodeSettings, Records},
+    presence::Presence,
+    records::{NamespaceRecord, NodeSettings, Records},
 };
 use crate::{
     docker,
@@ -27,7 +27,7 @@ use crate::{
     sockets::Sockets,
 };
 
-/// The interval of the checks for netd. A netd of 0.5 takes longer from opening its API to binding its DNS ports.
+/// The interval of the checks for netd.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The interval of the checks for removed namespaces, which the sockets would keep alive.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,7 +44,7 @@ pub async fn serve(socket: &Path, outage: Outage) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(()),
         lock => lock?,
     };
-    let mut daemon = DaemonWatch::new(socket, outage);
+    let mut daemon = DaemonWatch::new(run_dir, outage);
 
     let Some(mut stand_in) = StandIn::new(Records::new(run_dir)) else {
         return Ok(());
@@ -82,7 +82,7 @@ enum Step {
 
 /// Watches for the end of an outage.
 struct DaemonWatch<'a> {
-    socket: &'a Path,
+    run_dir: &'a Path,
     outage: Outage,
     pulse: PulseReader<DaemonPulse>,
     /// When netd was last seen not to listen.
@@ -90,11 +90,11 @@ struct DaemonWatch<'a> {
 }
 
 impl<'a> DaemonWatch<'a> {
-    fn new(socket: &'a Path, outage: Outage) -> Self {
-        let mut pulse = PulseReader::new(&socket.with_file_name(""));
+    fn new(run_dir: &'a Path, outage: Outage) -> Self {
+        let mut pulse = PulseReader::new(run_dir);
         pulse.read();
         DaemonWatch {
-            socket,
+            run_dir,
             outage,
             pulse,
             last_absent: None,
@@ -102,11 +102,7 @@ impl<'a> DaemonWatch<'a> {
     }
 
     fn next_step(&mut self) -> Step {
-        let run_dir = self.socket.with_file_name("");
-        if records::are_outdated(&run_dir) || is_older_daemon_running(self.socket) {
-            return Step::End;
-        }
-        if !Presence::DaemonServing.is_held(&run_dir) {
+        if !Presence::DaemonServing.is_held(self.run_dir) {
             // A frozen netd may have been killed.
             self.outage = Outage::Stopped;
             self.last_absent = Some(Instant::now());

@@ -32,8 +32,8 @@ pub struct DaemonPulse {
     pub gossip_port: u16,
     /// The namespace of WireGuard and gossip's port there, while the cluster has a node behind NAT.
     pub tunnel: Option<(PathBuf, u16)>,
-    /// Whether this netd keeps the records from which netd-run forwards DNS queries. Release 0.5 does not, so the
-    /// records that a newer netd has left before a downgrade may be outdated.
+    /// Whether this netd keeps the records from which netd-run forwards DNS queries. It always does, but the previous
+    /// release's netd-run starts no stand-in unless the pulse says so.
     #[serde(default)]
     pub keeps_dns_records: bool,
 }
