@@ -1,5 +1,9 @@
 //! Decodes text files as editors save them: UTF-8 or UTF-16, with or without a byte order mark, with any line ends.
 
+use std::borrow::Cow;
+
+use encoding_rs::{Encoding, UTF_8};
+
 /// Reason why bytes are not text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotText {
@@ -9,41 +13,38 @@ pub enum NotText {
     /// UTF-16 that is cut off or has a lone surrogate.
     #[error("its UTF-16 is damaged: save the file as UTF-8")]
     Utf16,
-    #[error("it is not text: it has zero bytes")]
+    #[error("it is not text: it has zero bytes; if it is UTF-16, save the file as UTF-8")]
     Binary,
 }
 
 /// Text of a file without its byte order mark. All line ends become `\n`.
 pub fn decode(bytes: &[u8]) -> Result<String, NotText> {
-    let text = match bytes {
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
-    };
+    decode_verbatim(bytes).map(|text| unify_line_ends(&text))
+}
+
+/// Like [`decode`], but keeps the line ends.
+pub fn decode_verbatim(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
+    let (text, encoding, is_malformed) = UTF_8.decode(bytes);
+    if is_malformed && encoding != UTF_8 {
+        return Err(NotText::Utf16);
+    }
     if text.contains('\0') {
         return Err(NotText::Binary);
     }
-    Ok(match text.contains('\r') {
-        true => text.replace("\r\n", "\n").replace('\r', "\n"),
-        false => text,
-    })
+    if is_malformed {
+        let valid = bytes.iter().take(Encoding::utf8_valid_up_to(bytes));
+        return Err(NotText::Encoding(valid.filter(|byte| **byte == b'\n').count() + 1));
+    }
+    Ok(text)
 }
 
-fn utf8(bytes: &[u8]) -> Result<String, NotText> {
-    std::str::from_utf8(bytes).map(str::to_owned).map_err(|e| {
-        let before = bytes.get(..e.valid_up_to()).unwrap_or_default();
-        match bytes.contains(&0) {
-            true => NotText::Binary,
-            false => NotText::Encoding(before.iter().filter(|b| **b == b'\n').count() + 1),
-        }
-    })
+/// Whether `bytes` begin with a byte order mark of UTF-16.
+pub fn is_utf16(bytes: &[u8]) -> bool {
+    Encoding::for_bom(bytes).is_some_and(|(encoding, _)| encoding != UTF_8)
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().map(|p| unit(*p))).collect();
-    text.ok().filter(|_| rest.is_empty()).ok_or(NotText::Utf16)
+fn unify_line_ends(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
 /// Removes whitespace and quotes around a value.
@@ -85,6 +86,8 @@ mod tests {
     fn what_is_no_text_is_named() {
         assert_eq!(decode(b"a\nM\xfcller"), Err(NotText::Encoding(2)));
         assert_eq!(decode(b"\x7fELF\x02\x01\x01\0\0\xff"), Err(NotText::Binary));
+        assert_eq!(decode(b"\xef\xbb\xbf\xef\xbf\xbd\n\n\xfc"), Err(NotText::Encoding(3)));
+        assert_eq!(decode(b"\xfe\xff\xd8\0\0a"), Err(NotText::Utf16));
         assert_eq!(decode(b"a\0b"), Err(NotText::Binary));
         assert_eq!(decode(b"\xff\xfea"), Err(NotText::Utf16));
     }

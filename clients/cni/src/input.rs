@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use model::{ApiError, Code, EndpointId, Mac, api::PortMapping, row::Aliases};
+use model::{ApiError, Code, EndpointId, Mac, api::PortMapping, row::Aliases, text};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -16,13 +16,9 @@ pub(crate) fn invalid(message: impl Into<String>, hint: impl Into<String>) -> Ap
 /// Reads a JSON object, without the nulls that Go writes for empty lists and maps.
 pub fn parse_json(bytes: &[u8]) -> Result<Value, ApiError> {
     let refusal = |why: String| invalid(format!("the network's configuration {why}"), "a JSON object in UTF-8");
-    if bytes.contains(&0) {
-        return Err(refusal("is UTF-16 or binary".into()));
-    }
-
-    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    let text = text::decode_verbatim(bytes).map_err(|error| refusal(format!("cannot be read: {error}")))?;
     let mut value =
-        Value::Object(serde_json::from_slice(text).map_err(|error| refusal(format!("cannot be read: {error}")))?);
+        Value::Object(serde_json::from_str(&text).map_err(|error| refusal(format!("cannot be read: {error}")))?);
 
     // Here an empty list differs from a missing one: it makes GC detach everything.
     for key in VALID_ATTACHMENTS {

@@ -72,7 +72,7 @@ fn a_refusal_names_its_cause_and_del_still_succeeds() {
         let del = Call::Del("cni-c1-524b645071321c6f".parse().unwrap());
         assert_eq!(call(&[variable, "CNI_COMMAND=DEL"], keys).unwrap(), del);
     }
-    assert!(parse_json(b"\xff\xfe{\0}\0").unwrap_err().message.contains("UTF-16"));
+    assert!(parse_json(b"{\0}\0").unwrap_err().message.contains("UTF-16"));
 }
 
 #[test]

@@ -40,8 +40,7 @@ pub(crate) fn read_through_first_line(source: impl Read) -> io::Result<Vec<u8>> 
     reader.read_until(b'\n', &mut bytes)?;
 
     // In UTF-16, the byte of a line feed is only half of a character.
-    let is_utf16 = matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-    if is_utf16 {
+    if text::is_utf16(&bytes) {
         reader.read_to_end(&mut bytes)?;
     }
     check_length(bytes.len(), MAX_TEXT_BYTES)?;

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value};
 
-use crate::error::{Result, refuse};
+use crate::error::{Error, Result, refuse};
 use crate::interpolation::Variables;
 use crate::paths;
 use crate::tree::{is_empty, items, pairs, text};
@@ -38,17 +38,9 @@ pub(crate) fn resolve(service: &mut Map<String, Value>, folder: &Path, variables
 /// Parses lines of `NAME=VALUE`. A bare `NAME` takes its value from `variables`, or is left out.
 fn parse_env_file(bytes: &[u8], variables: &Variables) -> Result<Map<String, Value>> {
     let mut environment = Map::new();
-    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-    for (index, line) in bytes.split(|byte| *byte == b'\n').enumerate() {
-        let line = line.strip_suffix(b"\r").unwrap_or(line);
-        let Ok(line) = str::from_utf8(line).map(str::trim_start) else {
-            refuse!(
-                "invalid utf8 bytes at line {}: {}; save the file as UTF-8",
-                index + 1,
-                // Go prints a slice of bytes without commas.
-                format!("{line:?}").replace(',', "")
-            );
-        };
+    let text = model::text::decode_verbatim(bytes).map_err(|error| Error::new(error.to_string()))?;
+    for (index, line) in text.split('\n').enumerate() {
+        let line = line.strip_suffix('\r').unwrap_or(line).trim_start();
         if line.trim_end().contains('\r') {
             refuse!(
                 "line {} contains a carriage return; end lines with LF or CRLF",
@@ -86,8 +78,10 @@ mod tests {
     }
 
     #[test]
-    fn another_encoding_is_refused_with_the_remedy() {
-        let error = parse_env_file(b"\xff\xfeA\0=\0", &Variables::new()).unwrap_err();
-        assert!(error.message.ends_with("; save the file as UTF-8"));
+    fn utf16_is_read_and_another_encoding_is_refused() {
+        let read = |bytes: &[u8]| parse_env_file(bytes, &Variables::new());
+        assert_eq!(read(b"\xff\xfeA\0=\x001\0").unwrap()["A"], "1");
+        let error = read(b"A=1\nB=M\xfcller").unwrap_err();
+        assert_eq!(error.message, "line 2 is not UTF-8: save the file as UTF-8");
     }
 }

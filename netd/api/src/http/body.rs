@@ -13,7 +13,10 @@ use axum::{
     body::Bytes,
     extract::{FromRequest, Request},
 };
-use model::Code;
+use model::{
+    Code,
+    text::{self, NotText},
+};
 use netd_util::IgnorePoison;
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde::de::DeserializeOwned;
@@ -59,31 +62,30 @@ async fn read_body(req: Request) -> Result<Bytes, Fail> {
 pub(crate) fn decode<T: DeserializeOwned + JsonSchema>(bytes: &[u8]) -> Result<T, Fail> {
     let schema = cached_schema(T::schema_id(), SchemaGenerator::into_root_schema_for::<T>);
     let text = validate(bytes, &schema)?;
-    serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(text))
+    serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(&text))
         .map_err(|e| invalid_value(&schema, &e))
 }
 
 /// Returns the JSON text of a body, if it parses and its values have the types that `schema` allows.
-fn validate<'a>(bytes: &'a [u8], schema: &Value) -> Result<&'a [u8], Fail> {
+fn validate<'a>(bytes: &'a [u8], schema: &Value) -> Result<Cow<'a, str>, Fail> {
     let text = json_text(bytes)?;
-    let value: Value = serde_json::from_slice(text).map_err(|e| refusal("", &format!("is not JSON: {e}"), schema))?;
+    let value: Value = serde_json::from_str(&text).map_err(|e| refusal("", &format!("is not JSON: {e}"), schema))?;
     // serde alone would read an array as the fields of a struct in their order.
     check_types(schema, &value, "")?;
     Ok(text)
 }
 
 /// Strips a UTF-8 byte order mark, and replaces an empty body with `{}`.
-fn json_text(bytes: &[u8]) -> Result<&[u8], Fail> {
-    match bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes) {
-        // A UTF-16 byte order mark, or the zero byte of an ASCII character in UTF-16.
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..] => Err(Fail::new(
-            Code::Invalid,
-            "the body is UTF-16 or binary",
-            "send JSON in UTF-8",
-        )),
-        text if text.trim_ascii().is_empty() => Ok(b"{}"),
-        text => Ok(text),
-    }
+///
+/// Refuses UTF-16, since the checks that read a body before its handler would find no JSON in it.
+fn json_text(bytes: &[u8]) -> Result<Cow<'_, str>, Fail> {
+    let why = match text::decode_verbatim(bytes) {
+        Ok(text) if text.trim_ascii().is_empty() => return Ok("{}".into()),
+        Ok(text) if !text::is_utf16(bytes) => return Ok(text),
+        Err(NotText::Encoding(line)) => format!("the body is not JSON: line {line} is not UTF-8"),
+        Ok(_) | Err(NotText::Utf16 | NotText::Binary) => "the body is UTF-16 or binary".to_owned(),
+    };
+    Err(Fail::new(Code::Invalid, why, "send JSON in UTF-8"))
 }
 
 /// Returns the schema `id` with all references inlined. Calls `generate` only the first time.
@@ -269,6 +271,17 @@ mod tests {
         ] {
             let e = decode::<ServiceSpec>(body.as_bytes()).unwrap_err().0;
             assert!(e.message.contains(message) && e.hint.contains(hint), "{body}: {e:?}");
+        }
+    }
+
+    #[test]
+    fn another_encoding_is_refused() {
+        for (body, cause) in [
+            (&b"\xff\xfe{\0}\0"[..], "UTF-16"),
+            (b"{\"\xfc\":1}", "line 1 is not UTF-8"),
+        ] {
+            let e = decode::<ServiceSpec>(body).unwrap_err().0;
+            assert!(e.message.contains(cause), "{e:?}");
         }
     }
 
