@@ -1,4 +1,6 @@
 //! Splits a command into words. Unlike in POSIX, a backslash in double quotes escapes any character.
+//!
+//! Docker's client reads `"a\.b"` as `a.b`. The crate `shlex` follows POSIX, and would keep the backslash.
 
 use crate::error::{Result, refuse};
 

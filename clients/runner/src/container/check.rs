@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env::consts::{ARCH, OS},
+    io::Read as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -338,17 +339,22 @@ impl Engine {
 }
 
 /// Whether the archived passwd(5) or group(5) may list `account`. Anything but a regular file passes.
-fn may_list(tar: &[u8], account: &str) -> bool {
-    const HEADER_LEN: usize = 512;
-    const FILE_TYPE_OFFSET: usize = 156;
-    const REGULAR_FILE: u8 = b'0';
-
-    let (Some(&REGULAR_FILE), Some(text)) = (tar.get(FILE_TYPE_OFFSET), tar.get(HEADER_LEN..)) else {
+fn may_list(archive: &[u8], account: &str) -> bool {
+    let Some(text) = first_regular_file(archive) else {
         return true;
     };
-    String::from_utf8_lossy(text)
+    String::from_utf8_lossy(&text)
         .lines()
         .any(|line| line.trim().split(':').next() == Some(account))
+}
+
+/// The contents of a tar archive's first entry, if that is a regular file.
+fn first_regular_file(archive: &[u8]) -> Option<Vec<u8>> {
+    let mut archive = tar::Archive::new(archive);
+    let mut entry = archive.entries().ok()?.next()?.ok()?;
+    let mut contents = Vec::new();
+    entry.read_to_end(&mut contents).ok()?;
+    entry.header().entry_type().is_file().then_some(contents)
 }
 
 #[cfg(test)]
@@ -359,6 +365,21 @@ mod tests {
         let image = r#"{"Cmd":["serve"],"Env":["PATH=/a:/b"],"WorkingDir":"/app","User":"www"}"#;
         let (image, run) = (serde_json::from_str(image).unwrap(), serde_json::from_str(run).unwrap());
         ImageRequirements::of(&image, &run, command, &BTreeMap::new())
+    }
+
+    #[test]
+    fn only_a_regular_file_can_lack_an_account() {
+        let archive = |kind, contents: &[u8]| {
+            let mut header = tar::Header::new_ustar();
+            header.set_entry_type(kind);
+            header.set_size(contents.len() as u64);
+            let mut builder = tar::Builder::new(Vec::new());
+            builder.append_data(&mut header, "passwd", contents).unwrap();
+            builder.into_inner().unwrap()
+        };
+        let file = archive(tar::EntryType::Regular, b"root:x:0:0\nwww:x:33:33");
+        assert!(may_list(&file, "www") && !may_list(&file, "ww"));
+        assert!(may_list(&archive(tar::EntryType::Symlink, b""), "www"));
     }
 
     #[test]

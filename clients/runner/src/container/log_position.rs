@@ -5,6 +5,7 @@
 
 use model::stamps::STDERR_MARK;
 use serde::{Deserialize, Serialize};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::docker::split_frame;
 
@@ -15,8 +16,6 @@ const MAX_REORDER_SECS: i64 = 5;
 const NANOS_PER_SEC: i64 = 1_000_000_000;
 /// How far into a line to look for the space that ends its timestamp.
 const MAX_TIMESTAMP_BYTES: usize = 40;
-/// The number of 1970-01-01, if 0000-03-01 is day 1.
-const DAYS_TO_UNIX_EPOCH: i64 = 719_469;
 /// Docker's numbers of the two streams.
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
@@ -130,26 +129,9 @@ fn split_line<'a>(bytes: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
 }
 
 /// Parses a time such as `2024-05-17T09:30:00.000000000+02:00` into nanoseconds since 1970.
-/// With nine decimals, each field has a fixed offset.
 fn parse_time(text: &str) -> Option<i64> {
-    let number = |from: usize, to: usize| text.get(from..to)?.parse::<i64>().ok();
-    let zone_minutes = match text.get(29..30)? {
-        "Z" => 0,
-        "+" => number(30, 32)? * 60 + number(33, 35)?,
-        _ => -number(30, 32)? * 60 - number(33, 35)?,
-    };
-
-    // Years begin in March here, which puts the leap day last. Every five months then have 153 days.
-    let months = number(0, 4)? * 12 + number(5, 7)? - 3;
-    let year = months / 12;
-    let days_before_year = year * 365 + year / 4 - year / 100 + year / 400;
-    let days_before_month = (153 * (months % 12) + 2) / 5;
-    let days = days_before_year + days_before_month + number(8, 10)? - DAYS_TO_UNIX_EPOCH;
-
-    let minutes = (days * 24 + number(11, 13)?) * 60 + number(14, 16)? - zone_minutes;
-    (minutes * 60 + number(17, 19)?)
-        .checked_mul(NANOS_PER_SEC)?
-        .checked_add(number(20, 29)?)
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+    time.unix_timestamp_nanos().try_into().ok()
 }
 
 #[cfg(test)]

@@ -122,6 +122,7 @@ fn role_to_netd(value: &str) -> String {
     }
 }
 
+/// `regex_lite::escape` also escapes `-`. A redeployment would then change the stored constraint for a name like `Web-1`.
 fn escape_regex(text: &str) -> String {
     let mut escaped = String::new();
     for c in text.chars() {
