@@ -3,6 +3,8 @@
 
 use std::{fmt::Write as _, fs, path::Path, process::exit};
 
+use anyhow::{Context as _, ensure};
+
 const LOCK: &str = "ebpf/objects.lock";
 const PROGRAMS: [&str; 8] = [
     "datapath",
@@ -17,17 +19,17 @@ const PROGRAMS: [&str; 8] = [
 
 fn main() {
     let manifest_dir = std::env::var("CARGO_MANIFEST_DIR").expect("cargo sets CARGO_MANIFEST_DIR");
-    if let Err(message) = verify_lock(&Path::new(&manifest_dir).join("..")) {
-        eprintln!("{message}\n  try: cargo xtask ebpf");
+    if let Err(error) = verify_lock(&Path::new(&manifest_dir).join("..")) {
+        eprintln!("{error:#}\n  try: cargo xtask ebpf");
         exit(1);
     }
 }
 
 /// Verifies every hash in the lock, and passes the objects' hashes to the compiler.
-fn verify_lock(root: &Path) -> Result<(), String> {
+fn verify_lock(root: &Path) -> anyhow::Result<()> {
     let watch = |path: &str| println!("cargo:rerun-if-changed={}", root.join(path).display());
     watch(LOCK);
-    let lock = fs::read_to_string(root.join(LOCK)).map_err(|e| format!("{LOCK}: {e}"))?;
+    let lock = fs::read_to_string(root.join(LOCK)).context(LOCK)?;
 
     let mut listed = Vec::new();
     for line in lock.lines() {
@@ -52,24 +54,24 @@ fn verify_lock(root: &Path) -> Result<(), String> {
     Ok(())
 }
 
-fn verify_hash(root: &Path, path: &str, wanted: &str) -> Result<(), String> {
-    let bytes = fs::read(root.join(path)).map_err(|e| format!("eBPF sources changed: {path}: {e}"))?;
-    if sha256(&bytes) == wanted {
-        Ok(())
-    } else {
-        Err(format!("eBPF sources changed: {path} is not that of {LOCK}"))
-    }
+fn verify_hash(root: &Path, path: &str, wanted: &str) -> anyhow::Result<()> {
+    let bytes = fs::read(root.join(path)).with_context(|| format!("eBPF sources changed: {path}"))?;
+    ensure!(
+        sha256(&bytes) == wanted,
+        "eBPF sources changed: {path} is not that of {LOCK}"
+    );
+    Ok(())
 }
 
 /// Fails if a source file is missing from the lock.
-fn reject_unlisted_sources(root: &Path, dir: &str, listed: &[String]) -> Result<(), String> {
-    for entry in fs::read_dir(root.join(dir)).map_err(|e| format!("{dir}: {e}"))? {
-        let entry = entry.map_err(|e| format!("{dir}: {e}"))?;
+fn reject_unlisted_sources(root: &Path, dir: &str, listed: &[String]) -> anyhow::Result<()> {
+    for entry in fs::read_dir(root.join(dir)).with_context(|| dir.to_owned())? {
+        let entry = entry.with_context(|| dir.to_owned())?;
         let path = format!("{dir}/{}", entry.file_name().to_string_lossy());
         if entry.path().is_dir() {
             reject_unlisted_sources(root, &path, listed)?;
-        } else if path.ends_with(".rs") && !listed.contains(&path) {
-            return Err(format!("eBPF sources changed: {path} is not in {LOCK}"));
+        } else if path.ends_with(".rs") {
+            ensure!(listed.contains(&path), "eBPF sources changed: {path} is not in {LOCK}");
         }
     }
     Ok(())

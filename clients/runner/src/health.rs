@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::{Context as _, anyhow, bail, ensure};
 use kernel::netns::{self, Netns, Process};
 use model::{
     api::ProbeRun,
@@ -95,7 +96,10 @@ impl Checker {
             }
             _ => match self.probe_from_host(health, task, limit).await {
                 Ok(()) => (Ok(()), 0, String::new()),
-                Err(why) => (Err(why.clone()), 1, why),
+                Err(e) => {
+                    let why = format_error(e.as_ref());
+                    (Err(why.clone()), 1, why)
+                }
             },
         };
 
@@ -108,8 +112,8 @@ impl Checker {
         (answer, run)
     }
 
-    async fn probe_from_host(&self, health: &Health, task: CheckedTask, limit: Duration) -> Result<(), String> {
-        let timed_out = || format!("no answer within {} s", limit.as_secs_f64());
+    async fn probe_from_host(&self, health: &Health, task: CheckedTask, limit: Duration) -> anyhow::Result<()> {
+        let timed_out = || anyhow!("no answer within {} s", limit.as_secs_f64());
         match &health.probe {
             Probe::Tcp { port } => timeout(limit, connect(&task, *port))
                 .await
@@ -125,57 +129,51 @@ impl Checker {
                     let _permit = permit;
                     probe_command(&words, &task, limit)
                 });
-                ran.await.unwrap_or_else(|e| Err(e.to_string()))
+                ran.await?
             }
         }
     }
 }
 
 /// Connects to the first of the task's addresses that accepts. Only creating the socket needs the task's namespace.
-async fn connect(task: &CheckedTask, port: u16) -> Result<TcpStream, String> {
+async fn connect(task: &CheckedTask, port: u16) -> anyhow::Result<TcpStream> {
     let mut first_error = None;
     for ip in &task.addresses {
         let netns = task.netns.clone();
         let v4 = ip.is_ipv4();
-        let made = netd_support::sync::spawn_blocking(move || create_socket_in(&netns, v4)).await;
-        let socket = made.map_err(|e| e.to_string())??;
+        let socket = netd_support::sync::spawn_blocking(move || create_socket_in(&netns, v4)).await??;
         let to = SocketAddr::new(*ip, port);
         match socket.connect(to).await {
             Ok(stream) => return Ok(stream),
             // Report the first address's error; tasks rarely listen on the others.
-            Err(e) if first_error.is_none() => first_error = Some(format!("{to}: {e}")),
+            Err(e) if first_error.is_none() => first_error = Some(anyhow!("{to}: {e}")),
             Err(_) => {}
         }
     }
-    Err(first_error.unwrap_or_else(|| "it has no address".to_owned()))
+    Err(first_error.unwrap_or_else(|| anyhow!("it has no address")))
 }
 
-fn create_socket_in(netns: &Path, v4: bool) -> Result<TcpSocket, String> {
-    let netns = Netns::open(netns).map_err(|e| format_error(&e))?;
+fn create_socket_in(netns: &Path, v4: bool) -> anyhow::Result<TcpSocket> {
+    let netns = Netns::open(netns)?;
     let make = || match v4 {
         true => TcpSocket::new_v4(),
         false => TcpSocket::new_v6(),
     };
-    netns::run_in(&netns, make)
-        .map_err(|e| format_error(&e))?
-        .map_err(|e| e.to_string())
+    Ok(netns::run_in(&netns, make)??)
 }
 
-async fn probe_http(task: &CheckedTask, port: u16, path: &str) -> Result<(), String> {
+async fn probe_http(task: &CheckedTask, port: u16, path: &str) -> anyhow::Result<()> {
     let mut stream = connect(task, port).await?;
-    let host = stream.peer_addr().map_err(|e| e.to_string())?;
+    let host = stream.peer_addr()?;
     let request = format!(
         "GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: netd-run\r\nAccept: */*\r\nConnection: close\r\n\r\n"
     );
-    stream
-        .write_all(request.as_bytes())
-        .await
-        .map_err(|e| format!("{host}: {e}"))?;
+    stream.write_all(request.as_bytes()).await.context(host)?;
 
     let mut line = Vec::new();
     let mut buffer = [0; MAX_STATUS_LINE];
     while !line.contains(&b'\n') && line.len() < MAX_STATUS_LINE {
-        let n = stream.read(&mut buffer).await.map_err(|e| format!("{host}: {e}"))?;
+        let n = stream.read(&mut buffer).await.context(host)?;
         if n == 0 {
             break;
         }
@@ -184,8 +182,8 @@ async fn probe_http(task: &CheckedTask, port: u16, path: &str) -> Result<(), Str
 
     match parse_http_status(&line) {
         Some(200..=399) => Ok(()),
-        Some(code) => Err(format!("{path} answers {code}")),
-        None => Err(format!("{host} does not answer by HTTP")),
+        Some(code) => bail!("{path} answers {code}"),
+        None => bail!("{host} does not answer by HTTP"),
     }
 }
 
@@ -202,50 +200,46 @@ pub(crate) fn parse_http_status(answer: &[u8]) -> Option<u16> {
 }
 
 /// Runs a command in the task's namespaces. Kills its process group on timeout.
-fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> Result<(), String> {
+fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> anyhow::Result<()> {
     let (Some((pid, start)), Some(order)) = (task.leader, &task.order) else {
-        return Err("its process is not known".into());
+        bail!("its process is not known");
     };
-    let leader = Process::find(pid, start).map_err(|e| format_error(&e))?;
-    let leader = leader.ok_or("its process has ended")?;
+    let leader = Process::find(pid, start)?.context("its process has ended")?;
 
-    let no_output = |e| format!("{}: {e}", task.output.display());
+    let no_output = |e| anyhow!("{}: {e}", task.output.display());
     let mut captured = CommandOutput::open(&task.output).map_err(no_output)?;
     let output = || File::options().write(true).open(&task.output).map_err(no_output);
-    let mut command = command_in_task(order, &leader, words).map_err(|e| format_error(e.as_ref()))?;
-    let mut process = Process::spawn(command.stdout(output()?).stderr(output()?)).map_err(|e| format_error(&e))?;
+    let mut command = command_in_task(order, &leader, words)?;
+    let mut process = Process::spawn(command.stdout(output()?).stderr(output()?))?;
 
     let in_time = wait_and_capture(&process, &mut captured, limit)?;
 
     // Also kill background children, so that they do not pile up. The pid cannot be reused before it is reaped.
-    process.signal(Signal::SIGKILL).map_err(|e| format_error(&e))?;
-    process.ended(KILL_TIMEOUT).map_err(|e| format_error(&e))?;
+    process.signal(Signal::SIGKILL)?;
+    process.ended(KILL_TIMEOUT)?;
     let status = process.reap();
-    if !in_time {
-        return Err(format!(
-            "it did not end within {} s and was killed",
-            limit.as_secs_f64()
-        ));
-    }
+    ensure!(
+        in_time,
+        "it did not end within {} s and was killed",
+        limit.as_secs_f64()
+    );
 
     let end = crate::process::describe_exit(status);
     match (end.succeeded(), captured.last_line()) {
         (true, _) => Ok(()),
-        (false, captured) if captured.is_empty() => Err(end.description),
-        (false, captured) => Err(v0_4::append_check_output(&end.description, &captured)),
+        (false, captured) if captured.is_empty() => bail!(end.description),
+        (false, captured) => bail!(v0_4::append_check_output(&end.description, &captured)),
     }
 }
 
 /// Waits for `process` to exit, and reads its output so that it cannot block on a full pipe. Returns `false` if it
 /// still runs after `limit`.
-fn wait_and_capture(process: &Process, output: &mut CommandOutput, limit: Duration) -> Result<bool, String> {
+fn wait_and_capture(process: &Process, output: &mut CommandOutput, limit: Duration) -> anyhow::Result<bool> {
     let deadline = Instant::now() + limit;
     loop {
         output.read_available();
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let has_ended = process
-            .ended(remaining.min(OUTPUT_POLL_INTERVAL))
-            .map_err(|e| format_error(&e))?;
+        let has_ended = process.ended(remaining.min(OUTPUT_POLL_INTERVAL))?;
         if has_ended || remaining.is_zero() {
             return Ok(has_ended);
         }

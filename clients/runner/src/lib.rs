@@ -122,10 +122,10 @@ enum Verb {
     ForwardNames(dns_stand_in::ForwardNames),
 }
 
-fn parse_duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> anyhow::Result<Duration> {
     let ms = model::units::parse_time(text).filter(|ms| *ms > 0);
     ms.map(Duration::from_millis)
-        .ok_or_else(|| format!("{text:?} is not a time; use {}", model::units::TIME_EXAMPLES))
+        .with_context(|| format!("{text:?} is not a time; use {}", model::units::TIME_EXAMPLES))
 }
 
 /// Runs the program: as the daemon, as one of its subcommands, or as a task's init process.

@@ -36,7 +36,7 @@ pub(crate) enum SupervisorMessage {
     /// A task's main process has exited.
     ProcessExited(EndpointId),
     /// Answer to the start of a container.
-    Launched(EndpointId, Result<Box<Launched>, String>),
+    Launched(EndpointId, anyhow::Result<Box<Launched>>),
     ContainerEnded(EndpointId, ProcessEnd),
     /// The event of a probe's result, and its details.
     Probed(EndpointId, TaskEvent, ProbeRun),

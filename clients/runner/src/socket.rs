@@ -16,7 +16,6 @@ use model::{
     api::{DeclaredVolumes, Done, MAX_RUNNER_LINE, RunnerRequest, runner_socket},
     spec::ServiceSpec,
 };
-use netd_util::shell::Word;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, BufReader},
     net::{UnixListener, UnixStream},
@@ -117,10 +116,6 @@ async fn serve_connection(
         }
         RunnerRequest::DeclaredVolumes { question } => {
             let targets = container::declared_volumes(checker.engine.docker(), &question).await;
-            let targets = targets.map_err(|why| {
-                ApiError::new(Code::Unavailable, why, format!("docker pull {}", Word(&question.image)))
-                    .about("image", &question.image)
-            });
             reply(&mut stream, targets.map(|targets| DeclaredVolumes { targets })).await
         }
         RunnerRequest::EngineSettings => {

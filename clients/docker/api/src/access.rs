@@ -10,7 +10,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use model::{NodeId, api::CallerRole};
 use netd_util::{clock::unix_nanos, shell::Word};
 use nix::unistd::Group;
@@ -21,11 +21,11 @@ use tokio::net::{UnixListener, UnixStream};
 use crate::{api::Api, listen};
 
 /// Parses a group's name or gid from the command line.
-pub(crate) fn parse_group(text: &str) -> Result<u32, String> {
+pub(crate) fn parse_group(text: &str) -> anyhow::Result<u32> {
     text.parse().or_else(|_| match Group::from_name(text) {
         Ok(Some(group)) => Ok(group.gid.as_raw()),
-        Ok(None) => Err(format!("there is no such group; try: groupadd --system {}", Word(text))),
-        Err(e) => Err(format!("cannot look up the group: {e}; try: its gid")),
+        Ok(None) => bail!("there is no such group; try: groupadd --system {}", Word(text)),
+        Err(e) => bail!("cannot look up the group: {e}; try: its gid"),
     })
 }
 

@@ -11,6 +11,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE};
 use model::{
+    ApiError, Code,
     api::ImageQuestion,
     pushed_image,
     reasons::v0_4::PULLING,
@@ -19,6 +20,7 @@ use model::{
         image::{platform, registry, server, without_digest},
     },
 };
+use netd_util::shell::Word;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::{
@@ -202,15 +204,14 @@ async fn begin_pull(docker: &Docker, reference: &str, auth: Option<&[u8]>) -> Re
 }
 
 /// The paths of an image's `VOLUME`s. Pulls the image only if this node lacks it.
-pub(crate) async fn declared_volumes(docker: &Docker, question: &ImageQuestion) -> Result<BTreeSet<String>, String> {
+pub(crate) async fn declared_volumes(docker: &Docker, question: &ImageQuestion) -> Result<BTreeSet<String>, ApiError> {
     let reference = &question.image;
     let name = without_digest(reference);
     let auth = question.registry_auth.as_ref().map(|auth| auth.0.as_slice());
     let image = inspect_or_pull(docker, reference, auth).await.map_err(|e| {
-        format!(
-            "cannot read the image {name}: {}",
-            shorten_pull_error(&e.to_string(), reference)
-        )
+        let why = shorten_pull_error(&e.to_string(), reference);
+        let message = format!("cannot read the image {name}: {why}");
+        ApiError::new(Code::Unavailable, message, format!("docker pull {}", Word(reference))).about("image", reference)
     })?;
     let volumes = image.config.and_then(|config| config.volumes);
     Ok(volumes.unwrap_or_default().into_keys().collect())

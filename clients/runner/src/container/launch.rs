@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeMap, fs, io, pin::Pin, time::Duration};
 
+use anyhow::{anyhow, bail};
 use kernel::netns::{Netns, NetnsId, Process};
 use model::{api::Assignment, data_sharing::written_mounts, pushed_image, reasons::TaskReason, spec::Health};
 use netd_support::sync::watch;
@@ -204,17 +205,17 @@ impl Engine {
         prepare_files: &PrepareFiles,
         stop: &watch::Receiver<bool>,
         delay: &watch::Sender<Delay>,
-    ) -> Result<Launched, String> {
+    ) -> anyhow::Result<Launched> {
         self.write_files(name, start)
-            .map_err(|e| self.describe_write_error(name, &e))?;
-        interface_sysctls::apply(start).map_err(|e| process::format_error(e.as_ref()))?;
+            .map_err(|e| anyhow!(self.describe_write_error(name, &e)))?;
+        interface_sysctls::apply(start)?;
 
         let mut away_since = self.state().unreachable_since;
         let mut this_try = Try::First;
         loop {
             let obstacle = match self.try_launch(name, start, prepare_files, this_try, stop, delay).await {
                 Ok(launched) => return Ok(launched),
-                Err(StartError::Failed(why)) => return Err(why),
+                Err(StartError::Failed(why)) => bail!(why),
                 Err(StartError::AwaitsFiles(why)) => Delay {
                     why,
                     reason: Some(TaskReason::AwaitsData),
@@ -243,7 +244,7 @@ impl Engine {
             delay.send_replace(obstacle);
             tokio::select! {
                 () = sleep(pause) => {}
-                () = stop_requested(stop) => return Err(CANCELLED.into()),
+                () = stop_requested(stop) => bail!(CANCELLED),
             }
         }
     }

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use model::{
     api::{Assignment, DataStore},
     data_rules::{self, Directory, FilesWait, NodeSources},
@@ -70,11 +70,11 @@ impl TaskFiles<'_> {
     }
 
     /// Adds the task to the origins of its directories. The error says why it cannot start yet.
-    pub(crate) async fn record_origins(&self) -> Result<(), String> {
+    pub(crate) async fn record_origins(&self) -> anyhow::Result<()> {
         for mount in mounts_to_record(self.task) {
             with_timeout(self.record_origin(mount)).await.map_err(|e| {
                 let source = &mount.source;
-                format!("waits, since netd-run cannot record its start on {source}: {e:#}; try: netctl doctor")
+                anyhow!("waits, since netd-run cannot record its start on {source}: {e:#}; try: netctl doctor")
             })?;
         }
         Ok(())
@@ -86,7 +86,7 @@ impl TaskFiles<'_> {
     /// start completes it.
     pub(crate) async fn complete_origins(&self) {
         if let Err(why) = self.record_origins().await {
-            tracing::debug!(task = %self.task.id, why, "its origins are not complete");
+            tracing::debug!(task = %self.task.id, %why, "its origins are not complete");
         }
     }
 

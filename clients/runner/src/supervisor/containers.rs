@@ -139,7 +139,7 @@ impl Supervisor {
         });
     }
 
-    pub(super) fn on_container_launched(&mut self, id: &EndpointId, launched: Result<Box<Launched>, String>) {
+    pub(super) fn on_container_launched(&mut self, id: &EndpointId, launched: anyhow::Result<Box<Launched>>) {
         let identity = launched
             .as_ref()
             .ok()
@@ -155,7 +155,8 @@ impl Supervisor {
             log_attributes,
         } = match launched {
             Ok(launched) => *launched,
-            Err(why) => {
+            Err(e) => {
+                let why = process::format_error(e.as_ref());
                 tracing::warn!("{id}: {why}");
                 slot.drop_container(&self.engine);
                 return self.feed(id, TaskEvent::NotStarted(why));
@@ -314,7 +315,10 @@ fn prepare_files(engine: Engine, process_volumes: PathBuf) -> Box<PrepareFiles> 
                     .await
                     .map_err(|obstacle| FilesNotReady::Held(obstacle.why))?;
             }
-            files.record_origins().await.map_err(FilesNotReady::Unavailable)
+            files
+                .record_origins()
+                .await
+                .map_err(|e| FilesNotReady::Unavailable(e.to_string()))
         })
     })
 }

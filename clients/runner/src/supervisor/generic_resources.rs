@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::ensure;
 use model::{EndpointId, api::Assignment};
 
 use super::Supervisor;
@@ -28,7 +29,7 @@ impl Supervisor {
                 true
             }
             Err(why) => {
-                self.delay_start(id, why);
+                self.delay_start(id, why.to_string());
                 false
             }
         }
@@ -36,7 +37,7 @@ impl Supervisor {
 
     /// Returns free names for each kind of resource, or just the count for a kind without names. The error says
     /// what the task waits for.
-    fn choose_resources(&self, task: &Assignment) -> Result<BTreeMap<String, Vec<String>>, String> {
+    fn choose_resources(&self, task: &Assignment) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
         let holders = self.slots.values().filter(|slot| slot.container.is_some());
         let runs = holders.filter_map(|slot| slot.run.as_ref());
 
@@ -55,11 +56,10 @@ impl Supervisor {
             let count = usize::try_from(wanted.count).unwrap_or(usize::MAX);
             let free = wanted.names.iter().filter(|name| !in_use.contains(name));
             let names: Vec<_> = free.take(count).cloned().collect();
-            if names.len() < count {
-                return Err(format!(
-                    "waiting for {count} of the generic resource {kind}, which other tasks still have"
-                ));
-            }
+            ensure!(
+                names.len() == count,
+                "waiting for {count} of the generic resource {kind}, which other tasks still have"
+            );
             chosen.insert(kind.clone(), names);
         }
         Ok(chosen)

@@ -69,7 +69,7 @@ impl Supervisor {
                 task: &order.task.clone(),
             };
             if let Err(why) = task_files.record_origins().await {
-                return retry_start(&sender, id, why).await;
+                return retry_start(&sender, id, why.to_string()).await;
             }
 
             let task = id.clone();

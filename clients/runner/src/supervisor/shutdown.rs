@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use anyhow::bail;
 use model::{
     Code,
     api::{AddressHandover, Done},
@@ -64,7 +65,7 @@ impl Supervisor {
     }
 
     /// Waits for the handover. Timers keep firing meanwhile, since a task's lease may end while netd hangs.
-    async fn hand_over_addresses(&mut self) -> Result<(), String> {
+    async fn hand_over_addresses(&mut self) -> anyhow::Result<()> {
         let client = self.client.clone();
         let mut handover = std::pin::pin!(request_handover(&client));
         loop {
@@ -82,17 +83,17 @@ impl Supervisor {
     }
 }
 
-async fn request_handover(netd: &Client) -> Result<(), String> {
+async fn request_handover(netd: &Client) -> anyhow::Result<()> {
     let request = netd.post::<AddressHandover>("/v1/addresses/handover", &Done {});
     match timeout(HANDOVER_TIMEOUT, request).await {
         Ok(Ok(answer)) if answer.kept.is_empty() => Ok(()),
         Ok(Ok(answer)) => {
             let kept = Vec::from_iter(answer.kept.iter().map(ToString::to_string));
-            Err(format!("no other node took {}", kept.join(", ")))
+            bail!("no other node took {}", kept.join(", "))
         }
         // A node outside a cluster holds no address.
         Ok(Err(e)) if e.code == Code::NoCluster => Ok(()),
-        Ok(Err(e)) => Err(e.message),
-        Err(_) => Err(format!("netd did not answer within {} s", HANDOVER_TIMEOUT.as_secs())),
+        Ok(Err(e)) => bail!(e.message),
+        Err(_) => bail!("netd did not answer within {} s", HANDOVER_TIMEOUT.as_secs()),
     }
 }
