@@ -18,42 +18,42 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 
-/// A member of the workspace `ebpf/prog`. Its object is `ebpf/FOLDER.bpf.o`.
+/// A binary of the package `ebpf/prog`. Its object is `ebpf/FOLDER.bpf.o`.
 struct Program {
     folder: &'static str,
-    package: &'static str,
+    binary: &'static str,
     has_global_functions: bool,
 }
 
 const PROGRAMS: [Program; 6] = [
     Program {
         folder: "datapath",
-        package: "netd-bpf",
+        binary: "netd-bpf",
         has_global_functions: true,
     },
     Program {
         folder: "ipvs",
-        package: "netd-bpf-ipvs",
+        binary: "netd-bpf-ipvs",
         has_global_functions: true,
     },
     Program {
         folder: "names",
-        package: "netd-bpf-names",
+        binary: "netd-bpf-names",
         has_global_functions: false,
     },
     Program {
         folder: "nat64",
-        package: "netd-bpf-nat64",
+        binary: "netd-bpf-nat64",
         has_global_functions: false,
     },
     Program {
         folder: "policy",
-        package: "netd-bpf-policy",
+        binary: "netd-bpf-policy",
         has_global_functions: true,
     },
     Program {
         folder: "sockets",
-        package: "netd-bpf-sockets",
+        binary: "netd-bpf-sockets",
         has_global_functions: false,
     },
 ];
@@ -79,7 +79,7 @@ pub fn run(check: bool) -> anyhow::Result<()> {
     toolchain()?;
     let mut objects = Objects::new();
     for program in &PROGRAMS {
-        let bitcode = compile(root, program.package)?;
+        let bitcode = compile(root, program.binary)?;
         let object = lower(&bitcode, program.has_global_functions)?;
         stack::check(&object).context("older kernels will not take the programs")?;
         objects.insert(format!("ebpf/{}.bpf.o", program.folder), object);
@@ -182,7 +182,7 @@ fn remapped(root: &Path, cargo_home: &Path) -> String {
 }
 
 /// Sources to bitcode. Nothing of the caller's environment gets in: the same sources give the same bytes.
-fn compile(root: &Path, package: &str) -> anyhow::Result<PathBuf> {
+fn compile(root: &Path, binary: &str) -> anyhow::Result<PathBuf> {
     let prog = root.join("ebpf/prog");
     let target = prog.join("target");
     let home = std::env::var_os("HOME").map_or_else(|| PathBuf::from("/root"), PathBuf::from);
@@ -213,8 +213,8 @@ fn compile(root: &Path, package: &str) -> anyhow::Result<PathBuf> {
             "--quiet",
             "--release",
             "--locked",
-            "--package",
-            package,
+            "--bin",
+            binary,
             "--target",
             TARGET,
             "--",
@@ -284,13 +284,15 @@ fn tool(path: &str, args: impl FnOnce(&mut Command) -> &mut Command) -> anyhow::
 /// The text of the lock: toolchain, objects, inputs.
 fn lock(root: &Path, objects: &Objects) -> anyhow::Result<String> {
     let mut files = BTreeMap::new();
-    let programs = PROGRAMS.map(|program| format!("ebpf/prog/{}", program.folder));
+    for program in &PROGRAMS {
+        collect(
+            root,
+            Path::new(&format!("ebpf/prog/{}/src", program.folder)),
+            &mut files,
+        )?;
+    }
     let mut manifests = vec!["ebpf/prog/Cargo.toml".to_owned(), "ebpf/prog/Cargo.lock".to_owned()];
-    for package in programs
-        .iter()
-        .map(String::as_str)
-        .chain(["ebpf/abi", "ebpf/prog/multicast", "ebpf/prog/packet"])
-    {
+    for package in ["ebpf/abi", "ebpf/prog/multicast", "ebpf/prog/packet"] {
         collect(root, &Path::new(package).join("src"), &mut files)?;
         manifests.push(format!("{package}/Cargo.toml"));
     }

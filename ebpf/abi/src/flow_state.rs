@@ -3,7 +3,7 @@
 //! The eBPF data path tracks a flow in two maps: `affinity` holds its backend, and `reverse` the translation of its
 //! replies. Times are in *ticks* of 2^30 ns.
 //!
-//! The state lies in bits that release 0.1 does not interpret. State 0, which that release writes, means established.
+//! State 0 means established.
 
 use crate::{AffVal, Flow, RevVal};
 

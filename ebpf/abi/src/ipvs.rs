@@ -222,7 +222,7 @@ impl ShortcutTask {
 
     /// An entry that only says whose address this is.
     ///
-    /// The shortcut takes none of its packets, also in older releases: no device matches `veth`, and no source lies
+    /// The shortcut takes none of its packets: no device matches `veth`, and no source lies
     /// outside the subnet.
     pub fn without_shortcut(veth: u32, vni: u32) -> Self {
         ShortcutTask {

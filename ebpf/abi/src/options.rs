@@ -21,7 +21,8 @@ pub const SVC_STICKY: u16 = 0x80;
 /// Only the nearest backends have a weight, and a UDP flow leaves an active backend that has none.
 pub const SVC_NEAREST: u16 = 0x100;
 
-/// Moves a row's offset beyond the end of `lut`.
+/// The previous release sets this bit in the row's offset of a service with an allow list. Its entries outlive an
+/// upgrade.
 const SEAL: u32 = 1 << 31;
 
 /// Bits of an [`OptionKey`] behind its prefix length.
@@ -34,19 +35,7 @@ const KIND_WEIGHT: u32 = 4;
 const KIND_SILENT: u32 = 5;
 
 impl SvcVal {
-    /// Returns the value as it is stored in the kernel: with an allow list, the row's offset is out of range.
-    ///
-    /// Release 0.1 ignores [`SVC_ALLOW`]. After a downgrade its programs find no row, and so refuse every client
-    /// instead of admitting all.
-    #[must_use]
-    pub const fn sealed(mut self) -> Self {
-        if self.flags & SVC_ALLOW != 0 {
-            self.lut_off |= SEAL;
-        }
-        self
-    }
-
-    /// Undoes [`Self::sealed`].
+    /// Clears [`SEAL`], so that the offset names the service's row.
     #[must_use]
     #[inline(always)]
     pub const fn unsealed(mut self) -> Self {

@@ -1,4 +1,4 @@
-//! Layouts and numbers that the policy program shares with user space (`policy/src/lib.rs`).
+//! Layouts and numbers that the policy program shares with user space (`mesh/policy/src/lib.rs`).
 //!
 //! The program is a stateful firewall at a task's interface. Its terms:
 //!

@@ -4,10 +4,7 @@
 
 use ebpf_abi::{Flow, NodeCfg};
 
-use crate::{
-    maps::REVERSE,
-    parse::{Packet, UDP, addr_of_family},
-};
+use crate::parse::{Packet, addr_of_family};
 
 /// Writes the source that the task will see into `reply_flow`, as its destination.
 ///
@@ -15,16 +12,9 @@ use crate::{
 /// interface. A published port of the node has no such address, and gets the node's placeholder.
 #[inline(never)]
 pub(crate) fn choose_source(cfg: &NodeCfg, packet: &Packet, reply_flow: &mut Flow) {
-    reply_flow.daddr = addr_of_family(packet.v6, cfg.hairpin4, &cfg.hairpin6);
-    if packet.flow.vni() == 0 {
-        return;
-    }
-
-    // Release 0.4 used the placeholder for VIPs too, and its connections must keep it. An entry under the VIP
-    // shows that a newer connection has their ports.
-    let has_older_entry = !packet.syn && packet.proto() != UDP && REVERSE.get(reply_flow).is_some();
-    reply_flow.daddr = packet.flow.daddr;
-    if has_older_entry && REVERSE.get(reply_flow).is_none() {
-        reply_flow.daddr = addr_of_family(packet.v6, cfg.hairpin4, &cfg.hairpin6);
-    }
+    reply_flow.daddr = if packet.flow.vni() == 0 {
+        addr_of_family(packet.v6, cfg.hairpin4, &cfg.hairpin6)
+    } else {
+        packet.flow.daddr
+    };
 }

@@ -1,4 +1,4 @@
-//! Lets the HTTPS proxy reach routed ports on networks that it has not joined (`model/private/src/proxy_reach.rs`).
+//! Lets the HTTPS proxy reach routed ports on networks that it has not joined (`model/src/proxy_reach.rs`).
 //!
 //! On the proxy's node, such a port is balanced like a published one whose address is the service's VIP. That node
 //! alone decides which endpoint is the proxy. The backend's node admits the flow although its source lies in another

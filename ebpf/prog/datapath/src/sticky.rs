@@ -46,14 +46,6 @@ fn entry(packet: &Packet, service: &SvcVal) -> Option<Entry<AffVal>> {
     // SAFETY: only this function and `record` borrow the key, and neither calls the other.
     let key = unsafe { scratch::sticky_key() }?;
     fill_key(packet, service, key);
-    let found = STICKY.get(key);
-    if found.is_some() || service.tport != 0 {
-        return found;
-    }
-
-    // Release 0.4 kept one entry for the ranges of all services. `recall` checks whose backend it names.
-    key.sport = 0;
-    key.dport = 0;
     STICKY.get(key)
 }
 

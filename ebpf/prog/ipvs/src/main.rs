@@ -47,9 +47,6 @@ pub fn netd_flows(ctx: TcContext) -> i32 {
     // Parsing is costly, so first settle the packets for which the role and the mark suffice.
     match role {
         role::FROM_TASK if packet_mark == mark::OWN_SOURCE => {}
-        // The filters of release 0.1 set this mark without a node id, and keep the ingress node in conntrack.
-        // They run until an upgrade has replaced them.
-        role::FROM_MEMBER if packet_mark == mark::OUTSIDE => return PASS,
         role::FROM_MEMBER | role::FROM_HERE => {}
         role::FROM_HOST | role::TO_HOST if client_ports::is_watched(packet, role) => {}
         // If the tunnel is confined to a VPN, packets get a stamp at the VPN's device. The VXLAN device drops

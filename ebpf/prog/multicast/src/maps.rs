@@ -57,7 +57,7 @@ pub(crate) struct Job {
 #[btf_map(name = "group_job")]
 static JOB: PerCpuArray<Job, 1> = PerCpuArray::new();
 
-/// The networks in which this node has an endpoint. All maps are empty while the cluster's format is older than 0.5.
+/// The networks in which this node has an endpoint.
 #[btf_map(name = "group_networks")]
 pub(crate) static NETWORKS: HashMap<u32, GroupNetwork, MAX_NETWORKS, NO_PREALLOC> = HashMap::new();
 

@@ -1,7 +1,7 @@
 //! Judges a task's *calls*, its connections to published ports at the addresses of nodes.
 //!
 //! The server's guard sees only a node's address in such a connection. So the guard of the
-//! caller applies the server's inward mode (`policy/src/calls.rs`).
+//! caller applies the server's inward mode (`mesh/policy/src/calls.rs`).
 
 use aya_ebpf::btf_maps::lpm_trie::Key;
 use ebpf_abi::policy::{ALWAYS, AUDITED, CALL, EdgeKey, Guard, NO_RULE, NODES, PUBLISHER, SHARED_CLASS, group_in_zone};

@@ -2,7 +2,7 @@
 //!
 //! It judges each packet as the task sees it: outgoing ones before any translation, incoming ones after it. So it knows
 //! nothing of the data paths. It runs only at endpoints that audit or enforce policy, and the configuration for one of
-//! them is its *guard*. See `policy/src/lib.rs`.
+//! them is its *guard*. See `mesh/policy/src/lib.rs`.
 //!
 //! This module classifies the packet. [`flows`] tracks connections in the [`maps`], [`rules`] checks new
 //! ones, [`calls`] those to published ports, [`probes`] exempts netd's own, [`groups`] handles multicast, and

@@ -88,8 +88,8 @@ pub(crate) static HITS: LruHashMap<EdgeKey, EdgeCounts, MAX_EDGES> = LruHashMap:
 /// Counters of flows without a rule. This map evicts nothing, so that netd can tell whether it is complete.
 ///
 /// It is preallocated. Otherwise a burst of new entries would empty the kernel's small reserve for programs
-/// (kernel/bpf/memalloc.c), and lose counts although the map has room. A node that comes from release 0.5 keeps
-/// that release's map until it reboots.
+/// (kernel/bpf/memalloc.c), and lose counts although the map has room. A pinned map that is not preallocated
+/// stays until the node reboots.
 #[btf_map(name = "misses")]
 pub(crate) static MISSES: HashMap<EdgeKey, EdgeCounts, MAX_EDGES> = HashMap::new();
 

@@ -25,11 +25,12 @@ fn configure(b: &mut Bench, flags: u16, lut_len: u32) {
     for (key, value) in b.path.services.get_all().clone() {
         let value = SvcVal {
             flags,
-            lut_off: 0,
+            // As the previous release leaves it.
+            lut_off: u32::from(flags & ebpf_abi::options::SVC_ALLOW != 0) << 31,
             lut_len,
             ..value
         };
-        b.path.services.upsert(key, value.sealed()).unwrap();
+        b.path.services.upsert(key, value).unwrap();
     }
     for backend in [TASK_MAC, REMOTE_MAC] {
         set(b, OptionKey::weight(1, VNI, mac(backend)), 1);

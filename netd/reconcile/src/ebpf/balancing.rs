@@ -203,7 +203,7 @@ fn apply_step(datapath: &mut DataPath, step: &MapStep) -> Result<u64, BpfError> 
         MapStep::Backend { cell, value } => u64::from(datapath.backends.upsert(*cell, *value)?),
         MapStep::Target { key, value } => u64::from(datapath.targets.upsert(*key, *value)?),
         MapStep::Lut { off, row } => datapath.lut().set(*off, row)? as u64,
-        MapStep::Service { key, value } => u64::from(datapath.services.upsert(*key, value.sealed())?),
+        MapStep::Service { key, value } => u64::from(datapath.services.upsert(*key, *value)?),
         MapStep::Option { key, value } => u64::from(datapath.balancing.options.upsert(*key, *value)?),
         MapStep::RemoveOption { key } => u64::from(datapath.balancing.options.remove(key)?),
         MapStep::RemoveService { key } => u64::from(datapath.services.remove(key)?),

@@ -21,7 +21,7 @@ use crate::{
     tunnel_key,
 };
 
-/// WireGuard's UDP port as on the wire, or 0 without encryption. [`NodeCfg`] has no room that release 0.4 ignores.
+/// WireGuard's UDP port as on the wire, or 0 without encryption.
 #[btf_map(name = "wireguard_port")]
 static WIREGUARD_PORT: Array<u32, 1> = Array::new();
 
