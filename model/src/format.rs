@@ -5,7 +5,7 @@
 //!
 //! This release cannot serve a format before [`PREVIOUS`]. A node that starts in such a cluster is [on hold](is_held).
 
-use crate::{ApiError, Code, Intent, Release, fields::ClusterFields};
+use crate::{ApiError, Code, Intent, Release, api::UpgradeView, fields::ClusterFields};
 
 /// The release of these programs, and the format of the clusters that they create.
 pub const CURRENT: Release = Release(0, 7);
@@ -57,6 +57,21 @@ pub fn refuse_if_held(intent: &Intent) -> Result<(), ApiError> {
 /// Whether `version`, such as `0.7.1`, belongs to [`CURRENT`] or a later release.
 pub fn is_current_release(version: &str) -> bool {
     Release::read(version) >= Some(CURRENT)
+}
+
+/// Returns fields with the format that a daemon has reported, so that a client can ask [`is_finished`].
+///
+/// Refuses a format older than [`PREVIOUS`], which no client of this release supports.
+pub fn read_reported(view: &UpgradeView) -> Result<ClusterFields, ApiError> {
+    let format = Release::read(&view.format).unwrap_or(UNNAMED);
+    if format < PREVIOUS {
+        return Err(upgrade_unfinished_error("this command", PREVIOUS, format));
+    }
+
+    Ok(ClusterFields {
+        format: Some(format),
+        ..ClusterFields::default()
+    })
 }
 
 /// Refuses `what` until the upgrade from [`PREVIOUS`] is finished.

@@ -192,7 +192,7 @@ pub(crate) async fn drain(cx: &Context, drain: Drain) -> CommandResult {
 
 /// Pauses the nodes, and moves their volumes to other nodes. After a failure the nodes stay paused.
 async fn move_volumes_away(cx: &Context, args: &Nodes, ignore_binds: bool) -> CommandResult {
-    volume::require_register(cx).await?;
+    super::cluster_format::require_supported(&cx.client).await?;
 
     // A paused node keeps its tasks on their data, and is the target of no move.
     let pause = NodeChange {

@@ -21,7 +21,7 @@ use model::{
 use netd_client::Client;
 use serde::de::DeserializeOwned;
 
-use super::{recovery, upgrade::explain_older_netd};
+use super::recovery;
 use crate::{
     CommandResult,
     context::{Context, parse_duration},
@@ -92,7 +92,7 @@ fn file_error(action: &str, path: &Path, e: &io::Error) -> ApiError {
 enum LongKey {
     /// It is probably the wrong file, or a device such as /dev/urandom, which never gives the same key again.
     Refuse,
-    /// Releases before 0.6 sealed backups with the start of such a file.
+    /// An existing backup may be sealed with the start of such a file.
     Truncate,
 }
 
@@ -121,8 +121,8 @@ fn read_key(path: &Path, long_key: LongKey) -> Result<Vec<u8>, ApiError> {
 struct Candidates {
     /// The secret that seals new backups.
     current: String,
-    /// The secret that releases before 0.6 used, if it differs. They did not decode a passphrase, so a byte order
-    /// mark, for example, became part of it.
+    /// The secret from the undecoded passphrase, if it differs. An existing backup may be sealed with that, so that a
+    /// byte order mark, for example, is part of its secret.
     former: Option<String>,
     /// Whether the passphrase has zero bytes, as it does in UTF-16 without a byte order mark.
     has_zero_bytes: bool,
@@ -150,7 +150,7 @@ impl Candidates {
                     ..Candidates::only(current)
                 })
             }
-            // Valid UTF-8 fails to decode only for its zero bytes. Earlier releases have accepted those.
+            // Valid UTF-8 fails to decode only for its zero bytes. The secret of an existing backup may have some.
             (Err(_), Some(undecoded)) => Ok(Candidates {
                 has_zero_bytes: true,
                 ..Candidates::only(undecoded)
@@ -269,9 +269,7 @@ pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
 
     let client = cx.client.clone().with_timeout(args.timeout);
     if args.dry_run {
-        let view: BackupView = post_restore(&client, "/v1/cluster/restore/preview", body, former)
-            .await
-            .map_err(explain_older_netd)?;
+        let view: BackupView = post_restore(&client, "/v1/cluster/restore/preview", body, former).await?;
         return cx
             .out
             .print_result(&recovery::describe_backup(&view), &view.cluster, &view);
@@ -284,8 +282,8 @@ pub(crate) async fn restore(cx: &Context, args: RestoreArgs) -> CommandResult {
     print_sole_manager(cx, &answer)
 }
 
-/// Posts a request to restore or preview, and repeats it with `former_secret` if netd refuses it. That is safe, since
-/// netd opens a backup before it changes anything.
+/// Posts a request to restore or preview, and repeats it with `former_secret` if the secret is wrong. That is safe,
+/// since netd opens a backup before it changes anything.
 async fn post_restore<T: DeserializeOwned>(
     client: &Client,
     path: &str,
@@ -293,13 +291,8 @@ async fn post_restore<T: DeserializeOwned>(
     former_secret: Option<String>,
 ) -> Result<T, ApiError> {
     match (client.post(path, &body).await, former_secret) {
-        // Releases before 0.6 give no reason for a wrong secret, so any such refusal counts.
-        (Err(first), Some(secret)) if first.code == Code::Invalid => {
-            match client.post(path, &Restore { secret, ..body }).await {
-                // The first secret may have been right, and its error then has the real cause.
-                Err(second) if second.reason == "wrong_secret" => Err(first),
-                result => result,
-            }
+        (Err(refusal), Some(secret)) if refusal.reason == "wrong_secret" => {
+            client.post(path, &Restore { secret, ..body }).await
         }
         (result, _) => result,
     }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use model::{
-    ApiError, Code, Name,
+    ApiError, Name,
     api::{BypassedRules, DatapathChoice, ServiceView},
     bypass::Bypass,
     hint,
@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// It uses standard error, since scripts read standard output by lines.
 pub(super) async fn print_choice(cx: &Context) {
-    // A netd before 0.4 lacks the route.
+    // The node has joined, so a failure only costs the note.
     let Ok(DatapathChoice { datapath, why }) = cx.client.get("/v1/datapath").await else {
         return;
     };
@@ -33,19 +33,13 @@ pub(super) async fn print_choice(cx: &Context) {
     ));
 }
 
-/// Fetches each host's bypassed firewall rules. The list is empty under a leader before 0.4, which cannot
-/// tell.
+/// Fetches each host's bypassed firewall rules.
 pub(super) async fn bypassed_rules(cx: &Context) -> Result<Vec<BypassedRules>, ApiError> {
-    match cx
-        .client
+    cx.client
         .clone()
         .with_timeout(TIMEOUT)
         .get("/v1/cluster/bypassed-rules")
         .await
-    {
-        Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(Vec::new()),
-        other => other,
-    }
 }
 
 /// Returns a warning with its remedy, if the service's ports bypass a rule on one of `hosts`.

@@ -104,7 +104,7 @@ async fn fetch_denials(cx: &Context, args: &FlowArgs) -> Result<Denials<u64>, Ap
         return Ok(totals);
     }
 
-    for edge in super::policy::fetch_edges(cx).await? {
+    for edge in super::policy::fetch_policy(cx).await?.edges {
         if let Some(name) = &args.service
             && edge.from != name.as_str()
             && edge.to != name.as_str()

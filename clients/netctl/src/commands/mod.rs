@@ -8,6 +8,7 @@ mod availability;
 mod backup;
 mod batch;
 mod cluster;
+mod cluster_format;
 mod collisions;
 pub(crate) mod completion;
 mod datapath;

@@ -200,9 +200,8 @@ async fn create(cx: &Context, args: Create) -> CommandResult {
     let path = format!("/v1/networks/{}", args.name);
     let spec = build_spec(&args)?;
     if args.modes.policy_in.or(args.modes.policy_out).is_some() {
-        // The modes travel as labels, which release 0.3 would store without enforcing them. It lacks this route,
-        // so the command fails there before it creates an unprotected network.
-        cx.client.get::<model::api::NodePolicy>("/v1/policy/local").await?;
+        // The modes travel as labels, which must not be stored without effect.
+        super::cluster_format::require_supported(&cx.client).await?;
     }
 
     let changed: ChangeAnswer = cx.client.with_header("if-none-match", "*").put(&path, &spec).await?;

@@ -103,21 +103,14 @@ struct Extras {
 
 /// Fetches the status. netd may omit healthy backends from a summary, but `-o wide` and `-o json` get all.
 async fn fetch_summary(cx: &Context) -> Result<StatusSummary, ApiError> {
-    let full_status = async {
-        Ok(StatusSummary {
+    if matches!(cx.out.format, Format::Json) {
+        return Ok(StatusSummary {
             status: cx.client.get("/v1/status").await?,
             omitted_backends: 0,
-        })
-    };
-    if matches!(cx.out.format, Format::Json) {
-        return full_status.await;
+        });
     }
 
-    let mut summary: StatusSummary = match cx.client.get("/v1/status/summary").await {
-        // A netd before 0.4.
-        Err(e) if e.code == Code::NotFound => return full_status.await,
-        answer => answer?,
-    };
+    let mut summary: StatusSummary = cx.client.get("/v1/status/summary").await?;
     if matches!(cx.out.format, Format::Wide) && summary.omitted_backends > 0 {
         summary.status.services = cx.client.list("/v1/services").await?.items;
         summary.omitted_backends = 0;

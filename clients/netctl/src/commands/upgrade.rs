@@ -112,15 +112,3 @@ fn describe_unfinished(view: &UpgradeView) -> String {
     };
     format!("to {release} is not finished, so nodes can still return to {format}; {when}: {FINISH_COMMAND}")
 }
-
-/// Turns "not found" from a route that release 0.4 has added into an error that names the cause.
-pub(super) fn explain_older_netd(e: ApiError) -> ApiError {
-    match e.code {
-        Code::NotFound => ApiError::new(
-            Code::Unsupported,
-            "the netd of this node is older than 0.4",
-            "upgrade and restart netd on this node",
-        ),
-        _ => e,
-    }
-}

@@ -107,9 +107,8 @@ impl Cluster {
         let gossip = members.iter().find(|member| member.id == own_node.id);
         let gossip = gossip.and_then(|member| member.addr.as_ref()?.parse::<SocketAddr>().ok());
 
-        // Only an encrypted cluster has nodes behind NAT. A manager of an older release lacks the route.
-        let tunnels = client.get::<EncryptionView>("/v1/encryption").await;
-        let peers = tunnels.map(|tunnels| tunnels.peers).unwrap_or_default();
+        // Only an encrypted cluster has nodes behind NAT.
+        let peers = client.get::<EncryptionView>("/v1/encryption").await?.peers;
         let behind_nat = Vec::from_iter(peers.iter().filter(|peer| peer.behind_nat).map(|peer| peer.node));
 
         let settings = view.table.into_iter().map(|row| (row.key, row.value)).collect();

@@ -43,7 +43,11 @@ impl Monitor {
     /// Reads the cluster, with the rates since the last call. Fails only if netd gives no status of a cluster.
     pub(crate) async fn read(&mut self) -> Result<Overview, ApiError> {
         let previous_flows = self.previous_flows.take();
-        let (state, flows, policy) = tokio::join!(self.state(), self.flows(), self.client.get("/v1/policy"));
+        let (state, flows, policy) = tokio::join!(
+            self.state(),
+            self.client.get::<Flows>("/v1/flows?task_bytes=true"),
+            self.client.get("/v1/policy")
+        );
         let (status, tasks) = state?;
 
         let traffic = match &flows {
@@ -68,14 +72,6 @@ impl Monitor {
         overview.policy = policy.ok().as_ref().and_then(PolicyGraph::new);
         self.add_history(&mut overview);
         Ok(overview)
-    }
-
-    async fn flows(&self) -> Result<Flows, ApiError> {
-        match self.client.get("/v1/flows?task_bytes=true").await {
-            // Release 0.3 refuses the parameter.
-            Err(e) if e.code == Code::Invalid => self.client.get("/v1/flows").await,
-            answer => answer,
-        }
     }
 
     async fn state(&self) -> Result<(Status, Vec<TaskView>), ApiError> {

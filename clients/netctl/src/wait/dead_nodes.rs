@@ -75,8 +75,8 @@ pub(crate) async fn awaited_nodes(cx: &Context, name: &Name) -> Result<Option<Aw
         .await
     {
         Ok(awaited) => Ok((awaited.tasks > 0).then_some(awaited)),
-        // Release 0.5 lacks this route.
-        Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(None),
+        // The service does not exist, or no longer.
+        Err(e) if e.code == Code::NotFound => Ok(None),
         Err(e) => Err(e),
     }
 }

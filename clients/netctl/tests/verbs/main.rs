@@ -575,3 +575,27 @@ fn the_client_names_this_release() {
         concat!("netd-client/", env!("CARGO_PKG_VERSION"))
     );
 }
+
+#[test]
+fn a_cluster_in_too_old_a_format_gets_no_change_that_relies_on_its_leader() {
+    let netd = Netd::new();
+    let upgrade = json!({"release": "0.6", "format": "0.5", "finished": false, "waits_for": []});
+    netd.on("GET /v1/cluster/upgrade", &[(200, upgrade)]);
+    let file = netd.folder.join("stack.yml");
+    fs::write(&file, "services:\n  web:\n    image: nginx\n").unwrap();
+
+    let lines = [
+        "volume move data beta",
+        "node drain beta --move-volumes",
+        "network create app --policy-in enforce",
+        &format!("stack deploy -c {} shop", file.display()),
+    ];
+    for line in lines {
+        let refusal = netd.run(line).err;
+        assert!(
+            refusal.ends_with("try: netctl cluster upgrade --finish\n"),
+            "{line}: {refusal}"
+        );
+    }
+    assert_eq!(netd.play.lock().unwrap().asked.len(), lines.len());
+}

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
-use model::{ApiError, Code, api::Version};
+use model::ApiError;
 use netd_client::{Client, ExecStream, Target};
 use netd_support::tcp_forward::{End, PROTOCOL, RelayError, relay, reset};
 use serde_json::{Value, json};
@@ -109,21 +109,7 @@ impl Forwarder<'_> {
     /// Fails unless a task listens on the port. The task sees no connection.
     async fn check(&self, mapping: &Mapping) -> CommandResult {
         let options = json!({ "check": true, "wait_ms": CHECK_WAIT_MS });
-        match self.open_stream(mapping, &options).await {
-            Err(error) if error.code == Code::NotFound && self.lacks_feature().await => {
-                let message = format!(
-                    "the netd on {} is older than 0.5, and cannot forward",
-                    self.client.target()
-                );
-                Err(ApiError::new(Code::Unsupported, message, "upgrade netd on that node"))
-            }
-            opened => opened.map(drop),
-        }
-    }
-
-    async fn lacks_feature(&self) -> bool {
-        let version = self.client.get::<Version>("/v1/version").await;
-        version.is_ok_and(|version| !version.features.iter().any(|feature| feature == "forward"))
+        self.open_stream(mapping, &options).await.map(drop)
     }
 
     /// Accepts and forwards connections without end.

@@ -97,13 +97,13 @@ pub(crate) async fn run(cx: &Context, Verb::Swarm(args): Verb) -> CommandResult 
 }
 
 async fn read_cluster(cx: &Context) -> Result<Cluster, ApiError> {
+    super::cluster_format::require_supported(&cx.client).await?;
     let mut cluster = Cluster {
         nodes: cx.client.get("/v1/nodes").await?,
         networks: cx.client.get("/v1/networks").await?,
         services: cx.client.get("/v1/services").await?,
         secrets: cx.client.get("/v1/secrets").await?,
         configs: cx.client.get("/v1/configs").await?,
-        has_register: super::volume::has_register(cx).await?,
         bypassed: super::datapath::bypassed_rules(cx).await?,
     };
 

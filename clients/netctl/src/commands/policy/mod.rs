@@ -12,7 +12,7 @@ mod stack_labels;
 use clap::{Args, Subcommand};
 use model::{
     ApiError, Code,
-    api::{ChangeAnswer, Done, PolicyAnswer, PolicyChange, PolicyEdge, PolicyQuestion, PolicyView},
+    api::{ChangeAnswer, Done, PolicyAnswer, PolicyChange, PolicyQuestion, PolicyView},
 };
 use netd_util::{shell::Word, text::and_more};
 
@@ -83,7 +83,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     }
 }
 
-async fn fetch_policy(cx: &Context) -> Result<PolicyView, ApiError> {
+pub(super) async fn fetch_policy(cx: &Context) -> Result<PolicyView, ApiError> {
     cx.client.get("/v1/policy").await
 }
 
@@ -182,13 +182,5 @@ pub(super) async fn warn_after_mode_change(cx: &Context, network: &model::Name) 
 
     for warning in view.warnings.iter().chain(&view.gaps) {
         stderr(&format!("warning: {warning}\n"));
-    }
-}
-
-/// Fetches the counted traffic. Release 0.3 lacks the route and denies nothing, so its list is empty.
-pub(super) async fn fetch_edges(cx: &Context) -> Result<Vec<PolicyEdge>, ApiError> {
-    match fetch_policy(cx).await {
-        Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(Vec::new()),
-        answer => Ok(answer?.edges),
     }
 }

@@ -70,9 +70,8 @@ fn no_command_note(name: &Name) -> String {
 
 pub(super) async fn run(cx: &Context, args: Create) -> CommandResult {
     let mut spec = build_spec(&args)?;
-    // A leader of release 0.5 would store these labels without effect.
+    // The leader applies these labels too, but the notes and waits below must see their effect.
     netd_deployments::guards::labels::apply_narrowing_labels(&mut spec, &ServiceSpec::default())?;
-    super::orders::fit_to_format(cx, &mut spec).await?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
     if !spec.has_tasks() && args.flags.asks_for_tasks() {
         return Err(no_command_error(&args.name, &shell_words::typed_arguments()));

@@ -12,7 +12,6 @@ use model::{
 
 use crate::{
     CommandResult,
-    commands::volume::has_format,
     context::Context,
     output::{Cell, Column, Format, Table, Tone, cell, column, stderr},
 };
@@ -48,7 +47,7 @@ pub(super) async fn check_secrets_of_routes(cx: &Context, before: &ServiceSpec, 
 /// Prints the placement that a change would produce.
 pub(super) async fn print_preview(cx: &Context, name: &Name, change: &Preview) -> CommandResult {
     let mut path = format!("/v1/services/{name}/preview");
-    if matches!(change, Preview::Spec(_)) && has_format(&cx.client, model::data_rules::RELEASE).await? {
+    if matches!(change, Preview::Spec(_)) {
         path.push_str("?check_entrances=true");
     }
     let view: PlacementView = cx.client.post(&path, change).await?;

@@ -7,11 +7,10 @@ use model::{
     api::{ChangeAnswer, ProxyView, ServiceAnswer},
     https::{PROXY, has_routes},
 };
-use netd_deployments::guards::{Guard, added_guards, admission, intent_of};
+use netd_deployments::guards::{Guard, added_guards, intent_of};
 
 use crate::{
     CommandResult,
-    commands::volume::has_format,
     context::{Context, WaitArgs},
     output::stderr,
     wait::{self, Poller},
@@ -23,19 +22,6 @@ pub(crate) fn print_warnings(answer: ServiceAnswer) -> ChangeAnswer {
         stderr(&format!("warning: {warning}\n"));
     }
     answer.into()
-}
-
-/// Like [`print_warnings`], but prints `own_warnings` for a leader that may run release 0.5, which sends none.
-pub(super) async fn print_warnings_or(
-    cx: &Context,
-    mut answer: ServiceAnswer,
-    own_warnings: Vec<String>,
-) -> ChangeAnswer {
-    let may_lack_warnings = answer.warnings.is_empty() && !own_warnings.is_empty();
-    if may_lack_warnings && !has_format(&cx.client, admission::RELEASE).await.unwrap_or(false) {
-        answer.warnings = own_warnings;
-    }
-    print_warnings(answer)
 }
 
 /// Waits until all tasks of the proxy have loaded `revision`, which removes the route that `what` names.

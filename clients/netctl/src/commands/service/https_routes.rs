@@ -6,9 +6,9 @@
 use std::collections::BTreeSet;
 
 use model::{
-    ApiError, Code, Name, Proto, Release, ServiceSpec,
-    api::UpgradeView,
+    ApiError, Code, Name, Proto, ServiceSpec,
     api::{ChangeAnswer, ServiceView},
+    format,
     https::{self as routes, PROXY, RouteKey, routes_of},
     spec::HttpsRouteSpec,
 };
@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     CommandResult,
-    commands::https,
+    commands::{cluster_format, https},
     context::{Context, WaitArgs},
     output::stderr,
     progress::Progress,
@@ -73,8 +73,9 @@ pub(super) async fn publish(
 
     let has_lifted = |holder: &ServiceView| routes::table::routes_without_password(&holder.service.spec).contains(&key);
     if !key.path.is_empty() && (flags.removes_password() || holders.iter().any(has_lifted)) {
-        let upgrade: UpgradeView = cx.client.get("/v1/cluster/upgrade").await?;
-        if Release::read(&upgrade.format) >= Some(routes::table::INHERITANCE) {
+        // Until the upgrade is finished, a path inherits no password, and the cluster cannot store this exemption.
+        let cluster = cluster_format::fetch(&cx.client).await?;
+        if format::is_finished(&cluster) {
             view.service.spec.https_without_password.insert(key.to_string());
         }
     }
@@ -82,7 +83,7 @@ pub(super) async fn publish(
     // A moving route is added first and removed second, so that the proxy has it at every moment.
     let query = if holders.is_empty() { "" } else { "?take_routes=true" };
     let mut changed = match store_route(cx, &view, &key, Some(&route), query).await {
-        // The user has typed `--password-secret none`. A leader of release 0.5 neither refuses nor knows the parameter.
+        // The user has typed `--password-secret none`.
         Err(refusal) if refusal.reason == GUARD_LOST && !holders.is_empty() && flags.removes_password() => {
             store_route(cx, &view, &key, Some(&route), "?take_routes=true&lift_guards=true").await?
         }
@@ -208,7 +209,8 @@ async fn wait_for_listener(cx: &Context, service: &Name, port: u16, wait: &WaitA
 
 /// Fails if a move would cost the route its allow list, which belongs to its service and does not move along.
 ///
-/// A leader of release 0.5 would not refuse that. `route` has the holder's password, unless the user has changed it.
+/// The leader cannot refuse that once `lift_guards` is set, which is meant for the password alone.
+/// `route` has the holder's password, unless the user has changed it.
 fn check_move(holder: &ServiceView, taker: &ServiceView, key: &RouteKey, route: &HttpsRouteSpec) -> CommandResult {
     let [held, taken] = [holder, taker].map(|view| {
         let mut spec = view.service.spec.clone();
@@ -306,7 +308,7 @@ async fn store_route(
 
 /// Returns the merge patch (RFC 7396) that turns the route `key` of `before` into that of `after`.
 ///
-/// It names the field `https_routes` only if the route has to do with it, since release 0.4 refuses that field.
+/// It names only the fields that hold this route.
 fn route_patch(before: &ServiceSpec, after: &ServiceSpec, key: &RouteKey) -> Value {
     let key = key.to_string();
     let (before, after) = (json!(before), json!(after));

@@ -9,12 +9,11 @@ use model::{
     api::{ChangeAnswer, Preview, Replace, ServiceView},
     spec::PortList,
 };
-use netd_deployments::guards::admission;
 
 use super::{
     dry_run,
     flags::{FileListFlags, SpecFlags},
-    guard_changes::{SpecChange, print_warnings_or},
+    guard_changes::{SpecChange, print_warnings},
     list_flags::{self, ListFlags, PortChange},
     push_flags::PushFlags,
     registry::RegistryFlags,
@@ -88,9 +87,8 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
     let path = format!("/v1/services/{}", args.name);
     let view: ServiceView = cx.client.get(&path).await?;
     let (mut spec, notes) = apply_flags(&args, view.service.spec.clone())?;
-    // A leader of release 0.5 would store these labels without effect.
+    // The leader applies these labels too, but the notes and waits below must see their effect.
     netd_deployments::guards::labels::apply_narrowing_labels(&mut spec, &view.service.spec)?;
-    super::orders::fit_to_format(cx, &mut spec).await?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
 
     let protection_notes = super::guard_notes::notes_for_change(&view.service.spec, &spec);
@@ -158,7 +156,7 @@ async fn replace_spec(
         .client
         .post(&format!("/v1/services/{name}/update{query}"), &body)
         .await?;
-    let answer = print_warnings_or(cx, answer, admission::warn_of_change(name, before, spec)).await;
+    let answer = print_warnings(answer);
 
     let change = SpecChange {
         name,
@@ -233,11 +231,10 @@ pub(super) async fn rollback(cx: &Context, args: Rollback) -> CommandResult {
         .client
         .post(&format!("/v1/services/{name}/rollback"), &serde_json::json!({}))
         .await?;
+    let answer = print_warnings(answer);
 
     let current = &view.service.spec;
     let previous = view.service.previous.as_deref().unwrap_or(current);
-    let lifted = admission::admit_rollback(&netd_deployments::guards::intent_of([(name, current)]), name, previous);
-    let answer = print_warnings_or(cx, answer, lifted).await;
     note_removed_routes(current, previous);
 
     let change = SpecChange {

@@ -88,7 +88,7 @@ pub(super) async fn deploy(
     .await;
 
     if args.wait.detach {
-        close_record(cx, plan, &mut report).await;
+        close_record(cx, &mut report).await;
         return report.print(
             cx,
             &format!("deployed; not waiting for its tasks (revision {})", report.revision),
@@ -100,7 +100,7 @@ pub(super) async fn deploy(
         Ok(counts) => counts,
         Err(error) => return Err(record::add_ways_back(cx, stack, plan, error).await),
     };
-    close_record(cx, plan, &mut report).await;
+    close_record(cx, &mut report).await;
     let specs = services.iter().map(|info| &info.service.spec);
     https::wait_for_labelled_names(cx, &args.wait, specs, |_| true).await?;
 
@@ -117,10 +117,8 @@ pub(super) async fn deploy(
 }
 
 /// A failure is only a warning, since the services are deployed.
-async fn close_record(cx: &Context, plan: &Plan<'_>, report: &mut Report) {
-    if plan.id.is_some()
-        && let Err(e) = record::close(cx, &report.stack).await
-    {
+async fn close_record(cx: &Context, report: &mut Report) {
+    if let Err(e) = record::close(cx, &report.stack).await {
         report.warn(format!(
             "a rollback would take the next deployment of this file for a part of this one: {}",
             e.message
@@ -162,9 +160,7 @@ async fn prepare(
         }
     }
 
-    if plan.id.is_some() {
-        host_checks::check_services(&pre_start(cx, args), plan, &requests).await?;
-    }
+    host_checks::check_services(&pre_start(cx, args), plan, &requests).await?;
     Ok(requests)
 }
 
@@ -185,7 +181,7 @@ async fn change_services(
         report.add_outcome(
             "service",
             Action::Removed,
-            service::remove_with_stack(netd, info, plan.id).await?,
+            service::remove_with_stack(netd, info, Some(plan.id)).await?,
         );
         data::note_adopted(info);
     }
@@ -203,7 +199,7 @@ async fn change_services(
         report.add_outcome(
             "service",
             Action::Removed,
-            service::remove_with_stack(netd, info, plan.id).await?,
+            service::remove_with_stack(netd, info, Some(plan.id)).await?,
         );
         data::note_adopted(info);
     }
@@ -324,7 +320,7 @@ fn build_request(
             Resolve::Never => false,
         },
         deployment: Some(plan.deployment.clone()),
-        deployment_id: plan.id,
+        deployment_id: Some(plan.id),
         secret_versions: plan.secret_versions.clone(),
         take_routes: !planned.takes_routes_from.is_empty(),
         ..Default::default()

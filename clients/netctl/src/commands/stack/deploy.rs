@@ -4,7 +4,7 @@
 //! data, and ordered into a plan, which the leader previews as a whole. Only then does `apply` write networks, secrets,
 //! configs and services.
 
-use model::{ApiError, Code, Release, api::DeploymentRecord};
+use model::{ApiError, Code};
 use netd_compose::Conversion;
 
 use super::{
@@ -13,23 +13,18 @@ use super::{
     compose_names,
     data::{self, Pull},
     deploy_args::{Deploy, Resolve, Spec},
-    dry_run, file_versions, host_checks,
+    dry_run, file_versions, former_conversion, host_checks,
     inventory::Inventory,
-    older_release,
     plan::Planner,
-    preview, public_names, record, route_moves,
+    preview, public_names, route_moves,
     selection::Selected,
 };
-use crate::{
-    CommandResult,
-    commands::volume::{has_format, has_register},
-    context::Context,
-    output::stderr,
-};
+use crate::{CommandResult, commands::cluster_format, context::Context, output::stderr};
 
 pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     let (stack, mut wanted, selected) = convert_files_and_push_images(cx, args).await?;
     let netd = &cx.client;
+    cluster_format::require_supported(netd).await?;
     let cluster = &Inventory::read(netd).await?;
     if !args.images.are_given() && args.resolve_image != Resolve::Never {
         built_images::check_replacements(cluster, &wanted, &selected).await?;
@@ -51,7 +46,7 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     notes.extend(data::protect(netd, &stack, cluster, flags, &selected, &mut wanted).await?);
     if args.spec == Some(Spec::Compose) {
         // This compares the final bodies with the deployed services, so it follows all other adjustments.
-        notes.extend(older_release::keep_tasks_of_0_3(netd, cluster, &mut wanted).await?);
+        notes.extend(former_conversion::keep_tasks(netd, cluster, &mut wanted).await?);
     }
     for note in &notes {
         stderr(&format!("note: {note}\n"));
@@ -67,17 +62,7 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
         plan.find_ended(cx).await?;
     }
 
-    let has_routes = plan
-        .services
-        .iter()
-        .any(|planned| model::https::has_routes(planned.spec()));
-    if has_routes && has_format(netd, Release(0, 5)).await? {
-        route_moves::arrange(&mut plan);
-    }
-
-    if has_format(netd, DeploymentRecord::RELEASE).await? {
-        plan.id = Some(record::deployment_id(&wanted.requests));
-    }
+    route_moves::arrange(&mut plan);
     plan.secret_versions = versions.secrets.clone().into();
     plan.deployment = if selected.is_whole_file() {
         data::describe_deployment(&stack, cluster, &plan, &args.data).into()
@@ -86,18 +71,13 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     };
 
     let mut plan_notes = selected.narrow_plan(&mut plan);
-    // Some checks need a cluster with the format of release 0.6, and only there does a plan have an id.
-    if plan.id.is_some() {
-        let guarded = host_checks::preflight_services(cx, &plan).await?;
-        planner.adopt_inherited_guards(&mut plan, guarded)?;
-    }
+    let guarded = host_checks::preflight_services(cx, &plan).await?;
+    planner.adopt_inherited_guards(&mut plan, guarded)?;
     let previewed = preview::check(&planner, &plan).await?;
 
     plan_notes.extend(data::check_kept_volumes(netd, &stack, cluster, &plan, &whole_file).await?);
-    if plan.id.is_some() {
-        data::check_successors(netd, &plan).await?;
-        data::wait_for_nodes_of_successors(&args.wait, args.dry_run, &planner, &plan).await?;
-    }
+    data::check_successors(netd, &plan).await?;
+    data::wait_for_nodes_of_successors(&args.wait, args.dry_run, &planner, &plan).await?;
 
     plan_notes.extend(versions.note_other_users(cluster, &plan));
     plan_notes.extend(data::note_renames(&plan, &plan.deployment));
@@ -118,7 +98,7 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     }
 }
 
-/// Adds what Compose provides implicitly, as far as the cluster supports it. May pull images. Returns notes.
+/// Adds what Compose provides implicitly. May pull images. Returns notes.
 async fn adapt_compose_project(
     cx: &Context,
     args: &Deploy,
@@ -128,12 +108,6 @@ async fn adapt_compose_project(
     wanted: &mut Conversion,
 ) -> Result<Vec<String>, ApiError> {
     let netd = &cx.client;
-    let mut notes = Vec::new();
-    // The register of volumes came with 0.4. A cluster without it can store only the settings of 0.3.
-    if !has_register(cx).await? {
-        notes.extend(older_release::downgrade_to_format_0_3(&mut wanted.requests.services)?);
-    }
-
     let pull = if args.dry_run {
         Pull::Never
     } else if args.with_registry_auth {
@@ -141,7 +115,7 @@ async fn adapt_compose_project(
     } else {
         Pull::Anonymously
     };
-    notes.extend(data::add_image_volumes(netd, cluster, pull, selected, &mut wanted.requests.services).await?);
+    let notes = data::add_image_volumes(netd, cluster, pull, selected, &mut wanted.requests.services).await?;
     compose_names::add_to_services(stack, cluster, wanted);
     Ok(notes)
 }

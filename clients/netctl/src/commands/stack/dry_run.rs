@@ -81,10 +81,7 @@ pub(super) async fn print_changes(
             stderr(&effects::format_warnings(preview));
             lines.push_str(&effects::format(preview));
         }
-        None => stderr(
-            "note: routes, guards and data are not listed, since the cluster's upgrade to 0.6 is not finished, or the \
-             stack is too large for one request\n",
-        ),
+        None => stderr("note: routes, guards and data are not listed, since the stack is too large for one request\n"),
     }
 
     let answer = json!({"stack": planner.stack, "objects": changes, "preview": preview, "notes": notes});

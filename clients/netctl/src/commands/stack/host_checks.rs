@@ -37,7 +37,7 @@ pub(super) struct PreflightQuery {
 
 /// Has the leader check the volumes and guards of all services. This needs nothing that the plan creates.
 ///
-/// Returns the services with the guards that they inherit. The cluster must have the format of release 0.6.
+/// Returns the services with the guards that they inherit.
 pub(super) async fn preflight_services(cx: &Context, plan: &Plan<'_>) -> Result<BTreeMap<Name, ServiceSpec>, ApiError> {
     let checks = plan.services.iter().map(|planned| async move {
         let (name, mut spec) = service::dry_run(&cx.client, planned.body).await?;
@@ -80,7 +80,7 @@ pub(super) async fn preflight(
 
 /// Checks all services of the plan, and their hooks. `requests` has the body and the options of each service.
 ///
-/// The plan's networks and secrets must exist, and the cluster must have the format of release 0.6.
+/// The plan's networks and secrets must exist.
 pub(super) async fn check_services(
     pre_start: &PreStart<'_>,
     plan: &Plan<'_>,

@@ -3,7 +3,7 @@
 //! `list`, `remove`, `deploy` and `rollback` implement the verbs. A deployment goes through these stages:
 //!
 //! 1. read the files and images: `files`, `compose`, `selection`, `built_images`, `pushed_images`;
-//! 2. adjust the requests to the cluster's `inventory`: `data`, `file_versions`, `compose_names`, `older_release`;
+//! 2. adjust the requests to the cluster's `inventory`: `data`, `file_versions`, `compose_names`, `former_conversion`;
 //! 3. order them: `plan`, `public_names`, `ways_out`; the leader checks that in a `preview`, which `dry_run` prints;
 //! 4. `apply` them: `host_checks`, `depends_on`, `pre_start`, `ended`, `scale`, `record`, `report`.
 
@@ -20,11 +20,11 @@ mod effects;
 mod ended;
 mod file_versions;
 mod files;
+mod former_conversion;
 mod guards;
 mod host_checks;
 mod inventory;
 mod list;
-mod older_release;
 mod plan;
 mod pre_start;
 mod preview;

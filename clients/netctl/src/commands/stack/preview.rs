@@ -20,7 +20,7 @@ use super::{
     report::with_object_name,
     ways_out,
 };
-use crate::{commands::volume::has_format, output::stderr};
+use crate::output::stderr;
 
 /// Which of the plan's services is written first if several wait concurrently.
 #[derive(Clone, Copy)]
@@ -40,13 +40,8 @@ struct PlanRequests<'a> {
 
 /// Fails if the leader would refuse the plan.
 ///
-/// Returns its preview, or `None` if the cluster's upgrade is not finished or the plan exceeds one request.
+/// Returns its preview, or `None` if the plan exceeds one request.
 pub(super) async fn check(planner: &Planner<'_>, plan: &Plan<'_>) -> Result<Option<StackPreview>, ApiError> {
-    if !has_format(planner.netd, StackChange::RELEASE).await? {
-        planner.check_one_by_one(plan).await?;
-        return Ok(None);
-    }
-
     let mut requests = PlanRequests::translate(planner, plan).await?;
     if requests.are_within_limit() {
         return requests.preview(planner).await.map(Some);

@@ -49,10 +49,10 @@ pub(super) fn plan_undoing(cluster: &Inventory, record: &DeploymentRecord) -> Re
 pub(super) async fn add_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>, mut error: ApiError) -> ApiError {
     let _grace = Grace::begin();
     let mut hints = find_ways_back(cx, stack, plan).await.unwrap_or_else(|_| {
-        let command = plan
-            .id
-            .map(|_| format!("netctl stack rollback {} --dry-run", Word(stack)));
-        Vec::from_iter(command.map(|command| format!("when netd answers, this shows the way back: {command}")))
+        vec![format!(
+            "when netd answers, this shows the way back: netctl stack rollback {} --dry-run",
+            Word(stack)
+        )]
     });
     hints.extend(error.hint.lines().filter(|line| !line.is_empty()).map(str::to_owned));
     error.hint = hints.join("\n");
@@ -63,17 +63,14 @@ async fn find_ways_back(cx: &Context, stack: &str, plan: &Plan<'_>) -> Result<Ve
     let cluster = Inventory::read(&cx.client).await?;
     let mut hints = Vec::new();
 
-    let mut can_roll_back = false;
-    if plan.id.is_some() {
-        // If this deployment has changed nothing, a rollback would undo the one before it.
-        let record = match read(cx, stack).await {
-            // The record is unreadable, but the other ways back remain.
-            Err(error) if error.code == Code::Conflict => DeploymentRecord::default(),
-            record => record?,
-        };
-        can_roll_back =
-            record.open_id == plan.id && plan_undoing(&cluster, &record).is_ok_and(|undoing| !undoing.steps.is_empty());
-    }
+    // If this deployment has changed nothing, a rollback would undo the one before it.
+    let record = match read(cx, stack).await {
+        // The record is unreadable, but the other ways back remain.
+        Err(error) if error.code == Code::Conflict => DeploymentRecord::default(),
+        record => record?,
+    };
+    let can_roll_back = record.open_id == Some(plan.id)
+        && plan_undoing(&cluster, &record).is_ok_and(|undoing| !undoing.steps.is_empty());
     if can_roll_back {
         let condition = describe_rollback_condition(cx, stack, &cluster).await;
         hints.push(format!(

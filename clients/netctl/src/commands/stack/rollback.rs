@@ -8,7 +8,6 @@ use clap::Args;
 use model::{
     ApiError, Code, Name,
     api::{DeploymentRecord, GuardOwner, ServiceInfo},
-    format,
     https::{RouteKey, routes_of},
 };
 use netd_deployments::{Action, RollbackPlan, Step};
@@ -25,7 +24,7 @@ use super::{
 };
 use crate::{
     CommandResult,
-    commands::{https, service::SpecChange, volume::has_format, volume::notes_on_left_data},
+    commands::{https, service::SpecChange, volume::notes_on_left_data},
     context::{Context, WaitArgs},
     interrupt::{self, cancel_on_ctrl_c},
     output::{Format, stderr},
@@ -49,17 +48,6 @@ pub(crate) struct Rollback {
 
 pub(super) async fn run(cx: &Context, args: &Rollback) -> CommandResult {
     let stack = args.stack.as_str();
-    if !has_format(&cx.client, DeploymentRecord::RELEASE).await? {
-        let message = format!(
-            "deployments are recorded only once the cluster's upgrade to {} is finished",
-            DeploymentRecord::RELEASE
-        );
-        let hint = format!(
-            "deploy the former file\nfor later deployments: {}",
-            format::FINISH_COMMAND
-        );
-        return Err(ApiError::new(Code::Unsupported, message, hint).because("upgrade_unfinished"));
-    }
     let recorded = record::read(cx, stack).await?;
     let cluster = &Inventory::read(&cx.client).await?;
     let mut plan = record::plan_undoing(cluster, &recorded)?;

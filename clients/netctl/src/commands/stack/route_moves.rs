@@ -24,7 +24,7 @@ use crate::{
     context::{Context, WaitArgs},
 };
 
-/// Finds the moves in `plan`, and notes each in its taker. The cluster must have the format of release 0.5.
+/// Finds the moves in `plan`, and notes each in its taker.
 pub(super) fn arrange(plan: &mut Plan<'_>) {
     for taker in 0..plan.services.len() {
         for holder in 0..plan.services.len() {
@@ -77,8 +77,10 @@ pub(super) async fn release_routes(
     plan: &Plan<'_>,
     holder: &ServiceInfo,
 ) -> CommandResult {
-    let mut path = format!("/v1/services/{}?resolve_image=false&check_mounts=false", holder.name);
-    path.extend(plan.id.map(|id| format!("&deployment={id}")));
+    let path = format!(
+        "/v1/services/{}?resolve_image=false&check_mounts=false&deployment={}",
+        holder.name, plan.id
+    );
     // The service's label overrides those of its containers, whose removal would replace its tasks.
     let patch = json!({"labels": {LABEL: "none"}, "https": null, "https_routes": null});
     let changed = print_warnings(cx.client.patch(&path, &patch).await?);

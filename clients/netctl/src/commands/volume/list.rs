@@ -17,7 +17,6 @@ use serde::Serialize;
 
 use crate::{
     CommandResult,
-    commands::upgrade::explain_older_netd,
     context::{Context, ListArgs},
     output::{Cell, Column, Table, Tone, cell, column, optional_cell, stderr},
 };
@@ -80,10 +79,10 @@ const COLUMNS: &[Column] = &[
 ];
 
 async fn fetch_volumes(cx: &Context, path: &str) -> Result<(Vec<DataReport>, Vec<RecordedCopy>), ApiError> {
-    let reports = cx.client.get(path).await.map_err(explain_older_netd)?;
+    let reports = cx.client.get(path).await?;
     match cx.client.get("/v1/volumes/register").await {
-        // The managers have an older release, or no leader. The nodes' answers still hold.
-        Err(e) if e.retryable || matches!(e.code, Code::NotFound | Code::Unsupported) => Ok((reports, Vec::new())),
+        // The managers have no leader. The nodes' answers still hold.
+        Err(e) if e.retryable => Ok((reports, Vec::new())),
         register => Ok((reports, register?)),
     }
 }

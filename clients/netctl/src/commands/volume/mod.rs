@@ -1,23 +1,20 @@
 //! `netctl volume`: lists, moves and deletes the volumes on the nodes.
 //!
 //! Volumes are local, so one name can have a *copy* on each node. The *register* is the managers' record of
-//! which copies hold a service's data. It exists once the cluster stores its state in the *format* of
-//! release 0.4 or later.
+//! which copies hold a service's data.
 
 mod drains;
 mod list;
 mod moves;
-mod older_format;
 
 use std::time::Duration;
 
 use clap::Subcommand;
 pub(super) use drains::{warn_of_kept_volumes, warn_of_stranded_replicas};
 use model::{
-    ApiError, Code, Name, Release,
+    ApiError, Name,
     api::{
-        ChangeAnswer, ClusterView, LeftBehind, RecordedCopy, ReleaseFiles, RemoveVolume, UpgradeView, UseVolume,
-        check_volume_name,
+        ChangeAnswer, ClusterView, LeftBehind, RecordedCopy, ReleaseFiles, RemoveVolume, UseVolume, check_volume_name,
     },
     fields::ClusterFields,
     spec::VolumePolicy,
@@ -27,7 +24,7 @@ use netd_client::Client;
 
 use crate::{
     CommandResult,
-    commands::batch,
+    commands::{batch, cluster_format},
     context::{Context, ListArgs, WaitArgs},
     progress::Progress,
     wait,
@@ -123,34 +120,14 @@ pub(super) async fn fetch_data_settings(netd: &Client) -> Result<ClusterFields, 
     let settings = netd.get::<ClusterView>("/v1/cluster").await?.table;
     let is_set = |key: &str, value: &str| settings.iter().any(|row| row.key == key && row.value == value);
 
-    let mut cluster = ClusterFields::default();
-    cluster.format = fetch_format(netd).await?;
+    let mut cluster = cluster_format::fetch(netd).await?;
     cluster.stay_all = is_set("volumes", "stay-all");
     cluster.volumes = (cluster.stay_all || is_set("volumes", "stay")).then_some(VolumePolicy::Stay);
     cluster.strict_protection = is_set("protection", "strict");
     Ok(cluster)
 }
 
-/// Whether the cluster's format records where volumes are.
-pub(super) async fn has_register(cx: &Context) -> Result<bool, ApiError> {
-    has_format(&cx.client, Release(0, 4)).await
-}
-
-/// Whether the cluster has finished its upgrade to `needed`, or to a later release.
-pub(super) async fn has_format(netd: &Client, needed: Release) -> Result<bool, ApiError> {
-    Ok(fetch_format(netd).await? >= Some(needed))
-}
-
-async fn fetch_format(netd: &Client) -> Result<Option<Release>, ApiError> {
-    match netd.get::<UpgradeView>("/v1/cluster/upgrade").await {
-        Err(e) if e.code == Code::NotFound => Ok(None),
-        view => Ok(Release::read(&view?.format)),
-    }
-}
-
 /// A line for each task that has left data behind, unless that counts as a problem of its service.
-///
-/// A netd before 0.5 lists all of it among the problems.
 pub(super) async fn notes_on_left_data(cx: &Context, is_wanted: impl Fn(&Name) -> bool) -> String {
     let notices: Vec<LeftBehind> = cx.client.get("/v1/volumes/left-behind").await.unwrap_or_default();
     notices
@@ -160,21 +137,9 @@ pub(super) async fn notes_on_left_data(cx: &Context, is_wanted: impl Fn(&Name) -
         .collect()
 }
 
-pub(super) async fn require_register(cx: &Context) -> CommandResult {
-    if has_register(cx).await? {
-        Ok(())
-    } else {
-        Err(model::format::upgrade_unfinished_error(
-            "a change of volumes",
-            Release(0, 4),
-            Release(0, 3),
-        ))
-    }
-}
-
 pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     if !matches!(verb, Verb::Ls(_) | Verb::Inspect { .. }) {
-        require_register(cx).await?;
+        cluster_format::require_supported(&cx.client).await?;
     }
 
     match verb {

@@ -17,11 +17,9 @@ use model::{
     intent::Availability,
     register::CopyState,
     spec::Mode,
-    task_data,
 };
 use netd_util::shell::Word;
 
-use super::{has_format, older_format};
 use crate::{
     CommandResult,
     commands::managers::node_path_segment,
@@ -70,14 +68,6 @@ pub(super) async fn run(cx: &Context, args: Move) -> CommandResult {
             wait::until_applied(cx, &wait, answer.revision, &mut Progress::new(cx.out)).await?;
         }
         return cx.out.print_result(&answer.message, &name, &answer);
-    }
-
-    if !has_format(&cx.client, task_data::RELEASE).await? {
-        let source = match &from {
-            Some(node) => Some(node_view(cx, node).await?.id),
-            None => None,
-        };
-        older_format::check_move(cx, &name, source).await?;
     }
 
     let started = run_move(cx, &name, &MoveVolume { to, from, ignore_binds }, &wait).await?;
@@ -254,21 +244,15 @@ pub(super) async fn copies_on(cx: &Context, node: &str) -> Result<Vec<RecordedCo
 
 /// Refuses unless all data of the node's tasks can move. From then on, their unnamed volumes are in the register.
 pub(crate) async fn prepare_drain(cx: &Context, node: &str, ignore_binds: bool) -> CommandResult {
-    let is_upgraded = has_format(&cx.client, task_data::RELEASE).await?;
-    if !is_upgraded {
-        older_format::check_drain(cx, &node_view(cx, node).await?, ignore_binds).await?;
-    }
-
     let request = PrepareDrain {
         node: node.to_owned(),
         ignore_binds,
     };
     let client = cx.client.clone().with_timeout(PREPARATION_TIMEOUT);
-    match client.post::<Done>("/v1/volumes/prepare-drain", &request).await {
-        // Release 0.4 lacks the route, and checks each move only when it begins.
-        Err(e) if !is_upgraded && matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(()),
-        answer => answer.map(drop),
-    }
+    client
+        .post::<Done>("/v1/volumes/prepare-drain", &request)
+        .await
+        .map(drop)
 }
 
 /// Moves all volumes off a node, one group at a time, so that replicas are not down together.

@@ -42,8 +42,6 @@ pub(crate) struct Cluster {
     pub(crate) services: Vec<ServiceView>,
     pub(crate) secrets: Vec<FileView>,
     pub(crate) configs: Vec<FileView>,
-    /// Whether netd can be told which node has each slot's data.
-    pub(crate) has_register: bool,
     /// The hosts' firewall rules that netd's published ports bypass.
     pub(crate) bypassed: Vec<model::api::BypassedRules>,
 }

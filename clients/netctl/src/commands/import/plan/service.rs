@@ -196,8 +196,7 @@ impl<'a> Move<'a> {
         if self.homes.len() <= 1 && !has_gaps {
             return;
         }
-        // Slots are bound to nodes in the register of volumes, which a cluster has only from 0.4 on.
-        if !inputs.cluster.has_register || slots.is_empty() {
+        if slots.is_empty() {
             self.notes
                 .push("its slots may swap nodes, and then find each other's volumes, or empty ones".to_owned());
             return;

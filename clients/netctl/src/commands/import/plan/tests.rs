@@ -179,7 +179,6 @@ fn a_wide_range_moves_in_one_step() {
 #[test]
 fn each_slot_keeps_its_node_after_any_interruption() {
     let (mut swarm, mut cluster) = (shop(), same_hosts());
-    cluster.has_register = true;
     swarm
         .nodes
         .push(json!({"ID": "a", "Description": {"Hostname": "alpha"}}));

@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::{
     join_with_commas,
     mounts::{self, DataMount, Source, json_str},
-    survey::{Survey, is_too_old_to_search, search_failure, stores_of},
+    survey::{Survey, stores_of},
 };
 use crate::commands::stack::plan::name_of;
 
@@ -198,9 +198,7 @@ impl Group {
     /// copy.
     pub(super) fn named_holder<'s>(&self, survey: &'s Survey, named_hosts: &[String]) -> Option<&'s str> {
         let may_hold = |report: &&DataReport| {
-            is_too_old_to_search(report)
-                || !self.sources_with_data(report).is_empty()
-                || self.stateful_sources().next().is_none()
+            !self.sources_with_data(report).is_empty() || self.stateful_sources().next().is_none()
         };
 
         let mut named = self
@@ -276,7 +274,7 @@ impl Group {
         let home = self
             .stateful_sources()
             .find_map(|source| survey.authoritative_node(source))?;
-        let all_answer = survey.reports.iter().all(|report| search_failure(report).is_none());
+        let all_answer = survey.reports.iter().all(|report| report.error.is_none());
         // A source that the register does not place could be on a node that has not answered.
         let agrees = |source| {
             survey
@@ -317,7 +315,7 @@ impl Group {
         for report in &survey.reports {
             let host = &report.hostname;
             let must_answer = may_be_anywhere || named_hosts.contains(host);
-            if must_answer && let Some(error) = search_failure(report) {
+            if must_answer && let Some(error) = &report.error {
                 let services = join_with_commas(&self.services);
                 let message = format!(
                     "{host} may have data of {services}, but does not say: {}",

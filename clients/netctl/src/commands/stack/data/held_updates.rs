@@ -19,7 +19,7 @@ use crate::{
     context::Context,
 };
 
-/// Fails if the tasks of `planned` would wait for files after its update. The cluster must have the format of release 0.6.
+/// Fails if the tasks of `planned` would wait for files after its update.
 pub(in crate::commands::stack) async fn check_update_can_start(
     cx: &Context,
     plan: &Plan<'_>,

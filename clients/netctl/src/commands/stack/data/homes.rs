@@ -28,7 +28,7 @@ use super::{
     join_with_commas,
     mounts::{self, Source},
     pins::{forbid_creating_project_paths, home_of, pin_to_host},
-    survey::{Survey, is_too_old_to_search, search_failure, stores_of},
+    survey::{Survey, stores_of},
 };
 use crate::commands::stack::{
     plan::{Digest, Planner, name_of, next_body},
@@ -213,7 +213,7 @@ impl<'a> HomePlanner<'a> {
         };
 
         let mut reports = self.survey.reports.iter();
-        let is_silent = reports.any(|report| report.hostname == home && search_failure(report).is_some());
+        let is_silent = reports.any(|report| report.hostname == home && report.error.is_some());
         let (services, why, hint) = if is_silent {
             let changed = self.find_changed_services(group, home).await?;
             if changed.is_empty() {
@@ -386,21 +386,9 @@ impl<'a> HomePlanner<'a> {
         let mut own_mounts = group.mounts.iter().filter(|mount| !mount.is_external);
         let own_volume = own_mounts.find_map(|mount| mount.source.exact_volume_name());
 
-        // Release 0.3 chose a home by the hash of the volume's and the host's name alone, and its nodes cannot report
-        // their volumes. While there is such a node, the weaker preferences are off, so that the same hash leads back
-        // to a volume that 0.3 has created. A group that mounts project files needs those preferences to find them.
-        let has_old_node = self.survey.reports.iter().any(is_too_old_to_search);
-        let mounts_project_files = group.mounts.iter().any(|mount| mount.source.is_in(&self.origin.folder));
-        let follows_hash = own_volume.is_some() && has_old_node && !mounts_project_files;
-
         // `writers::check` uses the reports to find containers that already write to the group's sources. It could
         // not check a node whose search failed, so a task there might become a second writer and corrupt the data.
-        let mut hosts = Vec::from_iter(
-            self.survey
-                .reports
-                .iter()
-                .filter(|report| search_failure(report).is_none()),
-        );
+        let mut hosts = Vec::from_iter(self.survey.reports.iter().filter(|report| report.error.is_none()));
         hosts.sort_by_cached_key(|report| {
             let host = report.hostname.as_str();
             let has_source = group
@@ -414,9 +402,9 @@ impl<'a> HomePlanner<'a> {
                 runs_namespace_partner: partner_hosts.contains(&report.hostname),
                 is_named_by_user: self.named_hosts.contains(&report.hostname),
                 has_recorded_volume: recorded.any(|holder| holder.node == report.node),
-                is_prepared: !follows_hash && !report.confined && has_source,
-                hosts_project: !follows_hash && self.chosen.values().any(|home| home == host),
-                is_local: !follows_hash && self.local_host == Some(host),
+                is_prepared: !report.confined && has_source,
+                hosts_project: self.chosen.values().any(|home| home == host),
+                is_local: self.local_host == Some(host),
                 hash: Reverse(derived_id(&[own_volume.unwrap_or(self.planner.stack), host])),
             })
         });
@@ -584,7 +572,7 @@ fn no_home_error(group: &Group, why: &str, survey: &Survey) -> ApiError {
     let remedy =
         "create what is missing on one node, or say where each service runs, with deploy.placement.constraints";
 
-    let silent = survey.reports.iter().filter(|report| search_failure(report).is_some());
+    let silent = survey.reports.iter().filter(|report| report.error.is_some());
     let silent = join_with_commas(silent.map(|report| &report.hostname));
     if silent.is_empty() {
         let message = format!("no single node can run {services} with all volumes and binds{why}");

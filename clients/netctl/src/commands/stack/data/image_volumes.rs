@@ -107,11 +107,7 @@ async fn find_volume_paths(
 ///
 /// Only the image, which could not be read, tells where that volume belongs.
 async fn refuse_to_orphan_volume(netd: &Client, body: &Value, why: &str) -> Result<(), ApiError> {
-    let register: Vec<RecordedCopy> = match netd.get("/v1/volumes/register").await {
-        // Managers before release 0.4 keep no record of volumes, so there is nothing to check.
-        Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => return Ok(()),
-        register => register?,
-    };
+    let register: Vec<RecordedCopy> = netd.get("/v1/volumes/register").await?;
     let Some(copy) = register
         .iter()
         .find(|copy| unnamed_volumes::is_unmounted(body, &copy.name))

@@ -58,11 +58,8 @@ pub(in crate::commands::stack) async fn check_kept_volumes(
         return Ok(Vec::new());
     }
 
-    match netd.get::<Vec<RecordedCopy>>("/v1/volumes/register").await {
-        // A release before 0.4 has no register, and so no kept volumes.
-        Err(e) if matches!(e.code, Code::NotFound | Code::Unsupported) => Ok(Vec::new()),
-        register => check_changes(&changes, &register?),
-    }
+    let register: Vec<RecordedCopy> = netd.get("/v1/volumes/register").await?;
+    check_changes(&changes, &register)
 }
 
 fn check_changes(changes: &[Change<'_>], register: &[RecordedCopy]) -> Result<Vec<String>, ApiError> {

@@ -21,7 +21,7 @@ use netd_util::shell::Word;
 use super::{
     kept_volumes::names_volume,
     mounts::{self, Source},
-    survey::{Survey, search_failure, stores_of},
+    survey::{Survey, stores_of},
 };
 use crate::{
     CommandResult,
@@ -237,7 +237,7 @@ impl Succession<'_> {
         let target = &mount.target;
 
         let home = survey.reports.iter().find(|report| report.node == copy.node);
-        let (problem, hint) = if home.and_then(search_failure).is_some() {
+        let (problem, hint) = if home.is_some_and(|report| report.error.is_some()) {
             (
                 format!("{successor} would wait for that node, which does not answer"),
                 format!(

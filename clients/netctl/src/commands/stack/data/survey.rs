@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use model::{
-    ApiError, Code, Name,
-    api::{DataReport, DataSearch, DataStore, NodeView, RecordedCopy},
+    ApiError, Name,
+    api::{DataReport, DataSearch, DataStore, RecordedCopy},
     register::CopyState,
     task_data::{is_random_name, normalize_target},
 };
@@ -51,11 +51,7 @@ impl Survey {
 
         let register: Vec<RecordedCopy> = match origin {
             None => Vec::new(),
-            Some(_) => match netd.get("/v1/volumes/register").await {
-                // An older netd lacks this route.
-                Err(e) if e.code == Code::NotFound => Vec::new(),
-                register => register?,
-            },
+            Some(_) => netd.get("/v1/volumes/register").await?,
         };
 
         // The file does not name the unnamed volumes that an earlier deployment took over.
@@ -94,11 +90,7 @@ impl Survey {
         if *search == DataSearch::default() {
             return Ok(Survey::default());
         }
-        let reports = match netd.post("/v1/volumes/search", search).await {
-            Err(e) if e.code == Code::NotFound => Survey::unsupported_reports(netd).await?,
-            reports => reports?,
-        };
-        Ok(Survey::new(reports))
+        Ok(Survey::new(netd.post("/v1/volumes/search", search).await?))
     }
 
     /// Adds the register. The source of a finished move and the target of an unfinished one then count as
@@ -147,22 +139,6 @@ impl Survey {
         self.reports.iter().find(|report| report.node == node)
     }
 
-    /// Makes up an error report for each node, for a netd that lacks the search route.
-    async fn unsupported_reports(netd: &Client) -> Result<Vec<DataReport>, ApiError> {
-        let unasked = |node: NodeView| DataReport {
-            node: node.id,
-            hostname: node.hostname,
-            confined: false,
-            data: None,
-            error: Some(ApiError::new(
-                Code::Unsupported,
-                "the netd that netctl asks is older than 0.4",
-                "",
-            )),
-        };
-        Ok(netd.list("/v1/nodes").await?.items.into_iter().map(unasked).collect())
-    }
-
     /// Names a node that had files or a writer in `earlier`, and has not answered in this survey.
     pub(super) fn find_host_lost_since<'e>(&self, earlier: &'e Survey) -> Option<&'e str> {
         let answered = self.reports.iter().filter(|report| report.data.is_some());
@@ -187,11 +163,8 @@ impl Survey {
 
 /// Whether `copy` is a usable unnamed volume that a removed service of this name had.
 fn is_former_unnamed(copy: &RecordedCopy, service: &str) -> bool {
-    // A leader of 0.4 does not tell whose it was, so it may have been this service's.
-    let was_user = match &copy.former_users {
-        Some(users) => users.iter().any(|user| user.as_str().eq_ignore_ascii_case(service)),
-        None => copy.services.is_empty() && copy.left_by.is_empty(),
-    };
+    let mut former_users = copy.former_users.iter().flatten();
+    let was_user = former_users.any(|user| user.as_str().eq_ignore_ascii_case(service));
     was_user && is_random_name(&copy.name) && !is_unusable(copy)
 }
 
@@ -203,17 +176,6 @@ fn has_files_or_writer(report: &DataReport) -> bool {
 
 fn is_unusable(copy: &RecordedCopy) -> bool {
     matches!(copy.state, CopyState::Outdated | CopyState::Incoming)
-}
-
-/// Whether the node, or the netd that netctl asks, is older than 0.4 and so cannot search for data.
-pub(super) fn is_too_old_to_search(report: &DataReport) -> bool {
-    report.data.is_none() && search_failure(report).is_none()
-}
-
-/// Returns the error of a node that supports the search, but has not answered. A node that is too old to search
-/// gives `None`, because it must not hold up a deployment that worked on its release.
-pub(super) fn search_failure(report: &DataReport) -> Option<&ApiError> {
-    report.error.as_ref().filter(|error| error.code != Code::Unsupported)
 }
 
 /// Returns what one node has of a source. A name with a template can match several volumes.

@@ -35,11 +35,7 @@ fn survey(volume: &str, nodes: &str, users: &[DataUser]) -> Survey {
         let mut data = NodeData::default();
         data.volumes
             .extend((word != "none").then(|| (volume.to_owned(), store)));
-        let code = match word {
-            "silent" => Some(Code::Unavailable),
-            "old" => Some(Code::Unsupported),
-            _ => None,
-        };
+        let code = (word == "silent").then_some(Code::Unavailable);
         DataReport {
             node: NodeId(number),
             hostname: format!("n{number}"),
@@ -105,7 +101,6 @@ fn a_home_is_taken_only_from_clear_evidence() {
     for (nodes, expected) in [
         ("none none", Ok(None)),
         ("empty full none", Ok(Some("n2"))),
-        ("old full", Ok(Some("n2"))),
         ("full none full", Err("n1 has the volume data; n3 has")),
         ("full silent", Err("n2 may have data")),
         ("none confined", Err("the confined worker n2")),
@@ -386,9 +381,8 @@ fn a_volume_that_was_taken_over_is_found_again_or_named_in_a_refusal() {
         ("silent", json!(["shop_db"]), json!("/data"), Some(&volume)),
         ("none", json!(["shop_db"]), json!("/data"), Some(derived)),
         ("full", json!(["blog_db"]), json!("/data"), Some(derived)),
-        // The service was removed in format 4, and the leader of the last row is of release 0.4 too.
+        // A stored record may lack the target.
         ("full", json!(["shop_db"]), Value::Null, None),
-        ("full", Value::Null, Value::Null, None),
     ] {
         let copy = json!({
             "name": volume, "node": 1, "hostname": "n1", "state": "current", "services": [], "left_by": [],

@@ -28,7 +28,7 @@ use self::order::sort_for_deployment;
 use super::{
     ended::Ended,
     inventory::{Inventory, stack_of},
-    public_names,
+    public_names, record,
     report::with_object_name,
 };
 use crate::{
@@ -55,8 +55,8 @@ pub(super) struct Plan<'a> {
     pub(super) deployment: Arc<service::Deployment>,
     /// The versions of secrets that routes change to. The caller fills them in.
     pub(super) secret_versions: Arc<Replacements>,
-    /// The number under which the leader records the deployment. `None` until the upgrade to 0.6 is finished.
-    pub(super) id: Option<u64>,
+    /// The number under which the leader records the deployment.
+    pub(super) id: u64,
 }
 
 pub(super) struct PlannedService<'a> {
@@ -180,7 +180,7 @@ impl PlannedService<'_> {
         let labels = &stored.service.spec.labels;
         match labels.get(Hook::LABEL) {
             Some(deployed) => deployed != checksum,
-            // Release 0.3 skipped `pre_start`, and set neither label. Its services keep their tasks.
+            // The former conversion skipped `pre_start`, and set neither label. Its services keep their tasks.
             None => labels.contains_key(SLOW_START_LABEL),
         }
     }
@@ -288,7 +288,7 @@ impl<'a> Planner<'a> {
             modes: self.changed_modes().await?,
             deployment: Arc::default(),
             secret_versions: Arc::default(),
-            id: None,
+            id: record::deployment_id(self.requests),
         };
 
         for info in &self.cluster.services {

@@ -1,9 +1,9 @@
 //! Previews single services against the present cluster.
 //!
 //! That tells cheaply whether a service fits on a node, as when netctl chooses the node for a project's data. It also
-//! checks a plan that the leader cannot preview as a whole: before the upgrade to 0.6 is finished, or if the stack is too
-//! large for one request. The earlier steps of the plan have not happened then, so each service goes without the parts
-//! that depend on them, and this module checks those parts itself.
+//! checks a plan that the leader cannot preview as a whole, because the stack is too large for one request. The
+//! earlier steps of the plan have not happened then, so each service goes without the parts that depend on them, and this
+//! module checks those parts itself.
 
 use std::net::IpAddr;
 

@@ -1,12 +1,11 @@
-//! Compatibility of `stack deploy --spec compose` with release 0.3.
+//! Spares the tasks of a Compose service that was stored with the *former conversion*, which reads three keys differently.
 //!
-//! A cluster whose upgrade is not finished still stores its state in the *format* of 0.3, which lacks some
-//! settings. And a service that netctl 0.3 has deployed must not restart only because this release converts
-//! its file differently. Both cases edit *bodies*, the services' specs in Swarm's JSON.
+//! Such a service must not restart only because netctl now converts its unchanged file in another way. This module edits
+//! *bodies*, the services' specs in Swarm's JSON.
 
-use model::{ApiError, Release};
+use model::ApiError;
 use netd_client::Client;
-use netd_compose::{Conversion, SLOW_START_LABEL, TMPFS_OWNER_LABEL, joined_services};
+use netd_compose::{Conversion, SLOW_START_LABEL, TMPFS_OWNER_LABEL};
 use netd_swarm::service;
 use serde_json::Value;
 
@@ -19,37 +18,10 @@ use super::{
 const MOUNTS: &str = "/TaskTemplate/ContainerSpec/Mounts";
 const GPUS_LABEL: &str = "netd.gpus";
 
-/// Removes the labels that the format 0.3 cannot store, and returns notes on them. Fails for shared
-/// namespaces.
-pub(super) fn downgrade_to_format_0_3(bodies: &mut [Value]) -> Result<Vec<String>, ApiError> {
-    let until = "until the cluster's upgrade to 0.4 is finished";
-    let mut notes = vec![format!(
-        "{until}, a task that fails its health check is replaced even during its first start"
-    )];
-    for body in bodies {
-        if let Some(other) = joined_services(body).next() {
-            let what = format!("a namespace that {} shares with {other}", name_of(body));
-            return Err(model::format::upgrade_unfinished_error(
-                &what,
-                Release(0, 4),
-                Release(0, 3),
-            ));
-        }
-        remove_label(body, SLOW_START_LABEL);
-        if drop_tmpfs_owners(body) {
-            notes.push(format!(
-                "{until}, a tmpfs of {} has no uid or gid, and is open to all users",
-                name_of(body)
-            ));
-        }
-    }
-    Ok(notes)
-}
-
-/// Keeps the conversion of 0.3 for its services, until the file replaces their tasks anyway. Returns notes.
+/// Keeps the former conversion for the services that have it, until the file replaces their tasks anyway. Returns notes.
 ///
 /// Such a service is recognised by the lack of [`SLOW_START_LABEL`].
-pub(super) async fn keep_tasks_of_0_3(
+pub(super) async fn keep_tasks(
     netd: &Client,
     cluster: &Inventory,
     wanted: &mut Conversion,
@@ -63,9 +35,9 @@ pub(super) async fn keep_tasks_of_0_3(
 
         let name = &info.name;
         let deployed_spec = &info.service.spec;
-        let mut legacy_body = body.clone();
-        let keys = convert_like_0_3(
-            &mut legacy_body,
+        let mut former_body = body.clone();
+        let keys = convert_as_formerly(
+            &mut former_body,
             &service::spec(name, deployed_spec, &()),
             wanted.zero_gpus.contains(name_of(body)),
         );
@@ -73,7 +45,7 @@ pub(super) async fn keep_tasks_of_0_3(
             continue;
         }
 
-        let (_, spec) = service::dry_run(netd, &next_body(&legacy_body, info, Digest::Keep))
+        let (_, spec) = service::dry_run(netd, &next_body(&former_body, info, Digest::Keep))
             .await
             .map_err(with_object_name("service", name))?;
         if !deployed_spec.replaces(&spec) {
@@ -81,17 +53,17 @@ pub(super) async fn keep_tasks_of_0_3(
                 "{name} keeps its tasks; it gets {} when a change of the file replaces them",
                 keys.join(" and ")
             ));
-            *body = legacy_body;
+            *body = former_body;
         }
     }
     Ok(notes)
 }
 
-/// Reverts the three keys that 0.3 read differently. Returns those that thereby lose their effect.
+/// Reverts the three keys that the former conversion reads differently. Returns those that thereby lose their effect.
 ///
-/// Release 0.3 ignored the owner of a tmpfs, gave GPUs to a service despite `count: 0`, and created the source of
+/// It ignores the owner of a tmpfs, gives GPUs to a service despite `count: 0`, and creates the source of
 /// a bind despite `create_host_path: false`.
-fn convert_like_0_3(body: &mut Value, deployed: &Value, has_zero_gpus: bool) -> Vec<&'static str> {
+fn convert_as_formerly(body: &mut Value, deployed: &Value, has_zero_gpus: bool) -> Vec<&'static str> {
     remove_label(body, SLOW_START_LABEL);
     let mut keys = Vec::new();
     if drop_tmpfs_owners(body) {
@@ -164,20 +136,6 @@ mod tests {
     }
 
     #[test]
-    fn the_format_0_3_gets_no_newer_label() {
-        let mut bodies = [of_today()];
-        assert_eq!(downgrade_to_format_0_3(&mut bodies).unwrap().len(), 2);
-        assert_eq!(bodies, [body(json!({}), 0o1777, json!({}))]);
-        bodies[0]["Labels"]["netd.pid"] = "service:db".into();
-        assert!(
-            downgrade_to_format_0_3(&mut bodies)
-                .unwrap_err()
-                .message
-                .contains("app shares with db")
-        );
-    }
-
-    #[test]
     fn the_former_reading_keeps_no_gpu_that_the_file_has_dropped() {
         let deployed = body(
             json!({"netd.gpus": "count=all"}),
@@ -185,9 +143,9 @@ mod tests {
             json!({"CreateMountpoint": true}),
         );
         for has_zero_gpus in [true, false] {
-            let mut legacy_body = of_today();
-            convert_like_0_3(&mut legacy_body, &deployed, has_zero_gpus);
-            assert_eq!(legacy_body == deployed, has_zero_gpus);
+            let mut former_body = of_today();
+            convert_as_formerly(&mut former_body, &deployed, has_zero_gpus);
+            assert_eq!(former_body == deployed, has_zero_gpus);
         }
     }
 }
