@@ -331,8 +331,8 @@ fn too_long_error(request_line: &str) -> ApiError {
     ApiError::new(Code::Invalid, message, "ask for one service or node")
 }
 
-/// Extracts the error from a failed response. If the body is not an [`ApiError`], as from an older netd or
-/// another program on the socket, derives one from the status.
+/// Extracts the error from a failed response. If the body is not an [`ApiError`], as from another program on the
+/// socket, derives one from the status.
 fn error_from_response(request_line: &str, status: StatusCode, bytes: &[u8]) -> ApiError {
     if let Ok(e) = serde_json::from_slice::<ApiError>(bytes) {
         return e;

@@ -47,7 +47,7 @@ pub(super) async fn remove_each<T: Display>(
 
 /// Calls `remove` for each name, and stops at the first error.
 ///
-/// For the verbs that were released with this behaviour: a script may rely on a refusal to spare the later names.
+/// For the verbs whose scripts may rely on a refusal to spare the later names.
 pub(super) async fn remove_until_refused<T: Display>(
     names: &[T],
     mut remove: impl AsyncFnMut(&T) -> CommandResult,

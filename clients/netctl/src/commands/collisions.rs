@@ -13,7 +13,7 @@ const OWN_PATH: &str = "/v1/collisions";
 /// What all nodes have last reported to the leader.
 const CLUSTER_PATH: &str = "/v1/cluster/collisions";
 
-/// Ignores failures, since a netd before 0.5 lacks both routes.
+/// Ignores failures, since a warning must not fail a command.
 async fn fetch(cx: &Context, path: &str) -> Collisions {
     cx.client
         .clone()

@@ -216,8 +216,8 @@ pub(super) async fn wait_for_labelled_names<'a>(
 ) -> CommandResult {
     let mut states = Vec::new();
     for spec in specs {
-        // Release 0.3 stored these labels unchecked. If such a label is wrong or cannot be served, netd makes no
-        // route of it, and there is nothing to wait for.
+        // A stored service may have labels that were never checked. If such a label is wrong or cannot be served, netd
+        // makes no route of it, and there is nothing to wait for.
         let stored = model::https::routes_of(spec);
         let labelled = model::https::routes_from_labels(spec).unwrap_or_default();
         for name in labelled.keys().filter(|name| is_awaited(name)) {

@@ -71,7 +71,7 @@ pub(crate) struct TransferArgs {
     timeout: Duration,
 }
 
-/// Formats a node for a URL path, in a form that every netd release accepts: `@2` or a host name.
+/// Formats a node for a URL path: `@2` or a host name.
 pub(crate) fn node_path_segment(node: &str) -> Result<String, ApiError> {
     let is_hostname_char = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if let Some(id) = NodeId::certain(node) {

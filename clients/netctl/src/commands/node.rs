@@ -106,7 +106,7 @@ struct NodeDetails<'a> {
     #[serde(flatten)]
     node: encryption::InspectedNode<'a>,
     access: NodeAccess,
-    /// One node's judgement of whether this node is alive, with its evidence. `None` from a netd before 0.4.
+    /// One node's judgement of whether this node is alive, with its evidence. `None` if the request for it failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     verdict: Option<VerdictView>,
 }

@@ -61,7 +61,7 @@ pub(super) fn describe_backup(backup: &BackupView) -> String {
 
 /// Waits for the survivors, then warns of lost changes and of missing nodes.
 ///
-/// The restore has succeeded, so no failure here is an error. An older netd lacks the route.
+/// The restore has succeeded, so no failure here is an error.
 pub(super) async fn await_survivors(cx: &Context, timeout: Duration, progress: &mut Progress) {
     let mut poller = Poller::new(timeout);
     while let Ok(view) = cx.client.get::<RecoveryView>(PATH).await {

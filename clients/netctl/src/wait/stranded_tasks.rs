@@ -38,8 +38,8 @@ pub(crate) async fn until_service_can_stop(cx: &Context, args: &WaitArgs, name: 
 
 /// Names a host that answers while its netd does not, and that may still run a task of the service.
 ///
-/// It goes by the nodes' health. `stale_nodes::read_stale_nodes` would not do: it finds none in release 0.5. It also
-/// lists nodes that are down but still forward, and a `pre_start` does not wait for those.
+/// It goes by the nodes' health. `stale_nodes::read_stale_nodes` would not do: it also lists nodes that are down
+/// but still forward, and a `pre_start` does not wait for those.
 pub(crate) async fn find_stale_host(cx: &Context, name: &Name) -> Result<Option<String>, ApiError> {
     let mut stale = cx.client.list::<NodeView>("/v1/nodes").await?.items;
     stale.retain(|node| node.health == NodeHealth::DaemonDown);

@@ -312,7 +312,7 @@ fn a_wait_with_all_replicas_ready_first_names_the_task_that_has_not_stopped() {
             "  web.2 on beta is not stopped yet"
         ]
     );
-    assert_eq!(error.code.exit(), 5, "as in release 0.5");
+    assert_eq!(error.code.exit(), 5);
 }
 
 #[test]

@@ -104,7 +104,7 @@ fn describe_stranding(
 ///
 /// It leaves out the `stranded` services, of which the user knows already.
 pub(crate) async fn warn_of_kept_volumes(cx: &Context, node: &str, stranded: &BTreeSet<Name>) {
-    // An older netd has no register.
+    // A failed request must not fail the drain for the sake of a warning.
     for copy in copies_on(cx, node).await.unwrap_or_default() {
         for name in copy
             .services

@@ -12,7 +12,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// `None` if the node's release does not count addresses.
+    /// `None` if the view has no count of addresses.
     pub(super) fn new(view: &NetworkView) -> Option<Network> {
         let usage = view.addresses.as_ref()?;
         Some(Network {

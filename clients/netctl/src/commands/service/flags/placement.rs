@@ -65,7 +65,7 @@ fn parse_generic_resource(text: &str) -> Result<(String, u64), String> {
     parsed.ok_or_else(|| format!("{text:?} is not KIND=N; use gpu=1"))
 }
 
-/// Normalises a constraint: `node.id==@2` becomes `node.id==n2`, which managers of every release accept.
+/// Normalises a constraint: `node.id==@2` becomes `node.id==n2`, which is the form that managers store and compare.
 pub(crate) fn parse_constraint(text: &str) -> Result<String, String> {
     let Some(rest) = text.trim_start().strip_prefix("node.id") else {
         return Ok(text.to_owned());

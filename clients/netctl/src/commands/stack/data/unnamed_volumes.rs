@@ -222,7 +222,7 @@ fn find_adoptable<'s>(
             }
             // The file mounts something else there, so the user has replaced this volume.
             Some(_) => {}
-            // Formats before 0.5 record no target. Only a container of Compose can still tell it.
+            // A stored record may lack the target. Only a container of Compose can still tell it.
             None => {
                 let is_found = by_target
                     .values()
@@ -276,7 +276,7 @@ pub(super) fn adopt(
 
 /// Fails if the service has any unnamed volume, since `copy` may belong there.
 ///
-/// A cluster in a format before 0.5 does not record where a removed service mounted it.
+/// Its record does not say where the removed service mounted it.
 fn refuse_to_start_without(body: &Value, copy: &RecordedCopy) -> Result<(), ApiError> {
     let mut targets = Vec::from_iter(mounts::of_body(body).iter().map(|mount| json_str(&mount["Target"])));
     targets.retain(|target| is_adoptable_target(body, target));
