@@ -431,7 +431,6 @@ mod tests {
                 "~ service create web --replicas 2 --image web -- serve -v",
             ),
             ("service create web --mode global -- ./server", "taken"),
-            ("service create web --mode dnsrr -- ./server", "taken"),
             (
                 "service create web --isolation process -- ./server",
                 "~ service create web -- ./server",

@@ -39,7 +39,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "PORT")]
         data_path_port: Option<u16>,
         /// Address pool for networks created without --subnet; may be repeated; default: 10.64.0.0/11.
-        #[arg(long, value_name = "CIDR", alias = "default-pool", value_delimiter = ',')]
+        #[arg(long, value_name = "CIDR", value_delimiter = ',')]
         default_addr_pool: Vec<Ipv4Net>,
         /// Prefix length of the subnets taken from the pool; default: 20.
         #[arg(long, value_name = "LENGTH")]

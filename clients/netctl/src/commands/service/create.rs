@@ -174,7 +174,7 @@ mod tests {
     fn names_before_tasks_are_ready() {
         for (line, early) in [
             ("es --names-before-ready --replicas 3", true),
-            ("es --publish-not-ready -- es", true),
+            ("es --names-before-ready -- es", true),
             ("es --names-before-ready=false", false),
         ] {
             assert_eq!(parse(line).unwrap().names_before_ready, early, "{line}");

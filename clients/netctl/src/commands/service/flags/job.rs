@@ -6,10 +6,7 @@
 use std::num::NonZeroU32;
 
 use clap::{Args, ValueEnum};
-use model::{
-    ApiError, Code, ServiceSpec,
-    spec::{EndpointMode, Mode},
-};
+use model::{ApiError, Code, ServiceSpec, spec::Mode};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Jobs")]
@@ -28,11 +25,6 @@ enum ModeArg {
     Global,
     ReplicatedJob,
     GlobalJob,
-    // In release 0.1 `--mode` stands for `--endpoint-mode`.
-    #[value(hide = true)]
-    Vip,
-    #[value(hide = true)]
-    Dnsrr,
 }
 
 impl JobFlags {
@@ -48,8 +40,6 @@ impl JobFlags {
             Some(ModeArg::Global) => (spec.mode, spec.job) = (Mode::Global, None),
             Some(ModeArg::ReplicatedJob) => (spec.mode, spec.job) = (Mode::Replicated, job),
             Some(ModeArg::GlobalJob) => (spec.mode, spec.job) = (Mode::Global, job),
-            Some(ModeArg::Vip) => spec.endpoint_mode = EndpointMode::Vip,
-            Some(ModeArg::Dnsrr) => spec.endpoint_mode = EndpointMode::Dnsrr,
             None => {}
         }
 

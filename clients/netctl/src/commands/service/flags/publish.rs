@@ -27,7 +27,6 @@ pub(super) struct PublishFlags {
     /// each other first. The virtual address still uses only ready tasks.
     #[arg(
         long,
-        alias = "publish-not-ready",
         value_name = "true|false",
         num_args = 0..=1,
         require_equals = true,
