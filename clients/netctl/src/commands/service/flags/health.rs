@@ -63,40 +63,14 @@ fn parse_probe(text: &str) -> Result<Probe, String> {
         Some(("tcp", number)) => Ok(Probe::Tcp {
             port: parse_port(number)?,
         }),
-        Some(("cmd", line)) => match split_words(line) {
+        // No shell runs the command; `cmd:sh -c '...'` provides one.
+        Some(("cmd", line)) => match shlex::split(line) {
             Some(words) if !words.is_empty() => Ok(Probe::Command(words)),
             Some(_) => Err(invalid("has no command")),
             None => Err(invalid("has an unclosed quote")),
         },
         _ => Err(invalid("is neither http:, tcp: nor cmd:")),
     }
-}
-
-/// Splits on whitespace, honouring single and double quotes. Returns `None` if a quote is left open.
-///
-/// No shell runs the command; `cmd:sh -c '...'` provides one.
-fn split_words(line: &str) -> Option<Vec<String>> {
-    let mut words = Vec::new();
-    // `None` between words, so that `""` yields an empty word.
-    let mut word: Option<String> = None;
-    let mut quote = None;
-    for c in line.chars() {
-        match (quote, c) {
-            (Some(open), c) if open == c => quote = None,
-            (None, '\'' | '"') => {
-                quote = Some(c);
-                word.get_or_insert_default();
-            }
-            (None, c) if c.is_whitespace() => words.extend(word.take()),
-            (_, c) => word.get_or_insert_default().push(c),
-        }
-    }
-
-    if quote.is_some() {
-        return None;
-    }
-    words.extend(word);
-    Some(words)
 }
 
 #[cfg(test)]

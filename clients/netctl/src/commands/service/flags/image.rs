@@ -83,7 +83,7 @@ impl ImageFlags {
                 let message = format!("--entrypoint {line:?} ends inside a quotation");
                 ApiError::new(Code::Invalid, message, "close the quotation")
             };
-            run.entrypoint = Some(split_words(line).ok_or_else(unclosed)?);
+            run.entrypoint = Some(shlex::split(line).ok_or_else(unclosed)?);
         }
 
         if self.no_healthcheck == Some(true) {
@@ -123,34 +123,24 @@ impl ImageFlags {
     }
 }
 
-/// Splits at white space outside of quotes. Returns `None` if a quote or an escape is left open.
-fn split_words(line: &str) -> Option<Vec<String>> {
-    let mut words = Vec::new();
-    // `None` between words, so that `""` yields an empty word.
-    let mut word: Option<String> = None;
-    let mut quote = None;
-
-    let mut chars = line.chars();
-    while let Some(c) = chars.next() {
-        match (c, quote) {
-            _ if quote == Some(c) => quote = None,
-            ('\\', None | Some('"')) => word.get_or_insert_default().push(chars.next()?),
-            ('"' | '\'', None) => {
-                word.get_or_insert_default();
-                quote = Some(c);
-            }
-            (_, None) if c.is_whitespace() => words.extend(word.take()),
-            _ => word.get_or_insert_default().push(c),
-        }
-    }
-
-    words.extend(word);
-    quote.is_none().then_some(words)
-}
-
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
+
+    #[derive(Parser)]
+    struct Line {
+        #[command(flatten)]
+        flags: ImageFlags,
+    }
+
+    fn split_words(entrypoint: &str) -> Option<Vec<String>> {
+        let mut spec = ServiceSpec::default();
+        let line = Line::parse_from(["x", "--entrypoint", entrypoint]);
+        line.flags.apply(&mut spec).ok()?;
+        spec.run().entrypoint.clone()
+    }
 
     #[test]
     fn an_entry_point_is_split_like_a_shells_line() {
