@@ -6,7 +6,7 @@
 use std::{path::Path, time::Duration};
 
 use model::{ApiError, ServiceSpec, pushed_image, spec::image::without_digest};
-use netd_docker_client::Docker;
+use netd_docker_client::{Docker, escape};
 use netd_util::shell::Word;
 use serde_json::Value;
 
@@ -26,7 +26,7 @@ pub(crate) async fn note_difference(stored: &ServiceSpec) {
     }
 
     let docker = Docker::unversioned(Path::new(DOCKER_SOCKET), INSPECT_TIMEOUT);
-    let local = docker.get(&format!("/images/{}/json", without_digest(pinned))).await;
+    let local = docker.get(&inspect_path("images", without_digest(pinned))).await;
     if let Some(note) = local.ok().and_then(|local| describe_difference(pinned, &local)) {
         stderr(&note);
     }
@@ -42,9 +42,14 @@ pub(crate) async fn why_not_in_registry(image: &str) -> Result<Option<String>, A
     }
 
     let credentials = registry_auth(image)?.unwrap_or_default();
-    let path = format!("/distribution/{image}/json");
+    let path = inspect_path("distribution", image);
     let answer = docker.get_bytes(&path, &[("x-registry-auth", &credentials)]).await;
     Ok(answer.err().map(|error| error.to_string()))
+}
+
+/// Returns the path that describes `image` in a `collection` of Docker's API.
+fn inspect_path(collection: &str, image: &str) -> String {
+    format!("/{collection}/{}/json", escape(image))
 }
 
 /// Returns a note unless `local`, Docker's description of an image, has the digest in `pinned`.
@@ -75,6 +80,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_mistyped_image_stays_within_its_path() {
+        for (image, path) in [
+            ("r:5000/a/b:1@sha256:aa", "/images/r:5000/a/b:1@sha256:aa/json"),
+            ("a/json?b", "/images/a/json%3Fb/json"),
+            ("a b#c%", "/images/a%20b%23c%25/json"),
+        ] {
+            assert_eq!(inspect_path("images", image), path);
+        }
+    }
 
     #[test]
     fn only_another_image_gets_a_note() {

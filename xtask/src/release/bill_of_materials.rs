@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Context;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 
 use super::crates::Crate;
@@ -15,6 +16,14 @@ use crate::arch::Arch;
 use crate::build;
 use crate::package::VERSION;
 use crate::process::output;
+
+/// The characters that a package URL escapes in a name or a version.
+const PURL_ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'.')
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'~')
+    .remove(b':');
 
 /// Returns the bill of the programs in the directory `programs`, and of the image with the packages `in_image`.
 pub(super) fn describe(
@@ -52,7 +61,7 @@ pub(super) fn describe(
 
 fn crate_component(found: &Crate) -> Value {
     let Crate { name, version, .. } = found;
-    let purl = format!("pkg:cargo/{name}@{}", percent_encode(version));
+    let purl = format!("pkg:cargo/{name}@{}", utf8_percent_encode(version, PURL_ESCAPED));
     let mut component = json!({"type": "library", "name": name, "version": version, "purl": purl});
     if let Some(licence) = &found.licence {
         component["licenses"] = json!([{"expression": licence}]);
@@ -95,14 +104,9 @@ fn debian_component(package: &DebianPackage, arch: Arch) -> Value {
     let DebianPackage { name, version } = package;
     let purl = format!(
         "pkg:deb/debian/{}@{}?arch={}",
-        percent_encode(name),
-        percent_encode(version),
+        utf8_percent_encode(name, PURL_ESCAPED),
+        utf8_percent_encode(version, PURL_ESCAPED),
         arch.debian()
     );
     json!({"type": "library", "name": name, "version": version, "purl": purl})
-}
-
-/// Escapes the one character of names and versions that a package URL must not contain.
-fn percent_encode(text: &str) -> String {
-    text.replace('+', "%2B")
 }

@@ -48,14 +48,8 @@ impl EventArgs {
 }
 
 pub(crate) async fn run(cx: &Context, args: EventArgs) -> CommandResult {
-    // Percent-encoding every byte makes any label safe in the query.
-    let escaped: Vec<String> = args
-        .label
-        .join(",")
-        .bytes()
-        .map(|byte| format!("%{byte:02x}"))
-        .collect();
-    let path = format!("/v1/watch/events?label={}", escaped.concat());
+    let labels = netd_docker_client::escape(&args.label.join(","));
+    let path = format!("/v1/watch/events?label={labels}");
 
     let mut watch = cx.client.watch(&path, WatchLine::<Event>::resume);
     let mut live = false;
