@@ -6,7 +6,10 @@ use clap::Args;
 use model::units;
 use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV, Target};
 
-use crate::output::{self, Filter, Format, Output};
+use crate::{
+    bad_argument::BadArgument,
+    output::{self, Filter, Format, Output},
+};
 
 const YEAR_MS: u64 = 365 * 24 * 3_600_000;
 
@@ -75,12 +78,13 @@ impl Context {
 }
 
 /// Parses a duration of at most a year.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let ms = units::parse_time(text).ok_or_else(|| format!("{text:?} is not a time; use {}", units::TIME_EXAMPLES))?;
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, BadArgument> {
+    let ms = units::parse_time(text)
+        .ok_or_else(|| BadArgument::with_advice(text, "is not a time", format!("use {}", units::TIME_EXAMPLES)))?;
     if ms <= YEAR_MS {
         Ok(Duration::from_millis(ms))
     } else {
-        Err(format!("{text:?} is longer than a year"))
+        Err(BadArgument::new(text, "is longer than a year"))
     }
 }
 

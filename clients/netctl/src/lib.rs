@@ -2,12 +2,13 @@
 //!
 //! A command has the form `netctl NOUN VERB`, and `commands` has a module for each noun. The nouns share:
 //!
-//! - `context`: common options, and the client;
+//! - `context`, `bad_argument`: common options, the client, and the error of a flag's parser;
 //! - `output`, `progress`, `terminal`, `timestamps`, `words`: printing;
 //! - `wait`, `crash_loop`, `interrupt`: polling until a change has taken effect, or until Ctrl-C;
 //! - `hint`, `swarm_syntax`, `shell_words`, `tab_candidates`: suggesting, translating and completing commands;
 //! - `push`, `local_image`, `docker_credentials`: this host's Docker.
 
+mod bad_argument;
 mod commands;
 mod context;
 mod crash_loop;

@@ -23,6 +23,8 @@ use model::{ApiError, Code, NodeId};
 use netd_util::escape;
 use serde::Serialize;
 
+use crate::bad_argument::BadArgument;
+
 // The parameters of netctl's colour sequences (SGR of ECMA-48).
 const RED: &str = "31";
 const GREEN: &str = "32";
@@ -372,14 +374,18 @@ pub(crate) struct Filter {
 }
 
 impl FromStr for Filter {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
+    type Err = BadArgument;
+    fn from_str(s: &str) -> Result<Self, BadArgument> {
         match s.split_once('=') {
             Some((key, value)) if !key.is_empty() => Ok(Filter {
                 key: key.to_owned(),
                 value: value.to_owned(),
             }),
-            _ => Err(format!("{s:?} is not COLUMN=VALUE; use --filter health=ready")),
+            _ => Err(BadArgument::with_advice(
+                s,
+                "is not COLUMN=VALUE",
+                "use --filter health=ready",
+            )),
         }
     }
 }

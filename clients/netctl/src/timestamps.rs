@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use time::{OffsetDateTime, PrimitiveDateTime, format_description::well_known::Rfc3339};
 
-use crate::context::parse_duration;
+use crate::{bad_argument::BadArgument, context::parse_duration};
 
 /// Timestamps are accepted down to nanoseconds.
 const MAX_FRACTION_DIGITS: usize = 9;
@@ -28,17 +28,24 @@ pub(crate) fn rfc3339(at_ms: u64) -> String {
 
 /// Parses a duration before `now_ms` (`10m`) or an absolute time (`2026-11-28`, `2026-11-28T19:03:11Z`,
 /// `2026-11-28T20:03:11.5+01:00`).
-pub(crate) fn parse_since(text: &str, now_ms: u64) -> Result<u64, String> {
+pub(crate) fn parse_since(text: &str, now_ms: u64) -> Result<u64, BadArgument> {
     if text.contains('-') {
         return parse_timestamp(text).ok_or_else(|| {
-            format!(
-                "{text:?} is not a valid timestamp from 1970 on; use 2026-11-28T19:03:11Z (RFC 3339), or 10m for the last ten minutes"
+            BadArgument::with_advice(
+                text,
+                "is not a valid timestamp from 1970 on",
+                "use 2026-11-28T19:03:11Z (RFC 3339), or 10m for the last ten minutes",
             )
         });
     }
 
-    let ago = parse_duration(text)
-        .map_err(|_| format!("{text:?} is neither a duration nor a timestamp; use 10m or 2026-11-28T19:03:11Z"))?;
+    let ago = parse_duration(text).map_err(|_| {
+        BadArgument::with_advice(
+            text,
+            "is neither a duration nor a timestamp",
+            "use 10m or 2026-11-28T19:03:11Z",
+        )
+    })?;
     Ok(now_ms.saturating_sub(as_millis(ago)))
 }
 
@@ -120,7 +127,7 @@ mod tests {
             "2026-1-1",
             "-1h",
         ] {
-            let told = parse_since(bad, 0).unwrap_err();
+            let told = parse_since(bad, 0).unwrap_err().to_string();
             assert!(told.contains("; use ") && told.contains(&format!("{bad:?}")), "{told}");
         }
     }

@@ -16,6 +16,7 @@ use model::{
 use super::managers::node_path_segment;
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     commands::batch,
     context::{Context, ListArgs, WaitArgs, parse_duration},
     output::{self, Cell, Column, Table, Tone, cell, column},
@@ -95,23 +96,23 @@ impl MoverArgs {
 }
 
 /// Parses an IP address. Also accepts brackets, and keepalived's form with a prefix length.
-pub(super) fn parse_address(text: &str) -> Result<IpAddr, String> {
+pub(super) fn parse_address(text: &str) -> Result<IpAddr, BadArgument> {
     let text = text.trim();
     let with_length = text.parse::<ipnet::IpNet>().map(|net| net.addr());
     let address = with_length.or_else(|_| text.trim_matches(['[', ']']).parse());
     address
         .map(|a| a.to_canonical())
-        .map_err(|_| format!("{text:?} is not an IP address such as 192.0.2.80"))
+        .map_err(|_| BadArgument::new(text, "is not an IP address such as 192.0.2.80"))
 }
 
 /// Like [`parse_address`], but refuses a whole subnet, such as the /64 that a provider assigns.
-fn parse_new_address(text: &str) -> Result<IpAddr, String> {
+fn parse_new_address(text: &str) -> Result<IpAddr, BadArgument> {
     // Both addresses of a /31 or /127 belong to hosts (RFC 3021, RFC 6164).
     if let Ok(net) = text.trim().parse::<ipnet::IpNet>()
         && net.addr() == net.network()
         && net.prefix_len() + 1 < net.max_prefix_len()
     {
-        return Err(format!("{net} is a subnet; name one address in it"));
+        return Err(BadArgument::SubnetForAddress(net));
     }
     parse_address(text)
 }

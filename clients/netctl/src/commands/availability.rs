@@ -19,6 +19,7 @@ use netd_util::shell::{Word, quote_words};
 
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     commands::{address, batch, managers::node_path_segment, volume},
     context::{Context, WaitArgs},
     output::counted,
@@ -26,22 +27,25 @@ use crate::{
     wait::{self, Poller},
 };
 
-pub(crate) fn parse_availability(text: &str) -> Result<Availability, String> {
+pub(crate) fn parse_availability(text: &str) -> Result<Availability, BadArgument> {
     match text {
         "active" => Ok(Availability::Active),
         "pause" => Ok(Availability::Pause),
         "drain" => Ok(Availability::Drain),
-        _ => Err(format!(
-            "{text:?} is not active, pause or drain; use --availability active"
+        _ => Err(BadArgument::with_advice(
+            text,
+            "is not active, pause or drain",
+            "use --availability active",
         )),
     }
 }
 
-fn parse_access(text: &str) -> Result<AccessChange, String> {
+fn parse_access(text: &str) -> Result<AccessChange, BadArgument> {
     let own = match text.trim().to_ascii_lowercase().as_str() {
         "default" => None,
         role => Some(
-            worker_access::parse(role).map_err(|_| format!("{text:?} is not read, operate, administer or default"))?,
+            worker_access::parse(role)
+                .map_err(|_| BadArgument::new(text, "is not read, operate, administer or default"))?,
         ),
     };
     Ok(AccessChange { own })
@@ -387,6 +391,7 @@ mod tests {
         assert!(
             parse_availability("Drained")
                 .unwrap_err()
+                .to_string()
                 .contains("active, pause or drain")
         );
     }

@@ -13,6 +13,7 @@ use netd_util::{clock::unix_ms, escape};
 
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     context::Context,
     output::{self, Format},
     timestamps,
@@ -35,7 +36,7 @@ pub(crate) struct EventArgs {
     no_follow: bool,
 }
 
-fn parse_since(text: &str) -> Result<u64, String> {
+fn parse_since(text: &str) -> Result<u64, BadArgument> {
     timestamps::parse_since(text, unix_ms())
 }
 

@@ -17,6 +17,7 @@ use serde_json::json;
 
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     context::{Context, parse_duration},
     output::{self, Cell, Column, Format, Output, Table, cell, column, optional, optional_cell},
     timestamps,
@@ -76,9 +77,9 @@ enum Grouping {
     Ingress,
 }
 
-fn parse_interval(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, BadArgument> {
     match parse_duration(text)? {
-        time if time < Duration::from_millis(100) => Err(format!("{text:?} is shorter than 100ms")),
+        time if time < Duration::from_millis(100) => Err(BadArgument::new(text, "is shorter than 100ms")),
         time => Ok(time),
     }
 }

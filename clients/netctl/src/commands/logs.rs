@@ -18,6 +18,7 @@ use netd_util::{clock::unix_ms, escape};
 
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     context::Context,
     output::{self, Format, Output},
     timestamps,
@@ -42,7 +43,7 @@ pub(crate) struct LogArgs {
     timestamps: bool,
 }
 
-pub(super) fn parse_since(text: &str) -> Result<u64, String> {
+pub(super) fn parse_since(text: &str) -> Result<u64, BadArgument> {
     timestamps::parse_since(text, unix_ms())
 }
 

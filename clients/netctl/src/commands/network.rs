@@ -17,6 +17,7 @@ use netd_util::shell::Word;
 use super::service::Pair;
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     commands::batch,
     context::{Context, ListArgs, WaitArgs},
     output::{Column, Table, cell, column, optional_cell, wide},
@@ -119,17 +120,17 @@ pub(crate) struct ModeArgs {
     policy_out: Option<PolicyMode>,
 }
 
-fn parse_subnet(text: &str) -> Result<IpNet, String> {
+fn parse_subnet(text: &str) -> Result<IpNet, BadArgument> {
     text.trim()
         .parse()
-        .map_err(|_| format!("{text:?} is not a subnet; write it as 10.78.0.0/24"))
+        .map_err(|_| BadArgument::with_advice(text, "is not a subnet", "write it as 10.78.0.0/24"))
 }
 
-fn parse_vni(text: &str) -> Result<Vni, String> {
+fn parse_vni(text: &str) -> Result<Vni, BadArgument> {
     let number: u32 = text
         .parse()
-        .map_err(|_| format!("{text:?} is not a number; use --vni 4100"))?;
-    Vni::try_from(number).map_err(|e| e.to_string())
+        .map_err(|_| BadArgument::with_advice(text, "is not a number", "use --vni 4100"))?;
+    Ok(Vni::try_from(number)?)
 }
 
 pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {

@@ -13,6 +13,7 @@ use model::{
 
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     context::{Context, ListArgs, WaitArgs},
     input,
     output::{self, Column, Format, Table, cell, column, wide},
@@ -29,10 +30,10 @@ pub(crate) struct Update {
 }
 
 /// Reads `KEY=VALUE`.
-pub(crate) fn parse_setting(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_setting(text: &str) -> Result<(String, String), BadArgument> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is not KEY=VALUE; use node-grace=30s")),
+        _ => Err(BadArgument::with_advice(text, "is not KEY=VALUE", "use node-grace=30s")),
     }
 }
 

@@ -13,6 +13,7 @@ use model::{
 
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     context::{Context, parse_duration},
     output::{self, Cell, Column, Format, Table, Tone, cell, column, wide},
 };
@@ -55,9 +56,9 @@ struct Destination {
 }
 
 impl FromStr for Destination {
-    type Err = String;
+    type Err = BadArgument;
 
-    fn from_str(text: &str) -> Result<Destination, String> {
+    fn from_str(text: &str) -> Result<Destination, BadArgument> {
         let (rest, proto) = if let Some((rest, suffix)) = text.rsplit_once('/')
             && let Ok(proto) = suffix.parse()
         {
@@ -71,7 +72,7 @@ impl FromStr for Destination {
             Some((host, port)) if !rest.ends_with(']') && rest.parse::<Ipv6Addr>().is_err() => {
                 let number = port
                     .parse()
-                    .map_err(|_| format!("{port:?} is no port; write web:80 or web:53/udp"))?;
+                    .map_err(|_| BadArgument::with_advice(port, "is no port", "write web:80 or web:53/udp"))?;
                 (host, Some(number))
             }
             _ => (rest, None),
@@ -79,7 +80,7 @@ impl FromStr for Destination {
 
         let host = host.trim_matches(['[', ']']).to_owned();
         if host.is_empty() {
-            return Err("the name or address is missing; write web:80".to_owned());
+            return Err(BadArgument::NoDestination);
         }
         Ok(Destination { host, port, proto })
     }

@@ -39,6 +39,7 @@ use model::{
 
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     commands::{batch, logs},
     context::{Context, ListArgs, WaitArgs},
     output::{Cell, Column, Table, Tone, cell, column, optional, optional_cell, wide},
@@ -161,17 +162,19 @@ impl std::fmt::Display for ScaleTo {
 }
 
 impl FromStr for ScaleTo {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
+    type Err = BadArgument;
+    fn from_str(s: &str) -> Result<Self, BadArgument> {
         let (name, number) = s
             .split_once('=')
-            .ok_or_else(|| format!("{s:?} is not NAME=N; use web=5"))?;
-        let name: Name = name.parse().map_err(|e: model::BadValue| e.to_string())?;
+            .ok_or_else(|| BadArgument::with_advice(s, "is not NAME=N", "use web=5"))?;
+        let name: Name = name.parse()?;
         let replicas = number
             .parse()
             .ok()
             .filter(|n| *n <= model::ServiceSpec::MAX_REPLICAS)
-            .ok_or_else(|| format!("{number:?} is not a number from 0 to 1000000; use {name}=5"))?;
+            .ok_or_else(|| {
+                BadArgument::with_advice(number, "is not a number from 0 to 1000000", format!("use {name}=5"))
+            })?;
         Ok(ScaleTo { name, replicas })
     }
 }

@@ -20,6 +20,7 @@ use model::Name;
 
 use crate::{
     CommandResult,
+    bad_argument::BadArgument,
     context::{Context, parse_duration},
     output::{Format, while_stdout_is_read},
 };
@@ -63,11 +64,11 @@ pub(crate) async fn run(cx: &Context, args: TopArgs) -> CommandResult {
     }
 }
 
-fn parse_interval(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, BadArgument> {
     let interval = parse_duration(text)?;
     if interval >= Duration::from_millis(500) {
         Ok(interval)
     } else {
-        Err("each reading asks every node; use 500ms or more".to_owned())
+        Err(BadArgument::ReadingsTooFrequent)
     }
 }

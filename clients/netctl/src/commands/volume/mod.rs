@@ -110,8 +110,8 @@ even if the move then fails.")]
     },
 }
 
-fn parse_volume_name(text: &str) -> Result<String, String> {
-    check_volume_name(text.trim()).map_err(|e| e.message)?;
+fn parse_volume_name(text: &str) -> Result<String, ApiError> {
+    check_volume_name(text.trim())?;
     Ok(text.trim().to_owned())
 }
 

@@ -1,14 +1,25 @@
 //! Reads the files of `--env-file`, by Docker's rules.
 
-use std::path::Path;
+use std::{io, path::Path};
 
 use model::{ApiError, Code, text};
 
 use crate::{input, output::stderr};
 
+/// Why a file of variables is refused. It quotes no line, since that may hold a password.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BadEnvFile {
+    #[error("line {0} starts with export, but no shell reads this file")]
+    Export(usize),
+    #[error("the name in line {0} is empty or has a blank")]
+    Name(usize),
+    #[error(transparent)]
+    Unreadable(#[from] io::Error),
+}
+
 /// Returns a file's variables in order. Prints a note for each value that a shell would read differently.
 pub(super) fn read(path: &Path) -> Result<Vec<(String, String)>, ApiError> {
-    let text = input::read_text(path).map_err(|e| e.to_string());
+    let text = input::read_text(path).map_err(BadEnvFile::from);
     let variables = text.and_then(|text| parse(&text, |name| std::env::var(name).ok()));
     for (name, value) in variables.iter().flatten() {
         if let Some(part) = part_a_shell_would_strip(value) {
@@ -44,8 +55,11 @@ fn part_a_shell_would_strip(value: &str) -> Option<&'static str> {
 
 /// Parses lines of `NAME=VALUE`. A bare `NAME` gets its value from `inherited`, or is skipped.
 ///
-/// Values are literal, with their quotes and blanks. Errors quote no line, since it may hold a password.
-pub(crate) fn parse(text: &str, inherited: impl Fn(&str) -> Option<String>) -> Result<Vec<(String, String)>, String> {
+/// Values are literal, with their quotes and blanks.
+pub(crate) fn parse(
+    text: &str,
+    inherited: impl Fn(&str) -> Option<String>,
+) -> Result<Vec<(String, String)>, BadEnvFile> {
     let mut variables = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
         // Concatenated files have a byte order mark in the middle.
@@ -59,12 +73,10 @@ pub(crate) fn parse(text: &str, inherited: impl Fn(&str) -> Option<String>) -> R
             None => (line.trim_end(), inherited(line.trim_end())),
         };
         if name.starts_with("export ") {
-            return Err(format!(
-                "line {number} starts with export, but no shell reads this file"
-            ));
+            return Err(BadEnvFile::Export(number));
         }
         if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(format!("the name in line {number} is empty or has a blank"));
+            return Err(BadEnvFile::Name(number));
         }
         variables.extend(value.map(|value| (name.to_owned(), value)));
     }
@@ -86,7 +98,7 @@ mod tests {
             [true, true, true, false]
         );
         for line in ["=hidden", "A = hidden", "export A=hidden", "A: hidden"] {
-            let why = parse(&format!("B=1\n{line}"), |_| None).unwrap_err();
+            let why = parse(&format!("B=1\n{line}"), |_| None).unwrap_err().to_string();
             assert!(why.contains("line 2") && !why.contains("hidden"), "{why}");
         }
     }

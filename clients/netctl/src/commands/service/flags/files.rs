@@ -10,6 +10,8 @@ use model::{
     spec::FileReference,
 };
 
+use crate::bad_argument::BadArgument;
+
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Secrets and configs")]
 pub(super) struct FileFlags {
@@ -91,11 +93,17 @@ impl FileListFlags {
 }
 
 /// Parses `NAME`, or `source=NAME,target=PATH,uid=N,gid=N,mode=OCTAL`.
-fn parse_reference(text: &str) -> Result<FileReference, String> {
+fn parse_reference(text: &str) -> Result<FileReference, BadArgument> {
     let mut reference = FileReference::default();
     for part in text.split(',') {
         let (key, value) = part.split_once('=').unwrap_or(("source", part));
-        let invalid = || format!("{part:?} is not valid here; use source=NAME,target=PATH,uid=1000,gid=1000,mode=0400");
+        let invalid = || {
+            BadArgument::with_advice(
+                part,
+                "is not valid here",
+                "use source=NAME,target=PATH,uid=1000,gid=1000,mode=0400",
+            )
+        };
         match key {
             "source" | "src" if reference.source.is_empty() => reference.source = value.to_owned(),
             "target" => reference.target = Some(value.to_owned()),
@@ -106,6 +114,6 @@ fn parse_reference(text: &str) -> Result<FileReference, String> {
         }
     }
 
-    reference.source.parse::<FileName>().map_err(|e| e.to_string())?;
+    reference.source.parse::<FileName>()?;
     Ok(reference)
 }

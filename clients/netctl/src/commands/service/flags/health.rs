@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use model::spec::{Health, Probe};
 
-use crate::{context::parse_duration, timestamps::as_millis};
+use crate::{bad_argument::BadArgument, context::parse_duration, timestamps::as_millis};
 
 const HINT: &str = "use http:8080/healthz,interval=5s, tcp:5432 or 'cmd:pg_isready -q'";
 
@@ -13,8 +13,8 @@ const HINT: &str = "use http:8080/healthz,interval=5s, tcp:5432 or 'cmd:pg_isrea
 pub(super) struct HealthFlag(pub(super) Health);
 
 impl FromStr for HealthFlag {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
+    type Err = BadArgument;
+    fn from_str(text: &str) -> Result<Self, BadArgument> {
         // A path or command may contain commas, so strip only trailing parts that look like our options.
         let mut head = text;
         let mut options = Vec::new();
@@ -33,7 +33,10 @@ impl FromStr for HealthFlag {
                 "timeout" => health.timeout_ms = as_millis(parse_duration(value)?),
                 "start" => health.start_period_ms = as_millis(parse_duration(value)?),
                 _ => {
-                    let invalid = |_| format!("retries={value} is not a number; {HINT}");
+                    let invalid = |_| BadArgument::Retries {
+                        value: value.to_owned(),
+                        advice: HINT,
+                    };
                     health.retries = value.parse().map_err(invalid)?;
                 }
             }
@@ -44,8 +47,8 @@ impl FromStr for HealthFlag {
 
 const OPTION_KEYS: [&str; 4] = ["interval", "timeout", "retries", "start"];
 
-fn parse_probe(text: &str) -> Result<Probe, String> {
-    let invalid = |why: &str| format!("{text:?} {why}; {HINT}");
+fn parse_probe(text: &str) -> Result<Probe, BadArgument> {
+    let invalid = |why: &str| BadArgument::with_advice(text, why, HINT);
     let parse_port = |port: &str| match port.parse::<u16>() {
         Ok(0) | Err(_) => Err(invalid("has no port from 1 to 65535")),
         Ok(port) => Ok(port),
@@ -77,7 +80,7 @@ fn parse_probe(text: &str) -> Result<Probe, String> {
 mod tests {
     use super::*;
 
-    fn parse(s: &str) -> Result<Health, String> {
+    fn parse(s: &str) -> Result<Health, BadArgument> {
         s.parse::<HealthFlag>().map(|h| h.0)
     }
 
@@ -116,7 +119,7 @@ mod tests {
             ("tcp:80,interval=soon", "not a time"),
             ("tcp:80,tries=3", "65535"),
         ] {
-            let e = parse(text).unwrap_err();
+            let e = parse(text).unwrap_err().to_string();
             assert!(e.contains(word) && e.contains("; use "), "{text}: {e}");
         }
     }

@@ -8,6 +8,8 @@ use model::{
     units,
 };
 
+use crate::bad_argument::BadArgument;
+
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Placement")]
 pub(super) struct PlacementFlags {
@@ -58,15 +60,15 @@ pub(super) struct PlacementFlags {
     swarm_placement: Option<bool>,
 }
 
-fn parse_generic_resource(text: &str) -> Result<(String, u64), String> {
+fn parse_generic_resource(text: &str) -> Result<(String, u64), BadArgument> {
     let parsed = text
         .split_once('=')
         .and_then(|(kind, count)| Some((kind.to_owned(), count.parse().ok()?)));
-    parsed.ok_or_else(|| format!("{text:?} is not KIND=N; use gpu=1"))
+    parsed.ok_or_else(|| BadArgument::with_advice(text, "is not KIND=N", "use gpu=1"))
 }
 
 /// Normalises a constraint: `node.id==@2` becomes `node.id==n2`, which is the form that managers store and compare.
-pub(crate) fn parse_constraint(text: &str) -> Result<String, String> {
+pub(crate) fn parse_constraint(text: &str) -> Result<String, BadArgument> {
     let Some(rest) = text.trim_start().strip_prefix("node.id") else {
         return Ok(text.to_owned());
     };
@@ -80,34 +82,38 @@ pub(crate) fn parse_constraint(text: &str) -> Result<String, String> {
         Ok(id) => Ok(format!("node.id{op}{}", id.plain())),
         // An empty value, a glob or a regular expression is left for netd to judge.
         Err(_) if value.is_empty() || value.contains(['*', '?', '/']) => Ok(text.to_owned()),
-        Err(_) => Err(format!(
-            "{value:?} is not the id of a node; write node.id{op}@2, or node.hostname{op}{value}"
+        Err(_) => Err(BadArgument::with_advice(
+            value,
+            "is not the id of a node",
+            format!("write node.id{op}@2, or node.hostname{op}{value}"),
         )),
     }
 }
 
 /// Parses a service name; an empty one gives `None`.
-fn parse_service(text: &str) -> Result<Option<Name>, String> {
+fn parse_service(text: &str) -> Result<Option<Name>, BadArgument> {
     match text {
         "" => Ok(None),
-        _ => text.parse().map(Some).map_err(|e: model::BadValue| e.to_string()),
+        _ => Ok(Some(text.parse()?)),
     }
 }
 
-fn parse_strategy(text: &str) -> Result<Strategy, String> {
+fn parse_strategy(text: &str) -> Result<Strategy, BadArgument> {
     match text {
         "spread" => Ok(Strategy::Spread),
         "binpack" => Ok(Strategy::Binpack),
         "random" => Ok(Strategy::Random),
-        _ => Err(format!(
-            "{text:?} is not spread, binpack or random; use --strategy spread"
+        _ => Err(BadArgument::with_advice(
+            text,
+            "is not spread, binpack or random",
+            "use --strategy spread",
         )),
     }
 }
 
 /// Parses `2`, `0.5` or `.25` into thousandths of a CPU.
-pub(super) fn parse_cpus(text: &str) -> Result<u64, String> {
-    let invalid = || format!("{text:?} is not a number of CPUs in thousandths; use 0.5");
+pub(super) fn parse_cpus(text: &str) -> Result<u64, BadArgument> {
+    let invalid = || BadArgument::with_advice(text, "is not a number of CPUs in thousandths", "use 0.5");
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     if fraction.len() > 3 || (whole.is_empty() && fraction.is_empty()) {
         return Err(invalid());
@@ -124,8 +130,9 @@ pub(super) fn parse_cpus(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a size into bytes.
-pub(super) fn parse_size(text: &str) -> Result<u64, String> {
-    units::parse_size(text).ok_or_else(|| format!("{text:?} is not a size; use {}", units::SIZE_EXAMPLES))
+pub(super) fn parse_size(text: &str) -> Result<u64, BadArgument> {
+    units::parse_size(text)
+        .ok_or_else(|| BadArgument::with_advice(text, "is not a size", format!("use {}", units::SIZE_EXAMPLES)))
 }
 
 /// Expands the short form of `--spread`: `zone` stands for `node.labels.zone`.
@@ -289,6 +296,7 @@ mod tests {
         assert!(
             parse_constraint("node.id==beta")
                 .unwrap_err()
+                .to_string()
                 .contains("node.hostname==beta")
         );
     }

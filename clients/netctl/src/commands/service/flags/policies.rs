@@ -11,7 +11,7 @@ use model::{
 };
 
 use super::task::LIFECYCLE;
-use crate::{context::parse_duration, timestamps::as_millis};
+use crate::{bad_argument::BadArgument, context::parse_duration, timestamps::as_millis};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = LIFECYCLE)]
@@ -68,7 +68,7 @@ pub(super) struct PolicyFlags {
 #[derive(Debug, Clone, Copy)]
 struct CutOffMs(Option<u64>);
 
-fn parse_cut_off(text: &str) -> Result<CutOffMs, String> {
+fn parse_cut_off(text: &str) -> Result<CutOffMs, BadArgument> {
     match text {
         "never" | "default" => Ok(CutOffMs(None)),
         time => Ok(CutOffMs(Some(as_millis(parse_duration(time)?)))),

@@ -8,7 +8,7 @@ use model::{
     spec::{FailureAction, Order, RollingUpdate},
 };
 
-use crate::{context::parse_duration, timestamps::as_millis};
+use crate::{bad_argument::BadArgument, context::parse_duration, timestamps::as_millis};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Updates and rollbacks")]
@@ -107,8 +107,8 @@ impl From<RollbackActionArg> for FailureAction {
 }
 
 /// Parses a ratio from 0 to 1 into thousandths: `0.25` gives 250.
-fn parse_permille(text: &str) -> Result<u16, String> {
-    let invalid = || format!("{text:?} is not a share from 0.0 to 1.0, in thousandths; use 0.25");
+fn parse_permille(text: &str) -> Result<u16, BadArgument> {
+    let invalid = || BadArgument::with_advice(text, "is not a share from 0.0 to 1.0, in thousandths", "use 0.25");
     let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     if !is_number(whole) || !is_number(fraction) || fraction.len() > 3 {

@@ -5,21 +5,44 @@ use std::net::IpAddr;
 use model::spec::{Mount, MountKind, Ulimit};
 
 use super::placement::parse_size;
+use crate::bad_argument::BadArgument;
 
 const MOUNT_KEYS: &str = "type, source, target, readonly, bind-propagation, tmpfs-size, tmpfs-mode, volume-nocopy, \
     bind-nonrecursive, tmpfs-exec, volume-subpath, volume-driver, volume-opt or volume-label";
 
+/// Why the value of `--mount` is refused.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BadMount {
+    #[error("write it as type={kind},source={from},target={target}")]
+    ShortForm {
+        kind: &'static str,
+        from: String,
+        target: String,
+    },
+    #[error("it has no target; add target=/data")]
+    NoTarget,
+    #[error("a quote is not closed")]
+    OpenQuote,
+    #[error("{key} is true or false, not {value:?}")]
+    NotBoolean { key: String, value: String },
+    #[error("the type {0:?} is not bind, volume or tmpfs")]
+    UnknownType(String),
+    #[error(transparent)]
+    Option(#[from] BadArgument),
+}
+
 /// Parses options such as `type=bind,source=/srv,target=/data,readonly`.
-pub(crate) fn parse_mount(text: &str) -> Result<Mount, String> {
+pub(crate) fn parse_mount(text: &str) -> Result<Mount, BadMount> {
     // The short form of `docker run -v` is refused, with its translation.
     if !text.contains('=')
         && let Some((source, rest)) = text.split_once(':')
     {
         let kind = if source.contains('/') { "bind" } else { "volume" };
-        return Err(format!(
-            "write it as type={kind},source={source},target={}",
-            rest.replace(':', ",")
-        ));
+        return Err(BadMount::ShortForm {
+            kind,
+            from: source.to_owned(),
+            target: rest.replace(':', ","),
+        });
     }
 
     let mut mount = Mount::default();
@@ -28,14 +51,14 @@ pub(crate) fn parse_mount(text: &str) -> Result<Mount, String> {
         set_mount_option(&mut mount, &key.trim().to_ascii_lowercase(), value)?;
     }
     if mount.target.is_empty() {
-        Err("it has no target; add target=/data".into())
+        Err(BadMount::NoTarget)
     } else {
         Ok(mount)
     }
 }
 
 /// Splits at the commas outside of double quotes (RFC 4180).
-fn split_fields(text: &str) -> Result<Vec<String>, String> {
+fn split_fields(text: &str) -> Result<Vec<String>, BadMount> {
     let mut fields = Vec::new();
     let mut field = String::new();
     let mut quoted = false;
@@ -51,19 +74,18 @@ fn split_fields(text: &str) -> Result<Vec<String>, String> {
     }
 
     fields.push(field);
-    if quoted {
-        Err("a quote is not closed".into())
-    } else {
-        Ok(fields)
-    }
+    if quoted { Err(BadMount::OpenQuote) } else { Ok(fields) }
 }
 
-fn set_mount_option(mount: &mut Mount, key: &str, value: &str) -> Result<(), String> {
+fn set_mount_option(mount: &mut Mount, key: &str, value: &str) -> Result<(), BadMount> {
     let lower = value.to_ascii_lowercase();
     let parse_bool = || match lower.as_str() {
         "" | "1" | "true" => Ok(true),
         "0" | "false" => Ok(false),
-        _ => Err(format!("{key} is true or false, not {value:?}")),
+        _ => Err(BadMount::NotBoolean {
+            key: key.to_owned(),
+            value: value.to_owned(),
+        }),
     };
     // The values of `volume-opt` and `volume-label` are pairs themselves.
     let (name, setting) = value.split_once('=').unwrap_or((value, ""));
@@ -77,7 +99,7 @@ fn set_mount_option(mount: &mut Mount, key: &str, value: &str) -> Result<(), Str
         "tmpfs-size" => mount.size = parse_size(value)?,
         "tmpfs-mode" => {
             let mode = u32::from_str_radix(value, 8);
-            mount.mode = Some(mode.map_err(|_| format!("{value:?} is not an octal mode; use 1770"))?);
+            mount.mode = Some(mode.map_err(|_| BadArgument::with_advice(value, "is not an octal mode", "use 1770"))?);
         }
         "volume-nocopy" => mount.no_copy = parse_bool()?,
         "volume-subpath" => mount.subpath = Some(value.into()),
@@ -88,21 +110,21 @@ fn set_mount_option(mount: &mut Mount, key: &str, value: &str) -> Result<(), Str
         "volume-label" => drop(mount.labels.insert(name.into(), setting.into())),
         // Docker ignores it on Linux too.
         "consistency" => {}
-        _ => return Err(format!("{key:?} is not {MOUNT_KEYS}")),
+        _ => return Err(BadArgument::new(key, format!("is not {MOUNT_KEYS}")).into()),
     }
     Ok(())
 }
 
-fn parse_mount_kind(text: &str) -> Result<MountKind, String> {
+fn parse_mount_kind(text: &str) -> Result<MountKind, BadMount> {
     match text {
         "bind" => Ok(MountKind::Bind),
         "volume" => Ok(MountKind::Volume),
         "tmpfs" => Ok(MountKind::Tmpfs),
-        _ => Err(format!("the type {text:?} is not bind, volume or tmpfs")),
+        _ => Err(BadMount::UnknownType(text.to_owned())),
     }
 }
 
-pub(crate) fn parse_ulimit(text: &str) -> Result<(String, Ulimit), String> {
+pub(crate) fn parse_ulimit(text: &str) -> Result<(String, Ulimit), BadArgument> {
     let parse_limit = |text: &str| {
         if text == "unlimited" {
             Some(-1)
@@ -120,18 +142,18 @@ pub(crate) fn parse_ulimit(text: &str) -> Result<(String, Ulimit), String> {
             },
         ))
     });
-    parsed.ok_or_else(|| format!("{text:?} is not NAME=SOFT[:HARD]; use nofile=1024:4096"))
+    parsed.ok_or_else(|| BadArgument::with_advice(text, "is not NAME=SOFT[:HARD]", "use nofile=1024:4096"))
 }
 
 /// A host name and its address. `None` stands for `host-gateway`, the address of the task's host.
 pub(crate) type HostEntry = (String, Option<IpAddr>);
 
-pub(crate) fn parse_host(text: &str) -> Result<HostEntry, String> {
+pub(crate) fn parse_host(text: &str) -> Result<HostEntry, BadArgument> {
     let parsed = text.split_once([':', '=']).and_then(|(name, address)| match address {
         "host-gateway" => Some((name.to_owned(), None)),
         _ => Some((name.to_owned(), Some(address.trim_matches(['[', ']']).parse().ok()?))),
     });
-    parsed.ok_or_else(|| format!("{text:?} is not NAME:ADDRESS; use db:192.0.2.7"))
+    parsed.ok_or_else(|| BadArgument::with_advice(text, "is not NAME:ADDRESS", "use db:192.0.2.7"))
 }
 
 #[cfg(test)]
@@ -146,6 +168,7 @@ mod tests {
         assert!(
             parse_mount("/a:/b:ro")
                 .unwrap_err()
+                .to_string()
                 .ends_with("type=bind,source=/a,target=/b,ro")
         );
         for bad in [

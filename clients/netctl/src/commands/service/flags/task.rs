@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use model::{ApiError, Name, ServiceSpec, spec::Condition};
 
 use super::{aliases::Alias, duplicate_flag_error, env_file, health::HealthFlag};
-use crate::{context::parse_duration, timestamps::as_millis};
+use crate::{bad_argument::BadArgument, context::parse_duration, timestamps::as_millis};
 
 pub(super) const LIFECYCLE: &str = "Health, restarts and stopping";
 
@@ -99,11 +99,11 @@ enum ConditionArg {
 pub(crate) struct Pair(pub(crate) String, pub(crate) String);
 
 impl FromStr for Pair {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
+    type Err = BadArgument;
+    fn from_str(s: &str) -> Result<Self, BadArgument> {
         match s.split_once('=') {
             Some((key, value)) if !key.is_empty() => Ok(Pair(key.to_owned(), value.to_owned())),
-            _ => Err(format!("{s:?} is not NAME=VALUE; use LEVEL=debug")),
+            _ => Err(BadArgument::with_advice(s, "is not NAME=VALUE", "use LEVEL=debug")),
         }
     }
 }

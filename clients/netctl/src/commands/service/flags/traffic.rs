@@ -8,10 +8,9 @@ use model::{
     ApiError, Code, ServiceSpec,
     spec::{Lb, Locality, SourceIp, Sticky, Timeouts},
 };
-use netd_util::shell::Word;
 
 use super::duplicate_flag_error;
-use crate::context::parse_duration;
+use crate::{bad_argument::BadArgument, context::parse_duration};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Load balancing")]
@@ -78,21 +77,27 @@ enum Source {
 }
 
 impl FromStr for Source {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
+    type Err = BadArgument;
+    fn from_str(s: &str) -> Result<Self, BadArgument> {
         if s == "all" {
             return Ok(Source::All);
         }
 
         let address = s.parse::<std::net::IpAddr>().map(IpNet::from);
-        let net: IpNet = s
-            .parse()
-            .or(address)
-            .map_err(|_| format!("{s:?} is neither a network nor an address; use --allow-from 192.0.2.0/24"))?;
+        let net: IpNet = s.parse().or(address).map_err(|_| {
+            BadArgument::with_advice(
+                s,
+                "is neither a network nor an address",
+                "use --allow-from 192.0.2.0/24",
+            )
+        })?;
         if net.trunc() == net {
             Ok(Source::Net(net))
         } else {
-            Err(format!("{s} has host bits set; use --allow-from {}", Word(net.trunc())))
+            Err(BadArgument::HostBits {
+                text: s.to_owned(),
+                network: net.trunc(),
+            })
         }
     }
 }
@@ -102,8 +107,8 @@ impl FromStr for Source {
 struct Stickiness(Option<Sticky>);
 
 impl FromStr for Stickiness {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
+    type Err = BadArgument;
+    fn from_str(s: &str) -> Result<Self, BadArgument> {
         Ok(Stickiness(match (s, s.strip_prefix("source-ip=")) {
             ("none", _) => None,
             ("source-ip", _) => Some(Sticky::default()),
@@ -111,8 +116,10 @@ impl FromStr for Stickiness {
                 timeout_s: parse_seconds(time, "--sticky source-ip")?,
             }),
             _ => {
-                return Err(format!(
-                    "{s:?} is neither source-ip nor none; use --sticky source-ip=3h"
+                return Err(BadArgument::with_advice(
+                    s,
+                    "is neither source-ip nor none",
+                    "use --sticky source-ip=3h",
                 ));
             }
         }))
@@ -120,13 +127,14 @@ impl FromStr for Stickiness {
 }
 
 /// Parses the TIME of `flag=TIME`.
-fn parse_seconds(time: &str, flag: &str) -> Result<u32, String> {
+fn parse_seconds(time: &str, flag: &str) -> Result<u32, BadArgument> {
     let parsed = parse_duration(time)?;
     match u32::try_from(parsed.as_secs()) {
         Ok(seconds @ 1..=Timeouts::MAX) if parsed.subsec_millis() == 0 => Ok(seconds),
-        _ => Err(format!(
-            "{time:?} is not whole seconds between 1 s and {} h; use {flag}=2h",
-            Timeouts::MAX / 3600
+        _ => Err(BadArgument::with_advice(
+            time,
+            format!("is not whole seconds between 1 s and {} h", Timeouts::MAX / 3600),
+            format!("use {flag}=2h"),
         )),
     }
 }
@@ -159,14 +167,18 @@ struct Timeout {
 }
 
 impl FromStr for Timeout {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Self, String> {
+    type Err = BadArgument;
+    fn from_str(s: &str) -> Result<Self, BadArgument> {
         let (name, time) = s
             .split_once('=')
-            .ok_or_else(|| format!("{s:?} is not KIND=TIME; use --idle-timeout tcp=2h,udp=5m"))?;
+            .ok_or_else(|| BadArgument::with_advice(s, "is not KIND=TIME", "use --idle-timeout tcp=2h,udp=5m"))?;
         let Some(kind) = TimeoutKind::ALL.into_iter().find(|kind| kind.name() == name) else {
             let known = TimeoutKind::ALL.map(TimeoutKind::name).join(", ");
-            return Err(format!("{name:?} is not one of {known}; use --idle-timeout tcp=2h"));
+            return Err(BadArgument::with_advice(
+                name,
+                format!("is not one of {known}"),
+                "use --idle-timeout tcp=2h",
+            ));
         };
 
         if time == "usual" {

@@ -90,7 +90,7 @@ async fn find_volume_paths(
     survey: &Survey,
     image: &str,
     pull: Pull,
-) -> Result<BTreeSet<String>, String> {
+) -> Result<BTreeSet<String>, ApiError> {
     let reported = |report: &DataReport| report.data.as_ref()?.images.get(image).cloned();
     let mut trusted = survey.reports.iter().filter(|report| !report.confined);
     if let Some(targets) = trusted.find_map(reported) {
@@ -106,7 +106,7 @@ async fn find_volume_paths(
 /// Fails if an earlier service of this name has left a volume that `body` does not mount.
 ///
 /// Only the image, which could not be read, tells where that volume belongs.
-async fn refuse_to_orphan_volume(netd: &Client, body: &Value, why: &str) -> Result<(), ApiError> {
+async fn refuse_to_orphan_volume(netd: &Client, body: &Value, why: &ApiError) -> Result<(), ApiError> {
     let register: Vec<RecordedCopy> = netd.get("/v1/volumes/register").await?;
     let Some(copy) = register
         .iter()
@@ -127,11 +127,11 @@ async fn refuse_to_orphan_volume(netd: &Client, body: &Value, why: &str) -> Resu
     ))
 }
 
-async fn pull_and_read_volumes(netd: &Client, image: &str, pull: Pull) -> Result<BTreeSet<String>, String> {
+async fn pull_and_read_volumes(netd: &Client, image: &str, pull: Pull) -> Result<BTreeSet<String>, ApiError> {
     let header = match pull {
-        Pull::Never => return Err("a dry run pulls nothing".into()),
+        Pull::Never => return Err(ApiError::new(Code::Unavailable, "a dry run pulls nothing", "")),
         Pull::Anonymously => None,
-        Pull::WithLogin => docker_credentials::registry_auth(image).map_err(|e| e.message)?,
+        Pull::WithLogin => docker_credentials::registry_auth(image)?,
     };
     let question = ImageQuestion {
         image: image.to_owned(),
@@ -141,5 +141,5 @@ async fn pull_and_read_volumes(netd: &Client, image: &str, pull: Pull) -> Result
     stderr(&format!("pulling {image} to find its volumes\n"));
     let netd = netd.clone().with_timeout(PULL_TIMEOUT);
     let answer = netd.post::<DeclaredVolumes>("/v1/volumes/declared", &question).await;
-    answer.map(|declared| declared.targets).map_err(|e| e.message)
+    answer.map(|declared| declared.targets)
 }
