@@ -1,19 +1,19 @@
 //! Logs in to a host that the user has named, and observes it.
 
-use model::{ApiError, hint::inline};
+use model::ApiError;
 
-use crate::provision::{destination::Destination, host::Host, options::Options, shell::Shell, user::User};
+use crate::provision::{destination::Destination, host::Host, options::Options, plan::Blocked, shell::Shell, user::User};
 
 /// Returns a root shell on the host and its state, or no shell and the reason, which blocks the host in the plan.
 pub(crate) async fn log_in(
     destination: &Destination,
     options: &Options,
     user: &mut dyn User,
-) -> (Option<Shell>, Result<Host, String>) {
+) -> (Option<Shell>, Result<Host, Blocked>) {
     user.progress(&format!("{destination}: log in ..."));
     match observe_as_root(destination, options, user).await {
         Ok((shell, host)) => (Some(shell), Ok(host)),
-        Err(e) => (None, Err(inline(&e.message, &e.hint))),
+        Err(e) => (None, Err(Blocked::new(e.message, e.hint))),
     }
 }
 

@@ -1,7 +1,6 @@
 //! Decides the steps that make each host a node, from the observed state and without any I/O.
 //!
-//! A host that cannot be added is *blocked*. The `Err(String)` of the functions here is the reason, followed by a hint;
-//! it is only shown to the user.
+//! A host that cannot be added is [`Blocked`].
 
 mod ports;
 mod source;
@@ -11,7 +10,7 @@ mod tests;
 
 use std::fmt;
 
-use model::{ApiError, Code, NodeId, intent::Role};
+use model::{ApiError, Code, NodeId, hint, intent::Role};
 use serde::Serialize;
 
 pub(crate) use self::source::OwnFiles;
@@ -26,6 +25,23 @@ use crate::provision::{
 
 /// netd needs the features of Linux 5.15, but RHEL 9 has them in a kernel that is numbered 5.14.
 const OLDEST_KERNEL: Release = Release(5, 14, 0);
+
+/// Why a host cannot be added, and what the user can do about it.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("{}", hint::inline(reason, remedy))]
+pub(crate) struct Blocked {
+    reason: String,
+    remedy: String,
+}
+
+impl Blocked {
+    pub(crate) fn new(reason: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Blocked {
+            reason: reason.into(),
+            remedy: remedy.into(),
+        }
+    }
+}
 
 /// The plans of all hosts. Its `Display` is what the user sees before anything changes.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
@@ -92,7 +108,7 @@ pub(crate) fn refusal(hosts: &[HostPlan], action: &str) -> Option<ApiError> {
 }
 
 /// A host as the user named it, with its state or the reason why that is unknown.
-pub(crate) type Observed = (String, Result<Host, String>);
+pub(crate) type Observed = (String, Result<Host, Blocked>);
 
 pub(crate) struct Planner<'a> {
     pub(crate) cluster: &'a Cluster,
@@ -107,13 +123,13 @@ impl Planner<'_> {
     pub(crate) fn plan(&self, hosts: &[Observed]) -> Plan {
         let mut plan = Plan::default();
         for (index, (name, host)) in hosts.iter().enumerate() {
-            let host = host.as_ref().map_err(String::clone);
+            let host = host.as_ref().map_err(Blocked::clone);
             let planned = host.and_then(|host| match self.find_member(host)? {
                 Some(node) => Ok(self.plan_member(host, node)),
                 None => self.plan_new_node(host, &hosts[..index]),
             });
             let mut planned = planned.unwrap_or_else(|reason| HostPlan {
-                blocked: Some(reason),
+                blocked: Some(reason.to_string()),
                 ..HostPlan::default()
             });
             planned.host.clone_from(name);
@@ -130,26 +146,32 @@ impl Planner<'_> {
     }
 
     /// Returns the host's node in this cluster, or `None` if it is in no cluster. Any other state blocks the host.
-    fn find_member(&self, host: &Host) -> Result<Option<&Node>, String> {
+    fn find_member(&self, host: &Host) -> Result<Option<&Node>, Blocked> {
         // Starting such a netd would bring back the tasks of an unknown cluster.
         if host.has_identity && host.status.is_none() {
-            return Err("/var/lib/netd belongs to a cluster, and netd does not answer; \
-                        hint: start or unlock netd there, or delete that folder to give the membership up"
-                .into());
+            return Err(Blocked::new(
+                "/var/lib/netd belongs to a cluster, and netd does not answer",
+                "start or unlock netd there, or delete that folder to give the membership up",
+            ));
         }
         let Some(Status { me: Some(id), cluster }) = &host.status else {
             return Ok(None);
         };
 
         if *cluster != self.cluster.id {
-            return Err(format!(
-                "it is in another cluster, {cluster}; hint: if that cluster no longer needs it, run `netctl cluster leave` there"
+            return Err(Blocked::new(
+                format!("it is in another cluster, {cluster}"),
+                "if that cluster no longer needs it, run `netctl cluster leave` there",
             ));
         }
 
         let node = self.cluster.nodes.iter().find(|node| node.id == *id);
-        node.map(Some)
-            .ok_or_else(|| format!("it was removed as node {id}; hint: run `netctl cluster leave --force` there"))
+        node.map(Some).ok_or_else(|| {
+            Blocked::new(
+                format!("it was removed as node {id}"),
+                "run `netctl cluster leave --force` there",
+            )
+        })
     }
 
     fn plan_member(&self, host: &Host, node: &Node) -> HostPlan {
@@ -174,7 +196,7 @@ impl Planner<'_> {
     }
 
     /// Plans a host that is in no cluster. `earlier` are the hosts before it on the command line.
-    fn plan_new_node(&self, host: &Host, earlier: &[Observed]) -> Result<HostPlan, String> {
+    fn plan_new_node(&self, host: &Host, earlier: &[Observed]) -> Result<HostPlan, Blocked> {
         let Planner { cluster, options, .. } = *self;
         check_system(host)?;
         self.check_name(&host.name, earlier)?;
@@ -190,9 +212,10 @@ impl Planner<'_> {
         match host.docker {
             _ if options.no_docker => {}
             Docker::Absent if cluster.has_docker => {
-                return Err("Docker does not run there, so it could start no container; \
-                     hint: install and start Docker there, or use --no-docker"
-                    .into());
+                return Err(Blocked::new(
+                    "Docker does not run there, so it could start no container",
+                    "install and start Docker there, or use --no-docker",
+                ));
             }
             Docker::Absent => plan
                 .notes
@@ -219,15 +242,15 @@ impl Planner<'_> {
     /// Adds the steps that get netd running on the host, and returns the directory of its programs.
     ///
     /// An installed netd stays if it is at least as new as the manager's. One of an unknown release is replaced.
-    fn provide_netd(&self, host: &Host, plan: &mut HostPlan) -> Result<String, String> {
+    fn provide_netd(&self, host: &Host, plan: &mut HostPlan) -> Result<String, Blocked> {
         let release = self.cluster.release;
         if let Some(netd) = host.netd.as_ref().filter(|netd| netd.release >= Some(release)) {
             if netd.has_idle_units {
                 plan.steps.push(Step::Start);
             } else if host.status.is_none() {
-                return Err(format!(
-                    "netd in {} does not answer; hint: run `netctl doctor` there",
-                    netd.bin
+                return Err(Blocked::new(
+                    format!("netd in {} does not answer", netd.bin),
+                    "run `netctl doctor` there",
                 ));
             }
             plan.notes.extend(self.other_release_note(host));
@@ -238,7 +261,7 @@ impl Planner<'_> {
         let bin = format!("{prefix}/bin");
         let is_tarball = package.as_ref().is_none_or(|package| package.format == Format::Tarball);
         if is_tarball && !host.has_archiver {
-            let package_manager = host.package_manager.clone().ok_or(source::NO_TAR)?;
+            let package_manager = host.package_manager.clone().ok_or_else(source::lacks_tar)?;
             plan.steps.push(Step::InstallArchiver { package_manager });
         }
 
@@ -261,23 +284,26 @@ impl Planner<'_> {
     }
 
     /// Refuses a host that cannot protect its tunnel in the way that the cluster does.
-    fn check_encryption(&self, host: &Host) -> Result<(), String> {
+    fn check_encryption(&self, host: &Host) -> Result<(), Blocked> {
         let Planner { cluster, options, .. } = *self;
         let is_founder = cluster.nodes.is_empty() && host.name == cluster.manager_name;
         let is_on_vpn = host.names_vpn(options.data_path_addr.as_deref(), options.advertise_addr.as_deref());
 
-        let problem = match cluster.encryption {
-            Encryption::On { .. } if !host.has_wireguard => {
-                "it has neither WireGuard's module nor wireguard-go, which an encrypted cluster needs; \
-                 hint: load the module wireguard, run `wireguard-go nw0` as a service"
-            }
-            Encryption::Waived if !is_on_vpn && !is_founder => {
-                "it names no VPN device, and the cluster relies on a VPN to encrypt; \
-                 hint: name its VPN's device with --data-path-addr"
-            }
+        let (reason, remedy) = match cluster.encryption {
+            Encryption::On { .. } if !host.has_wireguard => (
+                "it has neither WireGuard's module nor wireguard-go, which an encrypted cluster needs",
+                "load the module wireguard, run `wireguard-go nw0` as a service",
+            ),
+            Encryption::Waived if !is_on_vpn && !is_founder => (
+                "it names no VPN device, and the cluster relies on a VPN to encrypt",
+                "name its VPN's device with --data-path-addr",
+            ),
             _ => return Ok(()),
         };
-        Err(format!("{problem}, or accept plain traffic with {}", self.opt_out()))
+        Err(Blocked::new(
+            reason,
+            format!("{remedy}, or accept plain traffic with {}", self.opt_out()),
+        ))
     }
 
     /// Returns what the user must type to decline encryption.
@@ -296,30 +322,35 @@ impl Planner<'_> {
     }
 
     /// Refuses a hostname that is already taken, because commands, constraints and volumes find a node by its name.
-    fn check_name(&self, name: &str, earlier: &[Observed]) -> Result<(), String> {
+    fn check_name(&self, name: &str, earlier: &[Observed]) -> Result<(), Blocked> {
         let rename = "rename the host with hostnamectl";
         if let Some(Node { id, .. }) = self.cluster.nodes.iter().find(|node| node.name == name) {
-            return Err(format!(
-                "node {id} is named {name} too; hint: {rename}, or run `netctl node rm {id}` if that node is gone"
+            return Err(Blocked::new(
+                format!("node {id} is named {name} too"),
+                format!("{rename}, or run `netctl node rm {id}` if that node is gone"),
             ));
         }
         match earlier
             .iter()
             .find(|(_, host)| host.as_ref().is_ok_and(|host| host.name == name))
         {
-            Some((other, _)) => Err(format!(
-                "{other} is named {name} too; hint: list each host once, or {rename}"
+            Some((other, _)) => Err(Blocked::new(
+                format!("{other} is named {name} too"),
+                format!("list each host once, or {rename}"),
             )),
             None => Ok(()),
         }
     }
 }
 
-fn check_system(host: &Host) -> Result<(), String> {
+fn check_system(host: &Host) -> Result<(), Blocked> {
     let Host { system, kernel, .. } = host;
     let is_too_old = Release::parse(kernel).is_some_and(|kernel| kernel < OLDEST_KERNEL);
     if system != "Linux" || is_too_old {
-        return Err(format!("it runs {system} {kernel}; hint: use Linux 5.15 or newer"));
+        return Err(Blocked::new(
+            format!("it runs {system} {kernel}"),
+            "use Linux 5.15 or newer",
+        ));
     }
     Ok(())
 }

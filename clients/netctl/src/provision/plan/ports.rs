@@ -4,6 +4,7 @@
 
 use model::Proto;
 
+use super::Blocked;
 use crate::provision::{
     cluster::{Cluster, DEFAULT_GOSSIP_PORT, DEFAULT_MANAGER_PORT, Encryption, manager_port_in},
     host::Host,
@@ -78,8 +79,8 @@ fn format_ports(ports: &[NeededPort]) -> String {
     Vec::from_iter(ports.iter().map(|port| format!("{}/{}", port.number, port.proto))).join(", ")
 }
 
-/// Fails with a message for the user if a needed port is in use on the host.
-pub(super) fn check_free(host: &Host, cluster: &Cluster, options: &Options, is_manager: bool) -> Result<(), String> {
+/// Fails if a needed port is in use on the host.
+pub(super) fn check_free(host: &Host, cluster: &Cluster, options: &Options, is_manager: bool) -> Result<(), Blocked> {
     let mut conflicts = needed_ports(cluster, options, is_manager);
     conflicts.retain(|port| host.held_ports.contains(&(port.number, port.proto)));
     if conflicts.is_empty() {
@@ -93,10 +94,9 @@ pub(super) fn check_free(host: &Host, cluster: &Cluster, options: &Options, is_m
     } else {
         ("another program", "stop it")
     };
-    Err(format!(
-        "{holder} holds {}; hint: {remedy}, or use {}",
-        format_ports(&conflicts),
-        alternatives.join(" and ")
+    Err(Blocked::new(
+        format!("{holder} holds {}", format_ports(&conflicts)),
+        format!("{remedy}, or use {}", alternatives.join(" and ")),
     ))
 }
 

@@ -4,13 +4,16 @@ use std::path::PathBuf;
 
 use netd_util::shell::Word;
 
+use super::Blocked;
 use crate::provision::{
     host::Host,
     package::{ARCHITECTURES, Format, Package},
     release::Release,
 };
 
-pub(super) const NO_TAR: &str = "it lacks tar or gzip; hint: install both there";
+pub(super) fn lacks_tar() -> Blocked {
+    Blocked::new("it lacks tar or gzip", "install both there")
+}
 
 /// The installation of which this program is a part.
 #[derive(Debug)]
@@ -35,7 +38,7 @@ impl OwnFiles {
 }
 
 /// Returns the formats that may be installed on the host, and the prefix for a tarball.
-fn formats_and_prefix(host: &Host, release: Release) -> Result<(Vec<Format>, &str), String> {
+fn formats_and_prefix(host: &Host, release: Release) -> Result<(Vec<Format>, &str), Blocked> {
     let Some(old) = &host.netd else {
         let mut formats = host.formats.clone();
         // The plan installs tar and gzip first if they are missing.
@@ -45,9 +48,9 @@ fn formats_and_prefix(host: &Host, release: Release) -> Result<(Vec<Format>, &st
         return Ok((formats, &host.free_prefix));
     };
     let Some(format) = old.format else {
-        return Err(format!(
-            "an older netd was put into {} by hand; hint: upgrade it to {release}",
-            old.bin
+        return Err(Blocked::new(
+            format!("an older netd was put into {} by hand", old.bin),
+            format!("upgrade it to {release}"),
         ));
     };
     Ok((vec![format], old.bin.trim_end_matches("/bin")))
@@ -55,31 +58,30 @@ fn formats_and_prefix(host: &Host, release: Release) -> Result<(Vec<Format>, &st
 
 /// Returns the package to install, or `None` for this host's own files, and the prefix.
 ///
-/// An older installation is replaced in the same format and place. The error is the reason why the host is blocked.
+/// An older installation is replaced in the same format and place.
 pub(super) fn choose(
     host: &Host,
     release: Release,
     packages: &[Package],
     own: &OwnFiles,
-) -> Result<(Option<Package>, String), String> {
+) -> Result<(Option<Package>, String), Blocked> {
     let arch = host.arch.as_str();
     if !ARCHITECTURES.contains(&arch) {
-        return Err(format!(
-            "netd does not run on {arch}; hint: use a 64-bit system on x86 or ARM"
+        return Err(Blocked::new(
+            format!("netd does not run on {arch}"),
+            "use a 64-bit system on x86 or ARM",
         ));
     }
     if !host.has_systemd {
-        return Err(format!(
-            "it has no systemd; hint: install and start netd {release} there yourself"
+        return Err(Blocked::new(
+            "it has no systemd",
+            format!("install and start netd {release} there yourself"),
         ));
     }
 
     let (formats, prefix) = formats_and_prefix(host, release)?;
-    let preferred_format = formats.iter().min().ok_or(NO_TAR)?;
-    let hint = format!(
-        "hint: use --package {}",
-        Word(preferred_format.file_name(release, arch))
-    );
+    let preferred_format = formats.iter().min().ok_or_else(lacks_tar)?;
+    let hint = format!("use --package {}", Word(preferred_format.file_name(release, arch)));
 
     // Prefer a package of the right release, and among those the best format.
     let best_package = packages
@@ -88,9 +90,9 @@ pub(super) fn choose(
         .min_by_key(|package| (package.release != release, package.format));
     if let Some(package) = best_package {
         if package.release != release {
-            return Err(format!(
-                "the package is {}, and the manager {release}; {hint}",
-                package.release
+            return Err(Blocked::new(
+                format!("the package is {}, and the manager {release}", package.release),
+                hint,
             ));
         }
         // Only a tarball can be unpacked anywhere. A .deb or .rpm has fixed paths.
@@ -105,12 +107,12 @@ pub(super) fn choose(
     // This host's own files are sent as a tarball.
     if formats.contains(&Format::Tarball) {
         match own.reason_unusable(arch, release) {
-            Some(reason) => Err(format!("{reason}; {hint}")),
+            Some(reason) => Err(Blocked::new(reason, hint)),
             None => Ok((None, prefix.into())),
         }
     } else if host.netd.is_some() {
-        Err(format!("its package netd is older or half installed; {hint}"))
+        Err(Blocked::new("its package netd is older or half installed", hint))
     } else {
-        Err(NO_TAR.into())
+        Err(lacks_tar())
     }
 }
