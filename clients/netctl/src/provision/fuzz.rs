@@ -19,13 +19,13 @@ pub fn read(bytes: &[u8]) {
 
 /// Returns well-formed inputs for the fuzzer to mutate.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let host = "name=n2\nformat=deb\ntcp=0949\ndocker=set-up\nbin=/usr/bin\nversion=0.4.0\n";
+    let host = "name=n2\nformat=deb\ntcp=0949\ndocker=set-up\nbin=/usr/bin\nversion=1.4.0\n";
     [
         "ssh://admin@[2001:db8::1]:2222",
         "root@n2.test",
         "\u{feff}root@n2.test\r\n\r\nme@2001:db8::3\r\n",
-        "0.4.0-1",
-        "dist/netd_0.4.0-1_arm64.deb",
+        "1.4.0-1",
+        "dist/netd_1.4.0-1_arm64.deb",
         host,
     ]
     .map(Vec::from)

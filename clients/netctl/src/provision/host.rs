@@ -81,7 +81,7 @@ pub(crate) struct Installation {
     pub(crate) has_idle_units: bool,
 }
 
-/// The part of `netctl status` that every release has.
+/// The part of `netctl status` that provisioning reads. The host's netd may be of any release.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Status {
     /// The host's node id, or `None` if it is in no cluster.

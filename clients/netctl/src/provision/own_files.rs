@@ -1,6 +1,6 @@
 //! Packs this host's own installation of netd, so that a new node can be installed without a package file.
 //!
-//! The archive has the layout of the released tarball. Programs and manuals are read from the disk, beside the
+//! The archive has the layout of netd's tarball. Programs and manuals are read from the disk, beside the
 //! running netctl. Units and scripts are compiled in.
 
 use std::{

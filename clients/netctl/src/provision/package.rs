@@ -87,8 +87,8 @@ impl FromStr for Package {
 
     fn from_str(path: &str) -> Result<Self, Self::Err> {
         Package::from_path(path).ok_or(
-            "the name must give the release and the architecture, as in netd_0.4.0-1_arm64.deb, \
-             netd-0.4.0-1.aarch64.rpm or netd-0.4.0-aarch64-linux.tar.gz",
+            "the name must give the release and the architecture, as in netd_X.Y.Z-1_arm64.deb, \
+             netd-X.Y.Z-1.aarch64.rpm or netd-X.Y.Z-aarch64-linux.tar.gz",
         )
     }
 }

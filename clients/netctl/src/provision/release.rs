@@ -3,11 +3,11 @@
 use std::fmt;
 
 /// A version as its major, minor and patch numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Release(pub(crate) u32, pub(crate) u32, pub(crate) u32);
 
 impl Release {
-    /// Reads the first three numbers of `0.4.0` or `6.1.0-59-amd64`.
+    /// Reads the first three numbers of `1.4.0` or `6.1.0-59-amd64`.
     pub(crate) fn parse(text: &str) -> Option<Release> {
         let mut numbers = text.split(|c: char| !c.is_ascii_digit());
         let major = numbers.next()?.parse().ok()?;

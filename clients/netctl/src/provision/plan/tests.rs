@@ -13,11 +13,11 @@ const STATES: [(&str, &str); 4] = [
         r#"RUNNING identity=yes docker=set-up status={"me":3,"cluster":"ours"}"#,
     ),
     ("RUNNING", r#"INSTALLED status={"me":null,"cluster":""}"#),
-    ("INSTALLED", "bin=/opt/x/bin release=0.4.0 installed_from=tar.gz"),
+    ("INSTALLED", "bin=/opt/x/bin release=1.4.0 installed_from=tar.gz"),
     ("SWARM", "swarm=yes tcp=0949 tcp=1F0A udp=1F0A udp=12B5"),
 ];
 const ARM: &str =
-    "--package netd-0.4.0-aarch64-linux.tar.gz --package netd_0.4.0-1_arm64.deb --package netd-0.4.0-1.aarch64.rpm";
+    "--package netd-1.4.0-aarch64-linux.tar.gz --package netd_1.4.0-1_arm64.deb --package netd-1.4.0-1.aarch64.rpm";
 
 #[derive(Parser)]
 struct Line {
@@ -42,7 +42,7 @@ fn plan_with(hosts: &[&str], flags: &str, change: fn(&mut Cluster, &mut OwnFiles
         manager_name: "n1".into(),
         manager: "192.0.2.1:2377".parse().unwrap(),
         gossip_port: 7946,
-        release: Release(0, 4, 0),
+        release: Release(1, 4, 0),
         has_docker: true,
     };
     let mut own_files = OwnFiles {
@@ -86,10 +86,10 @@ fn a_host_gets_only_the_missing_steps() {
         ("", "", "install this host's netd in /usr/local, enable and start netd, set up Docker with live-restore, join as a worker"),
         ("INSTALLED idle_units=yes", "", "enable and start netd, set up Docker with live-restore, join as a worker"),
         ("RUNNING systemd=", "--manager", "set up Docker with live-restore, join as a manager"),
-        ("RUNNING release=0.10.0", "--no-docker", "join as a worker"),
+        ("RUNNING release=1.10.0", "--no-docker", "join as a worker"),
         ("RUNNING docker=", "--no-docker --behind-nat", "join as a worker with --behind-nat"),
         ("MEMBER", "", ""),
-        ("MEMBER release=0.3.0", "", ""),
+        ("MEMBER release=1.3.0", "", ""),
         ("MEMBER docker=plain", "", "set up Docker with live-restore"),
         ("MEMBER docker=plain swarm=yes", "", "set up Docker"),
         ("RUNNING live_restore=false", "", "set up Docker, join as a worker"),
@@ -110,12 +110,12 @@ fn the_files_fit_the_host() {
     let rows = [
         ("format=deb", "this host's netd in /usr/local"),
         ("kernel=5.14.0-503.el9 free_prefix=/opt/netd", "this host's netd in /opt/netd"),
-        ("RUNNING release=0.3.0", "this host's netd in /opt/x"),
+        ("RUNNING release=1.3.0", "this host's netd in /opt/x"),
         ("INSTALLED release=", "this host's netd in /opt/x"),
-        ("arch=aarch64", "netd-0.4.0-aarch64-linux.tar.gz in /usr/local"),
-        ("arch=aarch64 format=deb", "netd_0.4.0-1_arm64.deb in /usr"),
-        ("arch=aarch64 format=rpm", "netd-0.4.0-1.aarch64.rpm in /usr"),
-        ("arch=aarch64 format=deb RUNNING release=0.3.0", "netd-0.4.0-aarch64-linux.tar.gz in /opt/x"),
+        ("arch=aarch64", "netd-1.4.0-aarch64-linux.tar.gz in /usr/local"),
+        ("arch=aarch64 format=deb", "netd_1.4.0-1_arm64.deb in /usr"),
+        ("arch=aarch64 format=rpm", "netd-1.4.0-1.aarch64.rpm in /usr"),
+        ("arch=aarch64 format=deb RUNNING release=1.3.0", "netd-1.4.0-aarch64-linux.tar.gz in /opt/x"),
     ];
     for (facts, files) in rows {
         assert_says(&plan(facts, ARM), &format!("install {files}\n"));
@@ -131,12 +131,12 @@ fn a_host_without_tar_gets_it_from_its_package_manager() {
     );
     // The .rpm depends on tar.
     assert_says(
-        &without_tar("package_manager=dnf", "--package netd-0.4.0-1.x86_64.rpm"),
-        ":\n  install netd-0.4.0-1.x86_64.rpm",
+        &without_tar("package_manager=dnf", "--package netd-1.4.0-1.x86_64.rpm"),
+        ":\n  install netd-1.4.0-1.x86_64.rpm",
     );
     assert_says(&without_tar("", ""), "blocked: it lacks tar or gzip");
     assert_says(
-        &without_tar("RUNNING release=0.3.0", ""),
+        &without_tar("RUNNING release=1.3.0", ""),
         "blocked: it lacks tar or gzip",
     );
 }
@@ -148,16 +148,16 @@ fn an_unfit_host_gets_a_reason_and_no_step() {
         ("system=FreeBSD", "", "it runs FreeBSD"),
         ("kernel=5.10.0-8", "", "Linux 5.10.0-8"),
         ("arch=armv7l", "", "does not run on armv7l"),
-        ("arch=aarch64 format=deb", "", "--package netd_0.4.0-1_arm64.deb"),
+        ("arch=aarch64 format=deb", "", "--package netd_1.4.0-1_arm64.deb"),
         ("systemd=", "", "no systemd"),
         ("docker=", "", "--no-docker"),
         ("name=n3", "", "netctl node rm"),
         ("udp=1F0A", "", "another program holds 7946/udp"),
         ("SWARM", "--manager", "swarm holds 7946/tcp, 7946/udp, 4789/udp, 2377/tcp"),
         ("SWARM", "--gossip-port 17946", "swarm holds 4789/udp;"),
-        ("", "--package netd-0.3.0-x86_64-linux.tar.gz", "the package is 0.3.0"),
-        ("RUNNING release=0.3.0 installed_from=rpm", "", "--package netd-0.4.0-1.x86_64.rpm"),
-        ("RUNNING release=0.1.0 installed_from=", "", "by hand"),
+        ("", "--package netd-1.3.0-x86_64-linux.tar.gz", "the package is 1.3.0"),
+        ("RUNNING release=1.3.0 installed_from=rpm", "", "--package netd-1.4.0-1.x86_64.rpm"),
+        ("RUNNING release=1.1.0 installed_from=", "", "by hand"),
         ("INSTALLED", "", "does not answer"),
         ("identity=yes", "", "belongs to a cluster"),
         (r#"MEMBER status={"me":3,"cluster":"other"}"#, "", "another cluster"),
@@ -198,9 +198,9 @@ fn a_new_host_must_protect_its_tunnel_as_the_cluster_does() {
 
 #[test]
 fn notes_name_what_stays_as_it_is() {
-    assert_says(&plan("", ARM), "no host gets netd_0.4.0-1_arm64.deb");
+    assert_says(&plan("", ARM), "no host gets netd_1.4.0-1_arm64.deb");
     assert_says(&plan("firewall=ufw", ""), "ufw is on, and must accept 7946/tcp");
-    assert_says(&plan("MEMBER release=0.3.0", ""), "it keeps netd 0.3.0");
+    assert_says(&plan("MEMBER release=1.3.0", ""), "it keeps netd 1.3.0");
     assert_says(&plan("MEMBER", "--gossip-port 9"), "--gossip-port=9 changes nothing");
 }
 
@@ -211,8 +211,8 @@ fn the_manager_sets_ports_release_and_the_need_for_docker() {
         (cluster.gossip_port, cluster.data_path_port) = (17946, 14789);
     });
     assert_says(&beside_swarm, "with --listen-addr=0.0.0.0:12377 --gossip-port=17946");
-    let newer = plan_with(&[""], "", |cluster, _| cluster.release = Release(0, 5, 0));
-    assert_says(&newer, "--package netd-0.5.0-x86_64-linux.tar.gz");
+    let newer = plan_with(&[""], "", |cluster, _| cluster.release = Release(1, 5, 0));
+    assert_says(&newer, "--package netd-1.5.0-x86_64-linux.tar.gz");
     let laptop = plan_with(&[""], "", |_, own| own.missing_program = Some("/bin/netd".into()));
     assert_says(&laptop, "blocked: /bin/netd is missing here");
     let processes = plan_with(&["docker="], "", |cluster, _| cluster.has_docker = false);

@@ -85,7 +85,7 @@ elif dpkg-query -S "$bin/netd" >/dev/null; then
 elif rpm -qf "$bin/netd" >/dev/null; then
     echo installed_from=rpm
 elif [ -e "$bin/../lib/netd/hooks" ]; then
-    # Older tarballs have no `setup`.
+    # An installed tarball may lack `setup`.
     echo installed_from=tar.gz
 fi
 echo "release=$release"

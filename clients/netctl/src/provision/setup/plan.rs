@@ -82,7 +82,7 @@ pub(super) fn release_to_install(observed: &Observation, own_files: &OwnFiles) -
         return cluster.release;
     }
     let installed = observed.first_host.netd.as_ref().and_then(|netd| netd.release);
-    installed.max(own_files.release).unwrap_or(Release(0, 0, 0))
+    installed.max(own_files.release).unwrap_or_default()
 }
 
 pub(super) fn plan(observed: &Observation, request: &Request<'_>, own_files: &OwnFiles) -> SetupPlan {

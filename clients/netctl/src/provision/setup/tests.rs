@@ -22,7 +22,7 @@ const FRESH: &str = "system=Linux kernel=6.1.0-9 arch=x86_64 systemd=yes format=
     docker=plain wireguard=yes";
 /// The package has just been installed.
 const INSTALLED: &str =
-    r#"bin=/usr/bin release=0.5.0 installed_from=deb docker_socket=off status={"me":null,"cluster":""}"#;
+    r#"bin=/usr/bin release=1.5.0 installed_from=deb docker_socket=off status={"me":null,"cluster":""}"#;
 
 #[derive(Parser)]
 struct Line {
@@ -81,7 +81,7 @@ fn existing(roles: &str) -> Observation {
             manager_name: "n1".into(),
             manager: "192.0.2.1:2377".parse().unwrap(),
             gossip_port: 7946,
-            release: Release(0, 5, 0),
+            release: Release(1, 5, 0),
             has_docker: true,
         }),
         ..no_cluster("", &[])
@@ -114,7 +114,7 @@ fn plan(observed: &Observation, flags: &str) -> SetupPlan {
         addresses: &addresses,
     };
     let own_files = OwnFiles {
-        release: Some(Release(0, 5, 0)),
+        release: Some(Release(1, 5, 0)),
         arch: "x86_64",
         missing_program: None,
         has_docker_programs: true,
