@@ -9,6 +9,7 @@ use model::{
         NodeView, ServiceView, Status, TaskState, TaskView, Vote,
     },
     intent::{Availability, Network, PublishedPort, Role, Service, Vip},
+    problem::{Cause, Problem},
     row::Datapath,
 };
 
@@ -303,6 +304,23 @@ pub(crate) fn convergence() -> Convergence {
     }
 }
 
+fn problems() -> Vec<Problem> {
+    let gamma = NodeId(3);
+    vec![
+        Problem::new("port 53/udp is in use by systemd-resolved", "").on_node(NodeId(1)),
+        Problem::new("gamma is down", "netctl node inspect gamma")
+            .caused_by(Cause::NodeUnavailable { node: gamma })
+            .on_node(gamma),
+        unplaced_task(),
+    ]
+}
+
+pub(crate) fn unplaced_task() -> Problem {
+    Problem::new("api: no node to place 1 of 1 tasks on", "")
+        .about_service(&name("api"))
+        .caused_by(Cause::Tasks)
+}
+
 pub(crate) fn status() -> Status {
     Status {
         me: Some(NodeId(1)),
@@ -325,7 +343,7 @@ pub(crate) fn status() -> Status {
         },
         names: None,
         encryption: None,
-        problem_details: None,
+        problem_details: Some(problems()),
         counters: BTreeMap::from([
             ("drop_not_a_member".into(), 3),
             ("drop_spoofed_source".into(), 12),

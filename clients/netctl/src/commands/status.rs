@@ -516,6 +516,8 @@ fn backend_cells(backend: &BackendView) -> Vec<Cell> {
 
 #[cfg(test)]
 mod tests {
+    use model::problem::Problem;
+
     use super::*;
     use crate::fixture;
 
@@ -535,7 +537,8 @@ mod tests {
         let mut s = fixture::status();
         s.me = None;
         s.nodes.clear();
-        s.problems = vec!["no BTF: CONFIG_DEBUG_INFO_BTF is not set".into()];
+        let no_btf = Problem::new("no BTF: CONFIG_DEBUG_INFO_BTF is not set", "");
+        s.problem_details = Some(vec![no_btf, fixture::unplaced_task()]);
         insta::assert_snapshot!(render_screen(&s, &Extras::default(), PLAIN).unwrap());
     }
 
@@ -566,9 +569,8 @@ mod tests {
     #[test]
     fn it_is_degraded_as_long_as_anything_is_missing() {
         let mut s = fixture::status();
-        s.problems.clear();
+        s.problem_details = Some(Vec::new());
         s.nodes.iter_mut().for_each(|n| n.health = NodeHealth::Ready);
-        s.nodes.iter_mut().for_each(|n| n.problems.clear());
         for v in &mut s.services {
             v.service.problem = None;
             v.backends.iter_mut().for_each(|b| b.in_use = true);
@@ -580,8 +582,9 @@ mod tests {
             is_degraded(&s)
         };
         assert!(degraded(&|s| s.nodes[2].health = NodeHealth::Down));
-        assert!(degraded(&|s| s.nodes[2].problems.push("the disk is full".into())));
-        assert!(degraded(&|s| s.problems.push("no manager is reached".into())));
+        let has = |problem: Problem| degraded(&|s| s.problem_details = Some(vec![problem.clone()]));
+        assert!(has(Problem::new("the disk is full", "").on_node(model::NodeId(3))));
+        assert!(has(Problem::new("no manager is reached", "")));
         assert!(degraded(&|s| s.services[1].backends[0].in_use = false));
         for ready in [1, 2] {
             let summarise = |s: &mut Status| {
@@ -590,7 +593,7 @@ mod tests {
             };
             assert_eq!(degraded(&summarise), ready < 2);
         }
-        assert!(degraded(&|s| s.services[0].service.problem = Some("no node".into())));
+        assert!(has(fixture::unplaced_task()));
     }
 
     #[test]

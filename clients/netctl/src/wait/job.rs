@@ -110,11 +110,9 @@ mod tests {
     use crate::fixture;
 
     #[test]
-    fn an_unreported_end_is_recognised_in_the_answers_of_both_releases() {
+    fn an_unreported_end_is_recognised_by_its_reason() {
         for (reason, why, has_ended) in [
             (BackendReason::EndedUnreported, "some other words", true),
-            // Release 0.5 has no reason for it.
-            (BackendReason::Other, "ended while its netd is down", true),
             (BackendReason::Other, "draining", false),
         ] {
             let mut job = fixture::service();

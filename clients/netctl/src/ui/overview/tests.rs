@@ -2,15 +2,22 @@ use model::{
     EndpointState::{self, Draining, Ready, Starting},
     NodeId,
     api::{BackendView, FlowCounts, FlowKey, FlowRow, Flows, NodeFlows, ServiceView, TaskView},
+    reasons::BackendReason,
 };
 use serde_json::{from_value, json};
 
 use super::{BackendState, Service, Traffic};
 
 fn endpoint(id: &str, state: EndpointState, why: Option<&str>) -> BackendView {
+    let reason = why.map(|why| match why {
+        "node @2 is down" => BackendReason::NodeDown,
+        "unhealthy" => BackendReason::Unhealthy,
+        "starting" => BackendReason::Starting,
+        _ => BackendReason::Other,
+    });
     let view = json!({
         "endpoint": id, "node": 2, "hostname": "beta", "slot": 1, "vni": 4097, "v4": "10.0.0.5",
-        "state": state, "in_use": why.is_none(), "why": why, "listening": [],
+        "state": state, "in_use": why.is_none(), "why": why, "reason": reason, "listening": [],
     });
     from_value(view).unwrap()
 }
@@ -87,7 +94,6 @@ fn a_closed_way_out_is_a_problem_unless_its_family_has_no_address() {
 
 #[test]
 fn a_backend_is_judged_by_its_reason_whatever_the_words() {
-    use model::reasons::BackendReason;
     for (reason, state, why) in [
         (BackendReason::NodeDown, BackendState::Failed, "node beta is down"),
         (BackendReason::Unhealthy, BackendState::Failed, "reworded"),
