@@ -2,7 +2,9 @@
 
 use model::ApiError;
 
-use crate::provision::{destination::Destination, host::Host, options::Options, plan::Blocked, shell::Shell, user::User};
+use crate::provision::{
+    destination::Destination, host::Host, options::Options, plan::Blocked, shell::Shell, user::User,
+};
 
 /// Returns a root shell on the host and its state, or no shell and the reason, which blocks the host in the plan.
 pub(crate) async fn log_in(
