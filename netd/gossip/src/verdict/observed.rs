@@ -5,14 +5,12 @@ use std::{
     time::Duration,
 };
 
-use model::{Intent, NodeId, Release, encryption::EncryptionPhase, intent::Role, verdict::Condition};
+use model::{Intent, NodeId, encryption::EncryptionPhase, intent::Role, verdict::Condition};
 
 use crate::{
     facts::{Facts, node_row},
     membership::Silence,
 };
-
-const FIRST_RELEASE_WITH_PROBES: Release = Release(0, 4);
 
 /// What this node has observed on its own host.
 #[derive(Debug, Clone, Default)]
@@ -38,9 +36,9 @@ pub struct Observed<'a> {
 }
 
 impl Observed<'_> {
-    /// Whether the release of `node` has probes.
-    pub(super) fn answers_probes(&self, node: NodeId) -> bool {
-        node_row(self.facts, node).and_then(|row| Release::read(&row.version)) >= Some(FIRST_RELEASE_WITH_PROBES)
+    /// Whether the row of `node` has arrived, which has the addresses that a probe needs.
+    pub(super) fn has_row(&self, node: NodeId) -> bool {
+        node_row(self.facts, node).is_some()
     }
 
     pub(super) fn is_silent(&self, node: NodeId) -> bool {
@@ -49,7 +47,7 @@ impl Observed<'_> {
 
     /// Whether `me` can expect `peer` to answer a probe.
     pub(super) fn can_probe(&self, me: NodeId, peer: NodeId) -> bool {
-        peer != me && self.answers_probes(peer) && !self.is_silent(peer)
+        peer != me && self.has_row(peer) && !self.is_silent(peer)
     }
 
     pub(super) fn managers(&self) -> impl Iterator<Item = NodeId> {

@@ -65,7 +65,7 @@ fn is_isolated(now: Duration, peers: &Peers, observed: Observed<'_>) -> bool {
     }
 
     let has_working_tunnel = others.iter().any(|(_, pair)| !pair.is_unsettled());
-    // A release before 0.4 answers no probes, so the tunnel to such a node may well work.
-    let is_untested = |id: &NodeId| !observed.is_silent(*id) && !observed.answers_probes(*id);
+    // A node whose row has not arrived gets no probes, so the tunnel to it may well work.
+    let is_untested = |id: &NodeId| !observed.is_silent(*id) && !observed.has_row(*id);
     !has_working_tunnel && !observed.intent.nodes.keys().any(is_untested)
 }

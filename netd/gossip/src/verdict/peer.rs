@@ -127,7 +127,7 @@ impl Peer {
         // This node started too late to get the peer's vitals. But a netd that hangs was not stopped on purpose, so a
         // netd-run with tasks there should still answer.
         if silence == Silence::Hangs
-            && observed.answers_probes(id)
+            && observed.has_row(id)
             && endpoints_of(observed.facts, id).any(|endpoint| is_witnessed(observed.intent, &endpoint))
         {
             inquiry.is_witness_promised = Some(true);
@@ -175,7 +175,7 @@ impl Peer {
                 }
                 return lines;
             }
-            (None, None) => "answers gossip; not probed yet, or of a release before 0.4",
+            (None, None) => "answers gossip; not probed yet",
             (Some(Silence::Unmet), _) => "not met yet",
             (Some(Silence::Refuses), _) => "its host refuses connections to it",
             (Some(Silence::Hangs), _) => "its host accepts connections, and netd does not answer",

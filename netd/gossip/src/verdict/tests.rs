@@ -57,9 +57,6 @@ impl World {
         );
         for &owner in intent.nodes.keys() {
             let rows = facts.rows.get_mut(&owner).unwrap();
-            if let RowBody::Node(row) = &mut rows.get_mut(&RowKey::Node).unwrap().body {
-                row.version = "0.4.0".to_owned();
-            }
             let slot = owner.0 as u32;
             let body = RowBody::Endpoint(EndpointRow {
                 vni: network.vni,
@@ -195,7 +192,7 @@ fn each_event_leads_to_this_fault_within_seven_seconds_and_to_no_other() {
         ("with netd-run", |w| w.netd(Refuses).knock = Some(KnockResult::Answered), None),
         ("and only a third node can knock", |w| _ = w.netd(Refuses).probe(THIRD, answer(All, All, |v| v.vouches_for.push(PEER))), None),
         ("all processes are killed", |w| _ = w.netd(Refuses), Some(Silent)),
-        ("both daemons are killed behind a guard of 0.4", |w| w.netd(Refuses).knock = Some(KnockResult::Blocked), None),
+        ("both daemons are killed behind a guard that blocks knocks", |w| w.netd(Refuses).knock = Some(KnockResult::Blocked), None),
         ("whose mode is then turned off", |w| { w.netd(Refuses).knock = Some(KnockResult::Blocked); w.run(4).knock = Some(KnockResult::Unanswered) }, None),
         ("a host with such a guard freezes", |w| w.netd(Hangs).knock = Some(KnockResult::Blocked), Some(Hung)),
         ("both daemons are stopped", |w| _ = w.stops(), None),
