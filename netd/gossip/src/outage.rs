@@ -9,8 +9,6 @@
 //! 2. After 10 s the leader takes back the slots that have no endpoint there. A slot whose task must not run twice goes
 //!    only if it was assigned after the node's stream had ended.
 //! 3. The leader clears the field when the node has a stream again, and lacks nothing.
-//!
-//! A cluster with a format before 0.5 has only the second step.
 
 use model::{
     EndpointRow, Intent, NodeId, Outage, ServiceSpec,

@@ -127,7 +127,7 @@ fn get_member(buf: &mut impl Buf) -> Result<Member, CodecError> {
 
 /// Drops a message's last updates until it has at most `max_len` bytes. SWIM repeats each update.
 ///
-/// foca's own limit cannot do that: it is the same for all peers, and also refuses longer messages from older nodes.
+/// foca's own limit cannot do that: it is the same for all peers, and also refuses longer messages that arrive.
 pub(crate) fn truncate_updates(message: &mut Vec<u8>, max_len: usize) {
     if message.len() <= max_len {
         return;

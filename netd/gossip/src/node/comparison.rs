@@ -55,7 +55,7 @@ pub enum TcpMessage {
         want: Vec<(NodeId, RowKey)>,
     },
     Done,
-    /// A probe or its answer, for a pair that loses datagrams. Since release 0.4.
+    /// A probe or its answer, for a pair that loses datagrams.
     Probe(Vec<u8>),
 }
 

@@ -21,7 +21,7 @@ pub const SWIM_TAG: u8 = 1;
 pub const ROWS_TAG: u8 = 2;
 /// First byte of a datagram for a third node. Its id and the datagram follow. Only encrypted clusters send it.
 const RELAY_TAG: u8 = 3;
-/// First byte of a probe or its answer, which the daemon handles outside this module. Since release 0.4.
+/// First byte of a probe or its answer, which the daemon handles outside this module.
 pub const PROBE_TAG: u8 = 4;
 /// Maximum bytes after the tag, inside the tunnel and through a relay. The longest row just fits, with its
 /// two-byte length and its signature.

@@ -18,8 +18,8 @@ pub struct SavedView {
     pub health: BTreeMap<NodeId, NodeHealth>,
     /// Encoded rows, tombstones included.
     pub rows: Vec<u8>,
-    /// Whether each peer answered through WireGuard. The daemon appends this after the serialized fields, where
-    /// older releases do not read.
+    /// Whether each peer answered through WireGuard. The daemon appends this after the serialized fields.
+    /// A stored view may lack it.
     #[serde(skip)]
     pub tunnels: BTreeMap<NodeId, bool>,
     /// The number of leading `rows` whose signatures were checked before saving. The loader sets 0 if the file's
