@@ -1,5 +1,5 @@
-//! The cluster's pure core: the replicated state machine, placement, rollouts, and gossip's rows
-//! and membership.
+//! The cluster's pure core: the replicated state machine, placement, rollouts, and the view that joins
+//! its intent with the facts of [`netd_gossip`].
 //!
 //! It uses no clock, socket, thread or ambient randomness. Time, entropy and bytes come in as arguments; decisions and
 //! bytes go out. netd and the simulator drive it.
@@ -16,13 +16,13 @@
 //!
 //! | area | modules |
 //! |---|---|
-//! | the state machine | [`state`], [`settings`], [`files`], [`behaviour`], [`upgrade`], [`recovery`] |
+//! | the state machine | [`state`], [`settings`], [`nat`], [`files`], [`behaviour`], [`upgrade`], [`recovery`] |
 //! | allocation | [`ipam`], [`addresses`], [`port_set`] |
 //! | scheduling | [`placement`], [`rollout`], [`moves`], [`job`], [`volumes`], [`fences`] |
-//! | gossip | [`gossip`], [`membership`], [`rows`], [`seal`], [`nat`]; [`view`] joins its facts with the intent; [`task_changes`] finds the slots that a new intent concerns |
-//! | failures | [`verdict`], [`outage`], [`node_monitor`], [`floating`] |
+//! | a node's view | [`view`] joins the facts with the intent; [`endpoint_names`] says which names a row may announce; [`task_changes`] finds the slots that a new intent concerns |
+//! | failures | [`node_monitor`], [`floating`] |
 //! | keys and secrecy | [`key_rotation`], [`encryption`], [`redaction`] |
-//! | test support | [`testing`], [`fault_injection`] |
+//! | test support | [`testing`] |
 
 pub mod address_claims;
 mod address_runs;

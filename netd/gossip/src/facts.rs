@@ -1,4 +1,4 @@
-//! The rows and health of all nodes, as known from gossip.
+//! The rows and health of all nodes, as known from gossip, and the queries that need nothing else.
 //!
 //! [`Facts`] is the observed state of the cluster, and the counterpart of the *intent*, the desired state from the
 //! Raft log. A *row* is one fact that a node has signed, such as an endpoint or its own addresses.

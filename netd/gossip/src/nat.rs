@@ -2,6 +2,7 @@
 //!
 //! Only the WireGuard tunnel reaches such a node. It must therefore be a worker, and the cluster must stay
 //! encrypted. Its private address may not be unique, so other nodes refer to it by a placeholder address.
+//! `cluster::nat` has the rules that admit it.
 //!
 //! # Gossip and streams
 //!

@@ -2,7 +2,7 @@
 //!
 //! netd may be stopped, or *locked*, which means that it waits for the key to decrypt its state.
 //!
-//! Such a node keeps its tasks and their traffic. `node_monitor::OutageTimers` decides when it gets no new ones.
+//! Such a node keeps its tasks and their traffic. `cluster::node_monitor` decides when it gets no new ones.
 //!
 //! 1. After 2 s the leader records the outage in the node's field `outage`. Placement then gives the node no new slots,
 //!    and moves none. A missing netd-run is reported only after 10 s, and is then recorded at once.

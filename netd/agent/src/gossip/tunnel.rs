@@ -1,7 +1,7 @@
 //! Gossip's sockets in the namespace of WireGuard, which exist while the cluster has a node behind NAT.
 //!
 //! The WireGuard tunnel is the only way to such a node, so gossip with it runs inside the tunnel. The device has a
-//! network namespace of its own. See `netd/cluster/src/nat.rs`.
+//! network namespace of its own. See `netd/gossip/src/nat.rs`.
 
 use std::{
     io,

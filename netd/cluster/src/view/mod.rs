@@ -1,8 +1,8 @@
 //! Queries on a node's view of the cluster: which endpoints exist, and which may get new connections.
 //!
 //! The view joins the [`Intent`], the desired state from the Raft log, with the [`Facts`]: the rows that nodes gossip,
-//! their health, and this node's [verdicts](netd_gossip::verdict) from probing them. DNS, load balancing and status all use
-//! these functions, so they agree.
+//! their health, and this node's [verdicts](netd_gossip::verdict) from probing them. DNS, load balancing and status
+//! all use these functions, so they agree.
 
 mod backend_counts;
 mod changes;

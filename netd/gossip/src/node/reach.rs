@@ -1,7 +1,7 @@
 //! Tracks which peers the WireGuard tunnel reaches, and routes datagrams and pings accordingly.
 //!
 //! Gossip with a node behind NAT runs inside the tunnel. Two nodes behind different NATs cannot reach each other at
-//! all, so their datagrams need a relay, and a failed ping between them proves nothing. See `netd/cluster/src/nat.rs`.
+//! all, so their datagrams need a relay, and a failed ping between them proves nothing. See [`crate::nat`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,7 +1,7 @@
 //! Signed gossip rows: their table, replication and validation.
 //!
 //! A *row* is a versioned fact that one node owns, such as an endpoint or its own addresses. The *intent* is the
-//! desired state from the Raft log; [`grant`] and [`names`] check rows against it.
+//! desired state from the Raft log; [`grant`] checks rows against it.
 //!
 //! Only a row's owner signs new versions, but any node may relay them. `RowTable::merge` keeps the higher version, so
 //! merging is commutative, associative and idempotent. A row that the intent does not grant is kept but masked. Changes

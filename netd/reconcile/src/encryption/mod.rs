@@ -9,7 +9,7 @@
 //! WireGuard of its own, because traffic must outlive netd.
 //!
 //! Gossip stays outside WireGuard, since one lost handshake costs 5 s, which is longer than the detection of a death.
-//! Nodes behind NAT are the exception (`cluster::nat`).
+//! Nodes behind NAT are the exception (`netd_gossip::nat`).
 
 mod device;
 mod phase;
