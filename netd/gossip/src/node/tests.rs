@@ -211,3 +211,37 @@ fn a_death_is_confirmed_at_the_address_that_the_node_has_signed() {
     let is_ping = |action: &Action| matches!(action, Action::Ping { addr: to, .. } if *to == addr(2));
     assert!(!times(&mut a, T0, ms(5000), is_ping).is_empty());
 }
+
+#[test]
+fn the_facts_lack_the_aliases_that_the_check_refuses_under_the_newest_intent() {
+    /// Refuses the alias `shop` if the first intent that it sees has no services.
+    #[derive(Debug, Default)]
+    struct Caching(std::sync::OnceLock<bool>);
+
+    impl AliasCheck for Caching {
+        fn remove_refused(&self, intent: &Intent, _: NodeId, row: &mut model::EndpointRow) {
+            if *self.0.get_or_init(|| intent.services.is_empty()) {
+                row.extras.aliases.remove("shop");
+            }
+        }
+
+        fn clear_cache(&mut self) {
+            self.0.take();
+        }
+    }
+
+    let mut owner = node(1, Counters::default());
+    owner.names = Box::new(Caching::default());
+    let mut row = endpoint();
+    row.extras.aliases.add("shop").unwrap();
+    owner.put(T0, key("e"), RowBody::Endpoint(row)).unwrap();
+
+    let mut without_services = intent();
+    without_services.services = Default::default();
+    for (intent, aliases) in [(intent(), 1), (without_services, 0)] {
+        let _ = owner.handle(T0, Event::Intent(Arc::new(intent)));
+        let _ = owner.handle(T0, Event::PublishNow);
+        let published = crate::facts::endpoints_of(owner.facts(), NodeId(1)).next().unwrap();
+        assert_eq!(published.row.extras.aliases.names().len(), aliases);
+    }
+}
