@@ -1,4 +1,4 @@
-//! A runner that gives no name may be of release 0.1, which would run any task's command on the host as root.
+//! A runner that gives no name may know nothing of containers, and would run any task's command on the host as root.
 
 use anyhow::ensure;
 use model::api::Assignments;
@@ -14,7 +14,7 @@ fn it_gets_plain_tasks_only() {
             n1.netctl(&format!("service create {service} --detach -- sleep 600"))?
                 .ok()?;
         }
-        for (query, expected) in [("", "plain.1"), ("&runner=netd-run", "a_b.1 confined.1 plain.1")] {
+        for (query, expected) in [("", "a_b.1 plain.1"), ("&runner=netd-run", "a_b.1 confined.1 plain.1")] {
             let watch = format!(
                 "curl -sN --unix-socket /run/netd/netd.sock 'http://netd/v1/watch?resource=assignments{query}' | grep --line-buffered plain.1"
             );

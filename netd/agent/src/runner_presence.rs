@@ -55,8 +55,6 @@ pub struct Runners {
 #[derive(Debug, Clone)]
 pub(crate) struct RunnerState {
     problems: Vec<Problem>,
-    /// Why netd keeps some tasks from this runner.
-    withholding: Option<Problem>,
     connections: usize,
     /// When the runner starts to count as missing, if it has no connection.
     deadline: Instant,
@@ -93,7 +91,6 @@ impl Runners {
             states.retain(|_, state| !state.is_missing(now));
             let new = RunnerState {
                 problems: Vec::new(),
-                withholding: None,
                 connections: 0,
                 deadline: now,
             };
@@ -145,9 +142,7 @@ impl Runners {
 
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let states = self.states.borrow();
-        let all = states
-            .values()
-            .flat_map(|state| state.problems.iter().chain(&state.withholding));
+        let all = states.values().flat_map(|state| &state.problems);
         all.map(|problem| problem.clone().caused_by(Cause::Runner)).collect()
     }
 
@@ -187,29 +182,12 @@ impl Runners {
     }
 }
 
-impl RunnerGuard {
-    /// Sets the reason why netd keeps tasks from this runner. It shows among the node's problems until the next
-    /// call, or until the runner disconnects.
-    pub fn set_withholding(&self, why: Option<Problem>) {
-        self.runners
-            .states
-            .send_if_modified(|states| match states.get_mut(&self.name) {
-                Some(state) if state.withholding != why => {
-                    state.withholding = why;
-                    true
-                }
-                _ => false,
-            });
-    }
-}
-
 impl Drop for RunnerGuard {
     fn drop(&mut self) {
         self.runners.states.send_modify(|states| {
             if let Some(state) = states.get_mut(&self.name) {
                 state.connections = state.connections.saturating_sub(1);
                 state.problems.clear();
-                state.withholding = None;
                 state.deadline = Instant::now() + MISSING_AFTER;
             }
         });
@@ -221,14 +199,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn withheld_tasks_are_a_problem_until_their_runner_goes() {
+    fn the_problems_of_a_runner_end_when_it_goes() {
         let runners = Runners::default();
-        let old_runner = runners.register(None);
-        old_runner.set_withholding(Some(Problem::new("too old", "")));
+        let runner = runners.register(None);
         runners.set_problems(&None, &["its own".into()]);
-        assert_eq!(model::problem::error_lines(&runners.problems()), ["its own", "too old"]);
+        assert_eq!(model::problem::error_lines(&runners.problems()), ["its own"]);
 
-        drop(old_runner);
+        drop(runner);
         assert!(runners.problems().is_empty());
     }
 

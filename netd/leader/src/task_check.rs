@@ -82,26 +82,9 @@ impl CheckQuery {
         }
     }
 
-    /// Whether the request may come from `stack deploy`, which in all releases sends `resolve_image`.
+    /// Whether the request may come from `stack deploy`, which always sends `resolve_image`.
     pub fn may_be_of_deployment(self) -> bool {
         self.resolve_image.is_some()
-    }
-
-    /// Whether an older netctl's change from `stored` to `spec` must come from `stack deploy`.
-    ///
-    /// `service update --no-resolve-image` sends `resolve_image` too, but never as true. It also leaves the label alone
-    /// in which a deployment notes its file's image.
-    pub fn shows_deployment(self, stored: &ServiceSpec, spec: &ServiceSpec) -> bool {
-        const IMAGE_LABEL: &str = "com.docker.stack.image";
-
-        let has_new_label = stored.labels.get(IMAGE_LABEL) != spec.labels.get(IMAGE_LABEL);
-        self.resolve_image.is_some_and(|resolves| resolves || has_new_label)
-    }
-
-    /// Whether a request of netctl 0.2 or 0.3 comes from `stack deploy`, which always sends `resolve_image`.
-    /// `service update` sends it only with `--no-resolve-image`.
-    pub fn is_of_older_deployment(self, release: Release) -> bool {
-        release < Release(0, 4) && self.resolve_image.is_some()
     }
 }
 

@@ -8,13 +8,11 @@ use tests::{https::set_names, managers::http};
 
 use super::{QUARTER, cluster, expect_answer, ok, script};
 
-const CLIENT_OF_0_5: &str = "netd-client/0.5.0";
-
 /// Sends the first request of a move to `next`, and returns the response's body.
-fn move_without_password(host: &Host, user_agent: &str) -> anyhow::Result<String> {
+fn move_without_password(host: &Host) -> anyhow::Result<String> {
     let route = r#"{"https": {"shop.test": {"port": 8080}}}"#;
     let url = "http://netd/v1/services/next?take_routes=true";
-    let curl = ["curl", "-s", "--unix-socket", "/run/netd/netd.sock", "-A", user_agent];
+    let curl = ["curl", "-s", "--unix-socket", "/run/netd/netd.sock"];
     let request = ["-X", "PATCH", "-d", route, url];
     Ok(host.run(&[&curl[..], &request].concat())?.stdout)
 }
@@ -41,15 +39,13 @@ fn the_real_caddy_keeps_a_route_closed() {
         )?;
         ok(n1, "service publish web https://shop.test=8080 --password-secret old")?;
 
-        println!("step: only a client of 0.5 removes a password by leaving it out of a move");
-        ensure!(move_without_password(n1, "curl")?.contains("guard_lost"));
-        ensure!(move_without_password(n1, CLIENT_OF_0_5)?.contains("lifts the password"));
-        ok(n1, "service unpublish next https://shop.test")?;
+        println!("step: a move does not remove a password by leaving it out");
+        ensure!(move_without_password(n1)?.contains("guard_lost"));
 
         println!("step: the API cannot move the route away from its allow list, unless it insists");
         ok(n1, "service update web --allow-from 192.0.2.0/24")?;
         expect_status("me:old", "403")?;
-        ensure!(move_without_password(n1, CLIENT_OF_0_5)?.contains("guard_lost"));
+        ensure!(move_without_password(n1)?.contains("guard_lost"));
         let patch =
             |target: &str, body: &str| http(&n1.socket(), "PATCH", &format!("/v1/services/{target}"), None, body);
         let route = r#"{"https_routes": {"shop.test": {"port": 8080, "password": "new"}}}"#;

@@ -4,13 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, Output};
-use model::api::{DeploymentRecord, Replace};
-use tests::{
-    containers::in_task,
-    docker_api::docker,
-    inspect_service,
-    managers::{SETTLED, http},
-};
+use tests::{containers::in_task, docker_api::docker, inspect_service, managers::SETTLED};
 
 use super::cluster;
 
@@ -54,7 +48,6 @@ pub(crate) fn story(lab: &Lab) -> Result<()> {
     shop.the_first_hint_restores().context("a failure after --prune")?;
     shop.ctrl_c_ends_the_deployment().context("Ctrl-C")?;
     shop.dockers_deployment_is_undone().context("docker stack deploy")?;
-    shop.only_an_older_deployment_ends_the_record().context("netctl 0.5")?;
 
     docker(shop.host, "stack rm shop")?.ok()?;
     fails_with(&shop.host.netctl("stack rollback shop")?, "there is no stack")?;
@@ -356,23 +349,6 @@ services:
             cluster::wait_for("the new web", || self.check_web("1 two first"))?;
         }
         self.check_rename_is_undone()
-    }
-
-    /// Sends the request of `service update --no-resolve-image`, and then that of `stack deploy`.
-    fn only_an_older_deployment_ends_the_record(&self) -> Result<()> {
-        for (resolve_image, keeps_record) in [(false, true), (true, false)] {
-            let web = inspect_service(self.host, "shop_web")?.service;
-            let body = serde_json::to_string(&Replace::new(&web, web.spec.clone()))?;
-            let url = format!("http://netd/v1/services/shop_web/update?resolve_image={resolve_image}");
-            let send =
-                r#"curl -fsS -A netd-client/0.5.0 -H content-type:application/json --unix-socket $1 -d "$2" "$3""#;
-            self.host.script(send, &["/run/netd/netd.sock", &body, &url])?;
-
-            let (_, record) = http(&self.host.socket(), "GET", "/v1/stacks/shop/deployment", None, "")?;
-            let record: DeploymentRecord = serde_json::from_str(&record)?;
-            ensure!(record.services.is_empty() != keeps_record, "{url}: {record:?}");
-        }
-        Ok(())
     }
 
     /// Gives requests to the registry an nftables verdict.

@@ -40,7 +40,6 @@ pub(super) const SERVICES: &[&str] = &[
 /// No request has these fields of [`NetworkFields`]. netd sets them for the networks `leaving` and `small`.
 const DERIVED_NETWORK_FIELDS: [&str; 2] = ["removed", "small_subnet"];
 
-/// Sends no `User-Agent`, so netd hides nothing.
 fn call(host: &Host, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
     let body = if body.is_null() {
         String::new()

@@ -2,6 +2,4 @@
 
 pub(crate) mod egress_label;
 pub(crate) mod gateway_mark;
-pub(crate) mod older_client;
 pub(crate) mod older_leader;
-pub(crate) mod route_move;

@@ -8,10 +8,7 @@ use std::{
     time::Duration,
 };
 
-use axum::{
-    extract::{Path, State},
-    http::HeaderMap,
-};
+use axum::extract::{Path, State};
 use cluster::state::Command;
 use model::{
     ApiError, Code, Name, ServiceSpec,
@@ -35,7 +32,6 @@ use super::{
 };
 use crate::{
     ApiState,
-    compat::{older_client, route_move},
     forward::change::commit,
     http::{
         answer::{Answer, Fail, parse_segment},
@@ -70,7 +66,6 @@ pub(crate) async fn patch(
     path: Path<String>,
     IfMatch(condition): IfMatch,
     Query(query): Query<CheckQuery>,
-    headers: HeaderMap,
     Body(ServicePatch(patch)): Body<ServicePatch>,
 ) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
@@ -94,8 +89,6 @@ pub(crate) async fn patch(
             merge_patch(&mut spec, &patch);
             let mut spec = decode(spec.to_string().as_bytes())?;
             named_orders::record(&member.intent(), &patch, &mut spec);
-            let intent = member.manager()?.store.intent().borrow().clone();
-            let query = route_move::complete_query(query, &headers, &intent, &name, &spec);
             prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await
         };
         let result = commit(&member, &condition, prepare).await;
@@ -112,7 +105,6 @@ pub(crate) async fn replace(
     path: Path<String>,
     IfMatch(condition): IfMatch,
     Query(query): Query<CheckQuery>,
-    headers: HeaderMap,
     BodyWithJson(req, json): BodyWithJson<Replace>,
 ) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
@@ -133,26 +125,8 @@ pub(crate) async fn replace(
             complete_spec(&name, &stored.spec, json["spec"].clone())?
         };
 
-        // A client of an older release is not shown newer fields, so the specification that it sends back lacks them.
-        if let Some(release) = older_client::release(&headers) {
-            let mut sent = json!(spec);
-            older_client::keep_unseen::<ServiceSpec>(release, &to_client_json(&stored.spec), &mut sent);
-            spec = decode(sent.to_string().as_bytes())?;
-            if query.is_of_older_deployment(release) {
-                older_client::keep_data(&name, &stored.spec, &mut spec)?;
-            }
-        }
-
         named_orders::record(&member.intent(), &json["spec"], &mut spec);
-        let is_older_deployment =
-            older_client::release(&headers).is_some() && query.shows_deployment(&stored.spec, &spec);
-        let command = prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await?;
-
-        // Such a client's deployment is not recorded, so a rollback would undo the one before it.
-        if is_older_deployment && let Some(stack) = stored.spec.labels.get(model::STACK_LABEL) {
-            deployments::forget(&*member.manager()?, stack).await?;
-        }
-        Ok(command)
+        prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await
     };
     let result = commit(&member, &condition, prepare).await;
     let changed = retract_if_refused(&member, retraction, result).await?;
@@ -254,15 +228,15 @@ fn merge_patch(target: &mut Value, patch: &Value) {
 
 /// Completes a specification that its client has not declared as `whole`.
 ///
-/// A client of release 0.1 knows only [`Replace::FIRST_FIELDS`], so any later field that is omitted keeps its
-/// `stored` value. Fails if `given` is only a fragment, and would reset one of the first fields by omission.
+/// An omitted field keeps its `stored` value, unless it is one of [`Replace::FIRST_FIELDS`].
+/// Fails if `given` is only a fragment, and would reset one of the first fields by omission.
 fn complete_spec(name: &Name, stored: &ServiceSpec, mut given: Value) -> Result<ServiceSpec, Fail> {
     let stored = to_client_json(stored);
     let mut defaults = json!(ServiceSpec::default());
     defaults["networks"] = json!(["default"]);
 
-    // Release 0.1 always sends the fields that `defaults` has, so a body without one of them is a fragment. It
-    // sends three more fields only if they are set, so their omission alone is a deliberate reset.
+    // A serialised specification has all fields of `defaults`, so a body without one of them is a fragment. It
+    // has three more fields only if they are set, so their omission alone is a deliberate reset.
     let is_partial = Replace::FIRST_FIELDS
         .iter()
         .any(|key| defaults.get(key).is_some() && given.get(key).is_none());

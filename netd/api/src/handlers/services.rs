@@ -407,14 +407,9 @@ pub(crate) async fn rollback(
     let Changed { revision, .. } = commit(&member, &condition, prepare).await?;
     let warnings = admission::warn_of_rollback(&member.intent(), &name, revision).unwrap_or(warnings);
 
-    // A client of an older release reads only the message.
-    let mut message = format!("service {name} is rolling back");
-    for warning in &warnings {
-        message.push_str(&format!("; warning: {warning}"));
-    }
     Ok(Answer(ServiceAnswer {
         revision,
-        message,
+        message: format!("service {name} is rolling back"),
         warnings,
     }))
 }

@@ -140,10 +140,7 @@ pub(crate) async fn watch(
             &daemon.runners,
             query.runner,
             &caller,
-            crate::compat::older_client::release(&headers),
-            headers
-                .get(AssignmentChanges::HEADER)
-                .is_some_and(|value| value == "true"),
+            &headers,
         ))),
         Ok(_) if query.runner.is_some() => {
             return Err(Fail::new(

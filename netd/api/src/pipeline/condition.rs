@@ -104,7 +104,7 @@ fn parse_tags(value: &HeaderValue) -> Option<Vec<String>> {
 /// `honoured` is the header that the route's handler takes, if any. This runs before the request is forwarded.
 pub(crate) async fn check<F: Future<Output = Response>>(
     honoured: Option<HeaderName>,
-    mut req: Request,
+    req: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Result<Response, Fail> {
     for name in [IF_MATCH, IF_NONE_MATCH] {
@@ -125,12 +125,6 @@ pub(crate) async fn check<F: Future<Output = Response>>(
         _ => None,
     };
 
-    // Release 0.1 refused to create an object that exists, or to remove a missing one, and its netctl relies on
-    // those 409 and 404 for its exit codes. Adding `*` gives it that behaviour.
-    let is_netctl_0_1 = crate::compat::older_client::release(req.headers()) == Some(model::Release(0, 1));
-    if condition == Condition::None && is_netctl_0_1 {
-        req.headers_mut().insert(name, HeaderValue::from_static("*"));
-    }
     set_conflict_status(next(req).await, failure_reason).await
 }
 

@@ -15,7 +15,6 @@ use netd_peer::CalledByNode;
 use super::{condition, guard, version};
 use crate::{
     ApiState,
-    compat::older_client,
     forward::{
         leader_route::{self, Access, AnsweredBy},
         named_node::{self, NODE_HEADER},
@@ -33,8 +32,6 @@ pub(crate) struct Steps {
     pub(crate) access: Access,
     /// `None` for a route between nodes.
     pub(crate) signature: Option<Signature>,
-    /// Translates the route's responses for clients of older releases.
-    pub(crate) vocabularies: older_client::Vocabularies,
 }
 
 /// The middleware of every route. Runs the steps and the handler under the watchdog, which detects a hang.
@@ -46,18 +43,7 @@ async fn run_steps(steps: &Steps, mut req: Request, next: Next) -> Response {
     DefaultBodyLimit::max(MAX_BODY).apply(&mut req);
     let if_permitted = |req| async { steps.check_and_route(req, next).await.into_response() };
 
-    // The client's own node has marked a request that another node sends, and translates the answer.
-    let is_from_node = leader_route::is_passed_on(&req) || req.extensions().get::<CalledByNode>().is_some();
-    let older_release = if is_from_node {
-        None
-    } else {
-        older_client::mark(req.headers_mut())
-    };
-
-    let mut response = guard::guard(&steps.daemon, steps.access, req, if_permitted).await;
-    if let (Some(release), Some(signature)) = (older_release, &steps.signature) {
-        response = steps.vocabularies.translate(release, signature, response);
-    }
+    let response = guard::guard(&steps.daemon, steps.access, req, if_permitted).await;
     version::add_headers(answer::text_to_json(response).await)
 }
 

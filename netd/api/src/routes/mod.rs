@@ -373,7 +373,6 @@ pub fn router(daemon: ApiState) -> Router {
             daemon: daemon.clone(),
             access,
             signature,
-            vocabularies: Default::default(),
         });
         router = router.route(access.path, handler.route_layer(from_fn_with_state(steps, steps::run)));
     }

@@ -92,6 +92,14 @@ pub fn refused_nodes(intent: &Intent, facts: &Facts) -> impl Iterator<Item = Api
     })
 }
 
+/// Whether `user_agent` is that of a program which was built with the `netd-client` of the previous release.
+///
+/// Such a program ignores unknown keys, but fails at an unknown value of most enums.
+pub fn is_previous_client(user_agent: &str) -> bool {
+    let release = user_agent.strip_prefix("netd-client/").and_then(Release::read);
+    release.is_some_and(|release| release < CURRENT)
+}
+
 /// The state of the upgrade as the node `me` sees it.
 pub fn view(intent: &Intent, facts: &Facts, me: NodeId) -> UpgradeView {
     let mut view = UpgradeView::default();

@@ -76,13 +76,6 @@ fn warn_of_open_paths(before: &Intent, after: &Intent, spec: &ServiceSpec) -> Ve
         .collect()
 }
 
-/// Whether passwords are the only guards of other services that go if the service `name` gets `spec`.
-pub fn costs_only_passwords(intent: &Intent, name: &Name, spec: &ServiceSpec) -> bool {
-    let losses = lost_guards(intent, &with_completed_moves(intent, name, spec));
-    let mut of_others = losses.iter().filter(|loss| loss.successor.is_some());
-    of_others.all(|loss| matches!(loss.guard, Guard::Password { .. }))
-}
-
 /// Returns the warnings of [`admit_service`], as far as the service alone tells them. This is for a client whose
 /// leader may run release 0.5, which sends none.
 pub fn warn_of_change(name: &Name, stored: &ServiceSpec, spec: &ServiceSpec) -> Vec<String> {

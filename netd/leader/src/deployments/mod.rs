@@ -96,15 +96,6 @@ pub async fn close(manager: &Manager, stack: &str) -> Result<(), ApiError> {
     store(manager, edits).await
 }
 
-/// Deletes the record of `stack`, because a client that names no deployments has deployed it.
-pub async fn forget(manager: &Manager, stack: &str) -> Result<(), ApiError> {
-    let _editing = EDITING.lock().await;
-    let edits = manager
-        .store
-        .with(|state| records::forget_stack(state.secrets(), stack));
-    store(manager, edits).await
-}
-
 /// Returns the pushed image to which the rollback of its stack would return each service.
 pub fn rollback_images(manager: &Manager) -> BTreeMap<Name, String> {
     manager.store.with(|state| records::rollback_images(state.secrets()))

@@ -276,7 +276,7 @@ fn forget_service(stored: &Stored, intent: &Intent, name: &Name) -> Edits {
     edits
 }
 
-pub(super) fn forget_stack(stored: &Stored, stack: &str) -> Edits {
+fn forget_stack(stored: &Stored, stack: &str) -> Edits {
     let mut edits = close(stored, stack);
     for (name, _) in list_by_service(stored, &change_prefix(stack)) {
         delete_change(&mut edits, stack, &name);

@@ -171,8 +171,6 @@ pub(super) fn text_seeds() -> Vec<Vec<u8>> {
         "[fd00::1]:80-82:90-92",
         "node,label:zone",
         "0.3.0",
-        "netd-client/0.3.0",
-        r#"[{"policy_in":"audit","publish":[{"target":80}],"run":{"image":"a"}},{"publish":[{"target":80}],"run":{}}]"#,
         "acme-email=me@example.com",
         "acme-dns-resolvers=192.0.2.53, [2001:db8::53]:5353,ns.example.com",
         "trusted-proxies=192.0.2.0/24, 2001:db8::1",

@@ -4,11 +4,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use cluster::moves::Moves;
+use axum::http::{HeaderMap, header::USER_AGENT};
+use cluster::{moves::Moves, upgrade};
 use model::{
-    EndpointId, Intent, Name, NodeId, Release, ServiceSpec,
+    EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{AssignmentChanges, Assignments, CallerRole},
-    problem::Problem,
     replica_files::Expectation,
     spec::Limits,
 };
@@ -36,18 +36,11 @@ const NO_CLUSTER: NodeId = NodeId(0);
 /// One runner's watch. The runner counts as present until this is dropped.
 pub(crate) struct RunnerWatch {
     runner: RunnerName,
-    /// A runner that gives no name may be one of release 0.1. It would ignore `run` and `limits`, and execute a
-    /// container's command on the host as root. It cannot parse a name with an underscore.
+    /// A runner that gives no name may know nothing of `run` and `limits`. It would execute a container's command on
+    /// the host as root.
     plain_tasks_only: bool,
-    /// A netd-run before 0.4 would keep a task running when it is cut off, and start one outside its partner's
-    /// namespaces.
-    is_before_0_4: bool,
-    /// A netd-run before 0.5 would start a task without the unnamed volumes that netd keeps for it.
-    is_before_0_5: bool,
-    /// A netd-run before 0.6 would start a task although the files that it expects are gone.
-    is_before_0_6: bool,
-    /// A netd-run before 0.7 cannot read [`Expectation::Served`].
-    is_before_0_7: bool,
+    /// A netd-run of the previous release cannot read [`Expectation::Served`].
+    is_previous_release: bool,
     /// Whether the runner has asked for [`AssignmentChanges`].
     reads_changes: bool,
     /// The assignments after the last line.
@@ -63,30 +56,22 @@ pub(crate) struct RunnerWatch {
     /// Whether a task waits until an endpoint with a wrong address is detached.
     awaits_detach: bool,
     /// Registers the runner as connected. `None` for a caller that may only read, which is no runner.
-    presence: Option<RunnerGuard>,
+    _presence: Option<RunnerGuard>,
 }
 
 impl RunnerWatch {
-    pub(crate) fn new(
-        runners: &Runners,
-        name: Option<Name>,
-        caller: &Caller,
-        release: Option<Release>,
-        reads_changes: bool,
-    ) -> RunnerWatch {
+    pub(crate) fn new(runners: &Runners, name: Option<Name>, caller: &Caller, headers: &HeaderMap) -> RunnerWatch {
+        let header = |name: &str| headers.get(name)?.to_str().ok();
         let plain_tasks_only = name.is_none();
         let runner = name.filter(|name| name.as_str() != ServiceSpec::DEFAULT_RUNNER);
         RunnerWatch {
-            presence: caller
+            _presence: caller
                 .may(CallerRole::Operate)
                 .then(|| runners.register(runner.clone())),
             runner,
             plain_tasks_only,
-            is_before_0_4: plain_tasks_only || release.is_some_and(|release| release < Release(0, 4)),
-            is_before_0_5: plain_tasks_only || release.is_some_and(|release| release < Release(0, 5)),
-            is_before_0_6: release.is_some_and(|release| release < Release(0, 6)),
-            is_before_0_7: release.is_some_and(|release| release < Release(0, 7)),
-            reads_changes,
+            is_previous_release: header(USER_AGENT.as_str()).is_some_and(upgrade::is_previous_client),
+            reads_changes: header(AssignmentChanges::HEADER) == Some("true"),
             list: AssignmentList::default(),
             sent_node: None,
             older_sharers: Default::default(),
@@ -162,27 +147,19 @@ impl RunnerWatch {
         }
     }
 
-    /// Returns whether a task belongs to this runner, and the runner is new enough for its specification.
-    fn can_run(&self, name: &Name, spec: &ServiceSpec) -> bool {
-        if spec.runner != self.runner {
-            return false;
-        }
-
-        let has_newer_name = name.is_newer() || spec.networks.iter().any(Name::is_newer);
-        let is_plain = !has_newer_name && spec.run.is_none() && spec.limits == Limits::default();
-        if self.plain_tasks_only && !is_plain {
-            return false;
-        }
-
-        let needs_0_4 = spec.stop_when_cut_off_ms.is_some() || spec.joins.services().next().is_some();
-        !(self.is_before_0_4 && needs_0_4)
+    /// Returns whether a task belongs to this runner, and the runner can honour its specification.
+    fn can_run(&self, spec: &ServiceSpec) -> bool {
+        let is_plain = spec.run.is_none()
+            && spec.limits == Limits::default()
+            && spec.stop_when_cut_off_ms.is_none()
+            && spec.joins.services().next().is_none();
+        spec.runner == self.runner && (is_plain || !self.plain_tasks_only)
     }
 
     /// Updates the tasks that the runner should run, and notes what the withheld ones wait for.
     fn update_list(&mut self, member: &ClusterMember, intent: &Arc<Intent>) -> AssignmentChanges {
         let facts = member.facts();
         let mut moves = Moves::new(intent, &facts);
-        let mut too_new = None;
 
         let mut list = std::mem::take(&mut self.list);
         let older_sharers = member.tasks().older_sharers(intent);
@@ -197,19 +174,15 @@ impl RunnerWatch {
             if cluster::redaction::is_redacted(spec) {
                 return Decision::Keep;
             }
-            if !self.can_run(slot.name, spec) {
+            if !self.can_run(spec) {
                 return Decision::NotForThisRunner;
             }
 
             let mut task = Box::new(build_assignment(member.me, intent, &slot, &self.older_sharers));
-            if self.is_before_0_7 {
+            if self.is_previous_release {
                 task.details
                     .expected_files
                     .retain(|files| files.kind != Expectation::Served);
-            }
-            if self.is_before_0_5 && (task.details.keeps_unnamed_volumes || !task.details.unnamed_volumes.is_empty()) {
-                too_new.get_or_insert(task.id);
-                return Decision::Withhold;
             }
 
             match member.tasks().withheld(intent, &mut moves, &task.id, slot.is_assigned) {
@@ -238,33 +211,6 @@ impl RunnerWatch {
             }
         });
         self.list = list;
-
-        if let Some(presence) = &self.presence {
-            let withheld = too_new.map(|task| {
-                let message = format!(
-                    "netd-run is older than 0.5, and would lose the unnamed volumes of {task}, so it gets no such \
-                     task"
-                );
-                Problem::new(message, "upgrade netd-run, and restart it")
-            });
-            presence.set_withholding(withheld.or_else(|| self.describe_unchecked_files()));
-        }
         changes
-    }
-
-    /// Names a task whose files the runner is too old to check. Withholding that task would stop a running database.
-    fn describe_unchecked_files(&self) -> Option<Problem> {
-        if !self.is_before_0_6 {
-            return None;
-        }
-
-        let task = self.list.tasks().find(|task| !task.details.expected_files.is_empty())?;
-        Some(Problem::new(
-            format!(
-                "netd-run is older than 0.6, and would start {} without its files",
-                task.id
-            ),
-            "upgrade netd-run, and restart it",
-        ))
     }
 }
