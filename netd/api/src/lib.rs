@@ -11,14 +11,13 @@
 //! 4. `forward` sends the request to another node, usually the leader, if the route requires that.
 //! 5. `handlers` respond. Watches are served by `feed`, and Prometheus by `metrics`.
 //!
-//! `http` has the types that these modules share, and `compat` the support for older releases. `https_traffic`
+//! `http` has the types that these modules share. `https_traffic`
 //! follows the access log of this node's HTTPS proxy, for the handlers and the metrics.
 //!
 //! Handlers read two kinds of state. The *intent* is the desired state in the managers' Raft log, numbered by
 //! *revisions*. The *facts* are what the nodes observe and gossip, such as endpoints and health.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
-mod compat;
 mod feed;
 mod forward;
 pub mod fuzz;

@@ -39,7 +39,6 @@ use super::{
 };
 use crate::{
     ApiState,
-    compat::older_leader,
     http::{
         answer::{self, Fail},
         repeatable::Repeatable,
@@ -166,7 +165,7 @@ pub(crate) async fn route(daemon: &ApiState, access: Access, req: Request, next:
                 Ok(req) => req,
                 Err(e) => return e.into_response(),
             };
-            if let Err(e) = older_leader::check(&member, &req) {
+            if let Err(e) = check_leader_release(&member, &req) {
                 return Fail(e).into_response();
             }
             match manager {
@@ -174,6 +173,17 @@ pub(crate) async fn route(daemon: &ApiState, access: Access, req: Request, next:
                 None => Box::pin(route_on_worker(&member, access, &req, next)).await,
             }
         }
+    }
+}
+
+/// Refuses to finish the upgrade through a leader of the previous release, which would take it for its own upgrade.
+fn check_leader_release(member: &ClusterMember, req: &Repeatable) -> Result<(), ApiError> {
+    let finishes_upgrade = !req.method.is_safe() && req.path == "/v1/cluster/upgrade";
+    match member.leader() {
+        Some(leader) if finishes_upgrade => {
+            cluster::upgrade::check_finishing_leader(&member.intent(), &member.facts(), member.me, leader)
+        }
+        _ => Ok(()),
     }
 }
 

@@ -8,8 +8,7 @@ use netd_deployments::guards::{
 use netd_https::check::TakenRoutes;
 use netd_leader::task_check::CheckQuery;
 
-use super::{egress, https, leader_state::LeaderState, released_guards};
-use crate::compat::gateway_mark;
+use super::{egress, gateway_mark, https, leader_state::LeaderState, released_guards};
 
 /// Applies the labels of `spec`, and checks who may reach the service and what it may reach. Returns warnings.
 ///
@@ -30,7 +29,7 @@ pub(super) async fn admit(
     https::admit(state, name, spec, query.taken_routes()).await?;
 
     let intent = state.intent();
-    // The rollback of a stack insists, and may bring back a label that an earlier release has stored.
+    // The rollback of a stack insists, and may bring back a label that was stored unchecked.
     if !query.lifts_guards() {
         known_labels::check_service(spec, intent.services.get(name))?;
     }
@@ -98,7 +97,7 @@ async fn admit_options(state: LeaderState<'_>, name: &Name, spec: &mut ServiceSp
 /// Returns the `base` of [`admit`] for a request that creates `spec`, while the service may be `stored` already.
 ///
 /// A repeated request must come out equal to the stored service. So its labels act again, unless it has the stored
-/// guards without them, as when release 0.5 has stored the labels without effect.
+/// guards without them, since stored labels may never have acted.
 pub(super) fn base_of_creation(spec: &ServiceSpec, stored: Option<&ServiceSpec>) -> ServiceSpec {
     let has_same_guards = |stored: &&ServiceSpec| {
         stored.allow_from == spec.allow_from

@@ -7,8 +7,7 @@ use model::{
     spec::Egress,
 };
 
-use super::leader_state::LeaderState;
-use crate::compat::egress_label;
+use super::{egress_label, leader_state::LeaderState};
 
 /// Completes and checks the way out of a new or changed service. An address that is new to it costs a query to each
 /// node.

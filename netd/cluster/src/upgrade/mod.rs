@@ -132,6 +132,17 @@ pub fn has_older_nodes(intent: &Intent, facts: &Facts) -> bool {
     rows.any(|row| !format::is_current_release(&row.version))
 }
 
+/// Names the nodes that the upgrade waits for, if `leader` runs the previous release and so cannot name them itself.
+///
+/// Such a leader can end a hold, by finishing its own upgrade.
+pub fn check_finishing_leader(intent: &Intent, facts: &Facts, me: NodeId, leader: NodeId) -> Result<(), ApiError> {
+    let is_previous = node_row(facts, leader).is_some_and(|row| !format::is_current_release(&row.version));
+    if is_previous && !format::is_held(intent) {
+        refuse_obstacles(view(intent, facts, me).waits_for)?;
+    }
+    Ok(())
+}
+
 /// Refuses to finish the upgrade if it waits for any node.
 pub fn refuse_obstacles(waits_for: Vec<String>) -> Result<(), ApiError> {
     refuse_obstacles_to(CURRENT, waits_for)

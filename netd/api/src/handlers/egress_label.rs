@@ -1,24 +1,20 @@
-//! Refuses `--egress` until the cluster has finished its upgrade to release 0.5, and a label that would have no effect.
+//! Refuses a label for `--egress` that would have no effect.
 //!
-//! The log's gate refuses the stored field. But a preview never reaches the gate, and a request may remove the
-//! label without the field, or name one way out in each.
+//! Clients turn the label into the field. But a request may remove the label without the field, or name one way out in
+//! each.
 
 use model::{
-    ApiError, Code, Intent, Name, Release, ServiceSpec,
+    ApiError, Code, Intent, Name, ServiceSpec,
     egress::{LABEL, resolve_gateway_in_stack},
     spec::Egress,
 };
 
-/// Fails if `spec` asks for a way out that it would not get: the cluster's format is too old, or the label has changed
-/// and the field has not followed it.
-pub(crate) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
+/// Fails if the label has changed, and the field has not followed it.
+pub(super) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), ApiError> {
     let stored = intent.services.get(name).map(|stored| &stored.spec);
     let label = label_of(spec);
     let old_label = stored.and_then(label_of);
     let is_label_changed = label != old_label;
-    if spec.egress.is_some() || (is_label_changed && label.is_some()) {
-        model::format::require(intent, Release(0, 5), "--egress")?;
-    }
 
     // Once `--egress` has chosen another way out than the label, the label's removal is not meant to change anything.
     let removes_outdated_label = label.is_none() && !has_way_out(intent, spec, old_label);
@@ -26,14 +22,14 @@ pub(crate) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
         return Err(ApiError::new(
             Code::Invalid,
             format!("the label {LABEL} would not change the way out of {name}"),
-            "use --egress, or put the label under deploy.labels in a stack file; both need netctl 0.5 or newer",
+            "use --egress, or put the label under deploy.labels in a stack file",
         ));
     }
     Ok(())
 }
 
 /// Whether the field has the way out that the label names. No label names the default.
-pub(crate) fn agrees_with_label(intent: &Intent, spec: &ServiceSpec) -> bool {
+pub(super) fn agrees_with_label(intent: &Intent, spec: &ServiceSpec) -> bool {
     has_way_out(intent, spec, label_of(spec))
 }
 
@@ -80,7 +76,6 @@ mod tests {
     fn a_changed_label_needs_the_same_change_of_the_field() {
         let name: Name = "shop_mail".parse().unwrap();
         let mut intent = Intent::default();
-        intent.fields.cluster.format = Some(Release(0, 5));
         let stored = Service {
             spec: spec("192.0.2.1", "192.0.2.1"),
             ..Service::default()
