@@ -4,7 +4,6 @@
 //! [`Daemon`] with the API and the leader's controllers, and stops them at a signal.
 
 mod heap;
-mod log_filter;
 mod notify;
 
 use std::{path::PathBuf, process::ExitCode};
@@ -235,9 +234,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
 }
 
 fn init_logging(level: &str, format: LogFormat) -> anyhow::Result<()> {
-    let filter = netd_support::startup::log::adjustable(level, |level| {
-        tracing_subscriber::EnvFilter::try_new(log_filter::translate(level))
-    })?;
+    let filter = netd_support::startup::log::adjustable(level, |level| tracing_subscriber::EnvFilter::try_new(level))?;
     match format {
         LogFormat::Json => netd_support::startup::log::init_json(filter),
         LogFormat::Text => netd_support::startup::log::init_text(filter),
