@@ -74,6 +74,13 @@ pub fn read_reported(view: &UpgradeView) -> Result<ClusterFields, ApiError> {
     })
 }
 
+/// Returns `intent` with the format [`CURRENT`], to find out what today's rules would make of it.
+pub fn as_finished(intent: &Intent) -> Intent {
+    let mut finished = intent.clone();
+    finished.fields.cluster.format = Some(CURRENT);
+    finished
+}
+
 /// Refuses `what` until the upgrade from [`PREVIOUS`] is finished.
 pub fn require_finished(intent: &Intent, what: &str) -> Result<(), ApiError> {
     require(intent, CURRENT, what)

@@ -62,11 +62,10 @@ impl RowPublisher<'_> {
     }
 
     /// The host's addresses besides the announced ones. Each change costs all nodes a pass.
+    ///
+    /// Gateways, `--egress` and policy need them. Other nodes also apply allow lists in place of a stopped node, and
+    /// must exempt that node's own calls. A stopped node publishes nothing, so the addresses must be known beforehand.
     fn other_addresses(&self, announced: &NodeAddresses) -> Vec<IpAddr> {
-        if !needs_other_addresses(&self.view.intent()) {
-            return Vec::new();
-        }
-
         let mut addresses = self.datapath.status().addresses.clone();
         // A restart must withdraw nothing before the first pass, which also reports if the kernel cannot be read.
         if addresses.is_empty() {
@@ -77,19 +76,18 @@ impl RowPublisher<'_> {
         NodeRow::fit_addresses(addresses)
     }
 
-    /// Republishes this node's row when the cluster settings, the need for other addresses or the host's addresses change.
+    /// Republishes this node's row when the data path's port or the host's addresses change.
     pub(crate) async fn keep_node_row(&self) {
         let mut intents = self.view.intent_changes();
         let mut passes = self.datapath.status_changes();
-        let settings_of = |intent: &Intent| (intent.settings.data_path_port, needs_other_addresses(intent));
 
         loop {
-            let settings = settings_of(&intents.borrow_and_update());
+            let port = intents.borrow_and_update().settings.data_path_port;
             let addresses = passes.borrow_and_update().addresses.clone();
             self.publish_node();
 
             let is_running = tokio::select! {
-                changed = intents.wait_for(|intent| settings_of(intent) != settings) => changed.is_ok(),
+                changed = intents.wait_for(|intent| intent.settings.data_path_port != port) => changed.is_ok(),
                 changed = passes.wait_for(|pass| pass.addresses != addresses) => changed.is_ok(),
             };
             if !is_running {
@@ -304,12 +302,8 @@ struct RowInputs {
 impl RowInputs {
     /// The endpoints whose rows may be outdated. `None` stands for all.
     fn changed_since(&self, last: &RowInputs) -> Option<BTreeSet<EndpointId>> {
-        // Policy modes decide which rows have a probe key. They are stored in the networks' fields, and apply
-        // only once the cluster's format is new enough.
-        if self.intent.networks != last.intent.networks
-            || self.intent.fields.networks != last.intent.fields.networks
-            || self.intent.fields.cluster.format != last.intent.fields.cluster.format
-        {
+        // Policy modes decide which rows have a probe key. They are stored in the networks' fields.
+        if self.intent.networks != last.intent.networks || self.intent.fields.networks != last.intent.fields.networks {
             return None;
         }
 
@@ -335,18 +329,6 @@ impl RowInputs {
         }
         Some(ids)
     }
-}
-
-/// Whether other nodes need this host's further addresses. Gateways, `--egress` and policy do in every format.
-fn needs_other_addresses(intent: &Intent) -> bool {
-    // Other nodes apply allow lists in place of a stopped node, and must exempt that node's own calls.
-    // A stopped node publishes nothing, so the addresses must be known beforehand.
-    if model::format::of(intent) >= model::Release(0, 6) {
-        return true;
-    }
-
-    let mut all_fields = intent.services.values().map(|service| &service.spec);
-    all_fields.any(|fields| fields.gateway || fields.egress.is_some()) || policy::modes::are_used(intent)
 }
 
 fn endpoint_of(key: &RowKey) -> Option<EndpointId> {

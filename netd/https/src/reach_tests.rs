@@ -1,4 +1,4 @@
-//! The proxy's networks, and the addresses that it dials, before and after the format has reached release 0.5.
+//! The proxy's networks, and the addresses that it dials.
 
 use std::net::Ipv4Addr;
 
@@ -55,7 +55,7 @@ fn reconcile(intent: &mut Intent) -> String {
 }
 
 fn finish_upgrade(intent: &mut Intent) {
-    intent.fields.cluster.format = Some(model::proxy_reach::RELEASE);
+    intent.fields.cluster.format = Some(model::format::CURRENT);
 }
 
 fn dialed(intent: &Intent, service: &str, port: u16) -> String {

@@ -4,7 +4,7 @@
 //! module for clients' services, and the HTTPS controller for the proxy.
 
 use cluster::state::{check_host_access, check_run, extended_syntax};
-use model::{ApiError, Intent, Name, Release, ServiceSpec, api::TaskCheck, pushed_image};
+use model::{ApiError, Intent, Name, ServiceSpec, api::TaskCheck, pushed_image};
 use netd_https::check::TakenRoutes;
 use netd_lifecycle::ClusterMember;
 use netd_manager::without_binds;
@@ -133,7 +133,7 @@ pub async fn before_update(
     if let Some(image) = &spec.run().image
         && image.starts_with(pushed_image::PREFIX)
     {
-        check_pushed_image(&member.intent(), image)?;
+        pushed_image::require_digest(image)?;
     }
     let manager = member.manager()?;
     check_new_host_access(&manager.store.intent().borrow(), name, spec)?;
@@ -219,10 +219,4 @@ pub(crate) fn build_check(spec: &ServiceSpec) -> TaskCheck {
 fn is_pinned_form(pinned: &str, spec: &ServiceSpec) -> bool {
     let suffix = spec.run().image.as_deref().and_then(|image| pinned.strip_prefix(image));
     suffix.is_some_and(|suffix| suffix.starts_with('@') || suffix.starts_with(":latest@"))
-}
-
-/// Refuses a name below `netd.invalid` that no node could ever get.
-pub fn check_pushed_image(intent: &Intent, image: &str) -> Result<(), ApiError> {
-    pushed_image::require_digest(image)?;
-    model::format::require(intent, Release(0, 4), "a pushed image")
 }

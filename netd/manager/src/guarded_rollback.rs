@@ -1,10 +1,7 @@
 //! Turns the decision to roll a failed update back into a command that loosens nothing.
 
 use cluster::state::{Command, GuardedRollback, RolloutEnd};
-use model::{
-    Intent,
-    format::{self, FINISH_COMMAND},
-};
+use model::Intent;
 use netd_deployments::guards::rollback::{self, WouldLoosen};
 
 /// Replaces a command that would restore a service's previous specification as it is. Returns any other unchanged.
@@ -26,19 +23,7 @@ pub fn keep_guards(intent: &Intent, mut command: Command) -> Command {
         return command;
     };
 
-    let plan = rollback::plan(intent, name, &service.spec, previous);
-    if format::of(intent) < GuardedRollback::RELEASE {
-        let lifted = plan.map_or_else(|WouldLoosen(guards)| guards, |plan| plan.kept);
-        if !lifted.is_empty() {
-            let lifted = lifted.join(", and ");
-            message.push_str(&format!(
-                "; the rollback undoes {lifted}, since guards are kept only after `{FINISH_COMMAND}`"
-            ));
-        }
-        return command;
-    }
-
-    match plan {
+    match rollback::plan(intent, name, &service.spec, previous) {
         Ok(plan) => Command::RollBackTo(GuardedRollback {
             service: name.clone(),
             generation: *generation,

@@ -25,13 +25,11 @@ impl Manager {
 
     /// Brings the log's peers up to date, if `command` allocates an address.
     pub(crate) async fn record_peers_for(&self, command: &Command) -> Result<(), ApiError> {
-        let intent = self.store.with(State::intent);
-        if model::format::of(&intent) < outside_peers::RELEASE
-            || !self.store.with(|state| state.allocates_addresses(command))
-        {
+        if !self.store.with(|state| state.allocates_addresses(command)) {
             return Ok(());
         }
 
+        let intent = self.store.with(State::intent);
         let reported = self.await_peer_reports(outside_peers::networks_revision(&intent), requesting_node(command));
         if tokio::time::timeout(REPORT_TIMEOUT, reported).await.is_err() {
             tracing::debug!("allocating before every node has looked for outside machines");

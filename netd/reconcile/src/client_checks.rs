@@ -9,13 +9,10 @@ use ebpf_abi::client_checks::CheckKey;
 use ipnet::IpNet;
 use kernel::bpf::{BpfError, MirroredMap};
 use mesh::client_checks::{DesiredChecks, interim_rows};
-use model::{Intent, PublishAddress, Release, api::NodeHealth, intent::Service};
+use model::{Intent, PublishAddress, api::NodeHealth, intent::Service};
 use netd_gossip::facts::{Facts, node_row};
 
 use crate::pass_inputs::PassInputs;
-
-/// From this format on, every node's row has all addresses of its host.
-const ROWS_HAVE_ADDRESSES: Release = Release(0, 6);
 
 /// Makes the trie `client_checks` match the view, which must be current. Returns the number of writes.
 pub(crate) fn apply(trie: &mut MirroredMap<CheckKey, u32>, pass: &PassInputs<'_>) -> Result<u64, BpfError> {
@@ -32,10 +29,6 @@ pub(crate) fn apply(trie: &mut MirroredMap<CheckKey, u32>, pass: &PassInputs<'_>
 /// Collects the stopped nodes, and their addresses.
 fn find_stopped_nodes(intent: &Intent, facts: &Facts, trie: &MirroredMap<CheckKey, u32>) -> DesiredChecks {
     let mut desired = DesiredChecks::default();
-    if model::format::of(intent) < ROWS_HAVE_ADDRESSES {
-        return desired;
-    }
-
     for node in intent.nodes.keys() {
         let is_stopped = match facts.health.get(node) {
             Some(NodeHealth::Ready) => false,

@@ -40,8 +40,6 @@ pub(crate) struct Collisions {
     /// The networks at the last read.
     networks: Shared<BTreeMap<Name, Network>>,
     sources: BTreeSet<IpAddr>,
-    /// Those of the `sources` that may be tasks of release 0.4. They stay excused beyond the end of the upgrade.
-    excused: BTreeSet<IpAddr>,
     /// Why the last read failed.
     failure: Option<Problem>,
     /// The peers of [`PeerReport::confirmed`], each with the time at which the host last relied on it.
@@ -83,14 +81,10 @@ impl Collisions {
             }
         }
 
-        let sources = self.sources.iter().copied();
-        self.excused = sources
-            .filter(|source| self.excused.contains(source) || outside_peers::may_be_older_task(intent, *source))
-            .collect();
         let report = PeerReport {
             revision: intent.revision,
             confirmed: self.confirmed.keys().copied().collect(),
-            senders: &self.sources - &self.excused,
+            senders: self.sources.clone(),
         };
         if !report.senders.is_subset(&self.report.senders) {
             for warning in report.warnings(intent) {

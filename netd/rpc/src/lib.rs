@@ -13,8 +13,8 @@
 //! - [`node_stream`] opens byte streams from one node to another.
 //!
 //! Streams go to the leader. A follower serves a node too, but names the leader, and the node connects there before it
-//! closes the old stream. The first report on a stream lists all tasks. From the format of 0.5 on, later reports list
-//! only those that have changed.
+//! closes the old stream. The first report on a stream lists all tasks. Later reports list only those
+//! that have changed.
 #![allow(clippy::disallowed_types, reason = "this crate is outside the deterministic core")]
 
 mod addresses;

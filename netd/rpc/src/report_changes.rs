@@ -1,10 +1,10 @@
 //! Sends a node's report as its difference from the previous one, so that one changed task costs one status.
 //!
-//! The first report on each stream is complete. So is every report while a manager may run release 0.4.
+//! The first report on each stream is complete.
 
 use std::collections::BTreeSet;
 
-use model::{EndpointId, Intent, Map, Release, format};
+use model::{EndpointId, Map};
 use serde::Serialize;
 
 use crate::{
@@ -12,9 +12,6 @@ use crate::{
     message::{NodeReport, ReportChanges, ToManager},
     task_reports::TaskReasons,
 };
-
-/// The first release whose managers read [`ToManager::ReportChanges`].
-const RELEASE: Release = Release(0, 5);
 
 /// Encodes the reports of one stream.
 #[derive(Debug, Default)]
@@ -24,9 +21,8 @@ pub struct ReportSender {
 
 impl ReportSender {
     /// Returns the message for `report`, and counts it as sent.
-    pub fn message(&mut self, report: NodeReport, intent: &Intent) -> ToManager {
-        let sent = self.sent.replace(report.clone());
-        let Some(sent) = sent.filter(|_| format::of(intent) >= RELEASE) else {
+    pub fn message(&mut self, report: NodeReport) -> ToManager {
+        let Some(sent) = self.sent.replace(report.clone()) else {
             return ToManager::Report(Box::new(with_reasons(report)));
         };
 
@@ -40,7 +36,7 @@ impl ReportSender {
     }
 }
 
-/// The typed reasons travel beside the statuses, because released readers refuse unknown keys in those.
+/// The typed reasons travel beside the statuses, because the JSON of a status has no place for them.
 fn with_reasons(mut report: NodeReport) -> NodeReport {
     report.reasons = TaskReasons::collect(&report.tasks, &report.past);
     report
@@ -140,7 +136,6 @@ fn size_of_entry(id: &EndpointId, value: &impl Serialize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use cluster::testing::example_intent;
     use model::{
         api::{TaskState, TaskStatus},
         reasons::TaskReason,
@@ -148,12 +143,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn intent_with_format(release: Release) -> Intent {
-        let mut intent = example_intent();
-        intent.fields.cluster.format = Some(release);
-        intent
-    }
 
     fn task(slot: u32) -> EndpointId {
         EndpointId::task(&"web".parse().unwrap(), slot)
@@ -173,8 +162,7 @@ mod tests {
         fn changes_and_complete_reports_give_the_same(
             steps in prop::collection::vec(prop::collection::vec((0..4u32, 0..4u8, any::<bool>()), 0..4), 1..12),
         ) {
-            let mut streams = [Release(0, 4), RELEASE]
-                .map(|release| (intent_with_format(release), ReportSender::default(), ReportReceiver::default()));
+            let (mut sender, mut receiver) = (ReportSender::default(), ReportReceiver::default());
             let mut report = NodeReport::default();
 
             for (n, edits) in steps.into_iter().enumerate() {
@@ -192,23 +180,19 @@ mod tests {
                     }
                 }
 
-                for (intent, sender, receiver) in &mut streams {
-                    let message = sender.message(report.clone(), intent);
-                    let is_complete = matches!(message, ToManager::Report(_));
-                    prop_assert_eq!(is_complete, n == 0 || format::of(intent) < RELEASE);
-                    prop_assert_eq!(deliver(&message, receiver), Ok(report.clone()));
-                }
+                let message = sender.message(report.clone());
+                prop_assert_eq!(matches!(message, ToManager::Report(_)), n == 0);
+                prop_assert_eq!(deliver(&message, &mut receiver), Ok(report.clone()));
             }
         }
     }
 
     #[test]
     fn changes_need_a_report_before_them_and_cannot_outgrow_one() {
-        let intent = intent_with_format(RELEASE);
         let mut sender = ReportSender::default();
         let mut receiver = ReportReceiver::default();
         let mut report = NodeReport::default();
-        deliver(&sender.message(report.clone(), &intent), &mut receiver).unwrap();
+        deliver(&sender.message(report.clone()), &mut receiver).unwrap();
 
         let large = TaskStatus {
             message: "x".repeat(MAX_MESSAGE_TO_MANAGER / 3),
@@ -216,7 +200,7 @@ mod tests {
         };
         let errors = [1, 2, 3, 4].map(|slot| {
             report.tasks.insert(task(slot), large.clone());
-            deliver(&sender.message(report.clone(), &intent), &mut receiver).err()
+            deliver(&sender.message(report.clone()), &mut receiver).err()
         });
         assert_eq!(errors, [None, None, Some(BadReport::TooLarge), Some(BadReport::NoBase)]);
     }

@@ -312,10 +312,9 @@ impl ClientDriver {
     }
 
     async fn send(&mut self, message: ToManager) -> Result<()> {
-        let intent = self.config.intent.now();
         let stream = self.stream()?;
         let message = match message {
-            ToManager::Report(report) => stream.reports.message(*report, &intent),
+            ToManager::Report(report) => stream.reports.message(*report),
             other => other,
         };
         frame::send(&mut stream.writer, &frame::encode(&message)?).await

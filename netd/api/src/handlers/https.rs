@@ -10,7 +10,7 @@ use axum::{
 };
 use cluster::state::{Command, Secret};
 use model::{
-    ApiError, Code, Name, Release, ServiceSpec,
+    ApiError, Code, Name, ServiceSpec,
     api::{ChangeAnswer, HttpsView, ProxyView},
     https::{PROXY, follow_labels, has_dormant_labels, has_routes, parse_name, routes_of},
     problem::{Cause, Problem, Subject},
@@ -128,7 +128,7 @@ pub(super) async fn preview(
     let other_routes_before = spec.https_routes.clone();
     follow_labels(spec, stored_spec)?;
 
-    // Release 0.3 stored HTTPS labels without acting on them. Such dormant labels must not block an update, so
+    // A stored service may have HTTPS labels that never acted. Such dormant labels must not block an update, so
     // they become routes only once those are valid.
     if has_dormant_labels(spec, stored_spec) && check_routes_and_secrets(state, name, spec).await.is_err() {
         spec.https = plain_routes_before;
@@ -148,19 +148,10 @@ async fn check_routes(
     taken: TakenRoutes,
 ) -> Result<(), ApiError> {
     let intent = state.intent();
-    if !has_routes(spec) {
-        return check::validate_service(&intent, name, spec, taken);
-    }
-
-    model::format::require(&intent, Release(0, 4), "HTTPS")?;
-    if let Some(key) = spec.https_routes.keys().next() {
-        let what = format!("the path or option of https://{key:.300}");
-        model::format::require(&intent, Release(0, 5), &what)?;
-    }
     check::validate_service(&intent, name, spec, taken)?;
 
     // The cluster's first route creates the proxy, whose ports must be free.
-    if !netd_https::has_routes(&intent) && proxy::find(&intent).is_none() {
+    if has_routes(spec) && !netd_https::has_routes(&intent) && proxy::find(&intent).is_none() {
         for port in proxy::initial_spec()?.publish {
             state.manager.check_port_free(port).await.map_err(|e| ApiError {
                 message: format!("{PROXY} cannot serve HTTPS: {}", e.message),

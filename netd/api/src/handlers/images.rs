@@ -16,7 +16,7 @@ use model::{
 };
 use netd_agent::runner_socket;
 use netd_gossip::facts::is_forwarding;
-use netd_leader::{images::controller, task_check::check_pushed_image};
+use netd_leader::images::controller;
 use netd_lifecycle::ClusterMember;
 use netd_peer::{Caller, NodeStream};
 
@@ -96,7 +96,7 @@ pub(crate) async fn upload(
     Body(push): Body<ImagePush>,
 ) -> Result<Switched<ImageTransfer>, Fail> {
     let member = daemon.cluster()?;
-    check_pushed_image(&member.intent(), &push.name)?;
+    pushed_image::require_digest(&push.name)?;
     if member.intent().is_confined(member.me) {
         return Err(Fail::new(
             Code::Forbidden,
@@ -181,7 +181,7 @@ pub(crate) async fn copy(
 ) -> Result<Answer<ImageCopies>, Fail> {
     let member = daemon.cluster()?;
     member.manager()?;
-    check_pushed_image(&member.intent(), &request.name)?;
+    pushed_image::require_digest(&request.name)?;
     Ok(Answer(controller::request_copies(
         &member,
         &request.name,

@@ -4,10 +4,10 @@
 //! writes all keys of `update` and `rollback`, so its `order` says nothing; such a client sets `update_stops_first`
 //! itself. An object with only some of the keys has been written on purpose.
 
-use model::{Intent, Release, ServiceSpec};
+use model::ServiceSpec;
 use serde_json::Value;
 
-/// The keys of `update` and `rollback` that the typed clients of every release write. Never add one.
+/// The keys of `update` and `rollback` that all typed clients write. Never add one.
 const SERIALISED_KEYS: [&str; 6] = [
     "parallelism",
     "delay_ms",
@@ -18,19 +18,16 @@ const SERIALISED_KEYS: [&str; 6] = [
 ];
 
 /// Sets the fields of `spec` for the orders that `sent`, a specification or a patch, names.
-pub(super) fn record(intent: &Intent, sent: &Value, spec: &mut ServiceSpec) {
-    // An older format cannot store these fields, and has no such setting either.
-    if model::format::of(intent) >= Release(0, 5) {
-        spec.update_stops_first |= names_stop_first(&sent["update"]);
-        spec.rollback_stops_first |= names_stop_first(&sent["rollback"]);
-    }
+pub(super) fn record(sent: &Value, spec: &mut ServiceSpec) {
+    spec.update_stops_first |= names_stop_first(&sent["update"]);
+    spec.rollback_stops_first |= names_stop_first(&sent["rollback"]);
 }
 
 /// Like [`record`], for a creation. `stored` is the service that an earlier, perhaps identical request has created.
-pub(super) fn record_at_creation(intent: &Intent, sent: &Value, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
-    // A request that was first made before the upgrade to 0.5 must still find its service unchanged.
+pub(super) fn record_at_creation(sent: &Value, spec: &mut ServiceSpec, stored: Option<&ServiceSpec>) {
+    // A stored service may lack these fields, and a repeat of its request must still find it unchanged.
     if stored.is_none_or(|stored| stored.update_stops_first || stored.rollback_stops_first) {
-        record(intent, sent, spec);
+        record(sent, spec);
     }
 }
 

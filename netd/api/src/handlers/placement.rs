@@ -68,7 +68,8 @@ pub(crate) async fn preview(
     let manager = daemon.cluster()?.manager()?;
     let proposal = match req {
         Preview::Spec(mut spec) => {
-            stay_all::preview(&daemon.cluster()?.intent(), &name, &mut spec)?;
+            let intent = daemon.cluster()?.intent();
+            stay_all::complete_policy(&mut spec, intent.services.get(&name).map(|current| &current.spec));
             let state = LeaderState::of_log(&manager);
             admission::preview(state, &name, &mut spec).await?;
             task_check::check_new_host_access(&state.intent(), &name, &spec)?;

@@ -88,7 +88,7 @@ pub(crate) async fn patch(
             let mut spec = to_client_json(&stored.spec);
             merge_patch(&mut spec, &patch);
             let mut spec = decode(spec.to_string().as_bytes())?;
-            named_orders::record(&member.intent(), &patch, &mut spec);
+            named_orders::record(&patch, &mut spec);
             prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await
         };
         let result = commit(&member, &condition, prepare).await;
@@ -125,7 +125,7 @@ pub(crate) async fn replace(
             complete_spec(&name, &stored.spec, json["spec"].clone())?
         };
 
-        named_orders::record(&member.intent(), &json["spec"], &mut spec);
+        named_orders::record(&json["spec"], &mut spec);
         prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await
     };
     let result = commit(&member, &condition, prepare).await;

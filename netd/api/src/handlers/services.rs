@@ -337,7 +337,7 @@ pub(crate) async fn create(
             .get(&name)
             .map(|stored| stored.spec.clone());
 
-        named_orders::record_at_creation(&member.intent(), &json, &mut spec, stored.as_ref());
+        named_orders::record_at_creation(&json, &mut spec, stored.as_ref());
         stay_all::complete_policy(&mut spec, None);
         let base = admission::base_of_creation(&spec, stored.as_ref());
         warnings = admission::admit(LeaderState::of_log(&manager), &name, &mut spec, &base, query).await?;

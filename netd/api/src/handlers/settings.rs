@@ -14,7 +14,7 @@ use model::{
 };
 use netd_leader::https::Stored;
 use netd_lifecycle::ClusterMember;
-use netd_manager::{Changed, Condition};
+use netd_manager::Changed;
 
 use crate::{
     ApiState,
@@ -84,7 +84,7 @@ pub(crate) async fn update(
     }
 
     let before = member.intent();
-    let mut change = SettingsChange::parse(req.set.clone(), &before.fields.cluster)?;
+    let change = SettingsChange::parse(req.set.clone(), &before.fields.cluster)?;
     crate::handlers::https::check_constraints(&before, &change.fields)?;
     let secrets = Stored::read(&*member.manager()?);
     netd_https::check_settings(&before.fields.cluster, &change.fields, &secrets)?;
@@ -95,30 +95,9 @@ pub(crate) async fn update(
         summary.push("annotations".to_owned());
     }
 
-    // Release 0.3 keeps `worker-access` among the managers' secrets, which the ETag does not cover. A cluster
-    // whose upgrade from it is unfinished has no `format` yet, and must still store the setting there.
-    let older_access = match before.fields.cluster.format {
-        None => change.fields.worker_access.take(),
-        Some(_) => None,
-    };
     let command = change.command(&before);
-    let Changed { revision, applied, .. } = match older_access {
-        None => commit(&member, &condition, async { Ok(command?.annotated(req.annotations)) }).await?,
-        Some(_) if matches!(condition, Condition::Tags(_)) => {
-            let message = "the cluster's ETag does not cover worker-access until its upgrade is finished";
-            return Err(Fail::new(
-                Code::Invalid,
-                message,
-                "set it in a request without If-Match",
-            ));
-        }
-        Some(role) => {
-            member
-                .manager()?
-                .change_with_older_worker_access(role, command?, req.annotations)
-                .await?
-        }
-    };
+    let prepare = async { Ok(command?.annotated(req.annotations)) };
+    let Changed { revision, applied, .. } = commit(&member, &condition, prepare).await?;
 
     let mut message = match applied {
         Applied::Unchanged => "unchanged".to_owned(),

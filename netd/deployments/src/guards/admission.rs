@@ -6,11 +6,8 @@
 use std::collections::BTreeSet;
 
 use model::{
-    ApiError, Code, Intent, Name, PublishAddress, STACK_LABEL, ServiceSpec,
-    https::{
-        RouteKey, remove_route, routes_from_labels, routes_of, set_route,
-        table::{INHERITANCE, exempt_present_paths},
-    },
+    ApiError, Code, Intent, Name, PublishAddress, STACK_LABEL, ServiceSpec, format,
+    https::{RouteKey, remove_route, routes_from_labels, routes_of, set_route, table::exempt_present_paths},
 };
 
 use crate::guards::{Guard, LostGuard, allow_list, intent_of, labels, lost_guards, port_addresses, with_service};
@@ -48,15 +45,14 @@ pub fn admit_service(
     Ok(warnings)
 }
 
-/// Names the paths that the change leaves open below a guarded route, because the cluster's format has no inheritance.
+/// Names the paths that the change leaves open below a guarded route, because paths inherit only once the upgrade is finished.
 fn warn_of_open_paths(before: &Intent, after: &Intent, spec: &ServiceSpec) -> Vec<String> {
-    if model::format::of(before) >= INHERITANCE || routes_of(spec).is_empty() {
+    if format::is_finished(&before.fields.cluster) || routes_of(spec).is_empty() {
         return Vec::new();
     }
 
     let open_paths = |intent: &Intent| {
-        let mut upgraded = intent.clone();
-        upgraded.fields.cluster.format = Some(INHERITANCE);
+        let mut upgraded = format::as_finished(intent);
         exempt_present_paths(&mut upgraded);
         let fields = &upgraded.fields.cluster;
         let paths = fields

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cluster::state::{Command, Envelope, InitCluster, NewNode, RolloutEnd, State};
 use model::{
-    ApiError, ClusterSettings, Intent, Name, Release, ServiceSpec,
+    ApiError, ClusterSettings, Intent, Name, ServiceSpec,
     fields::{ClusterFields, ObjectPatch, Patch},
     https::{self, RouteKey},
     intent::{Role, Service},
@@ -23,7 +23,7 @@ use crate::requests::{Edit, Request};
 pub(crate) struct Leader(State);
 
 impl Leader {
-    pub(crate) fn new(format: Release) -> Leader {
+    pub(crate) fn new() -> Leader {
         let init = InitCluster {
             cluster: "0123456789abcdef0123456789abcdef".into(),
             node: NewNode {
@@ -41,7 +41,7 @@ impl Leader {
             secrets: Default::default(),
         };
         let mut fields = ClusterFields::default();
-        fields.format = Some(format);
+        fields.format = Some(model::format::CURRENT);
         fields.acme_email = Some("me@a.test".into());
         let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
 

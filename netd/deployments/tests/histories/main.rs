@@ -7,7 +7,7 @@ mod leader;
 mod oracle;
 mod requests;
 
-use model::{Intent, Name, Release, format::CURRENT, https::routes_of, intent::RolloutState};
+use model::{Intent, Name, https::routes_of, intent::RolloutState};
 use proptest::{
     prelude::*,
     test_runner::{RngSeed, TestRunner},
@@ -19,43 +19,28 @@ use requests::{Request, any_name, any_request};
 
 #[test]
 fn no_guard_is_lost_unless_a_request_removes_it() {
-    if let Err(failure) = play_histories(CURRENT, ProptestConfig::default()) {
-        panic!("{failure}");
-    }
-}
-
-/// This shows that the older format still rolls back as it did, and that the histories can find a lost guard.
-#[test]
-fn the_format_of_0_5_loses_guards_in_automatic_rollbacks() {
-    let config = ProptestConfig {
-        max_shrink_iters: 0,
-        ..ProptestConfig::default()
-    };
-    let failure = play_histories(Release(0, 5), config).unwrap_err();
-    assert!(failure.contains("Fail lets"), "{failure}");
-}
-
-fn play_histories(format: Release, config: ProptestConfig) -> Result<(), String> {
     let mut runner = TestRunner::new(ProptestConfig {
         rng_seed: RngSeed::Fixed(1),
         failure_persistence: None,
-        ..config
+        ..ProptestConfig::default()
     });
     let histories = proptest::collection::vec((any_name(), any_request()), 1..60);
     let result = runner.run(&histories, |history| {
-        let mut leader = Leader::new(format);
+        let mut leader = Leader::new();
         for (name, request) in &history {
             let before = leader.intent();
             // Many random requests are refused. They must lose no guard either.
             let warnings = leader.serve(name, request).unwrap_or_default();
             check_step(name, request, &warnings, &before, &leader.intent())?;
-            if matches!(request, Request::Fail) && format == CURRENT {
+            if matches!(request, Request::Fail) {
                 check_automatic_rollback(name, &before, &leader.intent())?;
             }
         }
         Ok(())
     });
-    result.map_err(|failure| format!("{failure:?}"))
+    if let Err(failure) = result {
+        panic!("{failure:?}");
+    }
 }
 
 /// Fails if somebody gets in who did not before, and the request does not explain that.

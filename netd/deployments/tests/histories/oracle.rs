@@ -117,7 +117,7 @@ fn try_routes(intent: &Intent, client: IpAddr, arrivals: &mut BTreeMap<Attempt, 
         };
 
         let spec = &intent.services[claim.service].spec;
-        let inherits = model::format::of(intent) >= model::Release(0, 7) && !claim.key.path.is_empty();
+        let inherits = !claim.key.path.is_empty();
         let above = claims
             .iter()
             .find(|above| inherits && above.key.to_string() == claim.key.name);

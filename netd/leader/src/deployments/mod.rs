@@ -62,9 +62,7 @@ pub async fn record(
         Some(id) => records::record_write(state.secrets(), &state.intent(), id, name, write),
         None => records::record_write_by_hand(state.secrets(), &state.intent(), name, write),
     };
-    if deployment.is_some() {
-        require_format(manager)?;
-    } else if !matches!(write, ServiceWrite::Remove) && manager.store.with(find_edits).is_empty() {
+    if deployment.is_none() && !matches!(write, ServiceWrite::Remove) && manager.store.with(find_edits).is_empty() {
         // Most writes by hand change no record, and need not wait for the lock.
         return Ok(Retraction::default());
     }
@@ -85,7 +83,6 @@ pub async fn record(
 
 /// Returns the last deployment of `stack`.
 pub fn read(manager: &Manager, stack: &str) -> Result<DeploymentRecord, ApiError> {
-    require_format(manager)?;
     manager.store.with(|state| records::read(state.secrets(), stack))
 }
 
@@ -109,12 +106,6 @@ pub fn problems(manager: &Manager) -> Vec<Problem> {
         warnings.extend(records::warn_of_removed_services(state.secrets(), &intent));
         warnings
     })
-}
-
-/// A leader of release 0.5 would leave a record unchanged, and a later rollback would undo the wrong deployment.
-fn require_format(manager: &Manager) -> Result<(), ApiError> {
-    let intent = manager.store.intent().borrow().clone();
-    model::format::require(&intent, DeploymentRecord::RELEASE, "the record of a deployment")
 }
 
 async fn store(manager: &Manager, edits: Edits) -> Result<(), ApiError> {

@@ -214,7 +214,7 @@ mod tests {
         /// `web` has a route to port 80, and `other` has one that keeps the proxy.
         fn new() -> Leader {
             let mut intent = Intent::default();
-            intent.fields.cluster.format = Some(proxy_reach::RELEASE);
+            intent.fields.cluster.format = Some(model::format::CURRENT);
             let mut leader = Leader {
                 intent,
                 former_ports: FormerPorts::default(),
@@ -317,12 +317,5 @@ mod tests {
         let ports = leader.round(20_000, u64::MAX);
         assert_eq!(ports.matches("closed").count(), MAX_CLOSED);
         assert!(ports.contains(":1199 closed") && !ports.contains(":80 "), "{ports}");
-    }
-
-    #[test]
-    fn nothing_is_recorded_before_the_upgrade_is_finished() {
-        let mut leader = Leader::new();
-        leader.intent.fields.cluster.format = Some(model::Release(0, 4));
-        assert_eq!(leader.round(1, 0), "");
     }
 }

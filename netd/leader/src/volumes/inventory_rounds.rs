@@ -102,8 +102,13 @@ impl InventoryRounds {
         let mut changed = BTreeSet::from_iter(before.services.diff(&intent.services).map(|(name, ..)| name));
         changed.extend(before.placements.diff(&intent.placements).map(|(name, ..)| name));
         changed.extend(before.leaving.diff(&intent.leaving).map(|(name, ..)| name));
-        // A new format may also change what the own policy of a service covers.
-        let rules = |intent: &Intent| (DataRules::of_cluster(&intent.fields.cluster), format::of(intent));
+        // Finishing the upgrade may also change what the own policy of a service covers.
+        let rules = |intent: &Intent| {
+            (
+                DataRules::of_cluster(&intent.fields.cluster),
+                format::is_finished(&intent.fields.cluster),
+            )
+        };
         if rules(&before) != rules(intent) {
             changed.extend(intent.services.keys());
         }

@@ -10,7 +10,7 @@ use cluster::{
     volumes::{VolumeChange, is_bind, refuse_gone_files},
 };
 use model::{
-    ApiError, Code, Intent, NodeId, Release,
+    ApiError, Code, Intent, NodeId,
     api::{CallerRole, DataSearch, NodeData, RunnerRequest, VolumeAction, archive_frame::SILENCE},
 };
 use netd_lifecycle::{ClusterMember, Daemon};
@@ -76,13 +76,11 @@ impl Leader {
     /// Creates a handle. Fails on a worker, and in a cluster whose format has no register.
     pub fn of(daemon: &Arc<Daemon>) -> Result<Leader, ApiError> {
         let member = daemon.cluster()?;
-        let leader = Leader {
+        Ok(Leader {
             daemon: daemon.clone(),
             manager: member.manager()?,
             member,
-        };
-        model::format::require(&leader.intent(), Release(0, 4), "a change of volumes")?;
-        Ok(leader)
+        })
     }
 
     /// Like [`Leader::of`], but first waits until this manager has every acknowledged write. Use it for decisions

@@ -72,8 +72,7 @@ async fn search_new_volumes(
     current: Option<&ServiceSpec>,
     findings: Findings,
 ) -> Result<(), ApiError> {
-    // A cluster in the format of 0.3 has no register, and places tasks without regard to data.
-    let Ok(leader) = Leader::of(daemon) else { return Ok(()) };
+    let leader = Leader::of(daemon)?;
     let intent = leader.intent();
     // Of all runners, only the default one, netd-run, reports its volumes.
     if !volumes::is_tracked(&intent, name, spec) || spec.runner.is_some() {

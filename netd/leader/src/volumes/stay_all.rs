@@ -4,7 +4,7 @@
 //! this module before it commits the policy for a service or the cluster. The data must be recorded first, since
 //! the same change may also replace the tasks.
 //!
-//! Before format 7, only `stay-all` covers those two kinds of data. So finishing that upgrade turns the policy on too.
+//! Until the upgrade is finished, only `stay-all` covers those two kinds of data. So finishing it turns the policy on too.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,10 +17,9 @@ use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     api::{DataSearch, NodeData},
     fields::ClusterFields,
-    format,
     intent::Service,
     spec::VolumePolicy,
-    task_data::{self, RELEASE},
+    task_data,
 };
 use netd_lifecycle::Daemon;
 
@@ -35,31 +34,17 @@ type QueriesByNode = BTreeMap<NodeId, Vec<TaskQuery>>;
 
 /// Makes the fields `volumes` and `stay_all` agree, where a request has changed only one of them.
 ///
-/// `stay-all` is stored as `volumes: stay` with `stay_all: true`, because a released field can gain no value.
+/// `stay-all` is stored as `volumes: stay` with `stay_all: true`, because the stored field `volumes` can gain no value.
 pub fn complete_policy(spec: &mut ServiceSpec, current: Option<&ServiceSpec>) {
     if !spec.stay_all || spec.volumes == Some(VolumePolicy::Stay) {
         return;
     }
     if current.is_some_and(|current| current.stay_all) {
-        // A client of 0.4 does not see `stay_all`, and has chosen another policy.
+        // The request has chosen another policy, and left `stay_all` as it was.
         spec.stay_all = false;
     } else {
         spec.volumes.get_or_insert(VolumePolicy::Stay);
     }
-}
-
-/// Refuses `stay-all` if the cluster's format cannot store it, so that the deployment of a stack stops before its
-/// first change.
-pub fn preview(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    complete_policy(spec, intent.services.get(name).map(|current| &current.spec));
-    if spec.stay_all {
-        require_format(intent)?;
-    }
-    Ok(())
-}
-
-fn require_format(intent: &Intent) -> Result<(), ApiError> {
-    format::require(intent, RELEASE, "the policy stay-all")
 }
 
 /// Records the data of a service's tasks if `spec` turns the policy on. Call it before `spec` replaces `current`.
@@ -105,7 +90,6 @@ fn queries_for_change(
     if !volumes::stays_with_all(&intent, spec) || volumes::stays_with_all(&intent, &current.spec) {
         return Ok(None);
     }
-    require_format(&intent)?;
 
     let leader = Leader::of(daemon)?;
     let mut queries = QueriesByNode::new();
@@ -116,13 +100,6 @@ fn queries_for_change(
 /// Records the data of the services that begin to stay with all of it once the cluster has `fields`. Call it before
 /// those settings, or that format, enter the log.
 pub async fn prepare_cluster(daemon: &Arc<Daemon>, fields: &ClusterFields) -> Result<(), ApiError> {
-    let intent = daemon.cluster()?.intent();
-    if format::of(&intent) < RELEASE {
-        // This log has no place for the data yet. If `fields` finishes an upgrade, the volume controller records it then.
-        let needs_format = fields.stay_all && fields.format < Some(RELEASE);
-        return if needs_format { require_format(&intent) } else { Ok(()) };
-    }
-
     let leader = Leader::of(daemon)?;
     let intent = leader.intent();
     let mut queries = QueriesByNode::new();

@@ -11,8 +11,7 @@ use cluster::volumes::{self, UnnamedUse, Use, VolumeChange, is_bind, is_surge};
 use model::{
     ApiError, Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{KeptVolumes, NodeData, RunnerRequest},
-    data_rules::{self, MAX_SLOTS},
-    format,
+    data_rules::MAX_SLOTS,
     intent::Service,
     register::Users,
     spec::{Mode, VolumePolicy},
@@ -116,7 +115,7 @@ pub(super) async fn record_task_data(leader: &Leader, node: NodeId, tasks: &[Tas
             .iter()
             .filter(|(_, store)| store.external && store.empty && store.directory.is_none());
         let writers = BTreeMap::from_iter(without_files.map(|(path, _)| (path.clone(), Some(Vec::new()))));
-        if !writers.is_empty() && format::of(&leader.intent()) >= data_rules::RELEASE {
+        if !writers.is_empty() {
             leader.record(VolumeChange::Writers { node, writers }).await?;
         }
     }
@@ -180,8 +179,6 @@ async fn keep_unnamed(leader: &Leader, node: NodeId, tasks: &[TaskQuery]) -> Res
 /// Returns a refusal for each volume with files that netd cannot keep.
 pub async fn keep_before_stop(leader: &Leader, node: NodeId, slots: &Users) -> Result<Vec<ApiError>, ApiError> {
     let intent = leader.intent();
-    // Until an upgrade from 0.4 is finished, the log's format has no place for unnamed volumes.
-    let can_record = format::of(&intent) >= task_data::RELEASE;
 
     let mut queries = Vec::new();
     let mut unprotected = Vec::new();
@@ -192,7 +189,7 @@ pub async fn keep_before_stop(leader: &Leader, node: NodeId, slots: &Users) -> R
         };
         let regular = slots.iter().filter(|slot| !is_surge(service, **slot));
         for &slot in regular {
-            if can_record && volumes::can_keep_unnamed(service.template(slot).0) {
+            if volumes::can_keep_unnamed(service.template(slot).0) {
                 queries.push(TaskQuery {
                     service: name.clone(),
                     slot,

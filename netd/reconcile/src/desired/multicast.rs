@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use model::{Intent, NodeId, Vni, intent::Network, row::Datapath};
 use netd_agent::endpoints::endpoint_mac;
 use netd_gossip::facts::{self, Facts};
-use overlay::multicast::{LocalEndpoint, OuterAddresses, PeerNode, RELEASE, Segment};
+use overlay::multicast::{LocalEndpoint, OuterAddresses, PeerNode, Segment};
 
 use super::{ViewInputs, underlay};
 
@@ -38,10 +38,6 @@ pub(crate) fn segments(view: &ViewInputs, tunnel_of: impl Fn(Vni) -> u32) -> Vec
 /// The attached endpoints of this node that take part, by network.
 pub(crate) fn local_endpoints(view: &ViewInputs) -> BTreeMap<Vni, Vec<LocalEndpoint>> {
     let mut by_network: BTreeMap<_, Vec<_>> = BTreeMap::new();
-    if model::format::of(&view.intent) < RELEASE {
-        return by_network;
-    }
-
     for (id, endpoint) in &view.endpoints {
         if let Some(veth) = view.host.ifindex.get(id)
             && let Some((_, network)) = view.intent.network_by_vni(endpoint.vni)
@@ -68,9 +64,6 @@ pub(crate) fn has_same_endpoints(before: &ViewInputs, now: &ViewInputs) -> bool 
 
 /// Whether `segments`, which are those of `before`, certainly still hold, apart from their local endpoints.
 pub(crate) fn has_same_peers(before: &ViewInputs, now: &ViewInputs, segments: &[Segment]) -> bool {
-    if model::format::of(&before.intent) != model::format::of(&now.intent) {
-        return false;
-    }
     if segments.is_empty() {
         return true;
     }

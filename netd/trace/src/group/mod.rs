@@ -14,10 +14,8 @@ use std::{
 use model::{
     ApiError, Code, EndpointId, NodeId, Proto,
     api::{Hop, HopKind, TraceRequest},
-    format,
 };
 use netd_gossip::facts::{self, EndpointFact};
-use overlay::multicast::RELEASE;
 
 use crate::{
     hop::{failed, reason},
@@ -48,16 +46,6 @@ pub(crate) async fn trace(
 ) -> Result<Vec<Hop>, ApiError> {
     let (node, task, to) = check_request(request, source, group)?;
     let host = view.hostname(node);
-    if format::of(view.intent) < RELEASE {
-        let error = format::upgrade_unfinished_error("multicast or broadcast", RELEASE, format::of(view.intent));
-        return Ok(vec![failed(
-            HopKind::Source,
-            &host,
-            "upgrade_unfinished",
-            error.message,
-            format::FINISH_COMMAND,
-        )]);
-    }
 
     let bind = Step::BindToGroup { task: task.clone(), to };
     let GroupSource { from, endpoint } = match nodes.ask::<Result<_, String>>(node, bind).await? {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use cluster::{nat64, view};
-use model::{Intent, PublishAddress, PublishMode, Release, api::Finding, format};
+use model::{Intent, PublishAddress, PublishMode, api::Finding};
 use netd_agent::host::local_addresses;
 use netd_doctor::Check;
 use netd_lifecycle::ClusterMember;
@@ -33,10 +33,6 @@ pub(super) fn examine(member: &ClusterMember) -> Option<Finding> {
     }
 
     let reason = format!("nat64=on would open these ports to IPv6 clients: {}", ports.join(", "));
-    if format::of(&intent) < Release(0, 5) {
-        return Some(Check::NAT64.ok(format!("after netctl cluster upgrade --finish, {reason}")));
-    }
-
     let fix = format!(
         "check your IPv6 firewall and run {}, or end this warning with nat64=off",
         nat64::ENABLE_COMMAND

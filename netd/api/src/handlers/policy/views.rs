@@ -153,8 +153,7 @@ fn complete_view(intent: &Intent, facts: &Facts, mut view: PolicyView) -> Policy
         .iter()
         .map(|(name, service)| (name.clone(), modes::of_service(&service.spec)))
         .collect();
-    view.services
-        .retain(|_, modes| *modes != PolicyModes::default() && model::format::of(intent) >= modes::RELEASE);
+    view.services.retain(|_, modes| *modes != PolicyModes::default());
     view
 }
 

@@ -54,7 +54,6 @@ pub(crate) async fn preview(
     let member = daemon.cluster()?;
     let mut dry_run = DryRun::begin(&member).await?;
     let before = dry_run.intent();
-    model::format::require(&before, StackChange::RELEASE, "the preview of a stack")?;
 
     // This comes first, because its refusals say what to change in the file. Those of a single request may not.
     check_steps(&before, &stack, &change)?;

@@ -7,7 +7,6 @@ use cluster::volumes::{FilesToRelease, VolumeChange};
 use model::{
     Intent, NodeId,
     api::{ChangeAnswer, ReleaseFiles},
-    data_rules,
     replica_files::RecordedFiles,
     task_data::normalize_target,
 };
@@ -28,7 +27,6 @@ pub(crate) async fn release(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     let leader = Leader::settled(&daemon).await?;
     let intent = leader.intent();
-    model::format::require(&intent, data_rules::RELEASE, "releasing files")?;
     request.path = normalize_target(&request.path);
 
     let before = recorded_files(&intent, &request);

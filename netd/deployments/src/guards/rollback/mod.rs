@@ -9,9 +9,6 @@
 //! The leader computes `restored`, and proposes it in `Command::RollBackTo`. If the state machine computed it, no later
 //! release could keep a further guard without changing how old logs replay. The state machine refuses the command if
 //! the service has changed meanwhile, or if another service has taken one of its routes. The leader then plans again.
-//!
-//! In a format before 0.6, the leader proposes `EndRollout` as release 0.5 does, and names the lifted guards in its
-//! message.
 
 mod network_policy;
 mod routes;

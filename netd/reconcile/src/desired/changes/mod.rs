@@ -119,7 +119,8 @@ impl ViewInputs {
         };
         (self.host.same(&before.host) || stripped(&self.host) == stripped(&before.host))
             && self.intent.networks == before.intent.networks
-            && model::format::of(&self.intent) == model::format::of(&before.intent)
+            && model::format::is_finished(&self.intent.fields.cluster)
+                == model::format::is_finished(&before.intent.fields.cluster)
             && super::nat64::has_same_settings(&before.intent, &self.intent)
             && proxy_reach::is_on(&before.intent) == proxy_reach::is_on(&self.intent)
     }

@@ -529,14 +529,7 @@ fn the_mesh_and_policy_agree_on_the_ports_that_a_vip_keeps() {
         body.unlisted_ports = closed.iter().map(|port| (Tcp, *port)).collect();
         set(Arc::make_mut(&mut now.facts), (key, task));
 
-        Arc::make_mut(&mut now.intent).fields.cluster.format = Some(model::Release(0, 5));
-        assert!(cluster::view::kept_ports::all(&now.intent, &now.facts).is_empty());
-        let mut follower = MeshFollower::new(now.clone());
-        assert!(follower.whole().services[&2].kept_ports.is_empty());
-
-        Arc::make_mut(&mut now.intent).fields.cluster.format = Some(model::Release(0, 6));
-        assert!(follower.follow(&now).is_none(), "a new format needs a full pass");
-
+        Arc::make_mut(&mut now.intent).fields.cluster.format = Some(model::format::CURRENT);
         let mesh = balancing::desired_mesh(&now.intent, &now.facts, &now.host, &now.endpoints);
         let of_mesh = mesh.services[&2]
             .kept_ports
