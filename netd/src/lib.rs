@@ -135,7 +135,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     netd_liveness::watchdog::start(&tokio::runtime::Handle::current(), FORCED_STOP_LIMIT)
         .context("the watchdog cannot start")?;
 
-    // This precedes the socket, or the stand-in for DNS would take this netd for an older one, and end too early.
+    // This precedes the socket, or the previous release's stand-in for DNS would end too early.
     let presence = announce_daemon(&config.node.run_dir);
     let socket = config.socket();
     let roles = config.socket.roles();

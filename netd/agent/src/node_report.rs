@@ -9,7 +9,7 @@ use std::{
 };
 
 use cluster::outside_peers::PeerReport;
-use model::problem::{Problem, error_lines};
+use model::problem::Problem;
 use netd_rpc::{message::NodeReport, task_reports::TaskReasons};
 
 use crate::{Agent, datapath::Reconciled, hardware, task_tracker::TaskReport};
@@ -63,7 +63,7 @@ pub(crate) async fn send_reports(agent: &Agent) {
 
         agent.to_manager.report(NodeReport {
             applied,
-            problems: error_lines(&problems),
+            problems: Vec::new(),
             problem_details: problems,
             reasons: TaskReasons::default(),
             tasks: report.current.clone(),

@@ -8,14 +8,10 @@ use cluster::{
     floating::{self, Eligibility},
     view::overlay_containing,
 };
-use model::{ApiError, Code, Intent, NodeId, Release, floating::AddressSpec, reasons::v0_4};
-use netd_gossip::facts::node_row;
+use model::{ApiError, Code, Intent, NodeId, floating::AddressSpec};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::Manager;
-
-/// Older releases skip [`NodeQuery::HasUplink`].
-const FIRST_RELEASE_WITH_UPLINK_QUERY: Release = Release(0, 6);
 
 /// One node's report that an address is in use.
 struct Conflict {
@@ -101,12 +97,7 @@ impl Manager {
     /// A node that cannot be asked may have one.
     async fn check_uplinks(&self, intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Result<(), ApiError> {
         let eligibility = Eligibility::new(intent, spec);
-        let facts = self.node.facts();
         for &node in intent.nodes.keys().filter(|node| eligibility.may_take(**node)) {
-            let release = node_row(&facts, node).and_then(|row| Release::read(&row.version));
-            if release < Some(FIRST_RELEASE_WITH_UPLINK_QUERY) {
-                return Ok(());
-            }
             let answer = self.ask_while_living(node, NodeQuery::HasUplink(address)).await;
             if !matches!(answer, Some((_, Ok(NodeAnswer::NotHere)))) {
                 return Ok(());
@@ -183,8 +174,7 @@ impl Manager {
                     owner, by_neighbour, ..
                 }) => conflicts.push(Conflict {
                     reporter: name,
-                    // A node of release 0.4 sends only the description.
-                    by_neighbour: by_neighbour.unwrap_or_else(|| v0_4::is_held_by_neighbour(&owner)),
+                    by_neighbour: by_neighbour == Some(true),
                     owner,
                 }),
                 Ok(NodeAnswer::Failed { why }) | Err(why) => {

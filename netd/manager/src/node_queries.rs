@@ -8,7 +8,6 @@ use model::{
     ApiError, Code, Intent, NodeId,
     api::{Convergence, NodeHealth, NodeProgress},
     problem::error_lines,
-    reasons::v0_5,
     verdict::Fault,
 };
 use netd_gossip::facts::Facts;
@@ -36,7 +35,7 @@ impl Manager {
 
                 let reported = report.map(|received| &received.report);
                 let mut problems = reported
-                    .map(|report| v0_5::details_or_lines(&report.problem_details, &report.problems))
+                    .map(|report| report.problem_details.clone())
                     .unwrap_or_default();
                 let mut seen_by_leader = Vec::from_iter(copies.remove(id));
                 let seen_as = report

@@ -141,7 +141,7 @@ impl Manager {
                 Ok(NodeAnswer::NotHere) => {}
                 Ok(NodeAnswer::Taken { owner, program, .. }) => match requested {
                     // The query for a single port carries no exceptions, so the leader applies them.
-                    Requested::Port(_) if is_tolerated(&owner, program.as_deref(), tolerated) => usable_on += 1,
+                    Requested::Port(_) if program.is_some_and(|program| tolerated.contains(&program.as_str())) => usable_on += 1,
                     Requested::Port(port) => return Err(port_taken_error(&self.node, node, port, &owner)),
                     Requested::Range(range) => return Err(range_taken_error(&self.node, node, range, &owner)),
                 },
@@ -218,13 +218,6 @@ fn other_holder(answer: NodeAnswer, setting: &str) -> Option<String> {
     }
 }
 
-/// Whether the holder of a port is one of the `tolerated` programs.
-fn is_tolerated(owner: &str, program: Option<&str>, tolerated: &[&str]) -> bool {
-    // A node of release 0.4 names the program only within the description `owner`.
-    let program = program.or_else(|| v0_4::program_of_port_holder(owner));
-    program.is_some_and(|program| tolerated.contains(&program))
-}
-
 fn port_taken_error(own_node: &OwnNode, node: NodeId, port: PortSpec, owner: &str) -> ApiError {
     let hostname = hostname_of(own_node, node);
     // Suggest the customary alternative, such as 8080 for 80.
@@ -275,7 +268,6 @@ mod tests {
 
     #[test]
     fn a_setting_may_take_only_its_own_former_port() {
-        // These are the names that release 0.5 sends too.
         for (owner, is_conflict) in [
             ("netd (encryption-port)", false),
             ("netd (data-path-port)", true),

@@ -119,7 +119,7 @@ pub struct ReportChanges {
 pub struct NodeReport {
     /// The revision of the intent that the node has applied to its kernel.
     pub applied: u64,
-    /// The errors among `problem_details`, for a leader of release 0.5.
+    /// Always empty. A leader of the previous release refuses a report without this key.
     pub problems: Vec<String>,
     /// The node's problems and warnings. Release 0.5 neither sends nor reads them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -166,13 +166,6 @@ async fn open_to_best_task(
             Ok(stream) => return Ok((task, stream)),
             // `worker-access` refuses every other node too.
             Err(error) if error.code == Code::NotManager => return Err(error),
-            // A node of 0.4 cannot parse the request. Its hint names it, which matters if it is the manager on the way.
-            Err(error) if error.code == Code::Unsupported => ApiError {
-                message: format!(
-                    "cannot forward to task {task}: its node, or the manager on the way, runs a netd older than 0.5"
-                ),
-                ..error
-            },
             Err(error) if error.code == Code::Unavailable => ApiError {
                 message: format!("cannot forward to task {task}: {}", error.message),
                 ..error

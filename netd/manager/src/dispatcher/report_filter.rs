@@ -197,9 +197,7 @@ fn limit_and_escape_problems(report: &mut NodeReport) {
         escape_in_place(text);
     }
 
-    report.problems.truncate(MAX_PROBLEMS);
-    report.problems.iter_mut().for_each(limit_and_escape);
-
+    report.problems.clear();
     report.problem_details.truncate(MAX_PROBLEMS);
     for problem in &mut report.problem_details {
         limit_and_escape(&mut problem.message);
@@ -237,10 +235,10 @@ mod tests {
 
         limit_and_escape_problems(&mut report);
 
-        assert_eq!((report.problems.len(), report.problem_details.len()), (128, 128));
+        assert_eq!((report.problems.len(), report.problem_details.len()), (0, 128));
         let problem = &report.problem_details[0];
         assert_eq!(problem.remedies.len(), 4);
-        for text in [&report.problems[0], &problem.message, &problem.remedies[0]] {
+        for text in [&problem.message, &problem.remedies[0]] {
             assert!(!text.contains('\u{1b}'), "{text:?}");
             // The escape sequence took four of the 2000 characters.
             assert_eq!(text.rsplit_once("[2J").unwrap().1, "x".repeat(1996));

@@ -4,11 +4,7 @@
 //! Only the leader runs these controllers, so other nodes ask it at the internal route [`PATH`].
 
 use axum::extract::State;
-use model::{
-    ApiError, STACK_LABEL,
-    problem::{Cause, Problem, error_lines},
-    reasons::v0_5,
-};
+use model::{ApiError, STACK_LABEL, problem::Problem};
 use netd_leader::{deployments, images, volumes::pending_moves};
 use netd_lifecycle::ClusterMember;
 use netd_manager::Manager;
@@ -26,14 +22,11 @@ use crate::{
 
 pub(crate) const PATH: &str = "/internal/problems";
 
-/// The answer at [`PATH`]. Release 0.5 sends and reads only the lines, by controller.
+/// The answer at [`PATH`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct LeaderProblems {
     details: Vec<Problem>,
-    https: Vec<String>,
-    images: Vec<String>,
-    moves: Vec<String>,
 }
 
 impl LeaderProblems {
@@ -46,23 +39,8 @@ impl LeaderProblems {
                 .filter_map(|(name, pending)| describe_failure(&member.intent(), name, pending)),
         );
         LeaderProblems {
-            https: error_lines(&https),
-            images: error_lines(&images),
-            moves: error_lines(&moves),
             details: [https, images, moves, deployments::problems(manager)].concat(),
         }
-    }
-
-    fn into_problems(self) -> Vec<Problem> {
-        if !self.details.is_empty() {
-            return self.details;
-        }
-
-        let mut problems = Vec::from_iter(self.https.iter().map(|line| v0_5::decode_https_line(line)));
-        for (lines, cause) in [(self.images, Cause::Image), (self.moves, Cause::Volume)] {
-            problems.extend(lines.iter().map(|line| v0_5::decode_line(line).caused_by(cause)));
-        }
-        problems
     }
 }
 
@@ -90,5 +68,5 @@ pub(crate) async fn read(member: &ClusterMember) -> Result<Vec<Problem>, ApiErro
     }
 
     let answer = query_leader(member, PATH, |manager| LeaderProblems::collect(member, manager)).await?;
-    Ok(answer.into_problems())
+    Ok(answer.details)
 }

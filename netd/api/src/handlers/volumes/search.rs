@@ -139,17 +139,7 @@ async fn query_all_nodes(daemon: &ApiState, call: NodeCall) -> Result<Answer<Vec
     let call = call.timeout(NODE_TIMEOUT);
 
     let mut reports = Vec::new();
-    for (node, mut answer) in call.on_each::<NodeData>(intent.nodes.keys().copied().collect()).await {
-        if let Err(e) = &mut answer
-            && matches!(e.code, Code::NotFound | Code::Unsupported)
-        {
-            *e = model::ApiError::new(
-                Code::Unsupported,
-                "its netd or netd-run is older than 0.4",
-                "upgrade netd on that node",
-            );
-        }
-
+    for (node, answer) in call.on_each::<NodeData>(intent.nodes.keys().copied().collect()).await {
         reports.push(DataReport {
             node,
             hostname: intent

@@ -362,7 +362,7 @@ async fn reports_reach_the_dispatcher_and_task_states_never_go_backwards() {
         peers: None,
         encryption: None,
         applied: 9,
-        problems: vec!["p".into()],
+        problems: Vec::new(),
         tasks: model::Map::from_iter([("web.1".parse().unwrap(), status)]),
         past: model::Map::new(),
         held: BTreeMap::new(),

@@ -25,9 +25,7 @@ use model::{
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
 use netd_gossip::facts::{EndpointFact, Facts, is_usable, node_row};
 
-use self::udp_replies::{
-    cannot_report_binding, first_of_each_family, frozen_gateway_networks, networks_with_internal_last, reply_networks,
-};
+use self::udp_replies::{first_of_each_family, frozen_gateway_networks, networks_with_internal_last, reply_networks};
 pub(crate) use self::udp_replies::{has_frozen_routes, publishes_udp};
 use super::{HostFacts, ipv4_limits, nat64, port_mappings, proxy, routed_addresses, underlay};
 
@@ -68,12 +66,10 @@ pub(super) struct Draft {
     listening_on_udp: BTreeSet<BackendId>,
     /// The backends to whose own address a published port's target is bound.
     bound_to_address: BTreeSet<BackendId>,
-    /// The backends whose node is too old to report such a binding.
-    binding_unknown: BTreeSet<BackendId>,
     /// For each backend whose netd is stopped, [`model::EndpointRow::is_beside_gateway`]. A stopped netd
     /// moves no default route, so its rows count instead of the intent.
     frozen_routes: BTreeMap<BackendId, bool>,
-    /// The service's `reply_networks` as they would be without an egress gateway, and as release 0.5 orders them.
+    /// The service's `reply_networks` as they would be without an egress gateway.
     order_ignoring_gateway: Vec<Vni>,
     /// The backends of a sticky service that listen on a TCP port.
     sticky_over_tcp: BTreeSet<BackendId>,
@@ -97,7 +93,6 @@ pub(super) struct DraftEntry {
     not_listening: bool,
     listening_on_udp: bool,
     bound_to_address: bool,
-    binding_unknown: bool,
     frozen_route: Option<bool>,
     sticky_over_tcp: bool,
     withheld: bool,
@@ -117,7 +112,6 @@ impl Draft {
             not_listening: self.not_listening.contains(id),
             listening_on_udp: self.listening_on_udp.contains(id),
             bound_to_address: self.bound_to_address.contains(id),
-            binding_unknown: self.binding_unknown.contains(id),
             frozen_route: self.frozen_routes.get(id).copied(),
             sticky_over_tcp: self.sticky_over_tcp.contains(id),
             withheld: self.withheld.contains(id),
@@ -147,7 +141,6 @@ impl Draft {
             (&mut self.not_listening, entry.not_listening),
             (&mut self.listening_on_udp, entry.listening_on_udp),
             (&mut self.bound_to_address, entry.bound_to_address),
-            (&mut self.binding_unknown, entry.binding_unknown),
             (&mut self.sticky_over_tcp, entry.sticky_over_tcp),
             (&mut self.withheld, entry.withheld),
         ] {
@@ -170,7 +163,6 @@ impl Draft {
         self.withheld.remove(id);
         self.listening_on_udp.remove(id);
         self.bound_to_address.remove(id);
-        self.binding_unknown.remove(id);
         self.frozen_routes.remove(id);
         self.service.keeps_udp_flows.remove(id);
         self.sticky_over_tcp.remove(id);
@@ -185,11 +177,10 @@ impl Draft {
         service.has_udp_listener = !self.listening_on_udp.is_empty();
 
         // A server that has bound its first address gets packets only there, whichever network has the default route.
-        // On a node that cannot report bindings, any server may have done so.
         let mut bound = self.bound_to_address.iter().filter_map(|id| service.backends.get(id));
         let first_networks = first_of_each_family(intent, &self.order_ignoring_gateway);
         let is_bound_to_first = bound.any(|backend| first_networks.contains(&Some(backend.vni)));
-        if is_bound_to_first || !self.binding_unknown.is_empty() {
+        if is_bound_to_first {
             service.reply_networks = self.order_ignoring_gateway;
         } else if let Some(beside_gateway) = frozen_gateway_networks(&service, &self.frozen_routes) {
             service.reply_networks = self.order_ignoring_gateway;
@@ -298,7 +289,6 @@ impl<'a> MeshInputs<'a> {
             withheld: BTreeSet::new(),
             listening_on_udp: BTreeSet::new(),
             bound_to_address: BTreeSet::new(),
-            binding_unknown: BTreeSet::new(),
             frozen_routes: BTreeMap::new(),
             order_ignoring_gateway,
             sticky_over_tcp: BTreeSet::new(),
@@ -381,9 +371,6 @@ impl<'a> MeshInputs<'a> {
         }
         if endpoint.row.has_bound_target {
             draft.bound_to_address.insert(id.clone());
-        }
-        if draft.service.reply_networks.len() > 1 && cannot_report_binding(facts, endpoint.node) {
-            draft.binding_unknown.insert(id.clone());
         }
         if draft.service.reply_networks.len() > 1 && has_frozen_routes(facts, endpoint.node) {
             draft.frozen_routes.insert(id.clone(), endpoint.row.is_beside_gateway);

@@ -5,14 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster::view::egress::networks_by_default_route;
 use mesh::BackendId;
 use model::{
-    Intent, NodeId, Proto, Release, Vni,
+    Intent, NodeId, Proto, Vni,
     api::NodeHealth,
     intent::{Network, Service},
 };
-use netd_gossip::facts::{Facts, node_row};
-
-/// The first release whose nodes report [`model::EndpointRow::has_bound_target`].
-const REPORTS_BOUND_TARGETS: Release = Release(0, 6);
+use netd_gossip::facts::Facts;
 
 /// Computes [`mesh::MeshService::reply_networks`]. TCP replies from the address that was asked, so it needs none.
 pub(super) fn reply_networks<'a>(intent: &'a Intent, service: &Service) -> Vec<&'a Network> {
@@ -50,7 +47,7 @@ pub(crate) fn publishes_udp(service: &Service) -> bool {
     of_ports.chain(of_ranges).any(|proto| proto == Proto::Udp)
 }
 
-/// A service's networks in the order of release 0.5, which ignores egress gateways.
+/// A service's networks in the order of its default routes if it had no egress gateway.
 pub(super) fn networks_with_internal_last(intent: &Intent, service: &Service) -> Vec<Vni> {
     let names = service.spec.networks.iter();
     let mut networks = Vec::from_iter(names.filter_map(|name| intent.networks.get(name)));
@@ -66,9 +63,4 @@ pub(super) fn first_of_each_family(intent: &Intent, networks: &[Vni]) -> [Option
             .is_some_and(|(_, network)| network.subnet6.is_some())
     };
     [networks.first().copied(), networks.iter().copied().find(has_ipv6)]
-}
-
-pub(super) fn cannot_report_binding(facts: &Facts, node: NodeId) -> bool {
-    let release = node_row(facts, node).and_then(|row| Release::read(&row.version));
-    release.is_some_and(|release| release < REPORTS_BOUND_TARGETS)
 }

@@ -470,20 +470,6 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
         );
     }
 
-    // A node of 0.5 could not report a bound address.
-    for (version, expected) in [("0.5.0", 4097), ("0.6.0", 4098)] {
-        let (key, mut member) = node(2);
-        let RowBody::Node(body) = &mut member.body else {
-            panic!()
-        };
-        body.version = version.into();
-        let mut now = before.clone();
-        set(Arc::make_mut(&mut now.facts), (key, member));
-
-        let mesh = balancing::desired_mesh(&now.intent, &now.facts, &now.host, &now.endpoints);
-        assert_eq!(mesh.services[&2].reply_networks[0].get(), expected, "{version}");
-    }
-
     let (key, mut task) = endpoint("web.1", "web", EndpointState::Ready);
     let RowBody::Endpoint(body) = &mut task.body else {
         panic!()
