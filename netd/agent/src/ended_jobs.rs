@@ -46,7 +46,7 @@ struct Stored {
     stays: BTreeMap<EndpointId, Stay>,
 }
 
-/// The content of the file. A reason is no part of a status's JSON, so it has a key that release 0.4 ignores.
+/// The content of the file. A reason is no part of a status's JSON, so it has a key of its own.
 #[derive(Serialize)]
 struct StoredFile<'a> {
     #[serde(flatten)]

@@ -1,8 +1,7 @@
 //! Reads and writes `node.json`, which holds this node's address settings and whether it encrypts its tunnel.
 //!
-//! Without encryption, the file is just the address settings. With it, the file has a form that releases before
-//! 0.3 cannot parse. That is deliberate: they would rebuild the unencrypted tunnel, but cannot start without
-//! this file.
+//! Without encryption, the file is just the address settings. With it, the file has a form that a netd without
+//! encryption cannot parse, so that it fails to start instead of rebuilding the unencrypted tunnel.
 
 use std::{io, path::Path, sync::Mutex};
 
@@ -12,7 +11,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 const FILE: &str = "node.json";
-/// Older releases expect a number as `port`, and quote this text in their error.
+/// Stands in place of the number `port`. A netd without encryption quotes it in its error.
 const DOWNGRADE_MESSAGE: &str = "this node encrypts its tunnel, which needs netd 0.3 or newer";
 
 /// Serialises updates, because the agent writes the address while the reconciler writes the encryption record.

@@ -25,7 +25,7 @@ pub(crate) struct History {
     pub(crate) running: BTreeMap<EndpointId, TaskStatus>,
 }
 
-/// The content of the file. A reason is no part of a status's JSON, so it has a key that release 0.4 ignores.
+/// The content of the file. A reason is no part of a status's JSON, so it has a key of its own.
 #[derive(Serialize, Deserialize)]
 struct HistoryFile<H> {
     #[serde(flatten)]
@@ -118,13 +118,13 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_stored_where_0_4_ignores_them() {
+    fn reasons_are_stored_beside_the_history() {
         for reasons in [[None, None], [None, Some(TaskReason::Unhealthy)]] {
             let json = history(reasons).encode().unwrap();
             assert_eq!(History::decode(&json).unwrap(), history(reasons));
 
-            let read_by_0_4: History = serde_json::from_slice(&json).unwrap();
-            assert_eq!(read_by_0_4, history([None, None]));
+            let without_reasons: History = serde_json::from_slice(&json).unwrap();
+            assert_eq!(without_reasons, history([None, None]));
         }
     }
 }

@@ -30,7 +30,7 @@ pub fn complete_spec(
     }
 
     if https::has_dormant_labels(spec, previous) {
-        // Release 0.3 stored these labels unchecked, so a service may have one that netd has made no route of.
+        // Stored labels may never have been checked, so a service may have one that netd has made no route of.
         // Such a label must not block the deployment. Its admission decides about it.
         return Ok(());
     }

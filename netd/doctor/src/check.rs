@@ -11,7 +11,7 @@ use model::{
 
 /// The name of a check. docs/reference/doctor.md lists them all.
 ///
-/// Programs match on the names, so a released one never changes.
+/// Programs match on the names, so they never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Check(&'static str);
 
@@ -86,7 +86,7 @@ checks! {
     /// Fails if a runner that tasks need has been missing for 10 s, or reports a problem. Warns if an active node has
     /// no runner, or if its Docker does not reach netd's runtime.
     RUNNER = "runner";
-    /// Warns if an older release has left `worker-access=read` incomplete. It also warns if `--egress` treats a confined worker's
+    /// Warns if `worker-access=read` is stored, but does not confine the workers. It also warns if `--egress` treats a confined worker's
     /// data-path address as outside, or if the rules for `nodes` leave that address out.
     WORKERS = "workers";
     /// Warns if the cluster could have three managers and has fewer, if Docker's live-restore is off outside a swarm, or

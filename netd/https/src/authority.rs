@@ -84,8 +84,8 @@ impl Authority {
 
     /// Returns a checksum of all settings that an order with this `challenge` depends on.
     ///
-    /// Order records store it. Without the settings that came after release 0.4, it equals that release's checksum,
-    /// so an upgrade discards no open order and ends no backoff.
+    /// Order records store it. A setting that is absent must add nothing to it, so that an upgrade
+    /// discards no open order and ends no backoff.
     pub(crate) fn checksum(&self, challenge: AcmeChallenge) -> [u8; 8] {
         let roots = self.roots.as_deref().unwrap_or_default();
         let mut digest = ring::digest::Context::new(&ring::digest::SHA256);

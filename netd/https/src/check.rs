@@ -130,7 +130,7 @@ fn check_stored_form(spec: &ServiceSpec) -> Result<(), ApiError> {
         if spec.https_routes.contains_key(text) {
             return invalid(
                 format!("https://{text} has options in the field https_routes, and cannot also stand in https"),
-                "change it in https_routes, or with netctl 0.5 or later",
+                "change it in https_routes, or with netctl",
             );
         }
     }

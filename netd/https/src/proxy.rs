@@ -67,7 +67,7 @@ pub(crate) fn networks<'a>(intent: &Intent, specs: impl Iterator<Item = &'a Serv
         return cover_services(intent, specs);
     }
 
-    // Only a service of an older cluster can lack a VIP, since each change gives it one.
+    // Only a stored service can lack a VIP, since each change gives it one.
     let without_vip = intent.services.values().filter(|service| service.vips.is_empty());
     let needed = cover_services(intent, without_vip.flat_map(running_specs));
     match find(intent) {
@@ -76,7 +76,7 @@ pub(crate) fn networks<'a>(intent: &Intent, specs: impl Iterator<Item = &'a Serv
     }
 }
 
-/// Whether the proxy stays on the networks that it has joined in an older cluster, although only `needed` are of use.
+/// Whether the proxy stays on the networks that it has once joined, although only `needed` are of use.
 ///
 /// Leaving them replaces its tasks, which ends the streams of all sites. So it leaves only when its tasks are being
 /// replaced anyway, or when it alone would keep a network from being removed.
@@ -149,8 +149,8 @@ pub fn desired_spec(intent: &Intent) -> Result<ServiceSpec, ApiError> {
     spec.networks = networks(intent, intent.services.values().flat_map(running_specs));
     spec.networks.truncate(MAX_NETWORKS);
 
-    // Go listens with Multipath TCP by default, and the kernel refuses to close such a socket for a reload. A proxy
-    // from before release 0.5 gets the variable only once its tasks are replaced anyway.
+    // Go listens with Multipath TCP by default, and the kernel refuses to close such a socket for a reload. A stored
+    // proxy that lacks the variable gets it only once its tasks are replaced anyway.
     if find(intent).is_none_or(|proxy| is_being_replaced(proxy) || proxy.spec.replaces(&spec)) {
         let godebug = spec.env.entry("GODEBUG".into());
         godebug.or_insert_with(|| "multipathtcp=0".into());

@@ -128,7 +128,7 @@ impl Routes {
         }
     }
 
-    /// Returns the routes whose names Caddy accepts. Release 0.4 has stored names without checking their Punycode.
+    /// Returns the routes whose names Caddy accepts. The Punycode of a stored name may never have been checked.
     pub(crate) fn loadable(&self) -> impl Iterator<Item = (&RouteKey, &Route)> {
         self.by_key.iter().filter(|(key, _)| check_punycode(&key.name).is_ok())
     }

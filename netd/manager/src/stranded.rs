@@ -50,7 +50,7 @@ fn find_rejected_slots(manager: &Manager, intent: &Intent) -> StrandedSlots {
     let mut rejected = StrandedSlots::new();
     manager.dispatcher.each(|node, report| {
         for (id, status) in &report.tasks {
-            // A node of release 0.4 sends no typed reason, only a message.
+            // A runner may send only a message, without a typed reason.
             let gives_cause = status.reason.is_some() || !status.message.is_empty();
             if !gives_cause {
                 continue;

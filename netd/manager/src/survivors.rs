@@ -18,8 +18,8 @@ use crate::Manager;
 const SURVIVOR_WAIT: Duration = Duration::from_secs(12);
 /// Time for this host's netd-run to confirm the volumes that it had under its former id.
 const OWN_VOLUMES_WAIT: Duration = Duration::from_secs(4);
-/// A log in the format of 0.3 cannot record who has reported. There, a confined (untrusted) worker may report only
-/// within this many entries after the restore.
+/// A log without a record of its recovery does not say who has reported. There, a confined (untrusted) worker may
+/// report only within this many entries after the restore.
 const EARLY_ENTRIES: u64 = 1000;
 
 impl Manager {
@@ -47,7 +47,7 @@ impl Manager {
             return Ok(self.propose(Command::Meet { node, survivor }).await?.0);
         }
 
-        // A log in the format of 0.3 has no record of its recovery, and takes only the node's tunnel settings. A
+        // A stored log may lack the record of its recovery, and then takes only the node's tunnel settings. A
         // restore continues at a multiple of `EPOCH`, so the revision shows whether and how long ago one happened.
         let mut revision = intent.revision;
         let is_trusted = !intent.is_confined(node) || revision % EPOCH < EARLY_ENTRIES;

@@ -19,7 +19,7 @@ pub struct TaskTrouble {
     pub complete: u32,
     /// Describes the first task that is failing or held up, if there is one.
     pub failing: Option<String>,
-    /// What `failing` means. A leader of release 0.4 leaves it out.
+    /// What `failing` means.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failing_reason: Option<FailingReason>,
     /// The number of further failing tasks.

@@ -40,7 +40,7 @@ impl MapGrowth {
     /// Opens the data path with the sizes that the settings ask for.
     pub(crate) fn open(&self, bpffs: &Path) -> Result<DataPath, BpfError> {
         let (mut datapath, report) = DataPath::open_sized(bpffs, |found| self.sizing.at_start(found))?;
-        // After an upgrade from 0.5, the map of loads is new, and knows none of the flows. If this fails, the
+        // Unless all maps were adopted, the map of loads may be new, and know none of the flows. If this fails, the
         // periodic recount repeats it and reports the error.
         if !report.adopted_maps
             && let Err(e) = datapath.recount_loads()

@@ -33,7 +33,7 @@ impl IntentWatch {
     /// delays. Returns whether subscribers were notified.
     pub fn offer(&self, intent: &Arc<Intent>) -> bool {
         self.0.intent.send_if_modified(|old| {
-            // Release 0.1 stored the intent without its records. A demoted manager has the whole intent from its log,
+            // A stored intent may lack its records. A demoted manager has the whole intent from its log,
             // and must exchange it for the redacted one.
             let rank = |intent: &Intent| {
                 (

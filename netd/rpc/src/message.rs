@@ -5,7 +5,7 @@
 //! and a [`NodeQuery`] gets a [`NodeAnswer`].
 //!
 //! The *intent* is the cluster's desired state. *Rows* are the records that each node publishes by gossip, such as
-//! its endpoints. The names of fields and variants are the wire format, which older releases must still understand.
+//! its endpoints. The names of fields and variants are the wire format, which the previous release must still understand.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -81,10 +81,10 @@ pub struct JoinRequest {
     /// Applies only to a new node.
     #[serde(default)]
     pub availability: Availability,
-    /// The node's release. Release 0.1 sends none.
+    /// The node's release. A node that names none is refused.
     #[serde(default)]
     pub version: Option<String>,
-    /// Whether the node is behind NAT. Managers before 0.3 ignore this, so the node checks the intent too.
+    /// Whether the node is behind NAT.
     #[serde(default)]
     pub behind_nat: bool,
 }
@@ -121,7 +121,7 @@ pub struct NodeReport {
     pub applied: u64,
     /// Always empty. A leader of the previous release refuses a report without this key.
     pub problems: Vec<String>,
-    /// The node's problems and warnings. Release 0.5 neither sends nor reads them.
+    /// The node's problems and warnings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problem_details: Vec<Problem>,
     /// All tasks placed on the node.
@@ -129,7 +129,7 @@ pub struct NodeReport {
     /// Tasks that have ended.
     #[serde(default)]
     pub past: PastTasks,
-    /// The reasons of `tasks` and `past`, while the report travels. Release 0.4 neither sends nor reads them.
+    /// The reasons of `tasks` and `past`, while the report travels.
     #[serde(default, skip_serializing_if = "TaskReasons::is_empty")]
     pub reasons: TaskReasons,
     /// The highest applied row version of each owner, including itself. Only owners with draining endpoints are
@@ -146,7 +146,7 @@ pub struct NodeReport {
     /// The node has no runner and no running task.
     #[serde(default)]
     pub idle: bool,
-    /// netd-run has not been connected for longer than a restart takes. Release 0.4 does not report this.
+    /// netd-run has not been connected for longer than a restart takes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_netd_run: bool,
     /// Its Docker engine, once netd-run has described it.
@@ -158,7 +158,7 @@ pub struct NodeReport {
     /// With eBPF, the host's forwarding rules that refuse clients of published ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bypassed: Vec<model::api::PortGuard>,
-    /// The outside machines in the networks' subnets. Release 0.4 does not report them.
+    /// The outside machines in the networks' subnets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peers: Option<cluster::outside_peers::PeerReport>,
 }
@@ -173,7 +173,7 @@ pub enum ToManager {
     Hello {
         revision: u64,
         version: String,
-        /// Random for each run of netd, to tell a node from a copy of its disk. 0 before release 0.4.
+        /// Random for each run of netd, to tell a node from a copy of its disk.
         #[serde(default)]
         instance: u64,
         /// That of the node's intent, if it is redacted.
@@ -181,7 +181,7 @@ pub enum ToManager {
         edition: Option<Edition>,
     },
     Report(Box<NodeReport>),
-    /// Stands for a `Report`, if an earlier one was sent on this stream. Release 0.4 neither sends nor reads it.
+    /// Stands for a `Report`, if an earlier one was sent on this stream.
     ReportChanges(Box<ReportChanges>),
     /// Answered by [`ToNode::Reply`] with the same id.
     Request {
@@ -221,9 +221,9 @@ pub enum ManagerRequest {
     Raft { old: u64 },
     /// Returns unused address blocks.
     ReleaseBlocks { vni: Vni, blocks: BTreeSet<u32> },
-    /// Takes or returns single addresses. Releases before 0.3 do not answer.
+    /// Takes or returns single addresses.
     Addresses { vni: Vni, request: AddressRequest },
-    /// Asks for a revision that a majority confirms as the newest. Since release 0.4, like the following.
+    /// Asks for a revision that a majority confirms as the newest.
     Lease,
     /// Confirms that this node has stopped the tasks behind its fence, so that their replacements may start.
     LiftFence(FenceId),
@@ -267,9 +267,9 @@ pub enum ToNode {
     Welcome { keys: Vec<GossipKey> },
     /// An increment of the intent. One from revision 0 is the full intent.
     Delta(Box<IntentDelta>),
-    /// Only for nodes of release 0.3 or later.
+    /// A large increment, in a shorter encoding.
     CompactDelta(Box<CompactDelta>),
-    /// Precedes a redacted intent, and each of its increments that needs values. From the format of 0.7 on.
+    /// Precedes a redacted intent, and each of its increments that needs values. Only once the upgrade is finished.
     OwnServices(OwnServices),
     /// Answered by [`ToManager::Answer`].
     Ask { id: u64, ask: NodeQuery },
@@ -302,9 +302,9 @@ pub enum NodeQuery {
     PortsInUse,
     /// Which subnets its own routes lead to, so that no network overlaps them.
     HostRoutes,
-    /// Whether the node is on the link of an address, and no machine has it there. From release 0.3 on.
+    /// Whether the node is on the link of an address, and no machine has it there.
     AddressFree(IpAddr),
-    /// Whether the node has a device on which a provider could deliver an address. From release 0.6 on.
+    /// Whether the node has a device on which a provider could deliver an address.
     /// [`NodeAnswer::Free`] means yes, and [`NodeAnswer::NotHere`] no.
     HasUplink(IpAddr),
     /// Where it would serve the managers' RPC, if it were a manager.
@@ -337,11 +337,11 @@ pub enum NodeAnswer {
     Taken {
         /// The holder, e.g. `nginx (pid 812)`.
         owner: String,
-        /// The name of the holder's program, if it is a known process. Release 0.4 does not send it.
+        /// The name of the holder's program, if it is a known process.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         program: Option<String>,
         /// Whether an address is held by another machine, which has answered this node's probe. `None` for a port,
-        /// for a subnet's network or broadcast address, which no machine holds, and from release 0.4.
+        /// and for a subnet's network or broadcast address, which no machine holds.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         by_neighbour: Option<bool>,
     },
@@ -356,7 +356,7 @@ pub enum NodeAnswer {
     Routes {
         /// Without default routes, loopback and netd's own.
         subnets: Vec<ipnet::IpNet>,
-        /// The subnets of the default pools in which the host talks to an address. Release 0.4 does not send this.
+        /// The subnets of the default pools in which the host talks to an address.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         with_peers: BTreeSet<ipnet::IpNet>,
     },
@@ -371,7 +371,7 @@ pub enum NodeAnswer {
         parts: BTreeMap<EndpointId, LogPart>,
         /// Unreadable logs, with the reason.
         problems: BTreeMap<EndpointId, String>,
-        /// The tasks in `problems` that have no log yet. Release 0.4 does not send this.
+        /// The tasks in `problems` that have no log yet.
         #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
         without_log: BTreeSet<EndpointId>,
     },

@@ -25,7 +25,7 @@ pub enum LocalSocket {
     Program(Name),
     /// One request to netd itself, which runs with this role at most.
     Api(CallerRole),
-    /// A TCP port of a task. Release 0.4 refuses this as unsupported.
+    /// A TCP port of a task.
     TaskPort(TaskPort),
 }
 

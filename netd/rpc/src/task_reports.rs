@@ -107,7 +107,7 @@ mod tests {
     use crate::message::NodeReport;
 
     #[test]
-    fn reasons_travel_beside_statuses_that_keep_their_released_form() {
+    fn reasons_travel_beside_statuses_that_keep_their_form() {
         let id: EndpointId = "web.1".parse().unwrap();
         let plain = TaskStatus::of(TaskState::Failed);
         let unhealthy = TaskStatus {

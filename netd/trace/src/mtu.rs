@@ -7,7 +7,7 @@ use model::api::{DoctorVerdict, Finding, Hop, HopKind};
 
 use crate::hop::{failed, passed, unknown};
 
-/// The released name of the doctor's check of packet sizes.
+/// The name of the doctor's check of packet sizes.
 const MTU_CHECK: &str = "mtu";
 
 /// Builds the hop from the worst of the doctor's findings. `near` and `far` are the host names of the tunnel's ends.

@@ -60,7 +60,7 @@ pub enum Step {
         name: String,
         ipv6: bool,
     },
-    /// Lists the servers that a task's `--dns` names. Release 0.4 does not know this step.
+    /// Lists the servers that a task's `--dns` names.
     OwnResolvers { task: EndpointId },
     /// Chooses a source address and a free port. Answer: that, or why there is no route.
     Bind {
@@ -72,7 +72,7 @@ pub enum Step {
     BindToGroup { task: EndpointId, to: SocketAddr },
     /// Sends a probe to such an address. Answer: nothing, or the socket's error.
     SendToGroup { task: EndpointId, probe: Probe },
-    /// Looks up a task's route. Answer: its next hop, or null. Release 0.4 does not know this step.
+    /// Looks up a task's route. Answer: its next hop, or null.
     NextHop { task: EndpointId, from: IpAddr, to: IpAddr },
     /// Opens the taps.
     Watch(Watch),
@@ -228,7 +228,7 @@ pub(crate) struct Report {
     pub task_routes: Vec<TaskRoute>,
     /// Why endpoints of this node cannot answer, after changes in their namespaces.
     pub impaired: BTreeMap<EndpointId, String>,
-    /// Reading the tables or sockets failed, so a missing entry proves nothing. Release 0.4 does not send this.
+    /// Reading the tables or sockets failed, so a missing entry proves nothing.
     #[serde(default)]
     pub tables_unread: bool,
     /// Drop counters that grew during the trace, by any traffic.

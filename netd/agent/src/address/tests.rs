@@ -401,7 +401,7 @@ fn a_place_survives_on_disk() {
     };
     let json = serde_json::to_vec(&p).unwrap();
     assert_eq!(serde_json::from_slice::<NodeAddress>(&json).unwrap(), p);
-    // An older netd kept the address alone.
+    // A stored file may have the address alone.
     let old: NodeAddress = serde_json::from_str(r#"{"advertise":"198.51.100.1"}"#).unwrap();
     assert_eq!(old.advertise, p.advertise);
 }

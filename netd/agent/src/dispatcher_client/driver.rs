@@ -84,7 +84,7 @@ struct ClientDriver {
 /// Runs until the last handle is dropped, or a manager refuses this node as a duplicate.
 pub(super) async fn run(config: DispatcherClientConfig, inputs: ClientInputs, outputs: ClientOutputs) {
     let mut machine = ClientMachine::new(config.me, rand::random());
-    // Release 0.1 stored the intent without its records.
+    // A stored intent may lack its records.
     if config.intent.now().records.is_empty() {
         machine.require_snapshot();
     }

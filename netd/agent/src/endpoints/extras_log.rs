@@ -1,7 +1,6 @@
 //! A journal of changes to endpoints' *extras* (health, weight and aliases) since `endpoints.json` was written.
 //!
-//! A change costs a single flush of the disk, however many endpoints the node has. Release 0.1 knows neither
-//! these settings nor this file.
+//! A change costs a single flush of the disk, however many endpoints the node has.
 //!
 //! The file has a fixed size, so a write changes no metadata. Each line is a checksum, a space and JSON. The checksum
 //! covers the *epoch*, a random number that is new with each write of `endpoints.json`. So a new table voids
@@ -129,7 +128,7 @@ mod tests {
 
     /// Stored lines must stay readable.
     #[test]
-    fn a_line_of_release_0_2_counts_for_its_epoch() {
+    fn a_stored_line_counts_for_its_epoch() {
         let stored = b"31e80e2c1a108d93 {\"a\":{\"healthy\":false}}\n";
         let healthy = |change: ExtrasChange| Vec::from_iter(change.values().map(|extras| extras.healthy));
         assert_eq!(parse_line(7, stored).map(healthy), Some(vec![Some(false)]));

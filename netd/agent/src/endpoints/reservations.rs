@@ -1,7 +1,7 @@
 //! Holds addresses for endpoints whose namespaces do not exist yet.
 //!
 //! A reservation is stored as a *quarantine*, the period for which a freed address stays unused, except that a
-//! new endpoint may end it. So it expires by itself, and release 0.1 honours it. An address is given as its
+//! new endpoint may end it. So it expires by itself. An address is given as its
 //! network's VNI and its offset in that network.
 
 use std::time::Duration;

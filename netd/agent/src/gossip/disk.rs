@@ -57,7 +57,7 @@ fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, GossipError> {
     }
 }
 
-/// Encodes a [`SavedView`] with postcard, followed by the fields that older releases do not read.
+/// Encodes a [`SavedView`] with postcard, followed by the fields that a stored file may lack.
 fn encode_view(view: &SavedView) -> postcard::Result<Vec<u8>> {
     // The rows are appended in one piece, because postcard would copy them byte by byte.
     let mut bytes = postcard::to_allocvec(&(&view.members, &view.health, view.rows.len()))?;
@@ -77,7 +77,7 @@ fn overwrite(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 
 fn decode_view(bytes: &[u8]) -> postcard::Result<SavedView> {
     let (view, rest): (SavedView, _) = postcard::take_from_bytes(bytes)?;
-    // The file of an older release ends here.
+    // A stored file may end here.
     let (tunnels, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
     let (verified, checksum): (usize, u32) = postcard::from_bytes(rest).unwrap_or_default();
     // Without a matching checksum, all signatures must be verified again.

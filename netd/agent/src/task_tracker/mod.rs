@@ -123,7 +123,7 @@ impl TaskTracker {
         }
     }
 
-    /// The services that may have shared their files before this node ran release 0.5.
+    /// The services that are exempt from the rule which keeps two copies of one program off the same files.
     pub fn older_sharers(&self, intent: &Intent) -> older_sharers::Services {
         self.older_sharers.services(intent)
     }

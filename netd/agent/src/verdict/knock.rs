@@ -122,7 +122,7 @@ fn find_source(agent: &Agent, intent: &Intent, vni: Vni) -> Option<Source> {
     })
 }
 
-/// Whether the target has a guard but has published no key for passing it, as on a node of release 0.4.
+/// Whether the target has a guard but has published no key for passing it, as just after a change of its mode.
 fn lacks_needed_key(intent: &Intent, target: &KnockTarget) -> bool {
     target.probe_key.is_none()
         && intent.network_by_vni(target.vni).is_some_and(|(network, _)| {

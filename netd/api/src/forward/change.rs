@@ -168,7 +168,7 @@ fn commit_boxed<'a>(
 }
 
 /// Builds the error for a repeated request whose note is missing. The note records which object a command
-/// affected, and snapshots of release 0.1 do not keep it.
+/// affected, and a stored snapshot may lack it.
 pub(crate) fn note_lost(changed: &Changed) -> Fail {
     let why = format!(
         "revision {} has the change, but the answer is no longer known",

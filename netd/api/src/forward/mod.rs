@@ -16,7 +16,7 @@
 //! - A *stream query* goes from any node to a manager, as the bare path of a GET on that stream (`stream_query`).
 //! - A *node call* goes from any node to any node, on a connection of its own (`NodeCall` in `netd-peer`).
 //!
-//! They stay separate, because a common encoding would be a fifth one for as long as older releases can be peers.
+//! They stay separate, because a common encoding would be a fifth one for as long as the previous release can be a peer.
 
 pub(crate) mod change;
 pub(crate) mod leader_route;

@@ -36,7 +36,7 @@ pub(crate) async fn outages_of_leader(
 
 /// Lists the outages that this node observes or the leader knows of.
 ///
-/// Without a leader, or with one of release 0.4, the list has only this node's observations.
+/// Without a leader, the list has only this node's observations.
 pub(crate) async fn outages(State(daemon): State<ApiState>) -> Result<Answer<Vec<NodeOutage>>, Fail> {
     let member = daemon.cluster()?;
     let intent = member.intent();

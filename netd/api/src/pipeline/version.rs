@@ -10,7 +10,7 @@ use model::api::{API_VERSION, API_VERSION_HEADER, VERSION_HEADER, Version};
 
 use crate::{ApiState, http::answer::Answer};
 
-const RELEASE: &str = env!("CARGO_PKG_VERSION");
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Describes this netd, and lists the distinct releases that the cluster's nodes announce by gossip.
 pub(crate) fn version(daemon: &ApiState, features: &[&str]) -> Answer<Version> {
@@ -26,7 +26,7 @@ pub(crate) fn version(daemon: &ApiState, features: &[&str]) -> Answer<Version> {
     }
 
     Answer(Version {
-        version: RELEASE.to_owned(),
+        version: VERSION.to_owned(),
         api: API_VERSION.to_owned(),
         features: features.iter().map(|&name| name.to_owned()).collect(),
         cluster_versions: cluster_versions.into_iter().collect(),
@@ -37,7 +37,7 @@ pub(crate) fn version(daemon: &ApiState, features: &[&str]) -> Answer<Version> {
 pub(crate) fn add_headers(response: impl IntoResponse) -> Response {
     let mut response = response.into_response();
     let headers = response.headers_mut();
-    headers.insert(VERSION_HEADER, HeaderValue::from_static(RELEASE));
+    headers.insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
     headers.insert(API_VERSION_HEADER, HeaderValue::from_static(API_VERSION));
     response
 }

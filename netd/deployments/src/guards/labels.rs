@@ -21,8 +21,7 @@ pub const ALLOW_FROM: &str = "netd.allow-from";
 
 /// Sets the guards whose labels are new or changed compared with `stored`. Returns warnings for the client.
 ///
-/// A request that also changes the field itself keeps its value. No label lifts a guard here, since it did not in
-/// release 0.5 either.
+/// A request that also changes the field itself keeps its value. No label lifts a guard here.
 pub fn apply_narrowing_labels(spec: &mut ServiceSpec, stored: &ServiceSpec) -> Result<Vec<String>, ApiError> {
     let mut warnings = Vec::new();
     if label_value(spec, ALLOW_FROM) != label_value(stored, ALLOW_FROM) {

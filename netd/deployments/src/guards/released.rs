@@ -6,8 +6,7 @@
 //!
 //! A port or a route has the guards of its last holder. So it leaves the record when another service holds it.
 //!
-//! The record is JSON in the managers' secret `released-guards.SERVICE.REVISION`, which release 0.5 keeps without
-//! reading it. It applies for a week.
+//! The record is JSON in the managers' secret `released-guards.SERVICE.REVISION`. It applies for a week.
 
 mod unreadable;
 

@@ -110,8 +110,7 @@ async fn write_bundle(member: &ClusterMember, task: &ProxyTask, bundle: &Bundle)
 
 /// Has the runner close Caddy's old sockets during the reload that follows, for as long as the result is kept.
 ///
-/// The reload must happen even without that, which costs only the connections that are in their handshake. A runner of
-/// release 0.4 refuses the request.
+/// The reload must happen even without that, which costs only the connections that are in their handshake.
 async fn start_handover(member: &ClusterMember, task: &ProxyTask) -> Option<NodeStream> {
     let request = RunnerRequest::HandOverListeners { task: task.id.clone() };
     NodeStream::to_runner(member, task.node, Caller::leader(), AUDIT_PATH, &request)

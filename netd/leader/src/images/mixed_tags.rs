@@ -58,7 +58,7 @@ pub(super) async fn track_images(member: &ClusterMember, manager: &Manager, list
             let images = match response {
                 Ok(images) => images,
                 Err(error) if error.retryable => continue,
-                // An older release lacks the route, so asking again would not help.
+                // Asking again would not help.
                 Err(_) => NodeImages::default(),
             };
             if let Some(tasks) = to_ask.remove(&node) {

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_bytes_of_an_answer_stay_as_released() {
+    fn the_bytes_of_an_answer_stay_the_same() {
         let answer = Answer {
             has_tasks: true,
             is_last: true,

@@ -29,7 +29,7 @@ pub struct Newcomer {
     pub rpc: Option<String>,
     /// Applies only to a new node.
     pub availability: Availability,
-    /// Its release; `None` for 0.1.
+    /// Its release. A node that names none is refused.
     pub version: Option<String>,
     pub behind_nat: bool,
 }

@@ -21,7 +21,7 @@ use model::{Map, Name, intent::Service};
 pub(crate) use tasks::TaskReservedPorts;
 
 const RESERVED_PORTS: &str = "net/ipv4/ip_local_reserved_ports";
-/// Separates the saved ports from the boot id in the file. Releases before 0.4 skip it as an entry that is no port.
+/// Separates the saved ports from the boot id in the file.
 const BOOT_ID_PREFIX: &str = ",boot=";
 const EPHEMERAL_RANGE: &str = "net/ipv4/ip_local_port_range";
 
@@ -131,7 +131,7 @@ impl ReservedPorts {
 }
 
 /// Parses the saved file. One from an earlier boot counts as empty, since a reboot clears netd's entries.
-/// Releases before 0.4 wrote no boot id, so their file counts as one of this boot.
+/// A file without a boot id counts as one of this boot.
 fn saved_ports(text: &str, boot: &str) -> PortSet {
     match text.split_once(BOOT_ID_PREFIX) {
         Some((_, saved_boot)) if saved_boot != boot => PortSet::default(),

@@ -2,8 +2,8 @@
 //!
 //! - When `53:5353/udp` is published, an older flow to port 53 of the VIP still leads to port 53 of its backend.
 //!   Likewise, it still leads to port 5353 when the backend has begun to listen on 53.
-//! - A VIP's *shared* service has TCP connections, and may have UDP flows: those of a sticky service, those that
-//!   began before a UDP listener was known, and those that release 0.4 has balanced.
+//! - A VIP's *shared* service has TCP connections, and may have UDP flows: those of a sticky service, and those that
+//!   began before a UDP listener was known.
 //! - A task's flow to a range at its own node would still lead to its former backend when the range gets another mark.
 //!
 //! The table of flows is slow to read, so only these cases cause a sweep, and a thread reads it.

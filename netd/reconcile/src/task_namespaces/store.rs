@@ -21,7 +21,7 @@ pub(super) struct HandoverStore {
 }
 
 impl HandoverStore {
-    /// Loads the records. A namespace without a readable one is adopted as it is, like one of release 0.4.
+    /// Loads the records. A namespace without a readable one is adopted as it is.
     pub(super) fn open(directory: PathBuf) -> io::Result<HandoverStore> {
         let boot = kernel::netns::boot_id()?;
         let mut records = BTreeMap::new();

@@ -46,7 +46,7 @@ pub(super) fn examine_cluster(member: &ClusterMember) -> Vec<Finding> {
     assign_to_node(findings, &member.hostname, Some(member.me))
 }
 
-/// Checks this node's Docker. Returns nothing if the node has none, or if netd-run is down or of an older release.
+/// Checks this node's Docker. Returns nothing if the node has none, or if netd-run is down.
 pub(super) async fn examine_engine(daemon: &Daemon) -> Vec<Finding> {
     let request = RunnerRequest::EngineSettings;
     match runner_socket::ask::<EngineSettings>(&daemon.config, None, &request, ENGINE_TIMEOUT).await {

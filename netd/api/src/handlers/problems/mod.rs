@@ -30,7 +30,7 @@ use netd_lifecycle::{ClusterMember, Daemon};
 
 /// The problems in the status of a node that is in a cluster.
 pub(crate) struct StatusProblems {
-    /// For the released `Status::problems`: the errors of this node and of the cluster.
+    /// For `Status::problems`: the errors of this node and of the cluster.
     pub(crate) lines: Vec<String>,
     /// All problems and warnings.
     pub(crate) details: Vec<Problem>,

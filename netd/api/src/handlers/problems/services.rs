@@ -91,7 +91,7 @@ async fn find_waits(member: &ClusterMember, manager: &Arc<Manager>) -> Waits {
     }
 }
 
-/// Asks the leader. Without its answer, as from release 0.5, a manager still knows the unplaced slots from its own log.
+/// Asks the leader. Without its answer, a manager still knows the unplaced slots from its own log.
 async fn fetch_waits(member: &ClusterMember) -> Waits {
     // The leader itself gets `None`, and goes on like any other manager.
     if let Ok(Some(waits)) = query_leader(member, WAITS_PATH, |_| None).await {
@@ -244,7 +244,7 @@ fn describe_stuck(intent: &Intent, view: &ServiceView, waits: &Waits) -> Vec<Pro
     let stuck = waits.stuck.get(&view.name).cloned();
     let left_behind = cluster::volumes::left_behind(intent, &view.name, &view.service);
 
-    // The line joins the leader's reason and the notice. A leader of release 0.5 gives its reason in no other form.
+    // The line joins the leader's reason and the notice. Without the leader's answer, only the line has that reason.
     let is_only_left_behind = left_behind.as_ref().is_some_and(|notice| notice.to_string() == *line);
     if stuck.is_none() && !is_only_left_behind {
         return vec![v0_5::decode_service_line(&view.name, line)];
