@@ -70,13 +70,9 @@ impl FromStr for WireguardKey {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let digits: Option<Vec<u32>> = text.chars().take(65).map(|c| c.to_digit(16)).collect();
-        let digits = digits
-            .filter(|d| d.len() == 64)
-            .ok_or("a key has 64 hexadecimal digits")?;
-        Ok(WireguardKey(std::array::from_fn(|i| {
-            (digits[2 * i] * 16 + digits[2 * i + 1]) as u8
-        })))
+        let bytes = data_encoding::HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok();
+        let key = bytes.and_then(|bytes| bytes.try_into().ok());
+        key.map(WireguardKey).ok_or("a key has 64 hexadecimal digits")
     }
 }
 
@@ -90,7 +86,7 @@ impl TryFrom<String> for WireguardKey {
 
 impl From<WireguardKey> for String {
     fn from(key: WireguardKey) -> String {
-        key.0.map(|byte| format!("{byte:02x}")).concat()
+        data_encoding::HEXLOWER.encode(&key.0)
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use data_encoding::HEXLOWER;
 use model::{ids::NodeId, intent::Role};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer,
@@ -359,22 +360,15 @@ pub(crate) fn role_name(role: Role) -> &'static str {
 
 /// Hex SHA-256 of the first certificate in a PEM, or empty if there is none.
 pub fn fingerprint(pem: &str) -> String {
-    let der = CertificateDer::from_pem_slice(pem.as_bytes());
-    der.ok()
-        .and_then(|der| pin_of(&der))
-        .map(|pin| hex(&pin))
-        .unwrap_or_default()
+    fingerprints(pem).next().unwrap_or_default()
 }
 
-/// Encodes `bytes` in lower-case hexadecimal.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
+/// The [`fingerprint`] of each certificate in a PEM, up to the first damaged one.
+pub fn fingerprints(pem: &str) -> impl Iterator<Item = String> {
+    let certificates = CertificateDer::pem_slice_iter(pem.as_bytes()).map_while(Result::ok);
+    certificates.map(|der| HEXLOWER.encode(digest(&SHA256, &der).as_ref()))
 }
 
 pub(crate) fn pin_of(der: &CertificateDer<'_>) -> Option<[u8; 32]> {
     digest(&SHA256, der).as_ref().try_into().ok()
-}
-
-pub(crate) fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
-    a.len() == b.len() && a.iter().zip(b).fold(0, |acc, (x, y)| acc | (x ^ y)) == 0
 }

@@ -11,10 +11,11 @@ use cluster::{
 use model::intent::{Role, Trust};
 use netd_gossip::seal::MAX_KEYS;
 use serde::{Deserialize, Serialize};
+use subtle::ConstantTimeEq;
 
 use crate::{
     IdentityError,
-    ca::{Csr, Root, Subject, constant_time_eq},
+    ca::{Csr, Root, Subject},
     credentials::Issued,
     join_token::{JoinToken, SECRET_BYTES},
     random,
@@ -192,8 +193,8 @@ impl ClusterSecrets {
 
     /// The role that a token's secret grants. Runs in constant time.
     pub fn role_of(&self, secret: &[u8]) -> Option<Role> {
-        let worker = constant_time_eq(secret, &self.worker);
-        let manager = constant_time_eq(secret, &self.manager);
+        let worker = bool::from(secret.ct_eq(&self.worker));
+        let manager = bool::from(secret.ct_eq(&self.manager));
         match (worker, manager) {
             (_, true) => Some(Role::Manager),
             (true, _) => Some(Role::Worker),

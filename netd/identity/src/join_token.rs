@@ -10,6 +10,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use data_encoding::BASE32_NOPAD_NOCASE;
+
 use crate::IdentityError;
 
 pub(crate) const SECRET_BYTES: usize = 20;
@@ -23,8 +25,6 @@ const SECRET_DIGITS: usize = (SECRET_BYTES * 8).div_ceil(5);
 const DASHES: [char; 4] = ['-', '\u{2010}', '\u{2011}', '\u{2013}'];
 /// Maximum length of pasted text to search, in bytes.
 const MAX_TEXT_BYTES: usize = 4096;
-/// RFC 4648 6, in lower case, without padding.
-const BASE32: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
@@ -133,44 +133,13 @@ impl JoinToken {
     }
 }
 
+/// RFC 4648 6, in lower case, without padding.
 pub(crate) fn encode_base32(bytes: &[u8]) -> String {
-    let mut out = String::new();
-    let mut buffer = 0u32;
-    let mut bits = 0;
-    for b in bytes {
-        buffer = (buffer << 8) | u32::from(*b);
-        bits += 8;
-        while bits >= 5 {
-            bits -= 5;
-            out.push(base32_digit(buffer >> bits));
-        }
-    }
-    if bits > 0 {
-        out.push(base32_digit(buffer << (5 - bits)));
-    }
-    out
+    BASE32_NOPAD_NOCASE.encode(bytes).to_ascii_lowercase()
 }
 
-fn base32_digit(n: u32) -> char {
-    let i = usize::try_from(n & 31).unwrap_or(0);
-    BASE32.get(i).map_or('?', |b| char::from(*b))
-}
-
-pub(crate) fn decode_base32(s: &str) -> Option<Vec<u8>> {
-    let mut out = Vec::new();
-    let mut buffer = 0u32;
-    let mut bits = 0;
-    for c in s.bytes() {
-        let value = BASE32.iter().position(|b| *b == c.to_ascii_lowercase())?;
-        buffer = ((buffer << 5) | u32::try_from(value).ok()?) & 0xffff;
-        bits += 5;
-        if bits >= 8 {
-            bits -= 8;
-            out.push(u8::try_from((buffer >> bits) & 0xff).ok()?);
-        }
-    }
-    // Bits left over must be padding.
-    (buffer & ((1 << bits) - 1) == 0).then_some(out)
+pub(crate) fn decode_base32(text: &str) -> Option<Vec<u8>> {
+    BASE32_NOPAD_NOCASE.decode(text.as_bytes()).ok()
 }
 
 /// The rate limiter's key. For IPv6 it is the /64, which one host may own entirely.

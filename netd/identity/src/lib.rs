@@ -31,7 +31,7 @@ use model::{
     },
 };
 
-pub use ca::{CERTIFICATE_LIFETIME, Csr, Root, Subject, fingerprint};
+pub use ca::{CERTIFICATE_LIFETIME, Csr, Root, Subject, fingerprint, fingerprints};
 pub use clock_skew::is_clock_skew;
 pub use cluster::key_rotation::{Holding, RotationStep};
 pub use cluster_secrets::ClusterSecrets;

@@ -28,13 +28,14 @@ use rustls::{
     server::{ClientCertVerifierBuilder, NoServerSessionStorage, WebPkiClientVerifier},
     version::{TLS12, TLS13},
 };
+use subtle::ConstantTimeEq;
 use tokio::{net::TcpStream, sync::Notify};
 use tokio_rustls::{TlsAcceptor, TlsConnector, client};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use crate::{
     IdentityError,
-    ca::{SERVER_NAME, Subject, constant_time_eq, issue_time, pin_of},
+    ca::{SERVER_NAME, Subject, issue_time, pin_of},
     clock_skew,
     credentials::{Credentials, NodeKey},
 };
@@ -511,7 +512,7 @@ impl ServerCertVerifier for PinnedCa {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let ca = chain
             .iter()
-            .find(|cert| pin_of(cert).is_some_and(|pin| constant_time_eq(&pin, &self.pin)))
+            .find(|cert| pin_of(cert).is_some_and(|pin| pin.ct_eq(&self.pin).into()))
             .ok_or_else(|| rustls::Error::General("the manager's CA does not match the token".into()))?;
 
         let mut roots = RootCertStore::empty();

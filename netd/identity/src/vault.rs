@@ -25,7 +25,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     IdentityError,
-    ca::hex,
     join_token::{decode_base32, encode_base32, take_digits},
     random,
 };
@@ -82,7 +81,7 @@ impl UnlockKey {
     /// An identifier that reveals nothing about the key.
     pub fn name(&self) -> String {
         let sum = digest(&SHA256, &[b"netd unlock name", &self.0[..]].concat());
-        hex(sum.as_ref().get(..4).unwrap_or_default())
+        data_encoding::HEXLOWER.encode(sum.as_ref().get(..4).unwrap_or_default())
     }
 }
 

@@ -34,7 +34,7 @@ pub fn prepare_cluster(
     avoid: BTreeSet<IpNet>,
 ) -> Result<(Credentials, FirstCommand), ApiError> {
     let id: [u8; 16] = netd_identity::random()?;
-    let cluster: String = id.iter().map(|b| format!("{b:02x}")).collect();
+    let cluster = data_encoding::HEXLOWER.encode(&id);
     let mut secrets = ClusterSecrets::create(&cluster)?;
     if settings.autolock {
         secrets.unlock = Some(UnlockKey::create()?);

@@ -20,7 +20,8 @@ use model::{
     intent::{Intent, Role},
 };
 use netd_gossip::seal::GossipKey;
-use netd_identity::{Credentials, Csr, Holding, IdentityError, Issued, NodeKey, Tls, Vault, fingerprint};
+use netd_identity::{Credentials, Csr, Holding, IdentityError, Issued, NodeKey, Tls, Vault, fingerprints};
+use netd_support::problems::Reporter;
 use netd_rpc::{LocalDispatcher, LocalManager};
 use netd_support::{problems::Reporter, sync::watch};
 use netd_util::clock::since_epoch;
@@ -55,17 +56,11 @@ pub struct CredentialRenewer {
 /// Summarises credentials for the node's report.
 pub(crate) fn holding(credentials: &Credentials, tls: &Tls) -> Holding {
     Holding {
-        roots: split_pem(&credentials.ca).map(|pem| fingerprint(&pem)).collect(),
+        roots: fingerprints(&credentials.ca).collect(),
         issuer: credentials.issuer.clone(),
         until: since_epoch(tls.not_after()).as_secs(),
         gossip: credentials.gossip.iter().map(|key| key.id).collect(),
     }
-}
-
-/// Splits a PEM bundle into its certificates.
-fn split_pem(all: &str) -> impl Iterator<Item = String> + '_ {
-    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    all.split(BEGIN).skip(1).map(|pem| format!("{BEGIN}{pem}"))
 }
 
 /// Runs until it is dropped or one of its inputs closes. `use_keys` hands new keys to gossip.
@@ -197,7 +192,7 @@ impl CredentialRenewer {
             new.save(&self.vault)?;
             if new.ca != self.credentials.ca {
                 self.tls.replace(&new, &self.key)?;
-                tracing::info!(roots = split_pem(&new.ca).count(), "the trusted roots have changed");
+                tracing::info!(roots = fingerprints(&new.ca).count(), "the trusted roots have changed");
             }
             self.credentials = new;
         }

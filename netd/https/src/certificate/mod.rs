@@ -2,10 +2,8 @@
 //!
 //! The PEM comes from the CA or from a user's secret, so the parser tolerates files that were joined by hand.
 
-use base64::{
-    Engine as _,
-    prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD},
-};
+use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
+use pem::{EncodeConfig, LineEnding, Pem};
 use rustls::{
     crypto::ring::default_provider,
     pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
@@ -18,8 +16,6 @@ use model::text::decode_lossy;
 const MAX_PEM_BYTES: usize = 24 << 10;
 /// The earliest that a certificate counts as near its expiry.
 const MAX_EXPIRY_WARNING_SECS: u64 = 14 * 86_400;
-/// This many bytes make one line of 64 characters in base64.
-const PEM_LINE_BYTES: usize = 48;
 /// Names from a certificate are cut to this length in messages.
 const MAX_QUOTED_CHARS: usize = 300;
 
@@ -262,8 +258,8 @@ fn matches_name(pattern: &str, name: &str) -> bool {
 }
 
 pub(crate) fn pem_block(kind: &str, der: &[u8]) -> String {
-    let lines = Vec::from_iter(der.chunks(PEM_LINE_BYTES).map(|line| BASE64_STANDARD.encode(line)));
-    format!("-----BEGIN {kind}-----\n{}\n-----END {kind}-----\n", lines.join("\n"))
+    let config = EncodeConfig::new().set_line_ending(LineEnding::LF);
+    pem::encode_config(&Pem::new(kind, der), config)
 }
 
 fn encode_pem(chain: &[CertificateDer<'_>], key: &PrivateKeyDer<'_>) -> String {

@@ -43,6 +43,7 @@ use hyper::Uri;
 use model::{ApiError, Code, Name, ServiceSpec};
 use netd_util::shell::quote_for_script;
 pub use output::{explain_failure, explain_timeout, read_certificate};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
 use crate::{
@@ -245,11 +246,6 @@ fn mask_lines(variables: &Variables) -> String {
 
 /// Escapes `text` as Go does for the query of a URL.
 fn escape_for_query(text: &str) -> String {
-    text.bytes()
-        .map(|byte| match byte {
-            b' ' => "+".to_owned(),
-            _ if byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte) => char::from(byte).to_string(),
-            _ => format!("%{byte:02X}"),
-        })
-        .collect()
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+    utf8_percent_encode(text, ESCAPED).to_string().replace("%20", "+")
 }

@@ -148,5 +148,5 @@ async fn a_member_of_an_older_release_is_told_how_to_upgrade() {
     .await;
     assert!(served.is_err());
     let answer = frame::read::<ToNode>(&mut theirs, MAX_MESSAGE_TO_NODE).await.unwrap();
-    assert!(matches!(answer, ToNode::Refused(why) if why.hint.contains("0.3, then 0.4")));
+    assert!(matches!(answer, ToNode::Refused(why) if why.hint.contains("skip no release")));
 }
