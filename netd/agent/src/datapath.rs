@@ -166,7 +166,7 @@ pub trait Reconcile: Send + Sync {
     /// Stops the reconciler, and leaves the kernel as it is.
     fn stop(&self);
     /// Stops the reconciler, and removes all of netd's objects from the kernel.
-    fn unload(&self) -> Result<(), String>;
+    fn unload(&self) -> Result<(), Problem>;
 }
 
 /// Starts what [`OpenDatapath`] has opened.

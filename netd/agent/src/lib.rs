@@ -86,7 +86,11 @@ use endpoints::{Endpoints, LocalEndpoints, release_unused_blocks, return_address
 use floating::FloatingAddresses;
 use gossip::{Gossip, GossipConfig};
 use local_view::LocalView;
-use model::{ApiError, Code, EndpointId, Intent, NodeId, api::TaskStatus, problem::Explain};
+use model::{
+    ApiError, Code, EndpointId, Intent, NodeId,
+    api::TaskStatus,
+    problem::{Explain, Problem},
+};
 use name_service::NameService;
 use netd_config::Config;
 use netd_gossip::facts::Facts;
@@ -322,12 +326,12 @@ impl Agent {
         );
         let gossip = self.gossip.clone();
         self.spawn(cert_renewal::keep_credentials(renewer, move |keys| {
-            gossip.set_keys(keys).map_err(|e| e.to_string())
+            gossip.set_keys(keys)
         }));
     }
 
     /// Answers the managers' queries until their channel closes.
-    pub async fn answer_queries<F: Future<Output = Result<SocketAddr, String>>>(
+    pub async fn answer_queries<F: Future<Output = Result<SocketAddr, impl std::fmt::Display>>>(
         self: Arc<Self>,
         queries: ManagerQueries,
         manager_address: impl Fn() -> F,
@@ -487,14 +491,14 @@ impl Agent {
     }
 
     /// Notifies the managers and peers that this node leaves.
-    pub async fn announce_leave(&self) -> Result<(), String> {
-        self.to_manager.leave().await.map_err(|e| e.message)?;
+    pub async fn announce_leave(&self) -> Result<(), ApiError> {
+        self.to_manager.leave().await?;
         self.gossip.leave().await;
         Ok(())
     }
 
     /// Removes all of netd's objects from the kernel.
-    pub async fn unload(&self) -> Result<(), String> {
+    pub async fn unload(&self) -> Result<(), Problem> {
         netd_liveness::witness::pulse::end::<netd_liveness::witness::pulse::DaemonPulse>(
             &self.config.socket().with_file_name(""),
         );

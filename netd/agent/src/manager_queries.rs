@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Answers queries until their channel closes. `manager_address` answers [`NodeQuery::ManagerAddress`].
-pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
+pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, impl std::fmt::Display>>>(
     config: &Config,
     view: &LocalView,
     tasks: &TaskTracker,
@@ -43,7 +43,7 @@ pub(crate) async fn answer<F: Future<Output = Result<SocketAddr, String>>>(
             NodeQuery::ManagerAddress => {
                 let answer = match manager_address().await {
                     Ok(addr) => NodeAnswer::Address { addr },
-                    Err(why) => NodeAnswer::Failed { why },
+                    Err(why) => NodeAnswer::Failed { why: why.to_string() },
                 };
                 let _ = reply.send(answer);
             }

@@ -27,17 +27,23 @@ enum Group {
     Name(String),
 }
 
+#[derive(Debug, thiserror::Error)]
+enum GroupError {
+    #[error("names the group {0:?}, which this host does not have")]
+    Unknown(String),
+    #[error("names the group {0:?}, which cannot be looked up: {1}")]
+    Lookup(String, nix::Error),
+}
+
 impl Group {
     /// Resolves the group on this host. An unknown name that is a number counts as a gid.
-    fn gid(&self) -> Result<u32, String> {
+    fn gid(&self) -> Result<u32, GroupError> {
         match self {
             Group::Id(gid) => Ok(*gid),
             Group::Name(name) => match nix::unistd::Group::from_name(name) {
                 Ok(Some(group)) => Ok(group.gid.as_raw()),
-                Ok(None) => name
-                    .parse()
-                    .map_err(|_| format!("names the group {name:?}, which this host does not have")),
-                Err(e) => Err(format!("names the group {name:?}, which cannot be looked up: {e}")),
+                Ok(None) => name.parse().map_err(|_| GroupError::Unknown(name.clone())),
+                Err(e) => Err(GroupError::Lookup(name.clone(), e)),
             },
         }
     }
@@ -67,7 +73,7 @@ impl SocketSection {
         self.groups().filter_map(|(key, _, group)| {
             Some(ConfigError::Value {
                 key,
-                why: group.gid().err()?,
+                why: group.gid().err()?.to_string(),
                 hint: "a gid, or create the group with groupadd and restart netd",
             })
         })

@@ -342,7 +342,10 @@ impl Config {
     }
 
     /// Checks the join token file. Not fatal for a running netd, since the file may appear later.
-    pub fn token_file_error<T>(&self, read: impl FnOnce(&Path) -> Result<T, String>) -> Option<ConfigError> {
+    pub fn token_file_error<T, E: std::fmt::Display>(
+        &self,
+        read: impl FnOnce(&Path) -> Result<T, E>,
+    ) -> Option<ConfigError> {
         let joined = self.node.state_dir.join("identity/credentials.json").exists();
         if joined || self.cluster.join.is_empty() {
             return None;

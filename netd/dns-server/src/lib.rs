@@ -401,14 +401,14 @@ impl DnsServer {
     }
 
     /// Closes all sockets, and removes the program and its table from the kernel.
-    pub async fn unload(&self) -> Result<(), String> {
+    pub async fn unload(&self) -> Result<(), Problem> {
         self.tasks.lock().await.shutdown().await;
         self.sync(BTreeMap::<EndpointNs, _>::new()).await;
         if let Some(recorder) = &self.recorder {
             recorder.remove_all();
         }
         let removed = self.with_kernel(KernelNames::unload).await;
-        removed.unwrap_or(Ok(())).map_err(|e| kernel::explain(&e).to_string())
+        removed.unwrap_or(Ok(())).map_err(|e| kernel::explain(&e))
     }
 
     /// Reports how much the kernel and the daemon each answer.

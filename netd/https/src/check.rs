@@ -267,7 +267,7 @@ pub fn validate_secrets(
                 format_time(certificate.issued_at),
                 format_time(certificate.expires_at)
             ),
-            Err(why) => why,
+            Err(why) => why.to_string(),
         };
         return invalid(
             why,

@@ -9,7 +9,7 @@ use model::{
     spec::{AcmeChallenge, HttpsRouteSpec},
 };
 
-use crate::{Certificate, OrderRecord, Secrets, lego};
+use crate::{Certificate, OrderRecord, Secrets, certificate::CertificateError, lego};
 
 /// A host name that has one route or more.
 #[derive(Clone)]
@@ -27,12 +27,25 @@ pub struct Site {
     pub(crate) secret_error: Option<Problem>,
 }
 
+/// Why a user's secret yields no certificate. The first field is the secret's name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SecretError {
+    #[error("there is no secret {0:.80}")]
+    Missing(String),
+    #[error("the secret {0} {1}")]
+    Unusable(String, CertificateError),
+}
+
 /// Reads the certificate for the host `name` that the user has supplied in `secret`.
-pub(crate) fn read_user_certificate(secrets: &dyn Secrets, secret: &str, name: &str) -> Result<Certificate, String> {
+pub(crate) fn read_user_certificate(
+    secrets: &dyn Secrets,
+    secret: &str,
+    name: &str,
+) -> Result<Certificate, SecretError> {
     let bytes = secrets
         .of_users(secret)
-        .ok_or_else(|| format!("there is no secret {secret:.80}"))?;
-    Certificate::parse(bytes, name).map_err(|why| format!("the secret {secret} {why}"))
+        .ok_or_else(|| SecretError::Missing(secret.to_owned()))?;
+    Certificate::parse(bytes, name).map_err(|why| SecretError::Unusable(secret.to_owned(), why))
 }
 
 fn read_record(secrets: &dyn Secrets, name: &str) -> OrderRecord {
@@ -96,7 +109,7 @@ impl Site {
         let secret = own.as_ref().map(|(secret, _)| (*secret).clone());
         let (certificate, secret_error) = match own {
             Some((_, Ok(own))) => (Some(own), None),
-            Some((_, Err(why))) => (None, Some(Problem::new(why, "netctl secret ls"))),
+            Some((_, Err(why))) => (None, Some(Problem::new(why.to_string(), "netctl secret ls"))),
             None => {
                 // The wildcard's record outlives its route, which bridges the time until this name has its own order.
                 let shared =

@@ -177,7 +177,7 @@ async fn post_sign_request(
     uri: &Uri,
     csr: &Csr,
     subject: &Subject,
-) -> Result<String, String> {
+) -> Result<String, Problem> {
     let node = subject.node.plain();
     let subject_uri = subject.uri();
     let sign_request = SignRequest {
@@ -213,13 +213,13 @@ async fn post_sign_request(
         .map_err(|e| format!("its answer: {e}"))?;
     let signed: Signed = match serde_json::from_slice(&body) {
         Ok(signed) => signed,
-        Err(_) if status != StatusCode::OK => return Err(format!("it answered {status}")),
-        Err(e) => return Err(format!("its answer cannot be read: {e}")),
+        Err(_) if status != StatusCode::OK => return Err(format!("it answered {status}").into()),
+        Err(e) => return Err(format!("its answer cannot be read: {e}").into()),
     };
 
     match signed.result {
         Some(result) if signed.success => Ok(result.certificate),
-        _ => Err(describe_refusal(status, signed.errors)),
+        _ => Err(describe_refusal(status, signed.errors).into()),
     }
 }
 

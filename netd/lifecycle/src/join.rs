@@ -264,7 +264,8 @@ impl Daemon {
         if let Some(member) = self.cluster_now() {
             if let Err(e) = member.announce_leave().await {
                 tracing::warn!(
-                    "cannot undo the join: {e}; hint: on a manager: netctl node rm {}",
+                    "cannot undo the join: {}; hint: on a manager: netctl node rm {}",
+                    e.message,
                     member.me
                 );
             }

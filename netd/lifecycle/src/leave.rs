@@ -6,6 +6,7 @@ use model::{
     ApiError, Code,
     api::{CallerRole, RoleChange},
     intent::Role,
+    problem::Problem,
 };
 use tower::ServiceExt;
 
@@ -15,7 +16,7 @@ use crate::{Daemon, member::ClusterMember};
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_ERROR_BODY_BYTES: usize = 64 << 10;
 
-fn unload_error(cause: String) -> ApiError {
+fn unload_error(cause: Problem) -> ApiError {
     ApiError::internal(
         "left the cluster, but the kernel still holds objects that netd created",
         cause,
@@ -95,7 +96,7 @@ impl Daemon {
         member.announce_leave().await.map_err(|e| {
             ApiError::new(
                 Code::Unavailable,
-                format!("no manager could be notified: {e}"),
+                format!("no manager could be notified: {}", e.message),
                 "netctl status\n\
                  if the managers are gone for good, or have removed this node: netctl cluster leave --force",
             )

@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use model::{ApiError, Intent};
+use model::{ApiError, Intent, problem::Problem};
 use netd_agent::{
     address::{self, NodeAddress},
     datapath::{DatapathInputs, OpenDatapath, Reconcile, Reconciled, open_kernel},
@@ -124,7 +124,7 @@ impl LockedManager {
     }
 
     /// Stops the subsystems and removes netd's kernel objects.
-    pub(crate) async fn stop_and_unload(mut self) -> Result<(), String> {
+    pub(crate) async fn stop_and_unload(mut self) -> Result<(), Problem> {
         self.tasks.shutdown().await;
         let dns_unloaded = self.dns_server.unload().await;
         let done = netd_support::sync::spawn_blocking(move || self.reconciler.unload());

@@ -8,7 +8,7 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use model::{ApiError, Intent, problem::Cause};
+use model::{ApiError, Intent, problem::Cause, problem::Problem};
 use netd_agent::{
     Agent, AgentParts,
     address::{NodeAddress, bind_rpc, bind_rpc_with_freebind, rpc_listen, startup_addresses},
@@ -259,7 +259,7 @@ impl ClusterMember {
     }
 
     /// Stops all subsystems and removes netd's kernel objects.
-    pub(crate) async fn stop_and_unload(self: &Arc<Self>) -> Result<(), String> {
+    pub(crate) async fn stop_and_unload(self: &Arc<Self>) -> Result<(), Problem> {
         self.stop_subsystems().await;
         self.unload().await
     }

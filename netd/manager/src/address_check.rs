@@ -134,7 +134,7 @@ impl Manager {
                     by_neighbour: Some(false),
                     ..
                 }) => owners.push(describe_node(intent, node)),
-                Ok(NodeAnswer::Failed { why }) | Err(why) => silent = Some((describe_node(intent, node), why)),
+                Err(why) => silent = Some((describe_node(intent, node), why)),
                 Ok(_) => {}
             }
         }
@@ -177,7 +177,7 @@ impl Manager {
                     by_neighbour: by_neighbour == Some(true),
                     owner,
                 }),
-                Ok(NodeAnswer::Failed { why }) | Err(why) => {
+                Err(why) => {
                     let message = format!("{name} cannot say whether {address} is free: {why}");
                     return Err(ApiError::new(Code::Unavailable, message, "netctl node ls"));
                 }

@@ -20,7 +20,10 @@ use netd_rpc::{
     task_reports::LogFrom,
 };
 
-use crate::Manager;
+use crate::{
+    Manager,
+    node_queries::{QueryError, fail_if_reported},
+};
 
 /// Approximate size of one response, in bytes.
 const RESPONSE_SIZE: usize = 512 << 10;
@@ -107,9 +110,9 @@ impl Manager {
         tasks: &BTreeSet<EndpointId>,
         request: &LogsRequest,
         max: usize,
-    ) -> Result<NodeAnswer, String> {
+    ) -> Result<NodeAnswer, QueryError> {
         if !self.dispatcher.is_connected(node) {
-            return Err("it is not connected".to_owned());
+            return Err(QueryError::NotConnected);
         }
 
         let positions = request.after.get(&node);
@@ -125,15 +128,12 @@ impl Manager {
             max,
             follow: request.follow,
         };
-        self.dispatcher
-            .ask(node, query, QUERY_TIMEOUT)
-            .await
-            .map_err(|e| e.to_string())
+        fail_if_reported(self.dispatcher.ask(node, query, QUERY_TIMEOUT).await)
     }
 }
 
 /// Adds one node's lines, positions and problems to `logs`.
-fn merge_answer(logs: &mut Logs, source: LogSource, answer: Result<NodeAnswer, String>) {
+fn merge_answer(logs: &mut Logs, source: LogSource, answer: Result<NodeAnswer, QueryError>) {
     let LogSource { node, hostname, tasks } = source;
     let Ok(NodeAnswer::Logs {
         parts,
@@ -142,7 +142,7 @@ fn merge_answer(logs: &mut Logs, source: LogSource, answer: Result<NodeAnswer, S
     }) = answer
     else {
         let why = match answer {
-            Ok(NodeAnswer::Failed { why }) | Err(why) => why,
+            Err(why) => why.to_string(),
             Ok(_) => "it sent an unexpected answer".to_owned(),
         };
         logs.problems.push(format!("{node} ({hostname}): {why}"));

@@ -13,7 +13,7 @@ use model::{
 use netd_gossip::facts::Facts;
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
-use crate::{Manager, ReceivedReport};
+use crate::{Manager, ReceivedReport, dispatcher::AskError};
 
 /// How long a living node has to answer a question.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -21,6 +21,26 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(7);
 /// How often the wait for a node's answer checks whether that node has died.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Why a node has given no answer to a query.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum QueryError {
+    #[error("it is not connected")]
+    NotConnected,
+    #[error(transparent)]
+    Unanswered(#[from] AskError),
+    /// The node has tried, and says why it has failed.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// Turns [`NodeAnswer::Failed`] into an error.
+pub(crate) fn fail_if_reported(answer: Result<NodeAnswer, AskError>) -> Result<NodeAnswer, QueryError> {
+    match answer? {
+        NodeAnswer::Failed { why } => Err(QueryError::Failed(why)),
+        answer => Ok(answer),
+    }
+}
 
 impl Manager {
     /// Each node's progress towards `revision`.
@@ -84,7 +104,7 @@ impl Manager {
     }
 
     /// Asks every living node. A node that is found dead meanwhile is left out, as it would have been a moment later.
-    pub(crate) async fn ask_all(&self, ask: NodeQuery) -> Vec<(NodeId, Result<NodeAnswer, String>)> {
+    pub(crate) async fn ask_all(&self, ask: NodeQuery) -> Vec<(NodeId, Result<NodeAnswer, QueryError>)> {
         let nodes = self.living_nodes();
         let asks = nodes.into_iter().map(|node| self.ask_while_living(node, ask.clone()));
         join_all(asks).await.into_iter().flatten().collect()
@@ -94,14 +114,14 @@ impl Manager {
         &self,
         node: NodeId,
         ask: NodeQuery,
-    ) -> Option<(NodeId, Result<NodeAnswer, String>)> {
+    ) -> Option<(NodeId, Result<NodeAnswer, QueryError>)> {
         let answer = async {
             let verdict_due = tokio::time::Instant::now() + VERDICT_TIMEOUT;
             let answer = self.dispatcher.ask(node, ask, QUERY_TIMEOUT).await;
             if answer.is_err() {
                 tokio::time::sleep_until(verdict_due).await;
             }
-            (node, answer.map_err(|e| e.to_string()))
+            (node, fail_if_reported(answer))
         };
         self.while_living(node, answer).await
     }
@@ -131,7 +151,7 @@ impl Manager {
                     out.routed.extend(subnets.into_iter().map(|subnet| (node, subnet)));
                     out.with_peers.extend(with_peers);
                 }
-                Ok(NodeAnswer::Failed { why }) | Err(why) => {
+                Err(why) => {
                     return Err(ApiError::new(
                         Code::Unavailable,
                         format!("{node} cannot report which subnets it routes: {why}"),

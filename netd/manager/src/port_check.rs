@@ -145,7 +145,7 @@ impl Manager {
                     Requested::Port(port) => return Err(port_taken_error(&self.node, node, port, &owner)),
                     Requested::Range(range) => return Err(range_taken_error(&self.node, node, range, &owner)),
                 },
-                Ok(NodeAnswer::Failed { why }) | Err(why) => {
+                Err(why) => {
                     let port = requested.range().key();
                     let message = format!("{node} cannot say whether port {port} is free: {why}");
                     return Err(ApiError::new(Code::Unavailable, message, "netctl node ls"));
@@ -188,7 +188,7 @@ impl Manager {
         for (node, answer) in self.ask_all(NodeQuery::PortsInUse).await {
             match answer {
                 Ok(NodeAnswer::Ports { ports }) => in_use.extend(ports),
-                Ok(NodeAnswer::Failed { why }) | Err(why) => {
+                Err(why) => {
                     return Err(ApiError::new(
                         Code::Unavailable,
                         format!("{node} cannot say which ports are in use there: {why}"),

@@ -192,14 +192,14 @@ impl Reconcile for Reconciler {
     }
 
     /// Removes netd's kernel objects and stops the thread. Blocking.
-    fn unload(&self) -> Result<(), String> {
+    fn unload(&self) -> Result<(), Problem> {
         let (reply, replied) = sync_channel(1);
         let outcome = match self.wake.send(Wake::Unload(reply)) {
             Ok(()) => replied.recv().ok(),
             Err(_) => None,
         };
         self.join();
-        outcome.unwrap_or_else(|| Err("the reconciler has ended".to_owned()))
+        outcome.unwrap_or_else(|| Err(Problem::new("the reconciler has ended", "")))
     }
 }
 

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use model::problem::Problem;
 /// Shortest interval of the check for changes in the kernel that do not wake the reconciler.
 pub(crate) const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -29,7 +30,7 @@ pub(crate) enum Wake {
     /// End the thread, and leave the kernel as it is.
     Stop,
     /// Remove netd's kernel objects, reply and end the thread.
-    Unload(SyncSender<Result<(), String>>),
+    Unload(SyncSender<Result<(), Problem>>),
 }
 
 /// Requests a full resync.

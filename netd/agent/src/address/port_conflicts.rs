@@ -15,7 +15,10 @@ use kernel::{
     rtnl::{Link, Rtnl},
     sockdiag::{self, Holder},
 };
-use model::{ApiError, Code, PortRange, PortSpec, Proto, PublishAddress, problem::Explain};
+use model::{
+    ApiError, Code, PortRange, PortSpec, Proto, PublishAddress,
+    problem::{Explain, Problem},
+};
 use netd_rpc::message::NodeAnswer;
 use netd_util::shell::Word;
 use overlay::names;
@@ -198,7 +201,7 @@ fn check_holders(
 ) -> NodeAnswer {
     let selected = match selected_addresses(on) {
         Ok(selected) => selected,
-        Err(why) => return NodeAnswer::Failed { why },
+        Err(why) => return NodeAnswer::Failed { why: why.to_string() },
     };
     if selected.as_ref().is_some_and(BTreeSet::is_empty) {
         return NodeAnswer::NotHere;
@@ -232,7 +235,7 @@ fn overlaps(at: IpAddr, selected: Option<&BTreeSet<IpAddr>>) -> bool {
 }
 
 /// The local addresses that `on` selects; `None` stands for all.
-fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, String> {
+fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, Problem> {
     let selected = match on {
         PublishAddress::All => return Ok(None),
         PublishAddress::Address(ip) if host::holds_floating(ip) => [ip].into(),
@@ -254,14 +257,14 @@ fn selected_addresses(on: PublishAddress) -> Result<Option<BTreeSet<IpAddr>>, St
 ///
 /// A local route may cover a whole prefix, which is too large to list. Of such a prefix, only the address that
 /// `on` names is included.
-fn addresses_by_device(on: PublishAddress) -> Result<Vec<(String, IpAddr)>, String> {
-    let assigned = host::local_addresses().map_err(|e| e.explain().to_string())?;
+fn addresses_by_device(on: PublishAddress) -> Result<Vec<(String, IpAddr)>, Problem> {
+    let assigned = host::local_addresses().map_err(|e| e.explain())?;
     let mut addresses: Vec<_> = assigned
         .into_iter()
         .map(|entry| (entry.interface, entry.address))
         .collect();
 
-    for (prefix, device) in host::local_routes().map_err(|e| e.explain().to_string())? {
+    for (prefix, device) in host::local_routes().map_err(|e| e.explain())? {
         if let PublishAddress::Address(ip) = on {
             if prefix.contains(&ip) {
                 addresses.push((device, ip));

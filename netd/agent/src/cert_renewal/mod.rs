@@ -21,13 +21,12 @@ use model::{
 };
 use netd_gossip::seal::GossipKey;
 use netd_identity::{Credentials, Csr, Holding, IdentityError, Issued, NodeKey, Tls, Vault, fingerprints};
-use netd_support::problems::Reporter;
 use netd_rpc::{LocalDispatcher, LocalManager};
 use netd_support::{problems::Reporter, sync::watch};
 use netd_util::clock::since_epoch;
 use state_machine::{RenewalAction, RenewalEvent, RenewalMachine, RenewalNow, WantedCertificate};
 
-use crate::dispatcher_client::DispatcherClient;
+use crate::{dispatcher_client::DispatcherClient, gossip::GossipError};
 
 pub use trade_in::{replace_expired, trade_in};
 
@@ -66,7 +65,7 @@ pub(crate) fn holding(credentials: &Credentials, tls: &Tls) -> Holding {
 /// Runs until it is dropped or one of its inputs closes. `use_keys` hands new keys to gossip.
 pub async fn keep_credentials(
     mut renewer: CredentialRenewer,
-    use_keys: impl Fn(&[GossipKey]) -> Result<(), String> + Send,
+    use_keys: impl Fn(&[GossipKey]) -> Result<(), GossipError> + Send,
 ) {
     let mut keys = renewer.to_manager.keys();
     let mut connected = renewer.to_manager.connected();
@@ -174,7 +173,7 @@ impl CredentialRenewer {
         &mut self,
         intent: Option<&Intent>,
         keys: Vec<GossipKey>,
-        use_keys: &impl Fn(&[GossipKey]) -> Result<(), String>,
+        use_keys: &impl Fn(&[GossipKey]) -> Result<(), GossipError>,
     ) -> Result<(), IdentityError> {
         let mut new = self.credentials.clone();
         if let Some(intent) = intent.filter(|intent| !intent.trust.roots.is_empty()) {

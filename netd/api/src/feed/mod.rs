@@ -320,9 +320,9 @@ pub(crate) async fn for_list(
     daemon: &ApiState,
     member: &ClusterMember,
     resource: Resource,
-) -> (Sources, Result<String, String>) {
+) -> (Sources, Result<String, ApiError>) {
     match Feeds::of(daemon, member).refresh(member, resource).await {
         Ok((sources, position)) => (sources, Ok(position.to_string())),
-        Err(e) => (Sources::of(member), Err(e.message)),
+        Err(e) => (Sources::of(member), Err(e)),
     }
 }

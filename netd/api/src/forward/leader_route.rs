@@ -18,7 +18,7 @@ use axum::{
 };
 use http_body_util::Full;
 use model::{
-    Code, NodeId,
+    ApiError, Code, NodeId,
     api::{CallerRole, STALE_HEADER},
 };
 use netd_identity::admit_manager;
@@ -26,6 +26,7 @@ use netd_lifecycle::ClusterMember;
 use netd_manager::{
     Leader, Manager,
     leader_client::{Forwarded, NOT_LEADER},
+    store::ProposeError,
 };
 
 use super::{
@@ -192,7 +193,7 @@ async fn read_settled_view(manager: &Manager, req: Request, next: Next) -> Respo
     let settled = Box::pin(settle(manager)).await;
     let mut response = next.run(req).await;
     if let Err(reason) = settled
-        && let Ok(reason) = HeaderValue::from_str(&reason)
+        && let Ok(reason) = HeaderValue::try_from(reason.to_string())
     {
         response.headers_mut().insert(STALE_HEADER, reason);
     }
@@ -333,19 +334,25 @@ async fn route_on_worker(member: &ClusterMember, access: Access, req: &Repeatabl
     }
 }
 
-/// Waits until this manager has applied all acknowledged writes. The error says why that cannot be confirmed.
-async fn settle(manager: &Manager) -> Result<(), String> {
+/// Why a manager cannot confirm that it has all acknowledged writes.
+#[derive(Debug, thiserror::Error)]
+enum SettleError {
+    #[error(transparent)]
+    Failed(ProposeError),
+    #[error("this manager did not catch up with acknowledged changes within {} ms", SETTLE_TIMEOUT.as_millis())]
+    Timeout,
+}
+
+/// Waits until this manager has applied all acknowledged writes.
+async fn settle(manager: &Manager) -> Result<(), SettleError> {
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     let mut status = manager.store.watch_status();
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let why = match tokio::time::timeout(remaining, manager.settle()).await {
             Ok(Ok(())) => return Ok(()),
-            Ok(Err(e)) => e.to_string(),
-            Err(_) => format!(
-                "this manager did not catch up with acknowledged changes within {} ms",
-                SETTLE_TIMEOUT.as_millis()
-            ),
+            Ok(Err(e)) => SettleError::Failed(e),
+            Err(_) => SettleError::Timeout,
         };
 
         let remaining = deadline.saturating_duration_since(Instant::now());

@@ -33,8 +33,12 @@ struct Term {
     negated: bool,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("{0:?} is not KEY, !KEY, KEY=VALUE or KEY!=VALUE")]
+pub(crate) struct BadTerm(String);
+
 impl Term {
-    fn parse(text: &str) -> Result<Term, String> {
+    fn parse(text: &str) -> Result<Term, BadTerm> {
         let (key, value) = match text.split_once('=') {
             Some((key, value)) => (key, Some(value.to_owned())),
             None => (text, None),
@@ -47,7 +51,7 @@ impl Term {
 
         let key = negated_key.unwrap_or(key).to_owned();
         if key.is_empty() || key.starts_with('!') {
-            return Err(format!("{text:?} is not KEY, !KEY, KEY=VALUE or KEY!=VALUE"));
+            return Err(BadTerm(text.to_owned()));
         }
         Ok(Term {
             key,
@@ -66,8 +70,8 @@ impl Term {
 }
 
 impl TryFrom<String> for Selector {
-    type Error = String;
-    fn try_from(text: String) -> Result<Self, String> {
+    type Error = BadTerm;
+    fn try_from(text: String) -> Result<Self, BadTerm> {
         text.split_terminator(',')
             .map(Term::parse)
             .collect::<Result<_, _>>()

@@ -8,7 +8,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use model::{
-    BadValue,
+    ApiError, BadValue,
     api::{NEXT_HEADER, POSITION_HEADER, STALE_HEADER},
 };
 use schemars::JsonSchema;
@@ -72,7 +72,7 @@ pub(crate) struct Page<T> {
     /// The value of `after` for the next page. `None` on the last page.
     pub(crate) next: Option<String>,
     /// The position to watch from, or the reason why the list is stale.
-    pub(crate) position: Result<String, String>,
+    pub(crate) position: Result<String, ApiError>,
 }
 
 impl<T: Serialize> IntoResponse for Page<T> {
@@ -82,13 +82,13 @@ impl<T: Serialize> IntoResponse for Page<T> {
 }
 
 /// Adds the headers of a [`Page`]. Not generic, so that it compiles once for all lists.
-fn add_page_headers(mut response: Response, next: Option<String>, position: Result<String, String>) -> Response {
+fn add_page_headers(mut response: Response, next: Option<String>, position: Result<String, ApiError>) -> Response {
     if let Some(next) = next {
         insert_if_valid(&mut response, NEXT_HEADER, next);
     }
     match position {
         Ok(position) => insert_if_valid(&mut response, POSITION_HEADER, position),
-        Err(reason) => insert_if_valid(&mut response, STALE_HEADER, reason),
+        Err(e) => insert_if_valid(&mut response, STALE_HEADER, e.message),
     }
     response
 }

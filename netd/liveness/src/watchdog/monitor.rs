@@ -11,9 +11,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use model::problem::Cause;
+use model::problem::{Cause, Problem};
 use netd_config::disk_writes;
-use netd_support::problems::record_result;
+use netd_support::problems::record_failure;
 use tokio::{
     runtime::{Builder, Handle, RuntimeMetrics},
     signal::unix::{Signal, SignalKind, signal},
@@ -125,7 +125,7 @@ impl Monitor {
         IS_STALLED.store(!stalled_tasks.is_empty(), Ordering::Relaxed);
         if stalled_tasks.is_empty() {
             if self.stall.take().is_some() {
-                report_stall(Ok(()));
+                report_stall(None);
             }
             return;
         }
@@ -138,7 +138,7 @@ impl Monitor {
         match &mut self.stall {
             None => {
                 self.stall = Some(Stall::default());
-                report_stall(Err(cause));
+                report_stall(Some(cause));
             }
             Some(stall) => {
                 stall.record(step, process_state());
@@ -250,10 +250,13 @@ fn process_state() -> ProcessState {
 }
 
 /// Shows the cause of a stall in the log and in `netctl status`, or clears it.
-fn report_stall(result: Result<(), String>) {
+fn report_stall(cause: Option<String>) {
     spawn_reporter(move || {
-        record_result(Cause::Managers, "serve as a manager", "journalctl -u netd", &result);
-        if result.is_ok() {
+        let problem = cause
+            .as_ref()
+            .map(|cause| Problem::new(cause, "journalctl -u netd").caused_by(Cause::Managers));
+        record_failure("serve as a manager", problem);
+        if cause.is_none() {
             tracing::info!("this manager makes progress again, and may lead");
         }
     });

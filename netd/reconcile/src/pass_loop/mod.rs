@@ -21,7 +21,11 @@ use std::{
 };
 
 use cluster::{task_changes, view};
-use model::{EndpointId, Intent, Map, api::KernelWrites, problem::Explain};
+use model::{
+    EndpointId, Intent, Map,
+    api::KernelWrites,
+    problem::{Explain, Problem},
+};
 use netd_agent::{
     datapath::{DatapathInputs, Reconciled, check_interval},
     endpoints::Endpoint,
@@ -83,7 +87,7 @@ pub(crate) struct PassLoop {
     /// Something other than the view has asked for the next pass.
     needs_whole_pass: bool,
     /// Set if the loop must unload the kernel when it stops. It gets the result.
-    unload_reply: Option<SyncSender<Result<(), String>>>,
+    unload_reply: Option<SyncSender<Result<(), Problem>>>,
 }
 
 /// What the loop does in response to a [`Wake`].
@@ -186,7 +190,7 @@ impl PassLoop {
 
         if let Some(reply) = self.unload_reply {
             // The reply fails only if nobody waits for it.
-            let _ = reply.send(self.kernel.unload().map_err(|e| e.explain().to_string()));
+            let _ = reply.send(self.kernel.unload().map_err(|e| e.explain()));
         }
     }
 
