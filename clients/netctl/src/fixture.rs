@@ -343,7 +343,7 @@ pub(crate) fn status() -> Status {
         },
         names: None,
         encryption: None,
-        problem_details: Some(problems()),
+        problem_details: problems(),
         counters: BTreeMap::from([
             ("drop_not_a_member".into(), 3),
             ("drop_spoofed_source".into(), 12),

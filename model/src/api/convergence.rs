@@ -3,11 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::MissingGuard;
-use crate::{
-    NodeId,
-    problem::Problem,
-    reasons::{v0_4, v0_5},
-};
+use crate::{NodeId, problem::Problem};
 
 /// `GET /v1/convergence?revision=N`: whether all nodes have applied a revision.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -70,17 +66,10 @@ impl NodeProgress {
         format!("on {}, start or unlock netd, or shut that host down", self.hostname)
     }
 
-    /// Returns its problems and warnings, whichever release the leader runs.
-    pub fn all_problems(&self) -> Vec<Problem> {
-        v0_5::details_or_lines(&self.problem_details, &self.problems)
-    }
-
-    /// Returns the problems that the leader has found, whichever release the leader runs.
+    /// Returns the problems that the leader has found.
     pub fn leader_findings(&self) -> Vec<Problem> {
-        let mut problems = self.all_problems();
-        problems.retain(|problem| {
-            self.seen_by_leader.contains(&problem.to_string()) || v0_4::is_seen_by_leader(&problem.message)
-        });
+        let mut problems = self.problem_details.clone();
+        problems.retain(|problem| self.seen_by_leader.contains(&problem.to_string()));
         problems
     }
 }

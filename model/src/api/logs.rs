@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{EndpointId, NodeId, reasons::v0_4};
+use crate::{EndpointId, NodeId};
 
 /// `POST /v1/services/NAME/logs` and `POST /v1/tasks/ID/logs`: the output of tasks on all nodes, one piece at a time.
 /// The answer is a `Logs`.
@@ -84,8 +84,7 @@ impl Logs {
         let mut without_log = std::mem::take(&mut self.without_log);
         without_log.sort();
 
-        // Nodes of release 0.4 do not fill in `without_log`, so their messages are recognised by the text.
         self.problems
-            .retain(|problem| without_log.binary_search(problem).is_err() && !v0_4::is_missing_log(problem));
+            .retain(|problem| without_log.binary_search(problem).is_err());
     }
 }

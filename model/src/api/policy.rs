@@ -8,11 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    Name,
-    reasons::{ErrorReason, v0_4},
-    spec::PolicyMode,
-};
+use crate::{Name, spec::PolicyMode};
 
 /// Answer to `GET /v1/policy`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,17 +32,6 @@ pub struct PolicyView {
     pub counted_s: Option<u64>,
     /// Ways around the rules.
     pub warnings: Vec<String>,
-}
-
-impl PolicyView {
-    /// Returns a gap that says that a node cannot enforce the rules, whichever release that node runs.
-    pub fn enforcement_failure(&self) -> Option<&String> {
-        self.cannot_enforce.as_ref().or_else(|| {
-            self.gaps
-                .iter()
-                .find(|gap| v0_4::error_means(gap, ErrorReason::CannotEnforce))
-        })
-    }
 }
 
 /// A rule that allows connections.

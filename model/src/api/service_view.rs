@@ -14,7 +14,7 @@ use crate::{
     api::TaskState,
     defaults::is_default,
     intent::Service,
-    reasons::{BackendReason, FailingReason, TaskReason, v0_4, v0_5},
+    reasons::{BackendReason, FailingReason, TaskReason, v0_4},
     row::describe_silence,
     spec::Order,
 };
@@ -98,15 +98,6 @@ pub struct SiteOrders {
 }
 
 impl ServiceView {
-    /// Whether the service fails for `reason`. The text of `failing` counts only if no reason came with it.
-    pub fn is_failing_for(&self, reason: FailingReason) -> bool {
-        match (self.failing_reason, &self.failing) {
-            (Some(reported), _) => reported == reason,
-            (None, Some(failing)) => v0_4::failing_reason(failing, self.name.as_str()) == reason,
-            (None, None) => false,
-        }
-    }
-
     /// Describes all problems of the service and its tasks.
     pub fn why(&self) -> Option<String> {
         join_problems(
@@ -229,15 +220,7 @@ impl BackendView {
         (self.node, task.unwrap_or_else(|| self.endpoint.clone()))
     }
 
-    /// Whether the backend is out of use for `reason`. The text of `why` counts only if no specific reason came with it.
-    pub fn has_reason(&self, reason: BackendReason) -> bool {
-        match (self.reason, &self.why) {
-            (Some(BackendReason::Other), Some(why)) => v0_5::other_backend_reason(why) == reason,
-            (Some(reported), _) => reported == reason,
-            (None, Some(why)) => v0_4::backend_reason(why, self.node) == reason,
-            (None, None) => false,
-        }
-    }
+
 }
 
 /// A task. `GET /v1/services/NAME/tasks`, `GET /v1/nodes/NODE/tasks` and `GET /v1/tasks` (at most 10,000 tasks) return

@@ -2,15 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use netd_util::shell::Word;
 use serde::{Deserialize, Serialize};
 
 use super::service_view::ServiceView;
 use crate::{
     NodeId,
-    api::{EncryptionView, IntentTransfers, KernelWrites, NamesStatus, NetworkView, NodeHealth, NodeView},
-    problem::{Cause, Problem, ProblemGroup, group_by_cause},
-    reasons::v0_5,
+    api::{EncryptionView, IntentTransfers, KernelWrites, NamesStatus, NetworkView, NodeView},
+    problem::{Problem, ProblemGroup, group_by_cause},
 };
 
 /// `GET /v1/status`: overview of the cluster and of this node.
@@ -51,54 +49,16 @@ pub struct Status {
     /// Current problems on this node.
     pub problems: Vec<String>,
     /// All problems and warnings that this node knows: its own, the cluster's, and those of other nodes and of
-    /// services. Only a release before 0.6 leaves it out.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// services.
+    #[serde(default)]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
-    pub problem_details: Option<Vec<Problem>>,
+    pub problem_details: Vec<Problem>,
 }
 
 impl Status {
-    /// Returns all problems by their causes, whichever release has answered.
+    /// Returns all problems by their causes.
     pub fn problem_groups(&self) -> Vec<ProblemGroup> {
-        match &self.problem_details {
-            Some(details) => group_by_cause(details),
-            None => group_by_cause(&self.problems_from_lines()),
-        }
-    }
-
-    /// Collects the problems from the fields that release 0.5 sends.
-    fn problems_from_lines(&self) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        for line in &self.problems {
-            let services = self.services.iter().map(|view| &view.name);
-            problems.push(v0_5::decode_status_line(line, self.me, services));
-        }
-
-        for node in &self.nodes {
-            if node.health == NodeHealth::Down {
-                let name = &node.hostname;
-                let down = Problem::new(
-                    format!("{name} is down"),
-                    format!("netctl node inspect {}", Word(&name)),
-                );
-                problems.push(
-                    down.caused_by(Cause::NodeUnavailable { node: node.id })
-                        .on_node(node.id),
-                );
-            }
-            if !node.me {
-                problems.extend(
-                    node.problems
-                        .iter()
-                        .map(|line| v0_5::decode_line(line).on_node(node.id)),
-                );
-            }
-        }
-
-        for view in &self.services {
-            problems.extend(view.why().map(|line| v0_5::decode_service_line(&view.name, &line)));
-        }
-        problems
+        group_by_cause(&self.problem_details)
     }
 }
 

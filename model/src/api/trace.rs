@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{EndpointId, Proto, Vni, reasons::v0_4};
+use crate::{EndpointId, Proto, Vni};
 
 /// `POST /v1/trace`: sends a probe and follows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -145,11 +145,4 @@ pub struct Hop {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub egress: bool,
-}
-
-impl Hop {
-    /// Whether the hop gives a verdict of policy, also if it comes from release 0.4.
-    pub fn is_policy_verdict(&self) -> bool {
-        self.policy || v0_4::is_policy_evidence(&self.evidence)
-    }
 }

@@ -1,11 +1,10 @@
 //! A [`Problem`] is something that is wrong, as a value: what it concerns, why, how much it matters and what helps.
 //!
 //! Code creates a problem where it finds the fault, and decides by its fields. Only the edges make text of it: netctl,
-//! the page, the log, and the released fields of the API that hold a line. docs/design/api.md says how to report one.
+//! the page, the log, and the fields of the API that hold a line. docs/design/api.md says how to report one.
 //!
-//! Release 0.5 knows a problem as one line: `MESSAGE; try: COMMAND` or `MESSAGE; hint: ADVICE`. `Display` writes that
-//! form, and only `reasons::v0_5` reads it. A status or a node's report has the errors as lines in the released field,
-//! and all values beside them. A reader uses the lines only if the values are missing.
+//! As one line, a problem reads `MESSAGE; try: COMMAND` or `MESSAGE; hint: ADVICE`. `Display` writes that form, and
+//! only `reasons::v0_5` reads it. A status has the errors as lines, and all values beside them.
 
 mod groups;
 #[cfg(test)]
@@ -127,7 +126,7 @@ pub enum Cause {
     Image,
     /// A volume cannot be moved.
     Volume,
-    /// Any other fault, and each one that a node of release 0.5 reports.
+    /// Any other fault.
     #[serde(other)]
     Other,
 }
@@ -263,7 +262,7 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-/// Returns the lines for a released list of problems. Such a list has no warnings.
+/// Returns the lines for a list of problems in the API. Such a list has no warnings.
 pub fn error_lines<'a>(problems: impl IntoIterator<Item = &'a Problem>) -> Vec<String> {
     let errors = problems.into_iter().filter(|problem| problem.is_error());
     errors.map(Problem::to_string).collect()

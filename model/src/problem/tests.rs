@@ -94,7 +94,7 @@ fn the_json_of_a_problem() {
 }
 
 #[test]
-fn a_released_list_has_a_line_for_each_error_and_is_read_back() {
+fn a_list_has_a_line_for_each_error_and_is_read_back() {
     let problems = [
         Problem::new("it failed", "netctl node ls"),
         Problem::new("it is slow", "").into_warning(),
@@ -112,8 +112,7 @@ fn a_released_list_has_a_line_for_each_error_and_is_read_back() {
     );
 
     let errors = Vec::from_iter(problems.iter().filter(|problem| problem.is_error()).cloned());
-    assert_eq!(v0_5::details_or_lines(&[], &lines), errors);
-    assert_eq!(v0_5::details_or_lines(&problems, &lines), problems);
+    assert_eq!(Vec::from_iter(lines.iter().map(|line| v0_5::decode_line(line))), errors);
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! Typed reasons, which let code decide without reading a message that was written for users.
 //!
-//! A reason travels beside its message. Release 0.4 sends only the message, so a missing reason is derived from the
-//! text by [`v0_4`]. Release 0.4 has no words for a new reason, so its arm in that module is `false`.
+//! A reason travels beside its message. A runner may send only the message, and a stored history may have no more. A
+//! task's missing reason is then derived from the text.
 //!
-//! Released readers refuse unknown keys in a `TaskStatus`, so a task's reason is never part of that JSON. It travels in
-//! these places instead:
+//! Readers refuse unknown keys in a `TaskStatus`, so a task's reason is never part of that JSON. It travels in these
+//! places instead:
 //!
 //! - from a runner to netd, in the header `netd-task-reason`;
 //! - from a node to the leader, in `NodeReport.reasons`;
@@ -53,8 +53,7 @@ pub enum TaskReason {
 }
 
 impl TaskReason {
-    /// The header of `PUT /v1/tasks/ID/status` that carries the reason. netd 0.4 ignores unknown headers, but
-    /// refuses unknown keys and parameters.
+    /// The header of `PUT /v1/tasks/ID/status` that carries the reason. The body has no key for it.
     pub const HEADER: &str = "netd-task-reason";
 
     /// Returns the reason of a task whose endpoint netd has refused, if another node might accept the task.
@@ -114,7 +113,7 @@ pub enum HintLine<'a> {
     Text,
 }
 
-/// The values of [`ApiError::reason`] that stand for a sentence of release 0.4.
+/// The values of [`ApiError::reason`] by which netd's own code decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorReason {
     /// A port is in use.
@@ -141,11 +140,8 @@ impl ErrorReason {
         }
     }
 
-    /// Whether `error` has this reason. Its message counts only if it has no reason at all.
+    /// Whether `error` has this reason.
     pub fn matches(self, error: &ApiError) -> bool {
-        if error.reason.is_empty() {
-            return v0_4::error_means(&error.message, self);
-        }
         error.reason == self.as_str()
     }
 }
@@ -155,10 +151,7 @@ pub const UNREACHABLE_MANAGER: &str = "manager";
 
 /// Whether a call failed on its way to a manager, which may be its destination or its relay.
 pub fn is_manager_unreachable(error: &ApiError) -> bool {
-    match &error.about {
-        Some(about) => about.kind == UNREACHABLE_MANAGER,
-        None => v0_4::is_manager_unreachable(&error.message),
-    }
+    error.about.as_ref().is_some_and(|about| about.kind == UNREACHABLE_MANAGER)
 }
 
 /// A way in which a node would serve a floating address only in part.

@@ -1,51 +1,31 @@
-//! The literal sentences here are those of release 0.4, commit 2b1d438. Never adapt them to the code.
+//! The literal sentences here are stored, or sent to other programs. Never adapt them to the code.
 
 use std::collections::BTreeSet;
 
 use super::*;
 use crate::{
     Code, NodeId,
-    api::{Logs, NodeProgress, PolicyView, TaskState, TaskStatus},
+    api::{Logs, NodeProgress, TaskState, TaskStatus},
     problem::{Problem, error_lines},
 };
 
 const REWORDED: &str = "some other words";
 
 #[test]
-fn the_problem_of_a_public_name_begins_with_its_url() {
-    let written = Problem::new("x", "")
-        .context(v0_4::public_name_context("shop.example"))
-        .to_string();
-    assert_eq!(written, "https://shop.example: x");
-    assert_eq!(v0_4::public_name_of("https://shop.example: x"), Some("shop.example"));
-    assert_eq!(v0_4::public_name_of("cannot reach https://ca.example: x"), None);
-}
-
-#[test]
-fn messages_keep_the_words_that_0_4_searches_for() {
+fn messages_keep_the_words_that_programs_search_for() {
     for (written, expected) in [
         (v0_4::PORT_IN_USE, "of this host is in use by"),
         (v0_4::CANNOT_ENFORCE, "this node cannot enforce policy"),
         (v0_4::DRAINING, "draining"),
         (v0_4::UNHEALTHY, "unhealthy"),
-        (v0_4::STARTING, "starting"),
         (v0_4::EXIT_STATUS, "exit status"),
         (v0_4::WAITS, "waits"),
         (v0_4::KILLED_BY, "killed by"),
         (v0_4::ONLY_FOR_TASKS, "only for netd's tasks"),
         (v0_4::DOCKER_DOES_NOT_ANSWER, "does not answer"),
-        (&v0_4::describe_dead_node(NodeId(2)), "node @2 is down"),
         (&v0_4::encode_substitution(&"@2", &"n2"), "@2 instead of n2"),
         (&v0_4::append_check_output("exit status 1", "x"), "exit status 1: x"),
         (v0_4::PULLING, "pulling"),
-        (v0_4::NO_LOG_FILE, "has not reported a log file"),
-        (v0_4::SEEN_BY_LEADER, "the leader sees"),
-        (v0_4::THE_TOKEN, "the token"),
-        (v0_4::WRONG_CLOCK, "one clock is wrong"),
-        (v0_4::CANNOT_REACH, "cannot reach"),
-        (v0_4::THE_MANAGER, "the manager"),
-        (v0_4::MAC, "MAC"),
-        (v0_4::POLICY_EVIDENCE, "rules of policy"),
         (
             v0_4::ON_ANOTHER_LINK,
             "it is on another link with the same subnet: the holder does not answer there",
@@ -70,7 +50,7 @@ fn status(message: &str, reason: Option<TaskReason>) -> TaskStatus {
 }
 
 #[test]
-fn a_task_is_judged_by_its_reason_or_else_by_the_sentence_of_0_4() {
+fn a_task_is_judged_by_its_reason_or_else_by_its_message() {
     use TaskReason::*;
     let table = [
         (PortHeld, "not attached: port 80/tcp of this host is in use by nginx"),
@@ -104,7 +84,7 @@ fn error(message: &str) -> ApiError {
 }
 
 #[test]
-fn an_error_is_judged_by_its_reason_or_else_by_the_sentence_of_0_4() {
+fn an_error_is_judged_by_its_reason() {
     use ErrorReason::*;
     for (reason, word, sentence) in [
         (PortHeld, "port_held", "port 80/tcp of this host is in use by nginx"),
@@ -114,7 +94,7 @@ fn an_error_is_judged_by_its_reason_or_else_by_the_sentence_of_0_4() {
         (ClockSkew, "clock_skew", "received fatal alert: CertificateExpired"),
         (NodeUnreachable, "node_unreachable", "n1 cannot reach n2: it is down"),
     ] {
-        assert!(reason.matches(&error(sentence)), "{sentence}");
+        assert!(!reason.matches(&error(sentence)), "{sentence}");
         assert!(reason.matches(&error(REWORDED).because(word)), "{word}");
         assert!(!reason.matches(&error(REWORDED)), "{word}");
         assert!(!reason.matches(&error(sentence).because("busy")), "{word}");
@@ -124,7 +104,6 @@ fn an_error_is_judged_by_its_reason_or_else_by_the_sentence_of_0_4() {
 #[test]
 fn an_unreachable_manager_differs_from_an_unreachable_worker() {
     for (error, expected) in [
-        (error("n3 cannot reach the manager n1: it is down"), true),
         (error("n1 cannot reach n2: it is down"), false),
         (error(REWORDED).about("manager", "n1"), true),
         (error(REWORDED).about("node", "n2"), false),
@@ -135,9 +114,8 @@ fn an_unreachable_manager_differs_from_an_unreachable_worker() {
 
 #[test]
 fn tasks_without_a_log_are_told_from_unreadable_logs() {
-    let old = "web.1 on n1 (a): its runner has not reported a log file";
     let mut logs = Logs {
-        problems: vec![old.into(), REWORDED.into(), "denied".into()],
+        problems: vec![REWORDED.into(), "denied".into()],
         without_log: vec![REWORDED.into()],
         ..Logs::default()
     };
@@ -147,40 +125,23 @@ fn tasks_without_a_log_are_told_from_unreadable_logs() {
 
 #[test]
 fn the_findings_of_the_leader_are_told_from_those_of_the_node() {
-    let old = "the leader sees two hosts with the identity of a (n1)";
     let node = NodeProgress {
         id: NodeId(1),
         hostname: "a".into(),
         living: true,
         applied: 1,
-        problems: vec![old.into(), REWORDED.into(), "disk full".into()],
+        problems: vec![REWORDED.into(), "disk full".into()],
         datapath: String::new(),
         seen_by_leader: vec![REWORDED.into()],
         still_serves: false,
         missing_guards: Vec::new(),
-        problem_details: Vec::new(),
+        problem_details: vec![Problem::new(REWORDED, ""), Problem::new("disk full", "")],
     };
-    assert_eq!(error_lines(&node.leader_findings()), [old, REWORDED]);
+    assert_eq!(error_lines(&node.leader_findings()), [REWORDED]);
 }
 
 #[test]
-fn a_failure_to_enforce_is_told_from_other_gaps() {
-    for (gap, cannot_enforce, expected) in [
-        ("n2: this node cannot enforce policy: x", None, true),
-        (REWORDED, Some(REWORDED.to_owned()), true),
-        (REWORDED, None, false),
-    ] {
-        let view = PolicyView {
-            gaps: vec![gap.into()],
-            cannot_enforce,
-            ..PolicyView::default()
-        };
-        assert_eq!(view.enforcement_failure().is_some(), expected, "{gap}");
-    }
-}
-
-#[test]
-fn penalties_keep_the_encoding_of_0_4() {
+fn penalties_keep_their_encoding() {
     let obstacle = "it would serve only in part: a broken tunnel; it applies no changes; most tunnels broken; \
                     no ready task of web; unknown";
     let penalties = BTreeSet::from([
@@ -194,24 +155,6 @@ fn penalties_keep_the_encoding_of_0_4() {
     assert_eq!(v0_4::decode_penalties(Some(obstacle)), penalties);
     assert_eq!(v0_4::encode_penalties(&BTreeSet::new()), None);
     assert!(v0_4::decode_penalties(Some("eth0 has no carrier")).is_empty());
-}
-
-#[test]
-fn a_port_holder_of_0_4_names_its_program() {
-    for (owner, program) in [
-        ("nginx (pid 812) on 0.0.0.0:80", Some("nginx")),
-        ("pid 812 on 0.0.0.0:80", None),
-    ] {
-        assert_eq!(v0_4::program_of_port_holder(owner), program);
-    }
-}
-
-#[test]
-fn an_address_holder_of_0_4_is_a_neighbour_if_it_has_a_mac() {
-    assert!(v0_4::is_held_by_neighbour(
-        "in use by the machine with the MAC 02:00:00:00:00:01, seen from eth0"
-    ));
-    assert!(!v0_4::is_held_by_neighbour("an address of eth0"));
 }
 
 #[test]
@@ -229,26 +172,7 @@ fn a_successful_exit_is_told_from_a_failure() {
 }
 
 #[test]
-fn the_views_of_0_4_yield_their_reasons() {
-    for (why, reason) in [
-        ("node @2 is down", BackendReason::NodeDown),
-        ("unhealthy", BackendReason::Unhealthy),
-        ("starting", BackendReason::Starting),
-        ("draining", BackendReason::Other),
-    ] {
-        assert_eq!(v0_4::backend_reason(why, NodeId(2)), reason);
-    }
-    for (failing, reason) in [
-        ("web.1 on a: pulling nginx", FailingReason::Pulling),
-        ("web.1 on a has failed", FailingReason::TaskFails),
-        ("1 of 2 tasks have failed", FailingReason::Other),
-    ] {
-        assert_eq!(v0_4::failing_reason(failing, "web"), reason);
-    }
-}
-
-#[test]
-fn hints_keep_the_encoding_of_0_4() {
+fn hints_keep_their_encoding() {
     let flag = |name, value| HintLine::Flag { name, value };
     for (line, expected) in [
         ("--force", flag("--force", None)),

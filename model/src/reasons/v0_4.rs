@@ -16,22 +16,18 @@
 
 use std::{collections::BTreeSet, fmt::Display};
 
-use crate::{NodeId, pushed_image};
+use crate::{pushed_image};
 
-use super::{AddressPenalty, BackendReason, ErrorReason, FailingReason, HintLine, TaskReason};
+use super::{AddressPenalty, HintLine, TaskReason};
 
 /// Part of the refusal of a host port, which a runner repeats in its task's status.
 pub const PORT_IN_USE: &str = "of this host is in use by";
-/// Part of the description of an address's holder, if that is another machine on the node's link.
-pub const MAC: &str = "MAC";
 /// Part of each failure to install network policy.
 pub const CANNOT_ENFORCE: &str = "this node cannot enforce policy";
 /// The whole message of a draining task.
 pub const DRAINING: &str = "draining";
 /// Begins the message of a task that failed its health check. Also the whole `why` of such a backend.
 pub const UNHEALTHY: &str = "unhealthy";
-/// The whole `why` of a backend that is not ready yet, without a known cause.
-pub const STARTING: &str = "starting";
 /// Begins the message of a task that exited. The number follows.
 pub const EXIT_STATUS: &str = "exit status";
 /// Begins the message of a process that a signal ended. The signal follows.
@@ -44,26 +40,9 @@ pub const DOCKER_DOES_NOT_ANSWER: &str = "does not answer";
 pub const WAITS: &str = "waits";
 /// Begins the message of a task whose image is being pulled.
 pub const PULLING: &str = "pulling";
-/// Ends the problem of a task that has no log yet.
-pub const NO_LOG_FILE: &str = "has not reported a log file";
-/// Begins each problem of a node that the node cannot know itself.
-pub const SEEN_BY_LEADER: &str = "the leader sees";
-/// Begins the refusal of a malformed join token.
-pub const THE_TOKEN: &str = "the token";
-/// Part of the refusal of a certificate that is not valid at the local time.
-pub const WRONG_CLOCK: &str = "one clock is wrong";
-/// Precedes the name of a node to which no stream could be opened.
-pub const CANNOT_REACH: &str = "cannot reach";
-/// Follows [`CANNOT_REACH`] if that node is a manager.
-pub const THE_MANAGER: &str = "the manager";
-/// The only evidence of a trace's hop that gives a verdict of policy. `HopKind` is frozen, and has no such kind.
-pub const POLICY_EVIDENCE: &str = "rules of policy";
 /// The obstacle of a node that is at another site than a floating address.
 pub const ON_ANOTHER_LINK: &str = "it is on another link with the same subnet: the holder does not answer there";
 
-/// The TLS alert of a peer, as rustls prints it.
-const EXPIRED_ALERT: &str = "CertificateExpired";
-const PUBLIC_NAME_PREFIX: &str = "https://";
 const INSTEAD_OF: &str = " instead of ";
 const CHECK_OUTPUT_SEPARATOR: &str = ": ";
 const PENALTIES_PREFIX: &str = "it would serve only in part: ";
@@ -92,7 +71,7 @@ pub(crate) fn task_message_means(message: &str, reason: TaskReason) -> bool {
         TaskReason::PortHeld => message.contains(PORT_IN_USE),
         TaskReason::CannotEnforce => message.contains(CANNOT_ENFORCE),
         TaskReason::AwaitsPushedImage => message.contains(pushed_image::PREFIX),
-        TaskReason::AwaitsData => starts_with_words(message, WAITS),
+        TaskReason::AwaitsData => message.starts_with(&format!("{WAITS} ")),
         TaskReason::CheckUndecided => message.starts_with("not healthy yet: ") || message.starts_with("check failed "),
         TaskReason::NewCheckFails => message.starts_with("the new health check fails: "),
         TaskReason::Unhealthy => message.starts_with(UNHEALTHY),
@@ -102,86 +81,6 @@ pub(crate) fn task_message_means(message: &str, reason: TaskReason) -> bool {
         TaskReason::Pulling => message.contains(PULLING),
         TaskReason::Other => false,
     }
-}
-
-/// Whether the message of an error, or a gap in a view of policy, stands for `reason`.
-pub(crate) fn error_means(message: &str, reason: ErrorReason) -> bool {
-    match reason {
-        ErrorReason::PortHeld => message.contains(PORT_IN_USE),
-        ErrorReason::CannotEnforce => message.contains(CANNOT_ENFORCE),
-        ErrorReason::BadToken => starts_with_words(message, THE_TOKEN),
-        ErrorReason::ClockSkew => message.contains(WRONG_CLOCK) || message.contains(EXPIRED_ALERT),
-        ErrorReason::NodeUnreachable => message.contains(CANNOT_REACH) && !error_means(message, ErrorReason::ClockSkew),
-    }
-}
-
-fn starts_with_words(message: &str, words: &str) -> bool {
-    message.strip_prefix(words).is_some_and(|rest| rest.starts_with(' '))
-}
-
-pub(super) fn is_manager_unreachable(message: &str) -> bool {
-    message.contains(&format!("{CANNOT_REACH} {THE_MANAGER}"))
-}
-
-pub(crate) fn is_missing_log(problem: &str) -> bool {
-    problem.ends_with(NO_LOG_FILE)
-}
-
-/// Returns the program in the description of a port's holder, such as `nginx (pid 812) on 0.0.0.0:80`.
-pub fn program_of_port_holder(owner: &str) -> Option<&str> {
-    owner.split_once(" (pid ").map(|(program, _)| program)
-}
-
-/// Whether the description of an address's holder names another machine on the node's link.
-pub fn is_held_by_neighbour(owner: &str) -> bool {
-    owner.contains(MAC)
-}
-
-/// Whether one of `NodeProgress::problems` was found by the leader, and not reported by the node.
-pub(crate) fn is_seen_by_leader(problem: &str) -> bool {
-    problem.starts_with(SEEN_BY_LEADER)
-}
-
-/// Returns the start of a problem that concerns this route.
-pub fn public_name_context(route: &str) -> String {
-    format!("{PUBLIC_NAME_PREFIX}{route}")
-}
-
-/// Returns the route, if one of `Status::problems` concerns one, and not the node. It then reads `https://NAME: PROBLEM`.
-pub(super) fn public_name_of(problem: &str) -> Option<&str> {
-    let (route, _) = problem.strip_prefix(PUBLIC_NAME_PREFIX)?.split_once(": ")?;
-    Some(route)
-}
-
-/// Derives the reason from `ServiceView::failing`. A task's report begins with its id, `SERVICE.SLOT`.
-pub(crate) fn failing_reason(failing: &str, service: &str) -> FailingReason {
-    if failing.contains(PULLING) {
-        FailingReason::Pulling
-    } else if failing.starts_with(service) {
-        FailingReason::TaskFails
-    } else {
-        FailingReason::Other
-    }
-}
-
-/// Writes the message for [`BackendReason::NodeDown`].
-pub fn describe_dead_node(node: NodeId) -> String {
-    format!("node {node} is down")
-}
-
-/// Derives the reason from `BackendView::why` of a backend on `node`.
-pub(crate) fn backend_reason(why: &str, node: NodeId) -> BackendReason {
-    match why {
-        UNHEALTHY => BackendReason::Unhealthy,
-        STARTING => BackendReason::Starting,
-        _ if why == describe_dead_node(node) => BackendReason::NodeDown,
-        _ => BackendReason::Other,
-    }
-}
-
-/// Whether `Hop::evidence` marks a verdict of policy.
-pub(crate) fn is_policy_evidence(evidence: &[String]) -> bool {
-    evidence == [POLICY_EVIDENCE]
 }
 
 /// Returns the first clause of `Service::problem`, without further problems and hints.

@@ -10,7 +10,7 @@ use std::{
 };
 
 use cluster::outside_peers::SubnetPools;
-use model::{EndpointId, problem::Explain, reasons::v0_4::NO_LOG_FILE};
+use model::{EndpointId, problem::Explain};
 use netd_config::Config;
 use netd_rpc::{
     message::{NodeAnswer, NodeQuery},
@@ -137,7 +137,7 @@ fn collect_logs(wanted: Vec<LogSource>, limits: ReadLimits) -> NodeAnswer {
             Some(path) => task_logs::read(&path, from, per_log).map_err(|e| format!("{}: {e}", path.display())),
             None => {
                 without_log.insert(id.clone());
-                Err(format!("its runner {NO_LOG_FILE}"))
+                Err("its runner has not reported a log file".to_owned())
             }
         };
         match part {

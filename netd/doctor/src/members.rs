@@ -188,24 +188,20 @@ pub(crate) mod tests {
     #[test]
     fn a_silent_node_fails_unless_something_else_explains_it() {
         use {DoctorVerdict::*, NodeHealth::*};
-        for (health, code, why, check, verdict) in [
-            (Ready, Code::Unsupported, "n2 lacks this step", "netd", Skipped),
-            (Down, Code::Unsupported, "n2 lacks this step", "netd", Failed),
-            (DaemonDown, Code::Unavailable, "refused", "netd", Failed),
-            (Ready, Code::Unavailable, "n2 did not answer", "netd", Failed),
-            (
-                Ready,
-                Code::Unavailable,
-                "n3 cannot reach the manager n1",
-                "netd",
-                Skipped,
-            ),
-            (Ready, Code::Unavailable, "alert: CertificateExpired", "clock", Failed),
+        let error = |code| ApiError::new(code, "it has failed", "");
+        let unavailable = || error(Code::Unavailable);
+        for (health, error, check, verdict) in [
+            (Ready, error(Code::Unsupported), "netd", Skipped),
+            (Down, error(Code::Unsupported), "netd", Failed),
+            (DaemonDown, unavailable(), "netd", Failed),
+            (Ready, unavailable(), "netd", Failed),
+            (Ready, unavailable().about("manager", "n1"), "netd", Skipped),
+            (Ready, unavailable().because("clock_skew"), "clock", Failed),
         ] {
             let mut member = members(2)[&NodeId(2)].clone();
-            (member.health, member.answer) = (health, Err(ApiError::new(code, why, "")));
+            (member.health, member.answer) = (health, Err(error.clone()));
             let found = member.check_presence(false);
-            assert_eq!((&*found.check, found.verdict), (check, verdict), "{why}");
+            assert_eq!((&*found.check, found.verdict), (check, verdict), "{error:?}");
         }
     }
 

@@ -22,14 +22,7 @@ mod tls;
 mod vault;
 mod wireguard_keys;
 
-use model::{
-    ids::NodeId,
-    problem::Problem,
-    reasons::{
-        ErrorReason,
-        v0_4::{THE_TOKEN, WRONG_CLOCK},
-    },
-};
+use model::{ids::NodeId, problem::Problem, reasons::ErrorReason};
 
 pub use ca::{CERTIFICATE_LIFETIME, Csr, Root, Subject, fingerprint, fingerprints};
 pub use clock_skew::is_clock_skew;
@@ -115,10 +108,7 @@ impl IdentityError {
                 format!("cannot write {}: the disk is full", path.display()),
                 "free some space",
             ),
-            Self::Token(why) => Problem::new(
-                format!("{THE_TOKEN} {why}"),
-                "on a manager: netctl cluster token worker",
-            ),
+            Self::Token(why) => Problem::new(format!("the token {why}"), "on a manager: netctl cluster token worker"),
             Self::Certificate { what, why } => Problem::new(format!("{what}: {why}"), "join again with a new token"),
             Self::Tls(why) => Problem::new(format!("TLS cannot be set up: {why}"), "join again with a new token"),
             Self::NotOurs(why) => Problem::new(
@@ -127,7 +117,7 @@ impl IdentityError {
             ),
             Self::Clock { local_time, validity } => Problem::new(
                 format!(
-                    "this host's clock says {local_time}, and the certificate of the other node {validity}: {WRONG_CLOCK}"
+                    "this host's clock says {local_time}, and the certificate of the other node {validity}: one clock is wrong"
                 ),
                 "timedatectl set-ntp true",
             ),

@@ -9,7 +9,6 @@ use cluster::view::{port_hosts::find_port_hosts, service_at, trusted_addresses::
 use model::{
     NodeId, Proto,
     api::{Hop, HopKind, HopState},
-    reasons::v0_4::POLICY_EVIDENCE,
     spec::PolicyMode,
 };
 use netd_gossip::{facts::node_row, outage};
@@ -233,12 +232,9 @@ fn blame_frozen_guard(view: View<'_>, observations: &Observations, hops: &mut [H
 }
 
 /// Marks a hop as a verdict of policy.
-///
-/// The released `HopKind` can get no new variant, so [`Hop::policy`] is the mark. netctl 0.4 does not know that
-/// field, and looks for [`POLICY_EVIDENCE`] instead.
 pub(crate) fn mark_as_policy(hop: Hop) -> Hop {
     Hop {
-        evidence: vec![POLICY_EVIDENCE.to_owned()],
+        evidence: vec!["rules of policy".to_owned()],
         policy: true,
         ..hop
     }

@@ -358,7 +358,7 @@ async fn pending_step(cx: &Context, view: &HttpsView) -> Pending {
     };
     match cx.client.get::<ServiceView>(&format!("/v1/services/{PROXY}")).await {
         Ok(proxy) if proxy.failing.is_some() => {
-            let proxy_fails = proxy.is_failing_for(FailingReason::TaskFails);
+            let proxy_fails = proxy.failing_reason == Some(FailingReason::TaskFails);
             Pending {
                 message: proxy.failing.unwrap_or_default(),
                 // A task that keeps failing changes its message, but makes no progress.

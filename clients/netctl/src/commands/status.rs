@@ -538,7 +538,7 @@ mod tests {
         s.me = None;
         s.nodes.clear();
         let no_btf = Problem::new("no BTF: CONFIG_DEBUG_INFO_BTF is not set", "");
-        s.problem_details = Some(vec![no_btf, fixture::unplaced_task()]);
+        s.problem_details = vec![no_btf, fixture::unplaced_task()];
         insta::assert_snapshot!(render_screen(&s, &Extras::default(), PLAIN).unwrap());
     }
 
@@ -569,7 +569,7 @@ mod tests {
     #[test]
     fn it_is_degraded_as_long_as_anything_is_missing() {
         let mut s = fixture::status();
-        s.problem_details = Some(Vec::new());
+        s.problem_details = Vec::new();
         s.nodes.iter_mut().for_each(|n| n.health = NodeHealth::Ready);
         for v in &mut s.services {
             v.service.problem = None;
@@ -582,7 +582,7 @@ mod tests {
             is_degraded(&s)
         };
         assert!(degraded(&|s| s.nodes[2].health = NodeHealth::Down));
-        let has = |problem: Problem| degraded(&|s| s.problem_details = Some(vec![problem.clone()]));
+        let has = |problem: Problem| degraded(&|s| s.problem_details = vec![problem.clone()]);
         assert!(has(Problem::new("the disk is full", "").on_node(model::NodeId(3))));
         assert!(has(Problem::new("no manager is reached", "")));
         assert!(degraded(&|s| s.services[1].backends[0].in_use = false));

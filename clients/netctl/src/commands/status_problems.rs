@@ -137,7 +137,7 @@ mod tests {
 
     fn render_as(format: Format, problem_details: Vec<Problem>) -> String {
         let status = Status {
-            problem_details: Some(problem_details),
+            problem_details,
             ..fixture::status()
         };
         let out = Output {

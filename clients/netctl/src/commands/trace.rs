@@ -121,7 +121,7 @@ pub(crate) async fn run(cx: &Context, args: TraceArgs) -> CommandResult {
 }
 
 fn hop_label(hop: &Hop) -> String {
-    if hop.is_policy_verdict() {
+    if hop.policy {
         return "policy".to_owned();
     }
     if hop.egress {
@@ -164,7 +164,7 @@ fn table(trace: &Trace) -> Table {
 
 fn hop_error(hop: &Hop) -> ApiError {
     let mut lines = vec![hop.detail.clone()];
-    if !hop.is_policy_verdict() {
+    if !hop.policy {
         lines.extend_from_slice(&hop.evidence);
     }
     ApiError::new(Code::Degraded, lines.join("\n  "), hop.hint.clone().unwrap_or_default())

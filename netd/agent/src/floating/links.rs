@@ -10,7 +10,7 @@ use kernel::{
     rtnl::{Address, Link, PROTOCOL, Route, RouteKind, Rtnl, RtnlError},
     underlay::other_holders,
 };
-use model::{Mac, problem::Explain, reasons::v0_4};
+use model::{Mac, problem::Explain};
 use netd_rpc::message::NodeAnswer;
 
 /// `RT_TABLE_MAIN` in linux/rtnetlink.h.
@@ -187,8 +187,7 @@ pub(crate) fn check_free(address: IpAddr) -> NodeAnswer {
     match other_holders(link.device.index, link.mac, address).map(|mut macs| macs.pop_first()) {
         Ok(Some(mac)) => NodeAnswer::Taken {
             owner: format!(
-                "in use by the machine with the {} {mac}, seen from {}",
-                v0_4::MAC,
+                "in use by the machine with the MAC {mac}, seen from {}",
                 link.device.name
             ),
             program: None,

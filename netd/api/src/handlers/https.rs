@@ -14,7 +14,6 @@ use model::{
     api::{ChangeAnswer, HttpsView, ProxyView},
     https::{PROXY, follow_labels, has_dormant_labels, has_routes, parse_name, routes_of},
     problem::{Cause, Problem, Subject},
-    reasons::v0_4,
 };
 use netd_https::{
     OrderRecord, Secrets as _,
@@ -104,7 +103,7 @@ pub(crate) fn problems(member: &ClusterMember, manager: &Manager) -> Vec<Problem
         let problem = view.problem.clone().or_else(|| view.warn_of_failed_requests())?;
         Some(
             problem
-                .context(v0_4::public_name_context(&route))
+                .context(format_args!("https://{route}"))
                 .about(Subject::Route { name: route }),
         )
     });

@@ -114,7 +114,7 @@ async fn collect_status(daemon: &ApiState, backends: Backends) -> Result<StatusS
         names: Some(member.names().server().status().await),
         encryption: member.encryption(),
         problems: problems.lines,
-        problem_details: Some(problems.details),
+        problem_details: problems.details,
     };
     Ok(StatusSummary {
         status,
@@ -141,7 +141,7 @@ fn standalone_status(daemon: &Daemon) -> Status {
         names: None,
         encryption: None,
         problems: error_lines(&problems),
-        problem_details: Some(problems),
+        problem_details: problems,
     }
 }
 

@@ -25,7 +25,7 @@ use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, Proto, RowBody, RowKey,
     api::{BackendView, NodeHealth},
     intent::{PortKey, PublishedPort, Service},
-    reasons::{BackendReason, v0_4, v0_5},
+    reasons::{BackendReason, v0_4},
     row::{describe_silence, listens},
     verdict::Verdict,
 };
@@ -136,14 +136,14 @@ pub fn unready_reason(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>
 /// Returns the message of [`unready_reason`] with its typed reason.
 fn explain_unready(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -> Option<(BackendReason, String)> {
     if !is_forwarding(facts, endpoint.node) {
-        return Some((BackendReason::NodeDown, v0_4::describe_dead_node(endpoint.node)));
+        return Some((BackendReason::NodeDown, format!("node {} is down", endpoint.node)));
     }
     if facts
         .verdicts
         .get(&endpoint.node)
         .is_some_and(|verdict| verdict.ended.contains(endpoint.id))
     {
-        return Some((BackendReason::EndedUnreported, v0_5::ENDED_UNREPORTED.to_owned()));
+        return Some((BackendReason::EndedUnreported, "ended while its netd is down".to_owned()));
     }
 
     // This comes first, since it may be the cause of a failed health check.
@@ -164,7 +164,7 @@ fn explain_unready(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -
             let silence = service.and_then(|service| describe_total_silence(service, endpoint.row));
             Some(match silence {
                 Some(silence) => (BackendReason::Other, silence),
-                None => (BackendReason::Starting, v0_4::STARTING.to_owned()),
+                None => (BackendReason::Starting, "starting".to_owned()),
             })
         }
     }

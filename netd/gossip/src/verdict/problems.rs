@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use model::{
     Intent, NodeId, Outage,
     problem::{Cause, Problem},
-    reasons::v0_4::SEEN_BY_LEADER,
     verdict::{Condition, Fault, Verdict},
 };
 use netd_util::{shell::Word, text::list_at_most};
@@ -151,7 +150,7 @@ pub fn undeclared_nat(intent: &Intent, facts: &Facts, node: NodeId, seen_as: IpA
 
     let name = hostname(intent, node);
     let message = format!(
-        "{SEEN_BY_LEADER} {name} as {seen_as}, and does not reach it at {advertised}: it seems to be behind NAT"
+        "the leader sees {name} as {seen_as}, and does not reach it at {advertised}: it seems to be behind NAT"
     );
     Some(Problem::new(message, "let it leave, and join with netctl and --behind-nat").caused_by(Cause::NodeAddress))
 }

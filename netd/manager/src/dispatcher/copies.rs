@@ -12,7 +12,6 @@ use std::{
 use model::{
     ApiError, Code, NodeId,
     problem::{Cause, Problem},
-    reasons::v0_4::SEEN_BY_LEADER,
 };
 use netd_rpc::message::{DUPLICATE, NodeQuery};
 
@@ -57,7 +56,7 @@ impl Dispatcher {
         let first = first.map_or("its own".to_owned(), |at| at.ip().to_canonical().to_string());
         let second = from.ip().to_canonical();
         let message = format!(
-            "{SEEN_BY_LEADER} two hosts with the identity of {name} ({node}): it keeps {first}, and has refused {second}"
+            "the leader sees two hosts with the identity of {name} ({node}): it keeps {first}, and has refused {second}"
         );
         let advice = format!("on {second}, reset the copy: netctl cluster leave");
         tracing::warn!("{message}");

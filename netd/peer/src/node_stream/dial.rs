@@ -9,10 +9,7 @@ use model::{
     ApiError, Code, NodeId,
     api::NodeHealth,
     intent::Role,
-    reasons::{
-        ErrorReason, UNREACHABLE_MANAGER,
-        v0_4::{CANNOT_REACH, THE_MANAGER},
-    },
+    reasons::{ErrorReason, UNREACHABLE_MANAGER},
 };
 use netd_gossip::{
     facts::{is_forwarding, node_row},
@@ -123,11 +120,11 @@ fn classify_failure(error: &io::Error) -> ErrorReason {
 
 fn unreachable_error(member: &ClusterMember, id: NodeId, why: impl Display) -> ApiError {
     let (kind, name) = match member.intent().nodes.get(&id) {
-        Some(node) if node.role == Role::Manager => (UNREACHABLE_MANAGER, format!("{THE_MANAGER} {}", node.hostname)),
+        Some(node) if node.role == Role::Manager => (UNREACHABLE_MANAGER, format!("the manager {}", node.hostname)),
         Some(node) => ("node", node.hostname.clone()),
         None => ("node", format!("node {id}")),
     };
-    let message = format!("{} {CANNOT_REACH} {name}: {why}", member.hostname);
+    let message = format!("{} cannot reach {name}: {why}", member.hostname);
     ApiError::new(Code::Unavailable, message, "netctl node ls")
         .because(ErrorReason::NodeUnreachable.as_str())
         .about(kind, id)

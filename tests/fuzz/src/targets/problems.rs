@@ -1,4 +1,4 @@
-//! The fuzz target for the problems that other nodes report: in JSON, or as the single lines of release 0.5.
+//! The fuzz target for the problems that other nodes report: in JSON, or as single lines.
 
 use model::{
     Name,
@@ -17,7 +17,6 @@ pub(super) fn open(bytes: &[u8]) {
     problems.extend([
         v0_5::decode_wait(&service, &line),
         v0_5::decode_service_line(&service, &line),
-        v0_5::decode_https_line(&line),
     ]);
 
     let _ = group_by_cause(&problems);

@@ -120,7 +120,7 @@ async fn change_rules(cx: &Context, args: &RuleArgs, kind: RuleChange) -> Comman
 
 /// Fails if a node cannot enforce policy, and warns of each of the changed `rules` that lacks the intended effect.
 fn check_effect(view: &PolicyView, rules: &[String], kind: RuleChange) -> CommandResult {
-    if let Some(gap) = view.enforcement_failure() {
+    if let Some(gap) = &view.cannot_enforce {
         return Err(wait::not_converged(
             format!("the change is stored, but may not hold on {gap}"),
             "netctl status",

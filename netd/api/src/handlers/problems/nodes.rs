@@ -108,7 +108,7 @@ fn describe_dead_node(hostname: &str) -> Problem {
 /// Returns what `node` has reported, and what others observe of it. A node that hangs, or reaches no manager, cannot
 /// report that itself.
 pub(crate) fn of_node(intent: &Intent, facts: &Facts, node: NodeId, report: Option<&NodeProgress>) -> Vec<Problem> {
-    let mut problems = report.map(NodeProgress::all_problems).unwrap_or_default();
+    let mut problems = report.map(|report| report.problem_details.clone()).unwrap_or_default();
     let observed = verdict::problems_of(intent, facts, node);
     for problem in observed.into_iter().chain(outage::problem(intent, facts, node)) {
         if !problems.iter().any(|known| known.message == problem.message) {
