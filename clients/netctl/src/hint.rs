@@ -7,7 +7,7 @@ use clap::Parser;
 use model::{
     PortSpec,
     hint::is_command,
-    reasons::{HintLine, v0_4},
+    reasons::{HintLine, hints},
 };
 use netd_util::shell::quote_words;
 
@@ -18,7 +18,7 @@ pub(crate) fn render(hint: &str, typed: &[String]) -> String {
     let mut text = String::new();
     let mut suggestion = SuggestedCommand::new(typed);
     for line in hint.lines().map(str::trim).filter(|line| !line.is_empty()) {
-        let decoded = v0_4::decode_hint_line(line);
+        let decoded = hints::decode_hint_line(line);
         if let HintLine::Flag { name, value } = decoded
             && suggestion.try_add_flag(name, value, &mut text)
         {

@@ -17,7 +17,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use kernel::netns::{self, Netns, Process};
 use model::{
     api::ProbeRun,
-    reasons::v0_4,
+    reasons::task_messages,
     spec::{Health, Probe},
 };
 use netd_util::clock::unix_ms;
@@ -228,7 +228,7 @@ fn probe_command(words: &[String], task: &CheckedTask, limit: Duration) -> anyho
     match (end.succeeded(), captured.last_line()) {
         (true, _) => Ok(()),
         (false, captured) if captured.is_empty() => bail!(end.description),
-        (false, captured) => bail!(v0_4::append_check_output(&end.description, &captured)),
+        (false, captured) => bail!(task_messages::append_check_output(&end.description, &captured)),
     }
 }
 

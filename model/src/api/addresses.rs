@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Mac, NodeId, floating::AddressMover, problem::Problem, reasons::v0_5::optional_line};
+use crate::{Mac, NodeId, floating::AddressMover, problem::Problem, reasons::problem_lines::optional_line};
 
 pub use crate::floating::{AddressSpec, AddressState};
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::NodeHealth;
 use crate::{
-    ids::NodeId, intent::Availability, intent::Role, problem::Problem, reasons::v0_5::optional_line,
+    ids::NodeId, intent::Availability, intent::Role, problem::Problem, reasons::problem_lines::optional_line,
     settings::ClusterSettings,
 };
 

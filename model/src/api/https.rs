@@ -9,7 +9,7 @@ use crate::{
     Name,
     https::RouteKey,
     problem::{Cause, Problem},
-    reasons::v0_5::optional_line,
+    reasons::problem_lines::optional_line,
     spec::HttpsRouteSpec,
 };
 

@@ -14,7 +14,7 @@ use crate::{
     api::TaskState,
     defaults::is_default,
     intent::Service,
-    reasons::{BackendReason, FailingReason, TaskReason, v0_4},
+    reasons::{BackendReason, FailingReason, TaskReason, task_messages},
     row::describe_silence,
     spec::Order,
 };
@@ -220,7 +220,10 @@ impl BackendView {
         (self.node, task.unwrap_or_else(|| self.endpoint.clone()))
     }
 
-
+    /// Whether the backend is out of use for `reason`.
+    pub fn has_reason(&self, reason: BackendReason) -> bool {
+        self.reason == Some(reason)
+    }
 }
 
 /// A task. `GET /v1/services/NAME/tasks`, `GET /v1/nodes/NODE/tasks` and `GET /v1/tasks` (at most 10,000 tasks) return
@@ -277,7 +280,7 @@ impl TaskView {
     pub fn has_reason(&self, reason: TaskReason) -> bool {
         match self.reason {
             Some(reported) => reported == reason,
-            None => v0_4::task_message_means(&self.message, reason),
+            None => task_messages::task_message_means(&self.message, reason),
         }
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     EndpointId, NodeId,
     api::{TaskRun, TaskState},
-    reasons::{TaskReason, v0_4},
+    reasons::{TaskReason, task_messages},
 };
 
 /// `PUT /v1/tasks/ID/status`: the orchestrator's report about a task.
@@ -77,7 +77,7 @@ impl TaskStatus {
     pub fn has_reason(&self, reason: TaskReason) -> bool {
         match self.reason {
             Some(reported) => reported == reason,
-            None => v0_4::task_message_means(&self.message, reason),
+            None => task_messages::task_message_means(&self.message, reason),
         }
     }
 

@@ -4,7 +4,7 @@
 //! the page, the log, and the fields of the API that hold a line. docs/design/api.md says how to report one.
 //!
 //! As one line, a problem reads `MESSAGE; try: COMMAND` or `MESSAGE; hint: ADVICE`. `Display` writes that form, and
-//! only `reasons::v0_5` reads it. A status has the errors as lines, and all values beside them.
+//! only `reasons::problem_lines` reads it. A status has the errors as lines, and all values beside them.
 
 mod groups;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::reasons::v0_5;
+use crate::reasons::problem_lines;
 
 fn unavailable(node: u64) -> Cause {
     Cause::NodeUnavailable { node: NodeId(node) }
@@ -112,7 +112,10 @@ fn a_list_has_a_line_for_each_error_and_is_read_back() {
     );
 
     let errors = Vec::from_iter(problems.iter().filter(|problem| problem.is_error()).cloned());
-    assert_eq!(Vec::from_iter(lines.iter().map(|line| v0_5::decode_line(line))), errors);
+    assert_eq!(
+        Vec::from_iter(lines.iter().map(|line| problem_lines::decode_line(line))),
+        errors
+    );
 }
 
 #[test]

@@ -11,10 +11,13 @@
 //! - to clients, in `TaskView.reason` and `TaskHistory.reasons`;
 //! - on disk, under the top-level key `reasons` of netd's files, and as `done_reason` in netd-run's records.
 
+pub mod hints;
+pub mod obstacles;
+pub mod problem_lines;
+pub mod program_output;
+pub mod task_messages;
 #[cfg(test)]
 mod tests;
-pub mod v0_4;
-pub mod v0_5;
 
 use serde::{Deserialize, Serialize};
 
@@ -102,7 +105,7 @@ pub enum FailingReason {
     Other,
 }
 
-/// One line of [`ApiError::hint`], as [`v0_4::decode_hint_line`] classifies it.
+/// One line of [`ApiError::hint`], as [`hints::decode_hint_line`] classifies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HintLine<'a> {
     /// A flag to add to the user's command.
@@ -151,7 +154,10 @@ pub const UNREACHABLE_MANAGER: &str = "manager";
 
 /// Whether a call failed on its way to a manager, which may be its destination or its relay.
 pub fn is_manager_unreachable(error: &ApiError) -> bool {
-    error.about.as_ref().is_some_and(|about| about.kind == UNREACHABLE_MANAGER)
+    error
+        .about
+        .as_ref()
+        .is_some_and(|about| about.kind == UNREACHABLE_MANAGER)
 }
 
 /// A way in which a node would serve a floating address only in part.

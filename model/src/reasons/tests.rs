@@ -14,26 +14,35 @@ const REWORDED: &str = "some other words";
 #[test]
 fn messages_keep_the_words_that_programs_search_for() {
     for (written, expected) in [
-        (v0_4::PORT_IN_USE, "of this host is in use by"),
-        (v0_4::CANNOT_ENFORCE, "this node cannot enforce policy"),
-        (v0_4::DRAINING, "draining"),
-        (v0_4::UNHEALTHY, "unhealthy"),
-        (v0_4::EXIT_STATUS, "exit status"),
-        (v0_4::WAITS, "waits"),
-        (v0_4::KILLED_BY, "killed by"),
-        (v0_4::ONLY_FOR_TASKS, "only for netd's tasks"),
-        (v0_4::DOCKER_DOES_NOT_ANSWER, "does not answer"),
-        (&v0_4::encode_substitution(&"@2", &"n2"), "@2 instead of n2"),
-        (&v0_4::append_check_output("exit status 1", "x"), "exit status 1: x"),
-        (v0_4::PULLING, "pulling"),
+        (task_messages::PORT_IN_USE, "of this host is in use by"),
+        (task_messages::CANNOT_ENFORCE, "this node cannot enforce policy"),
+        (task_messages::DRAINING, "draining"),
+        (task_messages::UNHEALTHY, "unhealthy"),
+        (task_messages::EXIT_STATUS, "exit status"),
+        (task_messages::WAITS, "waits"),
+        (task_messages::KILLED_BY, "killed by"),
+        (program_output::ONLY_FOR_TASKS, "only for netd's tasks"),
+        (program_output::DOCKER_DOES_NOT_ANSWER, "does not answer"),
+        (&hints::encode_substitution(&"@2", &"n2"), "@2 instead of n2"),
         (
-            v0_4::ON_ANOTHER_LINK,
+            &task_messages::append_check_output("exit status 1", "x"),
+            "exit status 1: x",
+        ),
+        (task_messages::PULLING, "pulling"),
+        (
+            obstacles::ON_ANOTHER_LINK,
             "it is on another link with the same subnet: the holder does not answer there",
         ),
-        (&v0_4::describe_failed_new_check("x"), "the new health check fails: x"),
-        (&v0_4::describe_undecided_check(0, 3, "x"), "not healthy yet: x"),
         (
-            &v0_4::describe_undecided_check(1, 3, "x"),
+            &task_messages::describe_failed_new_check("x"),
+            "the new health check fails: x",
+        ),
+        (
+            &task_messages::describe_undecided_check(0, 3, "x"),
+            "not healthy yet: x",
+        ),
+        (
+            &task_messages::describe_undecided_check(1, 3, "x"),
             "check failed 1 of 3 times: x",
         ),
     ] {
@@ -151,10 +160,10 @@ fn penalties_keep_their_encoding() {
         AddressPenalty::MostTunnelsBroken,
         AddressPenalty::Other("unknown".into()),
     ]);
-    assert_eq!(v0_4::encode_penalties(&penalties).as_deref(), Some(obstacle));
-    assert_eq!(v0_4::decode_penalties(Some(obstacle)), penalties);
-    assert_eq!(v0_4::encode_penalties(&BTreeSet::new()), None);
-    assert!(v0_4::decode_penalties(Some("eth0 has no carrier")).is_empty());
+    assert_eq!(obstacles::encode_penalties(&penalties).as_deref(), Some(obstacle));
+    assert_eq!(obstacles::decode_penalties(Some(obstacle)), penalties);
+    assert_eq!(obstacles::encode_penalties(&BTreeSet::new()), None);
+    assert!(obstacles::decode_penalties(Some("eth0 has no carrier")).is_empty());
 }
 
 #[test]
@@ -181,17 +190,17 @@ fn hints_keep_their_encoding() {
         ("--force removes it anyway", HintLine::Text),
         ("netctl status", HintLine::Text),
     ] {
-        assert_eq!(v0_4::decode_hint_line(line), expected);
+        assert_eq!(hints::decode_hint_line(line), expected);
     }
 
     let suggestion = "try: netctl cluster join - a --name b";
-    assert_eq!(v0_4::suggested_join_arguments(suggestion), Some("a --name b"));
+    assert_eq!(program_output::suggested_join_arguments(suggestion), Some("a --name b"));
 }
 
 #[test]
 fn the_first_clause_of_a_problem_ends_at_a_semicolon() {
     for (problem, expected) in [("a", "a"), ("a; b; try: c", "a"), ("", "")] {
-        assert_eq!(v0_4::first_clause(problem), expected);
+        assert_eq!(problem_lines::first_clause(problem), expected);
     }
 }
 
@@ -203,6 +212,6 @@ fn the_output_of_a_check_is_found_in_a_journal() {
         ("web.1: exit status 1", None),
         ("web.1: refused", None),
     ] {
-        assert_eq!(v0_4::strip_check_output(line), expected);
+        assert_eq!(task_messages::strip_check_output(line), expected);
     }
 }

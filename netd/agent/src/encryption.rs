@@ -13,7 +13,7 @@ use model::{
     ApiError, Code, Name, TunnelAbilities,
     api::{EncryptedPeer, EncryptionProgress, EncryptionView},
     problem::{Cause, Explain, Problem},
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 use netd_rpc::NodeAddresses;
 use netd_util::clock::unix_secs;
@@ -147,7 +147,7 @@ impl Agent {
         self.intent().fields.next_encryption_phase()?;
         let reason = self.tasks.encryption_wait.borrow().clone()?;
         Some(
-            v0_5::decode_line(&reason)
+            problem_lines::decode_line(&reason)
                 .context("the switch of encryption waits")
                 .caused_by(Cause::Encryption),
         )

@@ -7,7 +7,7 @@
 use cluster::state::own_ports::{own_port_holder, own_ports};
 use model::{
     ApiError, Code, Intent, NodeId, PortRange, PortSpec, PublishMode,
-    reasons::{ErrorReason, v0_4::PORT_IN_USE},
+    reasons::{ErrorReason, task_messages::PORT_IN_USE},
 };
 use netd_rpc::message::NodeAnswer;
 

@@ -13,7 +13,7 @@ use model::{
     Name, ServiceSpec,
     api::EngineDescription,
     problem::{Cause, Problem},
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 use netd_support::sync::watch;
 
@@ -106,7 +106,7 @@ impl Runners {
     pub fn set_problems(&self, runner: &RunnerName, lines: &[String]) {
         let truncated = lines.iter().take(MAX_PROBLEMS);
         let truncated: Vec<Problem> = truncated
-            .map(|line| v0_5::decode_line(&format!("{line:.MAX_PROBLEM_LENGTH$}")))
+            .map(|line| problem_lines::decode_line(&format!("{line:.MAX_PROBLEM_LENGTH$}")))
             .collect();
         self.states.send_if_modified(|states| match states.get_mut(runner) {
             Some(state) if state.connections > 0 && state.problems != truncated => {

@@ -9,7 +9,7 @@ use std::{
 use model::{
     ApiError, Code, NodeId, NodeRow,
     api::{Finding, NodeHealth},
-    reasons::{ErrorReason, is_manager_unreachable, v0_5},
+    reasons::{ErrorReason, is_manager_unreachable, problem_lines},
 };
 use serde::{Deserialize, Serialize};
 
@@ -80,7 +80,7 @@ impl Member {
     fn diagnose_silence(&self, error: &ApiError, contested: bool) -> Finding {
         let name = &self.name;
         // The message may quote another node's error, with a hint that is meant for that host.
-        let why = &v0_5::decode_line(&error.message).message;
+        let why = &problem_lines::decode_line(&error.message).message;
         if contested {
             return Check::NETD.skipped(format!("another node has the address of {name}: {why}"), "");
         }

@@ -1,6 +1,6 @@
 //! Describes each route to users: whether it is served, and what is wrong with it or with its certificate.
 
-use model::{Name, api::HttpsView, https::RouteKey, problem::Explain, problem::Problem, reasons::v0_5};
+use model::{Name, api::HttpsView, https::RouteKey, problem::Explain, problem::Problem, reasons::problem_lines};
 use netd_util::shell::Word;
 
 use crate::{Route, Routes, Site, lego, redirects, site::format_time};
@@ -98,7 +98,7 @@ impl Routes {
         };
 
         // The order's record stores the failure as a line.
-        let failure = v0_5::decode_line(self.order_failure(name, now)?);
+        let failure = problem_lines::decode_line(self.order_failure(name, now)?);
         let message = format!(
             "the order failed: {}; the next attempt is at {}",
             failure.message,

@@ -12,7 +12,7 @@ use model::{
     api::{EncryptionProgress, EncryptionWait},
     encryption::EncryptionPhase,
     intent::ObjectKey,
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 
 use crate::Manager;
@@ -79,7 +79,7 @@ impl Manager {
 
         let mut message = format!("network {name} waits for encryption between nodes");
         if let Some(wait) = self.encryption_progress().waits_for.first() {
-            message += &format!(": {}", v0_5::decode_line(&wait.reason).message);
+            message += &format!(": {}", problem_lines::decode_line(&wait.reason).message);
         }
         Err(ApiError::new(Code::Conflict, message, "netctl status")
             .because("wrong_state")

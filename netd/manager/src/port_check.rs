@@ -12,7 +12,7 @@ use cluster::state::{
     Command,
     own_ports::{own_port_held, own_port_holder},
 };
-use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, ServiceSpec, reasons::v0_4};
+use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, ServiceSpec, reasons::hints};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::{Manager, own_node::OwnNode};
@@ -141,7 +141,9 @@ impl Manager {
                 Ok(NodeAnswer::NotHere) => {}
                 Ok(NodeAnswer::Taken { owner, program, .. }) => match requested {
                     // The query for a single port carries no exceptions, so the leader applies them.
-                    Requested::Port(_) if program.is_some_and(|program| tolerated.contains(&program.as_str())) => usable_on += 1,
+                    Requested::Port(_) if program.as_deref().is_some_and(|name| tolerated.contains(&name)) => {
+                        usable_on += 1;
+                    }
                     Requested::Port(port) => return Err(port_taken_error(&self.node, node, port, &owner)),
                     Requested::Range(range) => return Err(range_taken_error(&self.node, node, range, &owner)),
                 },
@@ -232,7 +234,7 @@ fn port_taken_error(own_node: &OwnNode, node: NodeId, port: PortSpec, owner: &st
             port.key(),
             hostname
         ),
-        v0_4::encode_substitution(&suggestion, &port),
+        hints::encode_substitution(&suggestion, &port),
     )
     .because("port_held")
     .about("port", port.key())

@@ -11,7 +11,7 @@ use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     api::{CallerRole, CheckAnswer, CheckVerdict, TaskCheck},
     intent::{Availability, Node, Role},
-    reasons::v0_5,
+    reasons::problem_lines,
     spec::{Mount, MountKind, RunSpec},
 };
 use netd_rpc::message::{NodeAnswer, NodeQuery};
@@ -185,7 +185,7 @@ fn conclude(trusted: Outcome, others: Outcome, managers: Outcome) -> Result<Reso
     if let (Outcome::Refused(first), Outcome::Refused(second)) = (trusted, others)
         && let Some(NodeRefusal { hostname, why }) = first.or(second)
     {
-        let problem = v0_5::decode_line(&why);
+        let problem = problem_lines::decode_line(&why);
         return Err(refusal(&format!("on {hostname}, {}", problem.message), &problem.hint()));
     }
     match managers {

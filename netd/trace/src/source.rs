@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 
 use cluster::view;
-use model::{ApiError, Code, EndpointId, Intent, Name, NodeId, Vni, proxy_port::ProxyPort, proxy_reach, reasons::v0_4};
+use model::{
+    ApiError, Code, EndpointId, Intent, Name, NodeId, Vni, proxy_port::ProxyPort, proxy_reach, reasons::hints,
+};
 use netd_gossip::facts::{self, EndpointFact, Facts};
 
 use crate::step::Nodes;
@@ -131,7 +133,7 @@ impl<'a> View<'a> {
         if found.len() > 1 {
             let hints: Vec<_> = found
                 .iter()
-                .map(|(_, name)| v0_4::encode_substitution(&name, &text))
+                .map(|(_, name)| hints::encode_substitution(&name, &text))
                 .collect();
             let message = format!("{text} means {} tasks or nodes", found.len());
             return Err(ApiError::new(Code::Ambiguous, message, hints.join("\n")));

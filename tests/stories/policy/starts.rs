@@ -84,7 +84,8 @@ fn a_node_that_cannot_enforce_keeps_no_task_that_needs_it() {
             Ok(n1.script("pgrep -cx sleep", &[])?.stdout.trim() == "2")
         })?;
         ensure!(
-            n2.processes("sleep 1000")?.is_empty() && n2.netd_log()?.contains(model::reasons::v0_4::CANNOT_ENFORCE)
+            n2.processes("sleep 1000")?.is_empty()
+                && n2.netd_log()?.contains(model::reasons::task_messages::CANNOT_ENFORCE)
         );
         Ok(())
     });

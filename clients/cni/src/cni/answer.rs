@@ -1,6 +1,6 @@
 //! Turns netd's responses and errors into the JSON that the CNI specification prescribes.
 
-use model::{ApiError, Code, api::AttachmentView, hint, reasons::v0_5};
+use model::{ApiError, Code, api::AttachmentView, hint, reasons::problem_lines};
 use serde_json::{Value, json};
 
 use crate::input::{address, resolver_values};
@@ -100,7 +100,7 @@ pub fn check(config: &Value, view: &AttachmentView) -> Result<(), ApiError> {
         Err(ApiError::new(Code::Conflict, message, "netctl status"))
     };
     if let Some(problem) = &view.endpoint.problem {
-        return failure(&v0_5::decode_line(problem).message);
+        return failure(&problem_lines::decode_line(problem).message);
     }
 
     let Some(previous) = config["prevResult"]["ips"].as_array() else {

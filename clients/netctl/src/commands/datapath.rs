@@ -9,7 +9,7 @@ use model::{
     api::{BypassedRules, DatapathChoice, ServiceView},
     bypass::Bypass,
     hint,
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 
 use crate::{context::Context, output::stderr};
@@ -29,7 +29,7 @@ pub(super) async fn print_choice(cx: &Context) {
     stderr(&format!(
         "note: the data path is {}: {}\n",
         datapath.title(),
-        v0_5::decode_line(&why).message
+        problem_lines::decode_line(&why).message
     ));
 }
 

@@ -7,7 +7,7 @@ use clap::Args;
 use model::{
     api::{ChangeAnswer, Done, EncryptionProgress, EncryptionView, NetworkView, NodeView},
     encryption::EncryptionPhase,
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 use serde::Serialize;
 
@@ -67,7 +67,7 @@ pub(crate) async fn wait_until_settled(cx: &Context, args: &WaitArgs, revision: 
             Err(e) => return Err(e),
         };
 
-        let problem = v0_5::decode_line(&state).or_remedy("netctl status");
+        let problem = problem_lines::decode_line(&state).or_remedy("netctl status");
         let state = &problem.message;
         progress.set_status(state);
         if !poller.wait().await {

@@ -6,7 +6,7 @@ use model::{
     ApiError, Code, NodeId,
     api::{ClusterInit, ClusterInitAnswer, RoleAnswer, RoleChange},
     intent::Role,
-    reasons::v0_4,
+    reasons::program_output,
 };
 use netd_client::Client;
 
@@ -159,7 +159,7 @@ impl Applier<'_> {
 /// `setup-docker` itself succeeds then, without a test of the runtime. Only its output tells the two cases apart.
 async fn set_up_docker(shell: &mut Shell, bin: &str, live_restore: bool) -> Result<(), ApiError> {
     let flag = if live_restore { "--live-restore" } else { "" };
-    let arguments = [bin, v0_4::DOCKER_DOES_NOT_ANSWER, flag];
+    let arguments = [bin, program_output::DOCKER_DOES_NOT_ANSWER, flag];
     shell.run(SET_UP_DOCKER_SCRIPT, &arguments).await.map(drop)
 }
 
@@ -169,7 +169,7 @@ fn extract_flag_hints(error: ApiError) -> ApiError {
     let mut message = Vec::new();
     let mut hints = Vec::new();
     for line in error.message.lines() {
-        let suggestion = v0_4::suggested_join_arguments(line).unwrap_or_default();
+        let suggestion = program_output::suggested_join_arguments(line).unwrap_or_default();
         let words = Vec::from_iter(suggestion.split(' '));
         let flags = words.windows(2).filter(|pair| known.contains(&pair[0]));
         let flags = Vec::from_iter(flags.map(|pair| pair.join(" ")));

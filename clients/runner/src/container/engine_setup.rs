@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use model::reasons::v0_4::DOCKER_DOES_NOT_ANSWER;
+use model::reasons::program_output::DOCKER_DOES_NOT_ANSWER;
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,

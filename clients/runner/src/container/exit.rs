@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use kernel::netns::Process;
-use model::reasons::{TaskReason, v0_4::EXIT_STATUS};
+use model::reasons::{TaskReason, task_messages::EXIT_STATUS};
 use netd_support::sync::watch;
 use nix::{
     sys::signal::{Signal, kill},

@@ -14,7 +14,7 @@ use model::{
     ApiError, Code,
     api::ImageQuestion,
     pushed_image,
-    reasons::v0_4::PULLING,
+    reasons::task_messages::PULLING,
     spec::{
         DockerHealth,
         image::{platform, registry, server, without_digest},

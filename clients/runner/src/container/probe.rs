@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use kernel::netns::Process;
-use model::reasons::v0_4::{EXIT_STATUS, append_check_output};
+use model::reasons::task_messages::{EXIT_STATUS, append_check_output};
 use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -2,7 +2,7 @@
 //!
 //! Callers decide by the results of these functions, so a reworded message of Docker needs a change only here.
 
-use model::reasons::v0_4;
+use model::reasons::program_output;
 use serde_json::Value;
 
 use super::DockerError;
@@ -33,7 +33,7 @@ impl Refusal {
         let message = error.message();
         match self {
             Refusal::AlreadyConnected => message.contains("already"),
-            Refusal::NotATask => v0_4::is_not_a_task(message),
+            Refusal::NotATask => program_output::is_not_a_task(message),
             Refusal::NoWrapper => lacks_wrapper(message),
             Refusal::NoGpuDriver => lacks_gpu_driver(message),
             Refusal::NoContainerd => lacks_containerd(message),

@@ -21,7 +21,7 @@ use model::{
     EndpointId,
     reasons::{
         TaskReason,
-        v0_4::{EXIT_STATUS, KILLED_BY},
+        task_messages::{EXIT_STATUS, KILLED_BY},
     },
 };
 use nix::{

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use model::reasons::v0_4;
+use model::reasons::task_messages;
 use netd_util::Backoff;
 
 use super::CheckRules;
@@ -137,7 +137,7 @@ impl Checks {
         if self.failures >= self.rules.health.retries {
             return Some(CheckResult::Unhealthy(why));
         }
-        let why = v0_4::describe_undecided_check(self.failures, self.rules.health.retries, &why);
+        let why = task_messages::describe_undecided_check(self.failures, self.rules.health.retries, &why);
         Some(match self.healthy {
             true => CheckResult::Healthy(Some(why)),
             false => CheckResult::NotYet(why),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use model::{
     api::{Assignment, TaskDetails, TaskState},
-    reasons::{TaskReason, v0_4},
+    reasons::{TaskReason, task_messages},
     spec::lead_elsewhere,
 };
 
@@ -175,7 +175,7 @@ impl Task {
                 ongoing.reason = None;
             }
             CheckResult::Unhealthy(why) => {
-                ongoing.message = v0_4::describe_failed_new_check(&why);
+                ongoing.message = task_messages::describe_failed_new_check(&why);
                 ongoing.reason = Some(TaskReason::NewCheckFails);
             }
         }

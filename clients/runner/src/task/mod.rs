@@ -36,7 +36,7 @@ use std::time::Duration;
 use model::{
     EndpointId,
     api::{EndpointCreate, TaskState, TaskStatus},
-    reasons::{TaskReason, v0_4},
+    reasons::{TaskReason, task_messages},
 };
 use netd_util::Backoff;
 
@@ -315,7 +315,7 @@ impl Task {
                 self.phase = Phase::Draining;
                 self.report_with_reason(
                     TaskState::Running,
-                    v0_4::DRAINING,
+                    task_messages::DRAINING,
                     Some(TaskReason::Draining),
                     Some(pid),
                     out,

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use model::{
     api::TaskState,
-    reasons::{TaskReason, v0_4},
+    reasons::{TaskReason, task_messages},
 };
 
 use super::{
@@ -225,10 +225,10 @@ impl Task {
             Some(CheckResult::NotYet(why)) => self.report_undecided_check(&why, pid, out),
             // With a slow start, failures do not end a task that has never been healthy.
             Some(CheckResult::Unhealthy(why)) if slow_start && self.health != Some(true) => {
-                self.report_undecided_check(&v0_4::describe_undecided_check(0, 0, &why), pid, out);
+                self.report_undecided_check(&task_messages::describe_undecided_check(0, 0, &why), pid, out);
             }
             Some(CheckResult::Unhealthy(why)) => {
-                let why = format!("{}: {why}", v0_4::UNHEALTHY);
+                let why = format!("{}: {why}", task_messages::UNHEALTHY);
                 self.health = Some(false);
                 self.report_with_reason(TaskState::Running, &why, Some(TaskReason::Unhealthy), Some(pid), out);
                 // Skip the drain, since the task does not respond.

@@ -14,7 +14,7 @@ use model::{
     api::{TaskState, TaskStatus},
     intent::Service,
     problem::Problem,
-    reasons::{TaskReason, v0_4::WAITS, v0_5},
+    reasons::{TaskReason, problem_lines, task_messages::WAITS},
     spec::Unplaced,
 };
 
@@ -174,7 +174,7 @@ impl TaskTracker {
     pub(crate) fn describe_encryption_wait(&self) -> Problem {
         const WAITS: &str = "waits for encryption between nodes";
         match &*self.encryption_wait.borrow() {
-            Some(reason) => v0_5::decode_line(reason).context(WAITS),
+            Some(reason) => problem_lines::decode_line(reason).context(WAITS),
             None => Problem::new(WAITS, ""),
         }
     }

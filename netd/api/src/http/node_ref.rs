@@ -1,6 +1,6 @@
 //! Finds the node that an id or a host name refers to.
 
-use model::{Code, Intent, NodeId, reasons::v0_4};
+use model::{Code, Intent, NodeId, reasons::hints};
 use netd_lifecycle::ClusterMember;
 
 use super::answer::Fail;
@@ -37,7 +37,7 @@ fn resolve_node(intent: &Intent, text: &str) -> Result<NodeId, Fail> {
         several => {
             let (why, hint): (Vec<_>, Vec<_>) = several
                 .iter()
-                .map(|(id, why)| (why.as_str(), v0_4::encode_substitution(id, &text)))
+                .map(|(id, why)| (why.as_str(), hints::encode_substitution(id, &text)))
                 .unzip();
             Err(Fail::new(
                 Code::Ambiguous,

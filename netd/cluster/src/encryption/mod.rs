@@ -20,7 +20,7 @@ use model::{
     encryption::{EncryptionPhase, Registration},
     fields::{ObjectPatch, Patch},
     problem::{Cause, Problem},
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 use netd_util::shell::Word;
 use serde::{Deserialize, Serialize};
@@ -45,10 +45,10 @@ pub struct EncryptionReport {
     /// Its public key and MTU.
     pub registration: Option<Registration>,
     /// Why its WireGuard device does not work.
-    #[serde(with = "v0_5::optional_line")]
+    #[serde(with = "problem_lines::optional_line")]
     pub device_problem: Option<Problem>,
     /// The first other failure of that pass.
-    #[serde(with = "v0_5::optional_line")]
+    #[serde(with = "problem_lines::optional_line")]
     pub pass_problem: Option<Problem>,
     /// A peer that has not answered its probes.
     pub unreached: Option<NodeId>,

@@ -11,7 +11,7 @@ use model::{
     api::NodeHealth,
     floating::{AddressRow, AddressState},
     intent::Availability,
-    reasons::{AddressPenalty, v0_4},
+    reasons::{AddressPenalty, obstacles},
 };
 use netd_gossip::facts::{Facts, node_row};
 
@@ -102,8 +102,8 @@ impl Peers {
         let own = all.iter().find(|(id, _)| *id == me).map(|(_, row)| *row);
         let own_obstacle = own.and_then(|row| row.obstacle.as_deref());
         peers.own_term = own.map_or(0, |row| row.term);
-        peers.was_elsewhere = v0_4::is_on_another_link(own_obstacle);
-        let own_penalty_count = v0_4::decode_penalties(own_obstacle).len();
+        peers.was_elsewhere = obstacles::is_on_another_link(own_obstacle);
+        let own_penalty_count = obstacles::decode_penalties(own_obstacle).len();
         let holding = all.iter().filter(|(_, row)| has_address(row));
         let last_takeover = holding.map(|(_, row)| row.term).max().unwrap_or(0);
 
@@ -189,7 +189,7 @@ impl Peers {
     /// Records a peer that could take the address. `precedes_me`, from the order of succession, breaks ties.
     fn add_standby(&mut self, row: &AddressRow, release: Option<Release>, own_penalty_count: usize, precedes_me: bool) {
         self.has_standby = true;
-        let penalties = v0_4::decode_penalties(row.obstacle.as_deref());
+        let penalties = obstacles::decode_penalties(row.obstacle.as_deref());
         if penalties.len() < own_penalty_count || (penalties.len() == own_penalty_count && precedes_me) {
             self.rank += 1;
         }

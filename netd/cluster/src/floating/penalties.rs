@@ -13,7 +13,7 @@ use std::{
 use model::{
     EndpointState, Intent, Name, NodeId, PublishAddress, PublishMode,
     api::NodeHealth,
-    reasons::{AddressPenalty, v0_4},
+    reasons::{AddressPenalty, obstacles},
     spec::Mode,
 };
 use netd_gossip::facts::{Facts, endpoints_of, is_reached};
@@ -44,7 +44,7 @@ impl Penalties {
 
     /// Encodes the penalties for this node's gossip row. Returns `None` if there are none.
     pub(super) fn obstacle(&self) -> Option<String> {
-        v0_4::encode_penalties(&self.all)
+        obstacles::encode_penalties(&self.all)
     }
 }
 

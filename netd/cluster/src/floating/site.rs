@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use model::reasons::v0_4::ON_ANOTHER_LINK;
+use model::reasons::obstacles::ON_ANOTHER_LINK;
 
 use super::peers::Peers;
 

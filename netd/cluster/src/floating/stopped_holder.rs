@@ -10,7 +10,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use model::{Intent, Mac, NodeId, api::NodeHealth, reasons::v0_4};
+use model::{Intent, Mac, NodeId, api::NodeHealth, reasons::obstacles};
 use netd_gossip::facts::Facts;
 
 use super::{
@@ -101,7 +101,7 @@ impl StoppedHolderWatch {
         let (_, row) = address_rows(view.facts, address)
             .into_iter()
             .find(|(id, _)| *id == holder)?;
-        let holder_penalties = v0_4::decode_penalties(row.obstacle.as_deref());
+        let holder_penalties = obstacles::decode_penalties(row.obstacle.as_deref());
         if !view.penalties.all.is_subset(&holder_penalties) {
             return None;
         }

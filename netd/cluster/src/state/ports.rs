@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     Name, PortRange, PortSpec, Proto, PublishMode, ServiceSpec,
     intent::{PortKey, PublishedPort, Service},
-    reasons::v0_4,
+    reasons::hints,
     spec::{EndpointMode, Order, PortList},
 };
 use netd_util::shell::Word;
@@ -211,7 +211,7 @@ impl State {
             format!("the port {} is published by the service {other}{also}", port.key()),
             format!(
                 "{}\nnetctl service unpublish {other} {held}",
-                v0_4::encode_substitution(&instead, &port),
+                hints::encode_substitution(&instead, &port),
                 held = Word(&held)
             ),
         ))

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     Name, NodeId, ServiceSpec,
     data_rules::{DataRules, MAX_SLOTS},
-    reasons::v0_4,
+    reasons::problem_lines,
     register::{CopyState, Register, Users, VolumeCopy, VolumeRecord},
     replica_files::DirectoryWriter,
 };
@@ -134,7 +134,7 @@ impl State {
             .any(|slot| elsewhere.contains(*slot) && !ended.contains(*slot));
 
         let why = match &service.problem {
-            Some(problem) if !all_arrived => v0_4::first_clause(problem),
+            Some(problem) if !all_arrived => problem_lines::first_clause(problem),
             _ if runs_elsewhere => "the node is not active, or fails a rule of placement",
             _ => return Ok(()),
         };

@@ -25,7 +25,7 @@ use model::{
     EndpointId, EndpointRow, EndpointState, Intent, Name, NodeId, Proto, RowBody, RowKey,
     api::{BackendView, NodeHealth},
     intent::{PortKey, PublishedPort, Service},
-    reasons::{BackendReason, v0_4},
+    reasons::{BackendReason, task_messages},
     row::{describe_silence, listens},
     verdict::Verdict,
 };
@@ -143,7 +143,10 @@ fn explain_unready(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -
         .get(&endpoint.node)
         .is_some_and(|verdict| verdict.ended.contains(endpoint.id))
     {
-        return Some((BackendReason::EndedUnreported, "ended while its netd is down".to_owned()));
+        return Some((
+            BackendReason::EndedUnreported,
+            "ended while its netd is down".to_owned(),
+        ));
     }
 
     // This comes first, since it may be the cause of a failed health check.
@@ -157,7 +160,7 @@ fn explain_unready(intent: &Intent, facts: &Facts, endpoint: EndpointFact<'_>) -
         EndpointState::Ready => None,
         EndpointState::Draining => Some((BackendReason::Other, "draining".to_owned())),
         EndpointState::Starting if endpoint.row.extras.healthy == Some(false) => {
-            Some((BackendReason::Unhealthy, v0_4::UNHEALTHY.to_owned()))
+            Some((BackendReason::Unhealthy, task_messages::UNHEALTHY.to_owned()))
         }
         EndpointState::Starting => {
             let service = endpoint.row.service.as_ref().and_then(|name| intent.services.get(name));

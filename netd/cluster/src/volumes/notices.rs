@@ -13,7 +13,7 @@ use model::{
     api::{LeftBehind, RecordedCopy},
     intent::Service,
     problem::Problem,
-    reasons::v0_4::WAITS,
+    reasons::task_messages::WAITS,
     register::{CopyState, UNLIMITED_MS, Users},
     replica_files::FilesState,
     spec::VolumePolicy,

@@ -17,7 +17,7 @@ use model::{
     data_sharing::{Program, device_of, is_guarded, source_of, written_mounts, written_sources},
     handover,
     intent::Service,
-    reasons::v0_4::WAITS,
+    reasons::task_messages::WAITS,
     register::CopyState,
     replica_files::FilesState,
     rivalry::{Access, Rivalry},

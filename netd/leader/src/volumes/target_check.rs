@@ -11,7 +11,7 @@ use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     api::{CheckAnswer, CheckVerdict, DeclaredVolumes, ImageQuestion, RunnerRequest, TaskCheck},
     pushed_image,
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 use netd_manager::without_binds;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -169,7 +169,7 @@ async fn run_check(leader: &Leader, check: TaskCheck, node: NodeId) -> Result<()
     let CheckVerdict::Refused { why } = answer.verdict else {
         return Ok(());
     };
-    Err(v0_5::decode_line(&why).into_error(Code::Conflict))
+    Err(problem_lines::decode_line(&why).into_error(Code::Conflict))
 }
 
 /// Returns once `node` has the image.

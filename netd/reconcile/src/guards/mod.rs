@@ -35,7 +35,7 @@ use model::{
     kept_ports::KeptPorts,
     port_hosts::PortHosts,
     problem::{Cause, Explain, Problem, Subject},
-    reasons::v0_4::CANNOT_ENFORCE,
+    reasons::task_messages::CANNOT_ENFORCE,
     row::{Datapath, ProbeKey},
 };
 use netd_agent::endpoints::Endpoint;

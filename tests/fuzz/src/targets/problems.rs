@@ -3,7 +3,7 @@
 use model::{
     Name,
     problem::{Problem, group_by_cause},
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 
 use super::sure;
@@ -11,12 +11,12 @@ use super::sure;
 pub(super) fn open(bytes: &[u8]) {
     let line = String::from_utf8_lossy(bytes);
     let service: Name = sure("db".parse());
-    let _ = v0_5::is_wait_for(&line, "host2");
+    let _ = problem_lines::is_wait_for(&line, "host2");
 
     let mut problems: Vec<Problem> = serde_json::from_slice(bytes).unwrap_or_default();
     problems.extend([
-        v0_5::decode_wait(&service, &line),
-        v0_5::decode_service_line(&service, &line),
+        problem_lines::decode_wait(&service, &line),
+        problem_lines::decode_service_line(&service, &line),
     ]);
 
     let _ = group_by_cause(&problems);

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::reasons::v0_4;
+use model::reasons::task_messages;
 use serde_json::Value;
 
 const HIDDEN: &str = "[hidden]";
@@ -106,8 +106,8 @@ fn redact_text(text: &str, secrets: &BTreeSet<String>) -> String {
 /// Hides the last line of a health check's output, which netd-run puts after its exit status.
 fn without_check_output(line: &str) -> String {
     let line_ending = &line[line.trim_end().len()..];
-    match v0_4::strip_check_output(line) {
-        Some(status) => v0_4::append_check_output(status, HIDDEN) + line_ending,
+    match task_messages::strip_check_output(line) {
+        Some(status) => task_messages::append_check_output(status, HIDDEN) + line_ending,
         None => line.to_owned(),
     }
 }

@@ -9,7 +9,7 @@ use model::{
     api::{RecordedCopy, ServiceInfo, ServiceView},
     data_rules::DataRules,
     fields::ClusterFields,
-    reasons::v0_4,
+    reasons::problem_lines,
     register::CopyState,
     spec::{Mode, Unplaced},
 };
@@ -116,7 +116,7 @@ pub(crate) async fn warn_of_kept_volumes(cx: &Context, node: &str, stranded: &BT
             let trouble = view
                 .ok()
                 .and_then(|view| view.trouble())
-                .filter(|text| v0_4::mentions_volume(text, &copy.name));
+                .filter(|text| problem_lines::mentions_volume(text, &copy.name));
             let plain = || format!("the volume {} of {name} stays on {}", copy.name, copy.hostname);
             stderr(&format!("warning: {}\n", trouble.unwrap_or_else(plain)));
         }

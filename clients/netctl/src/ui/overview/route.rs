@@ -3,7 +3,7 @@
 use model::{
     Name,
     api::{HttpsView, RouteTraffic},
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 use serde::Serialize;
 
@@ -32,7 +32,7 @@ pub(crate) struct Route {
 impl Route {
     pub(super) fn new(view: &HttpsView) -> Route {
         // Its failed requests show at its service too, so the other warning goes first here.
-        let warning = view.warning.as_deref().map(v0_5::decode_line);
+        let warning = view.warning.as_deref().map(problem_lines::decode_line);
         let warning = warning.or_else(|| view.warn_of_failed_requests());
         Route {
             name: view.key().to_string(),

@@ -11,7 +11,7 @@ use model::{
     api::{CheckVerdict, Finding, RunnerRequest, TaskCheck},
     intent::Availability,
     problem::{Cause, Explain, Problem},
-    reasons::v0_5,
+    reasons::problem_lines,
     row::Datapath,
 };
 use netd_agent::{
@@ -226,7 +226,7 @@ async fn check_container_runtime(daemon: &Daemon) -> Option<Finding> {
     let Ok(CheckVerdict::Refused { why }) = verdict else {
         return None;
     };
-    Some(Check::RUNNER.problem(&v0_5::decode_line(&why).into_warning()))
+    Some(Check::RUNNER.problem(&problem_lines::decode_line(&why).into_warning()))
 }
 
 /// Finds programs that began to listen on a port after it was published.

@@ -12,7 +12,7 @@ use model::{
     api::ServiceView,
     https::routes_of,
     problem::{Cause, Problem, Subject},
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 use netd_lifecycle::{ClusterMember, MemberLocal};
 use netd_manager::Manager;
@@ -181,9 +181,9 @@ fn describe_unplaced(
         .iter()
         .filter(|(id, node)| node.down || unavailable.contains(**id));
     let data_node = away
-        .find(|(_, node)| v0_5::is_wait_for(line, &node.hostname))
+        .find(|(_, node)| problem_lines::is_wait_for(line, &node.hostname))
         .map(|(id, _)| *id);
-    let wait = v0_5::decode_wait(name, line);
+    let wait = problem_lines::decode_wait(name, line);
     let see_tasks = format!("netctl service ps {name}");
 
     let previewed = waits.unplaced.as_ref().and_then(|unplaced| unplaced.get(name));
@@ -198,7 +198,7 @@ fn describe_unplaced(
                     .about_service(name)
                     .caused_by(Cause::Tasks),
             ],
-            None => vec![v0_5::decode_service_line(name, line)],
+            None => vec![problem_lines::decode_service_line(name, line)],
         };
     }
 
@@ -223,7 +223,7 @@ fn describe_unplaced(
 fn describe_tasks(view: &ServiceView, waits: &Waits, unavailable: &UnavailableNodes) -> Vec<Problem> {
     let name = &view.name;
     let failing = view.failing.as_ref().map(|line| {
-        let problem = v0_5::decode_service_line(name, line);
+        let problem = problem_lines::decode_service_line(name, line);
         match waits.failing_on.get(name) {
             Some(&node) if unavailable.contains(node) => problem.caused_by(Cause::NodeUnavailable { node }),
             _ => problem.or_remedy(format!("netctl service ps {name}")),
@@ -232,7 +232,7 @@ fn describe_tasks(view: &ServiceView, waits: &Waits, unavailable: &UnavailableNo
 
     let unanswering = view
         .unanswering_tasks()
-        .map(|line| v0_5::decode_service_line(name, &line));
+        .map(|line| problem_lines::decode_service_line(name, &line));
     failing.into_iter().chain(unanswering).collect()
 }
 
@@ -247,7 +247,7 @@ fn describe_stuck(intent: &Intent, view: &ServiceView, waits: &Waits) -> Vec<Pro
     // The line joins the leader's reason and the notice. Without the leader's answer, only the line has that reason.
     let is_only_left_behind = left_behind.as_ref().is_some_and(|notice| notice.to_string() == *line);
     if stuck.is_none() && !is_only_left_behind {
-        return vec![v0_5::decode_service_line(&view.name, line)];
+        return vec![problem_lines::decode_service_line(&view.name, line)];
     }
 
     let problems = stuck.into_iter().chain(left_behind.map(LeftDataNotice::into_problem));

@@ -7,7 +7,7 @@ use model::{
     api::{EngineDescription, NodeHealth, TaskState},
     floating::{AddressMover, AddressRow, AddressState, MoveProgress},
     intent::{Availability, ObjectKey, Role},
-    reasons::{AddressPenalty, v0_4},
+    reasons::{AddressPenalty, obstacles},
 };
 use netd_gossip::facts::{Facts, is_reached};
 
@@ -169,7 +169,7 @@ impl Observer<'_> {
                 id,
                 fitness: self.fitness(id, row, eligibility.availability(id)),
                 is_prepared: row.is_some_and(has_address),
-                penalties: v0_4::decode_penalties(row.and_then(|row| row.obstacle.as_deref())),
+                penalties: obstacles::decode_penalties(row.and_then(|row| row.obstacle.as_deref())),
                 is_needed_for_majority: is_manager && needs_all_managers,
             })
         });

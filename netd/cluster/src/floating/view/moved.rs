@@ -5,7 +5,7 @@ use model::{
     api::{AddressMoveView, AddressView},
     floating::{AddressMover, MoveProgress},
     problem::Problem,
-    reasons::v0_5,
+    reasons::problem_lines,
 };
 use netd_gossip::facts::{Facts, is_forwarding};
 
@@ -65,7 +65,7 @@ fn find_problem(intent: &Intent, view: &AddressView, mover: &AddressMover, progr
             problem += &format!(" (the connections of {users} to the outside may fail until then)");
         }
         // The log stores the failure as a line.
-        let failure = v0_5::decode_line(&format!("attempt {attempt} {failure}"));
+        let failure = problem_lines::decode_line(&format!("attempt {attempt} {failure}"));
         return Some(failure.context(problem));
     }
     if view.holder.is_some() {

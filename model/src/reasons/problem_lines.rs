@@ -1,14 +1,14 @@
-//! Reads problems in the form in which releases up to 0.5 send and store them: as one line, with the hint inside.
+//! Reads problems that are stored or sent as one line, with the hint inside.
 //!
-//! Besides older peers, the fields that are frozen have that form, such as a runner's report and `Service::problem`
-//! in the replicated state. No other module takes such a line apart.
+//! A runner's report has that form, and so has `Service::problem` in the replicated state. No other module takes such a
+//! line apart.
 
 use crate::{
     Name, hint,
     problem::{Cause, Problem},
 };
 
-use super::v0_4;
+use super::task_messages::WAITS;
 
 /// Reads `MESSAGE; try: COMMAND` or `MESSAGE; hint: ADVICE`. A line says nothing of a subject or a cause.
 pub fn decode_line(line: &str) -> Problem {
@@ -16,10 +16,22 @@ pub fn decode_line(line: &str) -> Problem {
     Problem::new(message, hint)
 }
 
+/// Returns the first clause of `Service::problem`, without further problems and hints.
+///
+/// The replicated state machine calls this, so all managers must get the same result.
+pub fn first_clause(problem: &str) -> &str {
+    problem.split_once(';').map_or(problem, |(first, _)| first)
+}
+
+/// Whether the problems of a service name this volume.
+pub fn mentions_volume(problems: &str, volume: &str) -> bool {
+    problems.contains(volume)
+}
+
 /// Reads a line about slots of `service` that wait, whose first clause is the cause. All further clauses are remedies,
 /// whether or not they are marked as hints.
 pub fn decode_wait(service: &Name, line: &str) -> Problem {
-    let message = v0_4::first_clause(line);
+    let message = first_clause(line);
     let rest = line[message.len()..].trim_start_matches([';', ' ']);
     let remedy = rest.trim_start_matches("try: ").trim_start_matches("hint: ");
 
@@ -34,7 +46,7 @@ pub fn decode_wait(service: &Name, line: &str) -> Problem {
 
 /// Whether the first clause of a line about slots says that they wait for the node with this host name.
 pub fn is_wait_for(line: &str, hostname: &str) -> bool {
-    v0_4::first_clause(line).contains(&format!(" {} for {hostname}, ", v0_4::WAITS))
+    first_clause(line).contains(&format!(" {WAITS} for {hostname}, "))
 }
 
 /// Reads a line about a service, and names the service in the message.
@@ -45,7 +57,7 @@ pub fn decode_service_line(service: &Name, line: &str) -> Problem {
         .caused_by(Cause::Tasks)
 }
 
-/// Lets a released field of the type `Option<String>` hold an `Option<Problem>`: `#[serde(with = "optional_line")]`.
+/// Lets a field of the type `Option<String>` hold an `Option<Problem>`: `#[serde(with = "optional_line")]`.
 ///
 /// Only the message and the remedies reach the reader.
 pub mod optional_line {
