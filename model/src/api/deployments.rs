@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Name, Release, ServiceSpec};
+use crate::{Name, ServiceSpec};
 
 /// Answer to `GET /v1/stacks/NAME/deployment`: the last deployment that has changed a service of the stack.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,11 +15,6 @@ pub struct DeploymentRecord {
     pub open_id: Option<u64>,
     /// The services that it has created, changed or removed. Empty if no deployment is recorded.
     pub services: BTreeMap<Name, RecordedChange>,
-}
-
-impl DeploymentRecord {
-    /// The first format in which deployments are recorded.
-    pub const RELEASE: Release = Release(0, 6);
 }
 
 /// What a deployment has done to one service. Both specifications are null if they were too large to record.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::PolicyModes;
 use crate::{
-    Name, NetworkSpec, Release, ServiceSpec,
+    Name, NetworkSpec, ServiceSpec,
     api::{FileKind, Payload},
 };
 
@@ -30,8 +30,6 @@ pub struct StackChange {
 }
 
 impl StackChange {
-    /// The first format in which the leader previews a stack.
-    pub const RELEASE: Release = Release(0, 6);
     /// The limit for its JSON, 1.5 MiB. A larger request would not fit into the stream from a worker to the leader.
     pub const MAX_BYTES: usize = 3 << 19;
 

@@ -35,12 +35,9 @@ use ebpf_abi::{
     multicast::{GroupNetwork, MAX_COPIES, Receiver, ReceiverKey, kind, tunnel_key},
 };
 use ipnet::{IpNet, Ipv4Net};
-use model::{Mac, NodeId, Release, Vni};
+use model::{Mac, NodeId, Vni};
 
 use crate::ebpf_rows::{encode_address, first_word, mapped_prefix_len};
-
-/// The cluster's format from which groups are carried. An older node would drop the copies, or count them as forged.
-pub const RELEASE: Release = Release(0, 5);
 
 const NANOSECONDS_PER_SECOND: u32 = 1_000_000_000;
 

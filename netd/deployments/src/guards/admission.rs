@@ -10,10 +10,8 @@ use model::{
     https::{RouteKey, remove_route, routes_from_labels, routes_of, set_route, table::exempt_present_paths},
 };
 
-use crate::guards::{Guard, LostGuard, allow_list, intent_of, labels, lost_guards, port_addresses, with_service};
+use crate::guards::{Guard, LostGuard, allow_list, labels, lost_guards, port_addresses, with_service};
 
-/// The first release whose leader admits changes in this way.
-pub const RELEASE: model::Release = model::Release(0, 6);
 /// The `reason` of the error that refuses a side effect.
 pub const GUARD_LOST: &str = "guard_lost";
 
@@ -70,12 +68,6 @@ fn warn_of_open_paths(before: &Intent, after: &Intent, spec: &ServiceSpec) -> Ve
         .difference(&open_paths(before))
         .map(describe)
         .collect()
-}
-
-/// Returns the warnings of [`admit_service`], as far as the service alone tells them. This is for a client whose
-/// leader may run release 0.5, which sends none.
-pub fn warn_of_change(name: &Name, stored: &ServiceSpec, spec: &ServiceSpec) -> Vec<String> {
-    admit_service(&intent_of([(name, stored)]), name, spec, SideEffects::Accept).unwrap_or_default()
 }
 
 /// Returns the warnings for the removal of a service, whose requests a wider route of another service may then get.
