@@ -54,7 +54,7 @@ pub const RELEASE: Release = Release(0, 5);
 /// Nothing leaves an internal network. So a user who has created the proxy's network as one keeps the older way.
 pub fn is_on(intent: &Intent) -> bool {
     let own_network = PROXY.parse::<Name>().ok().and_then(|name| intent.networks.get(&name));
-    crate::format::of(intent) >= RELEASE && own_network.is_none_or(|network| !network.internal)
+    own_network.is_none_or(|network| !network.internal)
 }
 
 /// Whether an endpoint of `service` on `network` may use proxy ports. Another task on the proxy's network may not.

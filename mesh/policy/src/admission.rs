@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use model::{ApiError, Code, Intent, Name, ServiceSpec, api::PolicyChange, format};
+use model::{ApiError, Code, Intent, Name, ServiceSpec, api::PolicyChange};
 
 use crate::{
     labels::{self, FROM, IN, LabelFault, OUT, TO},
-    modes::{self, RELEASE},
+    modes,
     rule::Rule,
     rule_set::{Origin, RuleSet},
 };
@@ -131,9 +131,6 @@ pub fn admit_service(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Re
         return Ok(());
     }
 
-    if format::of(intent) < RELEASE {
-        return Err(format::upgrade_unfinished_error("policy", RELEASE, format::of(intent)));
-    }
     if shares_namespace(spec) {
         let message = format!(
             "policy cannot apply to {name}, which shares the network namespace of its host or of another service"

@@ -67,11 +67,6 @@ pub fn is_on(modes: &PolicyModes) -> bool {
 /// Unless the service sets them, the inward mode is that of `network`, and the outward mode is the strictest among
 /// all networks of the task.
 pub fn of_endpoint(intent: &Intent, service: Option<&Name>, network: &Name, other_networks: &[&Name]) -> Modes {
-    // Release 0.3 stores any label, and its nodes enforce none.
-    if model::format::of(intent) < RELEASE {
-        return Modes::OFF;
-    }
-
     let service = service.and_then(|name| intent.services.get(name));
     of_task(intent, service.map(|service| &service.spec), network, other_networks)
 }

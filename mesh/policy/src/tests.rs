@@ -58,7 +58,7 @@ const SHOP: (&str, &str) = ("com.docker.stack.namespace", "Shop");
 
 fn cluster() -> Intent {
     let mut intent = Intent::default();
-    intent.fields.cluster.format = Some(modes::RELEASE);
+    intent.fields.cluster.format = Some(model::format::CURRENT);
     let network = Network {
         vni: 4100.try_into().unwrap(),
         subnet: "10.1.0.0/24".parse().unwrap(),
@@ -167,13 +167,8 @@ fn bad_labels_and_too_many_rules_are_refused() {
         "exhausted"
     );
     admit(&intent, (labels::IN, "'Enforce' ")).unwrap();
-    intent.fields.cluster.format = None;
-    assert_eq!(
-        admit(&intent, (labels::IN, "enforce")).unwrap_err().reason,
-        "upgrade_unfinished"
-    );
 
-    // A label that release 0.3 has stored blocks no update.
+    // A label that is stored already blocks no update.
     add(&mut intent, "new", &[(labels::IN, "enforce")]);
     admit(&intent, (labels::IN, "enforce")).unwrap();
     assert!(admit(&intent, (labels::IN, "audit")).is_err());

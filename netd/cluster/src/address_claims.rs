@@ -5,8 +5,8 @@
 //!
 //! The evidence is the source of the worker's connection to the leader, since a handshake of TLS needs the replies to
 //! that address. Usually that is the address which the worker reports, and the log stores nothing more. Otherwise the
-//! leader stores the source before the report, so that a new false claim never counts. A claim from an older format
-//! counts until its worker has connected once.
+//! leader stores the source before the report, so that a new false claim never counts. A claim that was stored
+//! unchecked counts until its worker has connected once.
 
 use std::net::IpAddr;
 
@@ -18,7 +18,7 @@ use model::{
 
 use crate::{
     state::Command,
-    view::egress::{is_credible, stores_sources, users},
+    view::egress::{is_credible, users},
 };
 
 /// Returns the next command to store what a node reports about its machine, or `None` if the log has that already.
@@ -38,7 +38,7 @@ pub fn record_machine(intent: &Intent, node: NodeId, reported: &Machine, source:
     });
 
     // Every worker is checked, since it may be confined later, while it is away.
-    let is_checked = stores_sources(intent) && intent.nodes.get(&node)?.role == Role::Worker;
+    let is_checked = intent.nodes.get(&node)?.role == Role::Worker;
     let before = intent.fields.node(node);
     let mut after: NodeFields = before.clone();
     after.connects_from = source
@@ -82,13 +82,12 @@ pub fn describe_unconfirmed(intent: &Intent) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use model::{Release, api::CallerRole};
+    use model::api::CallerRole;
     use netd_gossip::{facts::Facts, testing::members};
 
     use super::*;
     use crate::view::egress::proven_node_addresses;
 
-    const RELEASE: Release = Release(0, 6);
     const WORKER: NodeId = NodeId(2);
     const OWN: &str = "192.0.2.2";
     const PARTNER: &str = "203.0.113.9";
@@ -111,9 +110,8 @@ mod tests {
         states
     }
 
-    fn cluster_with(access: CallerRole, format: Release, in_row: &str) -> (Intent, Facts) {
+    fn cluster_with(access: CallerRole, in_row: &str) -> (Intent, Facts) {
         let (mut intent, facts) = members(&["192.0.2.1", in_row]);
-        intent.fields.cluster.format = Some(format);
         intent.fields.cluster.worker_access = Some(access);
         intent.nodes.get_mut(&WORKER).unwrap().role = Role::Worker;
         (intent, facts)
@@ -121,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_false_claim_counts_at_no_revision() {
-        let (mut intent, _) = cluster_with(CallerRole::Read, RELEASE, OWN);
+        let (mut intent, _) = cluster_with(CallerRole::Read, OWN);
         for address in [OWN, PARTNER, "", OWN] {
             for state in report(&mut intent, address, OWN) {
                 assert!(!is_credible(&state, WORKER, PARTNER.parse().unwrap()));
@@ -134,17 +132,16 @@ mod tests {
     fn only_the_address_from_which_a_confined_worker_connects_is_inside() {
         use CallerRole::{Operate, Read};
 
-        for case @ (access, format, in_row, in_report, source, inside) in [
-            (Read, RELEASE, OWN, OWN, OWN, &[OWN][..]),
-            (Read, RELEASE, OWN, OWN, "::ffff:192.0.2.2", &[OWN]),
-            (Read, RELEASE, PARTNER, OWN, OWN, &[OWN]),
-            (Read, RELEASE, OWN, PARTNER, OWN, &[OWN]),
+        for case @ (access, in_row, in_report, source, inside) in [
+            (Read, OWN, OWN, OWN, &[OWN][..]),
+            (Read, OWN, OWN, "::ffff:192.0.2.2", &[OWN]),
+            (Read, PARTNER, OWN, OWN, &[OWN]),
+            (Read, OWN, PARTNER, OWN, &[OWN]),
             // The source alone does not count, since it may be that of a router with NAT.
-            (Read, RELEASE, PARTNER, PARTNER, OWN, &[]),
-            (Operate, RELEASE, OWN, PARTNER, OWN, &[OWN, PARTNER]),
-            (Read, Release(0, 5), OWN, PARTNER, OWN, &[OWN, PARTNER]),
+            (Read, PARTNER, PARTNER, OWN, &[]),
+            (Operate, OWN, PARTNER, OWN, &[OWN, PARTNER]),
         ] {
-            let (mut intent, facts) = cluster_with(access, format, in_row);
+            let (mut intent, facts) = cluster_with(access, in_row);
             report(&mut intent, in_report, source);
 
             let proven = proven_node_addresses(&intent, &facts);

@@ -2,21 +2,15 @@
 //!
 //! The field is optional. Older releases lack it, and without it the behaviour is inferred from other settings.
 
-use model::{Release, ServiceSpec, fields::FieldSet, spec::Behaviour};
+use model::{ServiceSpec, spec::Behaviour};
 
-/// Returns the `behaviour` field to store when a client replaces `previous` by `spec`. `format` is the release
-/// whose fields the cluster can store.
+/// Returns the `behaviour` field to store when a client replaces `previous` by `spec`.
 ///
 /// A request that changes nothing must not gain or lose the field: that would run a job again, and spend the rollback.
-pub fn to_store(spec: &ServiceSpec, previous: Option<&ServiceSpec>, format: Release) -> Option<Behaviour> {
+pub fn to_store(spec: &ServiceSpec, previous: Option<&ServiceSpec>) -> Option<Behaviour> {
     let wanted = spec.behaviour();
     if wanted != spec.inferred_behaviour() {
         return Some(wanted);
-    }
-
-    // The field is redundant from here on, so a cluster that cannot store it does without.
-    if Some(format) < ServiceSpec::since("behaviour") {
-        return None;
     }
 
     match previous {
@@ -45,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_behaviour_is_stored_unless_that_alone_would_change_the_service_or_its_format() {
+    fn the_behaviour_is_stored_unless_that_alone_would_change_the_service() {
         let spec = |fields: &str| serde_json::from_str::<ServiceSpec>(&format!("{{{fields}}}")).unwrap();
         let flags = r#""ports_optional":true,"monitor_overlaps":true"#;
         let older = &*format!(r#"{flags},"run":{{"image":"web"}}"#);
@@ -53,22 +47,19 @@ mod tests {
         let opted_out = &*format!(r#"{older},"behaviour":"netd""#);
         assert!(!spec(flags).follows_swarm() && with_legacy_behaviour(&spec(flags)).follows_swarm());
         assert!(spec(older).replaces(&spec(opted_out)) && !spec(older).replaces(&spec(named)));
-        for (sent, had, minor, stored) in [
-            ("", None, 4, None),
-            (flags, None, 4, None),
-            (older, None, 4, Some(Swarm)),
-            (older, None, 3, None),
-            (named, None, 3, None),
-            (older, Some(older), 4, None),
-            (named, Some(older), 4, Some(Swarm)),
-            (older, Some(named), 4, Some(Swarm)),
-            (opted_out, Some(older), 4, Some(Netd)),
-            // The gate refuses these.
-            (opted_out, None, 3, Some(Netd)),
-            (r#""behaviour":"swarm""#, None, 3, Some(Swarm)),
+        for (sent, had, stored) in [
+            ("", None, None),
+            (flags, None, None),
+            (older, None, Some(Swarm)),
+            (older, Some(older), None),
+            (named, Some(older), Some(Swarm)),
+            (older, Some(named), Some(Swarm)),
+            (opted_out, Some(older), Some(Netd)),
+            (opted_out, None, Some(Netd)),
+            (r#""behaviour":"swarm""#, None, Some(Swarm)),
         ] {
-            let found = to_store(&spec(sent), had.map(spec).as_ref(), Release(0, minor));
-            assert_eq!(found, stored, "{sent} after {had:?} in 0.{minor}");
+            let found = to_store(&spec(sent), had.map(spec).as_ref());
+            assert_eq!(found, stored, "{sent} after {had:?}");
         }
     }
 }

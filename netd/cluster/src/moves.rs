@@ -18,7 +18,7 @@ use model::{
 };
 use netd_gossip::facts::Facts;
 
-use crate::{behaviour, site_order, view::attached_slots};
+use crate::{site_order, view::attached_slots};
 
 /// Like [`order`], for a service as the log has it: the setting `site-update-order` may change its default.
 pub fn order_in(intent: &Intent, name: &Name, service: &Service) -> Order {
@@ -103,23 +103,12 @@ impl<'a> Moves<'a> {
             return false;
         }
 
-        let stops_first = self.stops_first(name, service);
+        let stops_first = order_in(self.intent, name, service) == Order::StopFirst;
         if is_placed(self.intent, name, slot) {
             return stops_first;
         }
         // No other node can take the slot, so the service's policy decides.
         service.spec.policies().unplaced == Unplaced::Stop && (stops_first || drained)
-    }
-
-    fn stops_first(&self, name: &Name, service: &Service) -> bool {
-        if order_in(self.intent, name, service) == Order::StopFirst {
-            return true;
-        }
-
-        // A successor on a node of 0.3 waits for this task's end if that release's rule says so.
-        let may_have_nodes_of_0_3 = self.intent.fields.cluster.format.is_none();
-        may_have_nodes_of_0_3
-            && behaviour::with_legacy_behaviour(&service.spec).policies().move_order == Order::StopFirst
     }
 
     /// The task that a new one in this slot on `node` must wait for.

@@ -196,7 +196,7 @@ pub fn plan_record(intent: &Intent, reports: &[(NodeId, &PeerReport)]) -> Option
         let room = MAX_PEERS - peers.len();
         peers.extend(unreported.into_iter().take(room));
     }
-    if peers == *recorded || format::of(intent) < RELEASE {
+    if peers == *recorded {
         return None;
     }
 
@@ -288,10 +288,8 @@ fn describe_collisions(intent: &Intent, sources: impl Iterator<Item = IpAddr>) -
     for ((name, subnet, is_given_out), sources) in groups {
         let effect = if is_given_out {
             "netd has given that address out, and drops them"
-        } else if format::of(intent) >= RELEASE {
-            "they reach this host, but no task or published port"
         } else {
-            "they reach this host until netd gives that address out, but no task or published port"
+            "they reach this host, but no task or published port"
         };
         let sources = list_at_most(sources, MAX_NAMED);
         let message = format!("outside packets from {sources} collide with the network {name} ({subnet}): {effect}");

@@ -30,10 +30,8 @@ use model::{
     api::RecoveryView,
     encryption::{EncryptionPhase, Registration},
     fields::{ObjectPatch, Patch},
-    format,
     intent::Node,
     register::VolumeRecord,
-    task_data,
 };
 use serde::{Deserialize, Serialize};
 
@@ -65,7 +63,7 @@ pub struct Survivor {
     pub tunnel: Option<Tunnel>,
     /// The other changes since the backup, as sentences.
     pub lost: Vec<String>,
-    /// The slots that mount some of `volumes` as unnamed ones. Only a log of format 5 can take these over.
+    /// The slots that mount some of `volumes` as unnamed ones.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unnamed: Vec<UnnamedUse>,
 }
@@ -172,7 +170,6 @@ impl Survivor {
 
     /// Reports the unnamed volumes that netd began to keep after the backup, or says that their slots have lost them.
     fn add_unnamed_volumes(&mut self, local: &Intent, restored: &Intent, me: NodeId) {
-        let can_record = format::of(restored) >= task_data::RELEASE;
         for (service, slots) in local.fields.cluster.unnamed_volumes.iter() {
             for (&slot, targets) in slots {
                 let known = unnamed_of_slot(restored, service, slot);
@@ -189,7 +186,7 @@ impl Survivor {
                         volume: volume.name.clone(),
                     };
                     // The log keeps the first volume at a target, and records none for a service that it lacks.
-                    let has_place = can_record && in_backup.is_none() && restored.services.contains_key(service);
+                    let has_place = in_backup.is_none() && restored.services.contains_key(service);
                     if has_place
                         && self.volumes.contains_key(&volume.name)
                         && is_report_trusted(restored, me, &reported)

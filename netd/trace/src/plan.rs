@@ -317,8 +317,8 @@ fn find_candidates<'a>(
         };
         if is_target {
             let address = SocketAddr::new(address, to.port());
-            let keeps_port = is_to_vip
-                && published_port.is_some_and(|(service, port)| keeps_port(view.intent, service, endpoint.row, port));
+            let keeps_port =
+                is_to_vip && published_port.is_some_and(|(service, port)| keeps_port(service, endpoint.row, port));
             let pending = PendingCandidate::new(view, endpoint, address, published_port.filter(|_| !keeps_port));
             candidates.push(PendingCandidate { keeps_port, ..pending });
         }

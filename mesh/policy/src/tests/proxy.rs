@@ -5,7 +5,6 @@ use super::*;
 /// The proxy and `neighbour` are on the network `netd-proxy`. `web` has a route to port 80, and had one to port 81.
 fn routing_cluster() -> Intent {
     let mut intent = cluster();
-    intent.fields.cluster.format = Some(model::proxy_reach::RELEASE);
     let own_network = Network {
         vni: 4101.try_into().unwrap(),
         subnet: "10.2.0.0/24".parse().unwrap(),
@@ -90,19 +89,17 @@ fn guards_pass_the_proxy_to_routed_ports_alone() {
 
 #[test]
 fn a_check_knows_the_way_of_the_proxy() {
-    for (format, from, to, passes, text) in [
-        (5, PROXY, "web:80", true, "the rule \"netd-proxy web:80\""),
-        (5, PROXY, "10.1.0.200:80", true, "the rule \"netd-proxy web:80\""),
-        (5, PROXY, "10.1.0.1:80", false, "at the service's VIP"),
-        (5, PROXY, "web:81", false, "only the port of an HTTPS route"),
-        (5, PROXY, "web:80/udp", false, "only the port of an HTTPS route"),
-        (5, PROXY, "db:80", false, "only the port of an HTTPS route"),
-        (5, "neighbour", "web:80", false, "share no network"),
-        (5, "web", "netd-proxy:8443", false, "share no network"),
-        (4, PROXY, "web:80", false, "share no network"),
+    for (from, to, passes, text) in [
+        (PROXY, "web:80", true, "the rule \"netd-proxy web:80\""),
+        (PROXY, "10.1.0.200:80", true, "the rule \"netd-proxy web:80\""),
+        (PROXY, "10.1.0.1:80", false, "at the service's VIP"),
+        (PROXY, "web:81", false, "only the port of an HTTPS route"),
+        (PROXY, "web:80/udp", false, "only the port of an HTTPS route"),
+        (PROXY, "db:80", false, "only the port of an HTTPS route"),
+        ("neighbour", "web:80", false, "share no network"),
+        ("web", "netd-proxy:8443", false, "share no network"),
     ] {
-        let mut intent = routing_cluster();
-        intent.fields.cluster.format = Some(model::Release(0, format));
+        let intent = routing_cluster();
         let question = model::api::PolicyQuestion {
             from: from.into(),
             to: to.into(),

@@ -180,7 +180,7 @@ async fn prepare_replacement(
     early_entrances::check_change(member, name, &spec)?;
     task_check::before_update(member, name, &mut spec, &stored.spec, query).await?;
 
-    spec.behaviour = cluster::behaviour::to_store(&spec, Some(&stored.spec), model::format::of(&member.intent()));
+    spec.behaviour = cluster::behaviour::to_store(&spec, Some(&stored.spec));
     spec.mark(&stored.spec, stored.changed);
 
     manager.check_new_ports_free(name, &spec, &stored.spec).await?;

@@ -342,7 +342,7 @@ pub(crate) async fn create(
         let base = admission::base_of_creation(&spec, stored.as_ref());
         warnings = admission::admit(LeaderState::of_log(&manager), &name, &mut spec, &base, query).await?;
         task_check::before_create(&member, &name, &mut spec, stored.as_ref(), query).await?;
-        spec.behaviour = cluster::behaviour::to_store(&spec, stored.as_ref(), model::format::of(&member.intent()));
+        spec.behaviour = cluster::behaviour::to_store(&spec, stored.as_ref());
 
         for port in &spec.publish {
             manager.check_port_free(*port).await?;

@@ -15,12 +15,9 @@
 use std::collections::BTreeSet;
 
 use model::{
-    Intent, Name, NodeId, Release, Vni,
+    Intent, Name, NodeId, Vni,
     fields::{ClusterFields, ObjectPatch, Patch},
 };
-
-/// The first release whose log can record a pause.
-const RELEASE: Release = Release(0, 6);
 
 /// The node for which the quarantines of `network` have paused the longest, and the log time at which they did.
 pub(crate) fn find_pause(intent: &Intent, network: &Name) -> Option<(NodeId, u64)> {
@@ -65,7 +62,7 @@ pub fn plan_record(
             nodes.push((node, now_ms));
         }
     }
-    if paused == before.paused_quarantines || model::format::of(intent) < RELEASE {
+    if paused == before.paused_quarantines {
         return None;
     }
 

@@ -40,7 +40,6 @@ pub fn add_moved_command(
     spec: &AddressSpec,
     mover: &AddressMover,
 ) -> Result<Command, ApiError> {
-    moved::check_release(intent)?;
     check_address(intent, address, spec)?;
     moved::check_mover(intent, address, spec, mover)?;
 

@@ -7,21 +7,19 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use model::{
-    Intent, Mac, NodeId, Release,
+    Intent, Mac, NodeId,
     api::NodeHealth,
     floating::{AddressRow, AddressState},
     intent::Availability,
     reasons::{AddressPenalty, obstacles},
 };
-use netd_gossip::facts::{Facts, node_row};
+use netd_gossip::facts::Facts;
 
 use super::{eligibility::Eligibility, turn::Turn};
 use crate::view::holders::{address_rows, has_address};
 
 /// The number of standbys that query the link for a missing holder. This bounds the broadcasts of a large cluster.
 const MAX_SEARCHING_STANDBYS: u32 = 3;
-/// Older releases never report penalties, so an empty list says nothing about them.
-const FIRST_RELEASE_WITH_PENALTIES: Release = Release(0, 4);
 
 /// Whether more nodes answer than not. Those that the log has marked as down have long been dead, so their silence
 /// does not suggest that this node is cut off.
@@ -139,8 +137,7 @@ impl Peers {
 
             match row.state {
                 AddressState::Standby if eligibility.may_take(id) => {
-                    let release = node_row(facts, id).and_then(|row| Release::read(&row.version));
-                    peers.add_standby(row, release, own_penalty_count, precedes_me);
+                    peers.add_standby(row, own_penalty_count, precedes_me);
                 }
                 AddressState::Standby | AddressState::Unable => {}
                 AddressState::Leaving => {
@@ -187,15 +184,13 @@ impl Peers {
     }
 
     /// Records a peer that could take the address. `precedes_me`, from the order of succession, breaks ties.
-    fn add_standby(&mut self, row: &AddressRow, release: Option<Release>, own_penalty_count: usize, precedes_me: bool) {
+    fn add_standby(&mut self, row: &AddressRow, own_penalty_count: usize, precedes_me: bool) {
         self.has_standby = true;
         let penalties = obstacles::decode_penalties(row.obstacle.as_deref());
         if penalties.len() < own_penalty_count || (penalties.len() == own_penalty_count && precedes_me) {
             self.rank += 1;
         }
-        if release >= Some(FIRST_RELEASE_WITH_PENALTIES) {
-            self.standbys.insert(penalties);
-        }
+        self.standbys.insert(penalties);
     }
 
     /// Whether this node may take the address, and is among the first standbys.

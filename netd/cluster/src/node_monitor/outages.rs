@@ -11,7 +11,7 @@ use std::{
 };
 
 use model::{
-    Intent, Name, NodeId, Outage, Release,
+    Intent, Name, NodeId, Outage,
     fields::{NodeFields, ObjectPatch, Patch},
     intent::Availability,
 };
@@ -24,8 +24,6 @@ const CLOSE_AFTER: Duration = Duration::from_secs(2);
 const REASSIGN_AFTER: Duration = Duration::from_secs(10);
 /// For this long, the intent of a new leader may lack changes that its predecessor has sent out.
 const CATCH_UP: Duration = Duration::from_secs(1);
-/// The first format with [`NodeFields::outage`].
-const FIRST_FORMAT: Release = Release(0, 5);
 
 /// The leader's knowledge of the nodes' daemons at one moment.
 #[derive(Debug, Clone, Copy)]
@@ -48,14 +46,9 @@ pub struct OutageTimers {
 
 impl OutageTimers {
     /// Returns the commands that record new and ended outages. They repeat until the intent shows the change.
-    ///
-    /// A cluster of an older format cannot store outages. There, [`Self::overdue`] alone keeps slots off such nodes.
     pub fn handle_round(&mut self, now: Duration, intent: &Arc<Intent>, view: DaemonView<'_>) -> Vec<Command> {
         self.update_last_sent(now, intent, view.streamless);
         self.update_outages(now, intent, view);
-        if model::format::of(intent) < FIRST_FORMAT {
-            return Vec::new();
-        }
 
         let mut commands = Vec::new();
         for &node in intent.nodes.keys() {
@@ -151,9 +144,9 @@ mod tests {
     const N1: NodeId = NodeId(1);
     const N2: NodeId = NodeId(2);
 
-    fn cluster(format: Release) -> Intent {
+    fn cluster() -> Intent {
         let (mut intent, _) = members(&["198.18.0.1", "198.18.0.2"]);
-        intent.fields.cluster.format = Some(format);
+        intent.fields.cluster.format = Some(model::format::CURRENT);
         intent
     }
 
@@ -171,14 +164,13 @@ mod tests {
     fn an_outage_is_recorded_unless_it_is_a_quick_restart() {
         let stopped = Some(Outage::NetdStopped);
         let outage = [(N2, Outage::NetdStopped)];
-        let mut intent = cluster(FIRST_FORMAT);
+        let mut intent = cluster();
         let mut timers = OutageTimers::default();
 
         assert_eq!(round(&mut timers, 0, &intent, &outage), []);
         assert_eq!(round(&mut timers, 1, &intent, &[]), []);
         assert_eq!(round(&mut timers, 2, &intent, &outage), []);
         assert_eq!(round(&mut timers, 4, &intent, &outage), [set_outage(N2, None, stopped)]);
-        assert_eq!(round(&mut timers, 4, &cluster(Release(0, 4)), &outage), []);
 
         intent.fields.nodes.or_default(N2).outage = stopped;
         assert_eq!(
@@ -191,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_missing_runner_counts_only_while_another_node_has_one() {
-        let intent = cluster(FIRST_FORMAT);
+        let intent = cluster();
         let mut timers = OutageTimers::default();
         let missing = Outage::NoRunner;
 
@@ -213,7 +205,7 @@ mod tests {
 
         // The node may have run slot 1 of the job just before it stopped. It has never heard of slot 2.
         for (spec, expected) in [(ServiceSpec::default(), vec![1, 2]), (job, vec![2])] {
-            let mut intent = cluster(FIRST_FORMAT);
+            let mut intent = cluster();
             intent.services = example_intent().services;
             intent.services.get_mut(&web).unwrap().spec = spec;
             let mut timers = OutageTimers::default();

@@ -202,9 +202,9 @@ fn is_unpinned_replica(intent: &Intent, name: &Name, spec: &ServiceSpec, slot: u
         return false;
     }
 
-    // The log records where volumes are only for tracked services, and only from the format of 0.4 on. Without
-    // that record, any volume may have data here.
-    let is_recorded = volumes::is_tracked(intent, name, spec) && model::format::of(intent) >= model::Release(0, 4);
+    // The log records where volumes are only for tracked services. Without that record, any volume may have data
+    // here.
+    let is_recorded = volumes::is_tracked(intent, name, spec);
     volumes::slot_mounts(intent, name, spec, slot)
         .iter()
         .all(|mount| is_recorded && volumes::find_copy(intent, &mount.source, node).is_none())

@@ -4,7 +4,7 @@
 //! The others are the released [`Key`](model::settings::Key)s, to which none can be added.
 
 use model::{
-    ApiError, Code, Intent, Release,
+    ApiError, Code, Intent,
     api::{CallerRole, worker_access},
     data_rules::TWO_LEVELS_RELEASE,
     encryption::DEFAULT_PORT,
@@ -119,7 +119,7 @@ pub(super) const TABLE: &[Setting] = &[
             value.eq_ignore_ascii_case("strict").then_some(())
         },
         show: |fields| Some(if fields.strict_protection { "strict" } else { "standard" }.to_owned()),
-        check: check_protection,
+        check: |_, _| Ok(()),
     },
     Setting {
         key: "volumes",
@@ -322,10 +322,7 @@ pub(super) const TABLE: &[Setting] = &[
             Some(())
         },
         show: |fields| Some(fields.acme_dns_wait_ms.map_or_else(|| "auto".to_owned(), show_time)),
-        check: |fields, intent| match fields.acme_dns_wait_ms {
-            Some(_) => model::format::require(intent, Release(0, 6), "the setting acme-dns-wait"),
-            None => Ok(()),
-        },
+        check: |_, _| Ok(()),
     },
     Setting {
         key: "https-access-log",
@@ -338,7 +335,7 @@ pub(super) const TABLE: &[Setting] = &[
             Some(())
         },
         show: |fields| Some(if fields.access_log_off { "off" } else { "on" }.to_owned()),
-        check: check_access_log,
+        check: |_, _| Ok(()),
     },
     Setting {
         key: "https-image",
@@ -433,17 +430,4 @@ fn check_encryption(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiEr
         }
         _ => Ok(()),
     }
-}
-
-/// Refuses `protection=strict` while a node may run release 0.5, which would not enforce it.
-fn check_protection(_: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {
-    model::format::require(intent, Release(0, 6), "protection=strict")
-}
-
-/// Refuses `https-access-log=off` while a node may run release 0.5, which would go on storing requests.
-fn check_access_log(fields: &ClusterFields, intent: &Intent) -> Result<(), ApiError> {
-    if !fields.access_log_off {
-        return Ok(());
-    }
-    model::format::require(intent, Release(0, 6), "https-access-log=off")
 }

@@ -13,7 +13,7 @@
 
 use std::borrow::Cow;
 
-use model::{ApiError, Name, Release, STACK_LABEL, ServiceSpec, Vni, intent::ObjectKey, ledger::Owner};
+use model::{ApiError, Name, STACK_LABEL, ServiceSpec, Vni, intent::ObjectKey, ledger::Owner};
 use netd_gossip::facts::Facts;
 
 use super::{Command, State};
@@ -67,10 +67,6 @@ impl State {
     /// A stack's services arrive one by one, so an earlier one may have got as its VIP what a later one names.
     /// `unix_ms` is the time of the wall clock.
     pub fn vip_relocation_step(&self, command: &Command, unix_ms: u64) -> Option<(Vni, Step)> {
-        // Managers before 0.4 do not know `AddressChange::MoveVip`.
-        if model::format::of(&self.intent) < Release(0, 4) {
-            return None;
-        }
         let (name, spec) = self.new_spec(command)?;
         let stack = spec.labels.get(STACK_LABEL)?;
         addresses::check_service(&self.intent, name, &spec).ok()?;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use model::{
-    Intent, Name, NodeId, Release, Vni, format,
+    Intent, Name, NodeId, Vni,
     intent::Service,
     problem::{Cause, Problem},
     spec::Egress,
@@ -51,14 +51,9 @@ pub fn proven_node_addresses(intent: &Intent, facts: &Facts) -> BTreeSet<IpAddr>
     addresses
 }
 
-/// Whether the cluster's format can store the address from which a worker connects.
-pub(crate) fn stores_sources(intent: &Intent) -> bool {
-    format::of(intent) >= Release(0, 6)
-}
-
 /// Whether other nodes may believe `node` that `address` is that of its tunnel or of its gossip.
 pub(crate) fn is_credible(intent: &Intent, node: NodeId, address: IpAddr) -> bool {
-    if !intent.is_confined(node) || !stores_sources(intent) {
+    if !intent.is_confined(node) {
         return true;
     }
 

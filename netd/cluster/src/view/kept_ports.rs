@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::{
-    EndpointRow, EndpointState, Intent, Proto, PublishMode, Release,
+    EndpointRow, EndpointState, Intent, Proto, PublishMode,
     intent::{PublishedPort, Service},
     kept_ports::{KeptPort, KeptPorts},
 };
@@ -11,28 +11,21 @@ use netd_gossip::facts::{EndpointFact, Facts, is_usable};
 
 use super::{endpoints, remote_target_port};
 
-/// Older nodes translate every published port, and their policy judges its target. All nodes must agree on that.
-const FIRST_FORMAT: Release = Release(0, 6);
-
 /// Whether the flows to `port` at a VIP reach this endpoint under that number, in place of its target.
-pub fn keeps_port(intent: &Intent, service: &Service, row: &EndpointRow, port: &PublishedPort) -> bool {
+pub fn keeps_port(service: &Service, row: &EndpointRow, port: &PublishedPort) -> bool {
     let spec = &port.spec;
     let own_port = (spec.proto, spec.published);
     // `model::row::listens` would also count the ports that a full list may lack.
     let is_own_port = row.listening.binary_search(&own_port).is_ok() || row.unlisted_ports.contains(&own_port);
 
     is_own_port
-        && model::format::of(intent) >= FIRST_FORMAT
         && spec.mode != PublishMode::Host
         && remote_target_port(service, row, port).unwrap_or(spec.target) != spec.published
 }
 
 /// The protocols and numbers of all published ports that an endpoint keeps.
-pub fn ports_kept_by(intent: &Intent, service: &Service, row: &EndpointRow) -> impl Iterator<Item = (Proto, u16)> {
-    let kept = service
-        .ports
-        .values()
-        .filter(|port| keeps_port(intent, service, row, port));
+pub fn ports_kept_by(service: &Service, row: &EndpointRow) -> impl Iterator<Item = (Proto, u16)> {
+    let kept = service.ports.values().filter(|port| keeps_port(service, row, port));
     kept.map(|port| (port.spec.proto, port.spec.published))
 }
 
@@ -57,7 +50,7 @@ pub fn all(intent: &Intent, facts: &Facts) -> KeptPorts {
             continue;
         }
 
-        let kept = ports_kept_by(intent, service, row).map(|(proto, number)| KeptPort {
+        let kept = ports_kept_by(service, row).map(|(proto, number)| KeptPort {
             service: name.clone(),
             vni: row.vni,
             proto,

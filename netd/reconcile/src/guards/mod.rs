@@ -559,7 +559,7 @@ impl Guards {
         let may_matter = |row: &EndpointRow| {
             let Some(name) = &row.service else { return false };
             let service = self.intent.services.get(name);
-            service.is_some_and(|service| kept_ports::ports_kept_by(&self.intent, service, row).next().is_some())
+            service.is_some_and(|service| kept_ports::ports_kept_by(service, row).next().is_some())
                 || self.kept_ports.iter().any(|port| port.service == *name)
         };
 

@@ -156,7 +156,7 @@ impl<'a> DryRun<'a> {
         let base = current.cloned().unwrap_or_default();
         let warnings = admission::admit(self.leader_state(), name, &mut spec, &base, query).await?;
         task_check::check_new_host_access(&intent, name, &spec)?;
-        spec.behaviour = cluster::behaviour::to_store(&spec, current, model::format::of(&intent));
+        spec.behaviour = cluster::behaviour::to_store(&spec, current);
 
         let inherited = spec.annotations.get(INHERITED_GUARDS).filter(|_| stored.is_none());
         let inheritance = inherited.map(|guards| format!("{name} inherits {guards}"));

@@ -375,10 +375,6 @@ fn the_addresses_of_outside_machines_are_given_out_last() {
     };
     let reports = [(node, &report)];
     let mut intent = (*cluster.log.state.intent()).clone();
-    intent.fields.cluster.format = Some(model::Release(0, 4));
-    assert_eq!(outside_peers::plan_record(&intent, &reports), None);
-
-    intent.fields.cluster.format = Some(outside_peers::RELEASE);
     let patch = outside_peers::plan_record(&intent, &reports).unwrap();
     intent.fields.apply(&patch);
     assert_eq!(

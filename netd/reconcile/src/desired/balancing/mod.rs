@@ -324,7 +324,7 @@ impl<'a> MeshInputs<'a> {
             endpoint: endpoint.id.clone(),
         };
         // This comes first, because a local endpoint that is not ready stays a backend for its open connections.
-        let kept_ports = BTreeSet::from_iter(ports_kept_by(intent, service, endpoint.row));
+        let kept_ports = BTreeSet::from_iter(ports_kept_by(service, endpoint.row));
         if !kept_ports.is_empty() {
             draft.service.kept_ports.insert(id.clone(), kept_ports);
         }

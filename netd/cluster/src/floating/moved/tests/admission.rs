@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use model::{
-    Intent, NodeId, Release, Row, RowBody, RowKey,
+    Intent, NodeId, Row, RowBody, RowKey,
     api::NodeHealth,
     floating::{AddressMover, AddressSpec},
     intent::{Availability, Role, Service},
@@ -26,7 +26,7 @@ const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 7));
 /// The manager h1, the worker h2, and the job `mover`.
 pub(super) fn cluster() -> (Intent, Facts) {
     let (mut intent, facts) = members(&["192.0.2.1", "192.0.2.2"]);
-    intent.fields.cluster.format = Some(Release(0, 5));
+    intent.fields.cluster.format = Some(model::format::CURRENT);
     intent.nodes.get_mut(&NodeId(1)).unwrap().role = Role::Manager;
     put_service(&mut intent, "mover", json!({"job": {}, "replicas": 0}));
     (intent, facts)
@@ -83,11 +83,7 @@ pub(super) fn report_serving(facts: &mut Facts, address: IpAddr, id: u64) {
 #[test]
 fn a_mover_that_cannot_work_is_refused() {
     type Change = fn(&mut Intent, &mut AddressMover);
-    let cases: [(Change, &str); 10] = [
-        (
-            |intent, _| intent.fields.cluster.format = Some(Release(0, 4)),
-            "--moved-by",
-        ),
+    let cases: [(Change, &str); 9] = [
         (|_, mover| mover.job = "other".parse().unwrap(), "there is no job other"),
         (|_, mover| mover.timeout_ms = 4_999, "5s to 1h"),
         (
