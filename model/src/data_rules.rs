@@ -35,14 +35,6 @@ pub const RELEASE: Release = Release(0, 6);
 /// netd cuts a task's message to this many characters.
 pub const MAX_MESSAGE_CHARS: usize = 300;
 
-/// The first format in which the policy `stay` always means all rules, for all data.
-pub const TWO_LEVELS_RELEASE: Release = Release(0, 7);
-
-/// Whether the cluster has [`TWO_LEVELS_RELEASE`]. Older logs must replay without the rules that came with it.
-pub fn is_format_7(intent: &Intent) -> bool {
-    format::of(intent) >= TWO_LEVELS_RELEASE
-}
-
 /// The protection of a service's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataRules {
@@ -50,8 +42,8 @@ pub enum DataRules {
     Move,
     /// All rules hold, for named volumes, unnamed ones and binds.
     Stay,
-    /// What `stay` may mean before format 7: rule 1 holds, and every writer is updated stop-first.
-    OfOlderFormat {
+    /// What `stay` may mean until the upgrade is finished: rule 1 holds, and every writer is updated stop-first.
+    PartialStay {
         /// Binds and unnamed volumes count too. Rule 2 holds for the unnamed volumes of a service that changes its name
         /// or mode.
         covers_all_data: bool,
@@ -79,18 +71,19 @@ impl DataRules {
 
     fn of_policy(cluster: &ClusterFields, policy: Option<VolumePolicy>, stay_all: bool) -> DataRules {
         match policy {
-            Some(VolumePolicy::Stay) if cluster.format >= Some(TWO_LEVELS_RELEASE) => DataRules::Stay,
-            Some(VolumePolicy::Stay) => DataRules::of_stay_in_older_format(cluster, stay_all),
+            Some(VolumePolicy::Stay) if format::is_finished(cluster) => DataRules::Stay,
+            Some(VolumePolicy::Stay) => DataRules::of_unfinished_stay(cluster, stay_all),
             _ => DataRules::Move,
         }
     }
 
-    /// Decides as release 0.6 does, which may apply the same log. There, all rules need `stay-all` and `protection=strict`.
-    fn of_stay_in_older_format(cluster: &ClusterFields, stay_all: bool) -> DataRules {
+    /// Decides as the previous release does, which may apply the same log. There, all rules need `stay-all` and
+    /// `protection=strict`.
+    fn of_unfinished_stay(cluster: &ClusterFields, stay_all: bool) -> DataRules {
         if stay_all && cluster.strict_protection {
             DataRules::Stay
         } else {
-            DataRules::OfOlderFormat {
+            DataRules::PartialStay {
                 covers_all_data: stay_all,
             }
         }
@@ -106,8 +99,8 @@ impl DataRules {
 
     /// Whether the service has [`DataRules::Stay`] in a cluster that also knows databases, subpaths, and the successors
     /// of writers on shared storage.
-    pub fn hold_as_in_format_7(intent: &Intent, spec: &ServiceSpec) -> bool {
-        is_format_7(intent) && DataRules::of(intent, spec) == DataRules::Stay
+    pub fn is_stay_in_finished_cluster(intent: &Intent, spec: &ServiceSpec) -> bool {
+        format::is_finished(&intent.fields.cluster) && DataRules::of(intent, spec) == DataRules::Stay
     }
 
     /// Whether a replica also stays with its binds and unnamed volumes.
@@ -115,7 +108,7 @@ impl DataRules {
         match self {
             DataRules::Move => false,
             DataRules::Stay => true,
-            DataRules::OfOlderFormat { covers_all_data } => covers_all_data,
+            DataRules::PartialStay { covers_all_data } => covers_all_data,
         }
     }
 }
@@ -446,10 +439,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stay_means_all_rules_from_format_7_on() {
+    fn stay_means_all_rules_once_the_upgrade_is_finished() {
         use DataRules::{Move, Stay};
-        const NAMED: DataRules = DataRules::OfOlderFormat { covers_all_data: false };
-        const ALL: DataRules = DataRules::OfOlderFormat { covers_all_data: true };
+        const NAMED: DataRules = DataRules::PartialStay { covers_all_data: false };
+        const ALL: DataRules = DataRules::PartialStay { covers_all_data: true };
 
         let stored = |policy| match policy {
             "" => (None, false),

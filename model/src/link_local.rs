@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use crate::{Intent, Release, ServiceSpec, format};
+use crate::{Intent, ServiceSpec, format};
 
 /// The unique local addresses at which clouds serve a host's metadata. `ebpf_abi::metadata` has the same list.
 pub const IPV6_METADATA: [Ipv6Addr; 6] = [
@@ -27,9 +27,9 @@ pub const IPV6_METADATA: [Ipv6Addr; 6] = [
 ];
 
 /// The only IPv4 metadata address outside 169.254.0.0/16. `ebpf_abi::metadata` has it too.
+///
+/// It is open to all until the upgrade is finished.
 pub const ALIBABA_METADATA: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
-/// The format from which on a service can open [`ALIBABA_METADATA`]. Until then it is open to all.
-pub const ALIBABA_RELEASE: Release = Release(0, 7);
 
 /// The hint for an error of [`parse`] or [`check`].
 pub const HINT: &str = "name single addresses in 169.254.0.0/16, or a cloud's metadata address";
@@ -112,7 +112,7 @@ pub fn set(spec: &mut ServiceSpec, addresses: &BTreeSet<IpAddr>) {
 /// The metadata addresses outside 169.254.0.0/16 that are closed now. One in the subnet of a network is an ordinary address there.
 pub fn closed_metadata(intent: &Intent) -> BTreeSet<IpAddr> {
     let mut closed = BTreeSet::from(IPV6_METADATA.map(IpAddr::V6));
-    if format::of(intent) >= ALIBABA_RELEASE {
+    if format::is_finished(&intent.fields.cluster) {
         closed.insert(ALIBABA_METADATA.into());
     }
     closed.retain(|address| {

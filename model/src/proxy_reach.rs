@@ -43,7 +43,6 @@ use crate::{
     https::{PROXY, has_routes, routed_ports, routes_of},
     intent::Service,
     proxy_port::ProxyPort,
-    spec::EndpointMode,
 };
 
 /// The first release whose nodes open proxy ports.
@@ -60,25 +59,6 @@ pub fn is_on(intent: &Intent) -> bool {
 /// Whether an endpoint of `service` on `network` may use proxy ports. Another task on the proxy's network may not.
 pub fn is_proxy_endpoint(service: Option<&Name>, network: &Name) -> bool {
     network.as_str() == PROXY && service.is_some_and(|service| service.as_str() == PROXY)
-}
-
-/// Whether the service `name` gets VIPs with the specification `spec`.
-///
-/// A service in the endpoint mode dnsrr gets them with its first route, for the proxy alone. It keeps them after its
-/// last route, because the proxy's open connections still use them.
-pub fn needs_vips(intent: &Intent, name: &Name, spec: &ServiceSpec) -> bool {
-    if spec.endpoint_mode != EndpointMode::Dnsrr {
-        return true;
-    }
-    if crate::format::of(intent) < RELEASE {
-        return false;
-    }
-
-    let was_routed = intent.services.get(name).is_some_and(|stored| {
-        let has_vips_for_proxy = stored.spec.endpoint_mode == EndpointMode::Dnsrr && !stored.vips.is_empty();
-        has_vips_for_proxy || has_routes(&stored.spec)
-    });
-    has_routes(spec) || was_routed
 }
 
 /// Returns the specifications that a service's tasks run, the newest first. There are several during an update.

@@ -28,7 +28,7 @@ use std::{
 };
 
 use crate::{
-    Name, Release, ServiceSpec,
+    Name, ServiceSpec,
     api::Handover,
     data_sharing::{
         Program, Relation, describe_inputs, may_have_same_source, may_write_same_files, source_of, user_variables,
@@ -41,9 +41,6 @@ use crate::{
 
 /// Holds a service's handovers by sibling, as JSON.
 pub const ANNOTATION: &str = "netd.stack.takes-over";
-
-/// The first format with [`ANNOTATION`]. In an older one, each confirmation would replace the target of a rollback.
-pub const RELEASE: Release = Release(0, 6);
 
 /// The handovers of a service. Invalid ones count as none, since any client can write an annotation.
 pub fn read(spec: &ServiceSpec) -> BTreeMap<Name, Handover> {

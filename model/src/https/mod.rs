@@ -31,7 +31,7 @@ pub const DEFAULT_DNS_IMAGE: &str = "goacme/lego:v4.35.2";
 /// The release of Caddy that the tests run. `cluster init` stores it in the setting `https-image`.
 pub const DEFAULT_IMAGE: &str = "caddy:2.11.2";
 /// The proxy's image in a cluster that was made before release 0.5, and has not chosen another.
-pub const DEFAULT_IMAGE_BEFORE_0_5: &str = "caddy:2.11";
+pub const IMAGE_WITHOUT_SETTING: &str = "caddy:2.11";
 /// The proxy holds the keys of all certificates, so by default it runs only on managers.
 pub const DEFAULT_CONSTRAINT: &str = "node.role==manager";
 

@@ -1,7 +1,7 @@
 //! Finds the route that serves a request, and the routes whose guards apply to it.
 //!
 //! A path without a password has that of the route above it, which is the route that would otherwise get its requests.
-//! The same holds for an allow list. Below format 7, no path inherits.
+//! The same holds for an allow list. Until the upgrade is finished, no path inherits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -88,7 +88,7 @@ impl<'a> RouteTable<'a> {
         for claim in from_key.filter(|claim| claim.key.covers(&key.name, &key.path)) {
             lineage.push(claim);
             let is_exempt = exempt.get(&claim.key.to_string()) == Some(&self.intent.services[claim.service].index);
-            if is_exempt || claim.key.path.is_empty() || crate::format::of(self.intent) < INHERITANCE {
+            if is_exempt || claim.key.path.is_empty() || !crate::format::is_finished(&self.intent.fields.cluster) {
                 break;
             }
         }
@@ -96,7 +96,7 @@ impl<'a> RouteTable<'a> {
     }
 }
 
-/// Exempts the paths of `intent`, which has just got the format [`INHERITANCE`], from the guards that they would gain.
+/// Exempts the paths of `intent`, whose upgrade has just been finished, from the guards that they would gain.
 pub fn exempt_present_paths(intent: &mut Intent) {
     let before = intent.clone();
     let table = RouteTable::new(&before);
@@ -121,7 +121,7 @@ mod tests {
     /// Gives each route a service of its own. A route is written as `ROUTE KIND`.
     fn cluster(routes: &[&str]) -> Intent {
         let mut intent = Intent::default();
-        intent.fields.cluster.format = Some(INHERITANCE);
+        intent.fields.cluster.format = Some(crate::format::CURRENT);
         for (index, text) in routes.iter().enumerate() {
             let (key, kind) = text.split_once(' ').unwrap();
             let password = (kind == "password").then_some("staff");
@@ -175,10 +175,10 @@ mod tests {
     #[test]
     fn an_upgrade_closes_no_path_until_its_service_is_replaced() {
         let mut intent = cluster(&["a.test list", "a.test/api password", "a.test/api/hook open"]);
-        intent.fields.cluster.format = Some(Release(0, 6));
+        intent.fields.cluster.format = Some(crate::format::PREVIOUS);
         assert_eq!(sources(&intent, "a.test/api/hook"), ["", ""]);
 
-        intent.fields.cluster.format = Some(INHERITANCE);
+        intent.fields.cluster.format = Some(crate::format::CURRENT);
         exempt_present_paths(&mut intent);
         assert_eq!(sources(&intent, "a.test/api/hook"), ["", ""]);
 

@@ -1,6 +1,6 @@
 //! Stores a service's [`Behaviour`], which says whether it follows Docker Swarm's rules or netd's own.
 //!
-//! The field is optional. Older releases lack it, and without it the behaviour is inferred from other settings.
+//! The field is optional. A stored service may lack it, and then the behaviour is inferred from other settings.
 
 use model::{ServiceSpec, spec::Behaviour};
 
@@ -20,23 +20,12 @@ pub fn to_store(spec: &ServiceSpec, previous: Option<&ServiceSpec>) -> Option<Be
     }
 }
 
-/// Returns `spec` with the behaviour that the replicated state machine must assume.
-///
-/// Release 0.3 took `ports_optional` with `monitor_overlaps` for Swarm's behaviour, even without an image. Each
-/// manager must compute the same state from the same commands, so that rule stays.
-pub(crate) fn with_legacy_behaviour(spec: &ServiceSpec) -> ServiceSpec {
-    let mut spec = spec.clone();
-    if spec.ports_optional && spec.monitor_overlaps {
-        spec.behaviour.get_or_insert(Behaviour::Swarm);
-    }
-    spec
-}
-
 #[cfg(test)]
 mod tests {
     use model::spec::Behaviour::{Netd, Swarm};
 
     use super::*;
+    use crate::stored::with_legacy_behaviour;
 
     #[test]
     fn the_behaviour_is_stored_unless_that_alone_would_change_the_service() {

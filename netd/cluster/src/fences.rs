@@ -89,7 +89,7 @@ pub(crate) fn update_writers(intent: &Intent, name: &Name, revision: u64) -> Opt
 /// Returns for how long a task may keep running after its node is cut off, or 0 if the service needs no fences.
 fn max_survival_ms(intent: &Intent, name: &Name, service: &Service, previous_ms: u64) -> u64 {
     let spec = &service.spec;
-    let stays = DataRules::hold_as_in_format_7(intent, spec) && is_recorded(spec);
+    let stays = DataRules::is_stay_in_finished_cluster(intent, spec) && is_recorded(spec);
     let current_ms = match spec.stop_when_cut_off_ms {
         Some(lease_ms) if spec.mode == Mode::Replicated => lease_ms + spec.stop_grace_ms,
         _ if stays && volumes::writes_to_shared_storage(intent, name, service) => UNLIMITED_MS,

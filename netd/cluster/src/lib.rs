@@ -16,7 +16,8 @@
 //!
 //! | area | modules |
 //! |---|---|
-//! | the state machine | [`state`], [`settings`], [`nat`], [`files`], [`behaviour`], [`upgrade`], [`recovery`] |
+//! | the state machine | [`state`], [`settings`], [`nat`], [`files`], [`behaviour`], [`recovery`] |
+//! | releases | [`upgrade`] for the previous one, [`stored`] for the data of all |
 //! | allocation | [`ipam`], [`addresses`], [`port_set`] |
 //! | scheduling | [`placement`], [`rollout`], [`moves`], [`job`], [`volumes`], [`fences`] |
 //! | a node's view | [`view`] joins the facts with the intent; [`endpoint_names`] says which names a row may announce; [`task_changes`] finds the slots that a new intent concerns |

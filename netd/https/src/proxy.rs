@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use model::{
     ApiError, Intent, Name, NodeId, ServiceSpec,
     api::EngineDescription,
-    https::{DEFAULT_CONSTRAINT, DEFAULT_IMAGE_BEFORE_0_5, PROXY, routed_ports},
+    https::{DEFAULT_CONSTRAINT, IMAGE_WITHOUT_SETTING, PROXY, routed_ports},
     intent::{ObjectKey, Role, Service},
     proxy_reach::{self, running_specs},
 };
@@ -136,7 +136,7 @@ pub fn desired_spec(intent: &Intent) -> Result<ServiceSpec, ApiError> {
     let mut spec = find(intent).map_or_else(initial_spec, |proxy| Ok(proxy.spec.clone()))?;
     let settings = &intent.fields.cluster;
 
-    let image = settings.https_image.as_deref().unwrap_or(DEFAULT_IMAGE_BEFORE_0_5);
+    let image = settings.https_image.as_deref().unwrap_or(IMAGE_WITHOUT_SETTING);
     let previous_image = spec.annotations.insert(OWNER_ANNOTATION.into(), image.into());
     if previous_image.as_deref() != Some(image) {
         spec.run_mut().image = Some(image.into());

@@ -3,7 +3,10 @@
 //! Images, commands and mounts exist on the nodes, so the leader sends them a [`TaskCheck`]. The API calls this
 //! module for clients' services, and the HTTPS controller for the proxy.
 
-use cluster::state::{check_host_access, check_run, extended_syntax};
+use cluster::{
+    state::{check_host_access, check_run},
+    stored::original_syntax,
+};
 use model::{ApiError, Intent, Name, ServiceSpec, api::TaskCheck, pushed_image};
 use netd_https::check::TakenRoutes;
 use netd_lifecycle::ClusterMember;
@@ -148,10 +151,10 @@ pub async fn before_update(
     }
 
     if query.check_mounts == Some(false) {
-        check_run(&extended_syntax::reduced(spec)).map_err(ApiError::from)?;
+        check_run(&original_syntax::reduced(spec)).map_err(ApiError::from)?;
         check = without_binds(&check);
     } else {
-        check_run(&extended_syntax::without_templates(spec)).map_err(ApiError::from)?;
+        check_run(&original_syntax::without_templates(spec)).map_err(ApiError::from)?;
     }
 
     check.skip_image = query.resolve_image == Some(false);

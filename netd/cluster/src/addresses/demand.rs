@@ -7,13 +7,14 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
+    https::has_routes,
     intent::Rollout,
     ledger::Owner,
-    proxy_reach::needs_vips,
     spec::{EndpointMode, Mode, Order},
 };
 
 use super::space::AddressSpace;
+use crate::stored::Rules;
 
 /// The maximum number of task addresses, and of VIPs, that a service may list.
 const MAX_FIXED_ADDRESSES: usize = 1024;
@@ -248,4 +249,23 @@ fn check_counts(space: &AddressSpace<'_>, name: &Name, spec: &ServiceSpec) -> Re
         );
     }
     Ok(())
+}
+
+/// Whether the service `name` gets VIPs with the specification `spec`.
+///
+/// A service in the endpoint mode dnsrr gets them with its first route, for the proxy alone. It keeps them after its
+/// last route, because the proxy's open connections still use them.
+pub(crate) fn needs_vips(intent: &Intent, name: &Name, spec: &ServiceSpec) -> bool {
+    if spec.endpoint_mode != EndpointMode::Dnsrr {
+        return true;
+    }
+    if !Rules::of(intent).gives_vips_for_routes {
+        return false;
+    }
+
+    let was_routed = intent.services.get(name).is_some_and(|stored| {
+        let has_vips_for_proxy = stored.spec.endpoint_mode == EndpointMode::Dnsrr && !stored.vips.is_empty();
+        has_vips_for_proxy || has_routes(&stored.spec)
+    });
+    has_routes(spec) || was_routed
 }

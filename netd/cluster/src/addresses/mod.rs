@@ -44,7 +44,7 @@ mod usage;
 
 pub(crate) use allocator::Allocator;
 pub use change::{AddressChange, AddressRequest, InUse, Want};
-pub(crate) use demand::{Demand, check_service};
+pub(crate) use demand::{Demand, check_service, needs_vips};
 pub use demand::{Need, SlotRule};
 pub use local::{Returned, is_lost};
 pub(crate) use pressure::next_step;

@@ -4,14 +4,13 @@
 //! either direction needs both sockets.
 
 use model::{
-    ApiError, Code, Release,
+    ApiError, Code,
     encryption::{DEFAULT_PORT, EncryptionPhase},
     fields::Fields,
 };
 use netd_util::shell::Word;
 
-/// The first release whose nodes do not treat WireGuard's packets on that port as VXLAN.
-pub(crate) const SHARED_PORT_RELEASE: Release = Release(0, 7);
+use crate::stored::Rules;
 
 /// Refuses `fields` if they give WireGuard the `data_path_port` while the plain tunnel needs it too.
 pub fn check_ports(fields: &Fields, data_path_port: u16) -> Result<(), ApiError> {
@@ -19,7 +18,7 @@ pub fn check_ports(fields: &Fields, data_path_port: u16) -> Result<(), ApiError>
     let phase = fields.cluster.encryption_phase;
     let has_one_socket = match phase {
         EncryptionPhase::Off => !wanted,
-        EncryptionPhase::On => wanted && fields.cluster.format >= Some(SHARED_PORT_RELEASE),
+        EncryptionPhase::On => wanted && Rules::of_cluster(&fields.cluster).shares_tunnel_port,
         _ => false,
     };
     if has_one_socket || fields.encryption_port() != data_path_port {

@@ -5,13 +5,11 @@
 //! opt-out, a waiver admits no node that would break its condition.
 
 use model::{
-    ApiError, Code, Intent, Release, TunnelAbilities,
+    ApiError, Code, Intent, TunnelAbilities,
     fields::{ClusterFields, Fields},
+    format,
     problem::{Cause, Problem},
 };
-
-/// The first format that can store a waiver.
-const WAIVER_RELEASE: Release = Release(0, 7);
 
 const INSTALL_WIREGUARD: &str = "load the kernel's module wireguard, or run `wireguard-go nw0` as a service";
 const OPT_OUT: &str = "netctl cluster update encryption=off";
@@ -22,7 +20,7 @@ const OPT_OUT: &str = "netctl cluster update encryption=off";
 /// Fails with the names of the nodes that lack WireGuard, and then changes nothing.
 pub fn encrypt_or_waive(fields: &mut ClusterFields, nodes: &[(&str, TunnelAbilities)]) -> Result<(), Vec<String>> {
     let needs_none = |node: TunnelAbilities| node.is_on_named_vpn || (node.is_on_loopback && !node.has_wireguard);
-    let may_waive = !fields.encryption && fields.format >= Some(WAIVER_RELEASE);
+    let may_waive = !fields.encryption && format::is_finished(fields);
     if may_waive && nodes.iter().all(|(_, node)| needs_none(*node)) {
         fields.encryption_waived = true;
         return Ok(());

@@ -14,7 +14,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use model::{Intent, Name, NodeId, Release, ServiceSpec, format, intent::Service};
+use model::{Intent, Name, NodeId, ServiceSpec, format, intent::Service};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 
@@ -28,7 +28,7 @@ pub const LABEL: &str = "netd.redacted";
 
 /// Whether `node` gets a redacted intent.
 pub fn applies_to(intent: &Intent, node: NodeId) -> bool {
-    format::of(intent) >= Release(0, 7) && intent.is_confined(node)
+    format::is_finished(&intent.fields.cluster) && intent.is_confined(node)
 }
 
 /// Whether a slot of the service is placed on `node`, or is leaving it.

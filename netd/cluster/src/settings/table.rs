@@ -6,10 +6,10 @@
 use model::{
     ApiError, Code, Intent,
     api::{CallerRole, worker_access},
-    data_rules::TWO_LEVELS_RELEASE,
     encryption::DEFAULT_PORT,
     fields::ClusterFields,
-    https::{DEFAULT_CONSTRAINT, DEFAULT_DIRECTORY, DEFAULT_DNS_IMAGE, DEFAULT_IMAGE, DEFAULT_IMAGE_BEFORE_0_5},
+    format,
+    https::{DEFAULT_CONSTRAINT, DEFAULT_DIRECTORY, DEFAULT_DNS_IMAGE, DEFAULT_IMAGE, IMAGE_WITHOUT_SETTING},
     spec::VolumePolicy,
     text::unquoted,
     units::{parse_time, show_time},
@@ -130,7 +130,7 @@ pub(super) const TABLE: &[Setting] = &[
         set: |fields, value| {
             (fields.volumes, fields.stay_all) = match value.to_ascii_lowercase().as_str() {
                 "move" => (None, false),
-                "stay" => (Some(VolumePolicy::Stay), fields.format >= Some(TWO_LEVELS_RELEASE)),
+                "stay" => (Some(VolumePolicy::Stay), format::is_finished(fields)),
                 "stay-all" => (Some(VolumePolicy::Stay), true),
                 _ => return None,
             };
@@ -138,7 +138,7 @@ pub(super) const TABLE: &[Setting] = &[
         },
         show: |fields| {
             let value = match fields.volumes {
-                _ if fields.stay_all && fields.format < Some(TWO_LEVELS_RELEASE) => "stay-all",
+                _ if fields.stay_all && !format::is_finished(fields) => "stay-all",
                 Some(VolumePolicy::Stay) => "stay",
                 _ => "move",
             };
@@ -353,7 +353,7 @@ pub(super) const TABLE: &[Setting] = &[
                 fields
                     .https_image
                     .as_deref()
-                    .unwrap_or(DEFAULT_IMAGE_BEFORE_0_5)
+                    .unwrap_or(IMAGE_WITHOUT_SETTING)
                     .to_owned(),
             )
         },

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use model::{Name, NodeId, Shared, intent::SlotSet};
 
 use super::{Applied, Cause, CommandRefusal, State};
+use crate::stored::Rules;
 
 /// How long a node is avoided, in ms of log time.
 pub(crate) const AVOID_MS: u64 = 10 * 60 * 1000;
@@ -92,10 +93,9 @@ impl State {
             .any(|(other, slots)| *other != node && slots.contains(slot))
     }
 
-    /// Lets a service try the nodes that it avoids. Does nothing before the cluster has the format of 0.4, because
-    /// managers of 0.3 would go on avoiding them.
+    /// Lets a service try the nodes that it avoids.
     pub(super) fn stop_avoiding_nodes(&mut self, index: u64, name: &Name) {
-        if model::format::of(&self.intent) >= model::Release(0, 4) && self.avoided.remove(name).is_some() {
+        if Rules::of(&self.intent).retries_avoided_nodes && self.avoided.remove(name).is_some() {
             self.place(index, name);
         }
     }

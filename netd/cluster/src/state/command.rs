@@ -1,4 +1,4 @@
-//! The commands in the Raft log, their encoding, and their results.
+//! The commands in the Raft log, and their results.
 //!
 //! Each [`Command`] changes the *intent*, the desired state of the cluster, when [`super::State::apply`] runs it.
 //! Commands are stored with postcard, which identifies variants and fields by position. So nothing here may be
@@ -16,7 +16,16 @@ use model::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::{addresses::AddressChange, fences::FenceId, recovery::Survivor, volumes::VolumeChange};
+use crate::{
+    addresses::AddressChange,
+    fences::FenceId,
+    recovery::Survivor,
+    stored::{
+        codec::{self, CodecError},
+        requirements,
+    },
+    volumes::VolumeChange,
+};
 
 /// A log entry: a command with its request id and log time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,45 +37,13 @@ pub struct Envelope {
     pub command: Command,
 }
 
-/// First byte of an encoded [`Envelope`].
-const FORMAT: u8 = 1;
-
-/// Maximum size of an encoded [`Envelope`], in bytes. Bounds what one request makes every manager store.
-pub const MAX_COMMAND: usize = 1 << 20;
-
-/// Why an [`Envelope`] cannot be encoded or decoded.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CodecError {
-    /// Written by a newer netd.
-    #[error("the command has format {0}, this netd knows {FORMAT}; hint: upgrade netd on this node")]
-    Newer(u8),
-    #[error("the command cannot be read: {0}; hint: run the newest netd that a manager of this cluster has run")]
-    Malformed(String),
-    /// Beyond [`MAX_COMMAND`].
-    #[error("the command has {0} bytes, more than {MAX_COMMAND}; hint: a shorter command or environment")]
-    TooLong(usize),
-}
-
 impl Envelope {
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
-        let out = postcard::to_extend(self, vec![FORMAT]).map_err(|e| CodecError::Malformed(e.to_string()))?;
-        if out.len() > MAX_COMMAND {
-            return Err(CodecError::TooLong(out.len()));
-        }
-        Ok(out)
+        codec::encode_entry(self)
     }
 
     pub fn decode(bytes: &[u8]) -> Result<Envelope, CodecError> {
-        match bytes.split_first() {
-            Some((&FORMAT, body)) => match postcard::take_from_bytes(body) {
-                Ok((envelope, [])) => Ok(envelope),
-                Ok((_, rest)) => Err(CodecError::Malformed(format!("{} bytes too many", rest.len()))),
-                Err(e) => Err(CodecError::Malformed(e.to_string())),
-            },
-            Some((&format, _)) if format > FORMAT => Err(CodecError::Newer(format)),
-            Some((&format, _)) => Err(CodecError::Malformed(format!("format {format}"))),
-            None => Err(CodecError::Malformed("empty".into())),
-        }
+        codec::decode_entry(bytes)
     }
 }
 
@@ -423,31 +400,27 @@ impl Command {
     }
 
     /// The release that the command needs, and the field that is the reason. A manager of an older release stops at
-    /// this command. Returns `None` if it needs nothing newer than 0.2.
+    /// this command. Returns `None` for the commands that are older than named fields.
     pub fn requirement(&self) -> Option<Requirement> {
-        let needs = |release, field| Some(Requirement { release, field });
         match self {
             Command::IfMatch { command, .. } | Command::Annotated { command, .. } => command.requirement(),
             Command::CreateService { spec, .. } | Command::ReplaceService { spec, .. } => spec.requirement(),
             // Even an empty patch needs a release that knows the command.
-            Command::SetFields { patch, .. } => patch.requirement().or(needs(Release(0, 3), "patch")),
+            Command::SetFields { patch, .. } => patch.requirement().or(Some(requirements::SET_FIELDS)),
             Command::Addresses {
                 change: AddressChange::MoveVip { .. },
                 ..
-            } => needs(Release(0, 4), "vips"),
-            Command::Addresses { .. } => needs(Release(0, 3), "ledgers"),
+            } => Some(requirements::MOVE_VIP),
+            Command::Addresses { .. } => Some(requirements::LEDGERS),
             Command::Volumes(
                 VolumeChange::Examined { .. } | VolumeChange::Release { .. } | VolumeChange::Writers { .. },
-            ) => needs(model::data_rules::RELEASE, "replica_files"),
-            Command::Volumes(VolumeChange::Inventory { .. }) => needs(model::task_data::RELEASE, "unnamed_volumes"),
-            Command::Meet { survivor, .. } if !survivor.unnamed.is_empty() => {
-                needs(model::task_data::RELEASE, "unnamed_volumes")
-            }
-            Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => needs(Release(0, 4), "register"),
-            Command::RollBackTo(_) => needs(GuardedRollback::RELEASE, "rollback"),
-            Command::OpenPorts { .. } => needs(Release(0, 7), "new_ports"),
-            // Older nodes would start the slots all the same.
-            Command::EndTasks { .. } => needs(Release(0, 3), "ends"),
+            ) => Some(requirements::REPLICA_FILES),
+            Command::Volumes(VolumeChange::Inventory { .. }) => Some(requirements::UNNAMED_VOLUMES),
+            Command::Meet { survivor, .. } if !survivor.unnamed.is_empty() => Some(requirements::UNNAMED_VOLUMES),
+            Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => Some(requirements::REGISTER),
+            Command::RollBackTo(_) => Some(requirements::ROLL_BACK_TO),
+            Command::OpenPorts { .. } => Some(requirements::OPEN_PORTS),
+            Command::EndTasks { .. } => Some(requirements::END_TASKS),
             _ => None,
         }
     }

@@ -11,7 +11,10 @@ use model::{
 use netd_util::shell::Word;
 
 use super::{Cause, CommandRefusal, listed};
-use crate::view::{egress::users, is_routable_unicast, overlay_containing};
+use crate::{
+    stored::Rules,
+    view::{egress::users, is_routable_unicast, overlay_containing},
+};
 
 /// Checks a new or changed service, as a user of a way out and as the gateway of others.
 pub(super) fn check_service(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
@@ -44,8 +47,7 @@ pub fn check_gateway_removal(intent: &Intent, name: &Name, with_stack: bool) -> 
     };
 
     let mut users = Vec::from_iter(users_of(intent, name));
-    // A manager of release 0.5 refuses the removal for every user.
-    if with_stack && model::format::of(intent) >= model::Release(0, 6) {
+    if with_stack && Rules::of(intent).removes_gateway_with_stack {
         let stack = gateway.spec.labels.get(model::STACK_LABEL);
         users.retain(|(_, user)| user.labels.get(model::STACK_LABEL) != stack || !egress::is_in_stack_of(name, user));
     }

@@ -13,7 +13,7 @@ use model::{
 };
 
 use super::{Applied, CommandRefusal, JobEnds, State, graceful_move};
-use crate::{behaviour, job, placement};
+use crate::{job, placement, stored};
 
 impl State {
     /// The record of a service's ended slots. `None` if it has none, or is a job.
@@ -197,7 +197,7 @@ impl State {
         }
         // Whether failures end a slot depends on whether the service follows Swarm's rules. Release 0.3 inferred
         // that from other settings, and every manager must come to the same result.
-        if !job::can_fail(&behaviour::with_legacy_behaviour(spec)) {
+        if !job::can_fail(&stored::with_legacy_behaviour(spec)) {
             self.forget_ends(index, name, &ends.failed);
         }
     }

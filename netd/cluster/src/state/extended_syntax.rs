@@ -1,4 +1,4 @@
-//! The *extended syntax*: values that release 0.2 refuses in fields that it knows, such as Go's templates, constraints
+//! The *extended syntax*: values that the state machine's own checks refuse, such as Go's templates, constraints
 //! on engine labels, and names like `2048`.
 //!
 //! A replayed log must give the same state, so [`State::apply`] must go on refusing them in older entries. Therefore
@@ -9,19 +9,18 @@
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     fields::{ClusterFields, ObjectPatch, Patch},
-    spec::{Mount, MountKind, template::MAX_HOSTNAME},
+    spec::template::MAX_HOSTNAME,
 };
 
 use super::{Command, CommandRefusal, State};
 use crate::{
-    files::{Files, GoTemplates, TaskContext, is_simple_setting, template::is_simple},
-    placement::{constraint::ENGINE_LABELS, uses_engines},
+    files::{Files, GoTemplates, TaskContext, template::is_simple},
+    placement::uses_engines,
+    stored::original_syntax::reduced,
 };
 
 /// The maximum number of Go templates in a service's settings. Each has its own budget of work.
 const MAX_TEMPLATES: usize = 128;
-/// Plain text that takes the place of a template in the checks.
-const PLACEHOLDER: &str = "x";
 
 /// The patch that sets the cluster's field `extended_syntax`.
 pub(super) fn patch() -> ObjectPatch {
@@ -124,79 +123,6 @@ fn check_settings(task: &TaskContext<'_>) -> Result<bool, ApiError> {
         ));
     }
     Ok(!texts.is_empty())
-}
-
-/// Replaces Go's templates by plain text, and makes paths absolute that begin with a template.
-pub fn without_templates(spec: &ServiceSpec) -> ServiceSpec {
-    let mut plain = spec.clone();
-    for text in plain.env.values_mut().chain(&mut plain.hostname) {
-        replace_go_template(spec, text, PLACEHOLDER);
-    }
-
-    let Some(run) = plain.run.as_mut().filter(|run| run.image.is_some()) else {
-        return plain;
-    };
-    for (number, mount) in run.mounts.iter_mut().enumerate() {
-        for text in mount.labels.values_mut().chain(mount.driver_options.values_mut()) {
-            replace_go_template(spec, text, PLACEHOLDER);
-        }
-        for path in paths_mut(mount) {
-            // The number keeps the mounts' targets distinct.
-            replace_go_template(spec, path, &format!("/template-{number}"));
-            if path.starts_with("{{") {
-                path.insert(0, '/');
-            }
-        }
-        replace_go_template(spec, &mut mount.source, PLACEHOLDER);
-    }
-    plain
-}
-
-fn replace_go_template(spec: &ServiceSpec, text: &mut String, replacement: &str) {
-    if !is_simple_setting(spec, text) {
-        *text = replacement.to_owned();
-    }
-}
-
-/// The fields of a mount that are paths.
-fn paths_mut(mount: &mut Mount) -> Vec<&mut String> {
-    match mount.kind {
-        MountKind::Bind => vec![&mut mount.source, &mut mount.target],
-        _ => vec![&mut mount.target],
-    }
-}
-
-/// Replaces all extended syntax by values that pass the checks of release 0.2.
-pub fn reduced(spec: &ServiceSpec) -> ServiceSpec {
-    let mut plain = without_templates(spec);
-    for key in plain
-        .placement
-        .constraints
-        .iter_mut()
-        .chain(&mut plain.placement.spread)
-    {
-        if let Some(rest) = key.trim_start().strip_prefix(ENGINE_LABELS) {
-            *key = format!("node.labels.{rest}");
-        }
-    }
-
-    let Some(run) = plain.run.as_mut().filter(|run| run.image.is_some()) else {
-        return plain;
-    };
-    // A container's command may begin with an empty word: the entry point gets it as an argument.
-    if let Some(word) = plain.command.first_mut().filter(|word| word.is_empty()) {
-        word.push_str(PLACEHOLDER);
-    }
-
-    // A relative path is left to Docker, which rejects the task and gives the reason.
-    for (number, mount) in run.mounts.iter_mut().enumerate() {
-        for path in paths_mut(mount) {
-            if !path.is_empty() && !path.starts_with('/') {
-                *path = format!("/relative-{number}");
-            }
-        }
-    }
-    plain
 }
 
 impl State {

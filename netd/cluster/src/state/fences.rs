@@ -4,10 +4,13 @@
 //! a *fence*, and no other node starts the slot until that is lifted. The register's `writers` holds the fences of each
 //! such service, and the slots that its nodes held after the last command.
 
-use model::{Name, NodeId, data_rules::is_format_7, intent::ObjectKey, register::UNLIMITED_MS};
+use model::{Name, NodeId, intent::ObjectKey, register::UNLIMITED_MS};
 
 use super::{Applied, State};
-use crate::fences::{self, FenceId};
+use crate::{
+    fences::{self, FenceId},
+    stored::Rules,
+};
 
 /// No node has this id, so none can lift its fence early. Only the leader's timer does.
 const UNKNOWN_NODE: NodeId = NodeId(0);
@@ -64,7 +67,7 @@ impl State {
 
         for (name, writers) in &self.intent.register().writers.clone() {
             // No timer would lift that fence, and the surviving nodes get their time to report.
-            if [0, UNLIMITED_MS].contains(&writers.outlives_ms) && is_format_7(&self.intent) {
+            if [0, UNLIMITED_MS].contains(&writers.outlives_ms) && Rules::of(&self.intent).fences_shared_storage {
                 continue;
             }
             let replicas = self

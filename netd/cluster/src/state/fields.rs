@@ -14,13 +14,13 @@ use std::sync::Arc;
 
 use model::{
     Release,
-    data_rules::TWO_LEVELS_RELEASE,
     fields::{Fields, ObjectPatch},
     intent::ObjectKey,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{Applied, Command, CommandRefusal, SnapshotError, State};
+use crate::stored::Rules;
 
 /// The maximum size of one object's fields, as JSON. With a service's annotations they fit into one command.
 pub(super) const MAX_BYTES: usize = 256 << 10;
@@ -108,7 +108,7 @@ impl State {
 
     fn place_after_field_change(&mut self, index: u64, key: &ObjectKey, before: &Fields) {
         let cluster = &self.intent.fields.cluster;
-        if before.cluster.format < Some(TWO_LEVELS_RELEASE) && cluster.format >= Some(TWO_LEVELS_RELEASE) {
+        if !Rules::of_cluster(&before.cluster).stay_means_all_rules && Rules::of_cluster(cluster).stay_means_all_rules {
             // The rules change for the cluster and for the services that say `stay`. An upgrade must stop no task.
             self.place_sparing_files(index, self.waiting_services());
         } else if before.cluster.volumes != cluster.volumes {

@@ -87,10 +87,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{files::Files, ipam::Pool, placement::NodeLoad};
 
+pub use crate::stored::codec::{CodecError, MAX_COMMAND, SnapshotError};
 pub use annotations::has_room_for;
 pub use command::{
-    Applied, CodecError, Command, Envelope, GuardedRollback, InitCluster, JobEnds, MAX_COMMAND, NewNode, NodeUpdate,
-    Retired, RolloutEnd, Secret,
+    Applied, Command, Envelope, GuardedRollback, InitCluster, JobEnds, NewNode, NodeUpdate, Retired, RolloutEnd, Secret,
 };
 pub use conf_change::{ConfChange, ConfStep, FOUNDER};
 pub use egress::{check_gateway_removal, missing_gateway};
@@ -108,7 +108,6 @@ pub use rollouts::changed_meanwhile;
 pub use run_check::check_run;
 pub use secrets::{TOKEN_MANAGER, TOKEN_WORKER};
 pub use settings::{check as check_settings, check_pools};
-pub use snapshot::SnapshotError;
 pub use stamps::wall_clock;
 pub use survivors::Restart;
 pub use update_placements::GLOBAL_SURGE_BASE;

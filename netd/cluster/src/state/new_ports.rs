@@ -1,15 +1,16 @@
 //! Keeps a new published port closed until the nodes have its policy. [`model::new_ports::NewPorts`] says why.
 
-use model::{Name, data_rules::is_format_7, intent::Service};
+use model::{Name, intent::Service};
 use policy::calls::newly_enforced_ports;
 
 use super::{Applied, State};
+use crate::stored::Rules;
 
 impl State {
     /// Records the enforced ports of the stored service that `old` lacked, or had with another target.
     pub(super) fn record_new_ports(&mut self, index: u64, name: &Name, old: Option<&Service>) {
         let intent = self.intent();
-        let Some(service) = intent.services.get(name).filter(|_| is_format_7(&intent)) else {
+        let Some(service) = intent.services.get(name).filter(|_| Rules::of(&intent).holds_new_ports) else {
             return;
         };
         let enforced = newly_enforced_ports(&intent, name, service, None);

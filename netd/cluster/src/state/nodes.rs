@@ -12,7 +12,7 @@ use model::{
 use netd_util::fault_injection::{self, Mutant};
 
 use super::{Applied, Cause, CommandRefusal, InitCluster, NewNode, Pools, State, listed, settings};
-use crate::ipam::BLOCK_QUARANTINE_MS;
+use crate::{ipam::BLOCK_QUARANTINE_MS, stored::Rules};
 
 /// The maximum length of a host name, in bytes (RFC 1035 2.3.4).
 const MAX_HOSTNAME: usize = 253;
@@ -85,8 +85,7 @@ impl State {
         };
 
         if old.role != node.role {
-            // Snapshots store refusals, so managers of two releases must word them alike.
-            let hint = if model::format::of(&self.intent) >= model::Release(0, 6) {
+            let hint = if Rules::of(&self.intent).warns_of_data_on_role_conflict {
                 format!("join with the token of its present role\nif no service has data on it: netctl node rm {id}")
             } else {
                 format!("netctl node rm {id}")

@@ -6,6 +6,7 @@
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::Command;
+use crate::stored::codec::encode_extension;
 
 /// All objects of one kind, listed in `State::resources` and `State::resources_mut`. New kinds go into `model::fields`.
 pub(super) trait Resource: Stored {
@@ -18,7 +19,7 @@ pub(super) trait Resource: Stored {
 
 /// Encodes a value as the body of an extension. Unlike serde's traits, it can be used as a trait object.
 pub(super) trait Stored {
-    /// See [`encode`].
+    /// See [`encode_extension`].
     fn encode(&self) -> postcard::Result<Option<Vec<u8>>>;
 
     /// Replaces `self` by the decoded value.
@@ -27,19 +28,11 @@ pub(super) trait Stored {
 
 impl<T: Serialize + DeserializeOwned + Default + PartialEq> Stored for T {
     fn encode(&self) -> postcard::Result<Option<Vec<u8>>> {
-        encode(self)
+        encode_extension(self)
     }
 
     fn decode(&mut self, body: &[u8]) -> postcard::Result<()> {
         *self = postcard::from_bytes(body)?;
         Ok(())
     }
-}
-
-/// Encodes a value with postcard. Returns `None` for a value at its default, whose extension is left out.
-pub(super) fn encode<T: Serialize + Default + PartialEq>(value: &T) -> postcard::Result<Option<Vec<u8>>> {
-    if *value == T::default() {
-        return Ok(None);
-    }
-    postcard::to_extend(value, Vec::new()).map(Some)
 }

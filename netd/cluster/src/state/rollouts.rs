@@ -6,7 +6,7 @@
 //! before the old ones stop.
 
 use model::{
-    Intent, Name, NodeId, PRE_START_LABEL, Release, ServiceSpec,
+    Intent, Name, NodeId, PRE_START_LABEL, ServiceSpec,
     data_rules::DataRules,
     fields::Patch,
     https::routes_of,
@@ -17,7 +17,10 @@ use model::{
 };
 
 use super::{Applied, Cause, CommandRefusal, GuardedRollback, RolloutEnd, State};
-use crate::volumes::replica_files::{drop_unused_templates, writes_files};
+use crate::{
+    stored::Rules,
+    volumes::replica_files::{drop_unused_templates, writes_files},
+};
 
 /// Maximum number of old templates in one rollout. This limits how many updates can interrupt each other.
 const MAX_PENDING: usize = 8;
@@ -269,7 +272,7 @@ impl State {
     fn stop_leaving_writers(&mut self, index: u64, name: &Name, reached: &SlotSet) -> Result<(), CommandRefusal> {
         let intent = self.intent();
         let spec = &self.service(name)?.spec;
-        if DataRules::hold_as_in_format_7(&intent, spec) && writes_files(&intent, name, spec) {
+        if DataRules::is_stay_in_finished_cluster(&intent, spec) && writes_files(&intent, name, spec) {
             for (node, _) in intent.leaving.get(name).into_iter().flatten() {
                 self.release_leaving_slots(index, name, *node, reached)?;
             }
@@ -307,8 +310,8 @@ impl State {
 
         // The message of a rollback names the guards that it has kept, which may be the cause of its own trouble.
         let earlier = old.rollout.as_ref().map_or("", |rollout| &rollout.message);
-        let keeps_guards = model::format::of(&self.intent) >= GuardedRollback::RELEASE;
-        if keeps_guards && is_rollback && !message.is_empty() && !earlier.is_empty() {
+        let keeps_reason = Rules::of(&self.intent).keeps_reason_of_failed_update;
+        if keeps_reason && is_rollback && !message.is_empty() && !earlier.is_empty() {
             message.push_str(&format!("; the update had failed too: {earlier}"));
         }
 
@@ -386,14 +389,14 @@ fn keeps_former_template(pending: &[Pending]) -> bool {
     pending.iter().any(|group| group.slots.is_empty())
 }
 
-/// The rollback target after a change from `old` to `spec`. From format 6 on, an update skips the stop for its `pre_start`.
+/// The rollback target after a change from `old` to `spec`. An update skips the stop for its `pre_start`.
 pub(super) fn rollback_target(intent: &Intent, old: &Service, spec: &ServiceSpec) -> ServiceSpec {
     let mut target = last_proven_spec(old, spec);
     let follows_pre_start = old.spec.replicas == 0
         && spec.replicas > 0
         && spec.labels.contains_key(PRE_START_LABEL)
         && old.spec.replaces(spec);
-    if follows_pre_start && model::format::of(intent) >= Release(0, 6) {
+    if follows_pre_start && Rules::of(intent).rolls_back_past_pre_start {
         let before_stop = old.previous.as_ref().map(|previous| previous.replicas);
         target.replicas = before_stop.filter(|replicas| *replicas > 0).unwrap_or(spec.replicas);
     }

@@ -9,13 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     Name, PublishMode, ServiceSpec,
     fields::FieldSet,
-    format, handover,
+    handover,
     intent::{Network, ObjectKey, PortKey, PublishedPort, Rollout, Service, Vip},
-    proxy_reach::needs_vips,
 };
 
 use super::{Applied, Cause, CommandRefusal, State, listed, ports::AllocatedPorts, rollouts};
-use crate::ipam::QUARANTINE_MS;
+use crate::{addresses::needs_vips, ipam::QUARANTINE_MS, stored::Rules};
 
 /// The maximum number of networks that one service joins.
 const MAX_NETWORKS: usize = 16;
@@ -95,7 +94,7 @@ impl State {
     ) -> Result<Applied, CommandRefusal> {
         self.normalize_networks(&mut spec, old.as_ref());
         if self.intent.fields.cluster.extended_syntax {
-            self.check_spec(name, &super::extended_syntax::reduced(&spec))?;
+            self.check_spec(name, &crate::stored::original_syntax::reduced(&spec))?;
         } else {
             self.check_spec(name, &spec)?;
         }
@@ -108,7 +107,7 @@ impl State {
         // A confirmation completes the deployment that has just changed the service. It must keep that change's
         // rollout, and the target of its rollback.
         if let Some(old) = &old
-            && format::of(&self.intent) >= handover::RELEASE
+            && Rules::of(&self.intent).confirms_handovers
             && handover::is_confirmation(&old.spec, &spec)
         {
             let confirmed = Service { spec, ..old.clone() };
@@ -293,11 +292,7 @@ impl State {
         super::run_check::check_run(spec)?;
         super::field_check::check(spec)?;
         if spec.allow_link_local.contains(&model::link_local::ALIBABA_METADATA) {
-            model::format::require(
-                &self.intent,
-                model::link_local::ALIBABA_RELEASE,
-                "opening Alibaba Cloud's metadata address",
-            )?;
+            Rules::of(&self.intent).check_alibaba_metadata()?;
         }
         super::egress::check_service(&self.intent, name, spec)?;
         super::moved_addresses::check_service(&self.intent, name, spec)?;

@@ -3,12 +3,13 @@
 //! Most rules concern the address pools, from which new networks get their subnets.
 
 use ipnet::Ipv4Net;
-use model::{ClusterSettings, Release, fields::ClusterFields, format, settings::Change};
+use model::{ClusterSettings, fields::ClusterFields, settings::Change};
 
 use super::{Applied, CommandRefusal, State};
 use crate::{
     addresses::{LONGEST_PREFIX, LONGEST_WITH_POOLS},
     ipam,
+    stored::Rules,
 };
 
 /// The length of a unique local IPv6 prefix (RFC 4193).
@@ -71,10 +72,8 @@ pub fn check_pools(settings: &ClusterSettings, fields: &ClusterFields) -> Result
         .map(Ipv4Net::prefix_len)
         .fold(settings.default_addr_pool_mask_length, u8::max);
 
-    // A manager of 0.3 refuses such a pool, and all managers must apply the log alike.
-    if longest > LONGEST_WITH_POOLS && fields.format < Some(Release(0, 4)) {
-        let what = format!("a default pool with subnets of /{longest}");
-        return Err(format::upgrade_unfinished_error(&what, Release(0, 4), format::UNNAMED).into());
+    if longest > LONGEST_WITH_POOLS {
+        Rules::of_cluster(fields).check_small_default_subnets(longest)?;
     }
     Ok(())
 }

@@ -1,74 +1,21 @@
-//! Encodes the state for Raft's snapshots and for backups.
+//! Splits the state into the body and the extensions of a snapshot, and joins them again.
 //!
-//! The encoding has a format byte, the fields that release 0.1 knows, and a list of tagged [`Extension`]s if there are
-//! any. A reader skips an unknown extension unless it is marked as required. So an older release can read a snapshot
-//! for as long as the cluster uses nothing that it would lose.
+//! [`crate::stored::codec`] has the encoding.
 
 use std::sync::Arc;
 
 use model::{ServiceSpec, fields::Fields, intent::Network};
-use serde::{Deserialize, Serialize};
 
-use super::{State, resource::encode};
-use crate::ipam::SHORTEST_V4_PREFIX;
-
-/// First byte of a snapshot that release 0.1 reads. It ignores the extensions. No release wrote format 1.
-const PLAIN_FORMAT: u8 = 2;
-/// First byte of a snapshot with a required extension.
-const EXTENDED_FORMAT: u8 = 3;
-
-/// A part of the state that release 0.1 lacks. Add no tag: new data goes into `fields`, which has names.
-#[derive(Serialize, Deserialize)]
-struct Extension {
-    tag: String,
-    /// Whether a release that does not know the tag must refuse the snapshot.
-    required: bool,
-    body: Vec<u8>,
-}
-
-impl Extension {
-    fn if_present(tag: &str, required: bool, body: Option<Vec<u8>>) -> Option<Self> {
-        body.map(|body| Self {
-            tag: tag.to_owned(),
-            required,
-            body,
-        })
-    }
-
-    fn required(tag: &str, body: Option<Vec<u8>>) -> Option<Self> {
-        Self::if_present(tag, true, body)
-    }
-
-    fn optional(tag: &str, body: Option<Vec<u8>>) -> Option<Self> {
-        Self::if_present(tag, false, body)
-    }
-}
-
-/// Why a snapshot cannot be encoded or decoded.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SnapshotError {
-    #[error("the snapshot has format {0}, this netd knows {EXTENDED_FORMAT}; hint: the netd that wrote it")]
-    Newer(u8),
-    #[error("the snapshot holds {0:?}, which this netd does not know; hint: the netd that wrote it")]
-    UnknownExtension(String),
-    #[error("the snapshot holds a field or a value that this netd does not know: {0}; hint: the netd that wrote it")]
-    UnknownField(String),
-    #[error(
-        "the snapshot cannot be read: {0}; hint: run the netd that wrote it; if that fails too, go back to a backup: netctl cluster restore FILE"
-    )]
-    Malformed(String),
-}
-
-impl From<postcard::Error> for SnapshotError {
-    fn from(e: postcard::Error) -> SnapshotError {
-        SnapshotError::Malformed(e.to_string())
-    }
-}
+use super::State;
+use crate::{
+    ipam::SHORTEST_V4_PREFIX,
+    stored::codec::{self, Extension, SnapshotError, encode_extension},
+};
 
 impl State {
     /// Encodes the extensions whose values differ from their defaults.
     fn extensions(&self) -> Result<Vec<Extension>, SnapshotError> {
-        // An older release may drop the records' times and versions, but not what users have set.
+        // A reader may drop the records' times and versions, but not what users have set.
         let has_annotations = self
             .intent
             .records
@@ -77,12 +24,12 @@ impl State {
         let has_fields = self.intent.fields != Fields::default();
 
         let mut extensions = vec![
-            Extension::optional("newer-commands", encode(&self.newer_commands)?),
-            Extension::optional("refusal-causes", encode(&self.requests.causes())?),
-            Extension::optional("request-notes", encode(&self.requests.notes)?),
-            Extension::required("jobs", encode(&self.intent.jobs)?),
-            Extension::if_present("records", has_annotations, encode(&self.intent.records)?),
-            Extension::optional("clock", encode(&self.clock_offset)?),
+            Extension::optional("newer-commands", encode_extension(&self.newer_commands)?),
+            Extension::optional("refusal-causes", encode_extension(&self.requests.causes())?),
+            Extension::optional("request-notes", encode_extension(&self.requests.notes)?),
+            Extension::required("jobs", encode_extension(&self.intent.jobs)?),
+            Extension::if_present("records", has_annotations, encode_extension(&self.intent.records)?),
+            Extension::optional("clock", encode_extension(&self.clock_offset)?),
         ];
         for resource in self.resources() {
             extensions.push(Extension::required(resource.tag(), resource.encode()?));
@@ -148,36 +95,19 @@ impl State {
 
     /// Encodes the whole state for a snapshot.
     pub fn encode(&self) -> Result<Vec<u8>, SnapshotError> {
-        let extensions = self.extensions()?;
-        let any_required = extensions.iter().any(|extension| extension.required);
-        let format = if any_required { EXTENDED_FORMAT } else { PLAIN_FORMAT };
-
-        let bytes = postcard::to_extend(self, vec![format])?;
-        if extensions.is_empty() {
-            return Ok(bytes);
-        }
-        Ok(postcard::to_extend(&extensions, bytes)?)
+        codec::encode_snapshot(self, &self.extensions()?)
     }
 
-    /// Decodes a snapshot of this or an older release, and rebuilds the parts of the state that are not stored.
+    /// Decodes a snapshot, and rebuilds the parts of the state that are not stored.
     pub fn decode(bytes: &[u8]) -> Result<State, SnapshotError> {
-        match bytes.split_first() {
-            Some((format @ (&PLAIN_FORMAT | &EXTENDED_FORMAT), body)) => {
-                let (mut state, rest): (State, _) = postcard::take_from_bytes(body)?;
-                if *format == EXTENDED_FORMAT || !rest.is_empty() {
-                    for extension in postcard::from_bytes::<Vec<Extension>>(rest)? {
-                        state.apply_extension(extension)?;
-                    }
-                }
-
-                state.check_sizes()?;
-                state.rebuild_derived();
-                state.record_files();
-                Ok(state)
-            }
-            Some((&format, _)) if format > EXTENDED_FORMAT => Err(SnapshotError::Newer(format)),
-            Some((&format, _)) => Err(SnapshotError::Malformed(format!("format {format}"))),
-            None => Err(SnapshotError::Malformed("empty".into())),
+        let (mut state, extensions) = codec::decode_snapshot::<State>(bytes)?;
+        for extension in extensions {
+            state.apply_extension(extension)?;
         }
+
+        state.check_sizes()?;
+        state.rebuild_derived();
+        state.record_files();
+        Ok(state)
     }
 }

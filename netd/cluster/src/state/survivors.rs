@@ -7,7 +7,6 @@
 use model::{
     Name, NodeId, Vni,
     fields::NodeFields,
-    format,
     intent::BLOCK,
     register::{CopyState, Recovery, VolumeRecord},
 };
@@ -15,6 +14,7 @@ use model::{
 use super::{Applied, CommandRefusal, State};
 use crate::{
     recovery::{EPOCH, MAX_LOST_SENTENCES, MAX_SENTENCE_CHARS, Survivor, is_report_trusted},
+    stored::Rules,
     volumes::{self, Group},
 };
 
@@ -32,9 +32,9 @@ pub struct Restart {
 impl State {
     /// Records a recovery, and marks all nodes but `manager` as unmet.
     ///
-    /// `restored` is the last revision before the new epoch. A log in the format of 0.3 cannot store any of this.
+    /// `restored` is the last revision before the new epoch.
     pub(super) fn expect_survivors(&mut self, index: u64, manager: NodeId, restored: u64, restart: Restart) {
-        if format::of(&self.intent) < model::Release(0, 4) {
+        if !Rules::of(&self.intent).records_recovery {
             return;
         }
 

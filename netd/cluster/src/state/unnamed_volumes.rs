@@ -11,14 +11,17 @@
 use std::collections::BTreeSet;
 
 use model::{
-    Name, NodeId, STACK_LABEL, ServiceSpec, format,
+    Name, NodeId, STACK_LABEL, ServiceSpec,
     register::{CopyState, UnnamedVolume},
     spec::Mount,
-    task_data::{self, is_random_name, is_unnamed_volume, mount_at, normalize_target},
+    task_data::{is_random_name, is_unnamed_volume, mount_at, normalize_target},
 };
 
 use super::{CommandRefusal, State, volumes::assign};
-use crate::volumes::{self, UnnamedUse, Use, replica_files::has_record};
+use crate::{
+    stored::Rules,
+    volumes::{self, UnnamedUse, Use},
+};
 
 /// The maximum number of unnamed volumes of one slot. It bounds what a node can add to the log.
 const MAX_PER_SLOT: usize = 64;
@@ -99,7 +102,7 @@ impl State {
     ///
     /// An update may have covered the volume with a named mount before the report. A rollback uncovers it again.
     fn is_of_image(&self, mount: Option<&Mount>) -> bool {
-        mount.is_none_or(|mount| has_record(&self.intent) && !is_unnamed_volume(mount))
+        mount.is_none_or(|mount| Rules::of(&self.intent).keeps_covered_volumes_of_image && !is_unnamed_volume(mount))
     }
 
     /// Whether a reported volume may be recorded: it must be plausible, within the limit, and no other service's.
@@ -193,7 +196,7 @@ impl State {
     /// Records where a removed service mounted the unnamed volumes that it took over from Compose. They have random
     /// names, so nothing else would lead the next deployment to them.
     pub(super) fn remember_taken_over(&mut self, index: u64, service: &Name, spec: &ServiceSpec) {
-        if format::of(&self.intent) < task_data::RELEASE {
+        if !Rules::of(&self.intent).remembers_volumes_of_compose {
             return;
         }
 

@@ -11,7 +11,10 @@ use model::{
 use netd_util::shell::Word;
 
 use super::{Cause, CommandRefusal, State, listed, volumes::assign};
-use crate::volumes::{self, Group, Use};
+use crate::{
+    stored::Rules,
+    volumes::{self, Group, Use},
+};
 
 impl State {
     /// Sends a volume's slots to its copy on `node`, for `netctl volume use`. No data is copied.
@@ -133,7 +136,7 @@ impl State {
         let intent = &*self.intent;
         let mut record = intent.register().volumes.get(volume).cloned().unwrap_or_default();
         let hostname = &self.node(node)?.hostname;
-        if volumes::replica_files::has_record(intent) {
+        if Rules::of(intent).drops_former_users_of_copies {
             for copy in record.copies.values_mut() {
                 self.drop_former_users(volume, &mut copy.users);
                 self.drop_former_users(volume, &mut copy.left_by);

@@ -16,7 +16,10 @@ use model::{
 use netd_util::shell::Word;
 
 use super::{Cause, CommandRefusal, State, volumes::assign};
-use crate::volumes::{self, Group};
+use crate::{
+    stored::Rules,
+    volumes::{self, Group},
+};
 
 /// The reason for a failed move is cut to this length.
 const MAX_FAILURE_CHARS: usize = 1000;
@@ -67,8 +70,7 @@ impl State {
                 .rollout
                 .as_ref()
                 .is_some_and(|rollout| rollout.is_open());
-            // Managers of an older release must come to the same refusal.
-            if is_updating && !has_copy && volumes::replica_files::has_record(&self.intent) {
+            if is_updating && !has_copy && Rules::of(&self.intent).refuses_move_during_update {
                 return Err(CommandRefusal::conflict(
                     Cause::new("in_use", "volume", volume),
                     format!("{name} is being updated on {target}, and could start there on an unfinished copy"),

@@ -138,8 +138,8 @@ impl RuleChange<'_> {
         (spec.mode, spec.replicas) == (Mode::Replicated, 1)
             && is_recorded(spec)
             && spec.stop_when_cut_off_ms.is_none()
-            && DataRules::hold_as_in_format_7(self.after, spec)
-            && !DataRules::hold_as_in_format_7(self.before, spec)
+            && DataRules::is_stay_in_finished_cluster(self.after, spec)
+            && !DataRules::is_stay_in_finished_cluster(self.before, spec)
             && volumes::writes_to_shared_storage(self.before, self.name, self.service)
     }
 

@@ -4,7 +4,7 @@
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
-    data_rules::{MAX_SLOTS, is_format_7},
+    data_rules::MAX_SLOTS,
     register::{Users, VolumeCopy},
     spec::{Mode, Mount, MountKind, VolumePolicy},
     storage::Storage,
@@ -17,6 +17,7 @@ use super::{
 use crate::{
     files::TaskContext,
     replica_record::{find_record, former_template},
+    stored::Rules,
 };
 
 /// Whether `source` is the path of a bind mount, and not the name of a volume.
@@ -31,9 +32,10 @@ pub(crate) fn holds_data(intent: &Intent, spec: &ServiceSpec, mount: &Mount) -> 
         MountKind::Volume | MountKind::Tmpfs => storage.is_data(),
         MountKind::Bind if mount.read_only => false,
         MountKind::Bind if stays_with_all(intent, spec) => {
-            storage.is_data() || (storage == Storage::Socket && !is_format_7(intent))
+            storage.is_data() || (storage == Storage::Socket && !Rules::of(intent).ignores_bound_sockets)
         }
-        // Before format 7, `stay` does not ask whether a bind is on shared storage, so only a service's own counts.
+        // Until the upgrade is finished, `stay` does not ask whether a bind is on shared storage, so only a service's
+        // own counts.
         MountKind::Bind => spec.volumes == Some(VolumePolicy::Stay),
     }
 }
@@ -84,7 +86,7 @@ fn resolve_source(intent: &Intent, service: &Name, spec: &ServiceSpec, slot: u32
     };
     let source = task.fill(template);
     let mut actions = template.split("{{").skip(1).filter_map(|rest| rest.split("}}").next());
-    let names_node = match is_format_7(intent) {
+    let names_node = match Rules::of(intent).finds_node_only_in_actions {
         true => actions.any(|action| action.contains(".Node")),
         false => template.contains(".Node"),
     };

@@ -22,7 +22,7 @@ use netd_util::{shell::Word, text::and_more_in_parens};
 
 use super::{
     mounts::{contains_slot, copies, find_copy, hostname, is_bind, is_moving, is_tracked, needs_source, slot_mounts},
-    replica_files::{abandoned_files, all_entries, has_record},
+    replica_files::{abandoned_files, all_entries},
     scope::{DataMount, templates},
 };
 
@@ -237,9 +237,7 @@ fn accepts_loss(service: &Service) -> bool {
 
 fn find_abandoned<'a>(intent: &'a Intent, name: &Name, service: &Service) -> Vec<Abandoned<'a>> {
     // A slot keeps its old mounts while its update is paused.
-    let counts_old_mounts = has_record(intent);
-    let has_tracked_template = templates(service).any(|spec| is_tracked(intent, name, spec));
-    if !(is_tracked(intent, name, &service.spec) || (counts_old_mounts && has_tracked_template)) {
+    if !templates(service).any(|spec| is_tracked(intent, name, spec)) {
         return Vec::new();
     }
 
@@ -251,11 +249,7 @@ fn find_abandoned<'a>(intent: &'a Intent, name: &Name, service: &Service) -> Vec
 
     let mut abandoned = Vec::new();
     for (current_node, slot) in slots {
-        let spec = if counts_old_mounts {
-            service.template(slot).0
-        } else {
-            &service.spec
-        };
+        let (spec, _) = service.template(slot);
         for DataMount { source, writes } in slot_mounts(intent, name, spec, slot) {
             let left = copies(intent, &source).filter(|(node, copy)| {
                 let has_left = match copy.users.get(name) {

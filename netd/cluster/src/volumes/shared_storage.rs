@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 
 use model::{
     Intent, Name, NodeId,
-    data_rules::{DataRules, is_format_7},
+    data_rules::DataRules,
     data_sharing::{Program, device_of, is_guarded, source_of, written_mounts, written_sources},
     handover,
     intent::Service,
@@ -29,7 +29,7 @@ use super::{
     replica_files::{is_recorded, service_entries, turn_of},
     writers::{PlacedWriter, compare_names, describe_source, expand_mounts, is_on_shared_storage, may_have_written},
 };
-use crate::{job::logged_end, view::attached_slots};
+use crate::{job::logged_end, stored::Rules, view::attached_slots};
 
 /// Returns why a new task in this slot must wait for another service's task on shared storage, if it must.
 pub fn find_shared_writer(intent: &Intent, facts: &Facts, name: &Name, slot: u32, node: NodeId) -> Option<Hold> {
@@ -200,12 +200,13 @@ impl Search<'_> {
         })
     }
 
-    /// Orders the rivals for some files. All nodes must agree on it, so before format 7 only their age counts.
+    /// Orders the rivals for some files. All nodes must agree on it, so only their age counts until the upgrade is
+    /// finished.
     fn rank(&self, access: &Access<'_>) -> (u64, (u64, u32)) {
         let stack = access.writer.stack.as_deref().unwrap_or_default();
         let first_entry = service_entries(self.intent, stack, access.service)
             .iter()
-            .filter(|entry| is_format_7(self.intent) && entry.files.source == access.mount.source)
+            .filter(|entry| Rules::of(self.intent).ranks_rivals_by_turn && entry.files.source == access.mount.source)
             .filter(|entry| entry.is_mounted(self.intent))
             .map(|entry| turn_of(self.intent, entry))
             .min();

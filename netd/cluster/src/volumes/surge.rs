@@ -11,15 +11,16 @@ use model::{
 
 use super::{
     mounts::{copies, is_tracked, slot_mounts},
-    replica_files::{has_record, writes_files},
+    replica_files::writes_files,
     scope::{DataMount, stays, templates},
     unnamed::{has_unnamed, unnamed_of_slot},
 };
+use crate::stored::Rules;
 
 /// Whether the service gets no additional task at all. That task would write beside the one that it replaces, or serve
 /// without the files which that one writes.
 pub(crate) fn must_stop_first(intent: &Intent, name: &Name, service: &Service) -> bool {
-    has_record(intent)
+    Rules::of(intent).stops_writers_first
         && stays(intent, &service.spec)
         && templates(service).any(|spec| writes_files(intent, name, spec))
 }

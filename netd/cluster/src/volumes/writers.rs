@@ -11,7 +11,7 @@ use std::{
 use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
     api::DataWriter,
-    data_rules::{DataRules, is_format_7},
+    data_rules::DataRules,
     data_sharing::{
         Program, Relation, describe_inputs, device_of, has_share_label, source_of, user_variables, written_mounts,
         written_sources,
@@ -31,7 +31,7 @@ use super::{
     scope::templates,
     unnamed::unnamed_of_slot,
 };
-use crate::{files::TaskContext, job::logged_end};
+use crate::{files::TaskContext, job::logged_end, stored::Rules};
 
 /// Describes the task of a slot. Returns `None` if it writes to no named or kept volume, and to no bind.
 ///
@@ -63,9 +63,9 @@ pub fn describe_writer(
     writer.guards_only_stacks = !rules.covers_all_data();
     writer.is_strict = rules == DataRules::Stay;
     writer.stack = newest.labels.get(STACK_LABEL).cloned();
-    writer.guards_databases = DataRules::hold_as_in_format_7(intent, newest);
+    writer.guards_databases = DataRules::is_stay_in_finished_cluster(intent, newest);
     // Only a file says that two services are meant to run side by side.
-    if writer.stack.is_some() && is_format_7(intent) {
+    if writer.stack.is_some() && Rules::of(intent).compares_inputs_of_writers {
         writer.inputs = object_id(&describe_inputs(template));
     }
     writer.replaces = Relation::Replaces.read(newest);

@@ -10,7 +10,7 @@ use std::{
 
 use model::{
     Intent, Map, Name, NodeId, Shared,
-    data_rules::{DataRules, is_format_7},
+    data_rules::DataRules,
     fields::ClusterFields,
     intent::{Placed, Service},
     register::CopyState,
@@ -19,11 +19,14 @@ use model::{
 };
 
 use super::State;
-use crate::volumes::{
-    self, UnnamedUse, Use,
-    replica_files::{
-        Entry, TaskMount, all_entries, entries_of, has_record, is_recorded, program_name, service_entries,
-        stack_entries, stack_of, task_mounts, writes_files,
+use crate::{
+    stored::Rules,
+    volumes::{
+        self, UnnamedUse, Use,
+        replica_files::{
+            Entry, TaskMount, all_entries, entries_of, is_recorded, program_name, service_entries, stack_entries,
+            stack_of, task_mounts, writes_files,
+        },
     },
 };
 
@@ -31,7 +34,6 @@ use crate::volumes::{
 #[derive(Default)]
 pub(in crate::state) struct RecordInputs {
     has_record: bool,
-    is_format_7: bool,
     node_count: usize,
     /// The cluster's settings, its register, and the record itself.
     cluster: Shared<ClusterFields>,
@@ -47,20 +49,19 @@ impl RecordInputs {
         let mut copies = changed
             .filter_map(|(_, _, new)| new)
             .flat_map(|record| record.copies.values());
-        is_format_7(intent)
-            && (!self.is_format_7
+        Rules::of(intent).fences_shared_storage
+            && (!Rules::of_cluster(&self.cluster).fences_shared_storage
                 || self.cluster.volumes != now.volumes
                 || copies.any(|copy| copy.state == CopyState::Unbound))
     }
 
     pub(in crate::state) fn of(intent: &Intent) -> RecordInputs {
         // The command that finishes the upgrade then finds all services new.
-        if !has_record(intent) {
+        if !Rules::of(intent).records_replica_files {
             return RecordInputs::default();
         }
         RecordInputs {
             has_record: true,
-            is_format_7: is_format_7(intent),
             node_count: intent.nodes.len(),
             services: intent.services.clone(),
             placements: intent.placements.clone(),
@@ -72,12 +73,13 @@ impl RecordInputs {
 impl State {
     /// Updates the entries of the services that a command has changed.
     pub(in crate::state) fn update_replica_files(&mut self, index: u64, before: &RecordInputs) {
-        if !has_record(&self.intent) {
+        let rules = Rules::of(&self.intent);
+        if !rules.records_replica_files {
             return;
         }
 
-        if before.has_record && !before.is_format_7 && is_format_7(&self.intent) {
-            self.complete_entries_of_format_6(index);
+        if before.has_record && !Rules::of_cluster(&before.cluster).records_subpaths && rules.records_subpaths {
+            self.complete_stored_entries(index);
         }
 
         let intent = self.intent();
@@ -134,9 +136,9 @@ impl State {
         }
     }
 
-    /// Adds the subpaths to the entries, and has the nodes asked again about shared volumes. Format 6 took the volumes of
-    /// every plug-in for shared.
-    fn complete_entries_of_format_6(&mut self, index: u64) {
+    /// Adds the subpaths to the entries, and has the nodes asked again about shared volumes. Until the upgrade is
+    /// finished, the record takes the volumes of every plug-in for shared.
+    fn complete_stored_entries(&mut self, index: u64) {
         let intent = self.intent();
         for entry in all_entries(&intent) {
             let Entry { replica, files } = entry;
@@ -215,7 +217,7 @@ impl State {
         };
         let is_registered = volumes::find_copy(&intent, &found.volume, node)
             .is_some_and(|copy| volumes::contains_slot(&copy.users, &found.service, found.slot));
-        if !has_record(&intent) || !is_registered || volumes::is_surge(service, found.slot) {
+        if !Rules::of(&intent).records_replica_files || !is_registered || volumes::is_surge(service, found.slot) {
             return;
         }
 

@@ -212,8 +212,8 @@ fn check(state: &State) {
         let open = s.rollout.as_ref().filter(|r| r.is_open());
         let networks: Vec<&Name> = match s.spec.endpoint_mode {
             model::spec::EndpointMode::Vip => s.networks().collect(),
-            // From release 0.5 on, a route gives it VIPs for the HTTPS proxy.
-            model::spec::EndpointMode::Dnsrr if model::format::of(i) >= model::proxy_reach::RELEASE => {
+            // A route gives it VIPs for the HTTPS proxy.
+            model::spec::EndpointMode::Dnsrr if crate::stored::Rules::of(i).gives_vips_for_routes => {
                 s.networks().filter(|_| !s.vips.is_empty()).collect()
             }
             model::spec::EndpointMode::Dnsrr => Vec::new(),

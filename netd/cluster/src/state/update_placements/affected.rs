@@ -7,10 +7,8 @@ use model::{Name, NodeId, intent::Service, spec::Mode, task_data::is_unnamed_vol
 use crate::{
     placement::{self, CandidateNode, NodeBoard},
     state::State,
-    volumes::{
-        self,
-        replica_files::{has_record, writes_files},
-    },
+    stored::Rules,
+    volumes::{self, replica_files::writes_files},
 };
 
 impl State {
@@ -103,21 +101,20 @@ impl State {
     }
 
     /// Like [`State::place_after_node_change`], for a new role or host name, both of which constraints can name.
-    ///
-    /// Release 0.4 places nothing then, and all managers must apply a command alike.
     pub(in crate::state) fn place_after_role_or_name_change(&mut self, index: u64, node: NodeId) {
-        if has_record(&self.intent) {
+        let rules = Rules::of(&self.intent);
+        if rules.spares_replica_files {
             self.place_sparing_files(index, self.services_affected_by(node));
-        } else if model::format::of(&self.intent) >= model::Release(0, 5) {
+        } else if rules.places_after_role_or_name_change {
             self.place_after_node_change(index, node);
         }
     }
 
-    /// Like [`State::place_all`], for the events on which release 0.4 placed nothing. From format 6 on, these drive no
-    /// replica off its files.
+    /// Like [`State::place_all`], for events that are not aimed at these services. They drive no replica
+    /// off its files.
     pub(in crate::state) fn place_sparing_files(&mut self, index: u64, names: impl IntoIterator<Item = Name>) {
         self.place_with_dependants(names, |state, name| {
-            let is_spared = has_record(&state.intent) && state.would_be_driven_off_files(name);
+            let is_spared = Rules::of(&state.intent).spares_replica_files && state.would_be_driven_off_files(name);
             !is_spared && state.place(index, name)
         });
     }

@@ -7,6 +7,7 @@ use model::{Name, NodeId, PublishMode, intent::Service, spec::Mode};
 use crate::{
     placement::{CandidateNode, OtherService, PlacementRequest},
     state::State,
+    stored::Rules,
 };
 
 impl State {
@@ -43,7 +44,7 @@ impl State {
         request.limits = spec.limits;
         request.add_engines(&self.intent, spec);
         request.mode = spec.mode;
-        request.spread_ignores_full_nodes = model::format::of(&self.intent) < model::Release(0, 6);
+        request.spread_ignores_full_nodes = !Rules::of(&self.intent).spreads_over_full_nodes;
 
         for (node, fields) in &self.intent.fields.nodes {
             if let Some(outage) = fields.outage.filter(|outage| outage.affects(spec)) {

@@ -1,4 +1,4 @@
-//! The rules of placement that read the record of replicas' files. They hold from format 6 on.
+//! The rules of placement that read the record of replicas' files.
 //!
 //! They apply to a slot that no copy in the register lists: its task has only just been placed, an update has changed
 //! its mounts, or it succeeds a replica of another service.
@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
     Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
-    data_rules::{DataRules, is_format_7},
+    data_rules::DataRules,
     data_sharing::{Program, has_share_label},
     handover::is_nested,
     intent::{Service, SlotSet},
@@ -20,11 +20,10 @@ use model::{
 use super::{DataLocation, NOWHERE, Seeder, Slot};
 use crate::{
     placement::Filter,
+    stored::Rules,
     volumes::{
         mounts::{contains_slot, copies, is_bind, old_and_new_mounts},
-        replica_files::{
-            Entry, all_entries, has_record, is_recorded, mounts_by_spec, stack_entries, stack_of, stays_with,
-        },
+        replica_files::{Entry, all_entries, is_recorded, mounts_by_spec, stack_entries, stack_of, stays_with},
         unnamed::unnamed_of_slot,
     },
 };
@@ -166,7 +165,10 @@ impl Slot {
 /// Outside stacks, a service with the same program counts as another stack for its binds.
 pub(super) fn nodes_of_other_stacks(intent: &Intent, name: &Name, spec: &ServiceSpec) -> BTreeSet<NodeId> {
     let stack = stack_of(spec);
-    if (stack.is_empty() && !is_format_7(intent)) || spec.job.is_some() || has_share_label(spec) {
+    if (stack.is_empty() && !Rules::of(intent).separates_services_without_stack)
+        || spec.job.is_some()
+        || has_share_label(spec)
+    {
         return BTreeSet::new();
     }
 
@@ -452,7 +454,7 @@ impl<'a> Seeder<'a> {
 
     /// Drops the copies that only other stacks write, that belong to slots with other numbers, or that are superseded.
     pub(super) fn narrow_adoptable(&self, slot: &Slot, adoptable: &mut Vec<DataLocation<'a>>) {
-        if !has_record(self.intent) {
+        if !Rules::of(self.intent).records_replica_files {
             return;
         }
         let spec = &self.service.spec;
@@ -501,7 +503,8 @@ impl<'a> Seeder<'a> {
         let [first, _second, ..] = alternatives else {
             return Ok(());
         };
-        let is_in_force = has_record(self.intent) && DataRules::of(self.intent, &self.service.spec) != DataRules::Move;
+        let is_in_force = Rules::of(self.intent).records_replica_files
+            && DataRules::of(self.intent, &self.service.spec) != DataRules::Move;
         let all_qualify = alternatives
             .iter()
             .all(|location| has_user_with_number(location, slot) && !self.is_in_use(location.copy));

@@ -29,7 +29,11 @@ pub(super) fn nodes_of_sharers(intent: &Intent, name: &Name, spec: &ServiceSpec)
 
     let stack = stack_of(spec);
     let volumes = BTreeSet::from_iter(local_volumes(spec));
-    if stack.is_empty() || volumes.is_empty() || spec.replicas != 1 || !DataRules::hold_as_in_format_7(intent, spec) {
+    if stack.is_empty()
+        || volumes.is_empty()
+        || spec.replicas != 1
+        || !DataRules::is_stay_in_finished_cluster(intent, spec)
+    {
         return BTreeSet::new();
     }
 

@@ -1,18 +1,17 @@
 //! Tells the user why a slot waits for its data. A remedy that gives the data up comes last.
 //!
-//! These messages are part of the state, so their wording in an older format must not change.
+//! These messages are part of the state, so a new wording needs a flag in [`Rules`].
 
-use model::{
-    Name, data_rules::TWO_LEVELS_RELEASE, format, intent::Availability, register::CopyState, replica_files::FilesState,
-};
+use model::{Name, intent::Availability, register::CopyState, replica_files::FilesState};
 use netd_util::shell::Word;
 
 use super::{DataLocation, Seeder, Slot};
 use crate::{
     placement::Filter,
+    stored::Rules,
     volumes::{
         mounts::{copies, hostname, is_bind},
-        replica_files::{Entry, has_record},
+        replica_files::Entry,
         scope::stays,
         unnamed::unnamed_of_slot,
     },
@@ -24,10 +23,6 @@ const AWAIT_NODE: &str = "it starts when that node is back; if the node is lost 
 const WITHOUT_BIND: &str = "to start without it, create that folder on the other nodes, then";
 
 impl Seeder<'_> {
-    fn has_wording_of_format_7(&self) -> bool {
-        format::of(self.intent) >= TWO_LEVELS_RELEASE
-    }
-
     /// Why a slot waits until the operator says which of the `candidates` has its files.
     pub(super) fn ask_for_constraint(&self, path: &str, candidates: &[&DataLocation<'_>], slots: usize) -> String {
         let places = Vec::from_iter(candidates.iter().map(|location| {
@@ -61,10 +56,11 @@ impl Seeder<'_> {
 
     /// Tells the user that the slot waits for the node with its data, which `filter` excludes, and what to do.
     pub(super) fn explain_wait(&self, slot: &Slot, location: &DataLocation<'_>, filter: Filter) -> String {
+        let rules = Rules::of(self.intent);
         let volume = location.volume;
         let host = hostname(self.intent, location.node, location.copy);
         let sources_of_moves = copies(self.intent, volume)
-            .filter(|(node, _)| self.intent.nodes.contains_key(node) || !has_record(self.intent))
+            .filter(|(node, _)| self.intent.nodes.contains_key(node) || !rules.explains_lost_nodes)
             .filter(|(_, copy)| copy.state == CopyState::Outdated)
             .map(|(node, copy)| hostname(self.intent, node, copy));
         let give_up = match &Vec::from_iter(sources_of_moves)[..] {
@@ -74,7 +70,7 @@ impl Seeder<'_> {
                 Word(&host)
             ),
             // The log does not record which of them is the newest.
-            several @ [_, _, ..] if self.has_wording_of_format_7() => format!(
+            several @ [_, _, ..] if rules.lists_all_remedies => format!(
                 "to go back to an earlier state, find the newest of its copies on {}, then: netctl volume use {volume} NODE",
                 several.join(", "),
                 volume = Word(&volume)
@@ -87,7 +83,7 @@ impl Seeder<'_> {
         };
 
         let is_down = matches!(filter, Filter::Health) && self.intent.nodes.contains_key(&location.node);
-        let await_node = if is_down && has_record(self.intent) {
+        let await_node = if is_down && rules.explains_lost_nodes {
             AWAIT_NODE
         } else {
             ""
@@ -96,7 +92,7 @@ impl Seeder<'_> {
         let activate = format!("{take_along}; to run it there: netctl node activate {}", Word(&host));
         let is_unavailable = matches!(filter, Filter::Availability);
         let (state, remedy) = match (self.intent.nodes.get(&location.node), filter) {
-            (None, _) if has_record(self.intent) => (
+            (None, _) if rules.explains_lost_nodes => (
                 "has left the cluster".to_owned(),
                 format!(
                     "once its files are in that volume on a new {host}: netctl volume use {volume} {host}; {give_up}",
@@ -121,7 +117,7 @@ impl Seeder<'_> {
         };
 
         // A new node may have the same host name.
-        let awaited = if has_record(self.intent) && !self.intent.nodes.contains_key(&location.node) {
+        let awaited = if rules.explains_lost_nodes && !self.intent.nodes.contains_key(&location.node) {
             format!("the former {host}")
         } else {
             host.to_owned()
@@ -131,7 +127,7 @@ impl Seeder<'_> {
             let name = self.name;
             let activate = if is_unavailable {
                 format!("to run it there: netctl node activate {}; ", Word(&host))
-            } else if !matches!(filter, Filter::Health) && self.has_wording_of_format_7() {
+            } else if !matches!(filter, Filter::Health) && rules.lists_all_remedies {
                 "let it run there; or, ".to_owned()
             } else {
                 await_node.to_owned()
@@ -152,7 +148,7 @@ impl Seeder<'_> {
         {
             let name = self.name;
             // A flag alone would be missing from the next cluster that the stack's file is deployed to.
-            let by_label = if self.has_wording_of_format_7() {
+            let by_label = if rules.lists_all_remedies {
                 ", add the label netd.volumes=move, or run"
             } else {
                 ""

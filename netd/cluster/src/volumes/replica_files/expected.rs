@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use model::{
     Intent, Name, NodeId, ServiceSpec,
-    data_rules::{DataRules, is_format_7},
+    data_rules::DataRules,
     data_sharing::Program,
     handover::{self, departed_siblings},
     intent::Service,
@@ -19,7 +19,7 @@ use super::{
     Entry, OtherUsers, Replica, TaskMount, is_recorded, is_surge, mounts_by_spec, program_name, servers::served_files,
     stack_entries, stack_of, stays_with, task_mounts,
 };
-use crate::volumes::templates;
+use crate::{stored::Rules, volumes::templates};
 
 /// A task, and the record of its stack.
 struct Task<'a> {
@@ -204,12 +204,12 @@ impl Task<'_> {
         match DataRules::of(self.intent, self.spec) {
             _ if !is_recorded(self.spec) => false,
             DataRules::Stay => true,
-            DataRules::OfOlderFormat { covers_all_data: true } => {
+            DataRules::PartialStay { covers_all_data: true } => {
                 // A kept volume is named after its service and slot, and a change of mode numbers the slots anew.
                 let is_of_other_service = entry.replica.service != *self.name || !entry.has_mode_of(self.spec);
                 is_of_other_service && entry.files.kept_for.as_deref() == Some(program_name(self.spec))
             }
-            DataRules::Move | DataRules::OfOlderFormat { .. } => false,
+            DataRules::Move | DataRules::PartialStay { .. } => false,
         }
     }
 
@@ -309,13 +309,14 @@ impl Task<'_> {
     }
 
     /// Whether the service of `other` runs an image that this service has, or had before its update. Only such a service
-    /// goes on serving this replica's files. Format 6 does not ask.
+    /// goes on serving this replica's files.
     fn has_our_image(&self, other: &Entry<'_>) -> bool {
         let Some((ours, theirs)) = self.intent.services.get(self.name).zip(other.service(self.intent)) else {
             return false;
         };
         let mut specs = templates(ours).chain(ours.previous.as_deref());
-        !is_format_7(self.intent) || specs.any(|spec| program_name(spec) == program_name(&theirs.spec))
+        !Rules::of(self.intent).compares_images_of_servers
+            || specs.any(|spec| program_name(spec) == program_name(&theirs.spec))
     }
 
     /// Whether `other` was sent to this task's files only to share them, runs another program, and has not started yet.

@@ -24,9 +24,9 @@
 //! - `shared`: they are not on the node's disk.
 //! - `unmounted`: they are on a server, and the replica no longer has them on that node. Rule 2 holds until it starts again.
 //!
-//! A predecessor that is created again stays a predecessor until a file with both services is deployed. Finishing the
-//! upgrade to format 6 fills the record from the placements and the register, so services that were removed before then
-//! have no entry.
+//! A predecessor that is created again stays a predecessor until a file with both services is deployed. A stored state
+//! that lacks the record gets it from the placements and the register, so services that were removed before then have
+//! no entry.
 
 mod abandoned;
 mod expected;
@@ -39,7 +39,6 @@ mod successors;
 use model::{
     Intent, Name, NodeId, ServiceSpec,
     data_rules::{self, DataRules, MAX_SLOTS},
-    format,
     handover::departed_siblings,
     intent::Service,
     pushed_image,
@@ -61,13 +60,8 @@ pub use successors::note_waiting_successors;
 pub(crate) use successors::{successors_on_other_copy, waiting_successors};
 
 use super::{is_on_shared_storage, mounts::is_bind, scope::is_surge, unnamed};
-use crate::files::TaskContext;
 pub(crate) use crate::replica_record::{replica_key, stack_of};
-
-/// Whether the cluster's format has the record. Older logs must replay without the rules that came with it.
-pub(crate) fn has_record(intent: &Intent) -> bool {
-    format::of(intent) >= data_rules::RELEASE
-}
+use crate::{files::TaskContext, stored::Rules};
 
 /// Whether the record follows the service's replicas. A job has none that last, and only netd-run reports files.
 pub(crate) fn is_recorded(spec: &ServiceSpec) -> bool {
@@ -79,7 +73,8 @@ pub(crate) fn writes_files(intent: &Intent, name: &Name, spec: &ServiceSpec) -> 
     spec.run().mounts.iter().any(writes_data) || unnamed::has_unnamed(intent, name, spec)
 }
 
-/// Whether the service's replicas wait for `source`. Before format 7, the cluster's setting `stay` covers no binds.
+/// Whether the service's replicas wait for `source`. Until the upgrade is finished, the cluster's setting `stay` covers
+/// no binds.
 pub(crate) fn stays_with(intent: &Intent, spec: &ServiceSpec, source: &str) -> bool {
     match DataRules::of(intent, spec) {
         DataRules::Move => false,
@@ -104,7 +99,7 @@ pub(crate) fn program_name(spec: &ServiceSpec) -> &str {
 pub(crate) struct TaskMount {
     pub(crate) target: String,
     pub(crate) source: String,
-    /// Always `None` before format 7.
+    /// Always `None` until the upgrade is finished.
     pub(crate) subpath: Option<String>,
     pub(crate) writes: bool,
     pub(crate) is_unnamed: bool,
@@ -147,7 +142,7 @@ pub(crate) fn mounts_by_spec(
     for mount in spec.run().mounts.iter().filter(|mount| Storage::of(mount).is_data()) {
         let source = task.fill(&mount.source);
         let target = normalize_target(&task.fill(&mount.target));
-        let subpath = mount.subpath.as_deref().filter(|_| data_rules::is_format_7(intent));
+        let subpath = mount.subpath.as_deref().filter(|_| Rules::of(intent).records_subpaths);
         let subpath = subpath.map(|path| normalize_target(path).split_off(1));
         // What remains of a template differs for each start of the task.
         if !source.contains("{{") && !target.contains("{{") {
@@ -231,7 +226,7 @@ impl<'a> Entry<'a> {
     pub(crate) fn is_on_server_for(&self, intent: &Intent, service: &Service) -> bool {
         let (spec, _) = service.template(self.replica.slot);
         let mount = mount_at(&spec.run().mounts, &self.files.target);
-        DataRules::hold_as_in_format_7(intent, &service.spec)
+        DataRules::is_stay_in_finished_cluster(intent, &service.spec)
             && mount.is_some_and(|mount| is_on_shared_storage(intent, mount, self.files.node))
     }
 

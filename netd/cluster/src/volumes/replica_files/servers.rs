@@ -59,7 +59,7 @@ pub(super) fn served_files(
 }
 
 fn takes_turns(intent: &Intent, spec: &ServiceSpec) -> bool {
-    DataRules::hold_as_in_format_7(intent, spec) && is_recorded(spec)
+    DataRules::is_stay_in_finished_cluster(intent, spec) && is_recorded(spec)
 }
 
 fn is_updating(service: &Service) -> bool {

@@ -186,7 +186,7 @@ fn a_volume_from_compose_keeps_its_target_after_a_removal_in_format_5() {
     for (is_finished, target) in [(false, None), (true, Some("/data"))] {
         let mut log = written_on_n2(service_from("db", json!({"run": {"image": "db", "mounts": [mount]}})));
         if is_finished {
-            log.ok(format_of(&log, model::task_data::RELEASE));
+            log.ok(format_of(&log, model::Release(0, 5)));
         }
         log.ok(remove_db());
 
