@@ -38,8 +38,25 @@ const MAX_ADDRESSES: usize = 16;
 /// The tasks' default gateway. It answers inside each task's network, so no packet to it reaches the host.
 const TASK_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
-/// Parses a list that is separated by commas or spaces, or the word `none`. An error is a message for the user.
-pub fn parse(text: &str) -> Result<BTreeSet<IpAddr>, String> {
+/// Why a service cannot open a list of addresses.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LinkLocalError {
+    #[error("\"{0:.80}\" is not a single address in 169.254.0.0/16")]
+    NotAnAddress(String),
+    #[error("a service may open {MAX_ADDRESSES} link-local addresses at most, not {0}")]
+    TooMany(usize),
+    #[error("{TASK_GATEWAY} cannot be opened: it is the gateway of tasks")]
+    Gateway,
+    #[error("{0} is not in 169.254.0.0/16, which is the range that tasks need opened")]
+    OutsideRange(Ipv4Addr),
+    #[error("{0} cannot be opened: IPv6 forwards no link-local address")]
+    NotForwarded(Ipv6Addr),
+    #[error("{0} is no known metadata address, so tasks reach it already")]
+    AlreadyOpen(Ipv6Addr),
+}
+
+/// Parses a list that is separated by commas or spaces, or the word `none`.
+pub fn parse(text: &str) -> Result<BTreeSet<IpAddr>, LinkLocalError> {
     let mut addresses = BTreeSet::new();
     if text.trim().eq_ignore_ascii_case("none") {
         return Ok(addresses);
@@ -51,7 +68,7 @@ pub fn parse(text: &str) -> Result<BTreeSet<IpAddr>, String> {
             .parse()
         {
             Ok(address) => addresses.insert(address),
-            Err(_) => return Err(format!("\"{word:.80}\" is not a single address in 169.254.0.0/16")),
+            Err(_) => return Err(LinkLocalError::NotAnAddress(word.to_owned())),
         };
     }
 
@@ -60,26 +77,18 @@ pub fn parse(text: &str) -> Result<BTreeSet<IpAddr>, String> {
 }
 
 /// Checks that a service may open all of these addresses.
-pub fn check(addresses: &BTreeSet<IpAddr>) -> Result<(), String> {
+pub fn check(addresses: &BTreeSet<IpAddr>) -> Result<(), LinkLocalError> {
     let count = addresses.iter().filter(|address| address.is_ipv4()).count();
     if count > MAX_ADDRESSES {
-        return Err(format!(
-            "a service may open {MAX_ADDRESSES} link-local addresses at most, not {count}"
-        ));
+        return Err(LinkLocalError::TooMany(count));
     }
 
     addresses.iter().try_for_each(|address| match *address {
-        IpAddr::V4(TASK_GATEWAY) => Err(format!("{address} cannot be opened: it is the gateway of tasks")),
+        IpAddr::V4(TASK_GATEWAY) => Err(LinkLocalError::Gateway),
         address if can_be_closed(address) => Ok(()),
-        IpAddr::V4(_) => Err(format!(
-            "{address} is not in 169.254.0.0/16, which is the range that tasks need opened"
-        )),
-        IpAddr::V6(v6) if v6.is_unicast_link_local() => Err(format!(
-            "{address} cannot be opened: IPv6 forwards no link-local address"
-        )),
-        IpAddr::V6(_) => Err(format!(
-            "{address} is no known metadata address, so tasks reach it already"
-        )),
+        IpAddr::V4(v4) => Err(LinkLocalError::OutsideRange(v4)),
+        IpAddr::V6(v6) if v6.is_unicast_link_local() => Err(LinkLocalError::NotForwarded(v6)),
+        IpAddr::V6(v6) => Err(LinkLocalError::AlreadyOpen(v6)),
     })
 }
 
@@ -150,7 +159,7 @@ mod tests {
             ("169.254.1.1", "gateway"),
             (&many, "16"),
         ] {
-            assert!(parse(text).unwrap_err().contains(cause), "{text}");
+            assert!(parse(text).unwrap_err().to_string().contains(cause), "{text}");
         }
     }
 }

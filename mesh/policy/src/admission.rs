@@ -47,7 +47,8 @@ pub fn parse_rules(texts: &[String]) -> Result<BTreeSet<Rule>, ApiError> {
         // Check before parsing, which would expand a long list of ports.
         check_count(rules.len() + text.split(',').count())?;
         rules.extend(
-            Rule::parse(text).map_err(|why| ApiError::new(Code::Invalid, why, "netctl policy allow web db:5432"))?,
+            Rule::parse(text)
+                .map_err(|why| ApiError::new(Code::Invalid, why.to_string(), "netctl policy allow web db:5432"))?,
         );
     }
     Ok(rules)

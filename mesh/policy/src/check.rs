@@ -25,8 +25,8 @@ use crate::{
     verdict::Verdict,
 };
 
-fn invalid_question(why: String) -> ApiError {
-    ApiError::new(Code::Invalid, why, "netctl policy check web db:5432")
+fn invalid_question(why: impl ToString) -> ApiError {
+    ApiError::new(Code::Invalid, why.to_string(), "netctl policy check web db:5432")
 }
 
 /// The verdict for one pair of client and server.

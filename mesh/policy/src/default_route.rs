@@ -8,16 +8,23 @@ use model::Name;
 
 use crate::{gateways::Route, party::Party, rule_set::RuleSet};
 
+/// Why a client cannot send to an outside address. The message follows the client's name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoWayOut {
+    #[error("is on no network with IPv6")]
+    NoIpv6,
+    #[error("shares no network of that address family with its gateway {0}")]
+    GatewayOutOfReach(Name),
+}
+
 impl RuleSet<'_> {
     /// Keeps those sides of a client from which it can send to the outside address `to`.
-    ///
-    /// Fails with the reason if there is none. The text follows the client's name.
     pub(crate) fn keep_sides_towards_outside(
         &self,
         clients: &mut Vec<Party>,
         to: Option<IpAddr>,
         route: &Route,
-    ) -> Result<(), String> {
+    ) -> Result<(), NoWayOut> {
         let network_of = |client: &Party| self.intent.networks.get(client.network.as_ref()?);
         if clients.is_empty() || clients.iter().any(|client| network_of(client).is_none()) {
             return Ok(());
@@ -26,7 +33,7 @@ impl RuleSet<'_> {
         if to.is_some_and(|to| to.is_ipv6()) {
             clients.retain(|client| network_of(client).is_some_and(|network| network.subnet6.is_some()));
             if clients.is_empty() {
-                return Err("is on no network with IPv6".to_owned());
+                return Err(NoWayOut::NoIpv6);
             }
         }
 
@@ -38,9 +45,7 @@ impl RuleSet<'_> {
                     .any(|network| client.network.as_ref() == Some(network))
             });
             if clients.is_empty() {
-                return Err(format!(
-                    "shares no network of that address family with its gateway {name}"
-                ));
+                return Err(NoWayOut::GatewayOutOfReach(name.clone()));
             }
         }
 

@@ -1,7 +1,7 @@
 //! Parses and prints policy rules, whose syntax is `FROM TO[:PORTS][/PROTOCOL]`.
 //!
 //! Examples are `web db:5432`, `proxy label:tier=web:80,8000-8100` and `web 203.0.113.0/24:53/udp`. The cluster
-//! stores rules as text, so a printed rule must parse back to itself. Errors are messages for the user.
+//! stores rules as text, so a printed rule must parse back to itself.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
@@ -60,35 +60,35 @@ pub struct Rule {
 }
 
 /// Why an end or its ports do not parse. Each string is the faulty part of the text.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseEndError {
+    #[error(
+        "\"{:.80}\" is not a service, label:KEY=VALUE, stack:NAME, network:NAME, nodes, outside \
+         or a range of addresses",
+        .0.escape_debug().to_string()
+    )]
     Unknown(String),
+    #[error("{0} has host bits set; write {network}", network = .0.trunc())]
     HostBits(IpNet),
+    #[error("no rule opens {0}; a service's --allow-link-local does")]
     LinkLocal(String),
+    #[error("write {0} as a range of IPv4")]
     Ipv4Mapped(String),
+    #[error("\"{0:.40}\" is neither a port from 1 to 65535 nor a range such as 8000-8100")]
     InvalidPorts(String),
+    #[error("icmp has no ports")]
     IcmpWithPorts,
 }
 
-impl fmt::Display for ParseEndError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unknown(text) => write!(
-                f,
-                "\"{:.80}\" is not a service, label:KEY=VALUE, stack:NAME, network:NAME, nodes, outside \
-                 or a range of addresses",
-                text.escape_debug().to_string()
-            ),
-            Self::HostBits(range) => write!(f, "{range} has host bits set; write {}", range.trunc()),
-            Self::LinkLocal(text) => write!(f, "no rule opens {text}; a service's --allow-link-local does"),
-            Self::Ipv4Mapped(text) => write!(f, "write {text} as a range of IPv4"),
-            Self::InvalidPorts(text) => write!(
-                f,
-                "\"{text:.40}\" is neither a port from 1 to 65535 nor a range such as 8000-8100"
-            ),
-            Self::IcmpWithPorts => f.write_str("icmp has no ports"),
-        }
-    }
+/// Why the text of a rule does not parse.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseRuleError {
+    #[error("\"{:.80}\" is not two words, FROM and TO", .0.escape_debug().to_string())]
+    NotTwoWords(String),
+    #[error("only the destination takes ports, not {0}")]
+    SourceWithPorts(String),
+    #[error(transparent)]
+    End(#[from] ParseEndError),
 }
 
 impl Port {
@@ -312,19 +312,16 @@ impl End {
 
 impl Rule {
     /// Parses a rule's text into one rule for each port or range of ports in it.
-    pub fn parse(text: &str) -> Result<Vec<Rule>, String> {
+    pub fn parse(text: &str) -> Result<Vec<Rule>, ParseRuleError> {
         let [from, to] = Vec::from_iter(text.split_whitespace().map(unquoted))[..] else {
-            return Err(format!(
-                "\"{:.80}\" is not two words, FROM and TO",
-                text.escape_debug().to_string()
-            ));
+            return Err(ParseRuleError::NotTwoWords(text.to_owned()));
         };
 
         let from = from.parse::<End>().map_err(|why| match End::parse_with_ports(from) {
-            Ok(_) => format!("only the destination takes ports, not {from}"),
-            Err(_) => why.to_string(),
+            Ok(_) => ParseRuleError::SourceWithPorts(from.to_owned()),
+            Err(_) => why.into(),
         })?;
-        let (to, ports) = End::parse_with_ports(to).map_err(|why| why.to_string())?;
+        let (to, ports) = End::parse_with_ports(to)?;
 
         Ok(ports
             .into_iter()

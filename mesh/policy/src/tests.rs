@@ -107,7 +107,7 @@ fn rules_are_read_as_people_write_them() {
         ("web label:tier", "not a service"),
         ("web label:a=b:99999", "from 1"),
     ] {
-        let why = Rule::parse(text).unwrap_err();
+        let why = Rule::parse(text).unwrap_err().to_string();
         assert!(why.contains(cause), "{text}: {why}");
     }
 }

@@ -71,7 +71,7 @@ fn check_lists(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
         "--env-unset NAME",
     )?;
     model::link_local::check(&model::link_local::opened(spec).collect())
-        .map_err(|why| CommandRefusal::invalid(why, model::link_local::HINT))
+        .map_err(|why| CommandRefusal::invalid(why.to_string(), model::link_local::HINT))
 }
 
 /// Refuses the settings of containers in a service without an image.

@@ -51,11 +51,11 @@ use model::{
     register::{CopyState, VolumeCopy},
     spec::Mode,
 };
-use netd_util::shell::Word;
 
 use self::{
     recorded::{RecordedData, nodes_of_other_stacks},
     sibling_copies::nodes_of_sharers,
+    waits::Wait,
 };
 use super::{
     mounts::{contains_slot, copies, hostname, is_bind, is_moving, is_tracked, old_and_new_mounts, slot_mounts},
@@ -91,6 +91,7 @@ struct Slot {
 }
 
 /// One node's copy of a volume or a bind mount.
+#[derive(Clone, Copy)]
 struct DataLocation<'a> {
     node: NodeId,
     volume: &'a str,
@@ -278,7 +279,7 @@ impl<'a> Seeder<'a> {
 
     fn place_slot(&mut self, slot: &'a Slot, location: Option<DataLocation<'a>>) {
         let node = if let Some(dispute) = notices::describe_dispute(self.intent, self.name, slot.number, &slot.mounts) {
-            Err(dispute)
+            Err(Wait::Dispute(dispute))
         } else if let Some(node) = self.stay_while_contested(slot) {
             node
         } else if let Some(location) = location {
@@ -299,11 +300,12 @@ impl<'a> Seeder<'a> {
                 let node = self.time_move(slot, node);
                 self.seeded.placed.entry(node).or_default()
             }
-            Err(why) => {
+            Err(wait) => {
                 self.stop_if_data_is_elsewhere(slot);
-                self.seeded
-                    .problem
-                    .get_or_insert(format!("{}.{} {why}", self.name, slot.number));
+                if self.seeded.problem.is_none() {
+                    let why = self.describe_wait(slot, wait);
+                    self.seeded.problem = Some(format!("{}.{} {why}", self.name, slot.number));
+                }
                 &mut self.seeded.waiting
             }
         };
@@ -311,13 +313,13 @@ impl<'a> Seeder<'a> {
     }
 
     /// Returns the node for a slot whose data is at `location`, or the reason why it must wait.
-    fn place_at(&self, slot: &'a Slot, location: &DataLocation<'_>) -> Result<NodeId, String> {
+    fn place_at(&self, slot: &'a Slot, location: &DataLocation<'a>) -> Result<NodeId, Wait<'a>> {
         let Some(filter) = self.obstacle(location.node) else {
             return self.check_volumes_together(slot, location);
         };
         // The node is not lost, so even a slot that may move does not start without its data.
         if let Filter::Outage(outage) = filter {
-            return Err(netd_gossip::outage::describe_wait(self.intent, location.node, outage).to_string());
+            return Err(Wait::Outage(location.node, outage));
         }
 
         // A move leaves an unfinished or outdated copy on another node, where ordinary placement might put the slot.
@@ -326,14 +328,14 @@ impl<'a> Seeder<'a> {
             .copies_of(slot)
             .any(|other| other.copy.state == CopyState::Outdated || is_moving(self.intent, other.volume, other.node));
         if was_moved || stays(self.intent, &self.service.spec) {
-            return Err(self.explain_wait(slot, location, filter));
+            return Err(Wait::CopyOutOfReach(*location, filter));
         }
         Ok(self.usable_current_node(slot))
     }
 
     /// Makes a slot that stays with its data wait if its volumes are split over nodes. It would otherwise get an
     /// empty volume at `location`, while another node has unused files for it.
-    fn check_volumes_together(&self, slot: &'a Slot, location: &DataLocation<'_>) -> Result<NodeId, String> {
+    fn check_volumes_together(&self, slot: &'a Slot, location: &DataLocation<'a>) -> Result<NodeId, Wait<'a>> {
         if !stays(self.intent, &self.service.spec) {
             return Ok(location.node);
         }
@@ -349,17 +351,7 @@ impl<'a> Seeder<'a> {
             return Ok(location.node);
         };
 
-        let volume = other.volume;
-        let there = hostname(self.intent, other.node, other.copy);
-        let here = hostname(self.intent, location.node, location.copy);
-        Err(format!(
-            "waits, since its volume {} is on {here}, and {volume} on {there}; to join them: netctl volume move {volume} {here} --from {there}; \
-             to start without it: netctl volume rm {volume} --node {there} --forget",
-            location.volume,
-            volume = Word(&volume),
-            here = Word(&here),
-            there = Word(&there)
-        ))
+        Err(Wait::SplitVolumes { own: *location, other })
     }
 
     fn is_in_use(&self, copy: &VolumeCopy) -> bool {
@@ -368,7 +360,7 @@ impl<'a> Seeder<'a> {
 
     /// Finds the node for a slot that has not run on its volumes yet, by a copy that another service or a plain
     /// container has made. The error says why the slot must wait.
-    fn adopt_copy(&self, slot: &'a Slot) -> Result<NodeId, String> {
+    fn adopt_copy(&self, slot: &'a Slot) -> Result<NodeId, Wait<'a>> {
         let present = self.usable_current_node(slot);
         if present != NOWHERE && self.may_have_data_on(slot, present) {
             return Ok(present);
@@ -378,7 +370,7 @@ impl<'a> Seeder<'a> {
     }
 
     /// Sends a slot to the first of the `adoptable` copies, unless the user has to choose between them.
-    fn adopt_first(&self, slot: &'a Slot, adoptable: &[DataLocation<'a>]) -> Result<NodeId, String> {
+    fn adopt_first(&self, slot: &'a Slot, adoptable: &[DataLocation<'a>]) -> Result<NodeId, Wait<'a>> {
         let present = self.usable_current_node(slot);
         let Some(best) = adoptable.first() else {
             return Ok(present);
@@ -402,7 +394,10 @@ impl<'a> Seeder<'a> {
                     .iter()
                     .map(|location| hostname(self.intent, location.node, location.copy)),
             );
-            return Err(notices::describe_choice(best.volume, &hosts));
+            return Err(Wait::UnchosenCopy {
+                volume: best.volume,
+                hosts,
+            });
         }
         if is_confirmed {
             self.place_at(slot, best)
@@ -470,9 +465,9 @@ impl<'a> Seeder<'a> {
         &self,
         slot: &Slot,
         node: NodeId,
-        adoptable: &[DataLocation<'_>],
-    ) -> Result<(), String> {
-        let mut by_path: BTreeMap<&str, Vec<&DataLocation<'_>>> = BTreeMap::new();
+        adoptable: &[DataLocation<'a>],
+    ) -> Result<(), Wait<'a>> {
+        let mut by_path: BTreeMap<&str, Vec<&DataLocation<'a>>> = BTreeMap::new();
         for location in adoptable {
             if is_bind(location.volume) && self.rename_likelihood(location) != RenameLikelihood::Unrelated {
                 by_path.entry(location.volume).or_default().push(location);

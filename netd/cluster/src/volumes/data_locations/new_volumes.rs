@@ -13,6 +13,7 @@ use model::{
 use super::{
     DataLocation, Seeder, Slot,
     recorded::{has_user_with_number, nodes_of_other_stacks},
+    waits::Wait,
 };
 use crate::placement::nodes_within_constraints;
 use crate::volumes::{
@@ -24,7 +25,7 @@ use crate::volumes::{
 
 impl<'a> Seeder<'a> {
     /// Keeps a slot with its former files while a rival has its new ones, so that its old task can go on.
-    pub(super) fn stay_while_contested(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
+    pub(super) fn stay_while_contested(&self, slot: &Slot) -> Option<Result<NodeId, Wait<'a>>> {
         let replica = Replica::with_mount_change(self.intent, self.name, slot.number)?;
         replica
             .find_rival(&mut OtherUsers::default())
@@ -33,7 +34,7 @@ impl<'a> Seeder<'a> {
 
     /// Returns the node of the slot's new volume, or the reason why it waits. Returns `None` if it has no new volume on
     /// another node, or keeps some of its files.
-    pub(super) fn follow_new_volume(&self, slot: &'a Slot) -> Option<Result<NodeId, String>> {
+    pub(super) fn follow_new_volume(&self, slot: &'a Slot) -> Option<Result<NodeId, Wait<'a>>> {
         let (specified, dropped): (Vec<_>, Vec<_>) = self
             .latest_entries(slot)
             .filter(|entry| entry.files.state != FilesState::Orphaned && !entry.files.is_global)

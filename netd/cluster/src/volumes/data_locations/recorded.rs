@@ -17,7 +17,7 @@ use model::{
     storage::writes_data,
 };
 
-use super::{DataLocation, NOWHERE, Seeder, Slot};
+use super::{DataLocation, NOWHERE, Seeder, Slot, waits::Wait};
 use crate::{
     placement::Filter,
     stored::Rules,
@@ -211,7 +211,7 @@ pub(super) fn nodes_of_other_stacks(intent: &Intent, name: &Name, spec: &Service
 
 impl<'a> Seeder<'a> {
     /// Returns the slot's node or the reason why it waits, or `None` if the record does not decide.
-    pub(super) fn place_by_record(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
+    pub(super) fn place_by_record(&self, slot: &Slot) -> Option<Result<NodeId, Wait<'a>>> {
         let own = self.recorded.own.get(&slot.number).map_or(&[][..], Vec::as_slice);
         let current = own.iter().filter(|entry| entry.files.state == FilesState::Current);
         if let Some(entry) = current.min_by_key(|entry| Some(entry.files.node) != slot.current_node) {
@@ -247,7 +247,7 @@ impl<'a> Seeder<'a> {
             .is_some_and(|host| self.check.is_within_constraints(host))
     }
 
-    fn follow_predecessor(&self, slot: &Slot) -> Option<Result<NodeId, String>> {
+    fn follow_predecessor(&self, slot: &Slot) -> Option<Result<NodeId, Wait<'a>>> {
         let spec = &self.service.spec;
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
         for entry in &self.recorded.of_predecessors {
@@ -330,11 +330,11 @@ impl<'a> Seeder<'a> {
         let places = candidates
             .iter()
             .map(|entry| format!("{} ({})", entry.hostname(self.intent), entry.replica.service));
-        Some(Err(self.describe_ambiguity(
-            &candidates[0].files.source,
-            places.collect(),
-            spec.replicas as usize,
-        )))
+        Some(Err(Wait::Ambiguity {
+            path: &candidates[0].files.source,
+            places: places.collect(),
+            slots: spec.replicas as usize,
+        }))
     }
 
     /// Whether a predecessor has never been seen on these files, while a replica with another number runs on them.
@@ -367,10 +367,10 @@ impl<'a> Seeder<'a> {
             && self.recorded.entries_at(location).all(|entry| entry.files.is_global)
     }
 
-    pub(super) fn go_to(&self, entry: &Entry<'_>) -> Result<NodeId, String> {
+    pub(super) fn go_to(&self, entry: &Entry<'a>) -> Result<NodeId, Wait<'a>> {
         match self.obstacle(entry.files.node) {
             None => Ok(entry.files.node),
-            Some(filter) => Err(self.explain_recorded_wait(entry, filter)),
+            Some(filter) => Err(Wait::FilesOutOfReach(*entry, filter)),
         }
     }
 
@@ -498,8 +498,8 @@ impl<'a> Seeder<'a> {
     pub(super) fn check_volume_is_unambiguous(
         &self,
         slot: &Slot,
-        alternatives: &[&DataLocation<'_>],
-    ) -> Result<(), String> {
+        alternatives: &[&DataLocation<'a>],
+    ) -> Result<(), Wait<'a>> {
         let [first, _second, ..] = alternatives else {
             return Ok(());
         };

@@ -2,7 +2,7 @@
 //!
 //! These messages are part of the state, so a new wording needs a flag in [`Rules`].
 
-use model::{Name, intent::Availability, register::CopyState, replica_files::FilesState};
+use model::{Name, NodeId, Outage, intent::Availability, register::CopyState, replica_files::FilesState};
 use netd_util::shell::Word;
 
 use super::{DataLocation, Seeder, Slot};
@@ -11,6 +11,7 @@ use crate::{
     stored::Rules,
     volumes::{
         mounts::{copies, hostname, is_bind},
+        notices::describe_choice,
         replica_files::Entry,
         scope::stays,
         unnamed::unnamed_of_slot,
@@ -22,9 +23,61 @@ const AWAIT_NODE: &str = "it starts when that node is back; if the node is lost 
 /// Docker creates a missing volume, but not the source of a bind.
 const WITHOUT_BIND: &str = "to start without it, create that folder on the other nodes, then";
 
-impl Seeder<'_> {
+/// Why a slot gets no node.
+pub(super) enum Wait<'a> {
+    /// A confined worker claims the slot's data. The text describes that claim.
+    Dispute(String),
+    /// The node with the slot's data is up, but lacks netd or netd-run.
+    Outage(NodeId, Outage),
+    /// The filter excludes the node with the slot's copy in the register.
+    CopyOutOfReach(DataLocation<'a>, Filter),
+    /// The filter excludes the node with files that only the record of replicas ties to the slot.
+    FilesOutOfReach(Entry<'a>, Filter),
+    /// Another node has unused files for one of the slot's volumes.
+    SplitVolumes {
+        own: DataLocation<'a>,
+        other: DataLocation<'a>,
+    },
+    /// The operator must choose or confirm one of the copies on `hosts`.
+    UnchosenCopy { volume: &'a str, hosts: Vec<&'a str> },
+    /// `places` names the nodes on which earlier services have files in `path`, and `slots` is the number of slots
+    /// that mount it.
+    Ambiguity {
+        path: &'a str,
+        places: Vec<String>,
+        slots: usize,
+    },
+}
+
+impl<'a> Seeder<'a> {
+    pub(super) fn describe_wait(&self, slot: &Slot, wait: Wait<'a>) -> String {
+        match wait {
+            Wait::Dispute(description) => description,
+            Wait::Outage(node, outage) => netd_gossip::outage::describe_wait(self.intent, node, outage).to_string(),
+            Wait::CopyOutOfReach(location, filter) => self.explain_wait(slot, &location, filter),
+            Wait::FilesOutOfReach(entry, filter) => self.explain_recorded_wait(&entry, filter),
+            Wait::SplitVolumes { own, other } => self.describe_split(own, other),
+            Wait::UnchosenCopy { volume, hosts } => describe_choice(volume, &hosts),
+            Wait::Ambiguity { path, places, slots } => self.describe_ambiguity(path, places, slots),
+        }
+    }
+
+    fn describe_split(&self, own: DataLocation<'_>, other: DataLocation<'_>) -> String {
+        let volume = other.volume;
+        let there = hostname(self.intent, other.node, other.copy);
+        let here = hostname(self.intent, own.node, own.copy);
+        format!(
+            "waits, since its volume {} is on {here}, and {volume} on {there}; to join them: netctl volume move {volume} {here} --from {there}; \
+             to start without it: netctl volume rm {volume} --node {there} --forget",
+            own.volume,
+            volume = Word(&volume),
+            here = Word(&here),
+            there = Word(&there)
+        )
+    }
+
     /// Why a slot waits until the operator says which of the `candidates` has its files.
-    pub(super) fn ask_for_constraint(&self, path: &str, candidates: &[&DataLocation<'_>], slots: usize) -> String {
+    pub(super) fn ask_for_constraint(&self, path: &'a str, candidates: &[&DataLocation<'_>], slots: usize) -> Wait<'a> {
         let places = Vec::from_iter(candidates.iter().map(|location| {
             let users = Vec::from_iter(location.copy.users.keys().map(Name::as_str));
             format!(
@@ -33,11 +86,10 @@ impl Seeder<'_> {
                 users.join(", ")
             )
         }));
-        self.describe_ambiguity(path, places, slots)
+        Wait::Ambiguity { path, places, slots }
     }
 
-    /// `places` names the nodes that have `path`, and `slots` is the number of slots that mount it.
-    pub(super) fn describe_ambiguity(&self, path: &str, mut places: Vec<String>, slots: usize) -> String {
+    fn describe_ambiguity(&self, path: &str, mut places: Vec<String>, slots: usize) -> String {
         places.sort();
 
         // Replicas that were bound to one node would all write to its files.
@@ -55,7 +107,7 @@ impl Seeder<'_> {
     }
 
     /// Tells the user that the slot waits for the node with its data, which `filter` excludes, and what to do.
-    pub(super) fn explain_wait(&self, slot: &Slot, location: &DataLocation<'_>, filter: Filter) -> String {
+    fn explain_wait(&self, slot: &Slot, location: &DataLocation<'_>, filter: Filter) -> String {
         let rules = Rules::of(self.intent);
         let volume = location.volume;
         let host = hostname(self.intent, location.node, location.copy);
@@ -162,7 +214,7 @@ impl Seeder<'_> {
     }
 
     /// Like [`Self::explain_wait`], for files that only the record of replicas ties to the slot.
-    pub(super) fn explain_recorded_wait(&self, entry: &Entry<'_>, filter: Filter) -> String {
+    fn explain_recorded_wait(&self, entry: &Entry<'_>, filter: Filter) -> String {
         let host = entry.hostname(self.intent);
         let obstacle = match filter {
             Filter::Outage(outage) => {
