@@ -10,6 +10,7 @@ use model::{
     intent::{Availability, Role, Trust},
 };
 use netd_util::fault_injection::{self, Mutant};
+use subtle::ConstantTimeEq;
 
 use super::{Applied, Cause, CommandRefusal, NewNode, Secret, State};
 
@@ -91,7 +92,7 @@ impl State {
         };
         let is_valid = self
             .secret(name)
-            .is_some_and(|expected| constant_time_eq(expected, &secret.0));
+            .is_some_and(|expected| expected.ct_eq(&secret.0).into());
         if !is_valid && !fault_injection::on(Mutant::AnyToken) {
             return Err(CommandRefusal::new(
                 Code::Forbidden,
@@ -102,11 +103,6 @@ impl State {
 
         self.add_node(index, node, availability)
     }
-}
-
-/// Compares without stopping at the first difference, so that timing reveals nothing about a token's content.
-fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
-    a.len() == b.len() && a.iter().zip(b).fold(0, |acc, (x, y)| acc | (x ^ y)) == 0
 }
 
 #[cfg(test)]
