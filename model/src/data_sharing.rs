@@ -167,7 +167,7 @@ impl<'a> Program<'a> {
     /// They may also differ in the name of a pushed image, because a build names the image after its service.
     ///
     /// This is a guess, which `DataRules::Stay` does not need. Under other rules it decides which tasks wait, so a
-    /// change would either stop or endanger services that work with release 0.5.
+    /// change would either stop or endanger services that work today.
     pub fn survives_rename_as(&self, other: &Program<'_>) -> bool {
         let is_same_image = self.repository == other.repository || (self.is_pushed() && other.is_pushed());
         is_same_image && self.entrypoint == other.entrypoint && self.has_same_role_as(other)

@@ -186,7 +186,7 @@ fn are_twins(ours: &Access<'_>, theirs: &Access<'_>) -> bool {
     let have_other_inputs = inputs[0] != inputs[1] && inputs.iter().all(|hash| !hash.is_empty());
     let have_other_variables = ours.writer.environment != theirs.writer.environment;
     let are_two_roles = ours.writer.stack == theirs.writer.stack && (have_other_variables || have_other_inputs);
-    // Pairs from before release 0.5 had no way to ask for permission.
+    // These pairs shared their files before there was a way to ask for permission.
     let is_older_pair = ours.writer.is_older_sharer && theirs.writer.is_older_sharer;
     ours.program == theirs.program && !are_two_roles && !is_older_pair
 }

@@ -115,7 +115,7 @@ fn count_label_rules(name: &Name, spec: &ServiceSpec) -> Result<usize, LabelFaul
 ///
 /// Also updates `spec`: a changed label replaces the mode that a flag has set earlier.
 pub fn admit_service(intent: &Intent, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
-    // Release 0.3 stored labels unchecked, and such a service must stay changeable. So an update may keep a fault
+    // A stored service may have unchecked labels, and must stay changeable. So an update may keep a fault
     // or a policy that the service already has. `RuleSet::warnings` reports faulty labels instead.
     let old = intent.services.get(name).map(|service| &service.spec);
     let rule_count = match count_label_rules(name, spec) {

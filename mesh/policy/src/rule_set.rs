@@ -62,7 +62,7 @@ impl<'a> RuleSet<'a> {
     /// Collects the rules of all origins.
     ///
     /// Texts and labels that do not parse are skipped, and so allow nothing. The API rejects new ones, but
-    /// release 0.3 stored labels unchecked. [`Self::warnings`] reports those.
+    /// stored labels may be unchecked. [`Self::warnings`] reports those.
     pub fn new(intent: &'a Intent) -> Self {
         let typed = intent
             .fields

@@ -280,7 +280,7 @@ fn warn_of_labels(name: &Name, service: &Service, warnings: &mut Vec<String>) {
         ));
     }
 
-    // Release 0.3 stored labels unchecked, so they may be invalid.
+    // Stored labels may never have been checked.
     if let Err(error) = admission::check_labels(name, &service.spec) {
         warnings.push(format!("{name}: {}", error.message));
     }

@@ -311,7 +311,7 @@ pub fn follow_labels(spec: &mut ServiceSpec, previous: &ServiceSpec) -> Result<(
 
 /// Whether the service's HTTPS labels are unchanged, and have never taken effect.
 ///
-/// Release 0.3 stored any label without checking it, and such a service must remain updatable.
+/// A stored service may have labels that were never checked, and it must remain updatable.
 pub fn has_dormant_labels(spec: &ServiceSpec, previous: &ServiceSpec) -> bool {
     let stored = routes_of(previous);
     let are_in_effect = check_labels(previous).is_ok_and(|routes| routes.keys().all(|key| stored.contains_key(key)));

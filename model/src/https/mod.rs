@@ -2,7 +2,7 @@
 //!
 //! A *route* leads from a public host name, or from a path below it, to a port of a service's tasks or to a redirect.
 //! Users set routes with netctl or in labels. A service stores a route with only a port and a certificate in its field
-//! `https`, where programs of release 0.4 see it, and any other in `https_routes`. The functions here hide that split.
+//! `https`, and any other in `https_routes`. The functions here hide that split.
 
 mod key;
 mod labels;
@@ -30,7 +30,7 @@ pub const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/direct
 pub const DEFAULT_DNS_IMAGE: &str = "goacme/lego:v4.35.2";
 /// The release of Caddy that the tests run. `cluster init` stores it in the setting `https-image`.
 pub const DEFAULT_IMAGE: &str = "caddy:2.11.2";
-/// The proxy's image in a cluster that was made before release 0.5, and has not chosen another.
+/// The proxy's image in a cluster whose stored state lacks that setting.
 pub const IMAGE_WITHOUT_SETTING: &str = "caddy:2.11";
 /// The proxy holds the keys of all certificates, so by default it runs only on managers.
 pub const DEFAULT_CONSTRAINT: &str = "node.role==manager";

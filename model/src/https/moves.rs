@@ -1,8 +1,8 @@
 //! Decides which service serves a route that two services have.
 //!
 //! A route moves in two steps: the new service takes it, and then the old one gives it up. In between, the old one
-//! serves it, because the new one may not be ready, unless the new one adds a password or an allow list. In a format
-//! before 0.6, the automatic rollback of a former holder makes two services share a route too.
+//! serves it, because the new one may not be ready, unless the new one adds a password or an allow list. A stored
+//! state may also have a route that two services share after the automatic rollback of a former holder.
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,7 @@
 //! is under way when it gets its signal. See docs/design/contracts.md, "Draining".
 //!
 //! A task whose siblings go away while it waits for its connections becomes ready again in the same way. Its node
-//! decides all this alone, so nodes of older releases need not know the rule.
+//! decides all this alone.
 
 use std::time::Duration;
 

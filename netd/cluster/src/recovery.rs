@@ -21,7 +21,7 @@
 //! other node. Otherwise its claim stops the slot until the operator decides.
 //!
 //! Specifications are not taken over: a restore may be meant to undo them, and workers lack the secrets that they name.
-//! A log in the format of 0.3 has none of these marks, and a node then reports only to keep its encrypted tunnel.
+//! A log from a very old backup has none of these marks, and a node then reports only to keep its encrypted tunnel.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -86,8 +86,8 @@ fn encrypts(intent: &Intent) -> bool {
     intent.fields.cluster.encryption_phase.sends_encrypted()
 }
 
-/// Whether the log waits for this node's report. A log in the format of 0.3 lists no such nodes, and needs one only to
-/// stay encrypted.
+/// Whether the log waits for this node's report. A log from a very old backup lists no such nodes, and needs one only
+/// to stay encrypted.
 pub fn must_report(local: &Intent, offered: &Intent, me: NodeId) -> bool {
     match offered.fields.cluster.recovery {
         Some(_) => offered.fields.node(me).unmet,
@@ -205,7 +205,7 @@ impl Survivor {
         }
     }
 
-    /// The patches that let this node keep its encrypted tunnel. They fit the format of 0.3.
+    /// The patches that let this node keep its encrypted tunnel.
     pub fn keep_tunnel(&self, intent: &Intent, node: NodeId) -> Vec<ObjectPatch> {
         let Some(tunnel) = self.tunnel.as_ref().filter(|tunnel| tunnel.phase.sends_encrypted()) else {
             return Vec::new();

@@ -26,7 +26,7 @@ pub enum AddressChange {
     Request(NodeId, AddressRequest),
     /// The leader's request in the name of a dead node. It has no effect if the node is up again.
     Reclaim(NodeId, AddressRequest),
-    /// Moves a VIP to another offset. It has no effect unless netd has chosen that VIP, and `to` is free. Since 0.4.
+    /// Moves a VIP to another offset. It has no effect unless netd has chosen that VIP, and `to` is free.
     MoveVip { from: u32, to: u32 },
 }
 

@@ -12,8 +12,8 @@
 //!
 //! # The ledger
 //!
-//! The change to a ledger is permanent, and changes no address. Only commands and fields that release 0.3 has added
-//! open a ledger, so older logs replay as before.
+//! The change to a ledger is permanent, and changes no address. Only `Command::Addresses` and named fields open
+//! a ledger, so logs without them replay as they were written.
 //!
 //! Each offset is in one node's block, in the ledger, or free. Blocks have no holes, so routes and filters need no
 //! exceptions. When a single address inside a block is needed, its node must first split the whole block. A node that

@@ -2,7 +2,7 @@
 //!
 //! A *setting* is a text in the service's specification that may be a template: a variable, the hostname, or part of
 //! a mount. A task with an image is a container, and gets the values that Swarm would give. Any other is a process,
-//! and keeps those of release 0.1. A *run* is one start of a container; its id is `.Task.ID`.
+//! and gets netd's own. A *run* is one start of a container; its id is `.Task.ID`.
 
 use model::{
     ApiError, Intent, Name, NodeId, ServiceSpec,
@@ -22,7 +22,7 @@ pub(crate) const MAX_GROWTH: usize = 128 << 10;
 /// Differs from [`TaskContext::SAMPLE_RUN`] in every character.
 const OTHER_RUN: &str = "z012345678901234567890123";
 
-/// Whether a setting has only the substitutions of release 0.2.
+/// Whether a setting has only simple substitutions, which need no engine for Go's templates.
 pub(crate) fn is_simple_setting(spec: &ServiceSpec, text: &str) -> bool {
     if !text.contains("{{") {
         return true;
@@ -180,7 +180,7 @@ impl TaskContext<'_> {
         })
     }
 
-    /// The values for the templates of release 0.1.
+    /// The values for the templates of a process.
     fn plain(&self) -> Fill<'_> {
         Fill {
             service: self.service,

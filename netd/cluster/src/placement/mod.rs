@@ -157,7 +157,7 @@ pub struct PlacementRequest<'a> {
     pub gpus: u64,
     /// The nodes that lack a daemon which the service needs.
     pub outages: BTreeMap<NodeId, Outage>,
-    /// Whether spreading over labels overlooks the slots on nodes that take no more, as it does up to release 0.5.
+    /// Whether spreading over labels overlooks the slots on nodes that take no more. Only old logs need that.
     pub spread_ignores_full_nodes: bool,
 }
 

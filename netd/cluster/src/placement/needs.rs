@@ -22,7 +22,7 @@ pub enum Need {
     Runtime(String),
     /// An engine without `userns-remap`. With it, Docker gives neither privileges nor the host's namespaces.
     NoRemap,
-    /// Any described engine. A netd-run of 0.2 describes none, and would ignore the settings.
+    /// Any described engine. A runner that describes none would ignore the settings.
     Engine,
 }
 

@@ -1,7 +1,7 @@
 //! Parses and displays the settings of the cluster, which users give as `KEY=VALUE`.
 //!
-//! There are two kinds. The original [`Key`]s are stored in `ClusterSettings`, whose format is frozen. Later settings
-//! are stored in [`ClusterFields`], and described in `table`. This module presents both as one list.
+//! There are two kinds. The original [`Key`]s are stored in `ClusterSettings`, whose encoding cannot grow. Later
+//! settings are stored in [`ClusterFields`], and described in `table`. This module presents both as one list.
 
 mod dns_resolvers;
 mod new_cluster;
@@ -148,7 +148,7 @@ fn unknown_setting(key: &str) -> ApiError {
 
 /// Lists each setting with its value in effect.
 ///
-/// The caller supplies `worker_access`, because the intent lacks a value that was set in an older format.
+/// The caller supplies `worker_access`, because a stored state may have that value as a secret, outside the intent.
 pub fn views(intent: &Intent, worker_access: Option<CallerRole>) -> Vec<SettingView> {
     let mut fields = (*intent.fields.cluster).clone();
     fields.encryption = intent.fields.wants_encryption();

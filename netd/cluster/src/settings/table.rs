@@ -1,7 +1,7 @@
 //! Describes how to parse, show and check each setting that is stored in [`ClusterFields`]. A new setting is a new
 //! row of [`TABLE`].
 //!
-//! The others are the released [`Key`](model::settings::Key)s, to which none can be added.
+//! The others are the original [`Key`](model::settings::Key)s, to which none can be added.
 
 use model::{
     ApiError, Code, Intent,

@@ -198,33 +198,33 @@ pub enum Command {
         /// The public part, which all nodes receive.
         trust: Trust,
     },
-    /// Applies `command` if the object that it changes has one of these entity tags. Since release 0.2.
+    /// Applies `command` if the object that it changes has one of these entity tags.
     IfMatch {
         tags: Vec<String>,
         #[serde(deserialize_with = "inner_command::<0, _, _>")]
         command: Box<Command>,
     },
-    /// Stores a secret or config under a new name. Since release 0.2.
+    /// Stores a secret or config under a new name.
     CreateFile {
         kind: FileKind,
         name: String,
         spec: FileSpec,
     },
-    /// Sets (`Some`) or removes (`None`) labels of a secret or config. Since release 0.2.
+    /// Sets (`Some`) or removes (`None`) labels of a secret or config.
     LabelFile {
         kind: FileKind,
         name: String,
         labels: BTreeMap<String, Option<String>>,
     },
-    /// Removes a secret or config. Refused while a service uses it. Since release 0.2.
+    /// Removes a secret or config. Refused while a service uses it.
     RemoveFile { kind: FileKind, name: String },
-    /// Takes slots of a job out of the placement for good. Has no effect on another generation. Since release 0.2.
+    /// Takes slots of a job out of the placement for good. Has no effect on another generation.
     EndJobTasks {
         service: Name,
         generation: u64,
         ends: JobEnds,
     },
-    /// Applies `command`, and annotates the object that it creates or changes. Since release 0.2.
+    /// Applies `command`, and annotates the object that it creates or changes.
     Annotated {
         /// For a new network.
         labels: BTreeMap<String, String>,
@@ -233,7 +233,7 @@ pub enum Command {
         #[serde(deserialize_with = "inner_command::<1, _, _>")]
         command: Box<Command>,
     },
-    /// Changes named fields of the cluster, a network or a node. Since release 0.3.
+    /// Changes named fields of the cluster, a network or a node.
     SetFields {
         #[serde(with = "model::json_text")]
         patch: ObjectPatch,
@@ -241,29 +241,28 @@ pub enum Command {
         #[serde(deserialize_with = "inner_command::<2, _, _>")]
         command: Option<Box<Command>>,
     },
-    /// Keeps slots of a service other than a job from running again. Has no effect on another generation. Since
-    /// release 0.3.
+    /// Keeps slots of a service other than a job from running again. Has no effect on another generation.
     EndTasks {
         service: Name,
         generation: u64,
         ends: JobEnds,
     },
-    /// Changes the single addresses of a network. Since release 0.3.
+    /// Changes the single addresses of a network.
     Addresses { vni: Vni, change: AddressChange },
-    /// Changes the register of volumes. Since release 0.4.
+    /// Changes the register of volumes.
     Volumes(VolumeChange),
-    /// Lets other nodes start the slots that a node has lost. Since release 0.4.
+    /// Lets other nodes start the slots that a node has lost.
     LiftFence(FenceId),
-    /// Merges what a surviving node holds into a log that was restored. Since release 0.4.
+    /// Merges what a surviving node holds into a log that was restored.
     Meet {
         node: NodeId,
         #[serde(with = "model::json_text")]
         survivor: Box<Survivor>,
     },
     /// Rolls a failed update back to a specification that keeps its guards. Has no effect on another generation.
-    /// Since release 0.6, where it replaces [`RolloutEnd::RolledBack`].
+    /// The leader proposes it in place of [`RolloutEnd::RolledBack`].
     RollBackTo(GuardedRollback),
-    /// Opens the new ports of a service. Has no effect unless `revision` has published the newest. Since release 0.7.
+    /// Opens the new ports of a service. Has no effect unless `revision` has published the newest.
     OpenPorts { service: Name, revision: u64 },
 }
 
@@ -374,8 +373,8 @@ impl Command {
         name.into_iter().chain(spec.into_iter().flat_map(ServiceSpec::names))
     }
 
-    /// Whether the command is too new for release 0.1, whose managers stop when they meet it in the log.
-    pub(crate) fn is_too_new_for_0_1(&self) -> bool {
+    /// Whether the command needs an addition to the log's original layout. Snapshots record whether the log has held one.
+    pub(crate) fn extends_original_layout(&self) -> bool {
         if self.names().any(Name::is_newer) {
             return true;
         }

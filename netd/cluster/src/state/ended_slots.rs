@@ -4,7 +4,7 @@
 //! on its node, so that a rolling update runs it there again. It never moves: if the node cannot keep it, it is
 //! placed nowhere. An update reaches only slots that have a node; those that it has yet to reach are *pending*.
 //!
-//! Releases before 0.3 recorded ends only for jobs. Their logs lack [`super::Command::EndTasks`], the only command that
+//! Old logs record ends only for jobs. They lack [`super::Command::EndTasks`], the only command that
 //! lists a slot here, so they replay with the same result. `index` is always the log index of the current command.
 
 use model::{
@@ -195,8 +195,8 @@ impl State {
         if !spec.can_complete() {
             self.forget_ends(index, name, &ends.completed);
         }
-        // Whether failures end a slot depends on whether the service follows Swarm's rules. Release 0.3 inferred
-        // that from other settings, and every manager must come to the same result.
+        // Whether failures end a slot depends on whether the service follows Swarm's rules. A stored service may
+        // imply that by other settings, and every manager must come to the same result.
         if !job::can_fail(&stored::with_legacy_behaviour(spec)) {
             self.forget_ends(index, name, &ends.failed);
         }

@@ -1,4 +1,4 @@
-//! Validates `ServiceSpec::fields`, the settings that services have gained since release 0.3.
+//! Validates `ServiceSpec::fields`, the settings of a service that are stored by name.
 //!
 //! They include platforms, generic resources, gateway hosts, unset variables, and options of mounts and networks.
 //! The state machine runs these checks, so their order and results must be the same in every release.

@@ -49,11 +49,6 @@ struct Extension {
 }
 
 impl State {
-    /// The release of the newest field that the log has held, even in a refused command.
-    pub fn fields_release(&self) -> Option<Release> {
-        self.fields_release
-    }
-
     /// Patches an object's fields, and then applies `command` to the same object. Both take effect, or neither.
     pub(super) fn set_fields(
         &mut self,

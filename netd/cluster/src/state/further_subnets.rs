@@ -1,6 +1,6 @@
 //! Validates and adds a network's *further subnets*: those after its first one of each IP version.
 //!
-//! Users add them when a network runs out of addresses. The encoding of [`Network`] is frozen, so the log stores them
+//! Users add them when a network runs out of addresses. The encoding of [`Network`] cannot grow, so the log stores them
 //! as a named field, and the `Network` in memory has a copy.
 
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Runs the allocator of [`crate::addresses`] on the state.
 //!
-//! A network allocates addresses in one of two ways. It has *pools* of VIPs and of nodes' blocks, as in release 0.2,
+//! A network allocates addresses in one of two ways. It has *pools* of VIPs and of nodes' blocks
 //! until it needs single addresses. Then it changes to a *ledger* for good. A small network, or one with ranges or
 //! reserved addresses, has a ledger from the start. An [`Allocator`] works on a copy of that ledger, which is stored
 //! only if the command succeeds.

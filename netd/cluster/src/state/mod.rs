@@ -120,7 +120,7 @@ const SERVICE_MAX: u32 = u32::MAX - 1;
 
 /// The result of all applied entries.
 ///
-/// Snapshots encode the fields by position, in the layout of release 0.1. Later fields are skipped there, and are
+/// Snapshots encode the fields by position, in a layout that cannot grow. Later fields are skipped there, and are
 /// either stored as *extensions* (see `snapshot`) or derived again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
@@ -161,10 +161,10 @@ pub struct State {
     /// The nodes that each service avoids, with the expiry in ms of log time.
     avoided: BTreeMap<Name, BTreeMap<NodeId, u64>>,
     requests: requests::Requests,
-    /// Whether the log has held a command at which release 0.1 stops. An extension of the snapshot.
+    /// Whether the log has held a command that extends its original layout. Only an extension of the snapshot reads it.
     #[serde(skip)]
     newer_commands: bool,
-    /// See [`State::fields_release`]. Part of the snapshot's extension `fields`.
+    /// The newest format that a command in the log has needed. Only the snapshot's extension `fields` reads it.
     #[serde(skip)]
     fields_release: Option<Release>,
     /// The secrets and configs of users. An extension of the snapshot.
@@ -281,11 +281,6 @@ impl State {
         self.requests.within(ids)
     }
 
-    /// Whether the log has held a command at which a manager of release 0.1 stops.
-    pub fn has_newer_commands(&self) -> bool {
-        self.newer_commands
-    }
-
     /// Advances past an entry without a command: a leader's first entry, or a membership change.
     pub fn skip_entry(&mut self, index: u64) {
         self.applied = index;
@@ -296,8 +291,8 @@ impl State {
 
     /// Runs one command. Wrappers such as [`Command::IfMatch`] call this again for their inner command.
     fn execute(&mut self, index: u64, command: &Command) -> Result<Applied, CommandRefusal> {
-        // Even a refused command stays in the log, where a manager of an older release would stop at it.
-        self.newer_commands |= command.is_too_new_for_0_1();
+        // Even a refused command stays in the log, so snapshots count it too.
+        self.newer_commands |= command.extends_original_layout();
         let release = command.requirement().map(|needed| needed.release);
         self.fields_release = self.fields_release.max(release);
 

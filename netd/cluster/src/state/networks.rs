@@ -241,8 +241,8 @@ impl State {
 
     pub(super) fn remove_network(&mut self, index: u64, name: &Name) -> Result<Applied, CommandRefusal> {
         let vni = self.network(name)?.vni;
-        // Releases before 0.3 never remove `default`. So that their logs replay alike, removing it takes the field
-        // `removed`, which they cannot set.
+        // Old logs may hold a refused removal of `default`. So that they replay alike, removing it takes the field
+        // `removed`, which they lack.
         if name.as_str() == "default" && !self.intent.fields.is_removed(name) {
             return Err(CommandRefusal::conflict(
                 Cause::new("in_use", "network", name),

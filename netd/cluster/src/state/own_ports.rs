@@ -30,7 +30,7 @@ pub fn own_ports(intent: &Intent) -> Vec<(&'static str, PortRange)> {
     ports
 }
 
-/// How a node names netd as the holder of the port of `setting`. The leader recognises this name, also from release 0.5.
+/// How a node names netd as the holder of the port of `setting`. The leader recognises this name.
 pub fn own_port_holder(setting: &str) -> String {
     format!("netd ({setting})")
 }

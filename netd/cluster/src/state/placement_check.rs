@@ -46,7 +46,7 @@ impl State {
             NodeAttribute::parse(key)?;
         }
 
-        // Release 0.2 refuses engine labels, and its log must replay alike. Once the cluster allows them, they are
+        // Old logs hold refusals of engine labels, and must replay alike. Once the cluster allows them, they are
         // rewritten before this check (see `extended_syntax`).
         let mut keys = spec
             .constraints

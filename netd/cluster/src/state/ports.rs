@@ -419,8 +419,8 @@ fn check_mode(
             ),
             format!("{port},mode=host, or --endpoint-mode vip"),
         )),
-        // A replicated service can start the replacement on a free node. Release 0.2 refuses that, so it is allowed
-        // only together with `move_order`, a field of release 0.3.
+        // A replicated service can start the replacement on a free node. Old logs hold refusals of that, so it is
+        // allowed only together with `move_order`, which they lack.
         PublishMode::Host if spec.move_order.is_some() && spec.mode == model::spec::Mode::Replicated => Ok(()),
         PublishMode::Host if starts_first => Err(CommandRefusal::invalid(
             format!(

@@ -1,7 +1,7 @@
 //! The error of a command that the state machine refuses.
 //!
 //! A [`CommandRefusal`] carries the same information as the [`ApiError`] that the user gets. It is a type of its own
-//! because refusals are remembered for retried requests, and so are part of the snapshot's frozen format.
+//! because refusals are remembered for retried requests, and so are part of snapshots.
 
 use std::fmt::Display;
 
@@ -37,7 +37,7 @@ pub struct CommandRefusal {
     pub message: String,
     /// What the user can do about it, often a command.
     pub hint: String,
-    /// Snapshots store this separately, since release 0.1 knows only the other fields.
+    /// Snapshots store this separately, since the encoding of a refusal cannot grow.
     #[serde(skip)]
     pub(super) cause: Option<Box<Cause>>,
 }

@@ -1,6 +1,6 @@
 //! Remembers the details that the API needs to answer a retried request as it answered the first attempt.
 //!
-//! The state machine keeps the outcome of each recent request, but outcomes must stay as release 0.1 computes them.
+//! The state machine keeps the outcome of each recent request, but snapshots store outcomes, so those cannot change.
 //! Anything more goes into a [`Note`] beside the outcome.
 
 use std::collections::BTreeMap;

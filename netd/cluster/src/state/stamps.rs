@@ -3,10 +3,10 @@
 //! The times and versions go into each object's *record* in the intent. The state machine has no clock. Instead the
 //! leader writes its wall clock to the log now and then, and later times are derived from the entries' log time.
 //!
-//! A manager that ran release 0.1 may lack these stamps, so no outcome of a command may depend on them.
+//! A manager's stored state may lack these stamps, so no outcome of a command may depend on them.
 //!
-//! That is why the leader turns a version in `If-Match` into an entity tag before it proposes the command. Objects from
-//! format 1 have no time of creation, nor has a node that a restore adds.
+//! That is why the leader turns a version in `If-Match` into an entity tag before it proposes the command. The oldest
+//! stored objects have no time of creation, nor has a node that a restore adds.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use model::{
 
 use super::{Applied, Command, CommandRefusal, Secret, State, replica_files::RecordInputs};
 
-/// The name of the secret that ties log time to the leader's wall clock. It is stored as a secret because a manager
-/// of release 0.1 would stop at a new command.
+/// The name of the secret that ties log time to the leader's wall clock. Stored logs have it as a secret, so it
+/// has no command of its own.
 const WALL_CLOCK: &str = "wall-clock";
 
 /// Builds the name and value of the secret that tells the state machine the time, in ms since 1970.

@@ -153,8 +153,8 @@ fn check_inserted_labels(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
     }
 }
 
-/// Checks a restart policy against Swarm's wider limits. Older managers refuse such values, so they are allowed only
-/// together with `restart_scope`, a field of release 0.3.
+/// Checks a restart policy against Swarm's wider limits. Old logs hold refusals of such values, so they are allowed
+/// only together with `restart_scope`, which those logs lack.
 fn check_slot_restart(restart: &Restart) -> Result<(), CommandRefusal> {
     if restart.delay_ms.max(restart.window_ms) > MAX_SLOT_RESTART_MS || restart.max_attempts == Some(0) {
         return Err(CommandRefusal::invalid(

@@ -92,28 +92,27 @@ pub enum VolumeChange {
     /// Drops a move, and lets its tasks run on the source again.
     CancelMove { volume: String },
     /// `node` keeps these unnamed volumes for its tasks, and has the sources of these binds. Those of either kind that
-    /// are in `unbound` are not on its disk. Since format 5.
+    /// are in `unbound` are not on its disk.
     Inventory {
         node: NodeId,
         unnamed: Vec<UnnamedUse>,
         binds: Vec<Use>,
         unbound: BTreeSet<String>,
     },
-    /// What `node` had at the sources of replicas when the leader asked at the revision `seen`. Since format 6.
+    /// What `node` had at the sources of replicas when the leader asked at the revision `seen`.
     Examined {
         node: NodeId,
         findings: Vec<FileFinding>,
         seen: u64,
     },
     /// The operator gives up the files that `service` has had at `target`. `node` and `source` narrow them down.
-    /// Since format 6.
     Release {
         service: Name,
         target: String,
         node: Option<NodeId>,
         source: Option<String>,
     },
-    /// `node` knows these writers of its copies, by volume. Since format 6.
+    /// `node` knows these writers of its copies, by volume.
     Writers {
         node: NodeId,
         writers: BTreeMap<String, Option<Vec<DirectoryWriter>>>,

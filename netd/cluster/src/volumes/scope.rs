@@ -19,7 +19,7 @@ pub fn stays(intent: &Intent, spec: &ServiceSpec) -> bool {
     DataRules::of(intent, spec) != DataRules::Move
 }
 
-/// Whether that data includes unnamed volumes and binds. It differs from [`stays`] only before format 7.
+/// Whether that data includes unnamed volumes and binds. It differs from [`stays`] only until the upgrade is finished.
 pub fn stays_with_all(intent: &Intent, spec: &ServiceSpec) -> bool {
     DataRules::of(intent, spec).covers_all_data()
 }

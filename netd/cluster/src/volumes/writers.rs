@@ -35,7 +35,7 @@ use crate::{files::TaskContext, job::logged_end, stored::Rules};
 
 /// Describes the task of a slot. Returns `None` if it writes to no named or kept volume, and to no bind.
 ///
-/// `older_sharers` has the index of each service that shared its files before release 0.5.
+/// `older_sharers` has the index of each service that shared its files before a rule forbade that.
 pub fn describe_writer(
     intent: &Intent,
     name: &Name,

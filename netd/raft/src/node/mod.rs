@@ -207,7 +207,7 @@ impl<D: Disk> RaftNode<D> {
             return Ok(None);
         };
 
-        // Logs of netd 0.1 record no owner, and have one voter.
+        // A stored log may record no owner, and then has one voter.
         let id = match recovered.owner {
             0 => recovered.start.conf.voters.first().copied().unwrap_or(0),
             id => id,

@@ -152,7 +152,7 @@ impl RaftPeer {
             max_inflight_msgs: MAX_INFLIGHT,
             check_quorum: true,
             pre_vote: true,
-            // Must stay off: 0.7.0 joins entries to a waiting empty append at another index (`try_batching`).
+            // Must stay off: raft 0.7.0 joins entries to a waiting empty append at another index (`try_batching`).
             batch_append: false,
             max_uncommitted_size: MAX_UNCOMMITTED,
             ..raft::Config::default()

@@ -44,7 +44,7 @@ fn a_snapshot_keeps_notes_and_causes_behind_the_old_body() {
     assert_eq!(state.remembered(last - 1).unwrap().1, Some(Note::Node(NodeId(2))));
     let refusal = state.remembered(last).unwrap().0.unwrap_err();
     assert_eq!(model::ApiError::from(refusal).reason, "changed");
-    assert!(state.has_newer_commands());
+    assert!(state.newer_commands);
     // Release 0.1 reads it like this.
     assert_eq!(bytes[0], 2);
     assert_eq!(postcard::from_bytes::<State>(&bytes[1..]).unwrap().intent, state.intent);
@@ -81,13 +81,13 @@ fn conditions_do_not_nest() {
 #[test]
 fn each_further_field_of_a_service_makes_its_command_newer() {
     use serde_json::json;
-    assert!(!service_from("web", json!({"replicas": 2})).is_too_new_for_0_1());
+    assert!(!service_from("web", json!({"replicas": 2})).extends_original_layout());
     for spec in [
         json!({"limits": {"pids": 64}}),
         json!({"runner": "vm"}),
         json!({"names_before_ready": true}),
         json!({"job": {}}),
     ] {
-        assert!(service_from("web", spec.clone()).is_too_new_for_0_1(), "{spec}");
+        assert!(service_from("web", spec.clone()).extends_original_layout(), "{spec}");
     }
 }

@@ -190,7 +190,7 @@ fn refusals_change_nothing() {
         assert_eq!(log.no(command).code, code);
     }
     // The log keeps refused commands, and an older manager would stop at them.
-    assert_eq!(log.state.fields_release(), Some(Release(99, 0)));
+    assert_eq!(log.state.fields_release, Some(Release(99, 0)));
     assert_eq!(State::decode(&log.state.encode().unwrap()).unwrap(), log.state);
 }
 

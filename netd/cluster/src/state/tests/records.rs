@@ -48,7 +48,7 @@ fn a_service_of_the_first_release_keeps_its_id_and_gets_times() {
     expected.rollout_ended_ms = Some(5020);
     assert_eq!(web(&log), expected);
     assert_eq!(
-        (reread(&log), log.state.has_newer_commands()),
+        (reread(&log), log.state.newer_commands),
         (2, false),
         "release 0.1 still reads both"
     );
@@ -58,7 +58,7 @@ fn a_service_of_the_first_release_keeps_its_id_and_gets_times() {
     log.ok(service("web", 2, &[]));
     assert!(web(&log).id != expected.id && web(&log).created_ms == 5020);
     log.no(Command::RemoveService { name: name("a_b") });
-    assert!(log.state.has_newer_commands());
+    assert!(log.state.newer_commands);
 }
 
 #[test]

@@ -25,7 +25,7 @@
 //! first, and next a copy of a service that may be this one under an earlier name. If that leaves the choice open, the
 //! slot waits until the user adds a constraint.
 //!
-//! The submodules refine these rules from format 6 on. With `stay`, a slot that no copy lists goes to its own recorded
+//! The submodules refine these rules. With `stay`, a slot that no copy lists goes to its own recorded
 //! files, or else to those of its predecessor, and avoids the nodes on which another stack writes to its sources. Of
 //! several predecessors, the one with most of the slot's sources counts, and then one with its program or paths.
 //!
@@ -420,8 +420,8 @@ impl<'a> Seeder<'a> {
         let mut adoptable = Vec::from_iter(self.copies_of(slot).filter(|location| self.is_adoptable(location)));
         self.narrow_adoptable(slot, &mut adoptable);
 
-        // Release 0.4 has only `move` and `stay`, and ranks without `mounts_on_node` and `rename_likelihood`. Its logs
-        // must replay alike, so these two count only where the policy covers all data.
+        // Old logs were ranked without `mounts_on_node` and `rename_likelihood`, and must replay alike. So these two
+        // count only where the policy covers all data, which it never does in those logs.
         let covers_all_data = stays_with_all(self.intent, &self.service.spec);
         let copies_by_node = count_by_node(&adoptable);
 

@@ -1,6 +1,6 @@
 //! Sends a slot to the existing volume that an update gives it in place of its files, as when two services swap theirs.
 //!
-//! On its old node, the slot would get an empty volume of that name. These rules hold from format 6 on.
+//! On its old node, the slot would get an empty volume of that name.
 //! They cover no binds: no search tells whether the old node has files at that path too.
 
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! Chooses the copy of a volume that is meant for a new slot, if the services of its stack have several.
 //!
 //! A sidecar that names the volume of a database gets a copy of its own if it runs on another node. That copy has the
-//! right name and a user, but not the data. These rules hold from format 6 on.
+//! right name and a user, but not the data.
 
 use std::collections::BTreeSet;
 

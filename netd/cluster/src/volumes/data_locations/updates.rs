@@ -1,4 +1,4 @@
-//! Times the move of a slot whose update gives it a volume on another node. These rules hold from format 6 on.
+//! Times the move of a slot whose update gives it a volume on another node.
 //!
 //! Until the update reaches a slot, its task has the old mounts on any node. Afterwards it has the new ones, also on
 //! a node that it is leaving. So a slot that writes files must move just when the update reaches it. Otherwise one of
