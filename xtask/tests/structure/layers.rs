@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::packages::{self, repository};
 
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Layer {
+pub(crate) enum Layer {
     /// The vocabulary, the cores, `kernel` and the utilities.
     Shared,
     Daemon,
@@ -14,7 +14,7 @@ enum Layer {
     Tools,
 }
 
-fn layer_of(path: &Path) -> Layer {
+pub(crate) fn layer_of(path: &Path) -> Layer {
     let path = path.strip_prefix(repository()).unwrap();
     match path.iter().next().and_then(|directory| directory.to_str()) {
         Some("netd") => Layer::Daemon,

@@ -1,4 +1,4 @@
-//! Reads a crate into modules of tokens, without comments, characters and raw strings.
+//! Reads a crate into modules of tokens, without comments, characters and raw strings. [`comments`] finds the comments.
 
 use std::path::{Path, PathBuf};
 
@@ -33,11 +33,7 @@ fn split(mut rest: &[&str], path: Vec<String>, file: &Path, folder: &Path, tests
     loop {
         let length = match rest {
             [] => break,
-            ["#", "[", "cfg", "(", "test", ")", ..] | ["#", "[", "cfg", "(", "all", "(", "test", ..]
-                if tests == TestCode::Skip =>
-            {
-                item_length(rest)
-            }
+            _ if tests == TestCode::Skip && is_test_item(rest) => item_length(rest),
             ["mod", name, ";", ..] => {
                 let folder = folder.join(name);
                 let files = [folder.with_extension("rs"), folder.join("mod.rs")];
@@ -95,11 +91,46 @@ fn in_word(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-fn lex(mut text: &str) -> Vec<&str> {
+/// Returns the comments of a file outside its test code. Adjacent lines form one comment.
+pub(crate) fn comments(source: &str) -> Vec<String> {
+    let tokens = lex_with_comments(source);
+    let (mut rest, mut found) = (&tokens[..], Vec::new());
+    while !rest.is_empty() {
+        let lines = rest.iter().take_while(|token| is_comment(token)).count();
+        let (comment, code) = rest.split_at(lines);
+        let is_test = is_test_item(code);
+        if lines > 0 && !is_test {
+            let text = comment.iter().map(|line| line.trim_start_matches(['/', '!']).trim());
+            found.push(Vec::from_iter(text).join(" "));
+        }
+        let length = if is_test { item_length(code) } else { 1 };
+        rest = code.get(length..).unwrap_or_default();
+    }
+    found
+}
+
+fn is_test_item(tokens: &[&str]) -> bool {
+    matches!(
+        tokens,
+        ["#", "[", "cfg", "(", "test", ")", ..] | ["#", "[", "cfg", "(", "all", "(", "test", ..]
+    )
+}
+
+fn is_comment(token: &str) -> bool {
+    token.starts_with("//") || token.starts_with("/*")
+}
+
+fn lex(text: &str) -> Vec<&str> {
+    let mut tokens = lex_with_comments(text);
+    tokens.retain(|token| !is_comment(token));
+    tokens
+}
+
+fn lex_with_comments(mut text: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     while let Some(first) = text.chars().next() {
         if let Some(rest) = skip_comment_or_literal(text).or(text.strip_prefix(char::is_whitespace)) {
-            if first == '"' {
+            if first == '"' || is_comment(text) {
                 tokens.push(&text[..text.len() - rest.len()]);
             }
             text = rest;
