@@ -20,7 +20,7 @@ const NODE_TAG: &str = "17e9580676ca64ba";
 
 #[test]
 fn tags_stay_as_released() {
-    let intent = Log::new(0).state.intent();
+    let intent = Log::without_format(0).state.intent();
     let tags = [
         etag::of_node(NodeId(2), Role::Worker, Availability::Active, &BTreeMap::new(), None),
         etag::of_network(&intent.networks[&name("default")]),
@@ -31,7 +31,7 @@ fn tags_stay_as_released() {
 
 #[test]
 fn a_snapshot_keeps_notes_and_causes_behind_the_old_body() {
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     log.ok(Command::SetNodeDown {
         node: NodeId(2),
         down: true,
@@ -52,7 +52,7 @@ fn a_snapshot_keeps_notes_and_causes_behind_the_old_body() {
 
 #[test]
 fn an_unknown_extension_is_refused_only_if_required() {
-    let state = Log::new(0).state;
+    let state = Log::without_format(0).state;
     let with = |required| {
         let list = vec![("later", required, vec![1u8])];
         State::decode(&postcard::to_extend(&(&state, list), vec![3]).unwrap())

@@ -6,7 +6,7 @@ use super::*;
 
 /// Has the gateway `vpn` on the network `app`, and its user `mail`.
 fn log() -> Log {
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     set_format(&mut log, model::Release(0, 5));
     log.ok(network("app", subnet("10.77.0.0/16")));
     let internal = model::NetworkSpec {

@@ -46,13 +46,13 @@ fn older_entries_are_refused_as_before() {
     ];
     let services = services.map(|fields| service_from("web", fields));
     for command in services.into_iter().chain([config("c", "{{if .Task}}{{end}}")]) {
-        let mut log = Log::new(0);
+        let mut log = Log::without_format(0);
         assert!(needed_by(&log, &command).unwrap().is_some(), "{command:?}");
         log.no(command.clone());
         log.ok(extended_syntax::switch());
         log.ok(command);
     }
-    let log = Log::new(0);
+    let log = Log::without_format(0);
     let old = service_from("web", json!({"env": {"A": "{{.Task.ID}}"}, "run": image}));
     assert_eq!(needed_by(&log, &old).unwrap(), None);
     for name in ["2048", "Tasks"] {
@@ -103,7 +103,7 @@ fn settings_expand_or_are_refused() {
             Err("recursion"),
         ),
     ] {
-        let log = Log::new(0);
+        let log = Log::without_format(0);
         let fields = json!({"run": {"image": "web:1"}, "labels": {"k": "a b"}, "annotations": {"netd.name": "Web"}});
         let task = TaskContext {
             intent: &log.state.intent,
@@ -128,7 +128,7 @@ fn only_files_with_the_runs_id_are_fetched_for_each_run() {
         ("{{.Task.ID}}", "web.1", RUN),
         (r#"{{env "ID" | printf "%.3s"}}"#, "web", "0a1"),
     ] {
-        let mut log = Log::new(0);
+        let mut log = Log::without_format(0);
         log.ok(extended_syntax::switch());
         log.ok(config("c", template));
         let run = json!({"image": "web:1", "configs": [{"source": "c"}]});
@@ -148,7 +148,7 @@ fn only_files_with_the_runs_id_are_fetched_for_each_run() {
 
 #[test]
 fn the_refusal_of_a_file_quotes_nothing() {
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     log.ok(extended_syntax::switch());
     for (name, template, words) in [
         ("a", r#"{{secret "hunter2" | print}}"#, "does not have"),
@@ -166,7 +166,7 @@ proptest::proptest! {
     #[test]
     fn no_template_panics(words in proptest::collection::vec(0..WORDS.len(), 0..12)) {
         let text: String = words.into_iter().flat_map(|at| [WORDS[at], " "]).collect();
-        let _ = needed_by(&Log::new(0), &service_from("web", json!({"env": {"A": format!("{{{{{text}}}}}")}})));
+        let _ = needed_by(&Log::without_format(0), &service_from("web", json!({"env": {"A": format!("{{{{{text}}}}}")}})));
     }
 }
 

@@ -72,7 +72,7 @@ fn the_stored_forms_stay() {
     assert_eq!(text(&encoded(set(of_node("a")))), format!("{}{patch}\0", text(&head)));
     // One further field, its variant, length of the text.
     assert!(encoded(web("a")).ends_with(b"\x01\x0a\x11{\"example\":[\"a\"]}"));
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     log.ok(set(of_node("a")));
     let snapshot = log.state.encode().unwrap();
     let body = r#"{"release":[99,0],"objects":{"nodes":{"2":{"example":["a"]}}}}"#;
@@ -83,7 +83,7 @@ fn the_stored_forms_stay() {
 #[test]
 fn a_field_changes_the_tag_and_the_version_of_its_object() {
     for patch in [of_cluster, of_node, |value: &str| of_network("default", value)] {
-        let mut log = Log::new(1);
+        let mut log = Log::without_format(1);
         let (clock, time) = wall_clock(5000);
         log.ok(Command::SetSecrets([(clock, Some(time))].into()));
         let key = patch("a").object();
@@ -110,7 +110,7 @@ fn a_network_gets_its_fields_and_labels_at_once_and_loses_them_with_its_removal(
     let command = create().with_fields(of_network("app", "a")).annotated(BTreeMap::new());
     let in_other_order = create().annotated(BTreeMap::new()).with_fields(of_network("app", "a"));
     assert_eq!(command, in_other_order);
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     log.ok(command);
     assert_eq!(log.state.intent.fields.network(&name("app")).example, ["a"]);
     assert_eq!(
@@ -125,7 +125,7 @@ fn a_network_gets_its_fields_and_labels_at_once_and_loses_them_with_its_removal(
 
 #[test]
 fn a_removed_network_takes_no_service_and_default_goes_only_with_the_field() {
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     let default = name("default");
     let service = || service_from("web", json!({}));
     log.ok(set(ObjectPatch::removed(&default, true)));
@@ -141,7 +141,7 @@ fn a_removed_network_takes_no_service_and_default_goes_only_with_the_field() {
 
 #[test]
 fn a_process_cannot_join_a_network_of_docker() {
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     let fields = serde_json::from_value(json!({"docker_network": "{}"})).unwrap();
     let patch = ObjectPatch::Network(name("lan"), Patch::between(&Default::default(), &fields));
     log.ok(network("lan", Default::default()).with_fields(patch));
@@ -152,7 +152,7 @@ fn a_process_cannot_join_a_network_of_docker() {
 
 #[test]
 fn a_repeated_creation_is_satisfied_only_by_equal_fields() {
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     log.ok(create_app("a"));
     for (command, satisfied) in [
         (create_app("a"), true),
@@ -173,7 +173,7 @@ fn refusals_change_nothing() {
         update: NodeUpdate::default(),
     };
     let stranger = ObjectPatch::Node(NodeId(9), example("a"));
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     for (command, code) in [
         (set(of_network("nope", "a")), Code::NotFound),
         (set(stranger.clone()), Code::NotFound),
@@ -196,7 +196,7 @@ fn refusals_change_nothing() {
 
 #[test]
 fn a_rollback_keeps_a_field_that_changed_during_the_update() {
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     log.ok(web("a"));
     log.edit("web", |spec| spec.command = vec!["other".into()]);
     log.edit("web", |spec| spec.example = vec!["b".into()]);
@@ -209,7 +209,7 @@ fn a_rollback_keeps_a_field_that_changed_during_the_update() {
 fn every_reader_stops_at_an_unknown_name_and_at_broken_json() {
     let damages = [("example", "unknown"), (r#"["a"]"#, r#"{"a"]"#), (r#"["a"]"#, "12345")];
     for command in [set(of_cluster("a")), set(of_node("a")), create_app("a"), web("a")] {
-        let mut log = Log::new(1);
+        let mut log = Log::without_format(1);
         let before = log.state.intent();
         log.ok(command.clone());
         let entry = encoded(command);
@@ -226,7 +226,7 @@ fn every_reader_stops_at_an_unknown_name_and_at_broken_json() {
     let reset = encoded(set(of_node("")));
     assert!(Envelope::decode(&rewritten(&reset, "example", "unknown")).is_err());
 
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     log.ok(set(of_node("a")));
     let snapshot = log.state.encode().unwrap();
     for (from, to) in [("example", "unknown"), ("nodes", "later")] {
@@ -252,7 +252,7 @@ fn wrappers_nest_three_deep_at_most() {
 #[test]
 fn a_field_waits_for_the_format_of_its_release() {
     let gate = |log: &Log, command: &Command| upgrade::check_command(&log.state.intent(), command);
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     let of_0_3 = service_from("web", json!({"keep_ips": true}));
     let of_0_4 = service_from("web", json!({"behaviour": "swarm"}));
     assert!(gate(&log, &of_0_3).is_ok());
@@ -291,8 +291,8 @@ proptest! {
 
     #[test]
     fn a_restored_manager_and_a_worker_agree_with_the_leader(commands in prop::collection::vec(any_command(), 1..20)) {
-        let mut leader = Log::new(1);
-        let mut restored = Log::new(1);
+        let mut leader = Log::without_format(1);
+        let mut restored = Log::without_format(1);
         let mut worker = Intent::clone(&leader.state.intent);
         for command in commands {
             prop_assert_eq!(leader.run(command.clone()), restored.run(command));

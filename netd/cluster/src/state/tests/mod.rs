@@ -65,8 +65,15 @@ pub(super) struct Log {
 }
 
 impl Log {
-    /// One manager and `workers` workers.
+    /// One manager and `workers` workers, in the current format.
     pub(super) fn new(workers: u8) -> Log {
+        let mut log = Log::without_format(workers);
+        Arc::make_mut(&mut log.state.intent).fields.cluster.format = Some(model::format::CURRENT);
+        log
+    }
+
+    /// Like [`Log::new`], in the oldest format. For tests of replay, and for those that raise the format themselves.
+    fn without_format(workers: u8) -> Log {
         let mut log = Log {
             state: State::default(),
             index: 0,

@@ -439,7 +439,7 @@ fn constraints_follow_a_nodes_role_and_name() {
         (model::Release(0, 4), [(1, 0), (1, 0), (1, 0), (1, 0)]),
         (model::Release(0, 5), [(2, 0), (1, 0), (1, 1), (1, 0)]),
     ] {
-        let mut log = Log::new(1);
+        let mut log = Log::without_format(1);
         set_format(&mut log, format);
         log.ok(create_service("proxy", 1, |spec| {
             spec.mode = model::spec::Mode::Global;
@@ -486,7 +486,7 @@ fn mark_down(node: u64) -> Command {
 fn tasks_on_full_nodes_count_for_their_zone_since_format_6() {
     for (minor, after_scaling, after_death) in [(5, 2, 2), (6, 3, 4)] {
         for has_death in [false, true] {
-            let mut log = Log::new(3);
+            let mut log = Log::without_format(3);
             set_format(&mut log, model::Release(0, minor));
             for (node, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "b")] {
                 log.ok(set_zone(node, Some(zone)));

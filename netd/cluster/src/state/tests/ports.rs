@@ -333,7 +333,7 @@ fn only_the_new_ports_of_a_service_under_policy_wait() {
         ..model::PortRange::of(&"1".parse().unwrap())
     };
 
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     set_format(&mut log, model::Release(0, 7));
     log.ok(service("db", 1, &["80"]));
     log.edit("db", |spec| spec.port_ranges = vec![range(9000, 9010)]);

@@ -11,7 +11,7 @@ use super::*;
 fn a_route_gives_a_dnsrr_service_a_vip_that_stays() {
     // Tasks that keep their addresses make the network allocate from a ledger instead of a pool.
     for keep_ips in [false, true] {
-        let mut log = Log::new(1);
+        let mut log = Log::without_format(1);
         set_format(&mut log, Release(0, 4));
         log.ok(network("app", subnet("10.77.0.0/16")));
         let mut spec = model::ServiceSpec {

@@ -20,7 +20,7 @@ fn reread(log: &Log) -> u8 {
 
 #[test]
 fn a_service_of_the_first_release_keeps_its_id_and_gets_times() {
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     log.ok(service("web", 2, &[]));
     let first = web(&log);
     assert_eq!(
@@ -63,7 +63,7 @@ fn a_service_of_the_first_release_keeps_its_id_and_gets_times() {
 
 #[test]
 fn annotations_change_the_version_and_the_tag_of_a_node() {
-    let (mut log, node) = (Log::new(1), NodeId(2));
+    let (mut log, node) = (Log::without_format(1), NodeId(2));
     let key = ObjectKey::Node(node);
     set_clock(&mut log, 5000);
     let annotate = |text: &str| {

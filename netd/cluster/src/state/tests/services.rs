@@ -457,7 +457,7 @@ fn a_rollback_skips_the_stop_for_a_pre_start() {
         (5, "netd.stack.pre-start", 0),
         (6, "owner", 0),
     ] {
-        let mut log = Log::new(1);
+        let mut log = Log::without_format(1);
         set_format(&mut log, model::Release(0, minor));
         log.ok(service("web", 2, &[]));
         log.ok(scale("web", 0));

@@ -11,7 +11,7 @@ fn update(changes: &[(&str, &str)]) -> Command {
 
 #[test]
 fn settings_change_all_together_or_not_at_all() {
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     let before = log.state.intent();
     assert_eq!(before.settings.node_grace_ms, 10_000);
     let applied = log.ok(update(&[("node-grace", "3s"), ("task-history-limit", "9")]));
@@ -55,7 +55,7 @@ fn settings_change_all_together_or_not_at_all() {
 
 #[test]
 fn another_pool_is_for_later_networks() {
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     let of = |log: &mut Log, n: &str| {
         let spec = model::NetworkSpec {
             ipv6: true,

@@ -78,7 +78,7 @@ fn each_leader_waits_the_whole_time_that_the_old_task_had() {
 
 #[test]
 fn a_late_lift_leaves_a_newer_fence() {
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     log.ok(writer());
     log.ok(down(N1, true));
     let first = fence_of(&log, N1);
@@ -128,7 +128,7 @@ fn settings_that_allow_no_fence_are_refused() {
     ] {
         let mut spec = spec();
         spec[key] = value;
-        let refusal = Log::new(0).no(service_from("db", spec));
+        let refusal = Log::without_format(0).no(service_from("db", spec));
         assert!(refusal.message.contains(why), "{refusal}");
     }
 }

@@ -142,7 +142,7 @@ fn imported_slots_keep_their_numbers_and_nodes() {
         })
     };
     for source in ["data", BY_SLOT] {
-        let mut log = Log::new(2);
+        let mut log = Log::without_format(2);
         log.ok(mounting("db", &[source], json!({"replicas": 0})));
         assert_eq!(log.no(homes(&[(1, N1), (1001, N2)])).code, Code::Invalid);
         assert_eq!(log.no(homes(&[(1, N1), (2, NodeId(9))])).code, Code::NotFound);
@@ -204,7 +204,7 @@ fn a_confined_worker_attracts_nothing() {
         ("read", "move", Some(N1)),
         ("read", "stay", None),
     ] {
-        let mut log = Log::new(2);
+        let mut log = Log::without_format(2);
         let fields = serde_json::from_value(json!({"worker_access": access})).unwrap();
         let patch = model::fields::ObjectPatch::Cluster(model::fields::Patch::between(&Default::default(), &fields));
         log.ok(Command::SetFields { patch, command: None });
@@ -221,7 +221,7 @@ fn a_confined_worker_attracts_nothing() {
 
 #[test]
 fn the_operator_chooses_among_unknown_copies() {
-    let mut log = Log::new(2);
+    let mut log = Log::without_format(2);
     log.ok(found(N2));
     log.ok(found(N3));
     log.ok(db("stay"));
@@ -250,7 +250,7 @@ fn a_host_that_joins_again_gets_its_slot_back() {
 
 #[test]
 fn a_volume_on_a_server_binds_no_slot() {
-    let mut log = Log::new(1);
+    let mut log = Log::without_format(1);
     log.ok(db("stay"));
     let (node, uses) = volumes::unrecorded_uses(&log.state.intent).pop_first().unwrap();
     log.ok(Command::Volumes(VolumeChange::Used {

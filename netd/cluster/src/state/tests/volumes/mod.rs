@@ -44,7 +44,7 @@ fn db(policy: &str) -> Command {
 
 /// Three nodes. The service `db` has written to the volume `data` on n2, where a new service would not be placed.
 fn written_on_n2(create: Command) -> Log {
-    let mut log = Log::new(2);
+    let mut log = Log::without_format(2);
     log.ok(down(N1, true));
     log.ok(create);
     survey(&mut log);
@@ -167,7 +167,7 @@ fn assert_waits(log: &Log, text: &str) {
 #[test]
 fn the_register_waits_for_format_4() {
     let gate = |log: &Log, command: &Command| upgrade::check_command(&log.state.intent(), command);
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     let commands = [
         found(N1),
         Command::LiftFence(FenceId {
@@ -190,7 +190,7 @@ fn the_register_waits_for_format_4() {
 
 #[test]
 fn the_commands_of_format_3_ignore_volumes_and_write_no_field() {
-    let (mut with, mut without) = (Log::new(2), Log::new(2));
+    let (mut with, mut without) = (Log::without_format(2), Log::without_format(2));
     with.ok(mounting("db", &["data"], json!({"replicas": 4})));
     without.ok(mounting("db", &[], json!({"replicas": 4})));
     for command in [

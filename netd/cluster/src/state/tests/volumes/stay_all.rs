@@ -103,7 +103,7 @@ fn a_bind_holds_its_slot_only_if_it_is_data_on_the_nodes_disk() {
 
 #[test]
 fn the_setting_places_a_stateless_service_as_before() {
-    let (mut with, mut without) = (Log::new(2), Log::new(2));
+    let (mut with, mut without) = (Log::without_format(2), Log::without_format(2));
     with.ok(setting(&with, "volumes", "stay-all"));
     for command in [
         mounting("db", &["/etc/localtime"], json!({"replicas": 4})),
@@ -198,7 +198,7 @@ fn a_volume_from_compose_keeps_its_target_after_a_removal_in_format_5() {
 
 #[test]
 fn stay_all_waits_for_format_5() {
-    let mut log = Log::new(0);
+    let mut log = Log::without_format(0);
     log.ok(format_of(&log, model::Release(0, 4)));
     let commands = [
         mounting("db", &[], stay_all()),

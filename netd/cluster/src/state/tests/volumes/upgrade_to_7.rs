@@ -6,7 +6,7 @@ use super::*;
 use crate::volumes::{UnnamedUse, Use};
 
 fn cluster_of_format_6(workers: u8, volumes: &str) -> Log {
-    let mut log = Log::new(workers);
+    let mut log = Log::without_format(workers);
     set_format(&mut log, Release(0, 6));
     if volumes != "move" {
         log.ok(setting(&log, "volumes", volumes));

@@ -12,7 +12,7 @@ fn set(log: &mut Log, key: &str, value: &str) {
 
 /// `db` and its newer twin `pg` are placed on two nodes, and mount one volume of a server.
 fn twins_on_shared_storage() -> Log {
-    let log = add_twins(Log::new(1));
+    let log = add_twins(Log::without_format(1));
     assert_ne!(node_of(&log, "db", 1), node_of(&log, "pg", 1));
     log
 }
@@ -123,7 +123,7 @@ fn a_twin_that_has_ended_for_good_is_no_rival() {
 #[test]
 fn a_confirmation_keeps_the_target_of_a_rollback_from_format_6_on() {
     for (format, keeps_target) in [(Release(0, 5), false), (Release(0, 6), true)] {
-        let mut log = Log::new(0);
+        let mut log = Log::without_format(0);
         set_format(&mut log, format);
         log.ok(mounting("pg", &["data"], json!({"replicas": 0})));
         log.edit("pg", |spec| {
@@ -143,7 +143,7 @@ fn a_confirmation_keeps_the_target_of_a_rollback_from_format_6_on() {
 
 #[test]
 fn a_twin_that_waits_in_the_runner_does_not_hold_the_service_that_runs() {
-    let mut log = add_twins(Log::new(0));
+    let mut log = add_twins(Log::without_format(0));
     let node = N1;
     let shared = model::data_rules::Directory {
         is_shared: true,
@@ -179,7 +179,7 @@ fn only_a_circle_of_updates_takes_slots_out_of_turn() {
         (6, "stay-all", true, "left", 1),
         (6, "stay", true, "left", 0),
     ] {
-        let mut log = Log::new(2);
+        let mut log = Log::without_format(2);
         set_format(&mut log, Release(0, format));
         set(&mut log, "volumes", rules);
 

@@ -56,7 +56,7 @@ impl Cluster {
     }
 
     fn before_upgrade(rules: &str) -> Cluster {
-        let mut log = Log::new(2);
+        let mut log = Log::without_format(2);
         if rules == "strict" {
             log.ok(setting(&log, "volumes", "stay-all"));
         } else if rules != "move" {
