@@ -15,7 +15,7 @@ use netd_util::shell::Word;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Intent, Name, Release, ServiceSpec,
+    Intent, Name, ServiceSpec,
     api::DataStore,
     data_sharing::{SHARE_LABEL, source_of},
     fields::ClusterFields,
@@ -28,9 +28,6 @@ use crate::{
 
 /// Maximum replicas of a service whose data is tracked. Unlike other placement, tracking costs time for each slot.
 pub const MAX_SLOTS: u32 = 1000;
-
-/// The first format that records the files of replicas.
-pub const RELEASE: Release = Release(0, 6);
 
 /// netd cuts a task's message to this many characters.
 pub const MAX_MESSAGE_CHARS: usize = 300;
@@ -465,7 +462,7 @@ mod tests {
             let found = [(6, false), (6, true), (7, true)].map(|(minor, is_strict)| {
                 let mut intent = Intent::default();
                 let cluster = &mut *intent.fields.cluster;
-                cluster.format = Some(Release(0, minor));
+                cluster.format = Some(crate::Release(0, minor));
                 cluster.strict_protection = is_strict;
                 (cluster.volumes, cluster.stay_all) = stored(of_cluster);
                 assert_eq!(DataRules::can_hold_in_full(cluster), is_strict);

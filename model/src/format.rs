@@ -83,15 +83,10 @@ pub fn as_finished(intent: &Intent) -> Intent {
 
 /// Refuses `what` until the upgrade from [`PREVIOUS`] is finished.
 pub fn require_finished(intent: &Intent, what: &str) -> Result<(), ApiError> {
-    require(intent, CURRENT, what)
-}
-
-/// Refuses `what`, which came with the release `needed`, while the cluster has an older format.
-pub fn require(intent: &Intent, needed: Release, what: &str) -> Result<(), ApiError> {
-    match of(intent) {
-        format if format < needed => Err(upgrade_unfinished_error(what, needed, format)),
-        _ => Ok(()),
+    if is_finished(&intent.fields.cluster) {
+        return Ok(());
     }
+    Err(upgrade_unfinished_error(what, CURRENT, of(intent)))
 }
 
 /// Returns the error for a feature, `what`, that requires the format `needed` while the cluster has `format`.

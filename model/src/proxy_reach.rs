@@ -39,14 +39,11 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    Intent, Name, Release, ServiceSpec,
+    Intent, Name, ServiceSpec,
     https::{PROXY, has_routes, routed_ports, routes_of},
     intent::Service,
     proxy_port::ProxyPort,
 };
-
-/// The first release whose nodes open proxy ports.
-pub const RELEASE: Release = Release(0, 5);
 
 /// Whether the nodes open proxy ports. Otherwise the proxy must join a network of each service with a route.
 ///

@@ -8,14 +8,11 @@ use std::{collections::BTreeSet, path::Path};
 use netd_util::shell::Word;
 
 use crate::{
-    ApiError, Code, Name, Release, ServiceSpec,
+    ApiError, Code, Name, ServiceSpec,
     api::{DataStore, NodeData},
     format,
     spec::{Mount, MountKind},
 };
-
-/// The first cluster format that can record unnamed volumes, and that has the volume policy `stay-all`.
-pub const RELEASE: Release = Release(0, 5);
 
 /// A program must cope with the loss of the files below these directories of its container.
 const SCRATCH_TREES: [&str; 6] = ["/dev", "/sys", "/run", "/var/run", "/var/cache", "/var/log"];
@@ -122,7 +119,7 @@ pub fn has_local_files(data: &NodeData, source: &str) -> bool {
 /// Refuses to stop a task whose unnamed volume the cluster's format cannot record.
 pub fn unrecordable_volume_error(service: &Name, target: &str, host: &str) -> ApiError {
     let message = format!(
-        "{service} has files in an unnamed volume at {target} on {host}, which netd can keep only once the upgrade to {RELEASE} is finished"
+        "{service} has files in an unnamed volume at {target} on {host}, which netd can keep only once the upgrade to 0.5 is finished"
     );
     let hint = format!(
         "{}\nor copy the files to a named volume, and mount that",

@@ -6,15 +6,12 @@
 use std::collections::BTreeSet;
 
 use model::{
-    Intent, Name, Release, ServiceSpec,
+    Intent, Name, ServiceSpec,
     api::PolicyModes,
     spec::PolicyMode::{self, Enforce, Off},
 };
 
 use crate::labels;
-
-/// The first release that enforces policy.
-pub const RELEASE: Release = Release(0, 4);
 
 /// The modes in effect for incoming and for outgoing connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -12,10 +12,7 @@ use super::{
     labels::routes_declining_password,
     moves::{Claim, ranked_claims},
 };
-use crate::{Intent, Name, Release, ServiceSpec};
-
-/// The first format in which paths inherit.
-pub const INHERITANCE: Release = Release(0, 7);
+use crate::{Intent, Name, ServiceSpec};
 
 /// Returns the routes of a service for which its user has chosen to have no password.
 pub fn routes_without_password(spec: &ServiceSpec) -> BTreeSet<RouteKey> {

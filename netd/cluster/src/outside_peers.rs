@@ -23,10 +23,9 @@ use std::{
 
 use ipnet::{IpNet, Ipv4Net};
 use model::{
-    ClusterSettings, Intent, Name, NodeId, Release,
+    ClusterSettings, Intent, Name, NodeId,
     api::{Collisions, OutsidePeer},
     fields::{ClusterFields, ObjectPatch, Patch},
-    format,
     intent::{Network, ObjectKey},
     problem::{Cause, Problem},
 };
@@ -35,8 +34,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::view::overlay_containing;
 
-/// The cluster's format from which the log avoids peers. An older manager would choose other addresses.
-pub const RELEASE: Release = Release(0, 5);
 /// The most peers that count in each list of a report, and in the log.
 pub const MAX_PEERS: usize = 512;
 /// The most nodes whose warnings one response has.
@@ -258,12 +255,6 @@ pub fn is_given_out(intent: &Intent, address: IpAddr) -> bool {
         .and_then(|offset| intent.address_holder(network.vni, offset));
     let mut vips = intent.services.values().filter_map(|service| service.vips.get(name));
     holder.is_some() || vips.any(|vip| vip.v4 == address || vip.v6.is_some_and(|v6| v6 == address))
-}
-
-/// Whether an outside packet with this source may stem from the cluster itself. A node of release 0.4 lets a task's
-/// late FIN or RST out without masquerading it.
-pub fn may_be_older_task(intent: &Intent, source: IpAddr) -> bool {
-    format::of(intent) < RELEASE && is_given_out(intent, source)
 }
 
 /// What ends a collision with a network.

@@ -16,7 +16,7 @@ const EXEMPT: [&str; 3] = [
 ];
 
 /// The items of `model::format` that tell more than whether the upgrade is finished.
-const FORMAT_READERS: [&str; 3] = ["of", "require", "UNNAMED"];
+const FORMAT_READERS: [&str; 2] = ["of", "UNNAMED"];
 /// How the name of a `ClusterFields` ends.
 const FIELD_OWNERS: [&str; 4] = ["cluster", "fields", "before", "after"];
 

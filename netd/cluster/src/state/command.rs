@@ -8,7 +8,7 @@ use std::{cell::Cell, collections::BTreeMap, fmt, mem::take};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use model::{
-    ClusterSettings, Name, NetworkSpec, NodeId, PortSpec, Release, ServiceSpec, Vni,
+    ClusterSettings, Name, NetworkSpec, NodeId, PortSpec, ServiceSpec, Vni,
     api::{FileKind, FileSpec},
     fields::{FieldSet, ObjectPatch, Requirement},
     intent::{Availability, Machine, ObjectKey, Placed, Role, SlotSet, Trust},
@@ -476,11 +476,6 @@ pub struct GuardedRollback {
     pub reason: String,
     /// Names each guard that `spec` has beyond the previous specification.
     pub kept: Vec<String>,
-}
-
-impl GuardedRollback {
-    /// The first format that has this command.
-    pub const RELEASE: Release = Release(0, 6);
 }
 
 /// Body of [`Command::InitCluster`].

@@ -5,7 +5,7 @@
 use std::{net::IpAddr, ops::RangeInclusive};
 
 use model::{
-    ApiError, Code, Intent, Release,
+    ApiError, Code, Intent,
     floating::{AddressMover, AddressSpec},
     units::show_time,
 };
@@ -14,11 +14,6 @@ use super::run::eligible_managers;
 use crate::{floating::Eligibility, state::moved_addresses};
 
 const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 5_000..=3_600_000;
-
-/// Refuses while the cluster may have a node of release 0.4, which would run the election on the link.
-pub fn check_release(intent: &Intent) -> Result<(), ApiError> {
-    model::format::require(intent, Release(0, 5), "--moved-by")
-}
 
 pub(in crate::floating) fn check_mover(
     intent: &Intent,

@@ -43,7 +43,6 @@ mod situation;
 mod tests;
 
 pub(super) use check::check_mover;
-pub use check::check_release;
 pub use node::{NodePart, should_have};
 pub use plan::{MovePlanner, MoveStep, RunEnd, after_failure, after_success};
 pub use rivals::Rivals;
