@@ -13,7 +13,6 @@ mod copy_on_write;
 pub mod data_rules;
 pub mod data_sharing;
 pub mod databases;
-pub mod datapath_features;
 mod defaults;
 pub mod directory_origin;
 pub mod egress;
@@ -61,7 +60,6 @@ mod value_set;
 pub mod verdict;
 
 pub use copy_on_write::Shared;
-pub use datapath_features::Feature;
 pub use error::{ApiError, Code};
 pub use ids::{BadValue, Device, EndpointId, Mac, Name, NodeId, Proto, Vni};
 pub use intent::{Annotations, Intent, Meta};

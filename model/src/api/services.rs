@@ -93,15 +93,12 @@ pub struct Replace {
 }
 
 impl Replace {
-    /// Replaces the whole specification of the service that was `read`. Sets `whole` only where it matters, since
-    /// release 0.1 refuses that field.
+    /// Replaces the whole specification of the service that was `read`.
     pub fn new(read: &Service, spec: ServiceSpec) -> Replace {
-        let keys = serde_json::to_value(&read.spec).unwrap_or_default();
-        let mut keys = keys.as_object().into_iter().flat_map(|fields| fields.keys());
         Replace {
             spec,
             seen: read.changed,
-            whole: keys.any(|key| !Replace::FIRST_FIELDS.contains(&key.as_str())),
+            whole: true,
         }
     }
 

@@ -20,6 +20,21 @@ pub enum Datapath {
     Ipvs,
 }
 
+impl Datapath {
+    /// Whether a backend's own node can translate a packet's destination. Otherwise the sending node must.
+    pub const fn translates_late(self) -> bool {
+        matches!(self, Datapath::Ebpf)
+    }
+
+    /// The name in messages. Settings and JSON use lower case.
+    pub const fn title(self) -> &'static str {
+        match self {
+            Datapath::Ebpf => "eBPF",
+            Datapath::Ipvs => "IPVS",
+        }
+    }
+}
+
 /// A node's facts about itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRow {

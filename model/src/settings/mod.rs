@@ -243,9 +243,6 @@ impl ClusterSettings {
         Key::ALL.iter().map(|k| (*k, text::show(&all.slot(*k)))).collect()
     }
 
-    pub fn cert_expiry(&self) -> Duration {
-        Duration::from_millis(self.cert_expiry_ms)
-    }
     pub fn dispatcher_heartbeat(&self) -> Duration {
         Duration::from_millis(self.dispatcher_heartbeat_ms)
     }
@@ -257,9 +254,6 @@ impl ClusterSettings {
     }
     pub fn drain_ack_timeout(&self) -> Duration {
         Duration::from_millis(self.drain_ack_timeout_ms)
-    }
-    pub fn gossip_key_rotation(&self) -> Duration {
-        Duration::from_millis(self.gossip_key_rotation_ms)
     }
 }
 

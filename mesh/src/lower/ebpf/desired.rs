@@ -20,7 +20,7 @@ use ebpf_abi::{
     options::{OptionKey, SVC_ALLOW, SVC_STICKY},
     port_ranges,
 };
-use model::{Feature, Proto, Vni, spec::Lb};
+use model::{Proto, Vni, spec::Lb};
 
 pub use self::nat64::TranslatedPorts;
 use super::{
@@ -616,7 +616,7 @@ fn host_keeps_port(candidates: &[Candidate<'_>], host_mode: bool, family: Family
 fn is_translated_here(backend: &Backend) -> bool {
     match backend.location {
         BackendLocation::Local { .. } => true,
-        BackendLocation::Remote { datapath, .. } => !datapath.supports(Feature::LateTranslation),
+        BackendLocation::Remote { datapath, .. } => !datapath.translates_late(),
     }
 }
 

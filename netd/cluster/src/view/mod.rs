@@ -110,7 +110,7 @@ pub fn service_at<'a>(intent: &'a Intent, facts: &'a Facts, address: IpAddr) -> 
 /// Whether any member lacks late translation, so that senders must translate packets for its backends.
 pub fn some_translate_early(intent: &Intent, facts: &Facts) -> bool {
     let mut rows = intent.nodes.keys().filter_map(|id| node_row(facts, *id));
-    rows.any(|row| !row.datapath.supports(model::Feature::LateTranslation))
+    rows.any(|row| !row.datapath.translates_late())
 }
 
 /// A node's health as users see it. One whose netd answers is not ready while it cannot do its work.

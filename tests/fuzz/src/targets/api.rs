@@ -67,7 +67,7 @@ pub(super) fn open(octets: &[u8]) {
         let _ = settings.list();
     }
     if let Some(settings) = read::<ClusterSettings>(octets) {
-        let _ = (settings.check(), settings.list(), settings.cert_expiry());
+        let _ = (settings.check(), settings.list());
     }
     if let Some(delta) = read::<IntentDelta>(octets) {
         Intent::default().apply(delta);
