@@ -114,7 +114,7 @@ impl ApiError {
         }
     }
 
-    /// Sets the reason. Programs match on it, so a released word never changes.
+    /// Sets the reason. Programs match on it, so a word never changes.
     #[must_use]
     pub fn because(mut self, reason: &str) -> Self {
         self.reason = reason.to_owned();

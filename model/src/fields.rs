@@ -1,8 +1,8 @@
-//! Stored fields from release 0.3 on. The log, snapshots and intents hold them as JSON, by name, and only if set.
+//! Named fields of the cluster, its networks and its nodes. The log, snapshots and intents hold them as JSON, by name, and only if set.
 //!
 //! To add one, append it to a struct below or to [`crate::ServiceSpec`]. docs/design/state.md has the rules.
 //!
-//! Debug builds have a field `example` in each struct, for the tests. It needs release 99.0, so no cluster accepts it.
+//! Debug builds have a field `example` in each struct, for the tests. It needs a future release, so no cluster accepts it.
 
 #[cfg(test)]
 mod tests;
@@ -38,8 +38,8 @@ field_set! {
         #[since(0, 3)]
         #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
         pub further_addr_pools: Vec<Ipv4Net>,
-        /// Whether the log accepts names, constraints and templates that release 0.2 refuses. The leader sets it for the
-        /// first change that needs it.
+        /// Whether the log accepts the extended syntax of names, constraints and templates. A stored log without it must
+        /// replay with its refusals, so the leader sets it for the first change that needs it.
         #[since(0, 3)]
         pub extended_syntax: bool,
         /// Floating addresses. Their holders are facts, unless they are in `address_movers`.
@@ -57,11 +57,11 @@ field_set! {
         /// Whether the setting `privileged-tasks` is `deny`.
         #[since(0, 3)]
         pub deny_privileged_tasks: bool,
-        /// The newest release whose fields the log may hold. Older nodes are refused. Default: 0.3.
+        /// The newest release whose fields the log may hold. Only [`crate::format`] and the rules of stored data read it.
         #[since(0, 4)]
         #[cfg_attr(feature = "schema", schemars(with = "Option<(u32, u32)>"))]
         pub format: Option<Release>,
-        /// The setting `worker-access`. Default: the value that the cluster stored in an older format.
+        /// The setting `worker-access`. Default: the value among the managers' secrets.
         #[since(0, 4)]
         pub worker_access: Option<CallerRole>,
         /// The setting `volumes`: the policy of the services that name none. A new cluster stores `stay`; none means `move`.
@@ -94,12 +94,12 @@ field_set! {
         /// The rules of `netctl policy allow`, each as `FROM TO[:PORTS]`.
         #[since(0, 4)]
         pub policy_rules: std::collections::BTreeSet<String>,
-        /// The services that may have run the same program on the same files before release 0.5, each with its index.
+        /// The services that may have run the same program on the same files before netd guarded data, each with its index.
         /// Finishing the upgrade sets it, for the nodes that join later.
         #[since(0, 5)]
         pub older_sharers: BTreeMap<Name, u32>,
-        /// Whether the setting `volumes` is `stay-all`, which differs from `stay` only before format 7. The field
-        /// `volumes` then says `stay`.
+        /// Whether the setting `volumes` is `stay-all`, which differs from `stay` only until the upgrade is finished.
+        /// The field `volumes` then says `stay`.
         #[since(0, 5)]
         pub stay_all: bool,
         /// The unnamed volumes that netd keeps, by service. Only the log writes it, as it does `register`.
@@ -110,7 +110,7 @@ field_set! {
         #[since(0, 5)]
         #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
         pub proxy_ports: Map<Name, std::collections::BTreeSet<crate::proxy_port::ProxyPort>>,
-        /// The setting `nat64`. A cluster from before release 0.5 has none, which counts as off.
+        /// The setting `nat64`. A new cluster stores it; none counts as off.
         #[since(0, 5)]
         pub nat64: Option<bool>,
         /// The addresses of outside machines in the networks' subnets, which netd gives out last. The leader updates
@@ -145,8 +145,8 @@ field_set! {
         /// Their holders, which the leader chooses.
         #[since(0, 5)]
         pub address_moves: BTreeMap<IpAddr, MoveProgress>,
-        /// Whether the setting `protection` is `strict`, as it always is from format 7 on. Without it, the rules for data
-        /// do not hold in full, and netd's traffic passes a final `DROP` in `DOCKER-USER`.
+        /// Whether the setting `protection` is `strict`, as it always is once the upgrade is finished. Without it, the
+        /// rules for data do not hold in full, and netd's traffic passes a final `DROP` in `DOCKER-USER`.
         #[since(0, 6)]
         pub strict_protection: bool,
         /// Whether the setting `https-access-log` is `off`.
@@ -167,7 +167,7 @@ field_set! {
         /// Encryption is off without an opt-out, because all nodes use a named VPN device, or the only one is on loopback.
         #[since(0, 7)]
         pub encryption_waived: bool,
-        /// The HTTPS paths that inherit no password, because they had none before format 7. Each has its service's index.
+        /// The HTTPS paths that inherit no password, because they had none at the upgrade. Each has its service's index.
         #[since(0, 7)]
         pub paths_without_password: BTreeMap<String, u32>,
         /// The same for allow lists.
@@ -203,7 +203,7 @@ field_set! {
         /// See [`crate::NetworkSpec::ipam`].
         #[since(0, 3)]
         pub ipam: Ipam,
-        /// Allows a subnet smaller than a /24, which release 0.2 refuses.
+        /// Allows a subnet smaller than a /24, which the log otherwise refuses.
         #[since(0, 3)]
         pub small_subnet: bool,
         /// See [`crate::NetworkSpec::encrypted`].
@@ -350,7 +350,10 @@ fn apply_to_entry<K: Ord + Clone, T: FieldSet>(map: &mut Map<K, T>, key: &K, pat
 /// A change of one object's fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[allow(clippy::large_enum_variant, reason = "a released type cannot box a variant")]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "a patch is short-lived, and commands box it where size matters"
+)]
 pub enum ObjectPatch {
     Cluster(Patch<ClusterFields>),
     Network(Name, Patch<NetworkFields>),

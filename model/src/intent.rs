@@ -70,10 +70,10 @@ pub struct Intent {
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     #[serde(with = "crate::json_only")]
     pub jobs: Map<Name, JobProgress>,
-    /// Times and annotations, by the text of an [`ObjectKey`]. Objects from release 0.1 may have no record.
+    /// Times and annotations, by the text of an [`ObjectKey`]. A stored object may have no record.
     #[serde(default, skip_serializing_if = "Map::is_empty", with = "crate::json_only")]
     pub records: Map<String, ObjectRecord>,
-    /// Fields of the cluster, of networks and of nodes from release 0.3 on.
+    /// Named fields of the cluster, of networks and of nodes.
     #[serde(
         default,
         skip_serializing_if = "crate::defaults::is_default",
@@ -200,7 +200,7 @@ impl Intent {
             .filter(move |(_, p)| p.spec.meets(&port))
     }
 
-    /// The cluster's annotation for `worker-access=read` in the format of 0.3. The field `worker_access` overrides it.
+    /// The annotation by which a stored cluster may say `worker-access=read`. The field `worker_access` overrides it.
     pub const CONFINES_WORKERS: &str = "netd.confines-workers";
 
     pub fn confines_workers(&self) -> bool {

@@ -49,7 +49,7 @@ pub struct VolumeCopy {
     #[serde(skip_serializing_if = "is_default")]
     pub left_by: Users,
     /// The services that have written to it, as of the last search for it. `None` if its node does not know who has
-    /// begun it, as for a restored backup or a moved volume. Before format 7, it needs `protection=strict`.
+    /// begun it, as for a restored backup or a moved volume. Until the upgrade is finished, it needs `protection=strict`.
     #[serde(skip_serializing_if = "is_default")]
     pub writers: Option<Vec<DirectoryWriter>>,
 }
@@ -133,10 +133,10 @@ pub struct Writers {
     /// How long such a task can outlive its node's last word from a leader, in ms.
     pub outlives_ms: u64,
     pub fences: BTreeMap<NodeId, Fence>,
-    /// The volumes, paths and exports to which the tasks without a lease have written. Since format 7.
+    /// The volumes, paths and exports to which the tasks without a lease have written.
     #[serde(skip_serializing_if = "is_default")]
     pub sources: BTreeSet<String>,
-    /// For each source and subpath, the revision since which each node may have written there. Since format 7.
+    /// For each source and subpath, the revision since which each node may have written there.
     #[serde(skip_serializing_if = "is_default")]
     pub turns: BTreeMap<String, BTreeMap<NodeId, u64>>,
 }

@@ -65,7 +65,7 @@ pub struct RecordedFiles {
     pub target: String,
     /// The name of a volume, or the path of a bind.
     pub source: String,
-    /// The directory within the volume, if the replica mounts only that. Since format 7.
+    /// The directory within the volume, if the replica mounts only that.
     #[serde(default, skip_serializing_if = "is_default")]
     pub subpath: Option<String>,
     pub node: NodeId,
@@ -132,7 +132,7 @@ pub enum FilesState {
     Released,
     /// They are on a server or in memory, and tie it to no node.
     Shared,
-    /// They are on a server, and the replica has lost its place or its mount. Since format 7.
+    /// They are on a server, and the replica has lost its place or its mount.
     Unmounted,
 }
 

@@ -26,7 +26,7 @@ pub struct DataWriter {
     /// Services that may do so because of `netctl stack deploy --share-data`.
     #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
     pub shares_with: BTreeSet<Name>,
-    /// Whether the service had a similar one beside it before release 0.5. Two such services may share their files.
+    /// Whether the service had a similar one beside it before netd guarded data. Two such services may share their files.
     pub is_older_sharer: bool,
     /// The service's stack, if it has one.
     #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]

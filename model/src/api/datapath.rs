@@ -70,7 +70,7 @@ pub struct PortGuard {
     /// Whether some clients are refused only on their way to `docker_gwbridge`, which no packet takes under netd.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_swarm_bridge: bool,
-    /// Whether the host leads published ports through these rules. It is false only on a node before release 0.7.
+    /// Whether the host leads published ports through these rules. It is false only on a node of the previous release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_applied: bool,
 }

@@ -42,7 +42,7 @@ pub struct EngineDescription {
 }
 
 impl EngineDescription {
-    /// An annotation, not a stored field: every node with Docker has one, and a field would bar release 0.2 unasked.
+    /// The node's annotation that stores the description.
     pub const ANNOTATION: &str = "netd.engine";
     /// Most bytes of its JSON, half of a node's annotations.
     pub const MAX_BYTES: usize = 32 << 10;

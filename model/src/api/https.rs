@@ -26,7 +26,7 @@ pub struct HttpsView {
     pub service: Name,
     /// Port of the tasks; 0 for a redirect.
     pub port: u16,
-    /// The route with all options, and a password that it inherits. A leader of release 0.4 leaves it empty.
+    /// The route with all options, and a password that it inherits.
     #[serde(default)]
     pub spec: HttpsRouteSpec,
     /// The secret with the user's own certificate; null: netd orders one.

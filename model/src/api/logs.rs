@@ -18,7 +18,7 @@ pub struct LogsRequest {
     /// Return lines written at this time or later, in milliseconds since 1970 by each node's clock. Lines without a
     /// known time count as written when their log was last changed. Ignored for a task that `after` names.
     pub since_ms: Option<u64>,
-    /// With `tail`: take the last lines written before this time. Nodes of 0.2 ignore it.
+    /// With `tail`: take the last lines written before this time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tail_before_ms: Option<u64>,
     /// `after` of the previous answer: return only what follows it. Empty in the first request.

@@ -15,7 +15,7 @@ pub struct BackupView {
     pub cluster: String,
     /// Version of the netd that made the backup.
     pub version: String,
-    /// When it was made, in ms since 1970. Null for a backup of a release before 0.4.
+    /// When it was made, in ms since 1970. Null if the backup does not say.
     pub made_ms: Option<u64>,
     /// Time of the newest change in it, likewise; 0: unknown.
     pub changed_ms: u64,

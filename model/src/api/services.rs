@@ -23,7 +23,7 @@ pub struct NetworkView {
     pub services: Vec<Name>,
     /// Number of endpoints on all nodes.
     pub endpoints: u32,
-    /// How full the network is. Absent in answers of releases before 0.3.
+    /// How full the network is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub addresses: Option<super::AddressUsage>,
     /// Address blocks assigned to nodes: prefixes by node.
@@ -86,7 +86,7 @@ pub struct Replace {
     /// The service's `changed` when the client read it. The request is refused if somebody has changed the service
     /// since.
     pub seen: u64,
-    /// Gives every field that `spec` omits its default. Otherwise omitted fields that release 0.1 lacks keep their
+    /// Gives every field that `spec` omits its default. Otherwise omitted fields beyond the basic ones keep their
     /// values, and netd refuses a `spec` that is visibly partial if a value would be lost.
     #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
     pub whole: bool,
@@ -102,7 +102,7 @@ impl Replace {
         }
     }
 
-    /// The fields of a specification in release 0.1.
+    /// The basic fields of a specification. A request without `whole` resets only these by omission.
     #[rustfmt::skip]
     pub const FIRST_FIELDS: [&str; 21] = [
         "networks", "mode", "replicas", "command", "env", "hostname", "labels", "publish", "endpoint_mode", "lb",

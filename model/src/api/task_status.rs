@@ -45,12 +45,12 @@ pub struct TaskStatus {
     /// time of the report.
     #[serde(default)]
     pub at: u64,
-    /// Identity of a container. Release 0.1 refuses it, so netd drops it for a service without `run`.
+    /// Identity of a container. netd drops it for a service without `run`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run: Option<Box<TaskRun>>,
     /// What `message` means. Test it with [`TaskStatus::has_reason`].
     ///
-    /// Released readers refuse unknown keys here, so whatever carries a status carries its reason separately.
+    /// The previous release refuses unknown keys here, so whatever carries a status carries its reason separately.
     #[serde(skip)]
     pub reason: Option<TaskReason>,
 }

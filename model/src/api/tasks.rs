@@ -130,7 +130,7 @@ pub struct AssignmentChanges {
 }
 
 impl AssignmentChanges {
-    /// The header that asks for these lines. Releases before 0.5 ignore it, and send all tasks in each line.
+    /// The header that asks for these lines. Without it, each line has all tasks.
     pub const HEADER: &str = "netd-changes";
 
     /// A line without any change.
@@ -193,7 +193,7 @@ pub struct Assignment {
     /// Distinguishes two services that had the same name one after the other; empty: not reported.
     #[serde(default)]
     pub identity: String,
-    /// Published ports of the service. Null for a job, and from release 0.1; tasks of another generation are then
+    /// Published ports of the service. Null for a job; tasks of another generation are then
     /// always replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published: Option<Vec<PortSpec>>,

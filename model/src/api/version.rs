@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Version of the API. The second number grows with each release that adds to `/v1`; release 0.1 has `1.0`.
+/// Version of the API. The second number grows with each release that adds to `/v1`.
 pub const API_VERSION: &str = "1.6";
 
 /// Header of every answer: the release of netd.
@@ -15,7 +15,7 @@ pub const API_VERSION_HEADER: &str = "netd-api-version";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Version {
-    /// Release of this netd, for example `0.2.0`.
+    /// Release of this netd, as `MAJOR.MINOR.PATCH`.
     pub version: String,
     /// Version of its API, for example `1.1`.
     pub api: String,

@@ -49,7 +49,7 @@ pub struct DataReport {
     pub confined: bool,
     /// Null: the node gave no answer, and may have any data.
     pub data: Option<NodeData>,
-    /// Why it gave no answer. The code `unsupported` means that its programs are older than 0.4.
+    /// Why it gave no answer.
     pub error: Option<ApiError>,
 }
 

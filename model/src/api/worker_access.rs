@@ -1,6 +1,6 @@
 //! The setting `worker-access`: the highest role of a request that comes through a worker.
 //!
-//! It is the cluster's field `worker_access`. Formats before 0.4 hold it among the managers' secrets.
+//! It is the cluster's field `worker_access`. A stored cluster without that field holds it among the managers' secrets.
 
 use serde::{Deserialize, Serialize};
 
@@ -57,7 +57,7 @@ pub fn parse(value: &str) -> Result<CallerRole, SettingError> {
     })
 }
 
-/// Decodes the stored value. A cluster that release 0.1 made has none, and its workers gain no rights.
+/// Decodes the stored value. If a cluster has stored none, its workers gain no rights.
 pub fn from_stored(stored: Option<&[u8]>) -> CallerRole {
     let role = stored.and_then(|bytes| parse(&String::from_utf8_lossy(bytes)).ok());
     role.unwrap_or(CallerRole::Read)

@@ -95,7 +95,7 @@ impl FieldsDelta {
     fn between(old: &Fields, new: &Fields) -> FieldsDelta {
         let mut networks = changes(&old.networks, &new.networks);
         if old.cluster.encryption_phase != new.cluster.encryption_phase {
-            // A worker that ran release 0.2 when these networks were created has ignored their fields.
+            // A worker's stored intent may lack the fields of networks that were created before it knew named fields.
             networks.extend(
                 new.encrypted_networks()
                     .map(|name| (name.clone(), Some(new.network(name)))),

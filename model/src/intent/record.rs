@@ -23,7 +23,7 @@ pub struct Meta {
     /// 25 characters of a-z and 0-9. A later object with the same name has another id. The exception is a network
     /// with the same `vni` and no labels or annotations.
     pub id: String,
-    /// Time of its creation; 0: unknown, since a manager ran release 0.1.
+    /// Time of its creation; 0: not recorded.
     pub created_ms: u64,
     /// Time of the change that made `version`; 0: unknown.
     pub updated_ms: u64,
@@ -102,7 +102,7 @@ impl fmt::Display for ObjectKey {
     }
 }
 
-/// The parts of an object that its form of release 0.1 has no room for. Snapshots hold the fields in this order.
+/// The parts of an object that its positional form has no room for. Snapshots hold the fields in this order.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ObjectRecord {
     /// Revision that created a secret, a config, or a network with labels or annotations. Otherwise 0.
@@ -143,7 +143,7 @@ impl Intent {
         self.records.get(&key.to_string()).unwrap_or(&EMPTY)
     }
 
-    /// The id derives from numbers that the log gives out in rotation, so objects of release 0.1 have one too.
+    /// The id derives from numbers that the log gives out in rotation, so objects without a record have one too.
     pub fn meta(&self, key: &ObjectKey) -> Meta {
         let record = self.record(key);
         let (number, changed) = match key {

@@ -1,4 +1,4 @@
-//! Facts of an endpoint that came after the first release, and their form in a row: a list of tagged fields.
+//! Optional facts of an endpoint, and their form in a row: a list of tagged fields.
 
 use std::{collections::BTreeSet, str::FromStr};
 
@@ -70,7 +70,7 @@ pub struct EndpointExtras {
     pub loopback: BTreeSet<(Proto, u16)>,
 }
 
-/// A tag and its value. Readers skip unknown tags, so a new field breaks no node from release 0.2 on.
+/// A tag and its value. Readers skip unknown tags, so a new field breaks no node.
 pub(super) type TaggedField = (u16, Vec<u8>);
 
 const WEIGHT: u16 = 0;

@@ -53,7 +53,7 @@ pub struct Row {
 pub enum RowKey {
     Node,
     Endpoint(EndpointId),
-    /// A floating address. Release 0.2 cannot read this, and is in no cluster that has had one.
+    /// A floating address.
     Address(IpAddr),
 }
 
@@ -68,16 +68,16 @@ pub enum RowBody {
     Address(AddressRow),
 }
 
-/// Binary form of a [`RowBody`]. An endpoint without extras has the bytes of release 0.1.
+/// Binary form of a [`RowBody`]. Rows are signed in this form, so the order of its variants is fixed.
 #[derive(Serialize, Deserialize)]
 enum PackedBody {
     Node(NodeRow),
     Endpoint(EndpointRow),
     Tombstone,
-    /// An endpoint with tagged values. Release 0.1 cannot read this.
+    /// An endpoint with tagged values.
     ExtendedEndpoint(EndpointRow, Vec<(u16, Vec<u8>)>),
     Address(AddressRow),
-    /// A node with its other addresses. Release 0.4 cannot read this, and is in no cluster that has had a gateway.
+    /// A node with its other addresses.
     ExtendedNode(NodeRow, Vec<IpAddr>),
 }
 
@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn extras_follow_the_first_releases_bytes_and_unknown_ones_are_skipped() {
+    fn extras_follow_the_plain_bytes_and_unknown_ones_are_skipped() {
         let plain = b"\x81\x20\x01\x0a\0\0\x09\0\x1102:02:02:02:02:02\0\0\x01\0";
         let bytes = |variant: u8, fields: &[u8]| [&[variant][..], &plain[..], fields].concat();
         let read = |bytes: &[u8]| postcard::from_bytes::<RowBody>(bytes).ok();
@@ -394,7 +394,7 @@ mod tests {
             [7999, 8000, 8099].map(|p| listens(&list, (Proto::Tcp, p))),
             [false, true, true]
         );
-        // Earlier releases list the lowest 64 ports, and are ready when they listen on all published ones.
+        // A full list of the lowest ports says nothing about the higher ones.
         let list: Vec<_> = listening.iter().copied().take(EndpointRow::MAX_LISTENING).collect();
         assert!(listens(&list, (Proto::Tcp, 9000)) && listens(&list, (Proto::Udp, 53)));
     }

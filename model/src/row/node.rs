@@ -48,11 +48,9 @@ pub struct NodeRow {
     /// MAC address of the node, the same on every network.
     pub mac: Mac,
     pub datapath: Datapath,
-    /// Version of netd, for example `0.1.0`.
+    /// Version of netd, as `MAJOR.MINOR.PATCH`.
     pub version: String,
-    /// The host's other addresses, from which no gateway may send. Before the format of 0.6, it is empty
-    /// unless gateways, egress or policy need them.
-    /// Encoded by [`super::RowBody`].
+    /// The host's other addresses, from which no gateway may send. Encoded by [`super::RowBody`].
     #[serde(skip)]
     pub other_addresses: Vec<IpAddr>,
 }

@@ -62,7 +62,7 @@ pub struct ClusterSettings {
     #[cfg_attr(feature = "schema", schemars(with = "String"))]
     pub default_addr_pool: Ipv4Net,
     /// Prefix length of the subnets cut from the pool; a smaller pool is used whole. 8 to 29. A new cluster has
-    /// 20, which gives 512 networks. One from before release 0.7 may have 17.
+    /// 20, which gives 512 networks. An upgraded one keeps its value.
     pub default_addr_pool_mask_length: u8,
     /// Pool for IPv6 subnets, a /48 that is cut into /64s. Always set in a cluster; default: a random ULA prefix (RFC
     /// 4193).

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Health, Probe, ServiceSpec};
 
-/// An annotation, not a field, so that a cluster with nodes of 0.2 takes it. Those follow [`DockerHealth::standalone`].
+/// The annotation that stores it, beside the check that [`DockerHealth::standalone`] gives.
 const ANNOTATION: &str = "docker.health";
 /// Docker's default of both the interval and the timeout.
 const DEFAULT_MS: u64 = 30_000;

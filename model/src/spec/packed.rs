@@ -1,7 +1,7 @@
 //! Binary form of a service, in the log, in snapshots and between nodes. Its fields have neither names nor defaults.
 //!
-//! Fields that came after the first release follow the last old field, and only if they are not at their defaults. So
-//!  a record without them has the same bytes as ever, which old releases can read.
+//! A fixed list of fields comes first. The others follow only if they are not at their defaults. Stored logs have these
+//! bytes, so the encoding must not change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -91,7 +91,7 @@ macro_rules! packed {
     };
 }
 
-// In the order of the first release. Do not add fields here.
+// The order is that of the stored bytes. Do not add fields here.
 packed! {
     networks: Vec<Name>,
     mode: Mode,

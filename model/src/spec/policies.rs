@@ -74,8 +74,8 @@ impl ServiceSpec {
         self.behaviour.unwrap_or_else(|| self.inferred_behaviour())
     }
 
-    /// The behaviour of a record or request that names none. Before 0.4, Docker's API and stack files marked their
-    /// services only by these two flags, and each of them has an image.
+    /// The behaviour of a record or request that names none. A stored service of Docker's API or of a stack file may
+    /// be marked only by these two flags, and each of them has an image.
     pub fn inferred_behaviour(&self) -> Behaviour {
         if self.ports_optional && self.monitor_overlaps && self.run().image.is_some() {
             Behaviour::Swarm

@@ -1,6 +1,6 @@
 //! Edits a service's single ports and ranges together.
 //!
-//! Whatever release 0.2 could publish stays single ports, since its programs and its nodes know no ranges.
+//! A short run is stored as single ports, so that deploying a stored service again changes nothing.
 
 use std::{collections::BTreeSet, str::FromStr};
 
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ranges_of_release_0_2_need_no_newer_field() {
+    fn short_runs_need_no_range() {
         let spec = after("1000-1999 3000-3023");
         assert_eq!((spec.publish.len(), spec.has_further_fields()), (1024, false));
     }

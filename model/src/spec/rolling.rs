@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Default of [`RollingUpdate::monitor_ms`].
 const MONITOR_MS: u64 = 5_000;
-/// That default in release 0.1, ms. Services from that time have it, and programs from that time send it.
+/// The time between batches, ms. A stored service may have it as its default, so it counts as no request.
 const FORMER_MS: u64 = 1_000;
 
 /// Policy for replacing a service's tasks after a change.

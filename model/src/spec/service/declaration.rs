@@ -264,7 +264,7 @@ service_spec! {
         #[since(0, 3)]
         pub host_access: Box<spec::HostAccess>,
         /// Whose rules the tasks follow where Swarm's differ from netd's. A change replaces them. Default: `netd`, but
-        /// `swarm` with an image, `ports_optional` and `monitor_overlaps`, which is how clients before 0.4 ask for it.
+        /// `swarm` with an image, `ports_optional` and `monitor_overlaps`.
         #[since(0, 4)]
         pub behaviour: Option<spec::Behaviour>,
         /// Whether a task waits for the node that has its volumes and writable binds. Default: the
@@ -304,8 +304,8 @@ service_spec! {
         /// mode of their networks.
         #[since(0, 4)]
         pub policy_out: Option<spec::PolicyMode>,
-        /// The policy `stay-all`. It implies that `volumes` is `stay`, and from format 7 on it means no more than that.
-        /// In an older format, a task keeps its unnamed volumes and those of its image only with this field.
+        /// The policy `stay-all`. It implies that `volumes` is `stay`, and once the upgrade is finished it means no more.
+        /// Until then, a task keeps its unnamed volumes and those of its image only with this field.
         #[since(0, 5)]
         pub stay_all: bool,
         /// Whether the tasks forward for others: tasks may route through them, and they may send from addresses outside

@@ -46,7 +46,7 @@ impl ServiceSpec {
     /// Environment variable that changes when running tasks get new rules, batch by batch ([`ServiceSpec::asks_anew`]).
     /// Tasks and clients of the API do not see it.
     ///
-    /// It is not a field, because release 0.1 would ignore a field, but replaces tasks for a changed variable.
+    /// It is a variable, because the log replaces tasks in batches when one changes.
     pub const RULES: &str = "NETD_RULES";
 
     /// The runner of services that name none.
