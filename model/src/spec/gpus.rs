@@ -7,6 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
+use super::AccessError;
 use crate::defaults::is_default;
 
 /// A request for GPUs. Without `count` and `ids`, a task shares all GPUs of its node.
@@ -32,14 +33,14 @@ pub struct GpuRequest {
 }
 
 impl GpuRequest {
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), AccessError> {
         let is_odd = |word: &String| word.is_empty() || word.contains(|c: char| !c.is_ascii_graphic() || c == ',');
         if self.count.is_some() && !self.ids.is_empty() {
-            Err("a request for GPUs has a count or devices, not both".into())
+            Err(AccessError::CountAndDevices)
         } else if self.driver == "cdi" {
-            Err("CDI names belong in --device".into())
+            Err(AccessError::CdiDriver)
         } else if let Some(word) = self.ids.iter().chain(&self.capabilities).find(|word| is_odd(word)) {
-            Err(format!("\"{word:.80}\" is neither a GPU nor a capability"))
+            Err(AccessError::NotAGpu(word.clone()))
         } else {
             Ok(())
         }
@@ -67,25 +68,25 @@ fn fields(text: &str) -> Vec<(String, Vec<&str>)> {
     fields
 }
 
-fn count(text: &str) -> Result<Option<u16>, String> {
+fn count(text: &str) -> Result<Option<u16>, AccessError> {
     if text.eq_ignore_ascii_case("all") || text == "-1" {
         return Ok(None);
     }
     text.parse()
         .map(Some)
-        .map_err(|_| format!("\"{text:.80}\" is not all, a number of GPUs, or device=ID"))
+        .map_err(|_| AccessError::unexpected(text, "all, a number of GPUs, or device=ID"))
 }
 
 impl FromStr for GpuRequest {
-    type Err = String;
+    type Err = AccessError;
 
-    fn from_str(text: &str) -> Result<GpuRequest, String> {
+    fn from_str(text: &str) -> Result<GpuRequest, AccessError> {
         let (mut request, mut seen) = (GpuRequest::default(), BTreeSet::new());
         for (key, values) in fields(text) {
             let words = values.iter().map(|value| (*value).to_owned());
             match key.as_str() {
                 _ if !seen.insert(key.clone()) => {
-                    return Err(format!("{key} is given twice; choose GPUs with device=0,1"));
+                    return Err(AccessError::RepeatedKey(key));
                 }
                 "count" => request.count = count(&values.join(","))?,
                 "device" => request.ids = words.collect(),
@@ -96,8 +97,9 @@ impl FromStr for GpuRequest {
                     request.options = pairs.map(|(name, value)| (name.into(), value.into())).collect();
                 }
                 _ => {
-                    return Err(format!(
-                        "\"{key:.80}\" is not count, device, driver, capabilities or options"
+                    return Err(AccessError::unexpected(
+                        &key,
+                        "count, device, driver, capabilities or options",
                     ));
                 }
             }

@@ -4,6 +4,7 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
+use super::AccessError;
 use super::GpuRequest;
 use crate::{defaults::is_default, units};
 
@@ -51,7 +52,7 @@ pub enum IpcMode {
 /// Each setter takes the text of a flag or label. The empty text restores the default.
 impl HostAccess {
     /// Commas or white space separate the devices.
-    pub fn set_devices(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_devices(&mut self, text: &str) -> Result<(), AccessError> {
         self.devices.clear();
         let entries = text.split(',').flat_map(str::split_whitespace);
         for entry in entries {
@@ -61,32 +62,31 @@ impl HostAccess {
     }
 
     /// Semicolons separate the requests.
-    pub fn set_gpus(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_gpus(&mut self, text: &str) -> Result<(), AccessError> {
         let requests = text.split(';').filter(|request| !request.trim().is_empty());
         self.gpus = requests.map(str::parse).collect::<Result<_, _>>()?;
         self.gpus.retain(|request| request.count != Some(0));
         Ok(())
     }
 
-    pub fn set_privileged(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_privileged(&mut self, text: &str) -> Result<(), AccessError> {
         self.privileged = match text.to_ascii_lowercase().as_str() {
             "true" | "yes" | "on" | "1" => true,
             "false" | "no" | "off" | "0" | "" => false,
-            _ => return Err(format!("\"{text:.80}\" is not true or false")),
+            _ => return Err(AccessError::unexpected(text, "true or false")),
         };
         Ok(())
     }
 
-    pub fn set_shm_size(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_shm_size(&mut self, text: &str) -> Result<(), AccessError> {
         self.shm_size = match text {
             "" => 0,
-            _ => units::parse_size(&text.replace(' ', ""))
-                .ok_or_else(|| format!("\"{text:.80}\" is not a size such as {}", units::SIZE_EXAMPLES))?,
+            _ => units::parse_size(&text.replace(' ', "")).ok_or_else(|| AccessError::NotASize(text.to_owned()))?,
         };
         Ok(())
     }
 
-    pub fn set_pid(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_pid(&mut self, text: &str) -> Result<(), AccessError> {
         self.host_pid = match text.to_ascii_lowercase().as_str() {
             "host" => true,
             "" | "private" => false,
@@ -95,7 +95,7 @@ impl HostAccess {
         Ok(())
     }
 
-    pub fn set_ipc(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_ipc(&mut self, text: &str) -> Result<(), AccessError> {
         self.ipc = match text.to_ascii_lowercase().as_str() {
             "" => None,
             "host" => Some(IpcMode::Host),
@@ -107,9 +107,9 @@ impl HostAccess {
         Ok(())
     }
 
-    pub fn set_runtime(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_runtime(&mut self, text: &str) -> Result<(), AccessError> {
         if !text.is_empty() && !is_word(text, "._-") {
-            return Err(format!("\"{text:.80}\" is not the name of a runtime in daemon.json"));
+            return Err(AccessError::unexpected(text, "the name of a runtime in daemon.json"));
         }
         self.runtime = (!text.is_empty()).then(|| text.to_owned());
         Ok(())
@@ -149,15 +149,6 @@ impl HostAccess {
             (self.runtime.is_some(), "--runtime"),
         ];
         flags.into_iter().find_map(|(used, flag)| used.then_some(flag))
-    }
-}
-
-fn no_namespace(text: &str, range: &str) -> String {
-    match text.split_once(':') {
-        Some(("container" | "service", _)) => {
-            format!("a task cannot join the namespace of {text:.80}, which may move to another node; use {range}")
-        }
-        _ => format!("\"{text:.80}\" is not {range}"),
     }
 }
 
@@ -215,15 +206,24 @@ fn clean_path(text: &str) -> Option<String> {
     is_valid.then(|| format!("/{}", parts.join("/")))
 }
 
-impl FromStr for HostDevice {
-    type Err = String;
+fn no_namespace(text: &str, expected: &'static str) -> AccessError {
+    match text.split_once(':') {
+        Some(("container" | "service", _)) => AccessError::JoinsNamespace {
+            text: text.to_owned(),
+            expected,
+        },
+        _ => AccessError::unexpected(text, expected),
+    }
+}
 
-    fn from_str(text: &str) -> Result<HostDevice, String> {
+impl FromStr for HostDevice {
+    type Err = AccessError;
+
+    fn from_str(text: &str) -> Result<HostDevice, AccessError> {
         if is_cdi_name(text) {
             return Ok(HostDevice::Cdi(text.to_owned()));
         }
-        let malformed =
-            || format!("\"{text:.80}\" is neither /dev/NAME[:/TARGET][:rwm] nor a CDI name, VENDOR/CLASS=NAME");
+        let malformed = || AccessError::NotADevice(text.to_owned());
         let (source, target, permissions) = match Vec::from_iter(text.split(':'))[..] {
             [source] => (source, source, ALL_PERMISSIONS),
             [source, target] if target.starts_with('/') => (source, target, ALL_PERMISSIONS),
@@ -237,9 +237,7 @@ impl FromStr for HostDevice {
         }
         let (source, target) = clean_path(source).zip(clean_path(target)).ok_or_else(malformed)?;
         if source.split('/').nth(1) != Some("dev") {
-            return Err(format!(
-                "{source:.80} is outside /dev, where nodes look for devices; link it there, or use a bind mount for a file"
-            ));
+            return Err(AccessError::OutsideDev(source));
         }
         Ok(HostDevice::Path {
             source,
@@ -263,9 +261,9 @@ impl fmt::Display for HostDevice {
 }
 
 impl TryFrom<String> for HostDevice {
-    type Error = String;
+    type Error = AccessError;
 
-    fn try_from(text: String) -> Result<HostDevice, String> {
+    fn try_from(text: String) -> Result<HostDevice, AccessError> {
         text.parse()
     }
 }

@@ -1,5 +1,6 @@
 //! Specifications from users: networks, services, published ports.
 
+mod access_error;
 mod addresses;
 mod docker_health;
 mod driver_options;
@@ -38,6 +39,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::Vni;
 
+pub use access_error::AccessError;
 pub use addresses::Ipam;
 pub use docker_health::DockerHealth;
 pub use driver_options::DriverOptions;

@@ -31,7 +31,7 @@ pub(super) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
     for request in &access.gpus {
         request
             .check()
-            .map_err(|why| CommandRefusal::invalid(why, "--gpus 1"))?;
+            .map_err(|why| CommandRefusal::invalid(why.to_string(), "--gpus 1"))?;
         if request.count == Some(0) {
             return Err(CommandRefusal::invalid(
                 "a request for GPUs has the count 0",

@@ -8,7 +8,7 @@ use super::labels::{find_label, joined_service, unquoted};
 use crate::{Error, Result};
 
 /// Parses a label's value into its field. An empty value restores the default.
-type Setter = fn(&mut HostAccess, &str) -> Result<(), String>;
+type Setter = fn(&mut HostAccess, &str) -> Result<(), model::spec::AccessError>;
 
 /// The spellings of each label, and its setter. The spellings follow the key of a Compose file and the flag.
 const LABELS: [(&[&str], Setter); 7] = [

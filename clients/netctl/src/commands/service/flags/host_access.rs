@@ -75,6 +75,6 @@ impl HostAccessFlags {
 }
 
 /// Turns a setter's message into an error that names the flag, and suggests a valid value.
-fn flag_error(flag: &str, example: &str) -> impl FnOnce(String) -> ApiError {
+fn flag_error(flag: &str, example: &str) -> impl FnOnce(model::spec::AccessError) -> ApiError {
     move |why| ApiError::new(Code::Invalid, format!("{flag}: {why}"), format!("{flag} {example}"))
 }
