@@ -6,7 +6,10 @@ use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 
 use crate::{Release, defaults::is_default};
 
-/// Declares a struct of named fields. Each has its docs, then `#[since(MAJOR, MINOR)]`: the first release that knows it.
+/// Declares a struct of named fields. Each has its docs, then `#[stored(place = N, since = (MAJOR, MINOR))]`.
+///
+/// `since` is the first release that knows the field. `place` is its position in the JSON, which must never change,
+/// because entity tags hash that text. So the declarations can be sorted by subject.
 ///
 /// A field's name is its key in JSON, and the default of its type means "not set". An unknown key is an error.
 macro_rules! field_set {
@@ -15,13 +18,13 @@ macro_rules! field_set {
         pub struct $name:ident {$(
             $(#[doc = $doc:literal])*
             $(#[cfg($cfg:meta)])?
-            #[since $since:tt]
+            #[stored(place = $place:literal, since = $since:tt)]
             $(#[$attribute:meta])*
             pub $field:ident: $type:ty,
         )*}
     ) => {
         $(#[$outer])*
-        #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+        #[derive(Debug, Clone, PartialEq, Eq, Default, serde::Deserialize)]
         #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
         #[serde(deny_unknown_fields, default)]
         #[non_exhaustive]
@@ -32,6 +35,23 @@ macro_rules! field_set {
             #[serde(skip_serializing_if = "crate::defaults::is_default")]
             pub $field: $type,
         )*}
+
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                use serde::ser::SerializeMap;
+                const LAST_PLACE: usize = <$name as $crate::field_set::FieldSet>::FIELDS.len();
+                $(const { assert!(matches!($place, 0..=LAST_PLACE), "places must have no gaps") };)*
+
+                let mut object = to.serialize_map(None)?;
+                for place in 0..=LAST_PLACE {$(
+                    $(#[cfg($cfg)])?
+                    if place == $place && !$crate::defaults::is_default(&self.$field) {
+                        object.serialize_entry(stringify!($field), &self.$field)?;
+                    }
+                )*}
+                object.end()
+            }
+        }
 
         impl $crate::field_set::FieldSet for $name {
             const FIELDS: &'static [$crate::field_set::Field<Self>] = &[$(

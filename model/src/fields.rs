@@ -1,6 +1,7 @@
 //! Named fields of the cluster, its networks and its nodes. The log, snapshots and intents hold them as JSON, by name, and only if set.
 //!
-//! To add one, append it to a struct below or to [`crate::ServiceSpec`]. docs/design/state.md has the rules.
+//! To add one, put it into a struct below with the next free `place`, or append it to [`crate::ServiceSpec`].
+//! docs/design/state.md has the rules.
 //!
 //! Debug builds have a field `example` in each struct, for the tests. It needs a future release, so no cluster accepts it.
 
@@ -31,155 +32,171 @@ field_set! {
     /// Settings of the cluster, and its objects of new kinds.
     pub struct ClusterFields {
         #[cfg(debug_assertions)]
-        #[since(99, 0)]
+        #[stored(place = 0, since = (99, 0))]
         #[doc(hidden)]
         pub example: Vec<String>,
+
+        // Settings of networks and addresses.
         /// Pools that give IPv4 subnets when `default_addr_pool` has none left, in order.
-        #[since(0, 3)]
+        #[stored(place = 1, since = (0, 3))]
         #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
         pub further_addr_pools: Vec<Ipv4Net>,
-        /// Whether the log accepts the extended syntax of names, constraints and templates. A stored log without it must
-        /// replay with its refusals, so the leader sets it for the first change that needs it.
-        #[since(0, 3)]
-        pub extended_syntax: bool,
+        /// The setting `nat64`. A new cluster stores it; none counts as off.
+        #[stored(place = 24, since = (0, 5))]
+        pub nat64: Option<bool>,
         /// Floating addresses. Their holders are facts, unless they are in `address_movers`.
-        #[since(0, 3)]
+        #[stored(place = 3, since = (0, 3))]
         pub addresses: BTreeMap<IpAddr, AddressSpec>,
+        /// Those of `addresses` that a job moves.
+        #[stored(place = 33, since = (0, 5))]
+        pub address_movers: BTreeMap<IpAddr, AddressMover>,
+
+        // Settings of encryption.
         /// The setting `encryption`. See also [`Fields::wants_encryption`].
-        #[since(0, 3)]
+        #[stored(place = 4, since = (0, 3))]
         pub encryption: bool,
         /// The setting `encryption-port`.
-        #[since(0, 3)]
+        #[stored(place = 5, since = (0, 3))]
         pub encryption_port: Option<u16>,
-        /// The leader moves it one step at a time.
-        #[since(0, 3)]
-        pub encryption_phase: EncryptionPhase,
-        /// Whether the setting `privileged-tasks` is `deny`.
-        #[since(0, 3)]
-        pub deny_privileged_tasks: bool,
-        /// The newest release whose fields the log may hold. Only [`crate::format`] and the rules of stored data read it.
-        #[since(0, 4)]
-        #[cfg_attr(feature = "schema", schemars(with = "Option<(u32, u32)>"))]
-        pub format: Option<Release>,
+        /// Encryption is off without an opt-out, because all nodes use a named VPN device, or the only one is on loopback.
+        #[stored(place = 40, since = (0, 7))]
+        pub encryption_waived: bool,
+
+        // Settings of access.
         /// The setting `worker-access`. Default: the value among the managers' secrets.
-        #[since(0, 4)]
+        #[stored(place = 9, since = (0, 4))]
         pub worker_access: Option<CallerRole>,
-        /// The setting `volumes`: the policy of the services that name none. A new cluster stores `stay`; none means `move`.
-        #[since(0, 4)]
-        pub volumes: Option<VolumePolicy>,
-        #[since(0, 4)]
-        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
-        pub register: Register,
-        #[since(0, 4)]
-        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
-        pub recovery: Option<Recovery>,
-        /// After a restore, no task starts and no address is given out until the surviving nodes have had time to report.
-        #[since(0, 4)]
-        pub awaits_survivors: bool,
-        /// The setting `acme-email`.
-        #[since(0, 4)]
-        pub acme_email: Option<String>,
-        /// The setting `acme-directory`.
-        #[since(0, 4)]
-        pub acme_directory: Option<String>,
-        /// The setting `acme-ca`.
-        #[since(0, 4)]
-        pub acme_ca: Option<String>,
-        /// The setting `https-image`.
-        #[since(0, 4)]
-        pub https_image: Option<String>,
-        /// The setting `https-constraints`.
-        #[since(0, 4)]
-        pub https_constraints: Option<Vec<String>>,
-        /// The rules of `netctl policy allow`, each as `FROM TO[:PORTS]`.
-        #[since(0, 4)]
-        pub policy_rules: std::collections::BTreeSet<String>,
-        /// The services that may have run the same program on the same files before netd guarded data, each with its index.
-        /// Finishing the upgrade sets it, for the nodes that join later.
-        #[since(0, 5)]
-        pub older_sharers: BTreeMap<Name, u32>,
-        /// Whether the setting `volumes` is `stay-all`, which differs from `stay` only until the upgrade is finished.
-        /// The field `volumes` then says `stay`.
-        #[since(0, 5)]
-        pub stay_all: bool,
-        /// The unnamed volumes that netd keeps, by service. Only the log writes it, as it does `register`.
-        #[since(0, 5)]
-        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
-        pub unnamed_volumes: Map<Name, UnnamedVolumes>,
-        /// The ports to which the HTTPS proxy may connect, by service. The leader keeps them for longer than their routes.
-        #[since(0, 5)]
-        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
-        pub proxy_ports: Map<Name, std::collections::BTreeSet<crate::proxy_port::ProxyPort>>,
-        /// The setting `nat64`. A new cluster stores it; none counts as off.
-        #[since(0, 5)]
-        pub nat64: Option<bool>,
-        /// The addresses of outside machines in the networks' subnets, which netd gives out last. The leader updates
-        /// them before it allocates an address.
-        #[since(0, 5)]
-        pub outside_peers: std::collections::BTreeSet<IpAddr>,
-        /// The setting `trusted-proxies`.
-        #[since(0, 5)]
-        #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
-        pub trusted_proxies: Vec<IpNet>,
-        /// The setting `acme-dns-provider`.
-        #[since(0, 5)]
-        pub acme_dns_provider: Option<String>,
-        /// The setting `acme-dns-secret`: the name of a secret.
-        #[since(0, 5)]
-        pub acme_dns_secret: Option<String>,
-        /// The setting `acme-dns-image`.
-        #[since(0, 5)]
-        pub acme_dns_image: Option<String>,
-        /// The setting `acme-dns-resolvers`.
-        #[since(0, 5)]
-        pub acme_dns_resolvers: Vec<String>,
-        /// The setting `acme-eab-secret`: the name of a secret.
-        #[since(0, 5)]
-        pub acme_eab_secret: Option<String>,
-        /// Whether the setting `site-update-order` is `start-first`.
-        #[since(0, 5)]
-        pub sites_start_first: bool,
-        /// Those of `addresses` that a job moves.
-        #[since(0, 5)]
-        pub address_movers: BTreeMap<IpAddr, AddressMover>,
-        /// Their holders, which the leader chooses.
-        #[since(0, 5)]
-        pub address_moves: BTreeMap<IpAddr, MoveProgress>,
+        /// Whether the setting `privileged-tasks` is `deny`.
+        #[stored(place = 7, since = (0, 3))]
+        pub deny_privileged_tasks: bool,
         /// Whether the setting `protection` is `strict`, as it always is once the upgrade is finished. Without it, the
         /// rules for data do not hold in full, and netd's traffic passes a final `DROP` in `DOCKER-USER`.
-        #[since(0, 6)]
+        #[stored(place = 35, since = (0, 6))]
         pub strict_protection: bool,
+        /// The rules of `netctl policy allow`, each as `FROM TO[:PORTS]`.
+        #[stored(place = 19, since = (0, 4))]
+        pub policy_rules: std::collections::BTreeSet<String>,
+
+        // Settings of data.
+        /// The setting `volumes`: the policy of the services that name none. A new cluster stores `stay`; none means `move`.
+        #[stored(place = 10, since = (0, 4))]
+        pub volumes: Option<VolumePolicy>,
+        /// Whether the setting `volumes` is `stay-all`, which differs from `stay` only until the upgrade is finished.
+        /// The field `volumes` then says `stay`.
+        #[stored(place = 21, since = (0, 5))]
+        pub stay_all: bool,
+
+        // Settings of HTTPS.
+        /// The setting `https-image`.
+        #[stored(place = 17, since = (0, 4))]
+        pub https_image: Option<String>,
+        /// The setting `https-constraints`.
+        #[stored(place = 18, since = (0, 4))]
+        pub https_constraints: Option<Vec<String>>,
+        /// The setting `trusted-proxies`.
+        #[stored(place = 26, since = (0, 5))]
+        #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+        pub trusted_proxies: Vec<IpNet>,
         /// Whether the setting `https-access-log` is `off`.
-        #[since(0, 6)]
+        #[stored(place = 36, since = (0, 6))]
         pub access_log_off: bool,
+        /// Whether the setting `site-update-order` is `start-first`.
+        #[stored(place = 32, since = (0, 5))]
+        pub sites_start_first: bool,
+        /// The setting `acme-email`.
+        #[stored(place = 14, since = (0, 4))]
+        pub acme_email: Option<String>,
+        /// The setting `acme-directory`.
+        #[stored(place = 15, since = (0, 4))]
+        pub acme_directory: Option<String>,
+        /// The setting `acme-ca`.
+        #[stored(place = 16, since = (0, 4))]
+        pub acme_ca: Option<String>,
+        /// The setting `acme-eab-secret`: the name of a secret.
+        #[stored(place = 31, since = (0, 5))]
+        pub acme_eab_secret: Option<String>,
+        /// The setting `acme-dns-provider`.
+        #[stored(place = 27, since = (0, 5))]
+        pub acme_dns_provider: Option<String>,
+        /// The setting `acme-dns-secret`: the name of a secret.
+        #[stored(place = 28, since = (0, 5))]
+        pub acme_dns_secret: Option<String>,
+        /// The setting `acme-dns-image`.
+        #[stored(place = 29, since = (0, 5))]
+        pub acme_dns_image: Option<String>,
+        /// The setting `acme-dns-resolvers`.
+        #[stored(place = 30, since = (0, 5))]
+        pub acme_dns_resolvers: Vec<String>,
+        /// The setting `acme-dns-wait`, ms.
+        #[stored(place = 39, since = (0, 6))]
+        pub acme_dns_wait_ms: Option<u64>,
+
+        // Records of the network, which netd keeps.
+        /// The leader moves it one step at a time.
+        #[stored(place = 6, since = (0, 3))]
+        pub encryption_phase: EncryptionPhase,
+        /// Their holders, which the leader chooses.
+        #[stored(place = 34, since = (0, 5))]
+        pub address_moves: BTreeMap<IpAddr, MoveProgress>,
+        /// The addresses of outside machines in the networks' subnets, which netd gives out last. The leader updates
+        /// them before it allocates an address.
+        #[stored(place = 25, since = (0, 5))]
+        pub outside_peers: std::collections::BTreeSet<IpAddr>,
         /// The networks whose quarantines do not end, because nodes without netd enforce policy there. Each of these
         /// nodes has the log time, in ms, at which the leader has noticed it.
-        #[since(0, 6)]
+        #[stored(place = 37, since = (0, 6))]
         #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
         pub paused_quarantines: BTreeMap<Name, Vec<(NodeId, u64)>>,
-        /// Where the files of each replica are, by `STACK/SERVICE/SLOT`. Only the log writes it, as it does `register`.
-        #[since(0, 6)]
+        /// The ports to which the HTTPS proxy may connect, by service. The leader keeps them for longer than their routes.
+        #[stored(place = 23, since = (0, 5))]
         #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
-        pub replica_files: Map<String, ReplicaFiles>,
-        /// The setting `acme-dns-wait`, ms.
-        #[since(0, 6)]
-        pub acme_dns_wait_ms: Option<u64>,
-        /// Encryption is off without an opt-out, because all nodes use a named VPN device, or the only one is on loopback.
-        #[since(0, 7)]
-        pub encryption_waived: bool,
-        /// The HTTPS paths that inherit no password, because they had none at the upgrade. Each has its service's index.
-        #[since(0, 7)]
-        pub paths_without_password: BTreeMap<String, u32>,
-        /// The same for allow lists.
-        #[since(0, 7)]
-        pub paths_without_allow_list: BTreeMap<String, u32>,
+        pub proxy_ports: Map<Name, std::collections::BTreeSet<crate::proxy_port::ProxyPort>>,
         /// The published ports that are not open yet, by service. Only the log writes it.
-        #[since(0, 7)]
+        #[stored(place = 43, since = (0, 7))]
         #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
         pub new_ports: Map<Name, NewPorts>,
         /// The revision at which the last of those have opened.
-        #[since(0, 7)]
+        #[stored(place = 44, since = (0, 7))]
         pub ports_opened_at: u64,
+
+        // Records of data and restores.
+        #[stored(place = 11, since = (0, 4))]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub register: Register,
+        /// The unnamed volumes that netd keeps, by service. Only the log writes it, as it does `register`.
+        #[stored(place = 22, since = (0, 5))]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub unnamed_volumes: Map<Name, UnnamedVolumes>,
+        /// Where the files of each replica are, by `STACK/SERVICE/SLOT`. Only the log writes it, as it does `register`.
+        #[stored(place = 38, since = (0, 6))]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub replica_files: Map<String, ReplicaFiles>,
+        #[stored(place = 12, since = (0, 4))]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub recovery: Option<Recovery>,
+        /// After a restore, no task starts and no address is given out until the surviving nodes have had time to report.
+        #[stored(place = 13, since = (0, 4))]
+        pub awaits_survivors: bool,
+
+        // Records of the format and its upgrades.
+        /// The newest release whose fields the log may hold. Only [`crate::format`] and the rules of stored data read it.
+        #[stored(place = 8, since = (0, 4))]
+        #[cfg_attr(feature = "schema", schemars(with = "Option<(u32, u32)>"))]
+        pub format: Option<Release>,
+        /// Whether the log accepts the extended syntax of names, constraints and templates. A stored log without it must
+        /// replay with its refusals, so the leader sets it for the first change that needs it.
+        #[stored(place = 2, since = (0, 3))]
+        pub extended_syntax: bool,
+        /// The services that may have run the same program on the same files before netd guarded data, each with its index.
+        /// Finishing the upgrade sets it, for the nodes that join later.
+        #[stored(place = 20, since = (0, 5))]
+        pub older_sharers: BTreeMap<Name, u32>,
+        /// The HTTPS paths that inherit no password, because they had none at the upgrade. Each has its service's index.
+        #[stored(place = 41, since = (0, 7))]
+        pub paths_without_password: BTreeMap<String, u32>,
+        /// The same for allow lists.
+        #[stored(place = 42, since = (0, 7))]
+        pub paths_without_allow_list: BTreeMap<String, u32>,
     }
 }
 
@@ -187,33 +204,33 @@ field_set! {
     /// Fields of a network.
     pub struct NetworkFields {
         #[cfg(debug_assertions)]
-        #[since(99, 0)]
+        #[stored(place = 0, since = (99, 0))]
         #[doc(hidden)]
         pub example: Vec<String>,
         /// See [`crate::NetworkSpec::docker_network`].
-        #[since(0, 3)]
+        #[stored(place = 1, since = (0, 3))]
         pub docker_network: Option<String>,
         /// A user has removed the network. It is hidden, and lasts only while tasks on it still stop.
-        #[since(0, 3)]
+        #[stored(place = 2, since = (0, 3))]
         pub removed: bool,
         /// See [`crate::intent::Network::further_subnets`]. The list only grows, at its end.
-        #[since(0, 3)]
+        #[stored(place = 3, since = (0, 3))]
         #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
         pub further_subnets: Vec<IpNet>,
         /// See [`crate::NetworkSpec::ipam`].
-        #[since(0, 3)]
+        #[stored(place = 4, since = (0, 3))]
         pub ipam: Ipam,
         /// Allows a subnet smaller than a /24, which the log otherwise refuses.
-        #[since(0, 3)]
+        #[stored(place = 5, since = (0, 3))]
         pub small_subnet: bool,
         /// See [`crate::NetworkSpec::encrypted`].
-        #[since(0, 3)]
+        #[stored(place = 6, since = (0, 3))]
         pub encrypted: bool,
         /// Whether connections to its endpoints need a rule. Default: `off`.
-        #[since(0, 4)]
+        #[stored(place = 7, since = (0, 4))]
         pub policy_in: Option<PolicyMode>,
         /// Whether its endpoints' own connections need a rule. Default: `off`.
-        #[since(0, 4)]
+        #[stored(place = 8, since = (0, 4))]
         pub policy_out: Option<PolicyMode>,
     }
 }
@@ -222,30 +239,30 @@ field_set! {
     /// Fields of a node.
     pub struct NodeFields {
         #[cfg(debug_assertions)]
-        #[since(99, 0)]
+        #[stored(place = 0, since = (99, 0))]
         #[doc(hidden)]
         pub example: Vec<String>,
         /// The leader copies it from the node's report.
-        #[since(0, 3)]
+        #[stored(place = 1, since = (0, 3))]
         pub wireguard: Option<Registration>,
         /// Each change makes the node replace its WireGuard key.
-        #[since(0, 3)]
+        #[stored(place = 2, since = (0, 3))]
         pub key_generation: u64,
         /// Replaces `worker-access` for this node.
-        #[since(0, 3)]
+        #[stored(place = 3, since = (0, 3))]
         pub access: Option<CallerRole>,
         /// No other node can open a connection to it, except through WireGuard.
-        #[since(0, 3)]
+        #[stored(place = 4, since = (0, 3))]
         pub behind_nat: bool,
         /// It has not told the restored log yet what it holds.
-        #[since(0, 4)]
+        #[stored(place = 5, since = (0, 4))]
         pub unmet: bool,
         /// Why the node gets no new tasks, although it is not down. The leader sets and clears it.
-        #[since(0, 5)]
+        #[stored(place = 6, since = (0, 5))]
         pub outage: Option<Outage>,
         /// The address from which a confined worker connects to the leader, if that is not the address which it reports
         /// for its machine. The leader sets and clears it.
-        #[since(0, 6)]
+        #[stored(place = 7, since = (0, 6))]
         pub connects_from: Option<IpAddr>,
     }
 }

@@ -10,12 +10,12 @@ use crate::Release;
 field_set! {
     pub struct Sample {
         /// From the first of two releases.
-        #[since(0, 3)]
+        #[stored(place = 1, since = (0, 3))]
         pub switch: bool,
-        #[since(0, 4)]
-        pub table: BTreeMap<u8, String>,
-        #[since(0, 3)]
+        #[stored(place = 3, since = (0, 3))]
         pub number: Option<u32>,
+        #[stored(place = 2, since = (0, 4))]
+        pub table: BTreeMap<u8, String>,
     }
 }
 
