@@ -1,6 +1,6 @@
 //! Lists the problems of this node. The node's report to the leader and its own status both use this list.
 //!
-//! Most come from the register, [`netd_problems`]. The others follow from state that the agent keeps anyway.
+//! Most come from the register, [`netd_support::problems`]. The others follow from state that the agent keeps anyway.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! `netctl node add`: installs netd on hosts over ssh, and joins them to the cluster.
 //!
-//! The package `netd-provision` plans and does the work. This module prints its plan and outcome, and asks
+//! [`crate::provision`] plans and does the work. This module prints its plan and outcome, and asks
 //! the user for sudo's password. `netctl setup` shares those parts.
 
 use std::{
@@ -95,7 +95,7 @@ pub(super) fn print_outcome(cx: &Context, plan: &impl Serialize, outcome: &Outco
     })
 }
 
-/// The user as `netd-provision` sees them: progress goes to standard error, passwords come from standard
+/// The user as [`crate::provision`] sees them: progress goes to standard error, passwords come from standard
 /// input.
 pub(super) struct Terminal {
     is_quiet: bool,

@@ -1,6 +1,6 @@
 //! `netctl setup`: makes a cluster from this host and further ones.
 //!
-//! The package `netd-provision` plans and does the work. This module shows the plan, asks the user, and adds the
+//! [`crate::provision`] plans and does the work. This module shows the plan, asks the user, and adds the
 //! floating addresses.
 
 use std::{net::IpAddr, time::Duration};

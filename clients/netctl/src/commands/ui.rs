@@ -1,4 +1,4 @@
-//! `netctl ui`: serves the read-only web page of the package `netd-ui`, until it is interrupted.
+//! `netctl ui`: serves the read-only web page of [`crate::ui`], until it is interrupted.
 //!
 //! A browser needs a token. By default netctl listens on loopback, and prints links that each work once.
 //! With `--token-file`, one lasting token is valid, and any address may be used.
