@@ -4,8 +4,6 @@ use std::{fmt, str::FromStr, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
-use crate::Release;
-
 /// An invalid value. The message contains the value, the reason and a hint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {value:?} {why}; {}{hint}", if crate::hint::is_command(hint) { "try: " } else { "use " })]
@@ -121,21 +119,9 @@ impl fmt::Display for Vni {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(try_from = "String", into = "String")]
-#[cfg_attr(feature = "schema", schemars(extend("x-name" = true)))]
 pub struct Name(Arc<str>);
 
 impl Name {
-    /// The first release that can read it.
-    pub fn since(&self) -> Release {
-        if self.is_task_prefix() {
-            Release(0, 3)
-        } else if self.is_newer() {
-            Release(0, 2)
-        } else {
-            Release(0, 1)
-        }
-    }
-
     /// Whether release 0.1 cannot read it.
     pub fn is_newer(&self) -> bool {
         self.0.contains('_')

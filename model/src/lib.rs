@@ -71,8 +71,6 @@ pub use settings::ClusterSettings;
 pub use spec::{NetworkSpec, PortRange, PortSpec, PublishAddress, PublishMode, ServiceSpec};
 pub use tunnel_abilities::TunnelAbilities;
 pub use unknown_keys::keeping_unknown_keys;
-#[cfg(debug_assertions)]
-pub use value_set::ExampleValue;
 
 /// The label by which Docker marks the services, networks, secrets and configs of a stack. Its value is the stack's name.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";

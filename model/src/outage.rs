@@ -2,7 +2,7 @@
 
 use crate::ServiceSpec;
 
-crate::value_set! {
+crate::value_set::value_set! {
     /// A daemon that a living node lacks. The node keeps its tasks and their traffic, and gets no new tasks.
     #[derive(PartialOrd, Ord)]
     pub enum Outage {

@@ -203,7 +203,6 @@ pub struct ExpectedFiles {
     pub source: String,
     /// Their directory within the volume; null for the whole of it.
     #[serde(default)]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.7")))]
     pub subpath: Option<String>,
     /// Id of their node.
     pub node: NodeId,

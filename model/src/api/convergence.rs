@@ -36,19 +36,15 @@ pub struct NodeProgress {
     pub datapath: String,
     /// Those of `problems` that the leader has found, and that the node cannot know itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub seen_by_leader: Vec<String>,
     /// Whether the node still serves although it is not `living`, for example because only its netd is stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub still_serves: bool,
     /// The guards that it has missed since it stopped `living`, unless its host is dead.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub missing_guards: Vec<MissingGuard>,
     /// `problems` as values, and the node's warnings.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub problem_details: Vec<Problem>,
 }
 

@@ -29,32 +29,24 @@ pub struct DataWriter {
     /// Whether the service had a similar one beside it before netd guarded data. Two such services may share their files.
     pub is_older_sharer: bool,
     /// The service's stack, if it has one.
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub stack: Option<String>,
     /// Whether the service is a job.
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub is_job: bool,
     /// Whether a copy of the task waits only if both belong to stacks, as with the policy `move`.
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub guards_only_stacks: bool,
     /// Whether all rules for data hold, as with the policy `stay`.
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub is_strict: bool,
     /// The source of each of `run.mounts`, with its subpath, before its templates were expanded.
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub sources: Vec<String>,
     /// Those of `sources` that an update, which has not reached this task yet, takes from the service.
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub gives_up: BTreeSet<String>,
     /// Services of the same stack whose files this one may have taken over.
-    #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, Handover>", extend("x-since" = "0.6")))]
+    #[cfg_attr(feature = "schema", schemars(with = "BTreeMap<String, Handover>"))]
     pub takes_over: BTreeMap<Name, Handover>,
     /// Hash of the names of its volumes, binds, secrets and configs, which tell two services of one stack apart. Empty if
     /// only the variables do.
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.7")))]
     pub inputs: String,
     /// Whether a database's files get only one server, even among the replicas of a service.
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.7")))]
     pub guards_databases: bool,
 }
 

@@ -74,7 +74,6 @@ pub struct Logs {
     pub problems: Vec<String>,
     /// Those of `problems` that only say that a task has no log yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub without_log: Vec<String>,
 }
 

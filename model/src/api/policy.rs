@@ -26,7 +26,6 @@ pub struct PolicyView {
     pub gaps: Vec<String>,
     /// The first of `gaps` that says that a node cannot enforce the rules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub cannot_enforce: Option<String>,
     /// The shortest time for which a node has counted, in seconds; null: none counts.
     pub counted_s: Option<u64>,
@@ -116,7 +115,6 @@ pub struct NodePolicy {
     pub gaps: Vec<String>,
     /// The first of `gaps` that says that a node cannot enforce the rules.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub cannot_enforce: Option<String>,
     /// For how many seconds it has counted; null: it does not count.
     pub counted_s: Option<u64>,

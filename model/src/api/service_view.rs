@@ -59,16 +59,13 @@ pub struct ServiceView {
     pub meta: Meta,
     /// What `failing` means.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub failing_reason: Option<FailingReason>,
     /// What the cluster's setting `site-update-order=start-first` means for this service. Null without that setting,
     /// and for a service without an HTTPS route: the orders of its specification then apply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub site_orders: Option<SiteOrders>,
     /// Where its connections leave the cluster now. Left out for a service without `egress`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub ways_out: Vec<WayOutView>,
 }
 
@@ -209,7 +206,6 @@ pub struct BackendView {
     pub loopback: BTreeSet<(Proto, u16)>,
     /// What `why` means.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub reason: Option<BackendReason>,
 }
 
@@ -271,7 +267,6 @@ pub struct TaskView {
     pub image: Option<String>,
     /// What `message` means.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub reason: Option<TaskReason>,
 }
 

@@ -51,7 +51,6 @@ pub struct Status {
     /// All problems and warnings that this node knows: its own, the cluster's, and those of other nodes and of
     /// services.
     #[serde(default)]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub problem_details: Vec<Problem>,
 }
 

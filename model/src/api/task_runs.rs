@@ -41,7 +41,6 @@ pub struct TaskRun {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub log_attributes: BTreeMap<String, String>,
     /// Its addresses by network. netd fills them in.
-    #[cfg_attr(feature = "schema", schemars(extend("x-keys-are-names" = true)))]
     pub addresses: BTreeMap<Name, Vec<IpAddr>>,
 }
 

@@ -119,7 +119,6 @@ pub struct TaskHistory {
     pub limit: u32,
     /// What the messages of `runs` mean, by `run.id`. The empty key stands for the status without `run`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub reasons: BTreeMap<String, TaskReason>,
 }
 

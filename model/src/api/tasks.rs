@@ -245,43 +245,33 @@ pub struct TaskDetails {
     pub invalid: Option<String>,
     /// The task may run for so many ms after this node's last word from a leader. Only netd-run gets such tasks.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
     pub stop_when_cut_off_ms: Option<u64>,
     /// Whether the task may take any time to pass its first health check.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
     pub slow_start: bool,
     /// Namespaces that it shares with other services' tasks on this node.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
     pub joins: crate::spec::JoinedNamespaces,
     /// User and group that own its tmpfs mounts, by target.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.4")))]
     pub tmpfs_owners: BTreeMap<String, [u32; 2]>,
     /// Present if the task writes to a named volume or a bind mount. It may change without a new generation.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub data_writer: Option<Box<super::DataWriter>>,
     /// Whether new unnamed volumes, and those that the image declares, must outlive the task. Only netd-run gets this.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub keeps_unnamed_volumes: bool,
     /// The unnamed volumes that the slot has already, by target. A change of them needs no new task.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub unnamed_volumes: BTreeMap<String, crate::register::UnnamedVolume>,
     /// The files that the task must not start without. Only netd-run gets this. A change of them needs no new task.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub expected_files: Vec<crate::replica_files::ExpectedFiles>,
     /// Whether the runner must record that the task starts on an empty volume or bind. A change needs no new task.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub records_origins: bool,
     /// The slot's task from before its update, which runs while this one waits for `expected_files`.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub former_task: Option<Box<Assignment>>,
 }
 

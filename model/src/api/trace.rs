@@ -139,10 +139,8 @@ pub struct Hop {
     pub hint: Option<String>,
     /// Whether the hop gives a verdict of network policy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub policy: bool,
     /// Whether the hop names a service's way out, or says why that is closed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub egress: bool,
 }

@@ -38,11 +38,9 @@ pub struct RecordedCopy {
     pub left_by: BTreeSet<Name>,
     /// The removed services that had their data in it. Null: the leader is older than 0.5, and does not tell.
     #[serde(default)]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub former_users: Option<BTreeSet<Name>>,
     /// If netd keeps it as an unnamed volume: its path inside the task.
     #[serde(default)]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub unnamed_target: Option<String>,
 }
 

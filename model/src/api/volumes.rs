@@ -110,18 +110,15 @@ pub struct DataStore {
     pub remote: bool,
     /// Whether it is a path that keeps nothing on this node's disks: a socket, a device, or one on a network file system.
     #[serde(default)]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.5")))]
     pub external: bool,
     /// Whether it is known to hold no data: an empty folder or file, a socket or a device.
     pub empty: bool,
     /// Tells it from a later directory at the same path. Absent for anything but a directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub directory: Option<DirectoryId>,
     /// The services that have written to it since a task found it empty, without jobs. Absent if the node does not know
     /// who has begun it. It records that only where all rules for data can hold.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[cfg_attr(feature = "schema", schemars(extend("x-since" = "0.6")))]
     pub writers: Option<Vec<DirectoryWriter>>,
     /// Its space on disk in bytes; null if it was not measured, or had too many files for the time.
     pub bytes: Option<u64>,

@@ -22,7 +22,6 @@ pub struct Service {
     /// Specification, with `networks` filled in.
     pub spec: ServiceSpec,
     /// Virtual addresses by network.
-    #[cfg_attr(feature = "schema", schemars(extend("x-keys-are-names" = true)))]
     pub vips: BTreeMap<Name, Vip>,
     /// Published ports, without `port_ranges`. Each has the index of its fwmark (docs/design/contracts.md, IPVS numbers).
     pub ports: BTreeMap<PortKey, PublishedPort>,

@@ -76,7 +76,7 @@ impl From<HttpsRoute> for HttpsRouteSpec {
     }
 }
 
-crate::value_set! {
+crate::value_set::value_set! {
     /// The protocol between the proxy and the tasks.
     pub enum UpstreamProtocol {
         /// HTTP/1.1 without TLS.
@@ -88,7 +88,7 @@ crate::value_set! {
     }
 }
 
-crate::value_set! {
+crate::value_set::value_set! {
     /// A way to prove control of a name to an ACME CA.
     pub enum AcmeChallenge {
         /// The proxy answers the CA's request on port 80.

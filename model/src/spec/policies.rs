@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Mount, MountKind, Order, ServiceSpec};
 
-crate::value_set! {
+crate::value_set::value_set! {
     /// Whose rules a service follows where Swarm's differ from netd's: in names, moves, restarts and ended containers.
     pub enum Behaviour {
         /// The rules of `netctl service create`.
@@ -14,7 +14,7 @@ crate::value_set! {
     }
 }
 
-crate::value_set! {
+crate::value_set::value_set! {
     /// What a task does while the node with its local volume cannot run it.
     pub enum VolumePolicy {
         /// It goes on with another node's volume of that name, as on Swarm.

@@ -1,6 +1,6 @@
 //! Whether the rules of `netctl policy` apply.
 
-crate::value_set! {
+crate::value_set::value_set! {
     /// What happens to a connection that no rule allows. Stricter modes are greater.
     #[derive(PartialOrd, Ord)]
     pub enum PolicyMode {

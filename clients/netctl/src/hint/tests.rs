@@ -11,7 +11,6 @@ mod manual;
 /// Packages with user-facing messages. Those below `netd` count too.
 const SOURCES: &[&str] = &[
     "clients/netctl",
-    "clients/provision",
     "clients/runner",
     "netd",
     "model",

@@ -190,7 +190,6 @@ service_spec! {
         pub annotations: BTreeMap<String, String>,
         /// Further DNS names of the service, by network. Services that share one answer together.
         #[serde(skip_serializing_if = "is_default")]
-        #[cfg_attr(feature = "schema", schemars(extend("x-keys-are-names" = true)))]
         pub aliases: BTreeMap<Name, Aliases>,
     }
 
