@@ -122,12 +122,12 @@ impl fmt::Display for Vni {
 pub struct Name(Arc<str>);
 
 impl Name {
-    /// Whether release 0.1 cannot read it.
-    pub fn is_newer(&self) -> bool {
+    /// Whether it has an underscore, which the log's original layout did not allow.
+    pub fn has_underscore(&self) -> bool {
         self.0.contains('_')
     }
 
-    /// Whether it is a number or `tasks`, which release 0.2 cannot read.
+    /// Whether it is a number or `tasks`, like the first label of a task's DNS name.
     pub fn is_task_prefix(&self) -> bool {
         self.as_str() == "tasks" || self.0.bytes().all(|b| b.is_ascii_digit())
     }

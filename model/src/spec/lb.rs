@@ -33,8 +33,8 @@ impl Lb {
     pub const WEIGHT: &str = "netd.weight";
     pub const MAX_WEIGHT: u16 = u16::MAX;
 
-    /// Whether release 0.1 can read this value. Nodes must be newer before a service takes another one.
-    pub const fn is_in_0_1(self) -> bool {
+    /// Whether the log's original layout has this value.
+    pub const fn is_original(self) -> bool {
         match self {
             Lb::Maglev | Lb::Rr | Lb::Wrr | Lb::Lc | Lb::Wlc | Lb::Sh => true,
         }

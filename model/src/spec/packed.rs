@@ -161,10 +161,10 @@ impl Last {
 }
 
 impl ServiceSpec {
-    /// Whether a field is set that release 0.1 cannot read.
+    /// Whether it needs an addition to the log's original layout.
     pub fn has_further_fields(&self) -> bool {
-        !self.lb.is_in_0_1()
-            || self.names().any(Name::is_newer)
+        !self.lb.is_original()
+            || self.names().any(Name::has_underscore)
             || matches!(Packed::from(self.clone()).last, Last::With(..))
     }
 }

@@ -122,7 +122,7 @@ pub(crate) async fn allow_fixed_addresses(dockerd: &Dockerd, info: &NetworkInfo)
         .await?;
     if let Some(user) = users[0]["Names"][0].as_str().map(|user| user.trim_start_matches('/')) {
         return Err(Error::invalid(format!(
-            "fixed addresses on {name} need this node's containers to leave it once, since they joined under netd 0.2; \
+            "fixed addresses on {name} need this node's containers to leave it once, since they joined under an older netd; \
              try: docker network disconnect {name} {user}",
             name = Word(&name),
             user = Word(&user)

@@ -375,7 +375,7 @@ impl Command {
 
     /// Whether the command needs an addition to the log's original layout. Snapshots record whether the log has held one.
     pub(crate) fn extends_original_layout(&self) -> bool {
-        if self.names().any(Name::is_newer) {
+        if self.names().any(Name::has_underscore) {
             return true;
         }
         match self {
