@@ -5,7 +5,7 @@
 //!
 //! This release cannot serve a format before [`PREVIOUS`]. A node that starts in such a cluster is [on hold](is_held).
 
-use crate::{ApiError, Code, Intent, Release, api::UpgradeView, fields::ClusterFields};
+use crate::{ApiError, Code, Intent, Release, fields::ClusterFields};
 
 /// The release of these programs, and the format of the clusters that they create.
 pub const CURRENT: Release = Release(0, 7);
@@ -62,8 +62,8 @@ pub fn is_current_release(version: &str) -> bool {
 /// Returns fields with the format that a daemon has reported, so that a client can ask [`is_finished`].
 ///
 /// Refuses a format older than [`PREVIOUS`], which no client of this release supports.
-pub fn read_reported(view: &UpgradeView) -> Result<ClusterFields, ApiError> {
-    let format = Release::read(&view.format).unwrap_or(UNNAMED);
+pub fn read_reported(reported: &str) -> Result<ClusterFields, ApiError> {
+    let format = Release::read(reported).unwrap_or(UNNAMED);
     if format < PREVIOUS {
         return Err(upgrade_unfinished_error("this command", PREVIOUS, format));
     }

@@ -10,7 +10,8 @@ use crate::CommandResult;
 
 /// Returns fields that have the cluster's format, and otherwise their defaults. Fails if the cluster is too old.
 pub(super) async fn fetch(netd: &Client) -> Result<ClusterFields, ApiError> {
-    format::read_reported(&netd.get("/v1/cluster/upgrade").await?)
+    let view: model::api::UpgradeView = netd.get("/v1/cluster/upgrade").await?;
+    format::read_reported(&view.format)
 }
 
 /// Fails if the cluster is too old. Call it before a change that relies on the leader's checks.
