@@ -21,7 +21,7 @@ const FORMAT_READERS: [&str; 2] = ["of", "UNNAMED"];
 const FIELD_OWNERS: [&str; 4] = ["cluster", "fields", "before", "after"];
 
 /// A number such as 0.5 is no release of netd if it follows one of these words.
-const BEFORE_OTHER_NUMBERS: [&str; 3] = ["raft", "`raft`", "e.g"];
+const BEFORE_OTHER_NUMBERS: [&str; 4] = ["raft", "`raft`", "CNI", "e.g"];
 /// Nor is it one if one of these words follows it, or the range that it begins.
 const UNITS: [&str; 6] = ["s", "ms", "seconds", "%", "CPU", "CPUs"];
 
