@@ -85,7 +85,7 @@ pub(super) async fn reminder(cx: &Context) -> Result<Option<String>, ApiError> {
         Ok(view) if !view.on_hold && could_be_finished(&view) && !view.missing_protections.is_empty() => {
             Ok(Some(format!(
                 "to {} is not finished, so {}; \
-             to see what will change: netctl cluster upgrade; then: {FINISH_COMMAND}",
+                 to see what will change: netctl cluster upgrade; then: {FINISH_COMMAND}",
                 view.release,
                 view.missing_protections.join("; ")
             )))

@@ -150,10 +150,10 @@ pub(crate) async fn convergence(
     Query(query): Query<ConvergenceQuery>,
 ) -> Result<Answer<Convergence>, Fail> {
     let member = daemon.cluster()?;
-    Ok(Answer(member.manager()?.progress_with_guards(
-        query.revision,
-        &member.intent(),
-        &member.facts(),
-        member.me,
-    )))
+    let intent = member.intent();
+    let manager = member.manager()?;
+    let mut convergence = manager.progress_with_guards(query.revision, &intent, &member.facts(), member.me);
+    // A node on hold applies nothing, so the command that has removed a node would wait in vain.
+    convergence.converged |= model::format::is_held(&intent);
+    Ok(Answer(convergence))
 }
