@@ -103,13 +103,12 @@ pub(super) const PUSHED_IMAGE: &str =
     "netd.invalid/album:0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a";
 /// Since format 7: the text in the stored intent of a cluster that needs no encryption.
 pub(super) const WAIVED_ENCRYPTION: &str = r#""encryption_waived":true"#;
-pub(super) const NODE_FIELDS: &[Asked] = &[
-    ("node inspect n2 -o json", &["/access"]),
-    (
-        "node inspect n1 -o json",
-        &["/encryption/phase", "/encryption/port", "/encryption/networks"],
-    ),
-];
+pub(super) const NODE_FIELDS: &[Asked] = &[("node inspect n2 -o json", &["/access"])];
+/// The state of the tunnel, which a node on hold does not report.
+pub(super) const TUNNEL: &[Asked] = &[(
+    "node inspect n1 -o json",
+    &["/encryption/phase", "/encryption/port", "/encryption/networks"],
+)];
 pub(super) const NODE_RECORD: &[Asked] = &[("node inspect n1 -o json", &["/meta", "/annotations"])];
 /// Node state that a restored backup lacks.
 pub(super) const NODE: &[Asked] = &[

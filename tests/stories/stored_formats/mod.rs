@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use lab::{Host, eventually};
-use model::api::{TaskFiles, UpgradeView};
+use model::api::{EndpointView, TaskFiles, UpgradeView};
 use model::format::FINISH_COMMAND;
 use serde_json::Value;
 use tests::encryption::provide_wireguard;
@@ -44,8 +44,8 @@ use tests::{in_lab, in_lab_with, inspect_service, managers::http, without_addres
 
 use fixture::{
     ADDRESS_MOVES, ALL_DATA, Asked, CLUSTER, CONNECTS_FROM, FIELDS, FILES_AND_JOBS, KEY, NAMED_ANSWERS, NAMED_FACTS,
-    NODE, NODE_FIELDS, NODE_RECORD, PAUSED_QUARANTINES, PUSHED_IMAGE, RECORDS, RECOVERY, VOLUME_WRITERS, back_up,
-    has_current_files, restore, tar, told, wait_for_intent, wait_for_text_in_intent,
+    NODE, NODE_FIELDS, NODE_RECORD, PAUSED_QUARANTINES, PUSHED_IMAGE, RECORDS, RECOVERY, TUNNEL, VOLUME_WRITERS,
+    back_up, has_current_files, restore, tar, told, wait_for_intent, wait_for_text_in_intent,
 };
 
 fn formats() -> anyhow::Result<Vec<PathBuf>> {
@@ -284,6 +284,7 @@ fn what_an_older_release_wrote_opens_whole() {
                 return serves_after_the_finish(n1, &format);
             }
 
+            same_answers(n1, &format, &[TUNNEL])?;
             n1.netctl("service scale db=2 --detach")?.ok()?;
             let upgrade = upgrade_view(n1)?;
             let current_directory = model::format::CURRENT.1.to_string();
@@ -335,10 +336,14 @@ fn serves_after_the_finish(host: &Host, format: &Path) -> anyhow::Result<()> {
     eventually("the node to serve", Duration::from_secs(30), || {
         let status = tests::status(host)?;
         let names_step = status.problems.iter().any(|problem| problem.contains(FINISH_COMMAND));
-        let endpoint: Value = host.netctl("endpoint inspect own -o json")?.json()?;
-        Ok(!names_step && status.writes.total > 0 && endpoint["attached"] == true)
+        let endpoint: EndpointView = host.netctl("endpoint inspect own -o json")?.json()?;
+        let address = endpoint.v4.context("the endpoint has no address")?.to_string();
+        Ok(!names_step && host.in_netns("own", &["ip", "address"])?.stdout.contains(&address))
     })?;
-    same_answers(host, format, &[CLUSTER, NODE])?;
+    let tunnel = if has_fields(format) { TUNNEL } else { &[] };
+    eventually("the same answers", Duration::from_secs(30), || {
+        same_answers(host, format, &[CLUSTER, NODE, tunnel]).map(|()| true)
+    })?;
     host.netctl("service scale db=2 --detach")?.ok().map(drop)
 }
 

@@ -16,7 +16,8 @@ use super::fields::{
 };
 use super::fixture::{
     ALL_DATA, CLUSTER, CONNECTS_FROM, FIELDS, FILES_AND_JOBS, KEY, NAMED_FACTS, NODE, NODE_FIELDS, NODE_RECORD,
-    RECORDS, RECOVERY, WAIVED_ENCRYPTION, WORKER_DATA_PATH, back_up, restore, tar, told, wait_for_text_in_intent,
+    RECORDS, RECOVERY, TUNNEL, WAIVED_ENCRYPTION, WORKER_DATA_PATH, back_up, restore, tar, told,
+    wait_for_text_in_intent,
 };
 
 /// The folder that a release writes into.
@@ -115,6 +116,7 @@ fn write() {
             ALL_DATA,
             NODE_RECORD,
             NODE_FIELDS,
+            TUNNEL,
         ]
         .concat()
         {

@@ -20,7 +20,7 @@ fn a_worker_holds_without_loss_until_the_old_leader_finishes() {
 
         upgrade(n2)?;
         holds(lab, n2)?;
-        finish(n2, "")?;
+        finish(n1, "")?;
         is_released(n2)?;
 
         ensure!(load.runs(), "the load ended before the hold did");

@@ -7,7 +7,7 @@ use lab::{Host, Lab, eventually};
 use serde_json::{Value, json};
 use tests::load::{Datagrams, Load};
 use tests::managers::{SETTLED, all_reached, http, leader};
-use tests::{SERVICE, address_kept, create_app_network, desired_tasks, in_lab, inspect_service};
+use tests::{SERVICE, create_app_network, desired_tasks, in_lab, inspect_service};
 
 use super::{
     FEATURE_OF_0_5, OLD_FORMAT, UNENCRYPTED, change_and_remove, create_and_publish, finish, form, old_programs,
