@@ -8,7 +8,7 @@ use tests::managers::SETTLED;
 use tests::{address_kept, create_app_network, in_lab, status};
 
 use super::way_back::install;
-use super::{UNENCRYPTED, change_and_remove, create_and_publish, finish, old_programs, upgrade};
+use super::{UNENCRYPTED, change_and_remove, create_and_publish, finish, form_with, old_programs, upgrade};
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
@@ -51,6 +51,26 @@ fn a_leader_on_hold_can_go_back_or_finish_beside_an_old_worker() {
         finish(n1, UNENCRYPTED)?;
         opens_no_port_to_ipv6_clients(n1)?;
         change_and_remove(lab, n1)
+    });
+}
+
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn a_manager_on_hold_recovers_a_lost_quorum() {
+    in_lab("hold-quorum", 3, |lab| {
+        form_with(lab, &["n1", "n2", "n3"], 2, "--set format=0.5")?;
+        let n1 = lab.host("n1")?;
+        install(n1, None)?;
+        lab.host("n2")?.stop_netd()?;
+
+        eventually("the recovery", SETTLED, || {
+            n1.netctl("cluster init --force-new")?.ok().map(|_| true)
+        })?;
+        ensure!(reports_hold(n1)?, "only the operator finishes an upgrade");
+        n1.netctl("node rm --force n2")?.ok()?;
+        finish(n1, "")?;
+        is_released(n1)?;
+        n1.netctl("network create x")?.ok().map(drop)
     });
 }
 
