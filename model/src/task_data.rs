@@ -10,7 +10,6 @@ use netd_util::shell::Word;
 use crate::{
     ApiError, Code, Name, ServiceSpec,
     api::{DataStore, NodeData},
-    format,
     spec::{Mount, MountKind},
 };
 
@@ -114,18 +113,6 @@ pub fn has_local_files(data: &NodeData, source: &str) -> bool {
             .paths
             .get(source)
             .is_some_and(|store| !store.empty && !store.external)
-}
-
-/// Refuses to stop a task whose unnamed volume the cluster's format cannot record.
-pub fn unrecordable_volume_error(service: &Name, target: &str, host: &str) -> ApiError {
-    let message = format!(
-        "{service} has files in an unnamed volume at {target} on {host}, which netd can keep only once the upgrade to 0.5 is finished"
-    );
-    let hint = format!(
-        "{}\nor copy the files to a named volume, and mount that",
-        format::FINISH_COMMAND
-    );
-    ApiError::new(Code::Conflict, message, hint)
 }
 
 /// Refuses to drain a node on which a task has files in a bind.

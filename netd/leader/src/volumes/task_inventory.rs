@@ -14,7 +14,7 @@ use model::{
     data_rules::MAX_SLOTS,
     intent::Service,
     register::Users,
-    spec::{Mode, VolumePolicy},
+    spec::VolumePolicy,
     task_data,
 };
 
@@ -229,22 +229,18 @@ async fn find_endangered_volumes(
     let mut refusals = Vec::new();
     for (name, spec) in specs {
         for target in task_data::unnamed_targets_with_files(name, spec, &data) {
-            refusals.push(cannot_keep_error(name, spec, &target, &host));
+            refusals.push(cannot_keep_error(name, &target, &host));
         }
     }
     Ok(refusals)
 }
 
 /// Explains why netd cannot keep the unnamed volume that the service `name` mounts at `target`.
-fn cannot_keep_error(name: &Name, spec: &ServiceSpec, target: &str, host: &str) -> ApiError {
-    if spec.mode == Mode::Replicated && spec.replicas > MAX_SLOTS {
-        let message = format!(
-            "{name} has files in an unnamed volume at {target} on {host}, and netd keeps none for more than {} replicas",
-            MAX_SLOTS
-        );
-        return ApiError::new(Code::Conflict, message, "if they may be lost, mount a tmpfs there");
-    }
-    task_data::unrecordable_volume_error(name, target, host)
+fn cannot_keep_error(name: &Name, target: &str, host: &str) -> ApiError {
+    let message = format!(
+        "{name} has files in an unnamed volume at {target} on {host}, and netd keeps none for more than {MAX_SLOTS} replicas"
+    );
+    ApiError::new(Code::Conflict, message, "if they may be lost, mount a tmpfs there")
 }
 
 /// Whether a task may have unnamed volumes. Any image may declare some, which the specification does not show.
