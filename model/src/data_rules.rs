@@ -11,6 +11,8 @@ use std::{
     path::Path,
 };
 
+pub use crate::intent::changes::MAX_SLOTS;
+
 use netd_util::shell::Word;
 use serde::{Deserialize, Serialize};
 
@@ -25,9 +27,6 @@ use crate::{
     spec::{Mount, VolumePolicy},
     task_data::{mount_at, normalize_target},
 };
-
-/// Maximum replicas of a service whose data is tracked. Unlike other placement, tracking costs time for each slot.
-pub const MAX_SLOTS: u32 = 1000;
 
 /// netd cuts a task's message to this many characters.
 pub const MAX_MESSAGE_CHARS: usize = 300;

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::{Intent, Service, SlotSet, slots};
-use crate::{Name, NodeId, ServiceSpec, data_rules::MAX_SLOTS};
+use crate::{Name, NodeId, ServiceSpec};
+
+/// Maximum replicas of a service whose data is tracked. Unlike other placement, tracking costs time for each slot.
+pub const MAX_SLOTS: u32 = 1000;
 
 /// The services that differ in more than their number of replicas.
 ///

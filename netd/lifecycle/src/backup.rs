@@ -8,7 +8,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use cluster::{
     state::{NewNode, Restart, State},
-    stored,
+    upgrade::end_of_hold,
 };
 use model::{
     ApiError, Code, Intent, NodeId,
@@ -220,7 +220,7 @@ impl Daemon {
             from_backup: true,
         };
         // This comes first, because an older format cannot record the recovery.
-        let raised_from = stored::finish::raise_backup(&mut state, u128::from_le_bytes(netd_identity::random()?))?;
+        let raised_from = end_of_hold::raise_backup(&mut state, u128::from_le_bytes(netd_identity::random()?))?;
         let (node, raft_id) = state.recover_as_only_manager(&me, restart)?;
         let credentials = issue_manager_credentials(&state, &csr, node, &managers)?;
 

@@ -53,7 +53,7 @@ pub(crate) enum Verb {
         /// Leave the tasks' traffic between nodes unencrypted, which needs no WireGuard; same as --set encryption=off.
         #[arg(long, conflicts_with_all = ["force_new", "encrypt"])]
         no_encryption: bool,
-        /// Initial cluster setting, as for netctl cluster update; may be repeated. format=0.6 lets nodes of 0.6 join.
+        /// Initial cluster setting, as for netctl cluster update; may be repeated. `format=0.6` admits the previous release.
         #[arg(long, value_name = "KEY=VALUE", value_parser = settings::parse_setting)]
         set: Vec<(String, String)>,
         /// How long to wait for netd.

@@ -102,7 +102,7 @@ pub(crate) async fn finish(
 
     // The hold ends after all checks, so that a refusal changes nothing, and before the commands that it would refuse.
     if is_held {
-        propose_all(&member, vec![stored::finish::command(&before, older_sharers)]).await?;
+        propose_all(&member, vec![upgrade::end_of_hold::command(&before, older_sharers)]).await?;
     }
     stay_all::prepare_cluster(&daemon, &finish.fields).await?;
     propose_all(&member, finish.access_commands()).await?;
@@ -135,7 +135,7 @@ async fn end_only_hold(
     let nodes = intent.nodes.keys().copied().collect();
     upgrade::check_end_of_hold(&intent, NodeCall::get(daemon, caller, PATH).on_each(nodes).await)?;
 
-    let command = stored::finish::command(&intent, member.tasks().older_sharers(&intent));
+    let command = upgrade::end_of_hold::command(&intent, member.tasks().older_sharers(&intent));
     let Changed { revision, .. } = commit(member, &Condition::None, async { Ok(command) }).await?;
 
     let mut message =

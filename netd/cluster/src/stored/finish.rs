@@ -11,8 +11,6 @@ use model::{
     format::{self, PREVIOUS},
 };
 
-use crate::state::{Command, CommandRefusal, Envelope, State};
-
 /// The first format that stores [`ClusterFields::older_sharers`].
 const STORES_SHARERS: Release = Release(0, 5);
 
@@ -29,15 +27,7 @@ pub fn older_sharers(intent: &Intent) -> BTreeMap<Name, u32> {
     }
 }
 
-/// Returns the command that ends the [hold](format::is_held). `older_sharers` is the leader's list.
-pub fn command(intent: &Intent, older_sharers: BTreeMap<Name, u32>) -> Command {
-    Command::SetFields {
-        patch: patch(intent, older_sharers),
-        command: None,
-    }
-}
-
-/// Returns `intent` as it is after [`command`]. One that is not on hold stays the same.
+/// Returns `intent` as it is after the hold has ended. One that is not on hold stays the same.
 pub fn outcome(intent: &Intent, older_sharers: BTreeMap<Name, u32>) -> Intent {
     let mut after = intent.clone();
     if format::is_held(intent) {
@@ -46,25 +36,8 @@ pub fn outcome(intent: &Intent, older_sharers: BTreeMap<Name, u32>) -> Intent {
     after
 }
 
-/// Ends the hold of a backup's state. Returns the format that it had, or `None` if it was not on hold.
-///
-/// `request` is a random id. The change takes no index of its own, because the lost log has used the next one.
-pub fn raise_backup(state: &mut State, request: u128) -> Result<Option<Release>, CommandRefusal> {
-    let intent = state.intent();
-    if !format::is_held(&intent) {
-        return Ok(None);
-    }
-
-    let envelope = Envelope {
-        request,
-        time_ms: state.now_ms(),
-        command: command(&intent, older_sharers(&intent)),
-    };
-    state.apply(state.applied(), &envelope)?;
-    Ok(Some(format::of(&intent)))
-}
-
-fn patch(intent: &Intent, older_sharers: BTreeMap<Name, u32>) -> ObjectPatch {
+/// Returns the change that ends the [hold](format::is_held). `older_sharers` is the leader's list.
+pub(crate) fn patch(intent: &Intent, older_sharers: BTreeMap<Name, u32>) -> ObjectPatch {
     let mut fields = ClusterFields::default();
     fields.format = Some(PREVIOUS);
     if format::of(intent) < STORES_SHARERS {

@@ -5,9 +5,10 @@
 //! each command before it proposes it, and only the operator raises the format, once all nodes are upgraded.
 //!
 //! A cluster that has not even finished its previous upgrade is [on hold](format::is_held), until the command of
-//! [`crate::stored::finish`] releases it.
+//! [`end_of_hold`] releases it.
 
 mod data_notices;
+pub mod end_of_hold;
 mod finish;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -238,7 +238,7 @@ fn a_leader_on_hold_changes_only_the_format_and_the_nodes() {
         (intent.revision, intent.fields.cluster.format) = (revision, format);
         assert_eq!(view(&intent, &Facts::default(), NodeId(1)).on_hold, is_held);
 
-        let end_of_hold = crate::stored::finish::command(&intent, BTreeMap::new());
+        let end_of_hold = end_of_hold::command(&intent, BTreeMap::new());
         for command in [&removal, &conditional_removal, &demotion, &end_of_hold] {
             assert!(check_hold(&intent, command).is_ok(), "{command:?} in {format:?}");
         }

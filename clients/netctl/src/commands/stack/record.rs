@@ -4,10 +4,8 @@ use model::{
     ApiError, Code, Intent,
     api::{ChangeAnswer, DeploymentRecord},
 };
-use netd_compose::Requests;
 use netd_deployments::{RollbackPlan, plan_rollback};
 use netd_docker_client::escape;
-use netd_swarm::derived_id;
 use netd_util::shell::Word;
 use serde_json::json;
 
@@ -17,15 +15,6 @@ use super::{
     pre_start::{self, UnfinishedRun},
 };
 use crate::{CommandResult, context::Context, interrupt::Grace};
-
-/// Derives the number of a deployment from its services. So a repeat continues the record of a failed attempt, also
-/// from another machine.
-pub(super) fn deployment_id(requests: &Requests) -> u64 {
-    let hash = derived_id(&[&json!(requests.services).to_string()]);
-    // Ten digits of base 36 fit into the 53 bits that any reader of JSON keeps.
-    let digits = hash.chars().take(10).filter_map(|digit| digit.to_digit(36));
-    digits.fold(0, |id, digit| id * 36 + u64::from(digit))
-}
 
 pub(super) async fn read(cx: &Context, stack: &str) -> Result<DeploymentRecord, ApiError> {
     cx.client.get(&format!("/v1/stacks/{}/deployment", escape(stack))).await

@@ -20,15 +20,15 @@ use model::{
 use netd_client::Client;
 use netd_compose::{Conversion, Dependency, Hook, IMAGE_LABEL, Requests, SLOW_START_LABEL};
 use netd_deployments::{conflicts, guards::released::INHERITED_GUARDS};
-use netd_swarm::{file, file_versions::Replacements, network, service};
+use netd_swarm::{derived_id, file, file_versions::Replacements, network, service};
 use netd_util::shell::Word;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use self::order::sort_for_deployment;
 use super::{
     ended::Ended,
     inventory::{Inventory, stack_of},
-    public_names, record,
+    public_names,
     report::with_object_name,
 };
 use crate::{
@@ -288,7 +288,7 @@ impl<'a> Planner<'a> {
             modes: self.changed_modes().await?,
             deployment: Arc::default(),
             secret_versions: Arc::default(),
-            id: record::deployment_id(self.requests),
+            id: deployment_id(self.requests),
         };
 
         for info in &self.cluster.services {
@@ -533,4 +533,13 @@ pub(super) fn takes_port_of(taker: &PlannedService, holder: &ServiceInfo) -> boo
 
 fn publishes(info: &ServiceInfo, port: &PortRange) -> bool {
     info.service.published().places().any(|in_use| in_use.clashes(port))
+}
+
+/// Derives the number of a deployment from its services. So a repeat continues the record of a failed attempt, also
+/// from another machine.
+fn deployment_id(requests: &Requests) -> u64 {
+    let hash = derived_id(&[&json!(requests.services).to_string()]);
+    // Ten digits of base 36 fit into the 53 bits that any reader of JSON keeps.
+    let digits = hash.chars().take(10).filter_map(|digit| digit.to_digit(36));
+    digits.fold(0, |id, digit| id * 36 + u64::from(digit))
 }
