@@ -255,10 +255,10 @@ impl ClusterMember {
     }
 
     /// Checks that this node could serve manager RPC, and returns the address at which it would.
-    pub(crate) async fn check_rpc_listen(self: Arc<Self>) -> Result<SocketAddr, String> {
+    pub(crate) async fn check_rpc_listen(self: Arc<Self>) -> Result<SocketAddr, ApiError> {
         if self.manager_now().is_none() {
             // Bind and release the port, to check it before promising it.
-            bind_rpc(self.rpc_listen()).await.map_err(|e| e.message)?;
+            bind_rpc(self.rpc_listen()).await?;
         }
         Ok(self.rpc_addr())
     }
