@@ -67,10 +67,10 @@ fn parse_probe(text: &str) -> Result<Probe, BadArgument> {
             port: parse_port(number)?,
         }),
         // No shell runs the command; `cmd:sh -c '...'` provides one.
-        Some(("cmd", line)) => match shlex::split(line) {
+        Some(("cmd", line)) => match shlex::split(line.trim()) {
             Some(words) if !words.is_empty() => Ok(Probe::Command(words)),
             Some(_) => Err(invalid("has no command")),
-            None => Err(invalid("has an unclosed quote")),
+            None => Err(invalid("has an unclosed quote, or ends with a backslash")),
         },
         _ => Err(invalid("is neither http:, tcp: nor cmd:")),
     }

@@ -80,10 +80,10 @@ impl ImageFlags {
         }
         if let Some(line) = &self.entrypoint {
             let unclosed = || {
-                let message = format!("--entrypoint {line:?} ends inside a quotation");
+                let message = format!("--entrypoint {line:?} ends inside a quotation, or with a backslash");
                 ApiError::new(Code::Invalid, message, "close the quotation")
             };
-            run.entrypoint = Some(shlex::split(line).ok_or_else(unclosed)?);
+            run.entrypoint = Some(shlex::split(line.trim()).ok_or_else(unclosed)?);
         }
 
         if self.no_healthcheck == Some(true) {

@@ -47,6 +47,8 @@ pub(super) struct TaskFlags {
     /// Health check that decides when a task gets new connections and when it has failed: http:PORT/PATH, tcp:PORT or
     /// cmd:COMMAND, optionally followed by ,interval=5s,timeout=2s,retries=3,start=0s.
     ///
+    /// COMMAND is split into words as a shell would, so quote `#` and backslashes.
+    ///
     /// During the start period, a failing check repeats after at most 5s. An image's check uses its start interval, if
     /// it has one.
     #[arg(long, value_name = "CHECK", conflicts_with = "no_health", help_heading = LIFECYCLE)]
