@@ -169,8 +169,7 @@ fn a_value_must_fit_the_cluster() {
         ("encryption", "off", false),
         ("encryption", "on", true),
         ("node-grace", "20s", true),
-        // The upgrade of this cluster is not finished.
-        ("acme-dns-wait", "2m", false),
+        ("acme-dns-wait", "2m", true),
         ("acme-dns-wait", "auto", true),
     ] {
         assert_eq!(
