@@ -93,12 +93,28 @@ pub fn refused_nodes(intent: &Intent, facts: &Facts) -> impl Iterator<Item = Api
     })
 }
 
+/// Refuses a program that was built with the `netd-client` of a release before the previous one. It would ignore the
+/// rules for data, and its updates would drop the fields that it does not know.
+pub fn admit_client(user_agent: &str) -> Result<(), ApiError> {
+    match client_release(user_agent) {
+        Some(release) if release < PREVIOUS => Err(ApiError::new(
+            Code::Unsupported,
+            format!("this client is of netd {release}, and netd {CURRENT} needs {PREVIOUS} or newer"),
+            format!("upgrade the client to {CURRENT}"),
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn client_release(user_agent: &str) -> Option<Release> {
+    Release::read(user_agent.strip_prefix("netd-client/")?)
+}
+
 /// Whether `user_agent` is that of a program which was built with the `netd-client` of the previous release.
 ///
 /// Such a program ignores unknown keys, but fails at an unknown value of most enums.
 pub fn is_previous_client(user_agent: &str) -> bool {
-    let release = user_agent.strip_prefix("netd-client/").and_then(Release::read);
-    release.is_some_and(|release| release < CURRENT)
+    client_release(user_agent).is_some_and(|release| release < CURRENT)
 }
 
 /// The state of the upgrade as the node `me` sees it.

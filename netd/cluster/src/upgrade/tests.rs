@@ -278,3 +278,15 @@ fn the_hold_ends_only_if_every_node_can_read_the_previous_format() {
 fn the_current_release_is_the_version_of_the_packages() {
     assert_eq!(Release::read(env!("CARGO_PKG_VERSION")), Some(CURRENT));
 }
+
+#[test]
+fn only_clients_from_before_the_previous_release_are_refused() {
+    for (user_agent, is_admitted) in [
+        ("netd-client/0.5.0", false),
+        ("netd-client/0.6.0", true),
+        ("netd-client/0.7.0", true),
+        ("curl/0.1", true),
+    ] {
+        assert_eq!(admit_client(user_agent).is_ok(), is_admitted, "{user_agent}");
+    }
+}
