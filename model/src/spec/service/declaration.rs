@@ -23,7 +23,9 @@ use crate::{
 macro_rules! service_spec {
     (
         positional {$(
-            $(#[$positional_attribute:meta])*
+            $(#[doc = $positional_doc:literal])*
+            $(#[cfg_attr $schema:tt])?
+            $(#[serde $omitted:tt])?
             pub $positional:ident: $positional_type:ty $(= $default:expr)?,
         )*}
         named {$(
@@ -35,24 +37,38 @@ macro_rules! service_spec {
         )*}
     ) => {
         /// Specification of a service.
-        #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-        #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-        // `remote` makes the derived JSON a pair of plain functions, so that the traits can choose between two forms.
-        #[serde(remote = "Self", deny_unknown_fields, default, expecting = "struct ServiceSpec")]
-        #[cfg_attr(feature = "schema", schemars(rename = "ServiceSpec"))]
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        #[cfg_attr(feature = "schema", derive(schemars::JsonSchema), schemars(deny_unknown_fields, default))]
         pub struct ServiceSpec {
-            $($(#[$positional_attribute])* pub $positional: $positional_type,)*
+            $(
+                $(#[doc = $positional_doc])*
+                $(#[cfg_attr $schema])?
+                $(#[cfg_attr(feature = "schema", schemars $omitted)])?
+                pub $positional: $positional_type,
+            )*
             $(
                 $(#[doc = $doc])*
                 $(#[cfg($cfg)])?
                 $(#[$attribute])*
-                #[serde(skip_serializing_if = "is_default")]
+                #[cfg_attr(feature = "schema", schemars(skip_serializing_if = "is_default"))]
                 pub $named: $type,
             )*
             /// See [`crate::keeping_unknown_keys`].
             #[doc(hidden)]
-            #[serde(skip)]
+            #[cfg_attr(feature = "schema", schemars(skip))]
             pub unknown_keys: UnknownKeys,
+        }
+
+        /// Has the functions that read and write a specification as JSON. Its own traits choose between that and the
+        /// binary form.
+        #[derive(Serialize, Deserialize)]
+        #[serde(remote = "ServiceSpec", deny_unknown_fields, default = "ServiceSpec::default")]
+        #[serde(expecting = "struct ServiceSpec")]
+        pub(super) struct AsJson {
+            $($(#[serde $omitted])? $positional: $positional_type,)*
+            $($(#[cfg($cfg)])? #[serde(skip_serializing_if = "is_default")] $named: $type,)*
+            #[serde(skip)]
+            unknown_keys: UnknownKeys,
         }
 
         impl Default for ServiceSpec {

@@ -5,14 +5,17 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
 use serde_json::Value;
 
-use super::{ServiceSpec, declaration::KEYS};
+use super::{
+    ServiceSpec,
+    declaration::{AsJson, KEYS},
+};
 use crate::{defaults::is_default, unknown_keys};
 
 pub(crate) fn serialize<S: Serializer>(spec: &ServiceSpec, to: S) -> Result<S::Ok, S::Error> {
     if spec.unknown_keys.is_empty() {
-        return ServiceSpec::serialize(spec, to);
+        return AsJson::serialize(spec, to);
     }
-    let mut all = ServiceSpec::serialize(spec, serde_json::value::Serializer).map_err(ser::Error::custom)?;
+    let mut all = AsJson::serialize(spec, serde_json::value::Serializer).map_err(ser::Error::custom)?;
     for (key, value) in &spec.unknown_keys {
         all[key] = value.clone();
     }
@@ -23,7 +26,7 @@ pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ServiceS
     let mut spec = if unknown_keys::are_kept() {
         with_unknown_keys(BTreeMap::deserialize(from)?).map_err(de::Error::custom)?
     } else {
-        ServiceSpec::deserialize(from)?
+        AsJson::deserialize(from)?
     };
     // A default that is written out must equal one that is left out.
     spec.runner.take_if(|name| name.as_str() == ServiceSpec::DEFAULT_RUNNER);
@@ -33,7 +36,7 @@ pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<ServiceS
 
 fn with_unknown_keys(all: BTreeMap<String, Value>) -> serde_json::Result<ServiceSpec> {
     let (known, unknown_keys): (BTreeMap<_, _>, _) = all.into_iter().partition(|(key, _)| KEYS.contains(&key.as_str()));
-    let spec = ServiceSpec::deserialize(Value::from_iter(known))?;
+    let spec = AsJson::deserialize(Value::from_iter(known))?;
     Ok(ServiceSpec { unknown_keys, ..spec })
 }
 
