@@ -20,10 +20,14 @@ use netd_swarm::service as swarm;
 
 use crate::requests::{Edit, Request};
 
-pub(crate) struct Leader(State);
+pub(crate) struct Leader {
+    state: State,
+    /// Without it, the leader has a planted fault: automatic rollbacks lift guards.
+    keeps_guards: bool,
+}
 
 impl Leader {
-    pub(crate) fn new() -> Leader {
+    pub(crate) fn new(keeps_guards: bool) -> Leader {
         let init = InitCluster {
             cluster: "0123456789abcdef0123456789abcdef".into(),
             node: NewNode {
@@ -45,14 +49,17 @@ impl Leader {
         fields.acme_email = Some("me@a.test".into());
         let patch = ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields));
 
-        let mut leader = Leader(State::default());
+        let mut leader = Leader {
+            state: State::default(),
+            keeps_guards,
+        };
         leader.apply(Command::InitCluster(init)).unwrap();
         leader.apply(Command::SetFields { patch, command: None }).unwrap();
         leader
     }
 
     pub(crate) fn intent(&self) -> Arc<Intent> {
-        self.0.intent()
+        self.state.intent()
     }
 
     /// Carries out a request, and returns its warnings. Only a deployment creates a missing service.
@@ -166,18 +173,22 @@ impl Leader {
             end,
             message: String::new(),
         };
-        self.apply(keep_guards(&self.intent(), command))?;
+        self.apply(if self.keeps_guards {
+            keep_guards(&self.intent(), command)
+        } else {
+            command
+        })?;
         Ok(Vec::new())
     }
 
     fn apply(&mut self, command: Command) -> Result<(), ApiError> {
-        let index = self.0.applied() + 1;
+        let index = self.state.applied() + 1;
         let envelope = Envelope {
             request: index.into(),
             time_ms: 0,
             command,
         };
-        self.0
+        self.state
             .apply(index, &Envelope::decode(&envelope.encode().unwrap()).unwrap())?;
         Ok(())
     }

@@ -19,14 +19,28 @@ use requests::{Request, any_name, any_request};
 
 #[test]
 fn no_guard_is_lost_unless_a_request_removes_it() {
+    play_histories(true, ProptestConfig::default()).unwrap();
+}
+
+#[test]
+fn the_histories_find_a_guard_that_an_automatic_rollback_loses() {
+    let config = ProptestConfig {
+        max_shrink_iters: 0,
+        ..ProptestConfig::default()
+    };
+    let failure = play_histories(false, config).unwrap_err();
+    assert!(failure.contains("Fail lets"), "{failure}");
+}
+
+fn play_histories(keeps_guards: bool, config: ProptestConfig) -> Result<(), String> {
     let mut runner = TestRunner::new(ProptestConfig {
         rng_seed: RngSeed::Fixed(1),
         failure_persistence: None,
-        ..ProptestConfig::default()
+        ..config
     });
     let histories = proptest::collection::vec((any_name(), any_request()), 1..60);
     let result = runner.run(&histories, |history| {
-        let mut leader = Leader::new();
+        let mut leader = Leader::new(keeps_guards);
         for (name, request) in &history {
             let before = leader.intent();
             // Many random requests are refused. They must lose no guard either.
@@ -38,9 +52,7 @@ fn no_guard_is_lost_unless_a_request_removes_it() {
         }
         Ok(())
     });
-    if let Err(failure) = result {
-        panic!("{failure:?}");
-    }
+    result.map_err(|failure| format!("{failure:?}"))
 }
 
 /// Fails if somebody gets in who did not before, and the request does not explain that.
