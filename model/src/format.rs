@@ -32,8 +32,8 @@ pub fn is_finished(cluster: &ClusterFields) -> bool {
 
 /// Whether the node is *on hold*, because its cluster has not finished the upgrade to [`PREVIOUS`].
 ///
-/// Such a node runs Raft and gossip, and answers reads. It leaves the kernel and the tasks as they are, and as the
-/// leader it changes only the format and the set of nodes. So no other code needs the rules of an older format.
+/// Such a node runs Raft and gossip, and answers reads. It loads its eBPF programs, but leaves the kernel's entries and the
+/// tasks as they are. As the leader it changes only the format and the set of nodes. So no other code needs the rules of an older format.
 ///
 /// Revision 0 is the placeholder for an intent that has not arrived yet, which has no format either.
 pub fn is_held(intent: &Intent) -> bool {
@@ -81,14 +81,6 @@ pub fn as_finished(intent: &Intent) -> Intent {
     finished
 }
 
-/// Refuses `what` until the upgrade from [`PREVIOUS`] is finished.
-pub fn require_finished(intent: &Intent, what: &str) -> Result<(), ApiError> {
-    if is_finished(&intent.fields.cluster) {
-        return Ok(());
-    }
-    Err(upgrade_unfinished_error(what, CURRENT, of(intent)))
-}
-
 /// Returns the error for a feature, `what`, that requires the format `needed` while the cluster has `format`.
 pub fn upgrade_unfinished_error(what: &str, needed: Release, format: Release) -> ApiError {
     let message = format!(
@@ -97,4 +89,19 @@ pub fn upgrade_unfinished_error(what: &str, needed: Release, format: Release) ->
     ApiError::new(Code::Unsupported, message, FINISH_COMMAND)
         .because("upgrade_unfinished")
         .about("cluster", "self")
+}
+
+/// Parses the requested format of a new cluster. The default is [`CURRENT`], and [`PREVIOUS`] lets nodes of that
+/// release join.
+pub fn for_new_cluster(requested: Option<String>) -> Result<Release, ApiError> {
+    let Some(requested) = requested else {
+        return Ok(CURRENT);
+    };
+    match Release::read(requested.trim()) {
+        Some(format @ (PREVIOUS | CURRENT)) => Ok(format),
+        _ => {
+            let message = format!("format: \"{requested:.80}\" is neither {PREVIOUS} nor {CURRENT}");
+            Err(ApiError::new(Code::Invalid, message, format!("format={PREVIOUS}")))
+        }
+    }
 }

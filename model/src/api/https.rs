@@ -48,9 +48,9 @@ pub struct HttpsView {
     /// What may trouble some clients, with a hint. It does not fail `netctl status`.
     #[serde(default)]
     pub warning: Option<String>,
-    /// Whether its own or an inherited allow list keeps some clients out; null: the leader runs a release before 0.6.
+    /// Whether its own or an inherited allow list keeps some clients out.
     #[serde(default)]
-    pub has_allow_list: Option<bool>,
+    pub has_allow_list: bool,
     /// Its recent requests; null: no node of the proxy has reported any figures.
     #[serde(default)]
     pub traffic: Option<super::RouteTraffic>,

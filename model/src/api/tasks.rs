@@ -155,8 +155,6 @@ pub struct Assignment {
     /// Slot of the service that it fills.
     pub slot: u32,
     /// Networks to attach it to. The default route uses the first one that is not internal.
-    // A runner that cannot read one of these names must not start the task without that network.
-    #[cfg_attr(feature = "schema", schemars(extend("x-indivisible" = true)))]
     pub networks: Vec<Name>,
     /// Networks of the node's Docker that its container joins too.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

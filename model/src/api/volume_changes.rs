@@ -36,9 +36,9 @@ pub struct RecordedCopy {
     pub services: BTreeSet<Name>,
     /// The services that wrote to it, and went on with another copy or no longer mount it.
     pub left_by: BTreeSet<Name>,
-    /// The removed services that had their data in it. Null: the leader is older than 0.5, and does not tell.
+    /// The removed services that had their data in it.
     #[serde(default)]
-    pub former_users: Option<BTreeSet<Name>>,
+    pub former_users: BTreeSet<Name>,
     /// If netd keeps it as an unnamed volume: its path inside the task.
     #[serde(default)]
     pub unnamed_target: Option<String>,

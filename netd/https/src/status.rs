@@ -30,7 +30,7 @@ impl Routes {
                 order_failed: self.order_failure(&key.name, now).is_some(),
                 problem: problem.or_else(|| self.certificate_problem(key, &route.service, now)),
                 warning: site.warning(),
-                has_allow_list: Some(route.allow_from.iter().map(ipnet::IpNet::prefix_len).min() > Some(0)),
+                has_allow_list: route.allow_from.iter().map(ipnet::IpNet::prefix_len).min() > Some(0),
             });
         }
         views

@@ -243,6 +243,7 @@ fn reply_filters(node: &OverlayNode, vni: Vni, kind: TunnelKind) -> Vec<Classifi
         Classifier::ingress(first + 2, own_source, FilterAction::Tag(0)),
     ];
     if kind == TunnelKind::Encrypted {
+        // One priority stays free, since moving this guard would open a gap on running nodes.
         // A redirect needs its device. Without one the reply would leave by the host's routes, unencrypted.
         filters.push(Classifier::ingress(first + 4, marked_reply, FilterAction::Drop));
     }

@@ -94,6 +94,26 @@ fn an_upgrade_leaves_no_device_without_filters() {
     assert!(planned(&d, &mut k).is_empty());
 }
 
+/// The previous release has a filter with the action connmark where the mark is now cleared.
+#[test]
+fn an_unreadable_filter_in_the_place_of_a_wanted_one_is_replaced() {
+    let mut d = cluster();
+    d.endpoints.insert(id("web.1"), endpoint(4096, 5, "/t", "eth0"));
+    let mut k = Kernel::new(&["/t"]);
+    let first_pass = planned(&d, &mut k);
+    k.run(&first_pass).unwrap();
+    let sandbox = Ns::Sandbox("/n/net-4096".into());
+    let wanted = k.space(&sandbox).unwrap().classifiers.clone();
+
+    let filters = k.space(&sandbox).unwrap().classifiers.values_mut();
+    let clearing = filters.filter(|filter| format!("{filter:?}").contains("Tag(0)"));
+    assert!(clearing.map(|filter| *filter = None).count() > 0);
+
+    let second_pass = planned(&d, &mut k);
+    k.run(&second_pass).unwrap();
+    assert_eq!(k.space(&sandbox).unwrap().classifiers, wanted);
+}
+
 #[test]
 fn a_task_has_a_shortcut_only_where_the_program_can_check_its_packets() {
     let mut d = cluster();
@@ -154,7 +174,7 @@ fn only_a_sandbox_with_a_task_addresses_replies_to_members() {
         let sandbox = &wanted.sandboxes[&names::sandbox(Path::new("/n"), vni(number))];
         let filters = sandbox.space.classifiers.iter();
         filters
-            .filter(|(_, filter)| matches!(filter.verdict, FilterAction::SetDestination(_)))
+            .filter(|(_, filter)| matches!(filter.verdict, crate::FilterAction::SetDestination(_)))
             .count()
     });
     assert_eq!(counts, [desired.remotes.len(), 0]);

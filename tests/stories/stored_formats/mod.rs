@@ -167,7 +167,7 @@ fn as_written(host: &Host, format: &Path, asked: &[&[Asked]]) -> anyhow::Result<
         has_fields_of_format_5(host)?;
     }
     // The writers of these fixtures could still begin in format 4.
-    if ["5", "6", "7"].iter().any(|name| format.ends_with(name)) {
+    if ["5", "6"].iter().any(|name| format.ends_with(name)) {
         wait_for_text_in_intent(host, r#""older_sharers":{"twin1":"#)?;
     }
     if is_format_6_or_later(format) {

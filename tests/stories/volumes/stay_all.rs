@@ -32,7 +32,6 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
         in_task(n1, &format!("{name}.1"), "echo row >/mnt/rows")?;
     }
 
-    n1.netctl("node activate n2")?.ok()?;
     running_tasks_keep_their_data(n1).context("finishing the upgrade")?;
     only_data_waits_for_its_node(n1, lab.host("n2")?).context("an outage")?;
     a_drain_moves_all_data_or_stops_nothing(n1).context("a drain")?;

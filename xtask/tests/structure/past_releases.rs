@@ -59,6 +59,7 @@ fn format_reads(module: &Module) -> Vec<String> {
             [owner, ".", "format", ..] if FIELD_OWNERS.iter().any(|end| owner.ends_with(end)) => {
                 reads.push(format!("{owner}.format"));
             }
+            ["Release", "::", "read", ..] => reads.push("Release::read".to_owned()),
             ["Release", "(", "0", ",", minor, ..] => reads.push(format!("Release(0, {minor})")),
             _ => {}
         }

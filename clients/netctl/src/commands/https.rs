@@ -141,14 +141,13 @@ pub(super) fn table(views: &[HttpsView]) -> Table {
     table
 }
 
-/// Names the guards of a route. The cell is empty if the leader is too old to report all of them.
+/// Names the guards of a route.
 fn access_cell(view: &HttpsView) -> Cell {
     match (view.spec.password.is_some(), view.has_allow_list) {
-        (_, None) => Cell::default(),
-        (true, Some(true)) => cell("allow-list,password"),
-        (true, Some(false)) => cell("password"),
-        (false, Some(true)) => cell("allow-list"),
-        (false, Some(false)) => cell("open"),
+        (true, true) => cell("allow-list,password"),
+        (true, false) => cell("password"),
+        (false, true) => cell("allow-list"),
+        (false, false) => cell("open"),
     }
 }
 

@@ -9,7 +9,7 @@ use model::{
     api::worker_access,
     encryption::EncryptionPhase,
     fields::{ClusterFields, Fields},
-    format::{self, CURRENT, PREVIOUS},
+    format,
     spec::VolumePolicy,
 };
 use netd_util::shell::Word;
@@ -52,7 +52,7 @@ impl NewCluster {
     ///
     /// Fails if the cluster is to encrypt, and the founder cannot.
     pub fn plan(mut requested: BTreeMap<String, String>, founder: &Founder<'_>) -> Result<NewCluster, ApiError> {
-        let format = initial_format(requested.remove("format"))?;
+        let format = format::for_new_cluster(requested.remove("format"))?;
         let names_encryption = requested.contains_key("encryption");
         let names_encryption_port = requested.contains_key("encryption-port");
         let SettingsChange {
@@ -91,21 +91,6 @@ impl NewCluster {
         };
         encryption::check_ports(&all_fields, settings.data_path_port)?;
         Ok(NewCluster { settings, fields })
-    }
-}
-
-/// Parses the requested format of a new cluster. The default is [`CURRENT`], and [`PREVIOUS`] lets nodes of that
-/// release join.
-fn initial_format(requested: Option<String>) -> Result<Release, ApiError> {
-    let Some(requested) = requested else {
-        return Ok(CURRENT);
-    };
-    match Release::read(requested.trim()) {
-        Some(format @ (PREVIOUS | CURRENT)) => Ok(format),
-        _ => {
-            let message = format!("format: \"{requested:.80}\" is neither {PREVIOUS} nor {CURRENT}");
-            Err(ApiError::new(Code::Invalid, message, format!("format={PREVIOUS}")))
-        }
     }
 }
 

@@ -375,7 +375,7 @@ fn describe_copies(intent: &Intent, is_wanted: impl Fn(&str) -> bool) -> Vec<Rec
                 left_by: services_mounting(intent, &copy.left_by, volume)
                     .chain(dropped_by.remove(&(*node, volume.as_str())).unwrap_or_default())
                     .collect(),
-                former_users: Some(removed_services.cloned().collect()),
+                former_users: removed_services.cloned().collect(),
                 unnamed_target: targets.get(volume).map(|target| (*target).clone()),
             });
         }

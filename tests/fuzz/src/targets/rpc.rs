@@ -85,8 +85,6 @@ pub(crate) fn node(mut octets: &[u8]) {
 
 /// A complete report, and then the changes with which tasks start and end.
 fn changing_reports() -> Vec<ToManager> {
-    let mut intent = example_intent();
-    intent.fields.cluster.format = Some(model::format::CURRENT);
     let Ok(service) = "web".parse() else {
         return Vec::new();
     };
@@ -98,7 +96,7 @@ fn changing_reports() -> Vec<ToManager> {
             tasks: tasks.collect(),
             ..NodeReport::default()
         };
-        sender.message(report, &intent)
+        sender.message(report)
     };
     Vec::from([1..3, 1..4, 2..4].map(message))
 }

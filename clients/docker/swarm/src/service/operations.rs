@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use model::{
-    ApiError, Code, Name, PublishMode, Release, ServiceSpec,
+    ApiError, Code, Name, PublishMode, ServiceSpec,
     api::{HostCheck, Replace, ServiceAnswer, ServiceInfo, UpgradeView},
     format,
     handover::Deployment,
@@ -306,7 +306,7 @@ async fn set_registry_secret(
 /// The view's `finished` would not do, since a node of the previous release answers for its own release.
 async fn is_upgrade_finished(netd: &Client) -> Result<bool, ApiError> {
     let view: UpgradeView = netd.get("/v1/cluster/upgrade").await?;
-    Ok(Release::read(&view.format) >= Some(format::CURRENT))
+    Ok(format::is_finished(&format::read_reported(&view.format)?))
 }
 
 /// Whether the service has limits, reservations or placement rules, whose translation needs the list of nodes.

@@ -138,7 +138,7 @@ mod tests {
             state: CopyState::Current,
             services: ["db".parse().unwrap()].into(),
             left_by: BTreeSet::new(),
-            former_users: None,
+            former_users: Default::default(),
             unnamed_target: unnamed_target.map(str::to_owned),
         };
         let named = || copy("data", None);

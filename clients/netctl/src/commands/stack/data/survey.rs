@@ -163,7 +163,7 @@ impl Survey {
 
 /// Whether `copy` is a usable unnamed volume that a removed service of this name had.
 fn is_former_unnamed(copy: &RecordedCopy, service: &str) -> bool {
-    let mut former_users = copy.former_users.iter().flatten();
+    let mut former_users = copy.former_users.iter();
     let was_user = former_users.any(|user| user.as_str().eq_ignore_ascii_case(service));
     was_user && is_random_name(&copy.name) && !is_unusable(copy)
 }

@@ -191,7 +191,7 @@ fn a_volume_from_compose_keeps_its_target_after_a_removal_in_format_5() {
         log.ok(remove_db());
 
         let copy = volumes::recorded_copies(&log.state.intent).remove(0);
-        assert_eq!(copy.former_users, Some([name("db")].into()));
+        assert_eq!(copy.former_users, [name("db")].into());
         assert_eq!(copy.unnamed_target.as_deref(), target);
     }
 }
