@@ -96,7 +96,7 @@ impl Access {
     /// Tells a user without a valid token where to get one.
     pub(crate) fn advice(&self) -> &'static str {
         match self.one_time {
-            Some(_) => "Each link works once. Open the last link that netctl ui has printed, or enter its token.",
+            Some(_) => "Each link works once. Open the last link that `netctl ui` has printed, or enter its token.",
             None => "Enter the token from the token file on this node.",
         }
     }

@@ -111,7 +111,7 @@ async fn guard(State(site): State<Arc<Site>>, request: Request, next: Next) -> R
     let mut response = if site.access.serves(header_text(request.headers(), "host")) {
         next.run(request).await
     } else {
-        let why = "The page is not served under this name. Use its IP address, or start netctl ui with --host NAME.\n";
+        let why = "The page is not served under this name. Use its IP address, or run: netctl ui --host NAME.\n";
         (StatusCode::MISDIRECTED_REQUEST, why).into_response()
     };
     for (name, value) in SECURITY_HEADERS {

@@ -88,17 +88,17 @@ impl LaterUse {
             LaterUse::Rollback(service) => Problem::new(
                 format!("{service} cannot roll back: no living node lists its previous image {image}"),
                 format!(
-                    "push it again with netctl image push, or give it up with netctl service restart {}",
+                    "push it again with netctl image push IMAGE, or give it up with netctl service restart {}",
                     Word(&service)
                 ),
             ),
             LaterUse::StackRollback(service) => Problem::new(
                 format!("the stack of {service} cannot roll back: no living node lists its previous image {image}"),
-                "push it again with netctl image push, or give it up by deploying a change of the stack",
+                "push it again with netctl image push IMAGE, or give it up by deploying a change of the stack",
             ),
             LaterUse::Proxy => Problem::new(
                 format!("no living node lists the image {image} of the setting https-image"),
-                "push it again with netctl image push",
+                "push it again with netctl image push IMAGE",
             ),
         }
     }
@@ -107,7 +107,7 @@ impl LaterUse {
 fn describe_lost_image(service: &str, short_name: &str) -> Problem {
     Problem::new(
         format!("{service}: no living node lists its image {short_name}"),
-        "push it again with netctl image push, or deploy with --build",
+        "push it again with netctl image push IMAGE, or deploy with --build",
     )
 }
 
