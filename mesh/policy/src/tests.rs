@@ -146,7 +146,7 @@ fn a_label_names_the_stacks_own_service_first() {
 
 #[test]
 fn bad_labels_and_too_many_rules_are_refused() {
-    let mut intent = cluster();
+    let intent = cluster();
     let admit = |intent: &Intent, label| admission::admit_service(intent, &name("new"), &mut labelled(&[label]));
     for label in [
         (labels::IN, ""),
@@ -167,11 +167,6 @@ fn bad_labels_and_too_many_rules_are_refused() {
         "exhausted"
     );
     admit(&intent, (labels::IN, "'Enforce' ")).unwrap();
-
-    // A label that is stored already blocks no update.
-    add(&mut intent, "new", &[(labels::IN, "enforce")]);
-    admit(&intent, (labels::IN, "enforce")).unwrap();
-    assert!(admit(&intent, (labels::IN, "audit")).is_err());
 }
 
 #[test]

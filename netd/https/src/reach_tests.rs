@@ -54,10 +54,6 @@ fn reconcile(intent: &mut Intent) -> String {
     networks
 }
 
-fn finish_upgrade(intent: &mut Intent) {
-    intent.fields.cluster.format = Some(model::format::CURRENT);
-}
-
 fn dialed(intent: &Intent, service: &str, port: u16) -> String {
     let networks = &intent.services[&name(PROXY)].spec.networks;
     let addresses = upstream::find(intent, &name(service), port, networks).map(|found| found.addresses);
@@ -67,7 +63,6 @@ fn dialed(intent: &Intent, service: &str, port: u16) -> String {
 #[test]
 fn two_hundred_networks_change_nothing_in_the_proxys_service() {
     let mut intent = Intent::default();
-    finish_upgrade(&mut intent);
     for number in 1..=200 {
         add_site(&mut intent, number, true);
         assert_eq!(reconcile(&mut intent), PROXY);
@@ -84,9 +79,11 @@ fn an_older_proxy_leaves_its_networks_in_one_step() {
         reconcile(&mut intent);
     }
     let older = "netd-proxy net1 net2 net3";
+    let mut stored_proxy = intent.services[&name(PROXY)].clone();
+    stored_proxy.spec.networks = older.split(' ').map(name).collect();
+    intent.services.insert(name(PROXY), stored_proxy);
     assert_eq!(reconcile(&mut intent), older);
 
-    finish_upgrade(&mut intent);
     add_site(&mut intent, 4, true);
     assert_eq!(reconcile(&mut intent), older);
 
@@ -126,7 +123,6 @@ fn an_update_is_dialed_at_its_old_and_its_new_place() {
             ..Service::default()
         };
         let mut intent = Intent::default();
-        finish_upgrade(&mut intent);
         intent.services.insert(name("web"), service);
         reconcile(&mut intent);
         assert_eq!(dialed(&intent, "web", port), expected);

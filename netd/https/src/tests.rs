@@ -61,7 +61,12 @@ fn a_bad_certificate_concerns_only_its_own_name() {
 
 #[test]
 fn the_proxy_keeps_its_networks_until_it_can_join_no_more() {
+    // The proxy joins networks only if its own is internal.
+    let own = serde_json::json!({"vni": 4096, "subnet": "10.9.0.0/24", "subnet6": null, "internal": true, "mtu": null});
     let mut intent = Intent::default();
+    intent
+        .networks
+        .insert("netd-proxy".parse().unwrap(), serde_json::from_value(own).unwrap());
     for i in 0..15 {
         add(
             &mut intent,

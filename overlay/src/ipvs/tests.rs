@@ -103,7 +103,8 @@ fn an_unreadable_filter_in_the_place_of_a_wanted_one_is_replaced() {
     let first_pass = planned(&d, &mut k);
     k.run(&first_pass).unwrap();
     let sandbox = Ns::Sandbox("/n/net-4096".into());
-    let wanted = k.space(&sandbox).unwrap().classifiers.clone();
+    let filters_in = |k: &mut Kernel| Vec::from_iter(k.space(&sandbox).unwrap().classifiers.values().cloned());
+    let wanted = filters_in(&mut k);
 
     let filters = k.space(&sandbox).unwrap().classifiers.values_mut();
     let clearing = filters.filter(|filter| format!("{filter:?}").contains("Tag(0)"));
@@ -111,7 +112,7 @@ fn an_unreadable_filter_in_the_place_of_a_wanted_one_is_replaced() {
 
     let second_pass = planned(&d, &mut k);
     k.run(&second_pass).unwrap();
-    assert_eq!(k.space(&sandbox).unwrap().classifiers, wanted);
+    assert_eq!(filters_in(&mut k), wanted);
 }
 
 #[test]

@@ -431,6 +431,28 @@ mod tests {
     }
 
     #[test]
+    fn an_entry_point_is_split_like_a_shells_line() {
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(flatten)]
+            flags: super::super::flags::SpecFlags,
+        }
+        let split_words = |entrypoint: &str| {
+            let mut spec = ServiceSpec::default();
+            let line = <Line as clap::Parser>::parse_from(["x", "--image", "app", "--entrypoint", entrypoint]);
+            line.flags.apply(&mut spec).ok()?;
+            spec.run().entrypoint.clone()
+        };
+
+        assert_eq!(
+            split_words(r#" sh -c 'a "b"' c\ d """#).unwrap(),
+            ["sh", "-c", "a \"b\"", "c d", ""]
+        );
+        assert_eq!(split_words(""), Some(Vec::new()));
+        assert_eq!(split_words("a 'b"), None);
+    }
+
+    #[test]
     fn policies_are_set_and_unset() {
         let flags = "--move-order stop-first --unplaced stop --restart-scope slot --restart-backoff constant";
         assert_eq!(

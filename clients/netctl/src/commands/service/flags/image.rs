@@ -122,33 +122,3 @@ impl ImageFlags {
         insert_pairs("--log-opt", &self.log_opt, &mut run.log_options)
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-
-    use super::*;
-
-    #[derive(Parser)]
-    struct Line {
-        #[command(flatten)]
-        flags: ImageFlags,
-    }
-
-    fn split_words(entrypoint: &str) -> Option<Vec<String>> {
-        let mut spec = ServiceSpec::default();
-        let line = Line::parse_from(["x", "--entrypoint", entrypoint]);
-        line.flags.apply(&mut spec).ok()?;
-        spec.run().entrypoint.clone()
-    }
-
-    #[test]
-    fn an_entry_point_is_split_like_a_shells_line() {
-        assert_eq!(
-            split_words(r#" sh -c 'a "b"' c\ d """#).unwrap(),
-            ["sh", "-c", "a \"b\"", "c d", ""]
-        );
-        assert_eq!(split_words(""), Some(Vec::new()));
-        assert_eq!(split_words("a 'b"), None);
-    }
-}

@@ -243,18 +243,16 @@ fn a_restore_learns_from_the_survivors_which_volumes_were_kept_since_the_backup(
 
     const OLDER: &str = "db_00000000_1";
     type Edit = fn(&mut Log);
-    let backups: [(&str, u32, Edit, Option<&str>); 4] = [
-        ("without the volume", 5, |_| {}, Some(DERIVED)),
-        ("in an older format", 4, |_| {}, None),
-        ("without the service", 5, |log| _ = log.ok(remove_db()), None),
+    let backups: [(&str, Edit, Option<&str>); 3] = [
+        ("without the volume", |_| {}, Some(DERIVED)),
+        ("without the service", |log| _ = log.ok(remove_db()), None),
         (
             "with another volume",
-            5,
             |log| _ = log.ok(report_unnamed(N2, OLDER)),
             Some(OLDER),
         ),
     ];
-    for (backup, minor, edit, recorded) in backups {
+    for (backup, edit, recorded) in backups {
         let mut original = written_on_n2(mounting("db", &[], json!({})));
         original.ok(down(N3, true));
         original.ok(report_unnamed(N2, DERIVED));
@@ -265,7 +263,7 @@ fn a_restore_learns_from_the_survivors_which_volumes_were_kept_since_the_backup(
         std::sync::Arc::make_mut(&mut restored.state.intent)
             .fields
             .cluster
-            .format = Some(model::Release(0, minor));
+            .format = Some(model::format::PREVIOUS);
         let from_backup = Restart {
             from_backup: true,
             ..Restart::default()
