@@ -209,6 +209,8 @@ impl Daemon {
         // The managers already list this node, so a failure of the following block must deregister it.
         let vxlan = Some(intent.settings.data_path_port);
         let entered = async {
+            // A member on hold would get tasks and clients, and serve none.
+            model::format::refuse_if_held(&intent)?;
             if behind_nat {
                 nat::check_join(&intent.fields, &self.hostname, credentials.role)?;
             }

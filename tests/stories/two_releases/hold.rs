@@ -74,6 +74,30 @@ fn a_manager_on_hold_recovers_a_lost_quorum() {
     });
 }
 
+#[test]
+#[ignore = "needs old programs: cargo xtask test --old-release REV"]
+fn a_new_node_joins_only_after_the_finish() {
+    in_lab("hold-join", 2, |lab| {
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        n1.use_programs(Some(&old_programs()?))?;
+        n1.start_netd()?;
+        n2.start_netd()?;
+        n1.init_cluster_with("--set format=0.5")?;
+
+        let refused = n2.join(n1, &n1.join_token()?)?;
+        ensure!(
+            !refused.success() && refused.stderr.contains(FINISH_COMMAND),
+            "{refused:?}"
+        );
+        eventually("the end of n2's entry", SETTLED, || {
+            Ok(n1.netctl("node ls -q")?.ok()?.stdout.lines().count() == 1)
+        })?;
+
+        finish(n1, "")?;
+        n2.join(n1, &n1.join_token()?)?.ok().map(drop)
+    });
+}
+
 /// Lets the old programs serve a task on the manager and one on the worker. Returns these nodes.
 fn serve_in_format<'a>(lab: &'a Lab, format: &str) -> anyhow::Result<(&'a Host, &'a Host)> {
     let (manager, worker) = (lab.host("n1")?, lab.host("n2")?);
