@@ -46,8 +46,8 @@ pub fn refuse_if_held(intent: &Intent) -> Result<(), ApiError> {
         return Ok(());
     }
     let message = format!(
-        "the cluster still has the format of {}, so netd {CURRENT} changes no task, network or setting until the \
-         upgrade to {PREVIOUS} is finished",
+        "the cluster still has the format of {}, so netd {CURRENT} changes no task, network or setting until its \
+         upgrade is finished",
         of(intent)
     );
     let refusal = ApiError::new(Code::Unsupported, message, FINISH_COMMAND);

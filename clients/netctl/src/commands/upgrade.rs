@@ -8,7 +8,7 @@ use clap::Args;
 use model::{
     ApiError, Code,
     api::{ChangeAnswer, FinishUpgrade, UpgradePreview, UpgradeView},
-    format::{self, FINISH_COMMAND},
+    format::{self, FINISH_COMMAND, PREVIOUS},
 };
 use serde::Serialize;
 
@@ -67,13 +67,15 @@ fn describe(Report { view, preview }: &Report) -> String {
     }
 
     let indented = |lines: &[String]| String::from_iter(lines.iter().map(|line| format!("\n  {line}")));
-    let mut text = format!("the upgrade {}", describe_unfinished(view));
-    // Nodes of the previous release are no obstacle to the end of a hold.
-    if !view.on_hold {
-        text += &indented(&view.waits_for);
-    }
+    let mut text = format!("the upgrade {}{}", describe_unfinished(view), indented(&view.waits_for));
     if !preview.notices.is_empty() {
         text += &format!("\nwhat changes when you finish:{}", indented(&preview.notices));
+    }
+    if view.on_hold {
+        text += &format!(
+            "\nwhile some node runs {PREVIOUS}, finishing gives the cluster only that format; \
+             choose that way to opt out for single services or nodes, which a node on hold refuses"
+        );
     }
     text
 }
