@@ -127,7 +127,7 @@ pub struct ClusterJoined {
     /// The new member.
     #[serde(flatten)]
     pub member: ClusterJoinAnswer,
-    /// Set if the other nodes seem unable to reach this one.
+    /// Set if this node is on hold, or if the other nodes seem unable to reach it.
     #[serde(default, with = "optional_line", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schema", schemars(with = "Option<String>"))]
     pub warning: Option<Problem>,

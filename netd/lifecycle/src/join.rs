@@ -209,8 +209,6 @@ impl Daemon {
         // The managers already list this node, so a failure of the following block must deregister it.
         let vxlan = Some(intent.settings.data_path_port);
         let entered = async {
-            // A member on hold would get tasks and clients, and serve none.
-            model::format::refuse_if_held(&intent)?;
             if behind_nat {
                 nat::check_join(&intent.fields, &self.hostname, credentials.role)?;
             }
@@ -245,7 +243,9 @@ impl Daemon {
         } else {
             reachability::undeclared_nat_warning(&member, seen).await
         };
-        for warning in nat_warning.iter().chain(&peer_warning) {
+        let hold = model::format::refuse_if_held(&member.intent()).err();
+        let warning = hold.map(|hold| Problem::new(hold.message, hold.hint)).or(nat_warning);
+        for warning in warning.iter().chain(&peer_warning) {
             tracing::warn!("{warning}");
         }
 
@@ -256,7 +256,7 @@ impl Daemon {
         };
         Ok(ClusterJoined {
             member: answer,
-            warning: nat_warning,
+            warning,
             peer_warning,
         })
     }

@@ -76,7 +76,7 @@ fn a_manager_on_hold_recovers_a_lost_quorum() {
 
 #[test]
 #[ignore = "needs old programs: cargo xtask test --old-release REV"]
-fn a_new_node_joins_only_after_the_finish() {
+fn a_new_node_says_that_it_is_on_hold() {
     in_lab("hold-join", 2, |lab| {
         let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
         n1.use_programs(Some(&old_programs()?))?;
@@ -84,17 +84,12 @@ fn a_new_node_joins_only_after_the_finish() {
         n2.start_netd()?;
         n1.init_cluster_with("--set format=0.5")?;
 
-        let refused = n2.join(n1, &n1.join_token()?)?;
-        ensure!(
-            !refused.success() && refused.stderr.contains(FINISH_COMMAND),
-            "{refused:?}"
-        );
-        eventually("the end of n2's entry", SETTLED, || {
-            Ok(n1.netctl("node ls -q")?.ok()?.stdout.lines().count() == 1)
-        })?;
+        let joined = n2.join(n1, &n1.join_token()?)?.ok()?;
+        ensure!(joined.stderr.contains(FINISH_COMMAND), "{joined:?}");
 
+        n1.sees_ready(2, SETTLED)?;
         finish(n1, "")?;
-        n2.join(n1, &n1.join_token()?)?.ok().map(drop)
+        is_released(n2)
     });
 }
 
