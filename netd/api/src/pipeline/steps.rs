@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use axum::{
     extract::{DefaultBodyLimit, Request, State},
-    http::header::USER_AGENT,
     middleware::Next,
     response::{IntoResponse, Response},
 };
@@ -51,9 +50,7 @@ async fn run_steps(steps: &Steps, mut req: Request, next: Next) -> Response {
 impl Steps {
     /// Validates the headers and parameters of an authorised request, and sends it to the node that answers it.
     async fn check_and_route(&self, req: Request, next: Next) -> Result<Response, Fail> {
-        if let Some(user_agent) = req.headers().get(USER_AGENT).and_then(|value| value.to_str().ok()) {
-            cluster::upgrade::admit_client(user_agent)?;
-        }
+        cluster::upgrade::admit_client(|name| req.headers().get(name)?.to_str().ok())?;
 
         let names_node = req.headers().contains_key(NODE_HEADER);
         let is_node_call = req.extensions().get::<CalledByNode>().is_some();

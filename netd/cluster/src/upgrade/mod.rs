@@ -95,8 +95,14 @@ pub fn refused_nodes(intent: &Intent, facts: &Facts) -> impl Iterator<Item = Api
 
 /// Refuses a program that was built with the `netd-client` of a release before the previous one. It would ignore the
 /// rules for data, and its updates would drop the fields that it does not know.
-pub fn admit_client(user_agent: &str) -> Result<(), ApiError> {
-    match client_release(user_agent) {
+///
+/// `header` returns a header of the request. A node of 0.6 passes on no `User-Agent`, but names an older client's release.
+pub fn admit_client<'a>(header: impl Fn(&'static str) -> Option<&'a str>) -> Result<(), ApiError> {
+    let passed_on = header("netd-client-release").or(header("netd-older-client"));
+    match header("user-agent")
+        .and_then(client_release)
+        .or(passed_on.and_then(Release::read))
+    {
         Some(release) if release < PREVIOUS => Err(ApiError::new(
             Code::Unsupported,
             format!("this client is of netd {release}, and netd {CURRENT} needs {PREVIOUS} or newer"),

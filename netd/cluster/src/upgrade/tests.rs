@@ -281,12 +281,15 @@ fn the_current_release_is_the_version_of_the_packages() {
 
 #[test]
 fn only_clients_from_before_the_previous_release_are_refused() {
-    for (user_agent, is_admitted) in [
-        ("netd-client/0.5.0", false),
-        ("netd-client/0.6.0", true),
-        ("netd-client/0.7.0", true),
-        ("curl/0.1", true),
+    for (header, value, is_admitted) in [
+        ("user-agent", "netd-client/0.5.0", false),
+        ("netd-client-release", "0.5", false),
+        ("netd-older-client", "0.2", false),
+        ("user-agent", "netd-client/0.6.0", true),
+        ("user-agent", "netd-client/0.7.0", true),
+        ("user-agent", "curl/0.1", true),
     ] {
-        assert_eq!(admit_client(user_agent).is_ok(), is_admitted, "{user_agent}");
+        let outcome = admit_client(|name| (name == header).then_some(value));
+        assert_eq!(outcome.is_ok(), is_admitted, "{header}: {value}");
     }
 }
