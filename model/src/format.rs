@@ -32,8 +32,9 @@ pub fn is_finished(cluster: &ClusterFields) -> bool {
 
 /// Whether the node is *on hold*, because its cluster has not finished the upgrade to [`PREVIOUS`].
 ///
-/// Such a node runs Raft and gossip, and answers reads. It loads its eBPF programs, but leaves the kernel's entries and the
-/// tasks as they are. As the leader it changes only the format and the set of nodes. So no other code needs the rules of an older format.
+/// Such a node runs Raft and gossip, and answers reads. It loads its eBPF programs, but leaves the kernel's entries
+/// and the tasks as they are. As the leader it changes only the format and the set of nodes. So no other code needs the
+/// rules of an older format.
 ///
 /// Revision 0 is the placeholder for an intent that has not arrived yet, which has no format either.
 pub fn is_held(intent: &Intent) -> bool {

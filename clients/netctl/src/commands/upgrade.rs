@@ -67,14 +67,18 @@ fn describe(Report { view, preview }: &Report) -> String {
     }
 
     let indented = |lines: &[String]| String::from_iter(lines.iter().map(|line| format!("\n  {line}")));
-    let mut text = format!("the upgrade {}{}", describe_unfinished(view), indented(&view.waits_for));
+    let mut text = format!("the upgrade {}", describe_unfinished(view));
+    if view.on_hold && !view.waits_for.is_empty() {
+        text += &format!("\nthe step to {} waits for:", view.release);
+    }
+    text += &indented(&view.waits_for);
     if !preview.notices.is_empty() {
         text += &format!("\nwhat changes when you finish:{}", indented(&preview.notices));
     }
     if view.on_hold {
         text += &format!(
             "\nwhile some node runs {PREVIOUS}, finishing gives the cluster only that format; \
-             choose that way to opt out for single services or nodes, which a node on hold refuses"
+             to opt out for single services or nodes, install {PREVIOUS} on one node first, since a hold refuses that"
         );
     }
     text

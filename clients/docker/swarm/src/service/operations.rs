@@ -306,7 +306,7 @@ async fn set_registry_secret(
 /// The view's `finished` would not do, since a node of the previous release answers for its own release.
 async fn is_upgrade_finished(netd: &Client) -> Result<bool, ApiError> {
     let view: UpgradeView = netd.get("/v1/cluster/upgrade").await?;
-    Ok(format::is_finished(&format::read_reported(&view.format)?))
+    Ok(format::read_reported(&view.format).is_ok_and(|fields| format::is_finished(&fields)))
 }
 
 /// Whether the service has limits, reservations or placement rules, whose translation needs the list of nodes.
