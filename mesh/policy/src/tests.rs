@@ -170,6 +170,24 @@ fn bad_labels_and_too_many_rules_are_refused() {
 }
 
 #[test]
+fn a_stored_policy_blocks_no_update_where_a_new_one_is_refused() {
+    let on_host = |mode| {
+        let mut spec = labelled(&[(labels::IN, mode)]);
+        spec.run_mut().host_network = true;
+        spec
+    };
+    let mut intent = cluster();
+    let stored = Service {
+        spec: on_host("enforce"),
+        ..Service::default()
+    };
+    intent.services.insert(name("new"), stored);
+
+    admission::admit_service(&intent, &name("new"), &mut on_host("enforce")).unwrap();
+    assert!(admission::admit_service(&intent, &name("new"), &mut on_host("audit")).is_err());
+}
+
+#[test]
 fn an_update_may_keep_a_stored_fault_but_add_no_other() {
     for (stored, same_fault, other_fault) in [
         ((labels::IN, "on"), (labels::IN, "on"), (labels::OUT, "on")),
