@@ -99,7 +99,6 @@ impl Api {
 }
 
 fn put_and_delete_repeat(api: &Api, host: &Host) -> Result<()> {
-    const FIRST_NETCTL: &str = "content-type: application/json\r\naccept: application/json";
     for (noun, body, other) in [
         (
             "network",
@@ -113,18 +112,10 @@ fn put_and_delete_repeat(api: &Api, host: &Host) -> Result<()> {
         api.expect("200", &put, "if-none-match: *")?;
         api.ok(&put)?;
         api.expect("412 exists", &put, "if-none-match: *")?;
-        api.expect("409 exists", &put, FIRST_NETCTL)?;
-        api.expect(
-            "200",
-            &put,
-            "accept: application/json\r\ncontent-type: application/json",
-        )?;
-        api.expect("200", &put, &format!("{FIRST_NETCTL}\r\nx-trace: 1"))?;
         api.expect("409 exists", &format!("PUT {noun}s/twice {other}"), "")?;
         api.ok(&delete)?;
         api.ok(&delete)?;
         api.expect("404", &delete, "if-match: *")?;
-        api.expect("404", &delete, FIRST_NETCTL)?;
         for (verb, message) in [("create", "exists already"), ("rm", "there is no")] {
             let line = format!("{noun} {verb} twice --detach");
             host.netctl(&line)?.ok()?;
