@@ -79,6 +79,7 @@ fn running_tasks_keep_their_data(n1: &Host) -> Result<()> {
 }
 
 fn only_data_waits_for_its_node(n1: &Host, n2: &Host) -> Result<()> {
+    let lost_pid = pid_of(n1, "unnamed")?;
     n2.power_cut()?;
     says(
         n1,
@@ -98,6 +99,10 @@ fn only_data_waits_for_its_node(n1: &Host, n2: &Host) -> Result<()> {
     prints_on(n1, "piped", "n1", "echo runs", "runs")?;
 
     n2.power_on()?;
+    // Until n2 reports again, the leader shows the task from before the outage as running.
+    eventually("the report of the new task", SETTLED * 2, || {
+        Ok(pid_of(n1, "unnamed")? != lost_pid)
+    })?;
     prints_on(n1, "unnamed", "n2", READ, "row")?;
     prints_on(n1, "bound", "n2", READ, "row")
 }
