@@ -25,15 +25,18 @@ pub(crate) async fn follow(manager: Weak<Manager>, mut intent: watch::Receiver<A
         return;
     };
     loop {
+        // This comes first, since Raft may have found its leader before this task began to watch.
+        status.mark_unchanged();
+        let now = intent.borrow_and_update().clone();
+        match manager.upgrade() {
+            Some(manager) => manager.update_leader(&now),
+            None => return,
+        }
+
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
             changed = intent.changed() => if changed.is_err() { return },
         }
-        let Some(manager) = manager.upgrade() else { return };
-
-        status.mark_unchanged();
-        let now = intent.borrow_and_update().clone();
-        manager.update_leader(&now);
     }
 }
 
