@@ -137,8 +137,8 @@ impl Model {
             return unbanned;
         }
 
-        // `--dport` matches the published port. In mode host it matches the target, unless the client is translated.
-        let port = if mode == PublishMode::Host && !request.is_translated {
+        // `--dport` matches the published port. In mode host it matches the target, unless eBPF translates the client.
+        let port = if mode == PublishMode::Host && (self.uses_ipvs || !request.is_translated) {
             request.target
         } else {
             connection.to.port()
