@@ -454,7 +454,12 @@ mod tests {
                 ports.reachable,
                 [(Proto::Tcp, 8080), (Proto::Tcp, 8081), (Proto::Udp, 5353)].into()
             );
-            let holder = holders(Proto::Tcp, 8082).unwrap();
+            // Until its exec, a child of another test holds the socket too, and may be named instead.
+            let until = std::time::Instant::now() + std::time::Duration::from_secs(5);
+            let mut holder = holders(Proto::Tcp, 8082).unwrap();
+            while holder[0].pid != Some(std::process::id()) && std::time::Instant::now() < until {
+                holder = holders(Proto::Tcp, 8082).unwrap();
+            }
             assert_eq!(holder.len(), 1);
             assert_eq!(
                 (holder[0].at, holder[0].pid),
