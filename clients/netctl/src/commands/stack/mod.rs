@@ -38,6 +38,7 @@ mod route_moves;
 mod scale;
 mod selection;
 mod siblings;
+mod sources;
 mod ways_out;
 
 use clap::Subcommand;
