@@ -6,7 +6,7 @@
 use std::{path::Path, time::Duration};
 
 use model::{ApiError, ServiceSpec, pushed_image, spec::image::without_digest};
-use netd_docker_client::{Docker, escape};
+use netd_docker_client::{Docker, DockerError, escape};
 use netd_util::shell::Word;
 use serde_json::Value;
 
@@ -15,6 +15,38 @@ use crate::{docker_credentials::registry_auth, output::stderr};
 const DOCKER_SOCKET: &str = "/run/docker.sock";
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// An image in this host's Docker.
+pub(crate) struct LocalImage {
+    pub(crate) id: String,
+    /// Its names of the form `REPOSITORY@DIGEST`.
+    pub(crate) repo_digests: Vec<String>,
+}
+
+impl LocalImage {
+    /// Whether netd has pinned the reference `pinned` to this image.
+    pub(crate) fn has_digest_of(&self, pinned: &str) -> bool {
+        let digest = pinned.split_once('@').map(|(_, digest)| digest);
+        digest.is_some_and(|digest| self.repo_digests.iter().any(|name| name.ends_with(digest)))
+    }
+
+    /// Whether the repository of the normalized name `image` has this image, even if its tag has moved on since.
+    ///
+    /// Docker's classic store records a digest only at a pull or a push. containerd's store lists each image's own id
+    /// as its digest, so there the registry is asked.
+    pub(crate) async fn is_in_registry(&self, image: &str) -> Result<bool, ApiError> {
+        let tagged = without_digest(image);
+        let repository = tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+        let repository = repository.map_or(tagged, |(repository, _)| repository);
+        match self.repo_digests.iter().find(|name| without_digest(name) == repository) {
+            None => Ok(false),
+            Some(name) if name.ends_with(&self.id) => {
+                Ok(ask_registry(name).await?.is_some_and(|answer| answer.is_ok()))
+            }
+            Some(_) => Ok(true),
+        }
+    }
+}
 
 /// Prints a note if this host's Docker has another image under the tag that netd has pinned, or one that it could not pin.
 pub(crate) async fn note_difference(stored: &ServiceSpec) {
@@ -32,10 +64,14 @@ pub(crate) async fn note_difference(stored: &ServiceSpec) {
     }
 }
 
-/// Asks the registry for `image` through this host's Docker, and returns the error message.
-///
-/// Returns `None` if the registry has the image, or if this host has no Docker to ask it.
+/// Returns the registry's error for `image`, or `None` if it has the image or this host has no Docker to ask it.
 pub(crate) async fn why_not_in_registry(image: &str) -> Result<Option<String>, ApiError> {
+    let answer = ask_registry(image).await?;
+    Ok(answer.and_then(Result::err).map(|error| error.to_string()))
+}
+
+/// Asks the registry for `image` through this host's Docker. Returns `None` if there is no Docker.
+async fn ask_registry(image: &str) -> Result<Option<Result<(), DockerError>>, ApiError> {
     let docker = Docker::unversioned(Path::new(DOCKER_SOCKET), REGISTRY_TIMEOUT);
     if docker.get::<Value>("/version").await.is_err() {
         return Ok(None);
@@ -44,7 +80,7 @@ pub(crate) async fn why_not_in_registry(image: &str) -> Result<Option<String>, A
     let credentials = registry_auth(image)?.unwrap_or_default();
     let path = inspect_path("distribution", image);
     let answer = docker.get_bytes(&path, &[("x-registry-auth", &credentials)]).await;
-    Ok(answer.err().map(|error| error.to_string()))
+    Ok(Some(answer.map(drop)))
 }
 
 /// Returns the path that describes `image` in a `collection` of Docker's API.

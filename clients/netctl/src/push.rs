@@ -23,7 +23,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::{io::BufReader, time::sleep};
 
-use crate::{context::Context, output::stderr, progress::Progress};
+use crate::{context::Context, local_image::LocalImage, output::stderr, progress::Progress};
 
 /// How long a failure of the second copy may last. The leader tries again meanwhile.
 const COPY_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -66,16 +66,22 @@ fn docker_spawn_error(e: io::Error) -> ApiError {
     )
 }
 
-/// The id of a local image; `None` if there is no such image.
-pub(crate) fn local_id(image: &str) -> Result<Option<String>, ApiError> {
+/// Describes an image of the Docker that the `docker` command uses; `None` if there is no such image.
+pub(crate) fn inspect(image: &str) -> Result<Option<LocalImage>, ApiError> {
+    let format = "--format={{.Id}}{{range .RepoDigests}} {{.}}{{end}}";
     let output = Command::new("docker")
-        .args(["image", "inspect", "--format={{.Id}}", "--", image])
+        .args(["image", "inspect", format, "--", image])
         .output()
         .map_err(docker_spawn_error)?;
-    let [id, error_text] = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).trim().to_owned());
+    let [fields, error_text] =
+        [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).trim().to_owned());
 
     if output.status.success() {
-        Ok(Some(id))
+        let mut words = fields.split_whitespace().map(str::to_owned);
+        Ok(Some(LocalImage {
+            id: words.next().unwrap_or_default(),
+            repo_digests: words.collect(),
+        }))
     } else if error_text.to_lowercase().contains("no such image") {
         // The command's exit status does not tell a missing image from other failures. Only Docker's text does.
         Ok(None)
@@ -98,7 +104,7 @@ async fn save_image(cx: &Context, local: &str) -> Result<(ImagePush, Archive), A
         )
     };
     // `docker save` gets the id, since a name without a tag would save all tags.
-    let id = local_id(local)?.ok_or_else(missing)?;
+    let id = inspect(local)?.ok_or_else(missing)?.id;
 
     let nodes = cx.client.list::<NodeView>("/v1/nodes").await?.items;
     let architectures = nodes.iter().map(|node| node.machine.arch.as_str());

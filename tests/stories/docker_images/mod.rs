@@ -1,5 +1,7 @@
 //! Images without a registry.
 
+mod stacks;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -28,7 +28,7 @@ use crate::interpolation::Variables;
 use crate::namespace::{Namespace, service_name};
 use crate::requests::{self, Requests};
 use crate::tree::{entries, entries_mut, is_empty, text};
-use crate::{paths, port_addresses, schema, yaml};
+use crate::{image, paths, port_addresses, schema, yaml};
 
 /// A Compose project with the keys that netd follows.
 pub struct Project {
@@ -98,12 +98,18 @@ impl Project {
         text(&self.document["name"])
     }
 
-    /// The `image` of each service with `build`. It may be empty.
-    pub fn built_images(&self) -> BTreeMap<&str, &str> {
-        let built = entries(&self.document["services"]).filter(|(_, service)| !service["build"].is_null());
-        built
-            .map(|(key, service)| (key.as_str(), text(&service["image"])))
-            .collect()
+    /// Maps each image that the project builds, in its normalized spelling, to the first service that builds it.
+    ///
+    /// Build only that service. Compose labels an image with its service, so another would give another image.
+    pub fn built_images(&self) -> BTreeMap<String, &str> {
+        let mut images = BTreeMap::new();
+        for (key, service) in entries(&self.document["services"]).filter(|(_, service)| !service["build"].is_null()) {
+            // The conversion refuses an invalid name.
+            if let Ok(name) = image::normalize(text(&service["image"])) {
+                images.entry(name).or_insert(key.as_str());
+            }
+        }
+        images
     }
 
     /// The services whose `build` lists several platforms.

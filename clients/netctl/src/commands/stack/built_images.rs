@@ -1,44 +1,68 @@
-//! Refuses a deployment whose images exist only on this host, before it changes anything.
-//!
-//! These checks run unless `--build` or `--push` is given. Those flags create *pushed images*, which netctl
-//! copies to the nodes without a registry.
+//! The images of services with `build`. Either `--build` builds them, or the nodes must have a way to get them.
 
-use model::{ApiError, Code, pushed_image};
+use std::collections::BTreeSet;
+
+use model::{ApiError, Code};
 use netd_compose::Conversion;
 
 use super::{
-    compose::Loaded,
-    inventory::Inventory,
-    plan::{image_of, name_of},
+    compose::{self, Loaded},
+    deploy_args::Deploy,
+    pushed_images::used_images,
     selection::Selected,
 };
-use crate::{CommandResult, local_image};
+use crate::{CommandResult, local_image, output::stderr, push};
 
-/// Fails unless each service with `build` names an image that is in a registry.
-///
-/// Without `ask_registry`, the user vouches that the nodes have each named image.
-pub(super) async fn check_pullable(
+/// Builds each image that the selected services or their steps run, once. Returns the images' names.
+pub(super) fn build(
+    args: &Deploy,
     loaded: &Loaded,
-    is_selected: impl Fn(&str) -> bool,
-    ask_registry: bool,
-) -> CommandResult {
+    wanted: &mut Conversion,
+    selected: &Selected,
+) -> Result<BTreeSet<String>, ApiError> {
+    let mut images = loaded.project.built_images();
+    let used = used_images(wanted, selected);
+    let is_unused = |image: &String, key| selected.has_key(key) && !used.contains(image);
+    if let Some((unused, _)) = images.iter().find(|(image, key)| is_unused(image, key)) {
+        // The names can differ because Compose reads `.env`, and `docker stack` does not.
+        return Err(ApiError::new(
+            Code::Invalid,
+            format!("Compose builds {unused}, which no service of the stack runs"),
+            "export the variables in its name, or add --spec compose",
+        ));
+    }
+
+    images.retain(|image, _| used.contains(image));
+    if images.is_empty() {
+        stderr("note: no service has `build`; --push copies images that this host has already\n");
+        return Ok(BTreeSet::new());
+    }
+
+    let keys = Vec::from_iter(images.values().copied());
+    let mut multi_platform = loaded.project.multi_platform_builds();
+    multi_platform.retain(|key| keys.contains(key));
+    push::build::check_compose_loads(&multi_platform)?;
+    compose::build(&args.files.compose_file, &args.compose, loaded.project.name(), &keys)?;
+    Ok(images.into_keys().collect())
+}
+
+/// Fails if the project builds one of `images`, which the nodes are to pull, and no registry has it.
+pub(super) async fn check_pullable(loaded: &Loaded, images: &BTreeSet<String>) -> CommandResult {
+    let mut built = loaded.project.built_images();
+    built.retain(|image, _| images.contains(image));
+
     let mut failed_services = Vec::new();
     let mut faults = Vec::new();
     let mut hint = String::new();
-    for (key, image) in loaded
-        .project
-        .built_images()
-        .into_iter()
-        .filter(|(key, _)| is_selected(key))
-    {
+    for (image, key) in built {
         // Nobody can push to a name without a slash: those are Docker's official images.
-        let fault = if image.is_empty() || (ask_registry && !image.contains('/')) {
+        let fault = if !image.contains('/') {
             hint.push_str(&format!(
                 "give {key} the line `image: REGISTRY/{}`\n",
                 key.to_lowercase()
             ));
             "names no image in a registry".to_owned()
-        } else if ask_registry && let Some(why) = local_image::why_not_in_registry(image).await? {
+        } else if let Some(why) = local_image::why_not_in_registry(&image).await? {
             format!("its image {image} is not pushed: {why}")
         } else {
             continue;
@@ -55,33 +79,4 @@ pub(super) async fn check_pullable(
     hint.push_str(&format!("{compose} build {keys} && {compose} push {keys}"));
     hint.push_str("\nor deploy with --build, which needs no registry");
     Err(ApiError::new(Code::Invalid, faults.join("\n"), hint))
-}
-
-/// Refuses to replace a pushed image by one that no node can pull. The user has probably forgotten a flag.
-pub(super) async fn check_replacements(cluster: &Inventory, wanted: &Conversion, selected: &Selected) -> CommandResult {
-    for info in &cluster.services {
-        if pushed_image::of_spec(&info.service.spec).is_none() {
-            continue;
-        }
-
-        let body = wanted
-            .requests
-            .services
-            .iter()
-            .find(|body| selected.has_body(body) && name_of(body).eq_ignore_ascii_case(info.name.as_str()));
-        if let Some(image) = body.map(image_of).filter(|image| pushed_image::digest(image).is_none())
-            && let Some(why) = local_image::why_not_in_registry(image).await?
-        {
-            let message = format!(
-                "{} runs a pushed image, and the nodes cannot pull {image} in its place: {why}",
-                info.name
-            );
-            return Err(ApiError::new(
-                Code::Invalid,
-                message,
-                "deploy with --build or --push; if each node has the image, with --resolve-image never",
-            ));
-        }
-    }
-    Ok(())
 }

@@ -101,8 +101,8 @@ impl Loaded {
     }
 }
 
-/// Runs `docker compose build` for the services with these `keys`, or for all if there is none.
-pub(super) fn build(files: &[PathBuf], args: &ComposeArgs, project: &str, keys: &[String]) -> Result<(), ApiError> {
+/// Runs `docker compose build` for the services with these `keys`.
+pub(super) fn build(files: &[PathBuf], args: &ComposeArgs, project: &str, keys: &[&str]) -> Result<(), ApiError> {
     let mut command = Plugin::find()?.command();
     crate::push::build::run(
         command

@@ -8,9 +8,9 @@ use model::ApiError;
 use netd_compose::Conversion;
 
 use super::{
-    apply, built_images, compose_names,
+    apply, compose_names,
     data::{self, Pull},
-    deploy_args::{Deploy, Resolve, Spec},
+    deploy_args::{Deploy, Spec},
     dry_run, file_versions, former_conversion, host_checks,
     inventory::Inventory,
     plan::Planner,
@@ -25,9 +25,6 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
     let netd = &cx.client;
     cluster_format::require_supported(netd).await?;
     let cluster = &Inventory::read(netd).await?;
-    if !args.images.are_given() && args.resolve_image != Resolve::Never {
-        built_images::check_replacements(cluster, &wanted, &selected).await?;
-    }
 
     let versions = file_versions::assign_versions(netd, cluster, &mut wanted.requests).await?;
     let mut notes = std::mem::take(&mut wanted.notes);

@@ -2,28 +2,36 @@
 //! registry.
 //!
 //! A pushed image gets a new name in the cluster. That name replaces the local one in the services, and in
-//! their hooks (the steps of `pre_start`).
+//! their hooks (the steps of `pre_start`). A service keeps its pushed image until a flag pushes another one, or
+//! the files name another image.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     path::{Path, PathBuf},
 };
 
 use clap::Args;
-use model::{ApiError, Code, api::ImagePush, pushed_image};
-use netd_compose::{Conversion, IMAGE_LABEL};
+use model::{
+    ApiError, Code,
+    api::{ImagePush, ServiceInfo},
+    pushed_image,
+};
+use netd_compose::{Conversion, IMAGE_LABEL, STACK_LABEL};
 use serde_json::json;
 
 use super::{
-    compose::{self, ComposeArgs, Loaded},
-    plan::image_of,
+    deploy_args::Deploy,
+    plan::{image_of, name_of},
     selection::Selected,
 };
-use crate::{CommandResult, context::Context, output::stderr, push};
+use crate::{CommandResult, context::Context, local_image, push};
+
+/// On a service with a pushed image, holds the name that the files give that image.
+const SOURCE_LABEL: &str = "netd.pushed-from";
 
 #[derive(Debug, Args)]
 pub(super) struct PushArgs {
-    /// Copy each image that this host's Docker has to the nodes, without a registry.
+    /// Copy each image that this host's Docker has to the nodes, unless its registry has it too.
     #[arg(long)]
     push: bool,
     /// Run `docker compose build`, and copy the built images to the nodes.
@@ -31,16 +39,7 @@ pub(super) struct PushArgs {
     pub(super) build: bool,
 }
 
-/// Spells an image as the converted files do: `shop` becomes `shop:latest`, and Docker Hub is left out.
-fn normalized(image: &str) -> String {
-    netd_compose::normalize_image(image).unwrap_or_else(|_| image.to_owned())
-}
-
 impl PushArgs {
-    pub(super) fn are_given(&self) -> bool {
-        self.push || self.build
-    }
-
     pub(super) fn check_files(&self, files: &[PathBuf]) -> CommandResult {
         if self.build && files.iter().any(|file| file == Path::new("-")) {
             return Err(ApiError::new(
@@ -51,90 +50,148 @@ impl PushArgs {
         }
         Ok(())
     }
+}
 
-    /// Runs `docker compose build` if `--build` is given. Either way, returns the images of the services with
-    /// `build`.
-    pub(super) fn build(
-        &self,
-        loaded: &Loaded,
-        files: &[PathBuf],
-        args: &ComposeArgs,
-        selected: &Selected,
-    ) -> Result<BTreeSet<String>, ApiError> {
-        let mut images = loaded.project.built_images();
-        images.retain(|key, _| selected.has_key(key));
-        let built = BTreeSet::from_iter(images.into_values().map(normalized));
-        if self.build && built.is_empty() {
-            stderr("note: no service has `build`; --push copies images that this host has already\n");
-        } else if self.build {
-            let mut multi_platform = loaded.project.multi_platform_builds();
-            multi_platform.retain(|key| selected.has_key(key));
-            push::build::check_compose_loads(&multi_platform)?;
-            compose::build(files, args, loaded.project.name(), &selected.keys)?;
-        }
-        Ok(built)
-    }
+/// Pushes the images that the flags ask for, and writes their names and those of earlier pushes into `wanted`.
+///
+/// `built` are the images that `--build` has just built. Returns the images that are neither pushed nor deployed yet.
+pub(super) async fn push_or_keep(
+    cx: &Context,
+    args: &Deploy,
+    stack: &str,
+    built: &BTreeSet<String>,
+    wanted: &mut Conversion,
+    selected: &Selected,
+) -> Result<BTreeSet<String>, ApiError> {
+    let mut deployed: Vec<ServiceInfo> = cx.client.get("/v1/services").await?;
+    deployed.retain(|info| label(info, STACK_LABEL) == Some(stack));
 
-    /// Pushes the images, and writes their names in the cluster into `wanted`.
-    pub(super) async fn apply(
-        &self,
-        cx: &Context,
-        built: BTreeSet<String>,
-        wanted: &mut Conversion,
-        selected: &Selected,
-        dry_run: bool,
-    ) -> CommandResult {
-        if !self.are_given() {
-            return Ok(());
-        }
-
-        wanted.hooks.retain(|name, _| selected.has_name(name));
-        let bodies = wanted.requests.services.iter().filter(|body| selected.has_body(body));
-        let mut used = BTreeSet::from_iter(bodies.map(image_of).map(normalized));
-        used.extend(hook_images(wanted).map(|image| normalized(image)));
-        if let Some(unused) = built.difference(&used).next() {
-            // The names can differ because Compose reads `.env`, and `docker stack` does not.
-            return Err(ApiError::new(
-                Code::Invalid,
-                format!("Compose builds {unused}, which no service of the stack runs"),
-                "export the variables in its name, or add --spec compose",
-            ));
-        }
-
-        // A name with the digest of a pushed image refers to the cluster's copy already.
-        let mut pushed = BTreeMap::new();
-        for local in used.into_iter().filter(|image| pushed_image::digest(image).is_none()) {
-            if built.contains(&local) || (self.push && push::local_id(&local)?.is_some()) {
-                pushed.insert(local.clone(), push::for_service(cx, &local, dry_run).await?);
-            } else if self.push {
-                stderr(&format!("note: this host has no image {local}, so the nodes pull it\n"));
+    let mut new_images = BTreeSet::new();
+    for image in used_images(wanted, selected) {
+        let users = Vec::from_iter(deployed.iter().filter(|info| runs_image(info, &image)));
+        let is_built = built.contains(&image);
+        if (is_built || args.images.push) && needs_push(&image, is_built, &users).await? {
+            let pushed = push::for_service(cx, &image, args.dry_run).await?;
+            replace_image(wanted, selected, &image, |_| Some(pushed.clone()));
+        } else if can_keep_pushed(&image, &users).await? {
+            replace_image(wanted, selected, &image, |service| kept_image(service, &users));
+            let note = format!("the image {image} stays as it was pushed; --build or --push replaces it");
+            wanted.notes.push(note);
+        } else {
+            if args.images.push {
+                wanted
+                    .notes
+                    .push(format!("{image} is not copied, so the nodes pull it"));
+            }
+            if users.is_empty() {
+                new_images.insert(image);
             }
         }
-
-        use_pushed_images(wanted, &pushed);
-        Ok(())
     }
+    Ok(new_images)
 }
 
-fn hook_images(wanted: &mut Conversion) -> impl Iterator<Item = &mut String> {
-    wanted.hooks.values_mut().flatten().filter_map(|hook| hook.image_mut())
+/// Returns the images of the selected services and their hooks, except those that have a pushed image's name already.
+pub(super) fn used_images(wanted: &mut Conversion, selected: &Selected) -> BTreeSet<String> {
+    let bodies = wanted.requests.services.iter().filter(|body| selected.has_body(body));
+    let mut images = BTreeSet::from_iter(bodies.map(|body| image_of(body).to_owned()));
+    for (_, hooks) in wanted.hooks.iter_mut().filter(|(name, _)| selected.has_name(name)) {
+        images.extend(hooks.iter_mut().filter_map(|hook| hook.image_mut().cloned()));
+    }
+    images.retain(|image| pushed_image::digest(image).is_none());
+    images
 }
 
-/// Replaces the local names, which are the keys of `pushed`, in all hooks and services.
-fn use_pushed_images(wanted: &mut Conversion, pushed: &BTreeMap<String, ImagePush>) {
-    for name in hook_images(wanted) {
-        if let Some(image) = pushed.get(&normalized(name)) {
-            name.clone_from(&image.name);
+fn label<'a>(info: &'a ServiceInfo, key: &str) -> Option<&'a str> {
+    info.service.spec.labels.get(key).map(String::as_str)
+}
+
+fn pushed_name(info: &ServiceInfo) -> Option<&str> {
+    pushed_image::of_spec(&info.service.spec)
+}
+
+/// Whether a service runs what the files call `image`, pushed or not.
+fn runs_image(info: &ServiceInfo, image: &str) -> bool {
+    match pushed_name(info).and_then(pushed_image::digest) {
+        Some(digest) => {
+            pushed_name(info) == Some(&pushed_image::name(image, digest))
+                && label(info, SOURCE_LABEL).is_none_or(|source| source == image)
         }
+        None => label(info, IMAGE_LABEL)
+            .is_some_and(|spelled| netd_compose::normalize_image(spelled).is_ok_and(|name| name == image)),
+    }
+}
+
+/// Whether `--push` or `--build` copies `image`. `users` are the deployed services that run it.
+///
+/// A change between a pushed image and the registry's would restart them, so they decide before the registry does.
+async fn needs_push(image: &str, is_built: bool, users: &[&ServiceInfo]) -> Result<bool, ApiError> {
+    let Some(local) = push::inspect(image)? else {
+        return Ok(is_built);
+    };
+    if users.iter().any(|info| pushed_name(info).is_some()) {
+        return Ok(true);
     }
 
-    for body in &mut wanted.requests.services {
-        if let Some(image) = pushed.get(&normalized(image_of(body))) {
+    let mut pinned = users.iter().filter_map(|info| info.service.spec.run().image.as_deref());
+    if pinned.any(|name| local.has_digest_of(name)) {
+        return Ok(false);
+    }
+    Ok(is_built || !local.is_in_registry(image).await?)
+}
+
+/// Whether one of `users` has a pushed image that stands for `image`.
+async fn can_keep_pushed(image: &str, users: &[&ServiceInfo]) -> Result<bool, ApiError> {
+    let pushed = Vec::from_iter(users.iter().filter(|info| pushed_name(info).is_some()));
+    if pushed.iter().any(|info| label(info, SOURCE_LABEL).is_some()) {
+        return Ok(true);
+    }
+    // Without the label, only the repository is known, and the files may name another tag by now.
+    Ok(!pushed.is_empty() && local_image::why_not_in_registry(image).await?.is_some())
+}
+
+/// Returns the pushed image of `service` if it is among `users`, and otherwise that of another one.
+fn kept_image(service: &str, users: &[&ServiceInfo]) -> Option<ImagePush> {
+    let own = users
+        .iter()
+        .find(|info| info.name.as_str().eq_ignore_ascii_case(service));
+    let info = own.or(users.iter().find(|info| pushed_name(info).is_some()))?;
+    Some(ImagePush {
+        name: pushed_name(info)?.to_owned(),
+        platform: info.service.spec.platforms.first().cloned().unwrap_or_default(),
+    })
+}
+
+/// Replaces `image` in the selected services and their hooks by what `pushed_for` returns for the service's name.
+fn replace_image(
+    wanted: &mut Conversion,
+    selected: &Selected,
+    image: &str,
+    pushed_for: impl Fn(&str) -> Option<ImagePush>,
+) {
+    for body in wanted
+        .requests
+        .services
+        .iter_mut()
+        .filter(|body| selected.has_body(body))
+    {
+        let Some(pushed) = pushed_for(name_of(body)) else {
+            continue;
+        };
+
+        let hooks = wanted.hooks.get_mut(name_of(body)).into_iter().flatten();
+        for name in hooks.filter_map(|hook| hook.image_mut()).filter(|name| *name == image) {
+            name.clone_from(&pushed.name);
+        }
+
+        if image_of(body) == image {
             // A pushed image has a single platform, so only nodes of that platform can run it.
-            let (os, architecture) = image.platform.split_once('/').unwrap_or_default();
-            body["TaskTemplate"]["Placement"]["Platforms"] = json!([{"OS": os, "Architecture": architecture}]);
-            body["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image.name);
-            body["Labels"][IMAGE_LABEL] = json!(image.name);
+            if let Some((os, architecture)) = pushed.platform.split_once('/') {
+                body["TaskTemplate"]["Placement"]["Platforms"] = json!([{"OS": os, "Architecture": architecture}]);
+            }
+            body["TaskTemplate"]["ContainerSpec"]["Image"] = json!(pushed.name);
+            body["Labels"][IMAGE_LABEL] = json!(pushed.name);
+            body["Labels"][SOURCE_LABEL] = json!(image);
         }
     }
 }

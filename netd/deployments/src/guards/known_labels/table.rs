@@ -390,7 +390,7 @@ pub(super) const SET_BY_NETD: &[OwnKey] = &[
     OwnKey {
         key: "netd.pushed-from",
         is_accepted: true,
-        meaning: "This annotation of a service holds the local name of its pushed image.",
+        meaning: "As a label or an annotation of a service, it holds the local name of its pushed image.",
     },
     OwnKey {
         key: "netd.address",
