@@ -20,7 +20,6 @@ use netd_compose::{Conversion, IMAGE_LABEL, STACK_LABEL};
 use serde_json::json;
 
 use super::{
-    deploy_args::Deploy,
     plan::{image_of, name_of},
     selection::Selected,
 };
@@ -57,7 +56,8 @@ impl PushArgs {
 /// `built` are the images that `--build` has just built. Returns the images that are neither pushed nor deployed yet.
 pub(super) async fn push_or_keep(
     cx: &Context,
-    args: &Deploy,
+    args: &PushArgs,
+    dry_run: bool,
     stack: &str,
     built: &BTreeSet<String>,
     wanted: &mut Conversion,
@@ -70,15 +70,15 @@ pub(super) async fn push_or_keep(
     for image in used_images(wanted, selected) {
         let users = Vec::from_iter(deployed.iter().filter(|info| runs_image(info, &image)));
         let is_built = built.contains(&image);
-        if (is_built || args.images.push) && needs_push(&image, is_built, &users).await? {
-            let pushed = push::for_service(cx, &image, args.dry_run).await?;
+        if (is_built || args.push) && needs_push(&image, is_built, &users).await? {
+            let pushed = push::for_service(cx, &image, dry_run).await?;
             replace_image(wanted, selected, &image, |_| Some(pushed.clone()));
         } else if can_keep_pushed(&image, &users).await? {
             replace_image(wanted, selected, &image, |service| kept_image(service, &users));
             let note = format!("the image {image} stays as it was pushed; --build or --push replaces it");
             wanted.notes.push(note);
         } else {
-            if args.images.push {
+            if args.push {
                 wanted
                     .notes
                     .push(format!("{image} is not copied, so the nodes pull it"));

@@ -12,7 +12,7 @@ use super::{
     pushed_images,
     selection::Selected,
 };
-use crate::context::Context;
+use crate::{commands::cluster_format, context::Context};
 
 /// Converts the files, and builds and pushes images if asked to. Also returns the stack's name, and the services to deploy.
 pub(super) async fn convert_files_and_push_images(
@@ -22,13 +22,15 @@ pub(super) async fn convert_files_and_push_images(
     args.images.check_files(&args.files.compose_file)?;
     let (stack, mut wanted, loaded) = convert_files(args)?;
     let selected = args.selection.resolve(&stack, &wanted)?;
+    cluster_format::require_supported(&cx.client).await?;
 
     let mut built = BTreeSet::new();
     if let Some(loaded) = loaded.as_ref().filter(|_| args.images.build) {
         built = built_images::build(args, loaded, &mut wanted, &selected)?;
     }
 
-    let new_images = pushed_images::push_or_keep(cx, args, &stack, &built, &mut wanted, &selected).await?;
+    let new_images =
+        pushed_images::push_or_keep(cx, &args.images, args.dry_run, &stack, &built, &mut wanted, &selected).await?;
     if let Some(loaded) = loaded.filter(|_| args.resolve_image != Resolve::Never) {
         built_images::check_pullable(&loaded, &new_images).await?;
     }
