@@ -204,6 +204,8 @@ fn find_handover(
     let stops_being_twin = stored.is_some_and(|stored| {
         is_twin(stored) && (!is_twin(spec) || (has_same_inputs(stored) && !has_same_inputs(spec)))
     });
+    let only_stops_being_twin = stops_being_twin
+        && stored.is_some_and(|stored| written_sources(spec.run()).is_subset(&written_sources(stored.run())));
     let stored = if stops_being_twin { None } else { stored };
 
     let written_before = stored.map(|stored| written_sources(stored.run())).unwrap_or_default();
@@ -230,6 +232,11 @@ fn find_handover(
         handover.ours.insert(source_of(ours));
         let possibly_same = theirs.iter().filter(|mount| may_have_same_source(ours, mount));
         handover.theirs.extend(possibly_same.map(|mount| source_of(mount)));
+    }
+
+    // Twins that cannot reach the same files have never waited for each other.
+    if only_stops_being_twin && handover.ours.is_empty() {
+        return None;
     }
     Some(handover)
 }

@@ -149,3 +149,20 @@ fn a_permission_names_the_possible_rivals_and_lasts() {
         "db,twin"
     );
 }
+
+#[test]
+fn twins_without_common_files_part_without_a_handover() {
+    for (file, has_handover) in [
+        ("db pg, new pg", false),
+        ("db pg a, new pg b", false),
+        ("db pg a, new pg a", true),
+    ] {
+        let mut stack = Stack::new();
+        deploy_as_docker(&mut stack, parse_file(file));
+
+        let (name, mut spec) = parse_file(file).remove(1);
+        spec.env.insert("RELEASE".into(), "2".into());
+        deploy_as_docker(&mut stack, vec![(name.clone(), spec)]);
+        assert_eq!(!read(&stack[&name].spec).is_empty(), has_handover, "{file}");
+    }
+}

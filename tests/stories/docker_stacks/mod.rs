@@ -18,6 +18,7 @@ mod preview;
 mod recorder;
 mod releases;
 mod same_requests;
+mod writes;
 
 #[test]
 fn the_reader_sends_and_refuses_as_dockers_client_does() {
@@ -33,6 +34,12 @@ fn the_leader_previews_a_whole_stack() {
 #[ignore = "lane docker"]
 fn each_file_deploys_scales_updates_and_goes() {
     tests::in_lab("stack-files", 3, life_cycle::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn writes_grow_with_the_services_that_change() {
+    tests::in_lab("stack-writes", 1, writes::story);
 }
 
 #[test]

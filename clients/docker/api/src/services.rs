@@ -2,7 +2,7 @@
 //!
 //! Reads come from the in-memory mirror of the cluster. Writes go to netd through [`netd_swarm::service`].
 
-use model::api::ServiceInfo;
+use model::{api::ServiceInfo, intent::RolloutState};
 use netd_swarm::{
     Error, Filters, Outcome, Result, parse_version,
     service::{self, Options},
@@ -122,6 +122,18 @@ pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     ))
 }
 
+/// Whether all tasks of the service run, and its last update has succeeded.
+///
+/// Otherwise even an equal specification has an effect: a job runs again, a paused update resumes, and an old
+/// `UpdateStatus` goes, which would end the client's wait with the wrong result.
+fn is_settled(cluster: &Cluster, info: &ServiceInfo) -> bool {
+    let status = cluster.docker_tasks().service_status(info);
+    let rollout = info.service.rollout.as_ref();
+    info.service.spec.job.is_none()
+        && rollout.is_none_or(|rollout| rollout.state == RolloutState::Completed)
+        && status["RunningTasks"] == status["DesiredTasks"]
+}
+
 pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> Answer {
     let mut body = request.json().await?;
     let mut options = Options {
@@ -135,10 +147,11 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
     };
 
     let cluster = api.mirror.manager().await?;
-    let updated = &find(&cluster, reference)?.name;
-    let name = updated.as_str();
+    let updated = find(&cluster, reference)?;
+    let name = updated.name.as_str();
     options.deployment_id = api.deployments.id_of_request(api.client_pid, &body);
     options.deployment = api.deployments.of_request(api.client_pid, &cluster, &body);
+    options.skip_if_unchanged = options.deployment.is_some() && is_settled(&cluster, updated);
     resolve_local(api, &mut body).await?;
 
     let outcome = match request.query.text("rollback") {

@@ -50,6 +50,8 @@ pub struct Options {
     pub lenient: bool,
     /// Set if the request is part of the deployment of a stack.
     pub deployment: Option<Arc<Deployment>>,
+    /// Stores nothing if the update leaves the specification as it is.
+    pub skip_if_unchanged: bool,
     /// The published ports from which `docker stack deploy` may have dropped an address.
     pub short_ports: Vec<u16>,
     /// Accepts HTTPS routes that other services still have. The caller then takes the routes from those.
@@ -417,6 +419,14 @@ async fn send_spec(
         return netd.put(&format!("/v1/services/{name}?{query}"), &spec).await;
     };
 
+    // Only the leader can tell whether a tag still has the same digest.
+    if options.skip_if_unchanged && !options.resolve_image && spec == service.spec {
+        return Ok(ServiceAnswer {
+            revision: service.changed,
+            message: format!("service {name} is unchanged"),
+            warnings: Vec::new(),
+        });
+    }
     if options.version.is_some() || spec.job.is_some() {
         spec.annotations
             .insert(BASED_ON_ANNOTATION.into(), service.changed.to_string());
