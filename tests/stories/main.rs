@@ -128,6 +128,7 @@ mod several_networks;
 mod several_subnets;
 mod slow_nodes;
 mod socket_access;
+mod ssh_logins;
 mod stale_flows;
 mod stock_host;
 mod stolen_worker;

@@ -75,6 +75,11 @@ impl Context {
             out: Output::new(format),
         }
     }
+
+    /// A client with the same ssh login that prints no notes, for a command that owns the screen or runs for days.
+    pub(crate) fn quiet_client(&self) -> Client {
+        self.client.clone().with_notice(|_| ())
+    }
 }
 
 /// Parses a duration of at most a year.

@@ -20,7 +20,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{BoxFuture, Client, Connection, MAX_ANSWER, encode, error_from_response};
+use crate::{BoxFuture, Client, Connection, MAX_ANSWER, Usage, encode, error_from_response};
 
 /// The connection to a running command. Dropping it ends the command.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl Client {
                 .with_header("upgrade", protocol);
 
             let upgrade = async {
-                let (response, _connection) = client.send(Method::POST, path, body).await?;
+                let (response, _connection) = client.send(Method::POST, path, body, Usage::Stream).await?;
                 let stream = TokioIo::new(self.finish_upgrade(&request_line, response).await?);
                 Ok(ExecStream { stream, _connection })
             };

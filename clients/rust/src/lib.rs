@@ -3,13 +3,14 @@
 
 mod exec;
 mod list;
+mod ssh;
 mod target;
 mod watch;
 
 #[cfg(test)]
 mod tests;
 
-use std::{io, path::PathBuf, pin::Pin, time::Duration};
+use std::{io, path::PathBuf, pin::Pin, sync::Arc, time::Duration};
 
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper::{
@@ -20,9 +21,14 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::{task::JoinHandle, time::timeout};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::UnixStream,
+    process::Command,
+    task::JoinHandle,
+    time::timeout,
+};
 
-use self::target::SshProcess;
 use model::{ApiError, Code, api::STALE_HEADER};
 
 pub use exec::{ExecStream, read_frame, write_frame};
@@ -52,13 +58,17 @@ pub const USER_AGENT: &str = "netd-client/0.7.0";
 /// Behind this box it is compiled once, so the public methods are generic only in their handling of JSON.
 type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Client of one netd. Cheap to clone; holds no connection.
+/// Client of one netd. Cheap to clone.
+///
+/// For `ssh://`, a client and its clones share one login, which runs on the runtime of the first request. It ends when
+/// the last of them is dropped.
 #[derive(Debug, Clone)]
 pub struct Client {
     target: Target,
     timeout: Duration,
     notice: Option<fn(&str)>,
     headers: Vec<(String, String)>,
+    logins: Arc<ssh::Logins>,
 }
 
 impl Client {
@@ -74,6 +84,7 @@ impl Client {
             timeout: DEFAULT_TIMEOUT,
             notice: None,
             headers: Vec::new(),
+            logins: Arc::default(),
         }
     }
 
@@ -99,6 +110,17 @@ impl Client {
     /// The netd that this client asks.
     pub fn target(&self) -> &Target {
         &self.target
+    }
+
+    /// Lets a client of the same target in the process of `command` use this client's ssh login, while that lasts.
+    ///
+    /// Logs in if necessary, and returns whether there is a login to share. sshd limits the sessions of a login, so run
+    /// such processes in turn.
+    pub async fn share_login(&self, command: &mut Command) -> bool {
+        match &self.target {
+            Target::Unix(_) => false,
+            Target::Ssh(ssh) => timeout(self.timeout, self.logins.share(ssh, command)).await == Ok(true),
+        }
     }
 
     /// `GET path`.
@@ -148,8 +170,8 @@ impl Client {
         Box::pin(async move {
             let request_line = format!("{method} {path}");
             let exchange = async {
-                let (response, _connection) = self.send(method, path, body).await?;
-                self.read_response(&request_line, response).await
+                let (response, connection) = self.send(method, path, body, Usage::Exchange).await?;
+                self.read_response(&request_line, response, connection).await
             };
             timeout(self.timeout, exchange)
                 .await
@@ -157,7 +179,12 @@ impl Client {
         })
     }
 
-    async fn read_response(&self, request_line: &str, response: Response<Incoming>) -> Result<JsonResponse, ApiError> {
+    async fn read_response(
+        &self,
+        request_line: &str,
+        response: Response<Incoming>,
+        connection: Connection,
+    ) -> Result<JsonResponse, ApiError> {
         let (head, body) = response.into_parts();
         if let Some(notify) = self.notice
             && let Some(why) = head.headers.get(STALE_HEADER).and_then(|value| value.to_str().ok())
@@ -170,6 +197,7 @@ impl Client {
             Err(e) if e.is::<LengthLimitError>() => return Err(too_long_error(request_line)),
             Err(e) => return Err(self.unreachable(format!("the answer to {request_line} was interrupted: {e}"))),
         };
+        ssh::keep_idle(connection);
         if !head.status.is_success() {
             return Err(error_from_response(request_line, head.status, &body));
         }
@@ -187,6 +215,7 @@ impl Client {
         method: Method,
         path: &str,
         body: Bytes,
+        usage: Usage,
     ) -> Result<(Response<Incoming>, Connection), ApiError> {
         let request = self
             .headers
@@ -201,29 +230,35 @@ impl Client {
             .body(Full::new(body))
             .map_err(|e| ApiError::new(Code::Invalid, format!("{path:?} is not a path: {e}"), ""))?;
 
-        let (mut sender, mut connection) = self.connect().await?;
-        match sender.send_request(request).await {
-            Ok(response) => Ok((response, connection)),
-            Err(e) => Err(match connection.ssh_process.stderr_tail().await {
-                stderr if stderr.is_empty() => self.unreachable(format!("netd closed the connection: {e}")),
-                stderr => self.unreachable(stderr),
-            }),
+        loop {
+            let mut connection = self.connect(usage).await?;
+            let error = match connection.sender.send_request(request.clone()).await {
+                Ok(response) => return Ok((response, connection)),
+                Err(e) => format!("netd closed the connection: {e}"),
+            };
+            let Some(session) = &mut connection.session else {
+                return Err(self.unreachable(error));
+            };
+
+            let failure = session.failure().await;
+            // The connection may have been lost while it was idle. Only a read is safe to repeat (RFC 9112, 9.3.1).
+            if !(session.is_reused && request.method() == Method::GET) {
+                return Err(self.unreachable(if failure.is_empty() { error } else { failure }));
+            }
         }
     }
 
-    async fn connect(&self) -> Result<(SendRequest<Full<Bytes>>, Connection), ApiError> {
-        let (stream, ssh_process) = target::connect(&self.target)
-            .await
-            .map_err(|e| self.connect_error(&e))?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(|e| self.unreachable(format!("no HTTP on the socket: {e}")))?;
-
-        let task = tokio::spawn(async move {
-            // The request that uses this connection gets the error, too.
-            let _ = connection.with_upgrades().await;
-        });
-        Ok((sender, Connection { task, ssh_process }))
+    async fn connect(&self, usage: Usage) -> Result<Connection, ApiError> {
+        match &self.target {
+            Target::Unix(path) => {
+                let connect = async { Connection::open(Box::new(UnixStream::connect(path).await?), None).await };
+                connect.await.map_err(|e| self.connect_error(&e))
+            }
+            Target::Ssh(ssh) => self.logins.connect(ssh, usage).await.map_err(|e| match e {
+                ssh::Error::Spawn(e) => self.connect_error(&e),
+                ssh::Error::Login(reason) => self.unreachable(reason),
+            }),
+        }
     }
 
     /// Explains why the socket could not be opened, or `ssh` not started.
@@ -279,11 +314,39 @@ impl Client {
     }
 }
 
-/// Ends the task that drives a connection when the request is over or given up.
+/// How long a request occupies its connection.
+#[derive(Debug, Clone, Copy)]
+enum Usage {
+    /// Until its response has arrived.
+    Exchange,
+    /// Until the caller ends it, as with a watch or an upgrade.
+    Stream,
+}
+
+trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
+
+/// An HTTP connection to netd. Dropping it ends the task that drives it.
 #[derive(Debug)]
 struct Connection {
+    sender: SendRequest<Full<Bytes>>,
     task: JoinHandle<()>,
-    ssh_process: SshProcess,
+    /// `None` on a local socket.
+    session: Option<ssh::Session>,
+}
+
+impl Connection {
+    async fn open(transport: Box<dyn Transport>, session: Option<ssh::Session>) -> io::Result<Connection> {
+        let (sender, connection) = http1::handshake(TokioIo::new(transport))
+            .await
+            .map_err(io::Error::other)?;
+        let task = tokio::spawn(async move {
+            // The request that uses this connection gets the error, too.
+            let _ = connection.with_upgrades().await;
+        });
+        Ok(Connection { sender, task, session })
+    }
 }
 
 impl Drop for Connection {

@@ -1,27 +1,9 @@
 //! Address of a netd: a Unix socket on this host, or one on another host through `ssh`.
 
-use std::{
-    collections::VecDeque,
-    fmt,
-    io::{self, ErrorKind},
-    path::PathBuf,
-    process::Stdio,
-    str::FromStr,
-    sync::{Arc, Mutex},
-};
-
-use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite},
-    net::UnixStream,
-    process::{Child, Command},
-    task::JoinHandle,
-};
+use std::{fmt, path::PathBuf, str::FromStr};
 
 use super::DEFAULT_SOCKET;
 use model::BadValue;
-
-/// Bytes of `ssh`'s error output that are kept for the error message. The end is kept.
-const MAX_STDERR_BYTES: usize = 2048;
 
 /// Address of a netd: the path of its Unix socket, `unix://PATH`, or `ssh://[user@]host[:port][/path]`.
 ///
@@ -128,25 +110,6 @@ impl Ssh {
             path,
         })
     }
-
-    /// Builds the `ssh` command whose standard input and output lead to the remote socket.
-    fn command(&self) -> Command {
-        let mut command = Command::new("ssh");
-        command.arg("-T");
-        if let Some(user) = &self.user {
-            command.args(["-l", user]);
-        }
-        if let Some(port) = self.port {
-            command.args(["-p", &port.to_string()]);
-        }
-
-        command.args(["--", &self.host, "netctl"]);
-        if let Some(path) = &self.path {
-            command.args(["--socket", path]);
-        }
-        command.arg("dial-stdio");
-        command
-    }
 }
 
 /// Splits `host[:port]`, and strips the brackets from an IPv6 address.
@@ -165,7 +128,7 @@ fn split_host_and_port(text: &str) -> Result<(&str, Option<&str>), &'static str>
 }
 
 /// Whether `word` cannot be taken for an option, and has only letters, digits and `punctuation`.
-fn is_safe_argument(word: &str, punctuation: &str) -> bool {
+pub(crate) fn is_safe_argument(word: &str, punctuation: &str) -> bool {
     !word.is_empty()
         && !word.starts_with('-')
         && word
@@ -177,93 +140,6 @@ fn is_safe_argument(word: &str, punctuation: &str) -> bool {
 fn is_safe_user(user: &str) -> bool {
     // ssh may paste the name into a ProxyCommand, where a final backslash would escape the next character.
     is_safe_argument(user, "-._@+\\") && !user.ends_with('\\')
-}
-
-pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
-/// The `ssh` process behind a connection. It ends with the connection. For a local socket, all fields are empty.
-#[derive(Debug, Default)]
-pub(super) struct SshProcess {
-    child: Option<Child>,
-    stderr_tail: Arc<Mutex<VecDeque<u8>>>,
-    reader: Option<JoinHandle<()>>,
-}
-
-impl SshProcess {
-    /// Error output of `ssh`, once it has ended. Empty if `ssh` reported none, or if there is no `ssh`.
-    pub(super) async fn stderr_tail(&mut self) -> String {
-        let Some(child) = &mut self.child else {
-            return String::new();
-        };
-
-        // `ssh` has closed the connection, so it is about to end. If it hangs, the output so far must do.
-        let _ = tokio::time::timeout(std::time::Duration::from_secs(2), child.wait()).await;
-        if let Some(reader) = self.reader.take() {
-            let _ = tokio::time::timeout(std::time::Duration::from_secs(1), reader).await;
-        }
-
-        let output: Vec<u8> = match self.stderr_tail.lock() {
-            Ok(buffer) => buffer.iter().copied().collect(),
-            Err(_) => Vec::new(),
-        };
-        String::from_utf8_lossy(&output).trim().to_owned()
-    }
-}
-
-impl Drop for SshProcess {
-    fn drop(&mut self) {
-        if let Some(reader) = &self.reader {
-            reader.abort();
-        }
-    }
-}
-
-/// Opens a byte stream to netd's socket. Keep the [`SshProcess`] for as long as the stream is in use.
-pub(super) async fn connect(target: &Target) -> io::Result<(Box<dyn Stream>, SshProcess)> {
-    match target {
-        Target::Unix(path) => Ok((Box::new(UnixStream::connect(path).await?), SshProcess::default())),
-        Target::Ssh(ssh) => spawn_ssh(ssh),
-    }
-}
-
-fn spawn_ssh(ssh: &Ssh) -> io::Result<(Box<dyn Stream>, SshProcess)> {
-    let mut child = ssh
-        .command()
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()?;
-
-    let pipe = |what| io::Error::new(ErrorKind::BrokenPipe, what);
-    let stdin = child.stdin.take().ok_or_else(|| pipe("ssh has no input"))?;
-    let stdout = child.stdout.take().ok_or_else(|| pipe("ssh has no output"))?;
-    let stderr_tail: Arc<Mutex<VecDeque<u8>>> = Arc::default();
-    let reader = child
-        .stderr
-        .take()
-        .map(|stderr| tokio::spawn(collect_stderr(stderr, stderr_tail.clone())));
-
-    let ssh_process = SshProcess {
-        child: Some(child),
-        stderr_tail,
-        reader,
-    };
-    Ok((Box::new(tokio::io::join(stdout, stdin)), ssh_process))
-}
-
-/// Keeps the last [`MAX_STDERR_BYTES`] of `stderr` in `tail`, since `ssh` prints the reason for a failure last.
-async fn collect_stderr(mut stderr: tokio::process::ChildStderr, tail: Arc<Mutex<VecDeque<u8>>>) {
-    let mut buffer = [0; 512];
-    while let Ok(length @ 1..) = stderr.read(&mut buffer).await {
-        if let Ok(mut tail) = tail.lock() {
-            tail.extend(buffer.iter().take(length));
-            let excess = tail.len().saturating_sub(MAX_STDERR_BYTES);
-            tail.drain(..excess);
-        }
-    }
 }
 
 #[cfg(test)]
@@ -302,7 +178,7 @@ mod tests {
                 Ok(t @ Target::Ssh(_)) => {
                     assert_eq!(t.to_string().parse(), Ok(t.clone()), "{text}");
                     let Target::Ssh(ssh) = t else { continue };
-                    let command = ssh.command();
+                    let command = ssh.dial_command(&[]);
                     let args = command.as_std().get_args().map(|a| a.to_string_lossy().into_owned());
                     args.collect::<Vec<_>>().join(" ")
                 }

@@ -13,7 +13,7 @@ use hyper::{
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{BoxFuture, Client, Connection, MAX_ANSWER, error_from_response, parse_error};
+use super::{BoxFuture, Client, Connection, MAX_ANSWER, Usage, error_from_response, parse_error};
 use model::{ApiError, Code};
 
 /// Longest line, bytes. A longer one breaks the stream. 10,000 assignments fit.
@@ -169,7 +169,7 @@ impl LineStream {
             }
             None => self.path.clone(),
         };
-        let head = self.client.send(Method::GET, &path, Bytes::new());
+        let head = self.client.send(Method::GET, &path, Bytes::new(), Usage::Stream);
         let (response, connection) = timeout(self.client.timeout, head)
             .await
             .map_err(|_| self.client.timeout_error(&path))??;

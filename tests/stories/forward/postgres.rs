@@ -33,7 +33,7 @@ fn psql_copies_100_mb_through_sshd() {
         copy_in_and_out(laptop).context("COPY")?;
         run_client(laptop, "half-close 8080")?;
 
-        // sshd would drop some of these logins if they came at once.
+        // These are more than the sessions of one login.
         let mut held = hold_connections(laptop, 8080, 24)?;
         ensure!(!forward.output().contains("warning"), "{}", forward.output());
         forward.signal(Signal::SIGINT)?;

@@ -53,7 +53,7 @@ pub(crate) async fn run(cx: &Context, args: UiArgs) -> CommandResult {
 
     print_url(cx, &url)?;
     // The server never returns.
-    match crate::ui::serve(listener, cx.client.target().clone(), access).await {}
+    match crate::ui::serve(listener, cx.quiet_client(), access).await {}
 }
 
 /// Serves the page, and prints a new link whenever a browser has used the last one.
@@ -67,7 +67,7 @@ async fn serve_with_one_time_links(cx: &Context, args: UiArgs) -> CommandResult 
     cx.client.get::<IgnoredAny>("/v1/healthz").await?;
     let (access, mut tokens) = Access::one_time(args.host)?;
     let (listener, url) = listen(args.listen).await?;
-    let mut server = std::pin::pin!(crate::ui::serve(listener, cx.client.target().clone(), access));
+    let mut server = std::pin::pin!(crate::ui::serve(listener, cx.quiet_client(), access));
 
     output::stderr("Open this link; it works once. Ctrl-C ends the page.\n");
     loop {

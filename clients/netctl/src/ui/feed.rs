@@ -7,7 +7,7 @@ use std::{convert::Infallible, time::Duration};
 
 use axum::body::Bytes;
 use model::ApiError;
-use netd_client::Target;
+use netd_client::Client;
 use netd_support::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -56,12 +56,12 @@ impl Feed {
         }
     }
 
-    /// Takes readings from the netd at `target` whenever a browser has asked within [`LINGER`].
-    pub(crate) async fn run(&self, target: Target) -> Infallible {
+    /// Takes readings from the netd of `client` whenever a browser has asked within [`LINGER`].
+    pub(crate) async fn run(&self, client: Client) -> Infallible {
         let mut requests = self.last_request.subscribe();
         loop {
             let _ = requests.wait_for(is_recent).await;
-            let mut monitor = Monitor::new(target.clone());
+            let mut monitor = Monitor::new(client.clone());
             while is_recent(&requests.borrow()) {
                 let start = Instant::now();
                 let json = monitor.read().await.and_then(|overview| {

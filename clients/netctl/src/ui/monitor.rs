@@ -9,7 +9,7 @@ use model::{
     ApiError, Code, Name,
     api::{AddressView, Flows, HttpsView, ServiceView, Status, TaskView},
 };
-use netd_client::{Client, Target};
+use netd_client::Client;
 
 use crate::ui::overview::{Address, Overview, PolicyGraph, Service, Traffic};
 
@@ -32,9 +32,9 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    pub(crate) fn new(target: Target) -> Monitor {
+    pub(crate) fn new(client: Client) -> Monitor {
         Monitor {
-            client: Client::to(target).with_timeout(REQUEST_TIMEOUT),
+            client: client.with_timeout(REQUEST_TIMEOUT),
             previous_flows: None,
             history: BTreeMap::new(),
         }

@@ -19,7 +19,7 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use model::{ApiError, Code};
-use netd_client::Target;
+use netd_client::Client;
 use serde_json::json;
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -54,14 +54,14 @@ struct Site {
     feed: Feed,
 }
 
-/// Serves the page for the netd at `target`. It keeps serving while that netd is down.
-pub(crate) async fn serve(listener: TcpListener, target: Target, access: Access) -> Infallible {
+/// Serves the page for the netd of `client`. It keeps serving while that netd is down.
+pub(crate) async fn serve(listener: TcpListener, client: Client, access: Access) -> Infallible {
     let site = Arc::new(Site {
         access,
         feed: Feed::default(),
     });
     tokio::select! {
-        never = site.feed.run(target) => never,
+        never = site.feed.run(client) => never,
         never = accept_connections(listener, router(site.clone())) => never,
     }
 }

@@ -51,7 +51,9 @@ fn another_host_is_asked_through_ssh() {
     );
     assert_eq!((listed.code, listed.out.trim()), (0, "[]"), "{}", listed.err);
     let log = fs::read_to_string(netd.folder.join("ssh.log")).unwrap();
-    assert_eq!(log, "-T -l root -p 2222 -- far.example.net netctl dial-stdio\n");
+    // This ssh prints no configuration, so it gets no options for multiplexing.
+    let destination = "-T -l root -p 2222 -- far.example.net";
+    assert_eq!(log, format!("-G {destination}\n{destination} netctl dial-stdio\n"));
     // A socket named by path, and by a flag.
     let socket = netd.folder.join("netd.sock");
     let line = format!("--socket ssh://far{} cluster members -q", socket.display());

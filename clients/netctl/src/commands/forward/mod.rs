@@ -27,8 +27,9 @@ use crate::{CommandResult, context::Context, output};
 const CONNECTION_WAIT_MS: u64 = 10_000;
 /// The same for the check at the start, which should soon report a mistyped port.
 const CHECK_WAIT_MS: u64 = 2_000;
-/// The most ssh logins at a time. By default, sshd begins to drop them at ten (`MaxStartups`).
-const MAX_SSH_LOGINS: usize = 6;
+/// The most streams that open at a time over ssh. Many streams need further logins, and by default sshd begins to drop
+/// those at ten (`MaxStartups`).
+const MAX_SSH_OPENINGS: usize = 6;
 /// The pause after a failed `accept`, for example for lack of descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
@@ -97,7 +98,7 @@ struct Forwarder<'a> {
 impl Forwarder<'_> {
     fn new(client: &Client) -> Forwarder<'_> {
         let limit = match client.target() {
-            Target::Ssh(_) => MAX_SSH_LOGINS,
+            Target::Ssh(_) => MAX_SSH_OPENINGS,
             Target::Unix(_) => Semaphore::MAX_PERMITS,
         };
         Forwarder {

@@ -54,7 +54,7 @@ pub(crate) async fn run(cx: &Context, args: BundleArgs) -> CommandResult {
 
     let mut files = BTreeMap::new();
     let mut missing = Vec::new();
-    for (part, content) in sources::read_all(cx.client.target(), &mut Progress::new(cx.out)).await {
+    for (part, content) in sources::read_all(&cx.client, &mut Progress::new(cx.out)).await {
         match content {
             Ok(text) => drop(files.insert(part, text)),
             Err(why) => missing.push(format!("{part}: {why}\n")),

@@ -4,7 +4,7 @@
 
 use std::{path::Path, process::Stdio, time::Duration};
 
-use netd_client::Target;
+use netd_client::{Client, Target};
 use tokio::{process::Command, task::JoinSet};
 
 use crate::{commands::lab, progress::Progress};
@@ -57,15 +57,23 @@ const LAB_LOGS: &[(&str, &str)] = &[
 ];
 
 /// Returns the name of each part, and its text or the reason why it is missing.
-pub(super) async fn read_all(socket: &Target, progress: &mut Progress) -> Vec<(&'static str, Result<String, String>)> {
+pub(super) async fn read_all(client: &Client, progress: &mut Progress) -> Vec<(&'static str, Result<String, String>)> {
+    progress.set_status("reading the cluster, the host and the logs");
+    let socket = client.target();
+    let mut shares_login = true;
     let mut commands = Vec::new();
+    let mut parts = Vec::new();
     for (part, words) in NETCTL_COMMANDS {
         let mut netctl = build_command(&format!("/proc/self/exe {words}"));
         netctl.env(netd_client::SOCKET_ENV, socket.to_string());
-        commands.push((*part, netctl));
+        shares_login = shares_login && client.share_login(&mut netctl).await;
+        if shares_login {
+            parts.push((*part, capture_output(netctl).await));
+        } else {
+            commands.push((*part, netctl));
+        }
     }
 
-    let mut parts = Vec::new();
     let is_on_this_host = matches!(socket, Target::Unix(path) if !path.starts_with(lab::ROOT));
     if is_on_this_host {
         commands.extend(HOST_COMMANDS.iter().map(|(part, words)| (*part, build_command(words))));
@@ -76,7 +84,6 @@ pub(super) async fn read_all(socket: &Target, progress: &mut Progress) -> Vec<(&
         parts.push(("host", Err("netd runs on another host; make a bundle there".to_owned())));
     }
 
-    progress.set_status("reading the cluster, the host and the logs");
     let reads = commands
         .into_iter()
         .map(|(part, command)| async move { (part, capture_output(command).await) });

@@ -54,7 +54,7 @@ pub(crate) struct TopArgs {
 }
 
 pub(crate) async fn run(cx: &Context, args: TopArgs) -> CommandResult {
-    let readings = readings::start(cx.client.target().clone(), args.service, args.interval).await?;
+    let readings = readings::start(cx.quiet_client(), args.service, args.interval).await?;
     let is_interactive =
         stdin().is_terminal() && stdout().is_terminal() && std::env::var("TERM").is_ok_and(|term| term != "dumb");
     if is_interactive && args.count.is_none() && matches!(cx.out.format, Format::Table | Format::Wide) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use model::{ApiError, Code, Name};
-use netd_client::Target;
+use netd_client::Client;
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior, interval_at},
@@ -24,8 +24,8 @@ pub(super) fn reader_lost_error() -> ApiError {
 }
 
 /// Takes the first reading, and spawns the task that takes the others. Fails if the first reading does.
-pub(super) async fn start(target: Target, service: Option<Name>, interval: Duration) -> Result<Readings, ApiError> {
-    let mut monitor = Monitor::new(target);
+pub(super) async fn start(client: Client, service: Option<Name>, interval: Duration) -> Result<Readings, ApiError> {
+    let mut monitor = Monitor::new(client);
     let first = read_overview(&mut monitor, service.as_ref()).await?;
 
     let (sender, later) = mpsc::channel(1);
