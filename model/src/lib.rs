@@ -75,7 +75,10 @@ pub use unknown_keys::keeping_unknown_keys;
 /// The label by which Docker marks the services, networks, secrets and configs of a stack. Its value is the stack's name.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
-/// Marks a service that netctl scales to 0 before each update in order to run its `pre_start`, and the jobs of its steps.
+/// Holds the image of a stack's service as its file names it, without a digest.
+pub const IMAGE_LABEL: &str = "com.docker.stack.image";
+
+/// Marks a service that a deployment scales to 0 in order to run its `pre_start`, and the jobs of its steps.
 pub const PRE_START_LABEL: &str = "netd.stack.pre-start";
 
 /// Whether a service with these labels is the job of a step of `pre_start`.

@@ -186,6 +186,10 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         "the moves of addresses",
         netd_leader::addresses::run(daemon.clone()),
     ));
+    let stacks = netd_support::sync::spawn(watch_task(
+        "the deployments of stacks",
+        netd_leader::stacks::run(daemon.clone()),
+    ));
     let ready = {
         let daemon = daemon.clone();
         netd_support::sync::spawn(async move {
@@ -213,6 +217,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     https_figures.abort();
     images.abort();
     addresses.abort();
+    stacks.abort();
     streams.abort();
     api.abort();
     if tokio::time::timeout(STOP_LIMIT, daemon.stop()).await.is_err() {

@@ -11,7 +11,6 @@
 mod bad_argument;
 mod commands;
 mod context;
-mod crash_loop;
 mod docker_credentials;
 pub mod fuzz;
 mod hint;

@@ -15,6 +15,9 @@ use crate::output::{self, Format, Output};
 /// Commands that finish sooner show no progress.
 const DISPLAY_DELAY: Duration = Duration::from_secs(1);
 
+/// More lines might not fit on the screen, and could then not be updated in place.
+const MAX_LINES: usize = 20;
+
 /// A progress line, cleared when dropped.
 pub(crate) struct Progress {
     state: Arc<Mutex<State>>,
@@ -26,7 +29,7 @@ pub(crate) struct Progress {
 struct State {
     /// The spinner, once the line is visible on a terminal.
     bar: Option<ProgressBar>,
-    status: String,
+    lines: Vec<String>,
     is_visible: bool,
 }
 
@@ -34,16 +37,19 @@ impl State {
     fn reveal(&mut self) {
         self.is_visible = true;
         self.bar = io::stderr().is_terminal().then(spinner);
-        if !self.status.is_empty() {
-            self.show();
-        }
+        self.show(&[]);
     }
 
-    fn show(&self) {
-        match &self.bar {
-            Some(bar) => bar.set_message(self.status.clone()),
-            None => output::stderr(&format!("{}\n", self.status)),
-        }
+    /// Without a terminal, prints the lines that are not among the `earlier` ones.
+    fn show(&self, earlier: &[String]) {
+        let Some(bar) = &self.bar else {
+            let new_lines = self.lines.iter().filter(|line| !earlier.contains(line));
+            return output::stderr(&String::from_iter(new_lines.map(|line| format!("{line}\n"))));
+        };
+        let mut shown = Vec::from_iter(self.lines.iter().take(MAX_LINES).cloned());
+        let hidden = self.lines.len() - shown.len();
+        shown.extend((hidden > 0).then(|| format!("and {hidden} more")));
+        bar.set_message(shown.join("\n  "));
     }
 }
 
@@ -70,14 +76,22 @@ impl Progress {
 
     /// Shows the current status. Without a terminal, prints it only when it changes.
     pub(crate) fn set_status(&mut self, text: &str) {
-        let text = escape::line(text);
+        self.set_lines(&[text.to_owned()]);
+    }
+
+    /// Like [`Progress::set_status`], for one line for each of several objects.
+    pub(crate) fn set_lines(&mut self, lines: &[String]) {
         let mut state = lock(&self.state);
-        if state.status != text {
-            state.status = text.into_owned();
-            if state.is_visible {
-                state.show();
-            }
+        let lines = Vec::from_iter(lines.iter().map(|line| escape::line(line).into_owned()));
+        let earlier = std::mem::replace(&mut state.lines, lines);
+        if state.is_visible && earlier != state.lines {
+            state.show(&earlier);
         }
+    }
+
+    /// Whether the lines are updated in place.
+    pub(crate) fn is_at_terminal(&self) -> bool {
+        self.display_timer.is_some() && io::stderr().is_terminal()
     }
 
     /// Prints a permanent line, which the next status does not overwrite.

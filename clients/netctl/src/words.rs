@@ -1,9 +1,6 @@
 //! The words and colours in which tables and messages show roles, node health and task states.
 
-use model::{
-    api::{NodeHealth, TaskState},
-    intent::Role,
-};
+use model::{api::NodeHealth, intent::Role};
 
 use crate::output::{Cell, Tone};
 
@@ -20,22 +17,5 @@ pub(crate) fn role_word(role: Role) -> &'static str {
     match role {
         Role::Manager => "manager",
         Role::Worker => "worker",
-    }
-}
-
-pub(crate) fn state_word(state: TaskState) -> &'static str {
-    match state {
-        TaskState::New => "new",
-        TaskState::Assigned => "assigned",
-        TaskState::Accepted => "accepted",
-        TaskState::Preparing => "preparing",
-        TaskState::Ready => "ready",
-        TaskState::Starting => "starting",
-        TaskState::Running => "running",
-        TaskState::Complete => "complete",
-        TaskState::Shutdown => "shutdown",
-        TaskState::Failed => "failed",
-        TaskState::Rejected => "rejected",
-        TaskState::Orphaned => "orphaned",
     }
 }

@@ -19,12 +19,9 @@ pub(crate) const TASK_LABEL: &str = "netd.unnamed.task";
 pub(crate) const TARGET_LABEL: &str = "netd.unnamed.target";
 
 /// The name of a slot's volume at `target`, such as `db_9ztnk37i_1`.
-///
-/// It must never change, or tasks lose their data. netctl gives the unnamed volumes of a Compose project the same names.
 pub(crate) fn derived_name(task: &Assignment, target: &str) -> String {
     let service = task.details.spelling.as_deref().unwrap_or(task.service.as_str());
-    let hash = netd_swarm::derived_id(&[&normalize_target(target)]);
-    format!("{service}_{hash:.8}_{}", task.slot)
+    netd_deployments::derived_volume_name(service, target, task.slot)
 }
 
 /// The task's mounts, with a name for each volume that must outlive the task. `declared` has the image's `VOLUME`s.

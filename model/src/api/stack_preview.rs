@@ -30,9 +30,6 @@ pub struct StackChange {
 }
 
 impl StackChange {
-    /// The limit for its JSON, 1.5 MiB. A larger request would not fit into the stream from a worker to the leader.
-    pub const MAX_BYTES: usize = 3 << 19;
-
     /// Lists the secrets and configs, each with its content if that is given.
     pub fn files(&self) -> impl Iterator<Item = (FileKind, &String, Option<&Payload>)> {
         let secrets = self.secrets.iter();

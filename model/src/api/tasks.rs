@@ -47,6 +47,24 @@ pub enum TaskState {
 }
 
 impl TaskState {
+    /// The state as users read it, such as `running`.
+    pub fn word(self) -> &'static str {
+        match self {
+            TaskState::New => "new",
+            TaskState::Assigned => "assigned",
+            TaskState::Accepted => "accepted",
+            TaskState::Preparing => "preparing",
+            TaskState::Ready => "ready",
+            TaskState::Starting => "starting",
+            TaskState::Running => "running",
+            TaskState::Complete => "complete",
+            TaskState::Shutdown => "shutdown",
+            TaskState::Failed => "failed",
+            TaskState::Rejected => "rejected",
+            TaskState::Orphaned => "orphaned",
+        }
+    }
+
     pub const ALL: [TaskState; 12] = [
         TaskState::New,
         TaskState::Assigned,

@@ -82,8 +82,6 @@ pub struct Deployment {
     pub siblings: BTreeMap<Name, Service>,
     /// The services that `--share-data` allows beside those of the file.
     pub may_share: BTreeMap<Name, ServiceSpec>,
-    /// Only some of the file's services are deployed, so the deployment says nothing about the others.
-    pub is_partial: bool,
 }
 
 impl Deployment {

@@ -28,6 +28,7 @@
 pub mod address_claims;
 mod address_runs;
 pub mod addresses;
+pub mod assignment;
 pub mod behaviour;
 pub mod encryption;
 pub mod endpoint_names;

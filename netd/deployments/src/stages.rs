@@ -189,7 +189,7 @@ pub fn warn_of_unfinished_rollback(spec: &ServiceSpec) -> Option<Problem> {
             "",
         )
         .and_remedy(format!(
-            "if that was interrupted, run `netctl stack rollback {}`",
+            "if that has failed, run `netctl stack rollback {}`",
             Word(&stack)
         ))
         .and_remedy("if you have deployed other services since, deploy the whole file instead")

@@ -10,6 +10,8 @@
 //! - [`addresses`] chooses the holders of the floating addresses that a job moves, and runs that job.
 //! - [`task_check`] and [`network_check`] validate a service or network against the hosts before it enters the
 //!   log. The API uses them for clients' requests, and the HTTPS controller for the proxy.
+//! - [`stacks`] admits the deployment of a stack as a whole, and carries it out.
+//! - [`admission`] has the checks of every change of a service.
 //! - [`deployments`] records each stack's last deployment, so that it can be undone.
 //! - [`pulls`] gets a deployment's images to the nodes before it stops any task.
 //! - [`job`] runs one container to its end on a manager, for a controller that needs another program.
@@ -18,6 +20,7 @@
 //! no clock and no I/O.
 
 pub mod addresses;
+pub mod admission;
 pub mod deployments;
 #[cfg(test)]
 mod fixtures;
@@ -28,5 +31,7 @@ mod leading;
 mod log_writes;
 pub mod network_check;
 pub mod pulls;
+pub mod service_views;
+pub mod stacks;
 pub mod task_check;
 pub mod volumes;

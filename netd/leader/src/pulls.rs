@@ -19,19 +19,19 @@ use crate::{
 };
 
 /// Enough to show that the image can be pulled, and to bring the service back at once. The other nodes pull later.
-const MAX_NODES: usize = 4;
+pub(crate) const MAX_NODES: usize = 4;
 
 /// Changes once, when the pulls for a service have ended.
 type Outcome = watch::Receiver<Result<(), ApiError>>;
-/// The outcomes that no client has received yet, by service and image.
-type Pulls = BTreeMap<(Name, String), Outcome>;
+/// The outcomes that no client has received yet, by nodes and image.
+type Pulls = BTreeMap<(Vec<NodeId>, String), Outcome>;
 
 static PULLS: MemberLocal<SharedState<Pulls>> = MemberLocal::new();
 
 /// Returns whether the pulls have ended. Those that outlast a request go on, and a repeated request joins them.
 ///
 /// Fails only if no node gets the image.
-pub async fn pull_ahead(leader: &Leader, name: &Name, spec: &ServiceSpec) -> Result<bool, ApiError> {
+pub async fn pull_ahead(leader: &Leader, mut nodes: Vec<NodeId>, spec: &ServiceSpec) -> Result<bool, ApiError> {
     // Without a digest, the image may be a local one that only some nodes have.
     let is_pullable = |image: &String| image.contains('@') || pushed_image::digest(image).is_some();
     let Some(image) = spec.run().image.clone().filter(is_pullable) else {
@@ -39,12 +39,14 @@ pub async fn pull_ahead(leader: &Leader, name: &Name, spec: &ServiceSpec) -> Res
     };
 
     let shared = PULLS.get(&leader.member);
-    let key = (name.clone(), image.clone());
+    nodes.retain(|node| !is_lost(leader, *node));
+    nodes.truncate(MAX_NODES);
+    let key = (nodes.clone(), image.clone());
     let mut outcome = {
         let mut pulls = shared.lock();
         // An outcome expires with its sender.
         pulls.retain(|_, outcome| outcome.has_changed().is_ok());
-        let start = || start_pulls(leader.clone(), name, spec.clone(), image);
+        let start = || start_pulls(leader.clone(), nodes, spec.clone(), image);
         pulls.entry(key.clone()).or_insert_with(start).clone()
     };
 
@@ -58,11 +60,7 @@ pub async fn pull_ahead(leader: &Leader, name: &Name, spec: &ServiceSpec) -> Res
     result.map(|()| leader.manager.leads())
 }
 
-fn start_pulls(leader: Leader, name: &Name, spec: ServiceSpec, image: String) -> Outcome {
-    let mut nodes = likely_nodes(&leader.intent(), name, &spec);
-    nodes.retain(|node| !is_lost(&leader, *node));
-    nodes.truncate(MAX_NODES);
-
+fn start_pulls(leader: Leader, nodes: Vec<NodeId>, spec: ServiceSpec, image: String) -> Outcome {
     let (sender, outcome) = watch::channel(Ok(()));
     netd_support::sync::spawn(async move {
         let mut pulls = FuturesUnordered::new();
@@ -106,7 +104,7 @@ fn judge_pulls(results: Vec<Result<(), ApiError>>) -> Result<(), ApiError> {
 }
 
 /// Returns the service's own nodes, or for a new service or job those of its stack.
-fn likely_nodes(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Vec<NodeId> {
+pub fn likely_nodes(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Vec<NodeId> {
     let nodes_of = |service: &Name| {
         intent
             .placements

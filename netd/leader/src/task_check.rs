@@ -8,9 +8,10 @@ use cluster::{
     stored::original_syntax,
 };
 use model::{ApiError, Intent, Name, ServiceSpec, api::TaskCheck, pushed_image};
+use netd_deployments::deploy::Plan;
 use netd_https::check::TakenRoutes;
 use netd_lifecycle::ClusterMember;
-use netd_manager::without_binds;
+use netd_manager::{Manager, without_binds};
 
 #[derive(Clone, Copy, Default, serde::Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -34,6 +35,9 @@ pub struct CheckQuery {
     pub deployment: Option<u64>,
     /// Whether that deployment leaves out some services of the stack's file. Default: false.
     partial: Option<bool>,
+    /// Whether the admission of a whole stack has had the nodes check the tasks.
+    #[serde(skip)]
+    is_checked: bool,
 }
 
 impl CheckQuery {
@@ -41,6 +45,19 @@ impl CheckQuery {
     pub fn resolving_image(resolve_image: Option<bool>) -> CheckQuery {
         CheckQuery {
             resolve_image,
+            ..CheckQuery::default()
+        }
+    }
+
+    /// Returns the query for a service that the leader stores as a part of `plan`.
+    pub(crate) fn of_plan(plan: &Plan, takes_routes: bool, is_checked: bool) -> CheckQuery {
+        CheckQuery {
+            resolve_image: Some(false),
+            take_routes: Some(takes_routes),
+            lift_guards: Some(plan.is_rollback()),
+            deployment: plan.record,
+            partial: Some(plan.is_partial),
+            is_checked,
             ..CheckQuery::default()
         }
     }
@@ -125,38 +142,15 @@ pub async fn before_update(
     current: &ServiceSpec,
     query: CheckQuery,
 ) -> Result<(), ApiError> {
-    if cluster::redaction::is_redacted(spec) {
-        let message = format!("this specification of {name} was read on a confined worker, and lacks its values");
-        return Err(ApiError::new(
-            model::Code::Invalid,
-            message,
-            "read it again on a manager",
-        ));
-    }
-    if let Some(image) = &spec.run().image
-        && image.starts_with(pushed_image::PREFIX)
-    {
-        pushed_image::require_digest(image)?;
-    }
     let manager = member.manager()?;
-    check_new_host_access(&manager.store.intent().borrow(), name, spec)?;
-
-    let mut check = build_check(spec);
-    if !spec.has_tasks() || check == TaskCheck::default() {
+    if query.is_checked {
         return Ok(());
     }
-    let is_unchanged = current.has_tasks() && check == build_check(current);
-    if is_unchanged {
+    let checks_binds = query.check_mounts != Some(false);
+    let Some(mut check) = plan_check(&manager, name, spec, current, checks_binds)? else {
         return Ok(());
-    }
-
-    if query.check_mounts == Some(false) {
-        check_run(&original_syntax::reduced(spec)).map_err(ApiError::from)?;
-        check = without_binds(&check);
-    } else {
-        check_run(&original_syntax::without_templates(spec)).map_err(ApiError::from)?;
-    }
-
+    };
+    check.registry_auth = manager.store.with(|state| state.files().registry_auth(spec))?;
     check.skip_image = query.resolve_image == Some(false);
     let wants_platforms = !check.skip_image && spec.run().image != current.run().image;
     check.wants_platforms = wants_platforms;
@@ -180,6 +174,48 @@ pub async fn before_update(
         spec.platforms = resolved.platforms;
     }
     Ok(())
+}
+
+/// Makes the checks that need no node. Returns what the nodes must check, or `None` if that is unchanged.
+pub(crate) fn plan_check(
+    manager: &Manager,
+    name: &Name,
+    spec: &ServiceSpec,
+    current: &ServiceSpec,
+    checks_binds: bool,
+) -> Result<Option<TaskCheck>, ApiError> {
+    if cluster::redaction::is_redacted(spec) {
+        let message = format!("this specification of {name} was read on a confined worker, and lacks its values");
+        return Err(ApiError::new(
+            model::Code::Invalid,
+            message,
+            "read it again on a manager",
+        ));
+    }
+    if let Some(image) = &spec.run().image
+        && image.starts_with(pushed_image::PREFIX)
+    {
+        pushed_image::require_digest(image)?;
+    }
+    check_new_host_access(&manager.store.intent().borrow(), name, spec)?;
+
+    let mut check = build_check(spec);
+    if !spec.has_tasks() || check == TaskCheck::default() {
+        return Ok(None);
+    }
+    let is_unchanged = current.has_tasks() && check == build_check(current);
+    if is_unchanged {
+        return Ok(None);
+    }
+
+    if !checks_binds {
+        check_run(&original_syntax::reduced(spec)).map_err(ApiError::from)?;
+        check = without_binds(&check);
+    } else {
+        check_run(&original_syntax::without_templates(spec)).map_err(ApiError::from)?;
+    }
+
+    Ok(Some(check))
 }
 
 /// Checks devices and privileges, unless the service has the same already.
@@ -219,7 +255,7 @@ pub(crate) fn build_check(spec: &ServiceSpec) -> TaskCheck {
 
 /// Whether `pinned` is the image of `spec` with a digest. For `web`, that is `web@DIGEST` or, with the default tag
 /// spelled out, `web:latest@DIGEST`.
-fn is_pinned_form(pinned: &str, spec: &ServiceSpec) -> bool {
+pub(crate) fn is_pinned_form(pinned: &str, spec: &ServiceSpec) -> bool {
     let suffix = spec.run().image.as_deref().and_then(|image| pinned.strip_prefix(image));
     suffix.is_some_and(|suffix| suffix.starts_with('@') || suffix.starts_with(":latest@"))
 }

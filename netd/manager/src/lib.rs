@@ -86,8 +86,9 @@ pub use image_gate::{ImageGate, ImageGates};
 pub use node_queries::HostSubnets;
 pub use own_node::{OwnNode, QueryHandler};
 pub use raft_transport::RaftTransport;
-pub use request_id::RequestId;
+pub use request_id::{RequestId, request_number};
 pub use task_check::{ResolvedImage, without_binds};
+pub use task_trouble::TaskTrouble;
 
 /// A running manager. Starts on promotion and stops completely on demotion.
 pub struct Manager {

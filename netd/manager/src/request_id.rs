@@ -84,6 +84,13 @@ pub(crate) fn next() -> Option<u128> {
         .ok()
 }
 
+/// A number that all tries of the current request share, or `None` outside a request. It has 53 bits, which any reader
+/// of JSON keeps.
+pub fn request_number() -> Option<u64> {
+    let first = REQUEST.try_with(|request| request.first).ok()?;
+    Some((hash(&first.to_be_bytes()) >> (128 - 53)) as u64)
+}
+
 /// The requests that this leader is handling. The log does not know their ids yet.
 #[derive(Debug, Default)]
 pub(crate) struct OpenRequests {

@@ -24,6 +24,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(8500);
 /// Nodes asked at first. Each refusal adds one, up to the maximum.
 const FIRST_IN_FLIGHT: usize = 2;
 const MAX_IN_FLIGHT: usize = 32;
+/// A registry counts each request. So one node asks it, and a second one only after this time.
+const HEDGE_DELAY: Duration = Duration::from_secs(3);
 
 type Nodes<'a> = Vec<(NodeId, &'a Node)>;
 
@@ -62,8 +64,9 @@ impl Manager {
         spec: &ServiceSpec,
         mut task: TaskCheck,
     ) -> Result<ResolvedImage, ApiError> {
-        let auth = self.store.with(|state| state.files().registry_auth(spec))?;
-        task.registry_auth = if checks_image(&task) { auth } else { None };
+        if !checks_image(&task) {
+            task.registry_auth = None;
+        }
 
         let intent = self.node.intent();
         let mut nodes = keep_large_enough(eligible_nodes(&intent, name, spec), spec)?;
@@ -135,9 +138,11 @@ impl Manager {
         let mut refusals = Vec::new();
         let mut unsure = false;
         let mut has_lost_node = false;
+        let mut hedge_at = Some(Instant::now() + HEDGE_DELAY).filter(|at| task.wants_platforms && *at < deadline);
 
         loop {
-            while in_flight.len() < MAX_IN_FLIGHT.min(FIRST_IN_FLIGHT + refusals.len())
+            let at_first = if hedge_at.is_some() { 1 } else { FIRST_IN_FLIGHT };
+            while in_flight.len() < MAX_IN_FLIGHT.min(at_first + refusals.len())
                 && let Some((id, node)) = nodes.pop()
             {
                 let dispatcher = self.dispatcher.clone();
@@ -155,7 +160,10 @@ impl Manager {
                 in_flight.push(self.while_living(id, answer));
             }
 
-            let Ok(answer) = timeout_at(deadline, in_flight.next()).await else {
+            let Ok(answer) = timeout_at(hedge_at.unwrap_or(deadline), in_flight.next()).await else {
+                if hedge_at.take().is_some() {
+                    continue;
+                }
                 return Outcome::Unsure;
             };
             if matches!(answer, Some(None)) {

@@ -21,7 +21,10 @@ pub(crate) async fn sweep(netd: Client, mirror: Mirror) {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let unused_now = find_unused(&mirror.last());
         for name in unused_now.intersection(&unused_before) {
-            if let Err(e) = netd.delete::<ChangeAnswer>(&format!("/v1/secrets/{name}")).await {
+            // A deployment may need the login for a service that it has yet to write.
+            if let Err(e) = netd.delete::<ChangeAnswer>(&format!("/v1/secrets/{name}")).await
+                && e.reason != "in_use"
+            {
                 tracing::warn!("cannot remove the unused secret {name}, and will try again: {e}");
             }
         }

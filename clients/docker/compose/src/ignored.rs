@@ -80,7 +80,7 @@ pub(crate) fn without_notice(document: &Value) -> Vec<&'static str> {
         let mut attachments = entries(&document["services"]).flat_map(|(_, service)| entries(&service["networks"]));
         attachments.any(|(_, attachment)| attachment.get(key).is_some())
     };
-    let keys = ["depends_on", "ipv4_address", "ipv6_address", "oom_score_adj", "tmpfs"];
+    let keys = ["ipv4_address", "ipv6_address", "oom_score_adj", "tmpfs"];
     keys.into_iter()
         .filter(|key| any_service_uses(document, key) || on_network(key))
         .collect()

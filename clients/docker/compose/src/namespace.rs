@@ -10,16 +10,15 @@ use crate::tree::text_or;
 
 /// Holds the stack's name, on each of its objects.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// Holds a service's image as the file spells it.
-pub const IMAGE_LABEL: &str = "com.docker.stack.image";
+pub use model::IMAGE_LABEL;
 /// Holds the name of a container's Compose project.
 pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Holds the key of a container's service in that project.
 pub const SERVICE_LABEL: &str = "com.docker.compose.service";
 /// Lets a task run until it has passed its health check once.
-pub const SLOW_START_LABEL: &str = "netd.slow-start";
+pub(crate) const SLOW_START_LABEL: &str = "netd.slow-start";
 /// With the target of a tmpfs appended, holds its `UID:GID`.
-pub const TMPFS_OWNER_LABEL: &str = "netd.tmpfs-owner.";
+pub(crate) const TMPFS_OWNER_LABEL: &str = "netd.tmpfs-owner.";
 
 /// A loaded stack file, and the name under which it is deployed.
 #[derive(Clone, Copy)]

@@ -10,8 +10,10 @@ use serde_json::{Value, json};
 use crate::error::{Error, Result, refuse};
 use crate::interpolation::{self, Variables};
 use crate::long_form::Expander;
-use crate::namespace::Namespace;
+use crate::namespace::{Namespace, service_name};
+use crate::project::{Condition, Dependency};
 use crate::requests::{self, Requests};
+use crate::tree::{entries, items, text};
 use crate::{ignored, merge, paths, port_addresses, schema, yaml};
 
 /// How stack files are read.
@@ -121,6 +123,21 @@ impl StackFile {
             stack,
             document: &self.document,
         })
+    }
+
+    /// Returns the services' `depends_on`, which Docker's client ignores. The names may be unknown, or form a cycle.
+    pub fn dependencies(&self, stack: &str) -> Vec<Dependency> {
+        let mut dependencies = Vec::new();
+        for (key, service) in entries(&self.document["services"]) {
+            dependencies.extend(items(&service["depends_on"]).iter().map(|other| Dependency {
+                service: service_name(stack, key),
+                on: service_name(stack, text(other)),
+                condition: Condition::Started,
+                required: true,
+                restart: false,
+            }));
+        }
+        dependencies
     }
 }
 

@@ -9,13 +9,11 @@ use model::{
     api::{ChangeAnswer, FileInfo, FileKind, FileName, FilePatch, FileSpec, FileView, Payload},
 };
 use netd_client::Client;
+use netd_deployments::{deploy::VERSION_OF_LABEL, logins::HIDDEN_PREFIX};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::{Error, Outcome, Result, file_versions::VERSION_OF_LABEL, json, removal, time};
-
-/// The name prefix of the secrets that hold registry credentials.
-pub(crate) const HIDDEN_PREFIX: &str = "netd.registry-auth.";
+use crate::{Error, Outcome, Result, json, removal, time};
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -95,18 +93,22 @@ pub async fn read(netd: &Client, kind: FileKind, name: &str) -> Result<FileView>
     Err(Error::not_found(kind.noun(), name))
 }
 
-/// Creates a file from the body of `POST /secrets/create` or `POST /configs/create`.
-pub async fn create(netd: &Client, kind: FileKind, body: &Value) -> Result<Outcome> {
+/// Checks the body of a creation, and returns the file's name and its specification.
+pub fn translate(kind: FileKind, body: &Value) -> Result<(String, FileSpec)> {
     let spec: Spec = json::from_value(body)?;
     check_spec(kind, &spec)?;
-
-    let Spec { name, labels, data, .. } = spec;
     let file = FileSpec {
-        data,
-        labels,
+        data: spec.data,
+        labels: spec.labels,
         template: !spec.templating.name.is_empty(),
         ..FileSpec::default()
     };
+    Ok((spec.name, file))
+}
+
+/// Creates a file from the body of `POST /secrets/create` or `POST /configs/create`.
+pub async fn create(netd: &Client, kind: FileKind, body: &Value) -> Result<Outcome> {
+    let (name, file) = translate(kind, body)?;
     let answer = match netd
         .with_header("if-none-match", "*")
         .put(&api_path(kind, &name), &file)
@@ -181,30 +183,6 @@ async fn has_data(netd: &Client, kind: FileKind, stored: &FileView, data: Payloa
     match netd.put::<ChangeAnswer>(&api_path(kind, &stored.name), &file).await {
         Err(e) if e.reason == "exists" => Ok(false),
         result => Ok(result.map(|_| true)?),
-    }
-}
-
-/// Creates the secret or config, or updates it if it exists.
-pub async fn apply(netd: &Client, kind: FileKind, body: &Value) -> Result<Outcome> {
-    let name = json::field(body, "Name").as_str().unwrap_or_default();
-    match update(netd, kind, name, body, None).await {
-        Err(e) if e.status == 404 => create(netd, kind, body).await,
-        result => result,
-    }
-}
-
-/// Returns the content of the secret or config that `body` describes.
-pub fn content(body: &Value) -> Result<Payload> {
-    Ok(json::from_value::<Spec>(body)?.data)
-}
-
-/// Runs the checks of [`apply`] without changing anything.
-pub async fn dry_run(netd: &Client, kind: FileKind, body: &Value) -> Result<()> {
-    let spec: Spec = json::from_value(body)?;
-    check_spec(kind, &spec)?;
-    match read(netd, kind, &spec.name).await {
-        Err(e) if e.status == 404 => Ok(()),
-        stored => check_unchanged(netd, kind, &stored?, &spec).await,
     }
 }
 

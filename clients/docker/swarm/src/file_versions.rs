@@ -1,40 +1,16 @@
-//! The versions of a stack's secrets and configs.
+//! Keeps `docker stack deploy` from going back to an earlier version of a secret or config.
 //!
-//! Stored content never changes, so `netctl stack deploy` stores a changed file under the next of the names `NAME`,
-//! `NAME.v2`, `NAME.v3` and so on. A hash in the name would let readers guess a secret.
-
-use std::collections::BTreeMap;
+//! The leader's deployments store a changed file under the next of the names `NAME`, `NAME.v2`, `NAME.v3` and so on.
 
 use model::{
-    STACK_LABEL, ServiceSpec,
+    STACK_LABEL,
     api::{FileKind, FileView},
-    https::{routes_of, set_route},
 };
 use netd_client::Client;
+use netd_deployments::deploy::VERSION_OF_LABEL;
 use serde_json::Value;
 
 use crate::{Error, Result, json};
-
-/// On a later version, holds the name of the first. A user may also have chosen a name such as `site.v2`.
-pub const VERSION_OF_LABEL: &str = "netd.stack.version-of";
-
-/// By the name of each other version, the name of the one that is deployed.
-pub type Replacements = BTreeMap<String, String>;
-
-/// Gives the routes of `spec` the deployed versions of their passwords and certificates.
-pub fn replace_in_routes(spec: &mut ServiceSpec, replacements: &Replacements) {
-    for (key, route) in routes_of(spec) {
-        let mut next = route.clone();
-        for secret in next.password.iter_mut().chain(&mut next.certificate) {
-            if let Some(deployed) = replacements.get(secret) {
-                secret.clone_from(deployed);
-            }
-        }
-        if next != route {
-            set_route(spec, &key, next);
-        }
-    }
-}
 
 /// Refuses a request of `docker stack deploy` for a secret or config that a later version has replaced.
 ///

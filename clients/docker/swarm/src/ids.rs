@@ -1,15 +1,9 @@
 //! Resolves the references that Docker's clients use for objects, and makes ids in Swarm's format.
 
-use ring::{
-    digest::{SHA256, digest},
-    rand::{SystemRandom, generate},
-};
+pub use netd_deployments::derived_id;
+use ring::rand::{SystemRandom, generate};
 
 use crate::{Error, Result};
-
-/// Swarm's ids are 25 digits in base 36.
-const ID_LENGTH: usize = 25;
-const ID_RADIX: u32 = 36;
 
 /// Finds an object among `(id, name, object)` by its id, else by its name, else by a prefix of its id.
 ///
@@ -47,16 +41,6 @@ pub fn lookup<T>(
             "{kind} {reference} is ambiguous ({count} matches found)"
         ))),
     }
-}
-
-/// Hashes `parts` to an id in Swarm's format, so that every node computes the same id without storing it.
-pub fn derived_id(parts: &[&str]) -> String {
-    let hash = digest(&SHA256, parts.join("\0").as_bytes());
-    hash.as_ref()
-        .iter()
-        .take(ID_LENGTH)
-        .filter_map(|byte| char::from_digit(u32::from(*byte) % ID_RADIX, ID_RADIX))
-        .collect()
 }
 
 pub(crate) fn random_id() -> Result<String> {

@@ -345,8 +345,8 @@ async fn wait_until_drained(
         progress.set_status(&pending.join("; "));
         if !poller.wait().await {
             let mut message = format!(
-                "accepted, but after {} s {}",
-                poller.waited().as_secs_f64(),
+                "accepted, but after {} {}",
+                wait::format_seconds(poller.waited()),
                 pending.join("; ")
             );
             for line in placement_problems(cx).await {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use netd_deployments::waits::MAX_POLL_INTERVAL;
 use netd_util::Backoff;
 use tokio::time::{Instant, sleep_until};
 
 use crate::interrupt::{self, Grace};
 
 const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(50);
-pub(super) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A deadline with polling backoff.
 pub(crate) struct Poller {
@@ -37,15 +37,13 @@ impl Poller {
         self.backoff.reset();
     }
 
-    /// Ensures that at least `least` remains.
-    pub(crate) fn grant(&mut self, least: Duration) {
-        self.end = self.end.max(Instant::now() + least);
+    /// Moves the end to `deadline` after the beginning, unless it is later already.
+    pub(crate) fn postpone(&mut self, deadline: Duration) {
+        self.end = self.end.max(self.begin + deadline);
     }
 
-    /// Returns the time waited so far, rounded down to a tenth of a second for messages.
     pub(crate) fn waited(&self) -> Duration {
-        let tenths = self.begin.elapsed().as_millis() / 100;
-        Duration::from_millis(u64::try_from(tenths).unwrap_or_default() * 100)
+        self.begin.elapsed()
     }
 
     /// Sleeps until the next poll. Returns `false` on timeout or Ctrl-C.

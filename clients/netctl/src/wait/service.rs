@@ -1,25 +1,22 @@
-//! Waits until a service's tasks are ready, and stay so.
+//! Polls a service until its [`Wait`] ends.
 
-use std::time::Duration;
-
-use model::{ApiError, Code, Name};
-use tokio::time::Instant;
+use model::{ApiError, Name, api::ServiceView};
+use netd_deployments::waits::{Observation, Until, Verdict, Wait};
 
 use super::{
-    Poller, Required, ServiceProgress, format_seconds, job, judge_service, not_converged, poller::MAX_POLL_INTERVAL,
-    read_service_and_tasks,
+    Poller, Required, RolloutTarget, ServiceProgress, not_converged, note_once, stale_nodes::read_stale_nodes,
 };
 use crate::{
+    CommandResult,
     context::{Context, WaitArgs},
-    crash_loop::{Stability, WatchedTasks},
     progress::Progress,
 };
 
+/// The tasks of a larger service are too costly to list at every poll of a rollout.
+const MAX_LISTED_TASKS: u32 = 200;
+
 /// Waits until a service has all its requested backends. Replicas that wait for a dead node and are not `required`
 /// only cause a warning.
-///
-/// # Errors
-/// [`Code::NotConverged`] if none is ready in time, [`Code::Degraded`] if only some are.
 pub(crate) async fn service_ready(
     cx: &Context,
     args: &WaitArgs,
@@ -27,13 +24,10 @@ pub(crate) async fn service_ready(
     required: Required,
     progress: &mut Progress,
 ) -> Result<ServiceProgress, ApiError> {
-    poll_service(cx, args, name, required, progress, None).await
+    poll_service(cx, args, name, Until::Ready, required, progress).await
 }
 
 /// Like [`service_ready`], but new tasks must also survive the service's update monitoring period.
-///
-/// # Errors
-/// Also [`Code::NotConverged`] if ready tasks exit.
 pub(crate) async fn service_steady(
     cx: &Context,
     args: &WaitArgs,
@@ -41,112 +35,82 @@ pub(crate) async fn service_steady(
     required: Required,
     progress: &mut Progress,
 ) -> Result<ServiceProgress, ApiError> {
-    poll_service(cx, args, name, required, progress, Some(WatchedTasks::default())).await
+    poll_service(cx, args, name, Until::Steady, required, progress).await
 }
 
-/// Polls a service until it is ready. With `watched`, its new tasks must also stay up.
+/// Waits until a rollout ends. Fails with the reason if it pauses, rolls back or stalls.
+pub(crate) async fn rolled_out(
+    cx: &Context,
+    args: &WaitArgs,
+    name: &Name,
+    target: RolloutTarget,
+    progress: &mut Progress,
+) -> CommandResult {
+    let until = Until::RolledOut(target);
+    poll_service(cx, args, name, until, Required::All, progress).await?;
+    Ok(())
+}
+
 async fn poll_service(
     cx: &Context,
     args: &WaitArgs,
     name: &Name,
+    until: Until,
     required: Required,
     progress: &mut Progress,
-    mut watched: Option<WatchedTasks>,
 ) -> Result<ServiceProgress, ApiError> {
+    let mut wait = Wait::new(until, required, args.timeout);
     let mut poller = Poller::new(args.timeout);
     loop {
-        let poll = async {
-            let (service, tasks) = read_service_and_tasks(cx, name).await?;
-            let stability = watched
-                .as_mut()
-                .map(|watched| watched.record(Instant::now(), &service, &tasks));
-            let readiness = judge_service(cx, service, &tasks, required, progress).await?;
-            Ok::<_, ApiError>((readiness, stability.unwrap_or(Stability::Stable)))
-        };
-        let polled = poll.await;
-        let timeout_error = match polled {
-            Ok((readiness, _)) if readiness.job => {
-                return job::until_completed(cx, args, name, required, progress).await;
-            }
-            Ok((
-                _,
-                Stability::Crashing {
-                    why,
-                    exited_successfully,
-                },
-            )) => {
-                return Err(crash_loop_error(name, &why, exited_successfully));
-            }
-            Ok((readiness, Stability::Stable)) if readiness.done => return Ok(readiness),
-            Ok((readiness, Stability::Watching(left))) if readiness.done => {
-                let seconds = left.as_secs_f64().ceil();
-                progress.set_status(&format!(
-                    "{name}: {} of {} ready, watched for {seconds} s",
-                    readiness.ready, readiness.wanted
-                ));
-                // The tasks were ready in time, so the timeout must not cut their monitoring period short.
-                poller.grant(left + MAX_POLL_INTERVAL);
-                not_ready_error(name, poller.waited(), &readiness)
-            }
-            Ok((readiness, _)) if readiness.hopeless => return Err(not_ready_error(name, poller.waited(), &readiness)),
-            Ok((readiness, _)) => {
-                let mut line = format!("{name}: {} of {} ready", readiness.ready, readiness.wanted);
-                if let Some(first) = readiness.lag.first() {
-                    line.push_str(&format!(" ({first})"));
-                }
-                progress.set_status(&line);
-                not_ready_error(name, poller.waited(), &readiness)
-            }
-            Err(e) if e.retryable => {
-                progress.set_status(&format!("{name}: {}", e.message));
-                not_converged(e.message, "netctl status")
-            }
+        let verdict = match observe(cx, name, until, required).await {
+            Ok(observed) => wait.poll(poller.waited(), observed),
+            Err(e) if e.retryable => Verdict::Pending {
+                line: format!("{name}: {}", e.message),
+                error: not_converged(e.message, "netctl status"),
+            },
             Err(e) => return Err(e),
         };
-        if !poller.wait().await {
-            return Err(timeout_error);
+        for note in wait.notes.drain(..) {
+            note_once(&note, progress);
+        }
+
+        match verdict {
+            Verdict::Reached(tasks) => return Ok(tasks),
+            Verdict::Failed(error) => return Err(error),
+            Verdict::Pending { line, error } => {
+                progress.set_status(&line);
+                poller.postpone(wait.deadline());
+                if !poller.wait().await {
+                    return Err(error);
+                }
+            }
         }
     }
 }
 
-fn crash_loop_error(name: &Name, why: &str, exited_successfully: bool) -> ApiError {
-    // A task that exits with 0 restarts too, unless its restart condition says otherwise.
-    let hint = if exited_successfully {
-        format!("netctl service update {name} --restart-condition on-failure")
-    } else {
-        format!("netctl service logs {name}")
-    };
-    not_converged(format!("the tasks of {name} keep exiting: {why}"), &hint)
-}
-
-pub(super) fn not_ready_error(name: &Name, waited: Duration, readiness: &ServiceProgress) -> ApiError {
-    let mut message = if readiness.hopeless {
-        format!("{name} is accepted, but not all of its ports answer")
-    } else if readiness.ready >= readiness.wanted {
-        format!(
-            "{name} has {} of {} tasks ready, but its change is not finished after {}",
-            readiness.ready,
-            readiness.wanted,
-            format_seconds(waited)
-        )
-    } else {
-        format!(
-            "{name} is accepted, but {} of {} is ready after {}",
-            readiness.ready,
-            readiness.wanted,
-            format_seconds(waited)
-        )
+/// Reads those facts about a service that matter to the wait.
+async fn observe(cx: &Context, name: &Name, until: Until, required: Required) -> Result<Observation, ApiError> {
+    let path = format!("/v1/services/{name}");
+    let service: ServiceView = cx.client.get(&path).await?;
+    let tasks_path = format!("{path}/tasks");
+    let tasks = match until {
+        // Without the tasks, which only the leader knows, the count includes the batch that has begun.
+        Until::RolledOut(_) if service.wanted > MAX_LISTED_TASKS => Vec::new(),
+        Until::RolledOut(_) => cx.client.get(&tasks_path).await.unwrap_or_default(),
+        _ => cx.client.get(&tasks_path).await?,
     };
 
-    for line in &readiness.lag {
-        message.push_str("\n  ");
-        message.push_str(line);
+    let mut observed = Observation {
+        service,
+        tasks,
+        awaited: Default::default(),
+        stale_nodes: Vec::new(),
+    };
+    if observed.service.service.problem.is_some() && required != Required::All {
+        observed.awaited = cx.client.get(&format!("{path}/awaited-nodes")).await?;
     }
-
-    let code = if readiness.ready > 0 {
-        Code::Degraded
-    } else {
-        Code::NotConverged
-    };
-    ApiError::new(code, message, format!("netctl service ps {name}"))
+    if !matches!(until, Until::RolledOut(_)) && observed.needs_stale_nodes() {
+        observed.stale_nodes = read_stale_nodes(cx).await;
+    }
+    Ok(observed)
 }

@@ -75,7 +75,7 @@ impl OriginFile {
     fn of_kind(process_volumes: &Path, kind: &str, source: &str) -> OriginFile {
         OriginFile {
             directory: process_volumes.join(DIRECTORY),
-            name: netd_swarm::derived_id(&[kind, source]),
+            name: netd_deployments::derived_id(&[kind, source]),
         }
     }
 

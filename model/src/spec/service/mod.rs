@@ -56,7 +56,7 @@ impl ServiceSpec {
     /// templates use it.
     pub const SPELLING: &str = "netd.name";
 
-    /// Label with the host name to which netctl has bound a service of a Compose project, by a constraint. Both follow
+    /// Label with the host name to which a deployment has bound a service of a Compose project, by a constraint. Both follow
     /// the service's volumes.
     pub const HOME_LABEL: &str = "netd.stack.home";
 

@@ -37,7 +37,7 @@ use self::{
 use crate::ApiState;
 
 pub use follow::run_feeds;
-pub(crate) use objects::{Sources, without_internal_env};
+pub(crate) use objects::Sources;
 pub(crate) use task_mirror::TASK_CHANGES;
 
 /// How long a request waits for a restarted node to reach the revision that it had.

@@ -14,10 +14,11 @@ use cluster::view::{changed_node_rows, for_each_changed_row, service_of};
 use model::{
     EndpointId, Intent, Map, Name, NodeId, Row, RowKey, Shared,
     api::{FileInfo, FileKind, NetworkInfo, NodeHealth, NodeInfo, ServiceInfo, TaskInfo, TaskState, TaskStatus},
-    intent::{ObjectKey, Service, SlotSet},
+    intent::{ObjectKey, SlotSet},
     map::each_difference,
 };
 use netd_gossip::facts::{Facts, node_row};
+use netd_leader::service_views::without_internal_env;
 use netd_lifecycle::ClusterMember;
 use netd_manager::ReceivedReport;
 
@@ -54,19 +55,6 @@ impl Sources {
     pub(super) fn health(&self, node: NodeId) -> NodeHealth {
         cluster::view::shown_health(&self.facts, self.me.unwrap_or(NodeId(0)), node)
     }
-}
-
-/// Copies a service without the environment variables that netd has added to its specifications.
-pub(crate) fn without_internal_env(service: &Service) -> Service {
-    let mut service = service.clone();
-    service.spec.unmark();
-    if let Some(previous) = &mut service.previous {
-        previous.unmark();
-    }
-    for pending in service.rollout.iter_mut().flat_map(|rollout| &mut rollout.pending) {
-        pending.spec.unmark();
-    }
-    service
 }
 
 /// Returns the names of the objects of one kind whose records of metadata differ.

@@ -1,4 +1,5 @@
-//! Handles the routes with which a client prepares a stack's deployment, ends it, and undoes it.
+//! Handles the routes for a client that makes the writes of a stack's deployment itself, as the previous netctl does.
+//! `stacks` has those with which the leader deploys.
 
 use axum::{
     Extension,
@@ -6,22 +7,21 @@ use axum::{
 };
 use model::{
     ApiError, Name, ServiceSpec,
-    api::{ChangeAnswer, DeploymentRecord, HostCheck},
+    api::{ChangeAnswer, DeploymentRecord, HostCheck, StackChange, StackPreview},
+    data_rules::{DataRules, FilesWait},
     https::{follow_labels, has_dormant_labels},
 };
 use netd_leader::{
-    deployments::{self, Retraction},
-    pulls,
+    admission::{self, LeaderState, https},
+    deployments, pulls, stacks,
     task_check::{self, CheckQuery},
-    volumes::{check_new_volumes, early_entrances, leader::Leader, stay_all},
+    volumes::{check_new_volumes, early_entrances, file_waits, find_new_volumes, leader::Leader, stay_all},
 };
 use netd_lifecycle::ClusterMember;
-use netd_manager::Changed;
 use netd_peer::Caller;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{admission, https, leader_state::LeaderState};
 use crate::{
     ApiState,
     http::{
@@ -173,18 +173,48 @@ pub(crate) async fn check_service(
     }
     manager.check_new_ports_free(&name, &spec, &stored).await?;
 
-    let is_pulling = query.pull == Some(true) && !pulls::pull_ahead(&Leader::of(&daemon)?, &name, &spec).await?;
+    let nodes = pulls::likely_nodes(&intent, &name, &spec);
+    let is_pulling = query.pull == Some(true) && !pulls::pull_ahead(&Leader::of(&daemon)?, nodes, &spec).await?;
     Ok(Answer(HostCheck { is_pulling }))
 }
 
-/// Passes on the `result` of a recorded write, after taking it out of the record if the log has refused it.
-pub(super) async fn retract_if_refused(
-    member: &ClusterMember,
-    retraction: Retraction,
-    result: Result<Changed, Fail>,
-) -> Result<Changed, Fail> {
-    if let (Err(Fail(error)), Ok(manager)) = (&result, member.manager()) {
-        retraction.apply_if_refused(&manager, error).await;
+/// Describes what a deployment would lead to, or fails where one of its requests would. Nothing is stored.
+pub(crate) async fn preview(
+    State(daemon): State<ApiState>,
+    Path(stack): Path<String>,
+    Body(change): Body<StackChange>,
+) -> Result<Answer<StackPreview>, Fail> {
+    Ok(Answer(
+        stacks::preview_writes(&*daemon.cluster()?, &stack, change).await?,
+    ))
+}
+
+/// Lists the files for which the tasks of a service would wait if it were updated to `spec` now. It changes no service.
+///
+/// Only the policy `stay` holds an update, so the list is empty under `move`.
+pub(crate) async fn list_file_waits(
+    State(daemon): State<ApiState>,
+    path: Path<String>,
+    Body(mut spec): Body<ServiceSpec>,
+) -> Result<Answer<Vec<FilesWait>>, Fail> {
+    let name: Name = parse_segment(path)?;
+    let leader = Leader::of(&daemon)?;
+    let intent = leader.intent();
+    let Some(stored) = intent.services.get(&name) else {
+        return Err(super::services::unknown_service(&leader.member, &name));
+    };
+
+    stay_all::complete_policy(&mut spec, Some(&stored.spec));
+    if DataRules::of(&intent, &spec) != DataRules::Stay {
+        return Ok(Answer(Vec::new()));
     }
-    result
+    // A slot follows its new volume to another node only once the register has that copy.
+    find_new_volumes(&daemon, &name, &spec, Some(&stored.spec)).await?;
+
+    let state = leader.manager.store.with(cluster::state::State::clone);
+    let updated = name.clone();
+    let preview = netd_support::sync::spawn_blocking(move || state.preview_mount_change(&updated, &spec));
+    let previewed = preview.await.map_err(|e| ApiError::internal("a preview", e))?;
+    let previewed = previewed.map_err(ApiError::from)?;
+    Ok(Answer(file_waits::list(&leader, &previewed, &name).await?))
 }

@@ -21,7 +21,7 @@ use model::{
     api::{ChangeAnswer, FileKind, FileName, FilePatch, FileSpec, FileView},
     intent::ObjectKey,
 };
-use netd_manager::{Changed, Condition};
+use netd_manager::{Changed, Condition, Manager};
 use netd_peer::Caller;
 use netd_util::shell::Word;
 
@@ -107,6 +107,20 @@ fn refuse_removing_setting_secret(intent: &Intent, command: &Command) -> Result<
         return Err(ApiError::new(model::Code::Conflict, message, hint)
             .because("in_use")
             .about("secret", name));
+    }
+    Ok(())
+}
+
+/// Fails if `command` removes a file that an unfinished deployment is about to give to a service.
+fn refuse_removing_deployed_file(manager: &Manager, command: &Command) -> Result<(), ApiError> {
+    if let Command::RemoveFile { kind, name } = command
+        && let Some(stack) = netd_leader::stacks::find_user_of_file(manager, *kind, name)
+    {
+        let message = format!("the {kind} {name} is in use by a deployment of {stack} that has not ended");
+        let hint = format!("netctl stack cancel {}", Word(&stack));
+        return Err(ApiError::new(model::Code::Conflict, message, hint)
+            .because("in_use")
+            .about(kind.noun(), name));
     }
     Ok(())
 }
@@ -227,6 +241,7 @@ async fn commit_change(
     let prepare = async {
         refuse_removing_route_secret(&member.intent(), &command)?;
         refuse_removing_setting_secret(&member.intent(), &command)?;
+        refuse_removing_deployed_file(&*member.manager()?, &command)?;
         Ok(command)
     };
     let Changed { revision, applied, .. } = commit(&member, condition, prepare).await?;

@@ -10,11 +10,11 @@ use model::{
     api::{AwaitedNodes, NodePlacement, PlacementView, Preview, Rebalance, Rebalanced},
 };
 use netd_leader::{
+    admission::{self, LeaderState},
     task_check,
     volumes::{early_entrances, stay_all},
 };
 
-use super::{admission, leader_state::LeaderState};
 use crate::{
     ApiState,
     forward::change::commit,

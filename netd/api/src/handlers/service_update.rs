@@ -9,17 +9,12 @@ use std::{
 };
 
 use axum::extract::{Path, State};
-use cluster::state::Command;
 use model::{
     ApiError, Code, Name, ServiceSpec,
     api::{Replace, ServiceAnswer},
     intent::Service,
 };
-use netd_leader::{
-    deployments::{self, Retraction, ServiceWrite},
-    task_check::{self, CheckQuery},
-    volumes::{early_entrances, find_new_volumes, stay_all},
-};
+use netd_leader::{admission::writes::ServiceChange, task_check::CheckQuery};
 use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Condition};
 use schemars::JsonSchema;
@@ -28,7 +23,8 @@ use serde_json::{Map, Value, json};
 use tokio::{sync::Mutex, time::timeout};
 
 use super::{
-    admission, deployments::retract_if_refused, leader_state::LeaderState, named_orders, services::unknown_service,
+    named_orders,
+    services::{finish_change, unknown_service},
 };
 use crate::{
     ApiState,
@@ -81,20 +77,19 @@ pub(crate) async fn patch(
         MAX_TRIES
     };
     loop {
-        let mut warnings = Vec::new();
-        let mut retraction = Retraction::default();
+        let mut change = ServiceChange::new(&daemon, &name)?;
         let prepare = async {
             let stored = read_service(&member, &name).await?;
             let mut spec = to_client_json(&stored.spec);
             merge_patch(&mut spec, &patch);
             let mut spec = decode(spec.to_string().as_bytes())?;
             named_orders::record(&patch, &mut spec);
-            prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await
+            Ok(change.replace(spec, &stored, query).await?)
         };
         let result = commit(&member, &condition, prepare).await;
-        match retract_if_refused(&member, retraction, result).await {
+        match finish_change(change, result).await {
             Err(Fail(e)) if e.reason == "changed" && tries_left > 1 => tries_left -= 1,
-            result => return Ok(describe_outcome(&name, &result?, warnings)),
+            result => return Ok(describe_outcome(&name, result?)),
         }
     }
 }
@@ -109,8 +104,7 @@ pub(crate) async fn replace(
 ) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
-    let mut warnings = Vec::new();
-    let mut retraction = Retraction::default();
+    let mut change = ServiceChange::new(&daemon, &name)?;
     let prepare = async {
         let stored = read_service_at_least(&member, &name, req.seen).await?;
         if stored.changed != req.seen {
@@ -126,14 +120,13 @@ pub(crate) async fn replace(
         };
 
         named_orders::record(&json["spec"], &mut spec);
-        prepare_replacement(&daemon, &name, &stored, spec, query, &mut warnings, &mut retraction).await
+        Ok(change.replace(spec, &stored, query).await?)
     };
     let result = commit(&member, &condition, prepare).await;
-    let changed = retract_if_refused(&member, retraction, result).await?;
-    Ok(describe_outcome(&name, &changed, warnings))
+    Ok(describe_outcome(&name, finish_change(change, result).await?))
 }
 
-fn describe_outcome(name: &Name, changed: &Changed, warnings: Vec<String>) -> Answer<ServiceAnswer> {
+fn describe_outcome(name: &Name, (changed, warnings): (Changed, Vec<String>)) -> Answer<ServiceAnswer> {
     Answer(ServiceAnswer {
         revision: changed.revision,
         message: format!("service {name} is changed"),
@@ -159,43 +152,6 @@ async fn read_service_at_least(member: &ClusterMember, name: &Name, seen: u64) -
 
     manager.settle().await.map_err(ApiError::from)?;
     read().ok_or_else(|| unknown_service(member, name))
-}
-
-/// Completes and checks a new specification, and returns the command that stores it.
-///
-/// This may itself write to the log: the hosts' used ports, where the service's data is, and its deployment.
-async fn prepare_replacement(
-    daemon: &ApiState,
-    name: &Name,
-    stored: &Service,
-    mut spec: ServiceSpec,
-    query: CheckQuery,
-    warnings: &mut Vec<String>,
-    retraction: &mut Retraction,
-) -> Result<Command, Fail> {
-    let member = &daemon.cluster()?;
-    let manager = &*member.manager()?;
-    stay_all::complete_policy(&mut spec, Some(&stored.spec));
-    warnings.extend(admission::admit(LeaderState::of_log(manager), name, &mut spec, &stored.spec, query).await?);
-    early_entrances::check_change(member, name, &spec)?;
-    task_check::before_update(member, name, &mut spec, &stored.spec, query).await?;
-
-    spec.behaviour = cluster::behaviour::to_store(&spec, Some(&stored.spec));
-    spec.mark(&stored.spec, stored.changed);
-
-    manager.check_new_ports_free(name, &spec, &stored.spec).await?;
-    stay_all::prepare_service(daemon, name, stored, &spec).await?;
-    find_new_volumes(daemon, name, &spec, Some(&stored.spec)).await?;
-    if query.may_be_of_deployment() {
-        super::released_guards::record(manager, name, Some(&spec)).await?;
-    }
-    *retraction = deployments::record(manager, query.deployment, name, ServiceWrite::Store(&spec)).await?;
-
-    Ok(Command::ReplaceService {
-        name: name.clone(),
-        spec,
-        seen: stored.changed,
-    })
 }
 
 /// A specification as clients read it.

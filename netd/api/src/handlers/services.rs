@@ -12,37 +12,27 @@ use axum::{
 };
 use cluster::{
     rollout::Rollouts,
-    state::{Applied, Command, check_gateway_removal, etag},
+    state::{Applied, Command, etag},
     view,
 };
+use futures_util::TryFutureExt;
 use model::{
-    Code, EndpointId, Intent, Name, NodeId, ServiceSpec,
-    api::{
-        BackendView, ChangeAnswer, EndingTask, Logs, LogsRequest, NodeHealth, Scale, ServiceAnswer, ServiceView,
-        TaskView,
-    },
+    Code, Intent, Name, ServiceSpec,
+    api::{ChangeAnswer, EndingTask, Logs, LogsRequest, Scale, ServiceAnswer, ServiceView, TaskView},
     data_rules::DataRules,
-    intent::{ObjectKey, Service, SlotSet, slots},
-    reasons::FailingReason,
-    spec::Mode,
 };
 use netd_gossip::facts::Facts;
 use netd_leader::{
-    deployments::{self, Retraction, ServiceWrite},
+    admission::{self, LeaderState, egress, https, writes::ServiceChange},
+    service_views::{add_trouble, ending_tasks, service_view},
     task_check,
-    volumes::{early_entrances, find_new_volumes, stay_all},
+    volumes::{early_entrances, stay_all},
 };
 use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use netd_peer::Caller;
 
-use super::{
-    admission,
-    deployments::{DeploymentQuery, retract_if_refused},
-    https,
-    leader_state::LeaderState,
-    named_orders,
-};
+use super::{deployments::DeploymentQuery, named_orders};
 use crate::{
     ApiState,
     feed::{self, Resource, Sources},
@@ -99,100 +89,16 @@ async fn add_task_failures(member: &ClusterMember, intent: &Intent, views: &mut 
         return;
     }
 
-    let mut trouble = query_leader(member, TASK_TROUBLE_PATH, |manager| manager.task_trouble(intent))
+    let trouble = query_leader(member, TASK_TROUBLE_PATH, |manager| manager.task_trouble(intent))
         .await
         .unwrap_or_default();
     for view in views {
-        if let Some(report) = trouble.remove(&view.name)
+        if let Some(report) = trouble.get(&view.name)
             && (lacks_tasks || report.awaits_data)
         {
-            if let Some(failing) = report.reason() {
-                view.failing = Some(failing);
-                view.failing_reason = report.failing_reason;
-            }
-            // A job's progress is counted from the log alone.
-            if view.service.spec.job.is_none() {
-                view.complete = view.complete.max(report.complete);
-            }
+            add_trouble(view, report);
         }
     }
-}
-
-/// Counts the tasks that a service should have, including the `ended` ones.
-fn count_wanted_tasks(intent: &Intent, name: &Name, service: &Service, ended: u32) -> u32 {
-    if !service.spec.has_tasks() {
-        return 0;
-    }
-    if service.spec.mode == Mode::Replicated {
-        return service.spec.replicas;
-    }
-
-    // A global service wants the tasks that are placed, except the additional ones of a start-first update.
-    let placed: u32 = intent
-        .placements
-        .get(name)
-        .map_or(0, |nodes| nodes.values().map(SlotSet::len).sum());
-    let surge = service.rollout.as_ref().map_or(0, |rollout| rollout.surge.len());
-
-    // Unless the service is a job, ended slots stay placed while their nodes can keep them. Do not count them twice.
-    let ran_on = intent.jobs.get(name).into_iter().flat_map(|ends| &ends.ran_on);
-    let still_placed: u32 = ran_on
-        .filter_map(|(node, ended)| Some(slots::intersection(ended, intent.slots(name, *node)?).len()))
-        .sum();
-    placed.saturating_sub(surge + still_placed) + ended
-}
-
-/// Counts the tasks whose backends are all in use.
-fn count_ready_tasks(name: &Name, backends: &[BackendView]) -> u32 {
-    let tasks: BTreeSet<_> = backends.iter().map(|backend| backend.unit(name)).collect();
-    let unready: BTreeSet<_> = backends
-        .iter()
-        .filter(|backend| !backend.in_use)
-        .map(|backend| backend.unit(name))
-        .collect();
-    tasks.difference(&unready).count() as u32
-}
-
-/// Describes a service, or returns `None` if it does not exist. `stuck` has the reasons for stalled rollouts.
-pub(crate) fn service_view(
-    intent: &Intent,
-    facts: &netd_gossip::facts::Facts,
-    name: &Name,
-    backends: Vec<BackendView>,
-    stuck: &BTreeMap<Name, String>,
-) -> Option<ServiceView> {
-    let service = feed::without_internal_env(intent.services.get(name)?);
-    let (complete, failed) = intent
-        .jobs
-        .get(name)
-        .map_or((0, 0), |job| (job.completed.len(), job.failed.len()));
-    let wanted = count_wanted_tasks(intent, name, &service, complete + failed);
-    let ready = count_ready_tasks(name, &backends);
-
-    let left_behind = cluster::volumes::left_behind(intent, name, &service).map(|notice| notice.to_string());
-    let stuck = stuck
-        .get(name)
-        .cloned()
-        .into_iter()
-        .chain(left_behind)
-        .reduce(|reasons, next| format!("{reasons}; {next}"));
-
-    Some(ServiceView {
-        meta: intent.meta(&ObjectKey::Service(name.clone())),
-        name: name.clone(),
-        site_orders: cluster::site_order::orders(intent, name, &service),
-        ways_out: view::ways_out::list(intent, facts, name),
-        // Only a job shows this count. For any other service, `failing` explains the failures.
-        failed: if service.spec.job.is_some() { failed } else { 0 },
-        service,
-        wanted,
-        ready,
-        backends,
-        stuck,
-        complete,
-        failing: (failed > 0).then(|| format!("{failed} of {wanted} tasks have failed; try: netctl service ps {name}")),
-        failing_reason: (failed > 0).then_some(FailingReason::Other),
-    })
 }
 
 pub(crate) async fn views(member: &ClusterMember) -> Vec<ServiceView> {
@@ -326,45 +232,15 @@ pub(crate) async fn create(
     let member = daemon.cluster()?;
     let manager = member.manager()?;
 
-    let mut warnings = Vec::new();
-    let mut retraction = Retraction::default();
+    let mut change = ServiceChange::new(&daemon, &name)?;
     let prepare = async {
-        let stored = manager
-            .store
-            .intent()
-            .borrow()
-            .services
-            .get(&name)
-            .map(|stored| stored.spec.clone());
-
-        named_orders::record_at_creation(&json, &mut spec, stored.as_ref());
-        stay_all::complete_policy(&mut spec, None);
-        let base = admission::base_of_creation(&spec, stored.as_ref());
-        warnings = admission::admit(LeaderState::of_log(&manager), &name, &mut spec, &base, query).await?;
-        task_check::before_create(&member, &name, &mut spec, stored.as_ref(), query).await?;
-        spec.behaviour = cluster::behaviour::to_store(&spec, stored.as_ref());
-
-        for port in &spec.publish {
-            manager.check_port_free(*port).await?;
-        }
-        manager.check_ranges_free(&name, &spec, &[]).await?;
-        find_new_volumes(&daemon, &name, &spec, stored.as_ref()).await?;
-        if !query.deploys_whole_file() {
-            let intent = manager.store.intent().borrow().clone();
-            cluster::volumes::note_waiting_successors(&intent, &name, &mut spec);
-        }
-        if stored.is_none() {
-            retraction = deployments::record(&manager, query.deployment, &name, ServiceWrite::Store(&spec)).await?;
-        }
-
-        Ok(Command::CreateService {
-            name: name.clone(),
-            spec,
-        })
+        let intent = LeaderState::of_log(&manager).intent();
+        let stored = intent.services.get(&name).map(|stored| &stored.spec);
+        named_orders::record_at_creation(&json, &mut spec, stored);
+        Ok(change.create(spec, stored, query).await?)
     };
-
     let result = commit(&member, &condition, prepare).await;
-    let Changed { revision, applied, .. } = retract_if_refused(&member, retraction, result).await?;
+    let (Changed { revision, applied, .. }, warnings) = finish_change(change, result).await?;
     Ok(Answer(ServiceAnswer {
         revision,
         message: match applied {
@@ -373,6 +249,15 @@ pub(crate) async fn create(
         },
         warnings,
     }))
+}
+
+/// Passes on the `result` of a change, with its warnings.
+pub(super) async fn finish_change(
+    change: ServiceChange<'_>,
+    result: Result<Changed, Fail>,
+) -> Result<(Changed, Vec<String>), Fail> {
+    let warnings = change.finish(result.as_ref().err().map(|Fail(error)| error)).await;
+    Ok((result?, warnings))
 }
 
 /// Restores the previous specification. It is checked again, since the cluster may have changed.
@@ -395,7 +280,7 @@ pub(crate) async fn rollback(
         {
             task_check::check_new_host_access(&intent, &name, previous)?;
             https::admit_rollback(state, &name, previous).await?;
-            super::egress::admit_rollback(state, &name, &service.spec, previous).await?;
+            egress::admit_rollback(state, &name, &service.spec, previous).await?;
             manager.check_new_ports_free(&name, previous, &service.spec).await?;
             early_entrances::check_change(&member, &name, previous)?;
             stay_all::prepare_service(&daemon, &name, service, previous).await?;
@@ -424,27 +309,10 @@ pub(crate) async fn scale(
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
 
-    let mut retraction = Retraction::default();
-    let prepare = async {
-        let intent = member.intent();
-        // Additional replicas may have volumes of their own.
-        if let Some(stored) = intent.services.get(&name)
-            && cluster::volumes::is_tracked(&intent, &name, &stored.spec)
-        {
-            let mut spec = stored.spec.clone();
-            spec.replicas = req.replicas;
-            find_new_volumes(&daemon, &name, &spec, Some(&stored.spec)).await?;
-        }
-        let write = ServiceWrite::Scale(req.replicas);
-        retraction = deployments::record(&*member.manager()?, query.deployment, &name, write).await?;
-        Ok(Command::Scale {
-            name: name.clone(),
-            replicas: req.replicas,
-        })
-    };
-
+    let mut change = ServiceChange::new(&daemon, &name)?;
+    let prepare = change.scale(req.replicas, query.deployment).err_into();
     let result = commit(&member, &condition, prepare).await;
-    let Changed { revision, .. } = retract_if_refused(&member, retraction, result).await?;
+    let (Changed { revision, .. }, _) = finish_change(change, result).await?;
     Ok(Answer(ChangeAnswer {
         revision,
         message: format!("service {name}: {} replicas", req.replicas),
@@ -469,17 +337,10 @@ pub(crate) async fn remove(
 ) -> Result<Answer<ServiceAnswer>, Fail> {
     let name: Name = parse_segment(path)?;
     let member = daemon.cluster()?;
-    let warnings = netd_deployments::guards::admission::admit_removal(&member.intent(), &name);
-    let mut retraction = Retraction::default();
-    let prepare = async {
-        check_gateway_removal(&member.intent(), &name, query.with_stack == Some(true))
-            .map_err(model::ApiError::from)?;
-        super::released_guards::record(&*member.manager()?, &name, None).await?;
-        retraction = deployments::record(&*member.manager()?, query.deployment, &name, ServiceWrite::Remove).await?;
-        Ok(Command::RemoveService { name: name.clone() })
-    };
-    let result = commit(&member, &condition, prepare).await;
-    let Changed { revision, applied, .. } = retract_if_refused(&member, retraction, result).await?;
+    let mut change = ServiceChange::new(&daemon, &name)?;
+    let prepare = change.remove(query.with_stack == Some(true), query.deployment);
+    let result = commit(&member, &condition, prepare.err_into()).await;
+    let (Changed { revision, applied, .. }, warnings) = finish_change(change, result).await?;
     Ok(Answer(ServiceAnswer {
         revision,
         message: match applied {
@@ -488,28 +349,6 @@ pub(crate) async fn remove(
         },
         warnings,
     }))
-}
-
-/// Tasks that are no longer placed but still have endpoints.
-fn ending_tasks(intent: &Intent, facts: &Facts, me: NodeId, name: &Name) -> BTreeSet<EndingTask> {
-    let of_service = view::endpoints(intent, facts).filter(|endpoint| endpoint.row.service.as_ref() == Some(name));
-    let ending = of_service.filter_map(|endpoint| {
-        let slot = endpoint
-            .row
-            .slot
-            .filter(|slot| !intent.holds(name, endpoint.node, *slot))?;
-        Some(EndingTask {
-            id: EndpointId::task(name, slot),
-            node: endpoint.node,
-            hostname: intent
-                .nodes
-                .get(&endpoint.node)
-                .map(|node| node.hostname.clone())
-                .unwrap_or_default(),
-            answers: endpoint.node == me || facts.health.get(&endpoint.node) == Some(&NodeHealth::Ready),
-        })
-    });
-    ending.collect()
 }
 
 pub(crate) async fn ending(
@@ -562,7 +401,7 @@ pub(crate) async fn tasks(
 
 #[cfg(test)]
 mod tests {
-    use model::{EndpointRow, Row, RowBody, RowKey};
+    use model::{EndpointRow, NodeId, Row, RowBody, RowKey, intent::Service};
     use serde_json::json;
 
     use super::*;

@@ -15,7 +15,7 @@ use netd_lifecycle::{ClusterMember, Daemon};
 use netd_util::clock::since_epoch;
 
 use super::{catalog, exposition::Exposition};
-use crate::handlers::{cluster::quorum_of, problems, services};
+use crate::handlers::{cluster::quorum_of, problems};
 
 /// Writes the metrics that exist even outside a cluster.
 pub(super) fn write_daemon(out: &mut Exposition, daemon: &Daemon) {
@@ -166,7 +166,7 @@ fn write_backends(out: &mut Exposition, member: &ClusterMember) {
     let facts = member.facts();
     let mut backends = view::backends(&intent, &facts, |_| true);
     let view = |name| {
-        services::service_view(
+        netd_leader::service_views::service_view(
             &intent,
             &facts,
             name,

@@ -18,7 +18,7 @@ use axum::{
 };
 use model::api::{
     CallerRole::{Administer, Operate, Read},
-    Version,
+    StackSpec, Version,
 };
 use netd_manager::leader_client::{COMMAND_PATH, SETTLED_PATH};
 
@@ -39,7 +39,7 @@ use crate::{
         encryption, endpoints, exec,
         files::{self, Configs, Secrets},
         flows, https, https_traffic, images, internal, networks, node_access, nodes, placement, policy, ports,
-        problems, recovery, service_update, services, settings, stack_preview, status, streams, subnets, task_files,
+        problems, recovery, service_update, services, settings, stacks, status, streams, subnets, task_files,
         task_ports, tasks, trace,
         volumes::{copies, drain, moves, release, search},
         watch,
@@ -246,7 +246,7 @@ fn socket_routes() -> Vec<Route> {
             "Check volumes and guards before a deployment"),
         route("POST /v1/services/{name}/check", Leader(Assumed), Operate, deployments::check_service,
             "Check image, binds and ports on the hosts"),
-        route("POST /v1/services/{name}/file-waits", Leader(Assumed), Operate, assignments::list_file_waits,
+        route("POST /v1/services/{name}/file-waits", Leader(Assumed), Operate, deployments::list_file_waits,
             "Files for which an update would wait"),
         route("POST /v1/services/{name}/homes", Leader(Assumed), Operate, copies::set_homes,
             "Say where its slots have data"),
@@ -255,8 +255,17 @@ fn socket_routes() -> Vec<Route> {
             "Dead nodes that its tasks wait for"),
         route("GET /v1/services/{name}/ending", View, Read, services::ending, "Tasks that are still stopping"),
         route("POST /v1/services/{name}/logs", Reports, Read, services::logs, "Output of its tasks"),
-        route("POST /v1/stacks/{name}/preview", Leader(Assumed), Operate, stack_preview::preview,
-            "The result of a deployment, without a change").body_limit(model::api::StackChange::MAX_BYTES),
+        route("PUT /v1/stacks/{name}", Leader(Confirmed), Operate, stacks::deploy, "Deploy a stack")
+            .body_limit(StackSpec::MAX_REQUEST_BYTES),
+        route("GET /v1/stacks/{name}", Leader(Assumed), Read, stacks::inspect, "Its latest deployments"),
+        route("PUT /v1/stacks/{name}/parts/{number}", Leader(Confirmed), Operate, stacks::add_part,
+            "Send a part of a large stack ahead").body_limit(StackSpec::MAX_REQUEST_BYTES),
+        route("POST /v1/stacks/{name}/rollback", Leader(Confirmed), Operate, stacks::roll_back,
+            "Undo its last deployment"),
+        route("POST /v1/stacks/{name}/cancel", Leader(Confirmed), Operate, stacks::cancel,
+            "End its unfinished deployments"),
+        route("POST /v1/stacks/{name}/preview", Leader(Assumed), Operate, deployments::preview,
+            "The result of a client's own writes").body_limit(StackSpec::MAX_REQUEST_BYTES),
         route("GET /v1/stacks/{name}/deployment", Leader(Assumed), Read, deployments::inspect,
             "What the last deployment has changed"),
         route("POST /v1/stacks/{name}/deployment/close", Leader(Assumed), Operate, deployments::close,

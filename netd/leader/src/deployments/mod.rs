@@ -5,10 +5,10 @@
 //! A service's `previous` specification could not serve that command. Scaling replaces it, `docker stack deploy`
 //! replaces it for unchanged services too, and it ends with a pruned service.
 //!
-//! A client gives all requests of a deployment the parameter `deployment=NUMBER`. The first request with a new number
-//! that changes something replaces the stack's record, so two deployments of one stack at the same time replace each
-//! other's. netctl uses a hash of the services, so that a repeat continues a failed attempt. It closes the record after
-//! a success, since the same file may next bring a moved tag. netd-docker-api draws a random number when a process
+//! All writes of a deployment have one number, which a client gives as `deployment=NUMBER`. The first write with a new
+//! number that changes a running service replaces the stack's record. Jobs and new services only join the record until
+//! then. [`crate::stacks`] uses a hash of the services, so that a repeat continues a failed attempt. It closes the record
+//! after a success, since the same file may next bring a moved tag. netd-docker-api draws a random number when a process
 //! lists the stack's services.
 //!
 //! The leader stores a change before the service's own command, and takes it back if the log refuses that command. If

@@ -5,10 +5,11 @@
 //! | key | value |
 //! |---|---|
 //! | `deployment.open.STACK` | the number of the deployment, until its client closes it |
+//! | `deployment.joined.STACK` | a [`Joined`], until the same time |
 //! | `deployment.change.STACK/SERVICE` | a [`RecordedChange`] |
 //! | `deployment.image.SERVICE` | the pushed image from before that change, which all nodes ask for |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::state::{MAX_COMMAND, Secret};
 use model::{
@@ -20,17 +21,25 @@ use model::{
 };
 use netd_deployments::{differs, restored_spec};
 use netd_util::shell::Word;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 type Stored = BTreeMap<String, Secret>;
 /// New values of keys. `None` deletes one.
 pub(super) type Edits = BTreeMap<String, Option<Secret>>;
 
 const OPEN_PREFIX: &str = "deployment.open.";
+const JOINED_PREFIX: &str = "deployment.joined.";
 const CHANGE_PREFIX: &str = "deployment.change.";
 const IMAGE_PREFIX: &str = "deployment.image.";
 /// Leaves room in the command for the deletion of the earlier record.
 const MAX_CHANGE_BYTES: usize = MAX_COMMAND / 4 * 3;
+
+/// The changes that a deployment has added to the record of an earlier one, since it has changed no running service yet.
+#[derive(Default, Serialize, Deserialize)]
+struct Joined {
+    id: u64,
+    services: BTreeSet<Name>,
+}
 
 /// What a request does to a service.
 #[derive(Clone, Copy)]
@@ -92,7 +101,7 @@ fn find_image_in_change(stored: &Stored, name: &Name) -> Option<String> {
     pushed_image::of_spec(&before).map(ToOwned::to_owned)
 }
 
-/// Records a write of the deployment `id`. The first one that changes something replaces the earlier record.
+/// Records a write of the deployment `id`. The first one that changes a running service replaces the earlier record.
 pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Name, write: ServiceWrite<'_>) -> Edits {
     let mut edits = Edits::new();
     let current = intent.services.get(name).map(|service| unmarked(&service.spec));
@@ -121,8 +130,19 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
     }
 
     if stored.get(&open_key(&stack)).and_then(|value| decode(value).ok()) != Some(id) {
-        tracing::debug!(stack, id, "a new deployment begins with {name}");
-        edits = begin_record(stored, intent, &stack, id);
+        let joined = stored
+            .get(&joined_key(&stack))
+            .and_then(|value| decode::<Joined>(value).ok());
+        let mut joined = joined.filter(|joined| joined.id == id).unwrap_or_default();
+        let is_job = current.iter().chain(&after).all(|spec| spec.job.is_some());
+        if is_job || (current.is_none() && !stored.contains_key(&key)) {
+            joined.id = id;
+            joined.services.insert(name.clone());
+            edits.insert(joined_key(&stack), encode(&joined));
+        } else {
+            tracing::debug!(stack, id, "a new deployment begins with {name}");
+            edits = begin_record(stored, intent, &stack, id, &joined.services);
+        }
     }
 
     let earlier = stored.get(&key).filter(|_| !edits.contains_key(&key));
@@ -162,10 +182,11 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
 }
 
 /// Deletes the earlier record, except for the services that it has left stopped. Nobody wants to return to that stop.
-fn begin_record(stored: &Stored, intent: &Intent, stack: &str, id: u64) -> Edits {
-    let mut edits = Edits::from([(open_key(stack), encode(&id))]);
+/// The changes of the `joined` services belong to the new deployment.
+fn begin_record(stored: &Stored, intent: &Intent, stack: &str, id: u64, joined: &BTreeSet<Name>) -> Edits {
+    let mut edits = Edits::from([(open_key(stack), encode(&id)), (joined_key(stack), None)]);
     for (name, value) in list_by_service(stored, &change_prefix(stack)) {
-        if unfinished_stop(intent, &name, value).is_none() {
+        if !joined.contains(&name) && unfinished_stop(intent, &name, value).is_none() {
             delete_change(&mut edits, stack, &name);
         }
     }
@@ -196,9 +217,6 @@ fn end_stop(stored: &Stored, intent: &Intent, name: &Name) -> Edits {
 }
 
 /// Warns of each service that a deployment has stopped, and not started again.
-///
-/// netctl does both, so the service stays stopped if netctl is killed in between. The leader cannot tell that from a
-/// deployment that still runs.
 pub(super) fn warn_of_stopped_services(stored: &Stored, intent: &Intent) -> Vec<Problem> {
     let mut warnings = Vec::new();
     for (name, service) in &intent.services {
@@ -285,8 +303,8 @@ fn forget_stack(stored: &Stored, stack: &str) -> Edits {
 }
 
 pub(super) fn close(stored: &Stored, stack: &str) -> Edits {
-    let key = open_key(stack);
-    Edits::from_iter(stored.contains_key(&key).then_some((key, None)))
+    let keys = [open_key(stack), joined_key(stack)].into_iter();
+    Edits::from_iter(keys.filter(|key| stored.contains_key(key)).map(|key| (key, None)))
 }
 
 fn delete_change(edits: &mut Edits, stack: &str, name: &Name) {
@@ -295,6 +313,10 @@ fn delete_change(edits: &mut Edits, stack: &str, name: &Name) {
 
 fn open_key(stack: &str) -> String {
     format!("{OPEN_PREFIX}{stack}")
+}
+
+fn joined_key(stack: &str) -> String {
+    format!("{JOINED_PREFIX}{stack}")
 }
 
 fn change_prefix(stack: &str) -> String {

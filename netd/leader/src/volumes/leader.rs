@@ -90,6 +90,10 @@ impl Leader {
         Leader::of(daemon)
     }
 
+    pub(crate) fn daemon(&self) -> &Arc<Daemon> {
+        &self.daemon
+    }
+
     /// Returns the cluster's desired state, as this manager's log has it.
     pub fn intent(&self) -> Arc<Intent> {
         self.manager.store.with(State::intent)

@@ -16,6 +16,7 @@
 pub mod controller;
 pub mod early_entrances;
 mod file_rounds;
+pub mod file_waits;
 mod inventory_rounds;
 pub mod leader;
 pub mod move_plan;

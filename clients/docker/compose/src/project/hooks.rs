@@ -1,6 +1,7 @@
 //! Converts Compose's `pre_start` steps: containers that run to completion before a service starts.
 //!
-//! Each step becomes a one-off job, which inherits the service's networks, mounts and placement constraints.
+//! Each step becomes a one-off job, which inherits the service's networks, user and variables. The leader gives it the
+//! service's mounts and placement constraints.
 
 use serde_json::{Value, json};
 
@@ -8,7 +9,7 @@ use super::container::escape_template;
 use crate::error::{Result, refuse};
 use crate::image;
 use crate::namespace::{STACK_LABEL, service_name};
-use crate::tree::{entries, items, items_mut, omit_empty, text, text_or};
+use crate::tree::{entries, items, omit_empty, text, text_or};
 
 /// One step of `pre_start`.
 pub struct Hook {
@@ -42,30 +43,23 @@ pub(super) fn collect(stack: &str, key: &str, service: &Value) -> Result<Vec<Hoo
 }
 
 impl Hook {
-    /// Marks a step's job. On the service, it holds a checksum of the steps.
-    pub const LABEL: &str = "netd.stack.pre-start";
-
-    /// The value of [`Hook::LABEL`] on a step's job.
-    pub const JOB: &str = "job";
-
     /// Returns the step's own image, or `None` if it runs the service's.
     pub fn image_mut(&mut self) -> Option<&mut String> {
         self.image.as_mut()
     }
 
-    /// The body of the step's job, from the final body of its service.
+    /// The body of the step's job, from the body of its service.
     pub fn job(&self, service: &Value) -> Value {
         let task = &service["TaskTemplate"];
         let networks = items(&task["Networks"]).iter();
         let labels = json!({
             STACK_LABEL: service["Labels"][STACK_LABEL],
-            Hook::LABEL: Hook::JOB,
             "netd.network": service["Labels"]["netd.network"],
             "netd.stop-when-cut-off": service["Labels"]["netd.stop-when-cut-off"],
             "netd.privileged": (self.definition["privileged"] == true).then_some("true"),
         });
 
-        let mut placement = json!({"Constraints": task["Placement"]["Constraints"]});
+        let mut placement = json!({});
         if self.image.is_none() && task["Placement"]["Platforms"].is_array() {
             placement["Platforms"] = task["Placement"]["Platforms"].clone();
         }
@@ -85,26 +79,16 @@ impl Hook {
 
     /// Builds the job's `ContainerSpec` from the service's.
     fn container_spec(&self, parent: &Value) -> Value {
-        let user = if self.image.is_none() {
-            text(&parent["User"])
-        } else {
-            ""
-        };
         let mut spec = json!({
             "Image": self.image.as_deref().unwrap_or(text(&parent["Image"])),
             "Args": self.definition["command"],
-            "User": text_or(&self.definition["user"], user),
+            "User": text_or(&self.definition["user"], text(&parent["User"])),
             "Dir": text_or(&self.definition["working_dir"], text(&parent["Dir"])),
             "Env": self.environment(&parent["Env"]),
             "Healthcheck": {"Test": ["NONE"]},
         });
-        for field in ["Mounts", "Secrets", "Configs", "Hosts", "DNSConfig"] {
+        for field in ["Secrets", "Configs", "Hosts", "DNSConfig"] {
             spec[field] = parent[field].clone();
-        }
-
-        // As under Compose, the step gets the volumes of the first replica.
-        for source in items_mut(&mut spec, "Mounts").filter_map(|mount| mount.get_mut("Source")) {
-            *source = text(source).replace("{{.Task.Slot}}", "1").into();
         }
         omit_empty(spec)
     }
@@ -131,6 +115,6 @@ impl Hook {
 pub(super) fn complete(service: &Value, body: &mut Value) {
     if !items(&service["pre_start"]).is_empty() {
         let checksum = crc32c::crc32c(service["pre_start"].to_string().as_bytes());
-        body["Labels"][Hook::LABEL] = format!("{checksum:08x}").into();
+        body["Labels"][model::PRE_START_LABEL] = format!("{checksum:08x}").into();
     }
 }

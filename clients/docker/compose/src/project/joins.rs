@@ -15,13 +15,6 @@ const NAMESPACE_KINDS: [(&str, &str); 3] = [
     ("ipc", "netd.ipc"),
 ];
 
-/// The names of the services whose namespaces the service with this body joins.
-pub fn joined_services(body: &Value) -> impl Iterator<Item = &str> {
-    NAMESPACE_KINDS
-        .iter()
-        .filter_map(|(_, label)| joined_service(&body["Labels"][label]))
-}
-
 fn joined_service(mode: &Value) -> Option<&str> {
     text(mode).strip_prefix("service:")
 }

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 pub use self::dependencies::{Condition, Dependency};
-pub use self::{dialect::Dialect, hooks::Hook, joins::joined_services};
+pub use self::{dialect::Dialect, hooks::Hook};
 use crate::error::{Error, Result, refuse};
 use crate::interpolation::Variables;
 use crate::namespace::{Namespace, service_name};
@@ -46,8 +46,6 @@ pub struct Conversion {
     pub dependencies: Vec<Dependency>,
     /// The steps of `pre_start`, by service.
     pub hooks: BTreeMap<String, Vec<Hook>>,
-    /// The services with a request for 0 GPUs.
-    pub zero_gpus: BTreeSet<String>,
     /// `None` for a stack file.
     pub origin: Option<Origin>,
     /// Keys without effect, and those whose effect differs on a cluster.
@@ -167,7 +165,6 @@ impl Project {
         mounts::rewrite(&mut document, &order, self.dialect, &mut notes)?;
 
         let mut hooks = BTreeMap::new();
-        let mut zero_gpus = BTreeSet::new();
         for (key, service) in entries_mut(&mut document, "services") {
             let must_end = |dependency: &Dependency| {
                 service["name"] == dependency.on && dependency.condition == Condition::Completed
@@ -176,7 +173,6 @@ impl Project {
             let name = service_name(stack, key);
             if devices::remove_empty_requests(service, self.dialect) {
                 notes.push(format!("services.{key}: a request with count: 0 gets no GPU"));
-                zero_gpus.insert(name.clone());
             }
             let steps = rewrite_service(stack, key, service, is_job, &mut notes)
                 .map_err(|e| e.context(format!("service {key}")))?;
@@ -204,7 +200,6 @@ impl Project {
             requests,
             dependencies,
             hooks,
-            zero_gpus,
             origin: Some(origin),
             notes,
         })

@@ -7,22 +7,18 @@ use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use model::{
     Code, Name,
     api::{ChangeAnswer, FileSpec, Payload, ServiceInfo},
-    intent::Service,
     spec::image,
 };
 use netd_client::Client;
+use netd_deployments::logins::{HIDDEN_PREFIX, OWNER_LABEL, credentials_of};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::{
     Error, Result,
-    file::HIDDEN_PREFIX,
     ids::random_id,
     json::{self, is_default},
 };
-
-/// The label of such a secret that names its service.
-const OWNER_LABEL: &str = "netd.registry-auth";
 
 /// The content of `X-Registry-Auth`.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
@@ -36,19 +32,8 @@ struct Login {
     serveraddress: String,
 }
 
-/// Returns the names of the secrets that a service pulls with: currently, during its rollout, or after a rollback.
-pub fn credentials_of(service: &Service) -> impl Iterator<Item = &String> {
-    let pending = service
-        .rollout
-        .iter()
-        .flat_map(|rollout| &rollout.pending)
-        .map(|pending| &*pending.spec);
-    let specs = pending.chain(service.previous.as_deref()).chain([&service.spec]);
-    specs.filter_map(|spec| spec.run().registry_secret.as_ref())
-}
-
 /// Decodes `X-Registry-Auth` to a secret's data. Returns `None` for the empty login that anonymous clients send.
-fn decode_login(header: &str, image: &str) -> Result<Option<Payload>> {
+pub fn decode_login(header: &str, image: &str) -> Result<Option<Payload>> {
     // Accept both alphabets of base64, with or without padding.
     let text = header.trim_end_matches('=').replace('+', "-").replace('/', "_");
     // The decoders' errors are dropped, because they would quote the password.
@@ -95,7 +80,6 @@ pub(super) async fn store(
         }
     }
 
-    // The name is random, because a hash of the content would help to guess the password.
     let name = format!("{HIDDEN_PREFIX}{}", random_id()?);
     netd.put::<ChangeAnswer>(&format!("/v1/secrets/{name}"), &secret)
         .await?;

@@ -46,7 +46,7 @@ pub(super) fn find(swarm: &Spec, spec: &ServiceSpec, stored: Option<&Service>, n
         warnings.push("driver options, the network bridge, CreateMountpoint and ReadOnlyNonRecursive apply only to tasks that are replaced by a later change".to_owned());
     }
 
-    warnings.extend(super::label_warnings_for_change(
+    warnings.extend(super::label_warnings::label_warnings_for_change(
         spec,
         stored.map(|service| &service.spec),
     ));

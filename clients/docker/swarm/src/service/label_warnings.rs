@@ -47,7 +47,7 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
 /// Like [`label_warnings`], for a specification that is yet to replace `stored`, or to be created if that is `None`.
 ///
 /// It leaves out the note on inherited guards if the leader will drop that note, or report the inheritance itself.
-pub fn label_warnings_for_change(spec: &ServiceSpec, stored: Option<&ServiceSpec>) -> Vec<String> {
+pub(super) fn label_warnings_for_change(spec: &ServiceSpec, stored: Option<&ServiceSpec>) -> Vec<String> {
     let mut spec = spec.clone();
     netd_deployments::guards::released::drop_outdated_note(&mut spec, stored.unwrap_or(&ServiceSpec::default()));
     label_warnings(&spec)

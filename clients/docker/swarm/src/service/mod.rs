@@ -31,17 +31,21 @@ mod privileges;
 mod render;
 mod request;
 mod spec_annotation;
+mod stack;
 #[cfg(test)]
 mod tests;
 mod udp_replies;
 mod wire;
 
-pub use credentials::credentials_of;
+pub use credentials::decode_login;
 pub use defaults::insert_defaults;
 pub use deployment::confirm_sibling;
-pub use label_warnings::{label_warnings, label_warnings_for_change};
+pub use label_warnings::label_warnings;
 pub use model::handover::Deployment;
-pub use operations::{Options, apply, check_on_hosts, create, dry_run, remove, remove_with_stack, rollback, update};
+pub use netd_deployments::logins::credentials_of;
+pub use networks::network_warnings;
+pub use operations::{Options, apply, create, remove, remove_with_stack, rollback, update};
 pub use render::{Ids, is_visible, mode, name, spec, task_template, to_docker, update_state};
 pub use request::{is_edited_copy, short_ports, translate, translate_update};
+pub use stack::StackTranslator;
 pub use udp_replies::lost_udp_replies;

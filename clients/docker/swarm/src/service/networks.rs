@@ -10,19 +10,26 @@ use crate::{Error, Result, network};
 ///
 /// The warnings are given here because `docker stack deploy` shows only those of services.
 pub(super) async fn prepare(netd: &Client, spec: &ServiceSpec, networks: &[NetworkInfo]) -> Result<Vec<String>> {
-    let used: Vec<&NetworkInfo> = networks.iter().filter(|info| uses_network(spec, info)).collect();
-    if spec.networks.is_empty() && used.is_empty() {
+    if spec.networks.is_empty() && !networks.iter().any(network::is_ingress) {
         return Ok(vec![restore_ingress(netd, spec).await?]);
     }
+    Ok(network_warnings(netd, spec, networks).await)
+}
 
-    if !used.iter().any(|info| network::has_encrypted_option(&info.annotations)) {
-        return Ok(Vec::new());
+/// Warns of what the service's networks promise in Swarm, and do not give it here.
+pub async fn network_warnings(netd: &Client, spec: &ServiceSpec, networks: &[NetworkInfo]) -> Vec<String> {
+    let used = Vec::from_iter(networks.iter().filter(|info| uses_network(spec, info)));
+    let mut warnings = Vec::new();
+    if used.iter().any(|info| network::has_encrypted_option(&info.annotations)) {
+        let encryption = netd.get("/v1/encryption").await.ok();
+        let unmet = |info: &&NetworkInfo| network::unmet_protection(&info.name, &info.annotations, encryption.as_ref());
+        warnings.extend(used.iter().filter_map(unmet));
     }
-    let encryption = netd.get("/v1/encryption").await.ok();
-    Ok(used
-        .into_iter()
-        .filter_map(|info| network::unmet_protection(&info.name, &info.annotations, encryption.as_ref()))
-        .collect())
+    let known = networks
+        .iter()
+        .map(|info| (&info.name, &info.network, &info.annotations));
+    warnings.extend(super::lost_udp_replies(spec, known));
+    warnings
 }
 
 fn uses_network(spec: &ServiceSpec, info: &NetworkInfo) -> bool {

@@ -1,13 +1,13 @@
 //! Creates, updates, rolls back and removes services through netd's socket, from request bodies in Swarm's JSON.
 //!
-//! netd-docker-api and `netctl stack deploy` call these functions. In this module `swarm` is the specification that
+//! netd-docker-api and `netctl import` call these functions. In this module `swarm` is the specification that
 //! the client sent, `spec` is its translation, and `stored` is the existing service, or `None` at a creation.
 
 use std::sync::Arc;
 
 use model::{
     ApiError, Code, Name, PublishMode, ServiceSpec,
-    api::{HostCheck, Replace, ServiceAnswer, ServiceInfo, UpgradeView},
+    api::{Replace, ServiceAnswer, ServiceInfo, UpgradeView},
     format,
     handover::Deployment,
 };
@@ -16,8 +16,7 @@ use netd_deployments::{end_first_stage, guards::port_addresses};
 use serde_json::Value;
 
 use super::{
-    check,
-    credentials::{self, credentials_of},
+    check, credentials, credentials_of,
     doubts::{self, Doubts},
     named_orders::SentOrders,
     networks, render, request,
@@ -25,7 +24,6 @@ use super::{
 };
 use crate::{
     Error, Outcome, Result,
-    file_versions::{self, Replacements},
     ids::random_id,
     json::{self, is_default},
     network, removal,
@@ -54,12 +52,8 @@ pub struct Options {
     pub skip_if_unchanged: bool,
     /// The published ports from which `docker stack deploy` may have dropped an address.
     pub short_ports: Vec<u16>,
-    /// Accepts HTTPS routes that other services still have. The caller then takes the routes from those.
-    pub take_routes: bool,
     /// The number under which the leader records the request for `netctl stack rollback`.
     pub deployment_id: Option<u64>,
-    /// The versions of secrets that the service's routes change to, also those that no label has published.
-    pub secret_versions: Arc<Replacements>,
 }
 
 /// Whether netd checks a service's mounts before it stores the service.
@@ -115,50 +109,6 @@ pub async fn apply(netd: &Client, body: &Value, options: &Options) -> Result<Out
         Err(e) if e.status == 404 => create(netd, body, options).await,
         Err(e) => Err(e),
     }
-}
-
-/// Returns the specification that [`apply`] would send. Its networks must be given by name, and need not exist yet.
-pub async fn dry_run(netd: &Client, body: &Value) -> Result<(Name, ServiceSpec)> {
-    let swarm = request::parse_with_network_names(body)?;
-    let name = check::parse_name(&swarm.name)?;
-    let mut stored = match fetch_service(netd, name.as_str(), None).await {
-        Err(e) if e.status == 404 => None,
-        stored => Some(stored?),
-    };
-    if let Some(stored) = &mut stored {
-        end_first_stage(&mut stored.service.spec);
-    }
-
-    let (spec, doubts) = build_spec(netd, &name, &swarm, &SentOrders::of(body), stored.as_ref()).await?;
-    refuse_serious_doubts(&doubts)?;
-    Ok((name, spec))
-}
-
-/// Has the hosts check the image, binds and ports of `spec`, without storing it.
-///
-/// With `pull`, some of its nodes also pull the image.
-pub async fn check_on_hosts(
-    netd: &Client,
-    name: &Name,
-    mut spec: ServiceSpec,
-    options: &Options,
-    pull: bool,
-) -> Result<HostCheck> {
-    file_versions::replace_in_routes(&mut spec, &options.secret_versions);
-    let image = spec.run().image.clone().unwrap_or_default();
-    let stored_login = spec.run().registry_secret.clone();
-    set_registry_secret(netd, name, &image, &mut spec, None, options).await?;
-
-    let path = format!(
-        "/v1/services/{name}/check?pull={pull}&resolve_image={}",
-        options.resolve_image
-    );
-    let result = netd.post(&path, &spec).await;
-    if spec.run().registry_secret != stored_login {
-        // If this fails, netd-docker-api removes the unused login later.
-        credentials::release(netd, name, Vec::from_iter(spec.run().registry_secret.clone())).await;
-    }
-    Ok(result?)
 }
 
 /// Returns a service to its previous specification.
@@ -238,17 +188,11 @@ async fn write_service(
         refuse_serious_doubts(&doubts)?;
     }
     let mut warnings = [doubts.serious, doubts.warnings].concat();
-    file_versions::replace_in_routes(&mut spec, &options.secret_versions);
 
     if let Some(deployment) = &options.deployment {
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
     }
-    let mut network_warnings = networks::prepare(netd, &spec, &networks).await?;
-    let known = networks
-        .iter()
-        .map(|info| (&info.name, &info.network, &info.annotations));
-    network_warnings.extend(super::lost_udp_replies(&spec, known));
-
+    let network_warnings = networks::prepare(netd, &spec, &networks).await?;
     if stored.is_none() {
         spec.behaviour = Some(model::spec::Behaviour::Swarm);
     }
@@ -343,7 +287,7 @@ async fn build_spec(
 }
 
 /// Turns the first serious doubt into an error.
-fn refuse_serious_doubts(doubts: &Doubts) -> Result<()> {
+pub(super) fn refuse_serious_doubts(doubts: &Doubts) -> Result<()> {
     match doubts.serious.first() {
         Some(refusal) => Err(Error::invalid_argument(refusal)),
         None => Ok(()),
@@ -403,16 +347,6 @@ async fn send_spec(
     }
     if let Some(id) = options.deployment_id {
         query.push_str(&format!("&deployment={id}"));
-        if options
-            .deployment
-            .as_ref()
-            .is_some_and(|deployment| deployment.is_partial)
-        {
-            query.push_str("&partial=true");
-        }
-    }
-    if options.take_routes {
-        query.push_str("&take_routes=true");
     }
     let Some(ServiceInfo { service, .. }) = stored else {
         let netd = netd.with_header("if-none-match", "*");

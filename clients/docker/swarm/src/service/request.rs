@@ -90,14 +90,15 @@ pub(super) fn resolve_networks(swarm: &mut Spec, networks: &[NetworkInfo]) -> Re
     for attachment in &mut swarm.task_template.networks {
         attachment.target = match network::find(networks, &attachment.target)? {
             Target::Overlay(network) => network.name.to_string(),
-            Target::Ingress(_) => {
-                let text = "Service cannot be explicitly attached to the ingress network \"ingress\"";
-                return Err(Error::invalid_argument(text));
-            }
+            Target::Ingress(_) => return Err(ingress_error()),
             predefined => predefined.id(),
         };
     }
     Ok(())
+}
+
+pub(super) fn ingress_error() -> Error {
+    Error::invalid_argument("Service cannot be explicitly attached to the ingress network \"ingress\"")
 }
 
 /// Builds the specification of a new service, or the next one of `stored`.

@@ -24,7 +24,7 @@ mod udp_replies;
 mod update;
 
 pub(super) use flags::Pair;
-pub(super) use guard_changes::{SpecChange, print_warnings, wait_for_proxy};
+pub(super) use guard_changes::SpecChange;
 pub(super) use remove::wait_for_tasks_to_end;
 
 use std::str::FromStr;
@@ -45,7 +45,6 @@ use crate::{
     output::{Cell, Column, Table, Tone, cell, column, optional, optional_cell, wide},
     progress::Progress,
     wait::{self, Required},
-    words::state_word,
 };
 
 #[derive(Debug, Subcommand)]
@@ -301,7 +300,7 @@ fn state_cell(state: TaskState) -> Cell {
         _ if state.is_failure() => Tone::Bad,
         _ => Tone::Warn,
     };
-    Cell::toned(state_word(state), tone)
+    Cell::toned(state.word(), tone)
 }
 
 /// VIPs of a service, first network first.

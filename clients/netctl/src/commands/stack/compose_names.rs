@@ -5,7 +5,7 @@
 use netd_compose::{Conversion, PROJECT_LABEL, SERVICE_LABEL};
 use serde_json::Value;
 
-use super::{inventory::Inventory, plan::name_of};
+use super::{bodies::name_of, inventory::Inventory};
 
 /// The longest label of a DNS name, in bytes: RFC 1035, section 2.3.4.
 const MAX_DNS_LABEL: usize = 63;

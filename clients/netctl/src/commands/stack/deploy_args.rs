@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgAction, Args, ValueEnum};
 
-use super::{compose::ComposeArgs, data::DataArgs, files::Files, pushed_images::PushArgs, selection::Selection};
+use super::{compose::ComposeArgs, files::Files, pushed_images::PushArgs, selection::Selection};
 use crate::context::WaitArgs;
 
 #[derive(Debug, Args)]
@@ -18,8 +18,14 @@ pub(crate) struct Deploy {
     pub(super) spec: Option<Spec>,
     #[command(flatten)]
     pub(super) compose: ComposeArgs,
-    #[command(flatten)]
-    pub(super) data: DataArgs,
+    /// With --spec compose: the host name of the node whose volumes and binds to use, where netd cannot tell;
+    /// may be repeated.
+    #[arg(long, value_name = "NODE")]
+    pub(super) data_on: Vec<String>,
+    /// Deploy although a container outside the stack writes to the same volume or path, and let services that run the
+    /// same program on the same files start beside each other.
+    #[arg(long)]
+    pub(super) share_data: bool,
     #[command(flatten)]
     pub(super) images: PushArgs,
     #[command(flatten)]

@@ -67,6 +67,7 @@ impl Files {
 
         Ok(Conversion {
             requests: file.requests(stack).map_err(suggest_compose)?,
+            dependencies: file.dependencies(stack),
             notes,
             ..Conversion::default()
         })

@@ -15,7 +15,6 @@ pub(super) fn stack_of(labels: &BTreeMap<String, String>) -> Option<&str> {
     labels.get(STACK_LABEL).map(String::as_str)
 }
 
-#[cfg_attr(test, derive(Default))]
 pub(super) struct Inventory {
     pub(super) services: Vec<ServiceInfo>,
     pub(super) networks: Vec<NetworkInfo>,
@@ -57,15 +56,5 @@ impl Inventory {
     /// Returns the existing service that `body`, a spec in Swarm's JSON, would update.
     pub(super) fn deployed(&self, body: &serde_json::Value) -> Option<&ServiceInfo> {
         self.service(&body["Name"].as_str()?.parse().ok()?)
-    }
-
-    pub(super) fn network(&self, name: &Name) -> Option<&NetworkInfo> {
-        self.networks.iter().find(|network| network.name == *name)
-    }
-
-    pub(super) fn has_file(&self, kind: FileKind, name: &str) -> bool {
-        self.files
-            .iter()
-            .any(|(stored_kind, file)| *stored_kind == kind && file.name == name)
     }
 }

@@ -1,44 +1,33 @@
 //! `netctl stack`. A stack consists of the objects that bear its name in a label, as in Swarm.
 //!
-//! `list`, `remove`, `deploy` and `rollback` implement the verbs. A deployment goes through these stages:
+//! The leader deploys and rolls back. For `deploy`, netctl does only this:
 //!
-//! 1. read the files and images: `files`, `compose`, `selection`, `built_images`, `pushed_images`;
-//! 2. adjust the requests to the cluster's `inventory`: `data`, `file_versions`, `compose_names`, `former_conversion`;
-//! 3. order them: `plan`, `public_names`, `ways_out`; the leader checks that in a `preview`, which `dry_run` prints;
-//! 4. `apply` them: `host_checks`, `depends_on`, `pre_start`, `ended`, `scale`, `record`, `report`.
+//! 1. `sources` reads the files and prepares the images, with `files`, `compose`, `selection`, `built_images` and
+//!    `pushed_images`.
+//! 2. `request` translates them against the cluster's `inventory`, with `compose_names`.
+//! 3. `watch` submits the request and follows the deployment, or `dry_run` prints it, with its `effects`.
+//! 4. `effective` waits for the guards and routes, and prints the `report`.
 
-mod apply;
+mod bodies;
 mod built_images;
 mod compose;
 mod compose_names;
-mod data;
-mod depends_on;
 mod deploy;
 mod deploy_args;
 mod dry_run;
+mod effective;
 mod effects;
-mod ended;
-mod file_versions;
 mod files;
-mod former_conversion;
-mod guards;
-mod host_checks;
 mod inventory;
 mod list;
-mod plan;
-mod pre_start;
-mod preview;
-mod public_names;
 mod pushed_images;
-mod record;
 mod remove;
 mod report;
+mod request;
 mod rollback;
-mod route_moves;
-mod scale;
 mod selection;
-mod siblings;
 mod sources;
+mod watch;
 mod ways_out;
 
 use clap::Subcommand;
@@ -62,6 +51,18 @@ pub(crate) enum Verb {
     /// command waits for that even with --detach.
     #[command(after_help = "Examples:\n  netctl stack rollback shop --dry-run\n  netctl stack rollback shop")]
     Rollback(rollback::Rollback),
+    /// Follow the deployment of a stack that is under way, or show how the last one has ended.
+    #[command(after_help = "Example:\n  netctl stack watch shop")]
+    Watch {
+        /// Stack name.
+        stack: String,
+    },
+    /// Stop the deployments of a stack that run or wait. Their changes so far stay, and a job that runs goes on.
+    #[command(after_help = "Example:\n  netctl stack cancel shop")]
+    Cancel {
+        /// Stack name.
+        stack: String,
+    },
     /// List the stacks.
     #[command(visible_alias = "list", after_help = "Example:\n  netctl stack ls")]
     Ls(ListArgs),
@@ -106,6 +107,8 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
     match verb {
         Verb::Deploy(args) => deploy::run(cx, &args).await,
         Verb::Rollback(args) => rollback::run(cx, &args).await,
+        Verb::Watch { stack } => watch::watch(cx, &stack).await,
+        Verb::Cancel { stack } => watch::cancel(cx, &stack).await,
         Verb::Ls(list) => list::print_stacks(cx, &list).await,
         Verb::Ps { stack, list } => list::print_tasks(cx, &stack, &list).await,
         Verb::Services { stack, list } => list::print_services(cx, &stack, &list).await,

@@ -20,7 +20,7 @@ use netd_compose::{Conversion, IMAGE_LABEL, STACK_LABEL};
 use serde_json::json;
 
 use super::{
-    plan::{image_of, name_of},
+    bodies::{image_of, name_of},
     selection::Selected,
 };
 use crate::{CommandResult, context::Context, local_image, push};

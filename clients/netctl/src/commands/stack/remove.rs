@@ -4,13 +4,15 @@
 use model::{
     ApiError, Code,
     api::{AddressView, ServiceInfo},
+    task_data::is_random_name,
 };
+use netd_deployments::deploy::with_object_name;
 use netd_swarm::{file, network, service};
 
 use super::{
     inventory::Inventory,
-    report::{Action, Report, combine_errors, with_object_name},
-    ways_out,
+    report::{Report, combine_errors},
+    watch, ways_out,
 };
 use crate::{
     CommandResult,
@@ -37,6 +39,12 @@ pub(super) async fn run(cx: &Context, stacks: &[String], wait: &WaitArgs) -> Com
             errors.push(error);
             continue;
         }
+        // A deployment would create the services again, and may have created some since they were listed.
+        let objects = match watch::cancel_deployments(cx, stack).await {
+            Ok(cancelled) if !cancelled.is_empty() => Inventory::read(&cx.client).await?.only(stack),
+            Err(error) if error.code != Code::Unsupported => return Err(error),
+            _ => objects,
+        };
         if objects.is_empty() {
             stderr(&format!("Nothing found in stack: {stack}\n"));
             continue;
@@ -78,17 +86,23 @@ pub(super) async fn check_no_job_moves_an_address(
     Ok(())
 }
 
+/// Prints the random names of the volumes that a removed service had adopted from Compose, since no file has them.
+pub(super) fn note_adopted_volumes(removed: &ServiceInfo) {
+    let mounts = &removed.service.spec.run().mounts;
+    for mount in mounts.iter().filter(|mount| is_random_name(&mount.source)) {
+        stderr(&format!(
+            "note: {} of {} stays in the volume {}\n",
+            mount.target, removed.name, mount.source
+        ));
+    }
+}
+
 /// Removes `objects`. A secret, config or network that is still in use is an error, but the others are
 /// removed.
-pub(super) async fn remove_objects(
-    cx: &Context,
-    objects: &Inventory,
-    wait: &WaitArgs,
-    report: &mut Report,
-) -> CommandResult {
+async fn remove_objects(cx: &Context, objects: &Inventory, wait: &WaitArgs, report: &mut Report) -> CommandResult {
     for info in ways_out::users_first(&objects.services) {
-        report.add_outcome("service", Action::Removed, service::remove(&cx.client, info).await?);
-        super::data::note_adopted(info);
+        report.add_removal("service", service::remove(&cx.client, info).await?);
+        note_adopted_volumes(info);
     }
 
     if !wait.detach && !objects.services.is_empty() {
@@ -103,13 +117,13 @@ pub(super) async fn remove_objects(
     let mut errors = Vec::new();
     for (kind, view) in &objects.files {
         match file::remove(&cx.client, *kind, &view.name, &view.meta.id).await {
-            Ok(outcome) => report.add_outcome(kind.noun(), Action::Removed, outcome),
+            Ok(outcome) => report.add_removal(kind.noun(), outcome),
             Err(error) => errors.push(with_object_name(kind.noun(), &view.name)(error)),
         }
     }
     for info in &objects.networks {
         match network::remove(&cx.client, info).await {
-            Ok(()) => report.add("network", info.name.to_string(), Action::Removed, &[]),
+            Ok(()) => report.add("network", info.name.as_str(), "removed"),
             Err(error) => errors.push(with_object_name("network", &info.name)(error)),
         }
     }

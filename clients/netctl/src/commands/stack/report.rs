@@ -1,8 +1,9 @@
 //! Records the changes that `stack deploy`, `rollback` and `rm` make, and prints each as it happens.
 
-use std::fmt::Display;
-
-use model::ApiError;
+use model::{
+    ApiError,
+    api::{DeploymentView, ObjectChange},
+};
 use netd_swarm::Outcome;
 use serde::Serialize;
 
@@ -18,41 +19,10 @@ pub(super) struct Report {
     pub(super) stack: String,
     /// The cluster's revision after the last change, which the command waits for.
     pub(super) revision: u64,
-    objects: Vec<Object>,
+    objects: Vec<ObjectChange>,
     warnings: Vec<String>,
     #[serde(skip)]
     quiet: bool,
-}
-
-#[derive(Serialize)]
-struct Object {
-    kind: &'static str,
-    name: String,
-    action: Action,
-}
-
-/// What a command has done to an object.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(into = "&'static str")]
-pub(super) enum Action {
-    Created,
-    Updated,
-    /// The service keeps its spec, but tasks that had ended run again.
-    PartlyRestarted,
-    Unchanged,
-    Removed,
-}
-
-impl From<Action> for &'static str {
-    fn from(action: Action) -> Self {
-        match action {
-            Action::Created => "created",
-            Action::Updated => "updated",
-            Action::PartlyRestarted => "partly restarted",
-            Action::Unchanged => "unchanged",
-            Action::Removed => "removed",
-        }
-    }
 }
 
 impl Report {
@@ -67,16 +37,12 @@ impl Report {
         }
     }
 
-    /// Records a change, and prints it with its warnings.
-    pub(super) fn add(&mut self, kind: &'static str, name: String, action: Action, warnings: &[String]) {
+    /// Records a change, and prints it.
+    pub(super) fn add(&mut self, kind: &str, name: &str, action: &str) {
         if !self.quiet {
-            let action: &str = action.into();
             stderr(&format!("{kind} {name} is {action}\n"));
         }
-        for warning in warnings {
-            self.warn(format!("{kind} {name}: {warning}"));
-        }
-        self.objects.push(Object { kind, name, action });
+        self.objects.push(ObjectChange::new(kind, name, action));
     }
 
     /// Records a warning, and prints it.
@@ -85,36 +51,27 @@ impl Report {
         self.warnings.push(warning);
     }
 
-    /// Like [`Self::add`], and also raises the revision to wait for.
-    pub(super) fn add_outcome(&mut self, kind: &'static str, action: Action, outcome: Outcome) {
+    /// Records a removal with its warnings, and raises the revision to wait for.
+    pub(super) fn add_removal(&mut self, kind: &str, outcome: Outcome) {
         self.revision = self.revision.max(outcome.revision);
-        self.add(kind, outcome.name, action, &outcome.warnings);
+        self.add(kind, &outcome.name, "removed");
+        for warning in outcome.warnings {
+            self.warn(format!("{kind} {}: {warning}", outcome.name));
+        }
     }
 
-    /// Whether any of the objects so far has changed.
-    pub(super) fn lists_changes(&self) -> bool {
-        self.objects.iter().any(|object| object.action != Action::Unchanged)
-    }
-
-    /// Whether this command has created the object.
-    pub(super) fn has_created(&self, kind: &str, name: &str) -> bool {
+    /// Records what the leader has done, which is printed already.
+    pub(super) fn add_deployment(&mut self, deployment: &DeploymentView) {
+        self.revision = deployment.revision;
+        let changes = deployment.changes.iter();
         self.objects
-            .iter()
-            .any(|object| object.action == Action::Created && object.kind == kind && object.name == name)
+            .extend(changes.map(|change| ObjectChange::new(&change.kind, &change.name, &change.action)));
+        self.warnings.extend_from_slice(&deployment.warnings);
     }
 
     pub(super) fn print(&self, cx: &Context, state: &str) -> CommandResult {
         cx.out
             .print_result(&format!("stack {} is {state}", self.stack), &self.stack, self)
-    }
-}
-
-/// Returns a function for `map_err` that puts `KIND NAME: ` in front of an error's message.
-pub(super) fn with_object_name<E: Into<ApiError>>(kind: &str, name: impl Display) -> impl FnOnce(E) -> ApiError {
-    move |error| {
-        let mut error = error.into();
-        error.message = format!("{kind} {name}: {}", error.message);
-        error
     }
 }
 

@@ -1,22 +1,13 @@
 //! `stack deploy --only`: narrows a deployment to some services of its files.
-//!
-//! The other services, their *siblings*, are neither written nor waited for. They still count for the choice of the
-//! node that has a project's data, but their own data refuses nothing.
 
 use std::collections::BTreeSet;
 
 use clap::Args;
-use model::{ApiError, Code, api::FileKind};
+use model::{ApiError, Code};
 use netd_compose::Conversion;
-use netd_util::shell::Word;
 use serde_json::Value;
 
-use super::{
-    inventory::Inventory,
-    plan::{Plan, name_of},
-    preview::secrets_of_routes,
-};
-use crate::CommandResult;
+use super::bodies::name_of;
 
 #[derive(Debug, Args)]
 pub(super) struct Selection {
@@ -34,16 +25,6 @@ pub(super) struct Selected {
 }
 
 impl Selection {
-    /// Whether the service with this key is selected, for a check that precedes the conversion of the files.
-    pub(super) fn has_key(&self, stack: &str, key: &str) -> bool {
-        let name = format!("{stack}_{key}");
-        self.only.is_empty()
-            || self
-                .only
-                .iter()
-                .any(|given| given.eq_ignore_ascii_case(key) || given.eq_ignore_ascii_case(&name))
-    }
-
     /// Looks the services up in the files. Each may be given by its key, or by its name in the cluster.
     pub(super) fn resolve(&self, stack: &str, wanted: &Conversion) -> Result<Selected, ApiError> {
         let prefix = format!("{stack}_");
@@ -85,69 +66,5 @@ impl Selected {
 
     pub(super) fn has_body(&self, body: &Value) -> bool {
         self.has_name(name_of(body))
-    }
-
-    /// Removes the siblings from `wanted`, with the networks that only they use. Fails if one that a selected service
-    /// requires has never been deployed.
-    pub(super) fn narrow_requests(&self, cluster: &Inventory, wanted: &mut Conversion) -> CommandResult {
-        if self.is_whole_file() {
-            return Ok(());
-        }
-        for dependency in wanted.dependencies.iter().filter(|dependency| dependency.required) {
-            let on = &dependency.on;
-            let exists = on.parse().is_ok_and(|name| cluster.service(&name).is_some());
-            if self.has_name(&dependency.service) && !self.has_name(on) && !exists {
-                let message = format!("service {} depends on {on}, which is not deployed", dependency.service);
-                return Err(ApiError::new(
-                    Code::NotFound,
-                    message,
-                    format!("add --only {}", Word(&on)),
-                ));
-            }
-        }
-
-        let requests = &mut wanted.requests;
-        requests.services.retain(|body| self.has_body(body));
-        let attachments = requests
-            .services
-            .iter()
-            .filter_map(|body| body["TaskTemplate"]["Networks"].as_array());
-        let used = BTreeSet::from_iter(attachments.flatten().filter_map(|network| network["Target"].as_str()));
-        requests.networks.retain(|body| used.contains(name_of(body)));
-        requests.external_networks.retain(|name| used.contains(name.as_str()));
-        Ok(())
-    }
-
-    /// Removes the steps that concern the siblings. Returns notes for the user.
-    pub(super) fn narrow_plan(&self, plan: &mut Plan<'_>) -> Vec<String> {
-        if self.is_whole_file() {
-            return Vec::new();
-        }
-
-        let mut secrets = secrets_of_routes(plan);
-        let mut configs = BTreeSet::new();
-        let mut jobs = BTreeSet::new();
-        for planned in &plan.services {
-            let spec = planned.spec();
-            secrets.extend(spec.run().secrets.iter().map(|file| file.source.clone()));
-            configs.extend(spec.run().configs.iter().map(|file| file.source.clone()));
-            jobs.extend(
-                planned
-                    .hooks
-                    .iter()
-                    .map(|hook| name_of(&hook.job(planned.body)).to_lowercase()),
-            );
-        }
-        plan.files.retain(|(kind, body)| match kind {
-            FileKind::Secret => secrets.contains(name_of(body)),
-            FileKind::Config => configs.contains(name_of(body)),
-        });
-        plan.earlier_jobs.retain(|info| jobs.contains(info.name.as_str()));
-
-        // A stricter mode would cut off the siblings, whose labels have their rules.
-        let networks = plan.modes.drain(..);
-        networks
-            .map(|(name, _)| format!("the network {name} keeps its mode of policy until the whole file is deployed"))
-            .collect()
     }
 }

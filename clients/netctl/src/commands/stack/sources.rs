@@ -11,8 +11,9 @@ use super::{
     deploy_args::{Deploy, Resolve, Spec},
     pushed_images,
     selection::Selected,
+    watch,
 };
-use crate::{commands::cluster_format, context::Context};
+use crate::context::Context;
 
 /// Converts the files, and builds and pushes images if asked to. Also returns the stack's name, and the services to deploy.
 pub(super) async fn convert_files_and_push_images(
@@ -22,7 +23,7 @@ pub(super) async fn convert_files_and_push_images(
     args.images.check_files(&args.files.compose_file)?;
     let (stack, mut wanted, loaded) = convert_files(args)?;
     let selected = args.selection.resolve(&stack, &wanted)?;
-    cluster_format::require_supported(&cx.client).await?;
+    watch::require_deploying_leader(cx, &stack).await?;
 
     let mut built = BTreeSet::new();
     if let Some(loaded) = loaded.as_ref().filter(|_| args.images.build) {
@@ -50,7 +51,7 @@ fn convert_files(args: &Deploy) -> Result<(String, Conversion, Option<Loaded>), 
         return Ok((stack, wanted, Some(loaded)));
     }
 
-    if args.compose.are_given() || !args.data.data_on.is_empty() {
+    if args.compose.are_given() || !args.data_on.is_empty() {
         let message = "a stack file takes none of --profile, --env-file and --data-on";
         return Err(ApiError::new(Code::Invalid, message, "--spec compose"));
     }

@@ -10,26 +10,8 @@ use model::{
     egress::{gateway_of, reset_command},
 };
 
-use super::{
-    inventory::stack_of,
-    plan::{Plan, gateways::is_user_of},
-    route_moves,
-};
+use super::inventory::stack_of;
 use crate::CommandResult;
-
-/// Returns the pruned services that go before the first write, and those that are needed until after the last one.
-pub(super) fn split_pruned<'a>(plan: &Plan<'a>) -> (Vec<&'a ServiceInfo>, Vec<&'a ServiceInfo>) {
-    let pruned = users_first(plan.pruned.iter().copied()).into_iter();
-    pruned.partition(|info| !route_moves::is_holder(plan, &info.name) && !is_needed_until_last(plan, info))
-}
-
-/// Whether a pruned service must stay until the others are written, because one that is still there leaves through it.
-fn is_needed_until_last(plan: &Plan<'_>, pruned: &ServiceInfo) -> bool {
-    let mut deployed = plan.services.iter().filter_map(|planned| planned.stored);
-    let mut others = plan.pruned.iter().filter(|other| is_user_of(other, &pruned.name));
-    deployed.any(|user| is_user_of(user, &pruned.name))
-        || others.any(|user| route_moves::is_holder(plan, &user.name) || is_needed_until_last(plan, user))
-}
 
 /// Sorts services for their removal: each gateway follows its users. Otherwise the order stays.
 pub(super) fn users_first<'a>(services: impl IntoIterator<Item = &'a ServiceInfo>) -> Vec<&'a ServiceInfo> {
@@ -53,7 +35,10 @@ pub(super) fn check_removal(stack: &str, all: &[ServiceInfo]) -> CommandResult {
         .iter()
         .partition(|info| stack_of(&info.service.spec.labels) == Some(stack));
     for gateway in removed.iter().map(|info| &info.name) {
-        let users = Vec::from_iter(kept.iter().filter(|user| is_user_of(user, gateway)));
+        let users = Vec::from_iter(
+            kept.iter()
+                .filter(|user| gateway_of(&user.service.spec) == Some(gateway)),
+        );
         if let Some(first) = users.first() {
             let names = Vec::from_iter(users.iter().map(|user| user.name.as_str()));
             return Err(ApiError::new(

@@ -5,11 +5,10 @@ use std::{
     sync::Arc,
 };
 
-use cluster::task_changes;
+use cluster::{assignment::Slot, task_changes};
 use model::{
     Intent, Name, NodeId,
     api::{Assignment, AssignmentChanges},
-    intent::Service,
 };
 
 /// What the list should hold for one slot.
@@ -24,15 +23,6 @@ pub(super) enum Decision {
     Withhold,
     /// Nothing until the intent's part for the slot changes.
     NotForThisRunner,
-}
-
-/// A slot that needs a [`Decision`].
-pub(super) struct Slot<'a> {
-    pub name: &'a Name,
-    pub service: &'a Service,
-    pub number: u32,
-    /// Whether the list has it already.
-    pub is_assigned: bool,
 }
 
 #[derive(Default)]
@@ -117,7 +107,9 @@ mod tests {
     use netd_gossip::facts::Facts;
     use proptest::prelude::*;
 
-    use super::{super::build::build_assignment, *};
+    use cluster::assignment::build_assignment;
+
+    use super::*;
 
     const ME: NodeId = NodeId(1);
 

@@ -4,8 +4,6 @@
 //! the intent, the cluster's desired state. Each task fills a *slot*, one replica of its service. The runner reports
 //! back through the handlers in this file.
 
-mod build;
-mod file_waits;
 mod list;
 mod runner_watch;
 
@@ -16,7 +14,7 @@ use model::{
     reasons::TaskReason,
 };
 
-pub(crate) use self::{file_waits::list_file_waits, runner_watch::RunnerWatch};
+pub(crate) use self::runner_watch::RunnerWatch;
 use crate::{
     ApiState,
     http::{

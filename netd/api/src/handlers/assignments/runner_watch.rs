@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use axum::http::{HeaderMap, header::USER_AGENT};
-use cluster::{moves::Moves, upgrade};
+use cluster::{assignment::build_assignment, moves::Moves, upgrade};
 use model::{
     EndpointId, Intent, Name, NodeId, ServiceSpec,
     api::{AssignmentChanges, Assignments, CallerRole},
@@ -22,10 +22,7 @@ use netd_gossip::facts::Facts;
 use netd_lifecycle::ClusterMember;
 use netd_peer::Caller;
 
-use super::{
-    build::build_assignment,
-    list::{AssignmentList, Decision},
-};
+use super::list::{AssignmentList, Decision};
 
 /// Interval of checks whether a task on another node has ended.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -3,12 +3,12 @@
 use axum::extract::{Path, State};
 use cluster::state::{Applied, Command};
 use model::{
-    Code, Intent, Name,
+    Code, Name,
     api::{ChangeAnswer, PolicyChange, PolicyModes},
     fields::{ObjectPatch, Patch},
     intent::ObjectKey,
-    spec::PolicyMode,
 };
+use netd_leader::admission::writes::command_for_modes;
 use netd_manager::Condition;
 use tokio::sync::Mutex;
 
@@ -93,7 +93,8 @@ pub(crate) async fn set_network_modes(
 
     let prepare = async {
         let intent = member.manager()?.store.intent().borrow().clone();
-        command_for_modes(&intent, &name, &modes)
+        find_network(&intent, &name)?;
+        Ok(command_for_modes(&intent, &name, &modes))
     };
 
     let revision = commit(&member, &condition, prepare).await?.revision;
@@ -101,25 +102,4 @@ pub(crate) async fn set_network_modes(
         revision,
         message: format!("network {name} has {}", given.join(" and ")),
     }))
-}
-
-/// Returns the command that gives the network `name` these modes.
-pub(crate) fn command_for_modes(intent: &Intent, name: &Name, modes: &PolicyModes) -> Result<Command, Fail> {
-    find_network(intent, name)?;
-
-    // `Off` is stored as the absence of a mode.
-    let before = intent.fields.network(name);
-    let mut after = before.clone();
-    after.policy_in = modes
-        .policy_in
-        .or(before.policy_in)
-        .filter(|mode| *mode != PolicyMode::Off);
-    after.policy_out = modes
-        .policy_out
-        .or(before.policy_out)
-        .filter(|mode| *mode != PolicyMode::Off);
-    Ok(Command::SetFields {
-        patch: ObjectPatch::Network(name.clone(), Patch::between(&before, &after)),
-        command: None,
-    })
 }

@@ -219,8 +219,8 @@ pub(super) const OF_SERVICES: &[Label] = &[
         key: "netd.stack.home",
         values: "`any`",
         flag: None,
-        effect: "Keeps netctl from [pinning a service of a Compose project](stacks.md) to the node with the \
-            project's volumes. On a pinned service, netctl stores the node's name here.",
+        effect: "Keeps a deployment from [pinning a service of a Compose project](stacks.md) to the node with the \
+            project's volumes. On a pinned service, it stores the node's name here.",
     },
     Label {
         key: "netd.stop-when-cut-off",

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use cluster::assignment::build_assignment;
 use cluster::{fences, job, moves::Moves, volumes};
 use model::{EndpointId, Intent, NodeId, api::AssignmentChanges, spec::Unplaced};
 use netd_gossip::facts::Facts;
 
-use super::{
-    build::build_assignment,
-    list::{AssignmentList, Decision},
-};
+use super::list::{AssignmentList, Decision};
 
 #[derive(Default)]
 pub(crate) struct Assignments {

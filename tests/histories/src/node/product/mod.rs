@@ -7,7 +7,6 @@
     reason = "the programs use more of these modules than the simulation does"
 )]
 
-mod build;
 mod list;
 mod plan;
 mod rules;

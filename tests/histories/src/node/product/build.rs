@@ -1,1 +1,0 @@
-../../../../../netd/api/src/handlers/assignments/build.rs
