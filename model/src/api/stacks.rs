@@ -64,7 +64,7 @@ pub struct StackService {
     #[serde(default, skip_serializing_if = "is_default")]
     pub pre_start: Vec<PreStartStep>,
     /// The service's `changed` from which `spec` was derived, or 0 if it was absent. If the service has changed since,
-    /// the request is refused with the reason `changed`, unless it waits for another deployment.
+    /// the request is refused with the reason `changed`. Changes during a deployment for which it waits do not count.
     #[serde(default, skip_serializing_if = "is_default")]
     pub seen: Option<u64>,
 }
@@ -138,7 +138,7 @@ pub struct DeploymentView {
     pub state: DeploymentState,
     /// What it does to each object. Empty while it waits for its turn.
     pub changes: Vec<ObjectChange>,
-    /// While it runs: what each unfinished service waits for.
+    /// Until it has ended: what each unfinished service of the stack's running deployment waits for.
     pub progress: BTreeMap<Name, String>,
     /// Its decisions that the user may not expect.
     pub notes: Vec<String>,

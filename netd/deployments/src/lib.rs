@@ -39,6 +39,6 @@ pub use derived_names::{derived_id, derived_volume_name};
 pub use entrances::{EarlyEntrance, PresentTask};
 pub use files::{has_same_files, written_mounts};
 pub use plan::{RollbackPlan, plan_rollback};
-pub use restore::{differs, restored_spec};
+pub use restore::{PUSHED_FROM_LABEL, differs, restored_spec};
 pub use stages::{ANNOTATION as FIRST_STAGE_ANNOTATION, end_first_stage, second_stage, warn_of_unfinished_rollback};
 pub use step::{Action, Step};

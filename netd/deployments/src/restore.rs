@@ -13,6 +13,9 @@ use crate::{
 
 const VOLUMES_LABEL: &str = "netd.volumes";
 
+/// On a service with a pushed image, holds the name that the stack's files give that image.
+pub const PUSHED_FROM_LABEL: &str = "netd.pushed-from";
+
 /// Whether two specifications differ in more than the bookkeeping of netd and its clients.
 ///
 /// `docker stack deploy` stores each service anew, and both clients restart tasks and run jobs by storing a mark.
@@ -24,6 +27,7 @@ fn without_bookkeeping(spec: &ServiceSpec) -> ServiceSpec {
     let mut spec = spec.clone();
     spec.unmark();
     spec.annotations.clear();
+    spec.labels.remove(PUSHED_FROM_LABEL);
     // A login may be new at each deployment, and the platforms follow from the image.
     spec.run_mut().registry_secret = None;
     spec.platforms.clear();

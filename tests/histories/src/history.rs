@@ -15,12 +15,18 @@ pub const FIRST_SEED_WITH_SHARED_SOURCES: u64 = 1_000_000;
 /// while nodes are cut off or pruned.
 pub const FIRST_SEED_WITH_KNOWN_DATABASES: u64 = 2_000_000;
 
+/// From this seed on, the leader runs most deployments. They overlap, and leaders die between their writes. The even
+/// seeds have known databases, and the odd ones shared sources.
+pub const FIRST_SEED_WITH_CONTROLLER: u64 = 3_000_000;
+
 type DrawEdit = fn(&mut Rng, &Project) -> Edit;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Client {
-    /// Knows the whole file before its first call.
+    /// Submits the whole file to the leader's controller, and need not live any longer.
     Netctl,
+    /// The netctl of the previous release knows the whole file, and makes the calls itself.
+    PreviousNetctl,
     /// netd-docker-api learns of the file's services one by one.
     Docker,
 }
@@ -66,6 +72,8 @@ pub(crate) enum Action {
     RollBack,
     Fault(Fault, NodeId),
     ChangeLeader,
+    /// The leader will die after so many further writes of its controller.
+    KillLeaderAfter(u32),
     /// Brings all nodes back, and follows hints until nothing waits.
     Repair,
 }
@@ -84,6 +92,8 @@ pub(crate) struct Step {
 pub struct History {
     pub(crate) settings: Settings,
     pub(crate) confines_workers: bool,
+    /// The client that is compared with Docker's, and makes half of the first and the last deployments.
+    pub(crate) netctl: Client,
     pub(crate) project: Project,
     pub(crate) steps: Vec<Step>,
     /// A last edit, for the repaired cluster. The history then runs once for each client, with the same outcome.
@@ -106,7 +116,8 @@ impl History {
     pub fn generate_in_any_format(seed: u64) -> History {
         use Settings::{AllDataInFormat6, Move, NamedInFormat6, Stay};
 
-        let knows_databases = seed >= FIRST_SEED_WITH_KNOWN_DATABASES;
+        let has_controller = seed >= FIRST_SEED_WITH_CONTROLLER;
+        let knows_databases = seed >= FIRST_SEED_WITH_KNOWN_DATABASES && (!has_controller || seed.is_multiple_of(2));
         let rng = &mut Rng::new(seed);
         let (draw_edit, mut project, settings): (DrawEdit, _, &[Settings]) = if knows_databases {
             let project = Project::random_with_known_databases(rng);
@@ -125,6 +136,7 @@ impl History {
         let mut history = History {
             settings: *rng.pick(settings),
             confines_workers: rng.percent(25),
+            netctl: Client::PreviousNetctl,
             project: project.clone(),
             steps: Vec::new(),
             compared_edit: None,
@@ -146,7 +158,29 @@ impl History {
         if rng.percent(20) {
             history.compared_edit = Some((draw_edit(rng, &project), *rng.pick(&[Removal::Nothing, Removal::Prune])));
         }
+        if has_controller {
+            history.hand_deployments_to_leader(rng);
+        }
         history
+    }
+
+    fn hand_deployments_to_leader(&mut self, rng: &mut Rng) {
+        self.netctl = Client::Netctl;
+        for mut step in std::mem::take(&mut self.steps) {
+            if let Action::Deploy(_, client, _) = &mut step.action
+                && rng.percent(85)
+            {
+                *client = Client::Netctl;
+                step.pause = rng.percent(60).then(|| rng.below(8));
+                let kill = Step {
+                    action: Action::KillLeaderAfter(1 + rng.below(8) as u32),
+                    pause: Some(0),
+                    timing: rng.below(u64::MAX),
+                };
+                self.steps.extend(rng.percent(60).then_some(kill));
+            }
+            self.steps.push(step);
+        }
     }
 
     /// Simplifies the history for as long as it still violates `invariant`.
@@ -220,7 +254,7 @@ fn random_action(rng: &mut Rng, project: &mut Project, draw_edit: DrawEdit) -> A
                 1..6 => Removal::Prune,
                 _ => Removal::Nothing,
             };
-            Action::Deploy(edit, *rng.pick(&[Client::Netctl, Client::Docker]), removal)
+            Action::Deploy(edit, *rng.pick(&[Client::PreviousNetctl, Client::Docker]), removal)
         }
         55..80 => Action::Fault(*rng.pick(&FAULTS), *rng.pick(&NODES)),
         80..83 => Action::RollBack,

@@ -81,7 +81,11 @@ impl Writer {
             identity: task.identity.clone(),
             stack: task.labels[STACK_LABEL].clone(),
             slot: task.slot,
-            is_global: task.run.container_labels["global"] == "true",
+            is_global: task
+                .run
+                .container_labels
+                .get("global")
+                .is_some_and(|value| value == "true"),
             dataset: (task.env["ROLE"] == "database").then(|| task.run.container_labels["dataset"].clone()),
             node: node.id,
             path,

@@ -49,7 +49,7 @@ impl Swap {
         world.rng = Rng::new(seed);
         world.trace = Some(Vec::new());
         let mut swap = Swap {
-            client: *world.rng.pick(&[Client::Netctl, Client::Docker]),
+            client: *world.rng.pick(&[Client::PreviousNetctl, Client::Docker]),
             file: StackFile::default(),
             world,
             replicas,

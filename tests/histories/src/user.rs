@@ -10,7 +10,7 @@ use crate::{
     disk::is_export,
     history::{Action, Client, Fault, History, NODES, Removal, Step},
     oracle::{Violation, writers_on},
-    world::{World, remedies::Wait},
+    world::{Interruption, World, remedies::Wait},
 };
 
 /// A repair that needs more commands than this goes round in circles.
@@ -23,6 +23,8 @@ pub struct Report {
     /// How many databases have found their last row.
     pub rows_found: u32,
     pub hints_followed: u32,
+    /// For each deployment by the leader: why it has failed, or `None` after a success.
+    pub deployments: Vec<Option<String>>,
     pub trace: Vec<String>,
 }
 
@@ -41,6 +43,7 @@ impl History {
             violation: user.world.oracle.violation,
             rows_found: user.world.oracle.rows_found,
             hints_followed: user.hints_followed,
+            deployments: user.world.deployments.results,
             trace: user.world.trace.unwrap_or_default(),
         }
     }
@@ -49,6 +52,7 @@ impl History {
 struct User {
     world: World,
     project: Project,
+    netctl: Client,
     /// Something has happened after which a database may have to wait for the user.
     databases_may_wait: bool,
     /// The same for the services that share their uploads.
@@ -62,6 +66,7 @@ impl User {
         let mut user = User {
             world: World::new(history),
             project: history.project.clone(),
+            netctl: history.netctl,
             databases_may_wait: has_second_server(&history.project),
             sharers_may_wait: false,
             hints_followed: 0,
@@ -85,7 +90,7 @@ impl User {
 
     fn deploy_all(&mut self) {
         for (stack, file) in &self.project.files {
-            let client = *self.world.rng.pick(&[Client::Netctl, Client::Docker]);
+            let client = *self.world.rng.pick(&[self.netctl, Client::Docker]);
             self.world.deploy(stack, file, client, false);
         }
         self.world.settle();
@@ -100,6 +105,10 @@ impl User {
             Action::RollBack => self.roll_back(),
             Action::Fault(fault, node) => self.cause_fault(*fault, *node),
             Action::ChangeLeader => self.world.leader = Default::default(),
+            Action::KillLeaderAfter(writes) => {
+                let seconds = *self.world.rng.pick(&[0, 3, 15]);
+                self.world.interrupt_after(*writes, Interruption::KillLeader(seconds));
+            }
             Action::Repair => self.repair(),
         }
 
@@ -140,6 +149,9 @@ impl User {
             self.databases_may_wait |= edit.service.starts_with("old") && self.has_unfinished_update();
         }
 
+        if removal == Removal::WholeStack || matches!(edit.change, Change::Mode(_)) {
+            self.world.finish_deployments();
+        }
         if removal == Removal::WholeStack {
             for name in self.world.services_of(&edit.stack).keys() {
                 self.world.remove_service(name);
@@ -162,6 +174,7 @@ impl User {
     }
 
     fn roll_back(&mut self) {
+        self.world.finish_deployments();
         let intent = self.world.intent();
         let updated = Vec::from_iter(intent.services.iter().filter(|(_, service)| service.previous.is_some()));
         if !updated.is_empty() {
@@ -352,7 +365,7 @@ impl User {
             services.find_map(|(name, service)| name.as_str().starts_with(&prefix).then_some(service.generation))
         };
         let original = generation_of_original(&self.world);
-        let by_netctl = self.deploy_and_describe(edit, Client::Netctl, removal);
+        let by_netctl = self.deploy_and_describe(edit, self.netctl, removal);
         let by_docker = twin.deploy_and_describe(edit, Client::Docker, removal);
 
         // Of two identical services that are created or updated together, either may come first.

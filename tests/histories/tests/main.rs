@@ -54,13 +54,16 @@
 //! | 1061047 | `has_our_image` |
 //! | 1074468 | `is_waiting_sidecar` |
 
+mod deployments;
 mod held_updates;
 mod old_logs;
 mod swaps;
 
 use std::{ops::Range, panic::catch_unwind};
 
-use histories::{FIRST_SEED_WITH_KNOWN_DATABASES, FIRST_SEED_WITH_SHARED_SOURCES, History, Report};
+use histories::{
+    FIRST_SEED_WITH_CONTROLLER, FIRST_SEED_WITH_KNOWN_DATABASES, FIRST_SEED_WITH_SHARED_SOURCES, History, Report,
+};
 
 const DEFAULT_SEEDS: Range<u64> = 0..150;
 
@@ -147,6 +150,20 @@ fn histories_with_known_databases_keep_the_invariants() {
     for seed in (FIRST_SEED_WITH_KNOWN_DATABASES..).take(150) {
         check_seed(seed);
     }
+}
+
+#[test]
+fn histories_with_deployments_by_the_leader_keep_the_invariants() {
+    let seeds = (FIRST_SEED_WITH_CONTROLLER..).take(12);
+    let reports = seeds.map(|seed| run_history(seed, History::generate(seed), false));
+    let results = reports.flat_map(|report| report.unwrap_or_else(|failure| panic!("{failure}")).deployments);
+
+    // A controller that refused everything would keep every invariant.
+    let (failures, successes): (Vec<_>, Vec<_>) = results.partition(Option::is_some);
+    assert!(
+        !failures.is_empty() && successes.len() > failures.len() / 2,
+        "{failures:#?}"
+    );
 }
 
 #[test]

@@ -77,7 +77,9 @@ pub(super) async fn run(ssh: Ssh, state: watch::Sender<State>) {
         return state.closed().await;
     }
 
-    if matches!(*state.borrow(), State::Pending) {
+    #[expect(clippy::disallowed_methods, reason = "the lock guard ends with the statement")]
+    let is_pending = matches!(*state.borrow(), State::Pending);
+    if is_pending {
         state.send_replace(State::Ready(None));
     }
     state.closed().await;

@@ -148,10 +148,15 @@ impl Login {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the lock guard ends with the copy")]
+    fn state(&self) -> State {
+        self.state.borrow().clone()
+    }
+
     fn is_alive(&self) -> bool {
         // The task ends with its runtime, which a client may outlive.
         let has_task = self.state.has_changed().is_ok();
-        match &*self.state.borrow() {
+        match self.state() {
             State::Pending | State::Ready(None) => has_task,
             State::Ready(Some(socket)) => has_task && socket.exists(),
             State::Ended(_) => false,
@@ -161,8 +166,8 @@ impl Login {
     /// Returns the control socket, if the sessions need one.
     async fn wait_until_ready(&self) -> Result<Option<PathBuf>, Error> {
         let mut state = self.state.clone();
-        let _ = state.wait_for(|state| !matches!(state, State::Pending)).await;
-        match state.borrow().clone() {
+        while matches!(self.state(), State::Pending) && state.changed().await.is_ok() {}
+        match self.state() {
             State::Ready(socket) => Ok(socket),
             State::Ended(reason) if !reason.is_empty() => Err(Error::Login(reason)),
             State::Ended(_) | State::Pending => Err(Error::Login("ssh has ended without a message".to_owned())),
@@ -202,7 +207,7 @@ impl Session {
             Some(process) => process.stderr_tail().await,
             None => String::new(),
         };
-        match self.lease.as_ref().map(|lease| lease.login.state.borrow().clone()) {
+        match self.lease.as_ref().map(|lease| lease.login.state()) {
             Some(State::Ended(reason)) if stderr.is_empty() => reason,
             _ => stderr,
         }

@@ -34,13 +34,6 @@ use crate::{
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct DeploymentQuery {
-    /// A number that all requests of one deployment of a stack share. `netctl stack rollback` undoes them together.
-    pub(super) deployment: Option<u64>,
-}
-
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
 pub(crate) struct ImageQuery {
     /// Whether to check the image too. Default: true.
     resolve_image: Option<bool>,

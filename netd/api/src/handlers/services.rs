@@ -32,7 +32,7 @@ use netd_lifecycle::ClusterMember;
 use netd_manager::Changed;
 use netd_peer::Caller;
 
-use super::{deployments::DeploymentQuery, named_orders};
+use super::named_orders;
 use crate::{
     ApiState,
     feed::{self, Resource, Sources},
@@ -49,6 +49,13 @@ use crate::{
     },
     pipeline::condition::{IfMatch, IfNoneMatch, Tagged},
 };
+
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DeploymentQuery {
+    /// A number that all requests of one deployment of a stack share. `netctl stack rollback` undoes them together.
+    deployment: Option<u64>,
+}
 
 /// The most existing services that the error for an unknown one names.
 const MAX_SUGGESTED_SERVICES: usize = 8;

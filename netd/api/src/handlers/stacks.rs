@@ -116,7 +116,7 @@ pub(crate) async fn inspect(
 ) -> Result<Answer<Vec<DeploymentView>>, Fail> {
     let leader = Leader::settled(&daemon).await?;
     Reader::of(&leader.member, &caller).refuse_confined("read the deployments of a stack")?;
-    Ok(Answer(stacks::list(&leader, &stack, query.id)))
+    Ok(Answer(stacks::list(&leader, &stack, query.id).await))
 }
 
 pub(crate) async fn cancel(

@@ -85,7 +85,7 @@ const FEATURES: &[(&str, &str, &[&str])] = &[
         "guards", "volume-release", "awaited-nodes", "problem-details", "stack-preview",
     ]),
     ("1.6", "0.7", &[
-        "upgrade-preview",
+        "upgrade-preview", "stacks",
     ]),
 ];
 
@@ -420,6 +420,10 @@ mod tests {
                 "POST /v1/networks/{name}/policy: Confirmed",
                 "POST /v1/policy/rules: Confirmed",
                 "POST /v1/https/{name}/retry: Confirmed",
+                "PUT /v1/stacks/{name}: Confirmed",
+                "PUT /v1/stacks/{name}/parts/{number}: Confirmed",
+                "POST /v1/stacks/{name}/rollback: Confirmed",
+                "POST /v1/stacks/{name}/cancel: Confirmed",
             ]
         );
     }
@@ -453,6 +457,7 @@ mod tests {
                 "/v1/secrets/{name}",
                 "/v1/configs",
                 "/v1/configs/{name}",
+                "/v1/stacks/{name}",
                 "/v1/stacks/{name}/deployment",
             ]
         );

@@ -15,7 +15,7 @@ use model::{
 use super::{
     Need, PlacementRequest,
     constraint::ENGINE_LABELS,
-    filter::{Filters, GenericRoom},
+    filter::{FilterMessage, Filters, GenericRoom},
 };
 
 /// Whether a change of a node's engine can change the service's placement.
@@ -32,13 +32,24 @@ fn reserves_generic_resources(spec: &ServiceSpec) -> bool {
 
 /// The nodes that meet a service's constraints and needs, whatever their state and platform.
 pub fn nodes_within_constraints(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Vec<NodeId> {
-    let mut request = PlacementRequest::new(name, &spec.placement, 0);
-    request.add_engines(intent, spec);
-    request.platforms_evict = false;
-
+    let request = request_without_platforms(intent, name, spec);
     let filters = Filters::new(&request);
     let within = intent.nodes.iter().filter(|(id, node)| filters.holds(**id, node));
     within.map(|(id, _)| *id).collect()
+}
+
+/// Names the constraint or need by which `node` is not among the [`nodes_within_constraints`].
+pub fn describe_mismatch(intent: &Intent, name: &Name, spec: &ServiceSpec, node: NodeId) -> Option<String> {
+    let request = request_without_platforms(intent, name, spec);
+    let filter = Filters::new(&request).first_mismatch(node, intent.nodes.get(&node)?)?;
+    Some(FilterMessage(filter, &request).to_string())
+}
+
+fn request_without_platforms<'a>(intent: &Intent, name: &'a Name, spec: &'a ServiceSpec) -> PlacementRequest<'a> {
+    let mut request = PlacementRequest::new(name, &spec.placement, 0);
+    request.add_engines(intent, spec);
+    request.platforms_evict = false;
+    request
 }
 
 impl PlacementRequest<'_> {

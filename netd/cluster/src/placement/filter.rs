@@ -165,7 +165,7 @@ impl<'a> Filters<'a> {
     }
 
     /// The first constraint that does not hold, or else the platform, or else the first unmet need.
-    fn first_mismatch(&self, id: NodeId, node: &Node) -> Option<Filter> {
+    pub(super) fn first_mismatch(&self, id: NodeId, node: &Node) -> Option<Filter> {
         let request = self.request;
         let engine = request.engines.get(&id);
         for (index, constraint) in self.constraints.iter().enumerate() {

@@ -54,7 +54,7 @@ use model::{
     spec::{Limits, Mode, PlacementSpec, Resources},
 };
 
-pub use engines::{nodes_within_constraints, uses_engines};
+pub use engines::{describe_mismatch, nodes_within_constraints, uses_engines};
 pub use explanation::describe_problem;
 pub(crate) use filter::NodeCheck;
 pub use filter::{Filter, GenericRoom};

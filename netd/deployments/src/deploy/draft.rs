@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    ApiError, Code, Intent, Name, PRE_START_LABEL, STACK_LABEL, ServiceSpec,
+    ApiError, Code, Intent, Name, PRE_START_LABEL, ServiceSpec,
     api::{ObjectChange, PolicyModes, PreStartStep, ServiceView, StackService, StackSpec, TaskState, TaskView},
     data_sharing::{Relation, has_share_label, source_of, written_mounts, written_sources},
     egress,
-    handover::{Deployment, is_nested},
+    handover::{self, Deployment, is_nested},
     intent::ObjectKey,
     is_pre_start_job,
     spec::{Condition, Mode, Mount, MountKind, PolicyMode},
@@ -16,11 +16,19 @@ use model::{
 use netd_util::shell::Word;
 
 use super::{
-    Change, Plan, PlannedService, lost_routes,
+    Change, Plan, PlannedService, is_of_stack, lost_routes,
     order::{self, Candidate},
     with_object_name,
 };
-use crate::{conflicts, waits::Required};
+use crate::{
+    conflicts,
+    guards::{
+        labels::apply_narrowing_labels,
+        released::{INHERITED_GUARDS, mention_inheritance},
+        renames::inherit_guards,
+    },
+    waits::Required,
+};
 
 /// Holds the number of the deployment that has last run a job. A job runs again whenever its specification changes.
 const RUN_ANNOTATION: &str = "netd.deployment";
@@ -59,11 +67,6 @@ impl Ended {
         let ended = view.complete + tasks.iter().filter(is_given_up).count() as u32;
         (ended > 0).then(|| Ended::AllBut(spec.replicas.saturating_sub(ended)))
     }
-}
-
-/// Whether an object with these labels belongs to `stack`.
-pub fn is_of_stack(labels: &BTreeMap<String, String>, stack: &str) -> bool {
-    labels.get(STACK_LABEL).is_some_and(|own| own == stack)
 }
 
 /// Plans the deployment of `request`, whose specifications have their final images, files and placement.
@@ -114,7 +117,15 @@ pub fn draft(request: &StackSpec, around: &Surroundings<'_>) -> Result<(Plan, Ve
         .iter()
         .filter_map(|service| Some((&service.planned.name, service.next.as_ref()?)));
     let written = Vec::from_iter(written);
-    conflicts::check_result(around.intent, &written, &Vec::from_iter(&pruned))?;
+    let inheritance = written.iter().find_map(|(name, spec)| {
+        let guards = spec
+            .annotations
+            .get(INHERITED_GUARDS)
+            .filter(|_| drafter.stored(name).is_none())?;
+        Some(format!("{name} inherits {guards}"))
+    });
+    conflicts::check_result(around.intent, &written, &Vec::from_iter(&pruned))
+        .map_err(|refusal| mention_inheritance(refusal, inheritance.as_deref()))?;
     drafter
         .notes
         .extend(lost_routes::list(around.intent, &pruned, &written));
@@ -122,6 +133,24 @@ pub fn draft(request: &StackSpec, around: &Surroundings<'_>) -> Result<(Plan, Ve
     plan.services = order::arrange(services)?;
     drafter.plan_restarts(&mut plan.services);
     Ok((plan, drafter.notes))
+}
+
+/// Gives `spec` what earlier deployments have given to `stored`. Its client may never have read the service.
+fn keep_protections(spec: &mut ServiceSpec, stored: &ServiceSpec, is_derived: bool) -> Result<(), ApiError> {
+    if !is_derived {
+        // The write applies only the labels that have changed.
+        apply_narrowing_labels(spec, &ServiceSpec::default())?;
+    }
+    if stored.annotations.contains_key(INHERITED_GUARDS) && !spec.annotations.contains_key(INHERITED_GUARDS) {
+        inherit_guards(stored, spec);
+    }
+
+    let relations = [Relation::Replaces, Relation::SharesWith].map(Relation::annotation);
+    for key in relations.into_iter().chain([handover::ANNOTATION, INHERITED_GUARDS]) {
+        spec.annotations
+            .extend(stored.annotations.get(key).map(|value| (key.to_owned(), value.clone())));
+    }
+    Ok(())
 }
 
 struct Drafter<'a> {
@@ -280,6 +309,9 @@ impl Drafter<'_> {
         }
 
         let mut spec = service.spec.clone();
+        if let Some(stored) = stored {
+            keep_protections(&mut spec, stored, service.seen.is_some()).map_err(with_object_name("service", name))?;
+        }
         relations.annotate(name, &mut spec, stored);
         if spec.job.is_some() {
             spec.annotations
@@ -383,7 +415,7 @@ impl Drafter<'_> {
 
             if let Some(source) = source.filter(|_| is_partial && !self.request.share_data) {
                 let message = format!(
-                    "the file hands {source} from {other} to {name}, but --only would leave {other} writing there, so nothing was changed"
+                    "the file hands {source} from {other} to {name}, but --only would leave {other} writing there"
                 );
                 let hint =
                     "deploy the whole file, with --prune after a rename\nif both may write there, add --share-data";

@@ -20,15 +20,16 @@ mod versions;
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::{
-    ApiError, Intent, Name, NetworkSpec, NodeId, ServiceSpec,
-    api::{ObjectChange, PolicyModes, PreStartStep},
+    ApiError, Intent, Name, NetworkSpec, NodeId, STACK_LABEL, ServiceSpec,
+    api::{ObjectChange, PolicyModes, PreStartStep, StackService},
+    https,
     intent::Service,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub use self::{
-    draft::{Ended, Surroundings, draft, is_of_stack},
+    draft::{Ended, Surroundings, draft},
     moves::{Event, Goal, Move, NoWaits, Observer, Outcome, Write, next_moves},
     rollback::draft_rollback,
     versions::{VERSION_OF_LABEL, choose_version, replace_versions},
@@ -64,6 +65,8 @@ pub struct PlannedService {
     pub name: Name,
     /// Its specification when the plan was made, or `None` if it is new.
     pub before: Option<ServiceSpec>,
+    /// Its `changed` at that time, or 0.
+    pub seen: u64,
     pub change: Change,
     /// The specification that the leader's admission makes of the one in `change`, as by applying its labels.
     pub admitted: Option<ServiceSpec>,
@@ -219,13 +222,35 @@ impl Plan {
         progress.error.is_some() || needed.any(|service| progress.failures.contains_key(&service.name))
     }
 
-    /// Gives `spec`, which a waiting deployment has for the service `name`, the changes that somebody has made by hand
-    /// while this one ran.
-    pub fn pass_on_changes_by_hand(&self, progress: &Progress, intent: &Intent, name: &Name, spec: &mut ServiceSpec) {
+    /// Brings the service `name` of a waiting request up to date, at the end of this deployment.
+    ///
+    /// It gets the changes that somebody has made by hand meanwhile, and loses the routes that only the former labels name.
+    /// If its client has read the service before this plan was made, it stays outdated, and is refused at its turn.
+    pub fn pass_on_changes_by_hand(
+        &self,
+        progress: &Progress,
+        intent: &Intent,
+        name: &Name,
+        waiting: &mut StackService,
+    ) {
         let planned = self.services.iter().find(|service| service.name == *name);
-        let Some((planned, current)) = planned.zip(intent.services.get(name)) else {
+        let Some(planned) = planned.filter(|planned| waiting.seen.is_none_or(|seen| seen >= planned.seen)) else {
             return;
         };
+        let spec = &mut waiting.spec;
+        if let Some(before) = &planned.before {
+            drop_routes_of_former_labels(spec, before);
+        }
+
+        let current = intent.services.get(name);
+        let changed = current.map_or(0, |current| current.changed);
+        if waiting.seen.is_some_and(|seen| seen != changed) {
+            waiting.seen = Some(changed);
+            // This deployment may have started the new tasks for which the client asks.
+            spec.env.remove(ServiceSpec::RESTART);
+        }
+
+        let Some(current) = current else { return };
         let written = planned.admitted.as_ref();
         let written =
             written.filter(|written| progress.stage(name) >= Stage::Written || !differs(written, &current.spec));
@@ -241,6 +266,7 @@ impl PlannedService {
         PlannedService {
             name: name.clone(),
             before: intent.services.get(name).map(|service| unmarked(&service.spec)),
+            seen: intent.services.get(name).map_or(0, |service| service.changed),
             change: Change::None,
             admitted: None,
             summary: None,
@@ -321,6 +347,22 @@ fn keep_changes_by_hand(spec: &mut ServiceSpec, base: &ServiceSpec, current: &Se
         keep_later_changes(spec, &base, &current.spec);
         keep_label_of_allow_list(spec, &current.spec);
     }
+}
+
+/// A client derives `spec` from the stored service, with the routes of that one's labels. Once the service has other
+/// labels, the admission would take those routes for published ones, and keep them.
+fn drop_routes_of_former_labels(spec: &mut ServiceSpec, former: &ServiceSpec) {
+    let kept = https::routes_from_labels(spec).unwrap_or_default();
+    for key in https::routes_from_labels(former).unwrap_or_default().keys() {
+        if !kept.contains_key(key) {
+            https::remove_route(spec, key);
+        }
+    }
+}
+
+/// Whether an object with these labels belongs to `stack`.
+pub fn is_of_stack(labels: &BTreeMap<String, String>, stack: &str) -> bool {
+    labels.get(STACK_LABEL).is_some_and(|own| own == stack)
 }
 
 /// Returns a specification as clients read it.

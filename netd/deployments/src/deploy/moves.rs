@@ -9,7 +9,7 @@ use model::{ApiError, Code, Intent, Name, NetworkSpec, ServiceSpec, api::PolicyM
 use serde::{Deserialize, Serialize};
 
 use super::{Change, Phase, Plan, PlannedService, Progress, Stage, is_of_stack, keep_changes_by_hand, unmarked};
-use crate::{has_same_files, second_stage, waits::not_converged};
+use crate::{differs, has_same_files, second_stage, waits::not_converged};
 
 /// A state of a service's tasks for which a deployment waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -164,7 +164,7 @@ enum Halt {
     Waiting,
     Blocked,
     /// This service, or one that it waits for, has failed.
-    Failed(Name, ApiError),
+    Failed(Name, Box<ApiError>),
 }
 
 impl<'a> Planner<'a> {
@@ -207,7 +207,7 @@ impl<'a> Planner<'a> {
                 }),
                 Err(Halt::Waiting) => is_waiting = true,
                 Err(Halt::Blocked) => drop(self.blocked.insert(name)),
-                Err(Halt::Failed(failed, error)) => moves.push(Event::Failure(Some(failed), error).into()),
+                Err(Halt::Failed(failed, error)) => moves.push(Event::Failure(Some(failed), *error).into()),
             }
         }
         if is_waiting || !moves.is_empty() {
@@ -276,7 +276,7 @@ impl<'a> Planner<'a> {
             Stage::Pending => {
                 self.wait_for_prerequisites(service)?;
                 let current = self.read_current(service)?;
-                if let Some(spec) = &service.first_stage {
+                if let Some(spec) = service.first_stage.as_ref().filter(|_| current.is_some()) {
                     return Ok((vec![self.store(service, spec, current)], Stage::FirstStage));
                 }
                 if let Some(living) = service.living {
@@ -316,7 +316,7 @@ impl<'a> Planner<'a> {
         match self.observer.observe(service, subject, goal) {
             Outcome::Reached => Ok(()),
             Outcome::Pending => Err(Halt::Waiting),
-            Outcome::Failed(error) => Err(Halt::Failed(service.name.clone(), error)),
+            Outcome::Failed(error) => Err(Halt::Failed(service.name.clone(), Box::new(error))),
         }
     }
 
@@ -361,7 +361,7 @@ impl<'a> Planner<'a> {
         };
         let message = format!("somebody has {what} the service {name} during the deployment");
         let error = ApiError::new(Code::Conflict, message, "deploy again");
-        Err(Halt::Failed(name.clone(), error))
+        Err(Halt::Failed(name.clone(), Box::new(error)))
     }
 
     /// A job is removed only after its success is stored, so no step runs twice.
@@ -407,7 +407,7 @@ impl<'a> Planner<'a> {
         let Some((current, _)) = stages.filter(|(current, first)| has_same_files(current, first)) else {
             let message = format!("{prefix}: somebody has changed the service during its rollback");
             let error = not_converged(message, &format!("netctl service inspect {name}"));
-            return Err(Halt::Failed(name.clone(), error));
+            return Err(Halt::Failed(name.clone(), Box::new(error)));
         };
         // A former leader may have stored the second stage already.
         let write = second_stage(&current).map(|spec| self.store(service, &spec, None));
@@ -417,8 +417,12 @@ impl<'a> Planner<'a> {
     /// Adds the service's last write to `writes`.
     fn finish(&self, service: &PlannedService, mut writes: Vec<Write>) -> Result<(Vec<Write>, Stage), Halt> {
         let current = self.read_current(service)?;
+        let admitted = service.admitted.as_ref();
+        let is_stored = |admitted| current.is_some_and(|current| !differs(admitted, &current.spec));
         match &service.change {
             Change::None => {}
+            // A former leader has created it. An update would drop the guards that it has inherited.
+            Change::Store(_) if service.before.is_none() && admitted.is_some_and(is_stored) => {}
             Change::Store(spec) => writes.push(self.store(service, spec, current)),
             Change::Remove => writes.push(Write::Remove(service.name.clone())),
         }

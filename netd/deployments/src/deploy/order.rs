@@ -14,6 +14,7 @@ use model::{
     egress::{check_pair, gateway_of},
     https::{self, RouteKey},
     spec::{PortList, Resources},
+    task_data::may_be_kept_for,
 };
 
 use super::{Change, Goal, PlannedService, Prerequisite};
@@ -35,6 +36,13 @@ struct Graph {
     edges: Vec<BTreeSet<usize>>,
 }
 
+/// The `depends_on` that have a job at either end, or the others.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dependencies {
+    WithJob,
+    WithoutJob,
+}
+
 /// Returns the services with their prerequisites, each after those. Fails if no order works.
 pub(super) fn arrange(services: Vec<Candidate>) -> Result<Vec<PlannedService>, ApiError> {
     let mut graph = Graph {
@@ -49,14 +57,15 @@ pub(super) fn arrange(services: Vec<Candidate>) -> Result<Vec<PlannedService>, A
             .zip(0..),
     );
 
-    for index in 0..graph.services.len() {
-        graph.add_dependencies(index, &indices);
-    }
+    // A job, such as a migration, keeps its place in any case. Any other dependency gives way to a gateway or a port.
+    graph.add_dependencies(&indices, Dependencies::WithJob);
     for index in 0..graph.services.len() {
         graph.add_gateways(index, &indices)?;
         graph.add_holders(index)?;
     }
+    graph.add_dependencies(&indices, Dependencies::WithoutJob);
     graph.add_route_moves()?;
+    graph.delay_removals(&indices);
     Ok(graph.into_sorted())
 }
 
@@ -96,16 +105,25 @@ impl Graph {
         Err(ApiError::new(Code::Conflict, message, hint))
     }
 
-    fn add_dependencies(&mut self, index: usize, indices: &BTreeMap<Name, usize>) {
-        for (name, dependency) in std::mem::take(&mut self.services[index].depends_on) {
-            let Some(&other) = indices.get(&name) else { continue };
-            let goal = match &self.services[other].next {
-                None => continue,
-                Some(spec) if spec.job.is_some() => Goal::Completed,
-                Some(_) if dependency.ready => Goal::Ready,
-                Some(_) => Goal::Started,
-            };
-            self.add(index, other, Some(goal), dependency.optional);
+    /// Adds one kind of `depends_on`, except those that would close a cycle.
+    fn add_dependencies(&mut self, indices: &BTreeMap<Name, usize>, kind: Dependencies) {
+        for index in 0..self.services.len() {
+            for (name, dependency) in self.services[index].depends_on.clone() {
+                let Some(&other) = indices.get(&name) else { continue };
+                let goal = match &self.services[other].next {
+                    None => continue,
+                    Some(spec) if spec.job.is_some() => Goal::Completed,
+                    Some(_) if dependency.ready => Goal::Ready,
+                    Some(_) => Goal::Started,
+                };
+                let is_job = self.services[index]
+                    .next
+                    .as_ref()
+                    .is_some_and(|spec| spec.job.is_some());
+                if (is_job || goal == Goal::Completed) == (kind == Dependencies::WithJob) {
+                    self.add(index, other, Some(goal), dependency.optional);
+                }
+            }
         }
     }
 
@@ -212,6 +230,42 @@ impl Graph {
             }
         }
         Ok(())
+    }
+
+    /// Lets a pruned service serve until its successor waits for nothing else, such as a migration.
+    ///
+    /// One with data does not, since that job may copy or convert its files.
+    fn delay_removals(&mut self, indices: &BTreeMap<Name, usize>) {
+        for taker in 0..self.services.len() {
+            let prerequisites = self.services[taker].planned.prerequisites.clone().into_iter();
+            let (removed, others): (Vec<_>, Vec<_>) = prerequisites
+                .partition(|other| self.services[indices[&other.service]].planned.change == Change::Remove);
+            for holder in &removed {
+                if self.has_data(indices[&holder.service]) {
+                    continue;
+                }
+                for other in &others {
+                    self.add(
+                        indices[&holder.service],
+                        indices[&other.service],
+                        other.goal,
+                        other.is_optional,
+                    );
+                }
+            }
+        }
+    }
+
+    /// Whether a service writes to a mount, or another is to mount a volume that netd has kept for it.
+    fn has_data(&self, index: usize) -> bool {
+        let planned = &self.services[index].planned;
+        let specs = self.services.iter().filter_map(|service| service.next.as_ref());
+        let mut mounts = specs.flat_map(|spec| &spec.run().mounts);
+        planned
+            .before
+            .iter()
+            .any(|spec| written_mounts(spec.run()).next().is_some())
+            || mounts.any(|mount| may_be_kept_for(&planned.name, &mount.source))
     }
 
     /// Keeps the given order wherever the prerequisites allow.

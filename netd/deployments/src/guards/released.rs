@@ -265,6 +265,14 @@ pub fn protect_successor(
     Ok(Some(warning))
 }
 
+/// Adds what a service inherits to its refusal, since the cause may be a guard that the client has not sent.
+pub fn mention_inheritance(mut refusal: ApiError, inheritance: Option<&str>) -> ApiError {
+    if let Some(inheritance) = inheritance {
+        refusal.message = format!("{}; {inheritance}, unless a label replaces that", refusal.message);
+    }
+    refusal
+}
+
 /// Removes [`INHERITED_GUARDS`] from `spec` if it changes a guard that no label names in `stored`, or labels one.
 pub fn drop_outdated_note(spec: &mut ServiceSpec, stored: &ServiceSpec) {
     let keeps_guards = |spec: &ServiceSpec| {

@@ -11,7 +11,10 @@ use cluster::{
     state::{Command, State, check_gateway_removal},
 };
 use model::{ApiError, Code, Intent, Name, NetworkSpec, ServiceSpec};
-use netd_deployments::{guards::released::INHERITED_GUARDS, has_same_files};
+use netd_deployments::{
+    guards::released::{INHERITED_GUARDS, mention_inheritance},
+    has_same_files,
+};
 use netd_https::proxy;
 use netd_lifecycle::ClusterMember;
 use netd_manager::Manager;
@@ -98,7 +101,7 @@ impl<'a> DryRun<'a> {
 
         match self.apply(command).await {
             Ok(()) => Ok(warnings),
-            Err(refusal) => Err(super::mention_inheritance(
+            Err(refusal) => Err(mention_inheritance(
                 with_hint_for_stack_file(&intent, refusal),
                 inheritance.as_deref(),
             )),

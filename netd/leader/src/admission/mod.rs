@@ -34,7 +34,7 @@ pub async fn admit(
 ) -> Result<Vec<String>, ApiError> {
     let (mut warnings, inheritance) = apply_guards(state, name, spec, base, query)?;
     if let Err(refusal) = admit_options(state, name, spec).await {
-        return Err(mention_inheritance(refusal, inheritance.as_deref()));
+        return Err(released::mention_inheritance(refusal, inheritance.as_deref()));
     }
     warnings.extend(inheritance);
 
@@ -55,14 +55,6 @@ pub async fn admit(
     warnings.extend(admission::admit_service(&intent, name, spec, side_effects)?);
     warnings.extend(https::password_warnings(state, name, spec));
     Ok(warnings)
-}
-
-/// Adds what a service inherits to its refusal, since the cause may be a guard that the client has not sent.
-pub fn mention_inheritance(mut refusal: ApiError, inheritance: Option<&str>) -> ApiError {
-    if let Some(inheritance) = inheritance {
-        refusal.message = format!("{}; {inheritance}, unless a label replaces that", refusal.message);
-    }
-    refusal
 }
 
 /// Gives `spec` the guards of its labels and of its predecessors. Returns the labels' warnings, and what it inherits.

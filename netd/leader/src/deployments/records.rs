@@ -5,11 +5,11 @@
 //! | key | value |
 //! |---|---|
 //! | `deployment.open.STACK` | the number of the deployment, until its client closes it |
-//! | `deployment.joined.STACK` | a [`Joined`], until the same time |
+//! | `deployment.joined.STACK/SERVICE` | the number of a deployment that has added this change to an earlier record, since it has changed no running service yet |
 //! | `deployment.change.STACK/SERVICE` | a [`RecordedChange`] |
 //! | `deployment.image.SERVICE` | the pushed image from before that change, which all nodes ask for |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use cluster::state::{MAX_COMMAND, Secret};
 use model::{
@@ -19,9 +19,9 @@ use model::{
     problem::Problem,
     pushed_image,
 };
-use netd_deployments::{differs, restored_spec};
+use netd_deployments::{deploy::unmarked, differs, restored_spec};
 use netd_util::shell::Word;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Serialize, de::DeserializeOwned};
 
 type Stored = BTreeMap<String, Secret>;
 /// New values of keys. `None` deletes one.
@@ -33,13 +33,6 @@ const CHANGE_PREFIX: &str = "deployment.change.";
 const IMAGE_PREFIX: &str = "deployment.image.";
 /// Leaves room in the command for the deletion of the earlier record.
 const MAX_CHANGE_BYTES: usize = MAX_COMMAND / 4 * 3;
-
-/// The changes that a deployment has added to the record of an earlier one, since it has changed no running service yet.
-#[derive(Default, Serialize, Deserialize)]
-struct Joined {
-    id: u64,
-    services: BTreeSet<Name>,
-}
 
 /// What a request does to a service.
 #[derive(Clone, Copy)]
@@ -130,18 +123,12 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
     }
 
     if stored.get(&open_key(&stack)).and_then(|value| decode(value).ok()) != Some(id) {
-        let joined = stored
-            .get(&joined_key(&stack))
-            .and_then(|value| decode::<Joined>(value).ok());
-        let mut joined = joined.filter(|joined| joined.id == id).unwrap_or_default();
         let is_job = current.iter().chain(&after).all(|spec| spec.job.is_some());
         if is_job || (current.is_none() && !stored.contains_key(&key)) {
-            joined.id = id;
-            joined.services.insert(name.clone());
-            edits.insert(joined_key(&stack), encode(&joined));
+            edits.insert(format!("{}{name}", joined_prefix(&stack)), encode(&id));
         } else {
             tracing::debug!(stack, id, "a new deployment begins with {name}");
-            edits = begin_record(stored, intent, &stack, id, &joined.services);
+            edits = begin_record(stored, intent, &stack, id);
         }
     }
 
@@ -152,6 +139,8 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
     };
     let before = match (earlier, current) {
         (None, current) => current,
+        // A leader has died between this record and its write. The stop for `pre_start` is no change by the user.
+        (Some(earlier), Some(current)) if current.replicas == 0 && earlier.after == after => earlier.before,
         // The user may have scaled or guarded the service between two attempts at the deployment.
         (
             Some(RecordedChange {
@@ -182,11 +171,13 @@ pub(super) fn record_write(stored: &Stored, intent: &Intent, id: u64, name: &Nam
 }
 
 /// Deletes the earlier record, except for the services that it has left stopped. Nobody wants to return to that stop.
-/// The changes of the `joined` services belong to the new deployment.
-fn begin_record(stored: &Stored, intent: &Intent, stack: &str, id: u64, joined: &BTreeSet<Name>) -> Edits {
-    let mut edits = Edits::from([(open_key(stack), encode(&id)), (joined_key(stack), None)]);
+/// The changes that `id` has added to it belong to the new deployment.
+fn begin_record(stored: &Stored, intent: &Intent, stack: &str, id: u64) -> Edits {
+    let mut edits = close(stored, stack);
+    edits.insert(open_key(stack), encode(&id));
     for (name, value) in list_by_service(stored, &change_prefix(stack)) {
-        if !joined.contains(&name) && unfinished_stop(intent, &name, value).is_none() {
+        let is_own = stored.get(&format!("{}{name}", joined_prefix(stack))) == encode(&id).as_ref();
+        if !is_own && unfinished_stop(intent, &name, value).is_none() {
             delete_change(&mut edits, stack, &name);
         }
     }
@@ -303,7 +294,11 @@ fn forget_stack(stored: &Stored, stack: &str) -> Edits {
 }
 
 pub(super) fn close(stored: &Stored, stack: &str) -> Edits {
-    let keys = [open_key(stack), joined_key(stack)].into_iter();
+    let prefix = joined_prefix(stack);
+    let joined = list_by_service(stored, &prefix).into_iter();
+    let keys = joined
+        .map(|(name, _)| format!("{prefix}{name}"))
+        .chain([open_key(stack)]);
     Edits::from_iter(keys.filter(|key| stored.contains_key(key)).map(|key| (key, None)))
 }
 
@@ -315,8 +310,8 @@ fn open_key(stack: &str) -> String {
     format!("{OPEN_PREFIX}{stack}")
 }
 
-fn joined_key(stack: &str) -> String {
-    format!("{JOINED_PREFIX}{stack}")
+fn joined_prefix(stack: &str) -> String {
+    format!("{JOINED_PREFIX}{stack}/")
 }
 
 fn change_prefix(stack: &str) -> String {
@@ -340,13 +335,6 @@ fn list_by_service<'a>(stored: &'a Stored, prefix: &str) -> Vec<(Name, &'a Secre
         .collect()
 }
 
-/// Returns a specification as clients read it.
-fn unmarked(spec: &ServiceSpec) -> ServiceSpec {
-    let mut spec = spec.clone();
-    spec.unmark();
-    spec
-}
-
 fn encode(value: &impl Serialize) -> Option<Secret> {
     serde_json::to_vec(value).ok().map(Secret)
 }
@@ -364,7 +352,8 @@ mod tests {
 
     /// Plays requests of the form `DEPLOYMENT SERVICE IMAGE`, where the deployment `hand` has no number.
     ///
-    /// An image that ends in `x0` gets no replicas. A number in place of the image scales the service.
+    /// An image that ends in `x0` gets no replicas. A number in place of the image scales the service. The service
+    /// `migrate` is a job.
     fn play(requests: &str) -> Stored {
         play_with_intent(requests).0
     }
@@ -389,7 +378,8 @@ mod tests {
     fn write_service(stored: &Stored, intent: &mut Intent, id: Option<u64>, name: Name, image: &str) -> Edits {
         let (image, replicas) = image.strip_suffix("x0").map_or((image, 1), |image| (image, 0));
         let spec = json!({"replicas": replicas, "labels": {STACK_LABEL: "shop"}, "run": {"image": image}});
-        let spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+        let mut spec: ServiceSpec = serde_json::from_value(spec).unwrap();
+        spec.job = (name.as_str() == "migrate").then(Default::default);
         let write = match image.parse() {
             Ok(replicas) => ServiceWrite::Scale(replicas),
             Err(_) if image == "rm" => ServiceWrite::Remove,
@@ -438,12 +428,33 @@ mod tests {
             ("2 a rm, 2 b rm, 2 c v1", "a v1x1, b v1x1, c new"),
             ("2 a v2, 2 b v2, hand a rm", "b v1x1"),
         ] {
-            let record = read(&play(&format!("1 a v1, 1 b v1, close, {requests}")), "shop").unwrap();
-            let found = record.services.iter().map(|(name, change)| match &change.before {
-                Some(spec) => format!("{name} {}x{}", spec.run().image.as_ref().unwrap(), spec.replicas),
-                None => format!("{name} new"),
-            });
-            assert_eq!(Vec::from_iter(found).join(", "), expected, "{requests}");
+            let stored = play(&format!("1 a v1, 1 b v1, close, {requests}"));
+            assert_eq!(list_former_states(&stored), expected, "{requests}");
+        }
+    }
+
+    fn list_former_states(stored: &Stored) -> String {
+        let record = read(stored, "shop").unwrap();
+        let states = record.services.iter().map(|(name, change)| match &change.before {
+            Some(spec) => format!("{name} {}x{}", spec.run().image.as_ref().unwrap(), spec.replicas),
+            None => format!("{name} new"),
+        });
+        Vec::from_iter(states).join(", ")
+    }
+
+    #[test]
+    fn a_deployment_that_changes_no_running_service_keeps_the_record() {
+        for (requests, expected) in [
+            ("3 migrate v3", "a v1x1, migrate v1x1"),
+            ("close, 3 migrate v3, close, 4 migrate v4", "a v1x1, migrate v1x1"),
+            ("3 c v1", "a v1x1, c new, migrate v1x1"),
+            // Once it changes one, it has a record of its own, which includes its earlier writes.
+            ("3 c v1, 3 b v3", "b v1x1, c new"),
+            ("3 c v1, close, 4 b v4", "b v1x1"),
+        ] {
+            let first = "1 a v0, 1 b v1, 1 migrate v1, close, 9 a v1, close";
+            let stored = play(&format!("{first}, 2 migrate v2, 2 a v2, {requests}"));
+            assert_eq!(list_former_states(&stored), expected, "{requests}");
         }
     }
 

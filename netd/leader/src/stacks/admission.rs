@@ -73,7 +73,26 @@ pub(super) async fn admit(
         after: &copy.intent(),
         resolve_images,
     };
-    checks.run().await?;
+    let held_ports = match checks.run().await {
+        Err(error) if error.retryable && head.options.is_dry_run => {
+            head.tell(&format!(
+                "the deployment would wait before its remaining checks, since {}",
+                error.message
+            ));
+            Vec::new()
+        }
+        result => result?,
+    };
+    for held_port in held_ports {
+        // The program may be the site that the deployment is to replace, and that runs until then.
+        if !head.options.is_dry_run {
+            return Err(held_port);
+        }
+        head.tell(&format!(
+            "warning: the deployment would be refused: {}",
+            held_port.message
+        ));
+    }
 
     if head.options.is_dry_run {
         head.view.preview = Some(preview::describe(&before, &copy.intent(), warnings));
@@ -90,9 +109,13 @@ pub(super) async fn admit(
     if !plan.is_rollback() {
         plan.record = Some(record_number(&plan));
     }
+    head.admitted_at_ms = netd_util::clock::unix_ms();
     head.view.state = DeploymentState::Running;
     head.view.revision = before.revision;
     head.show_changes(&plan);
+    if !head.options.is_dry_run {
+        head.check_size()?;
+    }
     Ok(plan)
 }
 
@@ -130,21 +153,35 @@ async fn draft(
     stranded.extend(on_silent_nodes.keys().cloned());
     images::resolve(&leader.manager, &files, &mut request, &stranded, head).await?;
 
-    let inherit_guards = |name: &Name, spec: &mut ServiceSpec| {
-        let state = LeaderState::of_log(&leader.manager);
-        let query = CheckQuery::resolving_image(Some(false));
-        // The trial on the copy reports a refusal.
-        let _ = admission::apply_guards(state, name, spec, &ServiceSpec::default(), query);
-    };
-    let around = Surroundings {
-        stack: &head.stack,
-        intent: &leader.intent(),
-        id: head.view.id,
-        ended,
-        stranded,
-        inherit_guards: &inherit_guards,
-    };
-    let (plan, notes) = deploy::draft(&request, &around)?;
+    let intent = leader.intent();
+    check_seen(&intent, &request)?;
+    let (manager, stack, id) = (leader.manager.clone(), head.stack.clone(), head.view.id);
+    // Each service is compared with each other one, which must not block an async thread.
+    let drafting = netd_support::sync::spawn_blocking(move || {
+        let inherit_guards = |name: &Name, spec: &mut ServiceSpec| {
+            let query = CheckQuery::resolving_image(Some(false));
+            // The trial on the copy reports a refusal.
+            let _ = admission::apply_guards(
+                LeaderState::of_log(&manager),
+                name,
+                spec,
+                &ServiceSpec::default(),
+                query,
+            );
+        };
+        let around = Surroundings {
+            stack: &stack,
+            intent: &intent,
+            id,
+            ended,
+            stranded,
+            inherit_guards: &inherit_guards,
+        };
+        deploy::draft(&request, &around)
+    });
+    let (plan, notes) = drafting
+        .await
+        .map_err(|e| ApiError::internal("planning a deployment", e))??;
     notes.iter().for_each(|note| head.tell(note));
 
     for service in &plan.services {
@@ -158,6 +195,17 @@ async fn draft(
         }
     }
     Ok(plan)
+}
+
+/// Fails if a service has changed since the client has derived its specification from it.
+fn check_seen(intent: &Intent, request: &StackSpec) -> Result<(), ApiError> {
+    for (name, service) in request.services.iter().filter(|(name, _)| request.selects(name)) {
+        let changed = intent.services.get(name).map_or(0, |stored| stored.changed);
+        if let Some(seen) = service.seen.filter(|seen| *seen != changed) {
+            return Err(cluster::state::changed_meanwhile(name, changed, seen).into());
+        }
+    }
+    Ok(())
 }
 
 /// Finds the services of a Compose project whose tasks have ended, and those of any stack that wait for dead nodes.

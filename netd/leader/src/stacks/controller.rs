@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use cluster::state::etag;
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
-use model::{ApiError, Code};
+use model::{ApiError, Code, Intent};
 use netd_deployments::deploy::{Event, Move, Phase, Plan, Stage, Write, next_moves, with_object_name};
 use netd_lifecycle::Daemon;
 use netd_manager::{Condition, Manager};
@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use super::{
     SUBMITTED, WAITS, admission, ending, lock,
     observer::{Snapshot, TaskObserver},
+    project::PULLING,
     store::{self, Head, Work},
 };
 use crate::{
@@ -27,6 +28,8 @@ use crate::{
 
 /// The shortest pause between two looks at the tasks. It grows with the time that a look takes.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// After this time the remaining moves are planned anew, so that progress shows and a cancellation gets the lock.
+const MAX_BATCH_TIME: Duration = Duration::from_secs(1);
 /// The pause after a failure that may pass.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -67,7 +70,6 @@ async fn serve_turn(leader: &Leader, stack: &str) -> Result<(), ApiError> {
     let Some((head, plan)) = begin_turn(leader, stack).await? else {
         return Ok(());
     };
-    let id = head.view.id;
     let deployment = Deployment {
         leader,
         observer: Some(TaskObserver::new(leader, &head)),
@@ -76,7 +78,7 @@ async fn serve_turn(leader: &Leader, stack: &str) -> Result<(), ApiError> {
         failing_since: None,
     };
     let result = deployment.carry_out().await;
-    WAITS.get(&leader.member).lock().remove(&id);
+    WAITS.get(&leader.member).lock().remove(stack);
     result
 }
 
@@ -106,6 +108,7 @@ async fn begin_turn(leader: &Leader, stack: &str) -> Result<Option<(Head, Plan)>
                 store::write(manager, &mut head, Some(&Work::Admitted(Box::new(plan.clone())))).await?;
                 return Ok(Some((head, plan)));
             }
+            Err(error) if error.reason == PULLING => drop(guard),
             Err(error) if error.retryable && began.elapsed() < stored.options.timeout => drop(guard),
             Err(error) => return ending::abort(leader, stored, error).await.map(|_| None),
         }
@@ -184,14 +187,30 @@ impl Deployment<'_> {
         let known = count_lines(&self.head);
         observer.notes.drain(..).for_each(|note| self.head.tell(&note));
         let lines = std::mem::take(&mut observer.lines);
-        WAITS.get(&self.leader.member).lock().insert(self.head.view.id, lines);
+        WAITS
+            .get(&self.leader.member)
+            .lock()
+            .insert(self.head.stack.clone(), lines);
         self.observer = Some(observer);
         Ok((moves, count_lines(&self.head) > known))
     }
 
+    /// Whether somebody has changed the service of `next` since that was planned.
+    fn is_outdated(&self, next: &Move) -> bool {
+        let (Event::Stage(name, _), Some(observer)) = (&next.event, &self.observer) else {
+            return false;
+        };
+        let changed = |intent: &Intent| intent.services.get(name).map(|service| service.changed);
+        changed(&observer.snapshot.intent) != changed(&self.leader.intent())
+    }
+
     /// Makes the moves, up to the first write that fails. Returns false if that is to be tried again.
     async fn make(&mut self, moves: Vec<Move>) -> bool {
+        let began = Instant::now();
         for next in moves {
+            if began.elapsed() > MAX_BATCH_TIME || self.is_outdated(&next) {
+                break;
+            }
             for write in &next.writes {
                 let (kind, name) = write.object();
                 tracing::debug!(stack = self.head.stack, "writing the {kind} {name}");

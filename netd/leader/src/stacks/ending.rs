@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, time::Duration};
 use cluster::state::Command;
 use model::{
     ApiError, Code, Intent, Name,
-    api::{DeploymentState, DeploymentView, FileKind, LogsRequest, TaskState},
+    api::{DeploymentState, DeploymentView, FileKind, LogLine, LogsRequest, TaskState},
 };
 use netd_deployments::{
-    deploy::{Change, Event, Plan, PlannedService, Progress, Stage, unmarked},
+    deploy::{Change, Event, Plan, PlannedService, Stage, unmarked},
     logins::{OWNER_LABEL, credentials_of},
     plan_rollback,
     waits::{Observation, describe_awaited, service_progress},
@@ -26,7 +26,7 @@ use crate::{deployments, log_writes::commit, volumes::leader::Leader};
 const MAX_OUTPUTS: usize = 3;
 const OUTPUT_LINES: u64 = 10;
 const MAX_LINE_CHARS: usize = 300;
-const OUTPUT_TIMEOUT: Duration = Duration::from_secs(3);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The most services that one sentence names.
 const MAX_NAMED: usize = 10;
 
@@ -46,7 +46,7 @@ pub(super) async fn end(leader: &Leader, mut head: Head, plan: Option<&Plan>) ->
         let running = count_tasks(leader, &mut head, plan).await?;
         head.show_changes(plan);
         if plan.has_failed(&head.progress) {
-            head.view.error = Some(explain_failure(leader, &head.progress, plan, &running).await);
+            head.view.error = Some(explain_failure(leader, &head, plan, &running).await);
         } else {
             for error in head.progress.failures.clone().into_values().flatten() {
                 head.tell(&format!(
@@ -54,8 +54,12 @@ pub(super) async fn end(leader: &Leader, mut head: Head, plan: Option<&Plan>) ->
                     error.message
                 ));
             }
-            // The same file then counts as a new deployment, as it must if a tag has moved.
-            deployments::close(&leader.manager, &head.stack).await?;
+            // The same file then counts as a new deployment, as it must if a tag has moved. But the whole file may yet
+            // continue a deployment that has failed.
+            let record = deployments::read(&leader.manager, &head.stack);
+            if !plan.is_partial || record.is_ok_and(|record| record.open_id == plan.record) {
+                deployments::close(&leader.manager, &head.stack).await?;
+            }
         }
         pass_on_changes_by_hand(leader, &head, plan).await?;
     }
@@ -134,13 +138,14 @@ fn describe_tasks(service: &PlannedService, observed: &Observation, ready: usize
 }
 
 /// Says which services have failed and why, what they have written last, what runs now, and how to go back.
-async fn explain_failure(leader: &Leader, progress: &Progress, plan: &Plan, running: &[String]) -> ApiError {
+async fn explain_failure(leader: &Leader, head: &Head, plan: &Plan, running: &[String]) -> ApiError {
+    let progress = &head.progress;
     let mut errors = Vec::from_iter(progress.error.clone());
     for service in &plan.services {
         if let Some(Some(error)) = progress.failures.get(&service.name) {
             let mut error = error.clone();
             if errors.len() < MAX_OUTPUTS && matches!(error.code, Code::NotConverged | Code::Degraded) {
-                let output = timeout(OUTPUT_TIMEOUT, read_last_output(leader, progress, service)).await;
+                let output = timeout(OUTPUT_TIMEOUT, read_last_output(leader, head, service)).await;
                 error.message.extend(output.ok().flatten());
             }
             errors.push(error);
@@ -159,7 +164,7 @@ async fn explain_failure(leader: &Leader, progress: &Progress, plan: &Plan, runn
         let mut running = running.to_vec();
         running.extend((!left_out.is_empty()).then(|| format!("not changed: {}", list_at_most(&left_out, MAX_NAMED))));
         let skipped = running.len().saturating_sub(2 * MAX_NAMED);
-        lines.push(format!("what runs now:\n  {}", running[skipped..].join("\n  ")));
+        lines.push(format!("what runs now:\n- {}", running[skipped..].join("\n- ")));
     }
 
     let mut hints = Vec::from_iter(find_way_back(leader, plan));
@@ -175,8 +180,8 @@ async fn explain_failure(leader: &Leader, progress: &Progress, plan: &Plan, runn
 }
 
 /// Returns the last lines of the task that has failed, or else of one that is not ready, as a part of a message.
-async fn read_last_output(leader: &Leader, progress: &Progress, service: &PlannedService) -> Option<String> {
-    let name: &Name = match progress.stage(&service.name) {
+async fn read_last_output(leader: &Leader, head: &Head, service: &PlannedService) -> Option<String> {
+    let name: &Name = match head.progress.stage(&service.name) {
         Stage::PreStart { completed, .. } => &service.steps.get(completed)?.name,
         Stage::Pending | Stage::Stopping => return None,
         _ => &service.name,
@@ -197,8 +202,8 @@ async fn read_last_output(leader: &Leader, progress: &Progress, service: &Planne
 
     let request = LogsRequest {
         tail: Some(OUTPUT_LINES),
-        // A rollback has started another task in the slot since.
-        tail_before_ms: failed.map(|task| unix_ms().saturating_sub(task.since_s * 1000) + 100),
+        // A rollback has started another task in the slot since. The age is in whole seconds, and may be one too high.
+        tail_before_ms: (!task.desired).then(|| unix_ms().saturating_sub(task.since_s * 1000) + 1000),
         ..LogsRequest::default()
     };
     let logs = leader
@@ -206,7 +211,9 @@ async fn read_last_output(leader: &Leader, progress: &Progress, service: &Planne
         .logs(name, Some(task.slot), &request, &facts, None)
         .await
         .ok()?;
-    let lines = logs.lines.iter().filter(|line| line.node == task.node);
+    // The slot's log also has the output of earlier deployments.
+    let is_new = |line: &&LogLine| line.node == task.node && line.at_ms.is_none_or(|at| at >= head.admitted_at_ms);
+    let lines = logs.lines.iter().filter(is_new);
     let text = String::from_iter(lines.map(|line| format!("\n  | {:.MAX_LINE_CHARS$}", line.line)));
     (!text.is_empty()).then(|| format!("\nthe last output of {} on {}:{text}", task.id, task.hostname))
 }
@@ -239,7 +246,7 @@ async fn pass_on_changes_by_hand(leader: &Leader, ended: &Head, plan: &Plan) -> 
         };
         let mut updated = request.clone();
         for (name, service) in &mut updated.services {
-            plan.pass_on_changes_by_hand(&ended.progress, &intent, name, &mut service.spec);
+            plan.pass_on_changes_by_hand(&ended.progress, &intent, name, service);
         }
         if updated != request {
             store::write(&leader.manager, &mut waiting, Some(&Work::Deploy(updated))).await?;

@@ -56,8 +56,8 @@ pub(super) fn take_files(
                 for user in users.get(other.as_str()).into_iter().flatten() {
                     let is_pruned = request.prune && is_of_stack(&intent.services[*user].spec.labels, &head.stack);
                     let is_job_of_step = model::is_pre_start_job(&intent.services[*user].spec.labels);
-                    if !(request.services.contains_key(*user) && request.selects(user)) && !is_pruned && !is_job_of_step
-                    {
+                    let is_deployed = request.services.contains_key(*user) && request.selects(user);
+                    if !is_deployed && !is_pruned && !is_job_of_step {
                         head.tell(&format!(
                             "{user} is not part of this deployment, and keeps other content in the {kind} {other}"
                         ));

@@ -42,7 +42,8 @@ pub(super) struct HostChecks<'a> {
 }
 
 impl HostChecks<'_> {
-    pub(super) async fn run(&self) -> Result<(), ApiError> {
+    /// Returns the refusals of ports that programs hold, which a dry run only reports.
+    pub(super) async fn run(&self) -> Result<Vec<ApiError>, ApiError> {
         // This comes first, so that a node which returns meanwhile is asked about all services.
         for job in &self.plan.earlier_jobs {
             check_job_has_ended(self.leader, job)?;
@@ -59,15 +60,15 @@ impl HostChecks<'_> {
                 checks.push(self.check_service(service, spec).boxed());
             }
         }
-        stream::iter(checks).buffered(CONCURRENT_CHECKS).try_collect().await
+        let held_ports: Vec<_> = stream::iter(checks).buffered(CONCURRENT_CHECKS).try_collect().await?;
+        Ok(held_ports.into_iter().flatten().collect())
     }
 
-    async fn check_service(&self, service: &PlannedService, spec: &ServiceSpec) -> Result<(), ApiError> {
+    async fn check_service(&self, service: &PlannedService, spec: &ServiceSpec) -> Result<Option<ApiError>, ApiError> {
         let name = &service.name;
         let checked = async {
             self.check_data(service, spec).await?;
-            self.check_task(service, name, spec, service.before.as_ref()).await?;
-            self.check_ports(service, spec).await
+            self.check_task(service, name, spec, service.before.as_ref()).await
         };
         checked.await.map_err(with_object_name("service", name))?;
 
@@ -78,7 +79,8 @@ impl HostChecks<'_> {
         if service.follows_stop && spec.job.is_none() && spec.replicas > 0 && !self.plan.is_rollback() {
             self.check_can_start(service, spec).await?;
         }
-        Ok(())
+        let held_port = self.check_ports(service, spec).await.err();
+        Ok(held_port.map(with_object_name("service", name)))
     }
 
     async fn check_data(&self, service: &PlannedService, spec: &ServiceSpec) -> Result<(), ApiError> {
@@ -153,9 +155,8 @@ impl HostChecks<'_> {
         // A task on the host's network holds its ports like any other program there.
         let mut on_host_network = self.removed().filter(|(_, before)| before.run().host_network);
         if let Some((holder, _)) = on_host_network.next() {
-            error
-                .hint
-                .push_str(&format!("\nif {holder} holds it, first: netctl service rm {holder}"));
+            let remedy = format!("\nif {holder} holds it, first: netctl service rm {}", Word(holder));
+            error.hint.push_str(&remedy);
         }
         Err(error)
     }
@@ -183,7 +184,7 @@ impl HostChecks<'_> {
                 .removed()
                 .any(|(_, before)| before.replicas > 0 && before.job.is_none()),
         };
-        if !has_tasks_to_lose || DataRules::of(self.after, spec) != DataRules::Stay {
+        if !has_tasks_to_lose || !DataRules::of(self.after, spec).covers_all_data() {
             return Ok(());
         }
 

@@ -32,7 +32,7 @@ mod rollback;
 mod store;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     sync::Arc,
     time::Duration,
@@ -44,6 +44,7 @@ use model::{
     format,
 };
 use netd_lifecycle::{Daemon, MemberLocal};
+use netd_util::shell::Word;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, MutexGuard, Notify};
 
@@ -53,13 +54,15 @@ use crate::{leading::SharedState, log_writes::commit, volumes::leader::Leader};
 
 /// The longest name of a stack, in bytes.
 const MAX_NAME: usize = 255;
+/// The most deployments of one stack that wait or run.
+const MAX_OPEN: usize = 16;
 
 /// Held while the deployments of a stack are changed. A hash of its name chooses one.
 static LOCKS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
 /// Wakes the controller for a new deployment.
 static SUBMITTED: Notify = Notify::const_new();
-/// What the services of each running deployment wait for, by its number. That changes too often for the log.
-static WAITS: MemberLocal<SharedState<BTreeMap<u64, BTreeMap<Name, String>>>> = MemberLocal::new();
+/// What the services of each running deployment wait for, by its stack. That changes too often for the log.
+static WAITS: MemberLocal<SharedState<BTreeMap<String, BTreeMap<Name, String>>>> = MemberLocal::new();
 
 /// How a deployment is carried out.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
@@ -94,10 +97,13 @@ pub async fn submit(
         } else {
             Some(lock(&stack).await)
         };
-        match store::find(&leader.manager, &stack, id) {
+        let result = match store::find(&leader.manager, &stack, id) {
             Some(head) => Ok(head.view),
             None => take(&leader, &stack, id, request, options).await,
-        }
+        };
+        // A write that has timed out may yet have entered the log.
+        SUBMITTED.notify_one();
+        result
     }));
     task.await.map_err(|e| ApiError::internal("admitting a stack", e))?
 }
@@ -112,6 +118,14 @@ async fn take(
     let manager = &leader.manager;
     let ahead = store::list_open(manager, stack);
     let is_its_turn = ahead.is_empty() || options.is_dry_run;
+    if !is_its_turn && ahead.len() >= MAX_OPEN {
+        let message = format!("{MAX_OPEN} deployments of {stack} wait or run already");
+        return Err(ApiError::new(
+            Code::Conflict,
+            message,
+            format!("netctl stack watch {}", Word(stack)),
+        ));
+    }
     let mut head = Head {
         stack: stack.to_owned(),
         sequence: store::list(manager, stack).last().map_or(0, |last| last.sequence + 1),
@@ -128,9 +142,6 @@ async fn take(
         Some(request) => {
             let mut request = parts::assemble(&leader.member, stack, request)?;
             complete_request(stack, &mut request)?;
-            if is_its_turn {
-                check_seen(leader, &request)?;
-            }
             let (stored, intent) = manager.store.with(|state| (state.files().clone(), state.intent()));
             let commands = files::take_files(&mut request, &stored, &intent, &mut head)?;
             (Work::Deploy(Box::new(request)), commands)
@@ -146,25 +157,29 @@ async fn take(
         return Ok(head.view);
     }
 
+    head.check_size()?;
     for command in file_commands {
         commit(manager, command).await?;
     }
     head.mark_files_as_created();
     store::write(manager, &mut head, Some(&work)).await?;
-    SUBMITTED.notify_one();
     Ok(head.view)
 }
 
 /// Returns the stack's latest deployments, the oldest first, or only the one with the number `id`.
-pub fn list(leader: &Leader, stack: &str, id: Option<u64>) -> Vec<DeploymentView> {
+pub async fn list(leader: &Leader, stack: &str, id: Option<u64>) -> Vec<DeploymentView> {
     let heads = match id {
         Some(id) => Vec::from_iter(store::find(&leader.manager, stack, id)),
-        None => store::list(&leader.manager, stack),
+        None => {
+            // A deployment that is being admitted is not stored yet.
+            let _lock = lock(stack).await;
+            store::list(&leader.manager, stack)
+        }
     };
     let waits = WAITS.get(&leader.member);
     let views = heads.into_iter().map(|Head { mut view, .. }| {
         if !view.state.has_ended() {
-            view.progress = waits.lock().get(&view.id).cloned().unwrap_or_default();
+            view.progress = waits.lock().get(stack).cloned().unwrap_or_default();
         }
         view
     });
@@ -216,6 +231,15 @@ fn complete_request(stack: &str, request: &mut StackSpec) -> Result<(), ApiError
         );
     }
 
+    let mut jobs = BTreeSet::new();
+    let mut steps = request.services.values().flat_map(|service| &service.pre_start);
+    if let Some(step) = steps.find(|step| !jobs.insert(&step.name)) {
+        return invalid(
+            format!("two steps of pre_start are named {}", step.name),
+            "rename one of them",
+        );
+    }
+
     let mut labels = Vec::from_iter(request.networks.values_mut().map(|network| &mut network.labels));
     let files = request.secrets.values_mut().chain(request.configs.values_mut());
     labels.extend(files.map(|file| &mut file.labels));
@@ -225,18 +249,6 @@ fn complete_request(stack: &str, request: &mut StackSpec) -> Result<(), ApiError
     }
     for labels in labels {
         labels.insert(STACK_LABEL.to_owned(), stack.to_owned());
-    }
-    Ok(())
-}
-
-/// Fails if a service has changed since the client has derived its specification from it.
-fn check_seen(leader: &Leader, request: &StackSpec) -> Result<(), ApiError> {
-    let intent = leader.intent();
-    for (name, service) in request.services.iter().filter(|(name, _)| request.selects(name)) {
-        let changed = intent.services.get(name).map_or(0, |stored| stored.changed);
-        if let Some(seen) = service.seen.filter(|seen| *seen != changed) {
-            return Err(cluster::state::changed_meanwhile(name, changed, seen).into());
-        }
     }
     Ok(())
 }

@@ -167,7 +167,7 @@ pub(super) struct TaskObserver {
 enum Unmet {
     Pending {
         line: String,
-        error: ApiError,
+        error: Box<ApiError>,
         deadline: Duration,
     },
     Failed(ApiError),
@@ -197,7 +197,8 @@ impl Observer for TaskObserver {
                         .push(format!("warning: {}; the deployment goes on without it", error.message));
                     Outcome::Reached
                 }
-                Err(Unmet::Pending { error, .. } | Unmet::Failed(error)) => Outcome::Failed(error),
+                Err(Unmet::Pending { error, .. }) => Outcome::Failed(*error),
+                Err(Unmet::Failed(error)) => Outcome::Failed(error),
             };
         }
         let result = watch.result.clone();
@@ -222,7 +223,11 @@ impl TaskObserver {
 
     fn pending(&self, line: String, error: ApiError) -> Unmet {
         let deadline = self.timeout;
-        Unmet::Pending { line, error, deadline }
+        Unmet::Pending {
+            line,
+            error: Box::new(error),
+            deadline,
+        }
     }
 
     fn check(&mut self, watch: &mut Watch, planned: &PlannedService, name: &Name, goal: Goal) -> Result<(), Unmet> {
@@ -300,7 +305,11 @@ impl TaskObserver {
             let message = format!("{id} may still run on {hostname}, although {name} has given it up");
             let error = not_converged(message, &format!("deploy again when {id} has stopped"));
             let deadline = self.timeout + stop_grace;
-            return Err(Unmet::Pending { line, error, deadline });
+            return Err(Unmet::Pending {
+                line,
+                error: Box::new(error),
+                deadline,
+            });
         }
 
         for EndingTask { id, hostname, .. } in &ending {
@@ -313,7 +322,7 @@ impl TaskObserver {
             if goal == Goal::Stopped && lease.is_some_and(|lease| watch.began.elapsed() < lease) {
                 return Err(Unmet::Pending {
                     line: format!("{name}: waiting until the lease of {id} on {hostname} has ended"),
-                    error: not_converged(format!("{id} may still run on {hostname}"), ""),
+                    error: Box::new(not_converged(format!("{id} may still run on {hostname}"), "")),
                     deadline: Duration::MAX,
                 });
             }
@@ -388,7 +397,11 @@ impl TaskObserver {
                         line.trim_start_matches(&format!("{name}: "))
                     );
                 }
-                Err(Unmet::Pending { line, error, deadline })
+                Err(Unmet::Pending {
+                    line,
+                    error: Box::new(error),
+                    deadline,
+                })
             }
             Verdict::Reached(_) if watch.tasks.is_none() => {
                 watch.tasks = Some((Wait::new(until, required, timeout), Instant::now()));
@@ -397,7 +410,7 @@ impl TaskObserver {
             // A rollout that tolerates failures also ends if a rule for data has held a task's replacement.
             Verdict::Reached(_) => match outdated.filter(|_| goal == Goal::Replaced) {
                 Some(line) => Err(Unmet::Pending {
-                    error: not_converged(line.clone(), &format!("netctl service ps {name}")),
+                    error: Box::new(not_converged(line.clone(), &format!("netctl service ps {name}"))),
                     line,
                     deadline,
                 }),

@@ -33,6 +33,8 @@ const ENDED_LIFETIME_SECS: u64 = 600;
 const MAX_ENDED: usize = 16;
 /// The most notes, and the most warnings, that a head keeps.
 const MAX_LINES: usize = 200;
+/// The most changed fields that it names.
+const MAX_FIELDS: usize = 500;
 
 type Edits = BTreeMap<String, Option<Secret>>;
 
@@ -55,6 +57,8 @@ pub(super) struct Head {
     pub(super) needed_files: BTreeSet<(FileKind, String)>,
     /// Counts the writes of its [`Work`].
     pub(super) version: u32,
+    /// When it was admitted, in milliseconds since 1970.
+    pub(super) admitted_at_ms: u64,
     /// When it has ended, in seconds since 1970.
     pub(super) ended_at: u64,
 }
@@ -85,6 +89,28 @@ impl Head {
     /// Lets the view show how far the changes of `plan` have come.
     pub(super) fn show_changes(&mut self, plan: &Plan) {
         self.view.changes = [self.created_files.clone(), plan.list_changes(&self.progress)].concat();
+        let mut room = if self.options.is_dry_run {
+            usize::MAX
+        } else {
+            MAX_FIELDS
+        };
+        for change in &mut self.view.changes {
+            change.fields.truncate(room);
+            room -= change.fields.len();
+        }
+    }
+
+    /// Fails unless the head fits into one entry of the log, with room for its progress.
+    pub(super) fn check_size(&self) -> Result<(), ApiError> {
+        if encode(self)?.0.len() <= MAX_COMMAND / 2 {
+            return Ok(());
+        }
+        let message = format!(
+            "the names of the objects of {} exceed {} KiB",
+            self.stack,
+            MAX_COMMAND >> 11
+        );
+        Err(ApiError::new(Code::Invalid, message, "deploy it in parts, with --only"))
     }
 
     pub(super) fn mark_files_as_created(&mut self) {

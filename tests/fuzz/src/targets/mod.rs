@@ -26,6 +26,7 @@ mod records;
 mod rpc;
 mod rules;
 mod stack_file;
+mod stack_request;
 mod state;
 mod template;
 mod trace;
@@ -190,6 +191,11 @@ pub fn all() -> Vec<FuzzTarget> {
             name: "stored-records",
             seeds: records::seeds,
             open: records::open,
+        },
+        FuzzTarget {
+            name: "stack-request",
+            seeds: stack_request::seeds,
+            open: stack_request::open,
         },
         FuzzTarget {
             name: "problems",

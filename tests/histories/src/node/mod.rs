@@ -228,8 +228,10 @@ impl Node {
     fn start_process(&mut self, id: &EndpointId, tick: &mut Tick<'_>) {
         let slot = self.slots.get_mut(id).expect("the slot has asked for this start");
         let task = slot.last_started.as_ref().expect("a start stores its task");
-        if matches!(task.env["ROLE"].as_str(), "backup" | "import") {
-            slot.pending = Some((tick.now + Duration::from_secs(2), exit_with(0)));
+        match task.env["ROLE"].as_str() {
+            "backup" | "import" => slot.pending = Some((tick.now + Duration::from_secs(2), exit_with(0))),
+            "broken" => slot.pending = Some((tick.now, exit_with(1))),
+            _ => {}
         }
 
         let process = Process {

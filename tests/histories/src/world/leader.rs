@@ -18,7 +18,7 @@ use model::{
     verdict::{Condition, Verdict},
 };
 
-use super::World;
+use super::{World, controller::Turn};
 use crate::node::product::volume_rounds;
 
 /// What a new leader does not know.
@@ -26,6 +26,8 @@ use crate::node::product::volume_rounds;
 pub(crate) struct LeaderMemory {
     monitor: NodeMonitor,
     rollouts: Rollouts,
+    /// The running deployments, by their numbers.
+    pub(super) turns: BTreeMap<u64, Turn>,
     questions: volume_rounds::Questions,
     /// The nodes' responses that are on their way to the log. Other commands may overtake them.
     responses: Vec<VolumeChange>,
@@ -38,6 +40,7 @@ impl World {
         self.record_ends_of_jobs();
         self.monitor_nodes();
         self.advance_rollouts();
+        self.run_controller();
     }
 
     /// Commits the responses of the last round, and asks the nodes again.
@@ -62,9 +65,13 @@ impl World {
         for (name, service) in intent.services.iter().filter(|(_, service)| service.spec.job.is_some()) {
             for SlotNode { node, slot, .. } in self.observe_slots(&intent, name) {
                 let status = self.nodes[&node].reports.get(&EndpointId::task(name, slot));
-                if status.is_some_and(|status| job::is_final(service, slot, status)) {
+                if let Some(status) = status.filter(|status| job::is_final(service, slot, status)) {
                     let mut ends = JobEnds::default();
-                    ends.completed.insert(node, SlotSet::from_iter([slot]));
+                    let of_state = match status.state {
+                        TaskState::Complete => &mut ends.completed,
+                        _ => &mut ends.failed,
+                    };
+                    of_state.insert(node, SlotSet::from_iter([slot]));
                     self.propose(Command::EndJobTasks {
                         service: name.clone(),
                         generation: service.generation,

@@ -1,7 +1,17 @@
 //! A cluster of three simulated nodes, its log and its clock.
 
+mod admission;
+mod controller;
 mod deploy;
 mod leader;
+mod observer;
+// A symbolic link to the leader's private module.
+#[allow(
+    dead_code,
+    unreachable_pub,
+    reason = "the leader uses more of it than the simulation does"
+)]
+mod records;
 pub(crate) mod remedies;
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
@@ -19,7 +29,8 @@ use model::{
 use netd_gossip::facts::Facts;
 use stack_edits::Rng;
 
-use self::leader::LeaderMemory;
+use self::{controller::Deployments, leader::LeaderMemory};
+pub(crate) use self::{controller::Interruption, deploy::ConvertedFile};
 use crate::{
     history::{History, NODES, Settings},
     node::{Node, Tick, hostname},
@@ -34,6 +45,7 @@ const MAX_TICKS_TO_SETTLE: u32 = 1000;
 
 pub(crate) struct World {
     state: State,
+    pub(crate) deployments: Deployments,
     pub(crate) leader: LeaderMemory,
     pub(crate) nodes: BTreeMap<NodeId, Node>,
     pub(crate) oracle: Oracle,
@@ -43,6 +55,8 @@ pub(crate) struct World {
     pub(crate) rng: Rng,
     /// Ticks since the last event.
     pub(crate) quiet_ticks: u32,
+    /// The service of each process that has started, in their order.
+    pub(crate) starts: Vec<Name>,
     /// All events, if they were asked for.
     pub(crate) trace: Option<Vec<String>>,
 }
@@ -51,6 +65,7 @@ impl World {
     pub(crate) fn new(history: &History) -> World {
         let mut world = World {
             state: State::default(),
+            deployments: Deployments::default(),
             leader: LeaderMemory::default(),
             nodes: NODES.map(|id| (id, Node::new(id))).into(),
             oracle: Oracle::new(history.settings),
@@ -58,6 +73,7 @@ impl World {
             settled_at: Duration::ZERO,
             rng: Rng::new(0),
             quiet_ticks: 0,
+            starts: Vec::new(),
             trace: None,
         };
         world.form_cluster(history).expect("the cluster is valid");
@@ -88,6 +104,7 @@ impl World {
         };
         let mut fields = ClusterFields::default();
         fields.format = Some(format);
+        fields.acme_email = Some("admin@example.com".to_owned());
         fields.strict_protection = format == model::format::CURRENT;
         fields.worker_access = history.confines_workers.then_some(model::api::CallerRole::Read);
 
@@ -143,7 +160,7 @@ impl World {
     }
 
     pub(crate) fn is_settled(&self) -> bool {
-        self.settled_at == self.now
+        self.settled_at == self.now && !self.is_deploying()
     }
 
     /// Lets time pass until nothing happens any more.
@@ -155,6 +172,7 @@ impl World {
             };
             match seconds {
                 Some(seconds) if self.oracle.violation.is_none() => self.tick(seconds),
+                _ if self.is_deploying() => return self.oracle.fail(8, "a deployment never ends".to_owned()),
                 _ => return self.settled_at = self.now,
             }
         }
@@ -219,7 +237,23 @@ impl World {
                     .is_some_and(|service| cluster::volumes::is_surge(service, slot))
             });
             self.oracle.run_process(&mut self.nodes, id, &task, is_additional);
+            if let Some((service, _)) = task.slot() {
+                self.note_start(service);
+            }
         }
+    }
+
+    fn note_start(&mut self, service: Name) {
+        if let Some((owner, _step)) = service.as_str().split_once("-pre-start-") {
+            let processes = self.nodes.values().flat_map(|node| node.processes.keys());
+            if processes
+                .filter_map(EndpointId::slot)
+                .any(|(name, _)| name.as_str() == owner)
+            {
+                self.oracle.fail(8, format!("{service} starts while {owner} runs"));
+            }
+        }
+        self.starts.push(service);
     }
 
     /// Returns the endpoints of the tasks. One that moves, or has a rival on shared storage, waits for the end of those.

@@ -80,7 +80,7 @@ pub async fn create(netd: &Client, body: &Value, options: &Options) -> Result<Ou
     .await
 }
 
-/// Updates a service for a client of Docker's API. Unlike [`apply`], it keeps the addresses of a stack's ports.
+/// Updates a service for a client of Docker's API. Unlike [`apply`], it keeps a stack's pushed image, and the addresses of its ports.
 pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) -> Result<Outcome> {
     let mut swarm = request::parse_body(body)?;
     let mut stored = fetch_service(netd, name, options.version).await?;
@@ -91,9 +91,12 @@ pub async fn update(netd: &Client, name: &str, body: &Value, options: &Options) 
         swarm.name = render::name(&stored.name, &stored.service.spec);
     }
 
+    let kept_image_warning = request::keep_pushed_image(body, &mut swarm, &stored.service.spec);
     let kept_label_warning = request::keep_port_addresses(body, &mut swarm, &stored.service);
     let mut outcome = write_service(netd, &stored.name, swarm, &SentOrders::of(body), Some(&stored), options).await?;
-    outcome.warnings.extend(kept_label_warning);
+    outcome
+        .warnings
+        .extend(kept_image_warning.into_iter().chain(kept_label_warning));
     Ok(outcome)
 }
 

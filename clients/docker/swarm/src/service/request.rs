@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use model::{Name, ServiceSpec, api::NetworkInfo, intent::Service};
+use model::{IMAGE_LABEL, Name, ServiceSpec, api::NetworkInfo, intent::Service, pushed_image};
+use netd_deployments::PUSHED_FROM_LABEL;
 use serde_json::Value;
 
 use super::{
@@ -50,6 +51,31 @@ pub(super) fn keep_port_addresses(body: &Value, swarm: &mut Spec, stored: &Servi
         return None;
     }
     port_addresses::keep_in_stack(swarm, &stored.spec)
+}
+
+/// Keeps the image that netctl has pushed under the name that `docker stack deploy` sends. No registry may have it.
+/// Returns a warning if it does.
+pub(super) fn keep_pushed_image(body: &Value, swarm: &mut Spec, stored: &ServiceSpec) -> Option<String> {
+    let sent = swarm.task_template.container_spec.image.clone();
+    let pushed = pushed_image::of_spec(stored)?;
+    let is_same = stored.labels.get(PUSHED_FROM_LABEL) == Some(&sent)
+        && pushed_image::name(&sent, pushed_image::digest(pushed)?) == pushed;
+    if !is_same || is_edited_copy(body) {
+        return None;
+    }
+
+    let shown = spec_annotation::restore(&swarm.name, stored);
+    swarm.task_template.container_spec.image = shown.task_template.container_spec.image;
+    if let Some(placement) = shown.task_template.placement {
+        swarm.task_template.placement.get_or_insert_default().platforms = placement.platforms;
+    }
+    let labels = shown.labels.into_iter();
+    swarm
+        .labels
+        .extend(labels.filter(|(key, _)| [IMAGE_LABEL, PUSHED_FROM_LABEL].contains(&key.as_str())));
+    Some(format!(
+        "the image {sent} stays as netctl has pushed it; netctl's --push or docker's service update --image replaces it"
+    ))
 }
 
 /// Parses a body whose networks are given by name. All but `host` and `bridge` count as overlays, and need not exist.

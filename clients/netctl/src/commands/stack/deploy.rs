@@ -1,15 +1,8 @@
 //! `netctl stack deploy`: converts a stack file or a Compose project, submits it to the leader, and watches.
 
-use model::ApiError;
-
 use super::{
-    compose_names,
-    deploy_args::Deploy,
-    dry_run, effective,
-    inventory::{Inventory, stack_of},
-    remove,
-    report::Report,
-    request, sources, watch,
+    compose_names, deploy_args::Deploy, dry_run, effective, inventory::Inventory, report::Report, request, sources,
+    watch,
 };
 use crate::{CommandResult, commands::collisions, context::Context, output::stderr};
 
@@ -32,7 +25,9 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
         let (mut request, warnings) = request::build(cx, args, &cluster, &wanted, &selected).await?;
         if attempt == 1 {
             warnings.into_iter().for_each(|warning| report.warn(warning));
-            check_before_submitting(cx, &stack, &cluster, &request).await?;
+            for (_, service) in request.services.iter().filter(|(name, _)| request.selects(name)) {
+                collisions::warn_of_fixed_addresses(cx, &service.spec).await;
+            }
         }
 
         let parts = request::split(&mut request)?;
@@ -52,24 +47,4 @@ pub(super) async fn run(cx: &Context, args: &Deploy) -> CommandResult {
             Ok(view) => return effective::wait_and_report(cx, &args.wait, &cluster, &view, report).await,
         }
     }
-}
-
-/// Makes the checks that need the views of single nodes or of floating addresses.
-async fn check_before_submitting(
-    cx: &Context,
-    stack: &str,
-    cluster: &Inventory,
-    request: &model::api::StackSpec,
-) -> Result<(), ApiError> {
-    let pruned = cluster.services.iter().filter(|info| {
-        request.prune
-            && stack_of(&info.service.spec.labels) == Some(stack)
-            && !request.services.contains_key(&info.name)
-    });
-    remove::check_no_job_moves_an_address(cx, pruned, "--prune cannot remove it").await?;
-
-    for (_, service) in request.services.iter().filter(|(name, _)| request.selects(name)) {
-        collisions::warn_of_fixed_addresses(cx, &service.spec).await;
-    }
-    Ok(())
 }

@@ -1,9 +1,12 @@
 //! The arguments of `netctl stack deploy`.
 
-use clap::{Arg, ArgAction, Args, ValueEnum};
+use std::path::{Path, PathBuf};
 
-use super::{compose::ComposeArgs, files::Files, pushed_images::PushArgs, selection::Selection};
-use crate::context::WaitArgs;
+use clap::{Arg, ArgAction, Args, ValueEnum};
+use model::{ApiError, Code};
+
+use super::{compose::ComposeArgs, files::Files, selection::Selection};
+use crate::{CommandResult, context::WaitArgs};
 
 #[derive(Debug, Args)]
 #[command(mut_arg("detach", with_optional_value))]
@@ -70,4 +73,27 @@ pub(super) fn with_optional_value(flag: Arg) -> Arg {
     flag.default_value("false")
         .default_missing_value("true")
         .value_name("BOOL")
+}
+
+#[derive(Debug, Args)]
+pub(super) struct PushArgs {
+    /// Copy each image that this host's Docker has to the nodes, unless its registry has it too.
+    #[arg(long)]
+    pub(super) push: bool,
+    /// Run `docker compose build`, and copy the built images to the nodes.
+    #[arg(long)]
+    pub(super) build: bool,
+}
+
+impl PushArgs {
+    pub(super) fn check_files(&self, files: &[PathBuf]) -> CommandResult {
+        if self.build && files.iter().any(|file| file == Path::new("-")) {
+            return Err(ApiError::new(
+                Code::Invalid,
+                "--build needs files, not standard input",
+                "build first, and deploy with --push",
+            ));
+        }
+        Ok(())
+    }
 }

@@ -5,64 +5,36 @@
 //! their hooks (the steps of `pre_start`). A service keeps its pushed image until a flag pushes another one, or
 //! the files name another image.
 
-use std::{
-    collections::BTreeSet,
-    path::{Path, PathBuf},
-};
+use std::collections::BTreeSet;
 
-use clap::Args;
 use model::{
     ApiError, Code,
     api::{ImagePush, ServiceInfo},
     pushed_image,
 };
 use netd_compose::{Conversion, IMAGE_LABEL, STACK_LABEL};
+use netd_deployments::PUSHED_FROM_LABEL;
 use serde_json::json;
 
 use super::{
     bodies::{image_of, name_of},
+    deploy_args::{Deploy, Resolve},
     selection::Selected,
 };
-use crate::{CommandResult, context::Context, local_image, push};
-
-/// On a service with a pushed image, holds the name that the files give that image.
-const SOURCE_LABEL: &str = "netd.pushed-from";
-
-#[derive(Debug, Args)]
-pub(super) struct PushArgs {
-    /// Copy each image that this host's Docker has to the nodes, unless its registry has it too.
-    #[arg(long)]
-    push: bool,
-    /// Run `docker compose build`, and copy the built images to the nodes.
-    #[arg(long)]
-    pub(super) build: bool,
-}
-
-impl PushArgs {
-    pub(super) fn check_files(&self, files: &[PathBuf]) -> CommandResult {
-        if self.build && files.iter().any(|file| file == Path::new("-")) {
-            return Err(ApiError::new(
-                Code::Invalid,
-                "--build needs files, not standard input",
-                "build first, and deploy with --push",
-            ));
-        }
-        Ok(())
-    }
-}
+use crate::{context::Context, local_image, push};
 
 /// Pushes the images that the flags ask for, and writes their names and those of earlier pushes into `wanted`.
 ///
 /// `built` are the images that `--build` has just built. Returns the images that are neither pushed nor deployed yet.
 pub(super) async fn push_or_keep(
     cx: &Context,
-    args: &PushArgs,
-    dry_run: bool,
+    deploy: &Deploy,
     stack: &str,
     built: &BTreeSet<String>,
     wanted: &mut Conversion,
     selected: &Selected,
 ) -> Result<BTreeSet<String>, ApiError> {
+    let args = &deploy.images;
     let mut deployed: Vec<ServiceInfo> = cx.client.get("/v1/services").await?;
     deployed.retain(|info| label(info, STACK_LABEL) == Some(stack));
 
@@ -71,9 +43,9 @@ pub(super) async fn push_or_keep(
         let users = Vec::from_iter(deployed.iter().filter(|info| runs_image(info, &image)));
         let is_built = built.contains(&image);
         if (is_built || args.push) && needs_push(&image, is_built, &users).await? {
-            let pushed = push::for_service(cx, &image, dry_run).await?;
+            let pushed = push::for_service(cx, &image, deploy.dry_run).await?;
             replace_image(wanted, selected, &image, |_| Some(pushed.clone()));
-        } else if can_keep_pushed(&image, &users).await? {
+        } else if deploy.resolve_image != Resolve::Never && can_keep_pushed(&image, &users).await? {
             replace_image(wanted, selected, &image, |service| kept_image(service, &users));
             let note = format!("the image {image} stays as it was pushed; --build or --push replaces it");
             wanted.notes.push(note);
@@ -115,7 +87,7 @@ fn runs_image(info: &ServiceInfo, image: &str) -> bool {
     match pushed_name(info).and_then(pushed_image::digest) {
         Some(digest) => {
             pushed_name(info) == Some(&pushed_image::name(image, digest))
-                && label(info, SOURCE_LABEL).is_none_or(|source| source == image)
+                && label(info, PUSHED_FROM_LABEL).is_none_or(|source| source == image)
         }
         None => label(info, IMAGE_LABEL)
             .is_some_and(|spelled| netd_compose::normalize_image(spelled).is_ok_and(|name| name == image)),
@@ -143,11 +115,17 @@ async fn needs_push(image: &str, is_built: bool, users: &[&ServiceInfo]) -> Resu
 /// Whether one of `users` has a pushed image that stands for `image`.
 async fn can_keep_pushed(image: &str, users: &[&ServiceInfo]) -> Result<bool, ApiError> {
     let pushed = Vec::from_iter(users.iter().filter(|info| pushed_name(info).is_some()));
-    if pushed.iter().any(|info| label(info, SOURCE_LABEL).is_some()) {
+    if pushed.iter().any(|info| label(info, PUSHED_FROM_LABEL).is_some()) {
         return Ok(true);
     }
     // Without the label, only the repository is known, and the files may name another tag by now.
-    Ok(!pushed.is_empty() && local_image::why_not_in_registry(image).await?.is_some())
+    match pushed.first() {
+        Some(info) if local_image::why_not_in_registry(image).await?.is_some() => {
+            let message = format!("{} runs a pushed image, and no registry has {image}", info.name);
+            Err(ApiError::new(Code::Conflict, message, "add --build or --push"))
+        }
+        _ => Ok(false),
+    }
 }
 
 /// Returns the pushed image of `service` if it is among `users`, and otherwise that of another one.
@@ -191,7 +169,7 @@ fn replace_image(
             }
             body["TaskTemplate"]["ContainerSpec"]["Image"] = json!(pushed.name);
             body["Labels"][IMAGE_LABEL] = json!(pushed.name);
-            body["Labels"][SOURCE_LABEL] = json!(image);
+            body["Labels"][PUSHED_FROM_LABEL] = json!(image);
         }
     }
 }

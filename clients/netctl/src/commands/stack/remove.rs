@@ -33,9 +33,7 @@ pub(super) async fn run(cx: &Context, stacks: &[String], wait: &WaitArgs) -> Com
             continue;
         }
         let objects = cluster.only(stack);
-        if let Err(error) =
-            check_no_job_moves_an_address(cx, &objects.services, &format!("the stack {stack} stays")).await
-        {
+        if let Err(error) = check_no_job_moves_an_address(cx, &objects.services).await {
             errors.push(error);
             continue;
         }
@@ -59,14 +57,10 @@ pub(super) async fn run(cx: &Context, stacks: &[String], wait: &WaitArgs) -> Com
     combine_errors(errors)
 }
 
-/// Fails if one of the services that are to be `removed` moves a floating address. `consequence` ends the message.
+/// Fails if one of the services that are to be `removed` moves a floating address.
 ///
 /// The leader would refuse to remove such a job, but only after the stack's other services have changed.
-pub(super) async fn check_no_job_moves_an_address(
-    cx: &Context,
-    removed: impl IntoIterator<Item = &ServiceInfo>,
-    consequence: &str,
-) -> CommandResult {
+async fn check_no_job_moves_an_address(cx: &Context, removed: impl IntoIterator<Item = &ServiceInfo>) -> CommandResult {
     let jobs = removed.into_iter().filter(|info| info.service.spec.job.is_some());
     let jobs = Vec::from_iter(jobs.map(|info| info.name.as_str()));
     if jobs.is_empty() {
@@ -78,7 +72,7 @@ pub(super) async fn check_no_job_moves_an_address(
             let address = view.address;
             return Err(ApiError::new(
                 Code::Conflict,
-                format!("the job {} moves the address {address}, so {consequence}", mover.job),
+                format!("the job {} moves the address {address}, so its stack stays", mover.job),
                 format!("netctl address rm {address}"),
             ));
         }

@@ -30,8 +30,7 @@ pub(super) async fn convert_files_and_push_images(
         built = built_images::build(args, loaded, &mut wanted, &selected)?;
     }
 
-    let new_images =
-        pushed_images::push_or_keep(cx, &args.images, args.dry_run, &stack, &built, &mut wanted, &selected).await?;
+    let new_images = pushed_images::push_or_keep(cx, args, &stack, &built, &mut wanted, &selected).await?;
     if let Some(loaded) = loaded.filter(|_| args.resolve_image != Resolve::Never) {
         built_images::check_pullable(&loaded, &new_images).await?;
     }

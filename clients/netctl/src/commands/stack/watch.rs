@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use model::{
-    ApiError, Code,
+    ApiError, Code, Name,
     api::{DeploymentState, DeploymentView, ObjectChange, REQUEST_HEADER},
 };
 use netd_client::Client;
@@ -96,26 +96,21 @@ pub(super) async fn submit(
     let tries = async {
         let mut began = Instant::now();
         loop {
-            let error = match send(&netd).await {
-                Err(error) if error.retryable && !is_dry_run => error,
+            let mut error = match send(&netd).await {
+                Err(error) if !is_dry_run => error,
                 result => return result,
             };
             if error.reason == "pulling" {
                 began = Instant::now();
             }
             let is_unanswered = matches!(error.code, Code::Unreachable | Code::Unavailable);
-            if began.elapsed()
-                >= args.timeout.max(if is_unanswered {
-                    MIN_RECONNECT_TIME
-                } else {
-                    Duration::ZERO
-                })
-            {
-                return Err(if is_unanswered {
-                    going_on_error(stack, &error.message, "may have begun")
-                } else {
-                    error
-                });
+            if error.retryable && is_unanswered {
+                if began.elapsed() >= args.timeout.max(MIN_RECONNECT_TIME) {
+                    return Err(going_on_error(stack, &error.message, "may have begun"));
+                }
+            } else if !error.retryable || began.elapsed() >= args.timeout {
+                error.message.push_str("\nthis attempt has changed no service");
+                return Err(error);
             }
             progress.set_status(&format!("waiting, since {}", error.message));
             sleep(RETRY_DELAY).await;
@@ -212,32 +207,29 @@ impl Display {
         let is_live = self.progress.is_at_terminal() && !view.state.has_ended();
         let describe = |change: &ObjectChange| format!("{} {} is {}", change.kind, change.name, change.action);
         let mut lines = Vec::new();
-        for change in &view.changes {
-            let is_service = change.kind == "service";
-            if change.is_made && !self.is_quiet && !(is_service && is_live) {
-                self.print_once(describe(change));
-            }
-            let waiting = change
-                .name
-                .parse()
-                .ok()
-                .filter(|_| is_service)
-                .and_then(|name| view.progress.get::<model::Name>(&name));
-            match waiting {
-                Some(line) => lines.push(line.clone()),
-                None if is_service && is_live && change.is_made => {
-                    lines.push(format!("{}: {}", change.name, change.action))
-                }
-                None if is_service && is_live => lines.push(format!("{}: waiting for its turn", change.name)),
-                None => {}
-            }
-        }
-
         if view.state == DeploymentState::Waiting {
-            let name = Word(stack);
+            let cancel = format!("netctl stack cancel {}", Word(stack));
             lines.push(format!(
-                "waiting for an earlier deployment of {stack}; to stop both: netctl stack cancel {name}"
+                "waiting for an earlier deployment of {stack}; to stop both: {cancel}"
             ));
+        }
+        // These come first, since a small window shows only the first lines.
+        lines.extend(view.progress.values().cloned());
+
+        for change in &view.changes {
+            let name = &change.name;
+            if change.kind != "service" || !is_live {
+                if change.is_made && !self.is_quiet {
+                    self.print_once(describe(change));
+                }
+            } else if !name.parse().is_ok_and(|name: Name| view.progress.contains_key(&name)) {
+                let state = if change.is_made {
+                    &change.action
+                } else {
+                    "waiting for its turn"
+                };
+                lines.push(format!("{name}: {state}"));
+            }
         }
         self.progress.set_lines(&lines);
     }

@@ -434,6 +434,11 @@ pub(super) const SET_BY_NETD: &[OwnKey] = &[
             them changes or gets its label.",
     },
     OwnKey {
+        key: "netd.deployment",
+        is_accepted: false,
+        meaning: "This annotation of a stack's job holds the number of the deployment that has last run it.",
+    },
+    OwnKey {
         key: "netd.stack.replaces",
         is_accepted: false,
         meaning: "This annotation of a service lists similar services that were in its stack, but no longer in the \

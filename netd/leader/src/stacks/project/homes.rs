@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::placement::nodes_within_constraints;
+use cluster::placement::describe_mismatch;
 use model::{
     ApiError, Code, Intent, Name, NodeId, STACK_LABEL, ServiceSpec,
     api::{ComposeProject, DataReport, NodeHealth, StackSpec},
@@ -530,11 +530,15 @@ impl<'a> Homes<'a> {
                 else {
                     return Ok(None);
                 };
-                let (name, host) = (Word(&copy.name), Word(&copy.hostname));
+                let (name, host) = (&copy.name, &copy.hostname);
                 refusal(
                     format!("no node has the current copy of the volume {name}; a move has left another on {host}"),
                     format!(
-                        "to run on that: netctl volume use {name} {host}\nto start empty: netctl volume rm {name} --node {host}"
+                        "to run on that: netctl volume use {} {}\nto start empty: netctl volume rm {} --node {}",
+                        Word(name),
+                        Word(host),
+                        Word(name),
+                        Word(host)
                     ),
                 )
             }
@@ -641,8 +645,8 @@ impl<'a> Homes<'a> {
             if availability != Some(Availability::Active) && !keeps_tasks {
                 return Some(format!("{host} takes no new tasks"));
             }
-            let is_allowed = nodes_within_constraints(self.intent, name, self.spec(name)).contains(&report.node);
-            (!is_allowed).then(|| format!("{host} does not meet the constraints or needs of {name}"))
+            let mismatch = describe_mismatch(self.intent, name, self.spec(name), report.node)?;
+            Some(format!("{name} is ruled out by {mismatch}"))
         })
     }
 

@@ -120,7 +120,7 @@ impl Survey {
             .unwrap_or_default();
 
         let mut sources = BTreeSet::new();
-        let mut search = DataSearch {
+        let search = DataSearch {
             project: project.map(|project| project.name.clone()),
             ..DataSearch::default()
         };
@@ -132,9 +132,6 @@ impl Survey {
                 .iter()
                 .filter(|copy| copy.former_users.contains(name) && is_random_name(&copy.name));
             sources.extend(adopted.map(|copy| Source::Volume(copy.name.clone())));
-            if !service.pre_start.is_empty() && !intent.services.contains_key(name) {
-                search.images.extend(service.spec.run().image.clone());
-            }
         }
         if sources.is_empty() && project.is_none() {
             return Survey::default();
@@ -183,9 +180,10 @@ impl Survey {
     /// Returns the one node whose copy counts for the managers: tasks have used it last, or the operator has chosen it.
     pub(super) fn recorded_node(&self, source: &Source) -> Option<NodeId> {
         let mut copies = Vec::from_iter(self.recorded(source).filter(|copy| !is_unusable(copy)));
-        // The register names no removed service as a user, but still tells which copies it has left.
         if copies.iter().any(|copy| !copy.services.is_empty()) {
             copies.retain(|copy| !copy.services.is_empty());
+        } else if copies.iter().any(|copy| !copy.former_users.is_empty()) {
+            copies.retain(|copy| !copy.former_users.is_empty());
         } else {
             copies.retain(|copy| copy.left_by.is_empty());
         }
@@ -193,7 +191,8 @@ impl Survey {
         let is_clear = copies
             .iter()
             .all(|copy| copy.node == node && copy.state == CopyState::Current);
-        is_clear.then_some(node)
+        // The register also has the copies of nodes that have left the cluster.
+        (is_clear && self.reports.iter().any(|report| report.node == node)).then_some(node)
     }
 
     pub(super) fn describe_silent_nodes(&self) -> impl Iterator<Item = String> {

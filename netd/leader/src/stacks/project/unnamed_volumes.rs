@@ -1,7 +1,7 @@
 //! Keeps the data of a Compose project's unnamed volumes, which Compose passes on from one container to the next.
 //!
-//! netd keeps such volumes by itself, under a name that is *derived* from the service and the *target*, the path in the
-//! container. Those that the file lists get that name in the specification too, so that a `pre_start` can mount them.
+//! Each gets a name that is *derived* from the service and the *target*, the path in the container. netd gives the same
+//! name to an unnamed volume that it keeps by itself.
 //! If Compose has left a volume with data, the service *adopts* that one under Docker's random name.
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use super::{
     survey::{Source, Survey, is_unusable},
 };
 
-fn derived_source(name: &Name, spec: &ServiceSpec, target: &str) -> String {
+pub(super) fn derived_source(name: &Name, spec: &ServiceSpec, target: &str) -> String {
     derived_volume_name(spec.spelling(name), target, SLOT_TEMPLATE)
 }
 

@@ -14,7 +14,7 @@ use netd_util::shell::Word;
 
 use super::{
     list,
-    survey::{Survey, data_mounts},
+    survey::{Source, Survey, data_mounts},
 };
 
 /// Fails if a selected service would begin to write to a source that has another writer. If it writes there already,
@@ -38,6 +38,7 @@ pub(super) fn check(
     let mut refused = BTreeSet::new();
     let mut causes = BTreeSet::new();
     let mut remedies = BTreeSet::new();
+    let mut stopping = None;
     for (name, service) in request.services.iter().filter(|(name, _)| request.selects(name)) {
         let before = intent
             .services
@@ -63,12 +64,14 @@ pub(super) fn check(
                         // A stack file may share data, as on Swarm. Backup programs mount the directories above the data.
                         _ if project.is_none() || user.nested => false,
                         None => true,
-                        // The task of a removed service is stopping, and its node holds a new writer back until then.
-                        Some((_, None)) => false,
+                        Some((_, None)) => {
+                            stopping = stopping.or((!writes_already).then(|| stopping_error(user, host, source)));
+                            false
+                        }
                         Some((other, Some(stored))) => {
                             let is_deployed = request.prune || request.services.contains_key(other);
                             let is_allowed = has_share_label(&stored.spec) || has_share_label(&service.spec);
-                            !is_allowed && !(is_deployed && is_of_stack(&stored.spec.labels, stack))
+                            !(is_allowed || (is_deployed && is_of_stack(&stored.spec.labels, stack)))
                         }
                     };
 
@@ -88,17 +91,26 @@ pub(super) fn check(
         }
     }
     if refused.is_empty() {
-        return Ok(notes);
+        return stopping.map_or(Ok(notes), Err);
     }
 
     let causes = Vec::from_iter(causes).join("; ");
-    let message = format!(
-        "{causes}; {} would be a second writer, so nothing was changed",
-        list(refused)
-    );
+    let message = format!("{causes}; {} would be a second writer", list(refused));
     let mut remedies = Vec::from_iter(remedies);
     remedies.push("if both may write there, add --share-data".to_owned());
     Err(ApiError::new(Code::Conflict, message, remedies.join("\n")))
+}
+
+/// The task of a removed service ends by itself. Its node would hold a service back until then, but not a job.
+fn stopping_error(user: &DataUser, host: &str, source: &Source) -> ApiError {
+    let name = &user.name;
+    let mut error = ApiError::new(
+        Code::Conflict,
+        format!("the task {name} on {host}, whose service is removed, still writes to {source}"),
+        format!("deploy again when {name} has stopped; if it does not, on {host}: systemctl status netd-run"),
+    );
+    error.retryable = true;
+    error
 }
 
 fn describe_writer(user: &DataUser, host: &str) -> String {

@@ -1,0 +1,1 @@
+../../../../netd/leader/src/deployments/records.rs
