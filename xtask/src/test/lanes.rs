@@ -95,7 +95,13 @@ pub(super) fn docker(filter: Option<&str>, report: &Report) -> anyhow::Result<()
     };
     let not_run = report.prepare("install", || {
         engines::ensure_podman(&lab::Podman::ALL)?;
-        install(&[packages::MMDEBSTRAP, packages::POSTGRESQL, packages::REDIS])
+        install(
+            &[
+                &[packages::MMDEBSTRAP, packages::POSTGRESQL, packages::REDIS],
+                packages::ETCD,
+            ]
+            .concat(),
+        )
     })?;
     let all = report.prepare("build", suite::stories)?;
     let mut runs = Vec::new();
