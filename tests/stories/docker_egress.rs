@@ -107,7 +107,7 @@ impl Stack<'_> {
         self.has("shop_app>shop_vpn shop_vpn")?;
         self.refuses(
             &[("app", "back", "netd.egress: vpn"), ("vpn", "back", GATEWAY)],
-            "deploy once with the old and the new network",
+            "deploy once with the old and the new one",
         )?;
         self.refuses(&[("app", "front", "netd.egress: vpn")], "--prune cannot remove it")?;
         self.deploy(&[("app", "front", GATEWAY), ("vpn", "front", "netd.egress: app")])?;
@@ -149,10 +149,10 @@ impl Stack<'_> {
             .netctl(&format!("service create shop_move {job} -- lab-tool --help"))?
             .ok()?;
         self.0.netctl("address add 203.0.113.7 --moved-by shop_move")?.ok()?;
-        is_refused(self.0, "stack rm shop", "so the stack shop stays")?;
+        is_refused(self.0, "stack rm shop", "so its stack stays")?;
         self.refuses(
             &[("app", "front", "")],
-            "moves the address 203.0.113.7, so --prune cannot",
+            "moves the address 203.0.113.7, so it cannot be removed",
         )?;
         self.0.netctl("address rm 203.0.113.7")?.ok()?;
 

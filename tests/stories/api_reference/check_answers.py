@@ -145,6 +145,14 @@ def run_service():
     call("POST /v1/stacks/shop/preview", {"steps": [{"store": {"name": "web", "spec": guarded}}]})
     call("POST /v1/services/web/file-waits", before)
     call("POST /v1/stacks/shop/deployment/close")
+    for part, value in enumerate("12"):
+        idle = {"spec": {"replicas": 0, "command": ["true"], "env": {"A": value}}}
+        call(f"PUT /v1/stacks/blog/parts/{part}", {"services": {"blog_idle": idle}})
+        deployment = call("PUT /v1/stacks/blog", {"parts": [part]})
+        wait(f"GET /v1/stacks/blog?id={deployment['id']}", lambda found: found[0]["state"] == "done")
+    call("POST /v1/stacks/blog/rollback?dry_run=true")
+    call("POST /v1/stacks/blog/cancel")
+    call("DELETE /v1/services/blog_idle")
     call("GET /v1/images/rollbacks")
     read_everything()
     call("POST /v1/services/web/rollback")

@@ -56,6 +56,12 @@ fn the_manual_s_examples_print_what_it_shows() {
         let mut shell = worker.spawn("manual", &["env", &temporary, "sh", "-ec", &script.join("\n")])?;
         let printed = shell.wait(4 * SOON)?.ok()?.stdout;
         ensure!(!shown.is_empty() && printed.lines().eq(shown), "printed:\n{printed}");
+
+        let watched = lab.host("n1")?.netctl("stack watch blog")?.ok()?.stdout;
+        ensure!(
+            watched.contains("stack blog is rolled back"),
+            "the guide has not deployed its stack, and rolled it back: {watched}"
+        );
         Ok(())
     });
 }

@@ -72,7 +72,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
         constraints.iter().any(|rule| rule.contains("hostname")),
         "{constraints:?}"
     );
-    project["services"]["db"]["volumes"][0] = json!({"type": "bind", "source": "/etc/other", "target": "/named"});
+    project["services"]["db"]["volumes"][0] = json!({"type": "bind", "source": "/etc/ssl", "target": "/named"});
     says(
         &scene.deploy_resolved(&project, "--dry-run")?,
         &["its files so far stay in the volume shop_data"],

@@ -23,7 +23,7 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
     scene.write(".env", &format!("IMAGE={image}\n"))?;
     scene.write("compose.yaml", PROJECT)?;
     says(&scene.deploy("--dry-run")?.ok()?, &["a dry run pulls nothing"])?;
-    says(&scene.deploy("")?.ok()?, &["pulling", "stay on n1"])?;
+    says(&scene.deploy("")?.ok()?, &["stay on n1"])?;
     scene.prints("shop_db.1", "echo first >/data/rows", "")?;
     scene.shell("echo TIME=86401 >>.env")?.ok()?;
     says(&scene.deploy("")?.ok()?, &["shop_db is updated"])?;

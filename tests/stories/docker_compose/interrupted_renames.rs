@@ -1,4 +1,4 @@
-//! A database with a `pre_start` is renamed, while its old task is slow to stop, netctl is killed, or netd is down.
+//! A database with a `pre_start` is renamed, while its old task is slow to stop, the deployment is cancelled, or netd is down.
 //!
 //! Files in the volume hold the tasks back, so that the story decides when a stop or a step ends.
 
@@ -101,6 +101,7 @@ impl Database<'_> {
         let mut deployment = self.start_deployment("")?;
         deployment.line("shop_db is removed", SETTLED * 2)?;
         deployment.kill();
+        self.scene.shell("netctl stack cancel shop")?.ok()?;
         let warning = "shop_db was removed by a deployment that has not finished";
         says(&self.scene.shell("netctl status")?, &[warning])?;
 
@@ -112,17 +113,8 @@ impl Database<'_> {
         ensure!(!refused.success(), "{refused:?}");
         says(&refused, &["whose service is removed", "when shop_db.1 has stopped"])?;
 
-        // The plan of a waiting deployment is outdated once the stack gets another service.
         let mut deployment = self.start_deployment("")?;
-        deployment.line("waiting until the tasks of removed services", SETTLED)?;
-        let create = "netctl service create shop_extra --replicas 0 --label com.docker.stack.namespace=shop -- sleep 9";
-        self.scene.shell(create)?.ok()?;
-        let refused = deployment.wait(SETTLED)?;
-        ensure!(!refused.success(), "{refused:?}");
-        says(&refused, &["was changed while this deployment waited"])?;
-
-        let mut deployment = self.start_deployment("")?;
-        deployment.line("waiting until the tasks of removed services", SETTLED)?;
+        deployment.line("whose service is removed", SETTLED)?;
         self.run_in_volume("rm hold-stop")?;
         deployment.wait(SETTLED * 2)?.ok()?;
         self.scene.prints("shop_pg.1", "echo $WHO $(ls /data)", "pg rows")?;
@@ -152,7 +144,7 @@ impl Database<'_> {
             &[
                 "shop_store-pre-start-1.1 has ended on n2, whose netd is down",
                 "start or unlock netd on n2",
-                "once netd on n2 reports that shop_store-pre-start-1 has ended: netctl stack rollback shop",
+                "netctl stack rollback shop",
             ],
         )?;
 

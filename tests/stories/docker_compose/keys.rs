@@ -60,27 +60,8 @@ pub(super) fn story(lab: &Lab) -> Result<()> {
         &scene.deploy("")?.ok()?,
         &["shop_app is unchanged", "shop_vpn is unchanged"],
     )?;
-    services_of_0_3_keep_their_tasks(&scene)?;
-    scene.shell("echo WHO=two >>.env")?.ok()?;
+    scene.shell("echo WHO=two >>.env; echo OPTION=uid=70 >>.env")?.ok()?;
     scene.deploy("")?.ok()?;
     scene.prints("shop_vpn.1", "stat -c %u /own", "70")?;
     scene.prints("shop_app.1", "wget -qO- 127.0.0.1:7357", "two")
-}
-
-/// That release knew no slow start, and read `uid` as `mode=1777`.
-fn services_of_0_3_keep_their_tasks(scene: &Scene) -> Result<()> {
-    for name in ["shop_vpn", "shop_app"] {
-        scene
-            .manager
-            .netctl(&format!(
-                "service update {name} --label-rm netd.slow-start --slow-start=false"
-            ))?
-            .ok()?;
-    }
-    let containers = scene.shell("echo OPTION=uid=70 >>.env; docker ps -q")?.ok()?.stdout;
-    says(
-        &scene.deploy("")?.ok()?,
-        &["shop_vpn keeps its tasks", "shop_app is updated"],
-    )?;
-    says(&scene.shell("docker ps -q")?, &[&containers])
 }

@@ -119,13 +119,13 @@ fn a_failed_job_holds_back_a_change(scene: &Scene, project: &Value) -> Result<()
     says(&scene.deploy_resolved(&project, "--dry-run")?.ok()?, &lines)?;
     project["services"]["migrate"]["entrypoint"] = json!(["false"]);
     let failed = scene.deploy_resolved(&project, "")?;
-    says(&failed, &["shop_db is unchanged", "shop_web depends on shop_migrate"])?;
+    says(&failed, &["shop_db is unchanged", "not changed: shop_web"])?;
     ensure!(!failed.success());
     scene.prints("shop_web.1", "cat /page", "first")?;
     project["services"]["web"]["depends_on"]["migrate"]["required"] = false.into();
     says(
         &scene.deploy_resolved(&project, "")?.ok()?,
-        &["goes on without shop_migrate"],
+        &["has gone on, although the job shop_migrate"],
     )?;
     scene.prints("shop_web.1", "cat /page", "second")
 }

@@ -70,12 +70,13 @@ fn the_old_tasks_return_without_a_step(scene: &Scene) -> Result<()> {
     scene.manager.netctl("stack rollback shop")?.ok()?;
     scene.prints("shop_db.1", &read_and_clear, "stop db 3 start stop start 2")?;
 
-    for hint in ["netctl stack rollback shop", "netctl service scale shop_db=1"] {
+    let hint = "netctl stack rollback shop";
+    for way_back in [hint, "netctl service scale shop_db=1"] {
         // The second attempt finds the service stopped.
         for _ in 0..2 {
             says(&scene.deploy("--env-file bad.env")?, &["shop_db does not run", hint])?;
         }
-        scene.shell(hint)?.ok()?;
+        scene.shell(way_back)?.ok()?;
         scene.prints("shop_db.1", &read_and_clear, "stop db 3 db 3 start 2")?;
     }
 
@@ -131,12 +132,16 @@ fn a_running_step_is_not_cut_short(scene: &Scene) -> Result<()> {
         Ok(tasks.iter().any(|task| task.state == model::api::TaskState::Running))
     })?;
     deployment.kill();
+    scene.manager.netctl("stack cancel shop")?.ok()?;
     let warning = "shop_db was stopped by a deployment that has not finished";
     says(&scene.manager.netctl("status")?, &[warning])?;
 
     let hint = "netctl service rm shop_db-pre-start-2";
-    says(&scene.deploy("")?, &["still runs", hint])?;
-    says(&scene.manager.netctl("stack rollback shop")?, &["still runs", hint])?;
+    says(&scene.deploy("--timeout 1s")?, &["still runs", hint])?;
+    says(
+        &scene.manager.netctl("stack rollback --timeout 1s shop")?,
+        &["still runs", hint],
+    )?;
     scene.shell(hint)?.ok()?;
     scene.manager.netctl("stack rollback shop")?.ok()?;
     let status = scene.manager.netctl("status")?.stdout;

@@ -94,7 +94,7 @@ fn no_task_stops_while_its_netd_is_stopped(scene: &Scene) -> Result<()> {
         &["shop_web was not stopped for its pre_start"],
     )?;
 
-    // Without replicas a changed step is not due, so netctl does not wait for the worker.
+    // Without replicas a changed step is not due, so the leader does not wait for the worker.
     let edit = r#"sed -i 's/"true"/"false"/; s/^    deploy:/&\n      replicas: 0/' compose.yaml"#;
     scene.shell(edit)?.ok()?;
     scene.deploy("--detach --timeout 3s")?.ok()?;
@@ -113,7 +113,7 @@ fn a_node_that_returns_is_asked_about_all_services(scene: &Scene) -> Result<()> 
     let command =
         format!("cd {FOLDER}; netctl stack deploy --spec compose --with-registry-auth -c compose.yaml -c files.yaml");
     let mut deployment = scene.manager.spawn("deployment", &["sh", "-c", &command])?;
-    deployment.line("waiting for it", SETTLED)?;
+    deployment.line("waiting, since", SETTLED)?;
 
     scene.lab.host("n2")?.start_netd()?;
     let refused = deployment.wait(SETTLED * 2)?;

@@ -94,7 +94,7 @@ fn the_real_caddy_follows_a_release_and_its_rollback() {
             ),
         )?;
         let failed = n1.netctl(&format!("stack deploy --prune --timeout 1s -c {} shop", file.display()))?;
-        ensure!(failed.stderr.contains("shop_blue keeps its routes"), "{failed:?}");
+        ensure!(failed.stderr.contains("not changed: shop_blue"), "{failed:?}");
         expect("hostname", &old, "me:one", "blue\n200")?;
         ok(n1, "service rm shop_green")?;
 

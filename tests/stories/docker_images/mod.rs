@@ -251,7 +251,7 @@ fn a_rollback_outlasts_a_prune_and_a_lost_one_is_a_problem_until_the_user_gives_
             !rollback.success() && rollback.all().contains("no living node lists"),
             "{rollback:?}"
         );
-        ensure!(rollback.stderr.contains("no service was changed"), "{rollback:?}");
+        ensure!(rollback.stderr.contains("has changed no service"), "{rollback:?}");
         ensure!(n1.docker("ps -q")?.ok()?.stdout == running);
 
         let remaining = pushed_tags(n1)?;

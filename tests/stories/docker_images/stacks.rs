@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use lab::{Engine, Host, Lab, Output};
 use serde_json::{Value, json};
 use tests::containers::{form_docker_cluster, in_task};
+use tests::docker_api::docker;
 
 use super::{BUILD, pushed_tags};
 
@@ -95,6 +96,16 @@ fn services_that_share_a_build_keep_their_tasks_when_it_is_repeated() {
         project.shell("echo two >version")?.ok()?;
         project.deploy(&format!("{STACK_FILE} --build --only web"))?.ok()?;
         project.check_no_restart(STACK_FILE, &[""])?;
+
+        // Docker's client knows nothing of pushed images, and must not replace them by the file's name.
+        project.host.start_docker_api()?;
+        let before = project.running_containers()?;
+        docker(
+            project.host,
+            "stack deploy --detach=false -c /run/shop/compose.yaml shop",
+        )?
+        .ok()?;
+        ensure!(project.running_containers()? == before);
         project.check_versions(&[("api", "one"), ("web", "two"), ("worker", "one")])
     });
 }
@@ -147,10 +158,13 @@ fn no_order_of_build_push_and_plain_deployments_restarts_a_task() {
         ensure!(!copies.iter().any(|name| name.contains("/db:")), "{copies:?}");
         project.check_no_restart(STACK_FILE, &["", "--push", "--build", ""])?;
 
-        // A service that does not record the origin of its copy keeps it too.
+        // A copy of unknown origin may be of another tag. One more push records the origin.
         project
             .shell("netctl service update shop_web --label-rm netd.pushed-from")?
             .ok()?;
+        let refused = project.deploy(STACK_FILE)?;
+        ensure!(!refused.success() && refused.stderr.contains("--push"), "{refused:?}");
+        project.check_no_restart(STACK_FILE, &["--push"])?;
         project.shell("docker rmi shop:1 tool:1")?.ok()?;
         project.check_no_restart(STACK_FILE, &["", "--push"])?;
 

@@ -14,10 +14,12 @@ pub(crate) mod adapt;
 pub(crate) mod cluster;
 mod life_cycle;
 mod netctl;
+mod on_the_leader;
 mod preview;
 mod recorder;
 mod releases;
 mod same_requests;
+mod slow_registry;
 mod writes;
 
 #[test]
@@ -40,6 +42,24 @@ fn each_file_deploys_scales_updates_and_goes() {
 #[ignore = "lane docker"]
 fn writes_grow_with_the_services_that_change() {
     tests::in_lab("stack-writes", 1, writes::story);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn deployments_keep_their_order_and_explain_failures() {
+    tests::in_lab("stack-order", 1, on_the_leader::order_and_failures);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn a_deployment_outlives_netctl_and_the_leader() {
+    tests::in_lab("stack-interruptions", 3, on_the_leader::interruptions);
+}
+
+#[test]
+#[ignore = "lane docker"]
+fn an_unchanged_stack_asks_its_registry_once() {
+    tests::in_lab("stack-registry", 1, slow_registry::story);
 }
 
 #[test]

@@ -98,15 +98,10 @@ impl Shop<'_> {
                 "reserve",
             ),
             ("services: {web: {cap_add: [FLY]}}", "FLY"),
+            ("services: {web: {volumes: ['/run/absent:/data']}}", "/run/absent"),
         ] {
             self.refuses_at_once(overrides, words)?;
         }
-        let output = self.deploy("services: {web: {volumes: ['/run/absent:/data']}}", "")?;
-        ensure!(
-            !output.success() && output.stderr.contains("service shop_db is removed"),
-            "{}",
-            output.all()
-        );
         cluster::check_no_objects(self.manager)
     }
 

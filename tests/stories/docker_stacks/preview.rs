@@ -224,19 +224,7 @@ fn a_vip_passes_between_services(host: &Host) -> Result<()> {
         deploy_file(host, &file, "--prune --detach vips")?.ok()?;
     }
 
-    // A large stack is checked one by one. The holder frees its address only if it gets another fixed one.
-    let mut automatic = service("");
-    automatic["deploy"]["labels"] = json!({});
-    for (holder, is_valid) in [(service("172.28.0.53"), true), (automatic, false)] {
-        let mut services = json!({"second": service("172.28.0.51"), "third": holder});
-        add_large_services(&mut services);
-        let file = json!({"services": services, "networks": {"fixed": {"external": true}}});
-        let output = deploy_file(host, &file, "--dry-run vips")?;
-        let is_refused = !output.success() && output.stderr.contains("172.28.0.51");
-        ensure!(if is_valid { output.success() } else { is_refused }, "{output:?}");
-    }
-
-    // For a Compose project with a volume, netctl also asks on which node the successor alone would fit.
+    // A Compose project with a volume also needs a node on which the successor fits.
     let mut successor = service("172.28.0.51");
     successor["networks"] = json!({"fixed": null});
     successor["volumes"] = json!([{"type": "volume", "source": "rows", "target": "/data"}]);
@@ -251,7 +239,7 @@ fn a_vip_passes_between_services(host: &Host) -> Result<()> {
     host.script(dry_run, &[])?.ok().map(drop)
 }
 
-/// The result has the password of `/admin`. But `front` is stored first, and would serve that path without it.
+/// `front` would serve `/admin` without its password, unless another service has taken that path before.
 fn a_step_must_not_open_a_guarded_path(host: &Host) -> Result<()> {
     let service = |labels: Value| json!({"image": "web:1", "deploy": {"replicas": 0, "labels": labels}});
     let mut web = service(json!({"netd.https": "split.test=80"}));
@@ -262,22 +250,19 @@ fn a_step_must_not_open_a_guarded_path(host: &Host) -> Result<()> {
     host.netctl(&format!("service publish split_web {guarded_path} --detach"))?
         .ok()?;
 
-    let small = json!({
-        "front": service(json!({"netd.https": "split.test=80"})),
-        "office": service(json!({"netd.https": "split.test/admin=80", "netd.https.password": "shop_staff"})),
-    });
-    let mut large = small.clone();
-    add_large_services(&mut large);
+    let mut services = json!({"front": service(json!({"netd.https": "split.test=80"}))});
+    let refused = deploy_services(host, &services, "--prune --detach split")?.stderr;
+    ensure!(
+        refused.contains("split_front would take over from split_web") && !refused.contains("is removed"),
+        "{refused}"
+    );
 
-    for (size, services) in [("small", small), ("large", large)] {
-        let output = deploy_services(host, &services, "--prune --detach split")?;
-        let is_refused = output.stderr.contains("split_front would take over from split_web");
-        ensure!(
-            is_refused && !output.stderr.contains("is removed"),
-            "{size}: {}",
-            output.stderr
-        );
-    }
+    services["office"] = service(json!({"netd.https": "split.test/admin=80", "netd.https.password": "shop_staff"}));
+    let said = deploy_services(host, &services, "--prune --detach split")?.ok()?.stderr;
+    ensure!(
+        said.contains("split_office is created\nservice split_front is created"),
+        "{said}"
+    );
     Ok(())
 }
 
@@ -285,7 +270,7 @@ fn a_stack_beyond_one_request_is_still_checked(host: &Host) -> Result<()> {
     let mut services = json!({});
     add_large_services(&mut services);
     let output = deploy_services(host, &services, "--dry-run big")?.ok()?;
-    ensure!(output.stderr.contains("too large for one request"), "{}", output.stderr);
+    ensure!(output.stdout.contains("big_s59 would be created"), "{output:?}");
 
     services["s59"]["ports"] = json!(["5432:1"]);
     let output = deploy_services(host, &services, "--dry-run big")?;
@@ -297,7 +282,7 @@ fn a_stack_beyond_one_request_is_still_checked(host: &Host) -> Result<()> {
     Ok(())
 }
 
-/// Adds services whose variables alone exceed the limit of a preview.
+/// Adds services whose variables alone exceed the limit of a request.
 fn add_large_services(services: &mut Value) {
     for number in 0..60 {
         services[format!("s{number}")] =

@@ -46,7 +46,7 @@ pub(crate) fn story(lab: &Lab) -> Result<()> {
     shop.doubts_about_data_stop_nothing().context("data before --prune")?;
     shop.released_guards_stop_nothing().context("guards before --prune")?;
     shop.the_first_hint_restores().context("a failure after --prune")?;
-    shop.ctrl_c_ends_the_deployment().context("Ctrl-C")?;
+    shop.ctrl_c_leaves_the_deployment_running().context("Ctrl-C")?;
     shop.dockers_deployment_is_undone().context("docker stack deploy")?;
 
     docker(shop.host, "stack rm shop")?.ok()?;
@@ -228,7 +228,7 @@ impl<'a> Shop<'a> {
         let declared = ("{rows: {}}", "{rows: {}, busy: {}, fresh: {}}");
         for (mounts, words) in [
             ("'rows:/data', 'busy:/busy'", "which netd does not run"),
-            ("'fresh:/data'", "shop_store would wait"),
+            ("'fresh:/data'", "shop_store could not start"),
         ] {
             for flags in ["--prune --dry-run", "--prune"] {
                 fails_with(
@@ -275,7 +275,7 @@ services:
         lab::eventually("the bind is recorded", SETTLED, || {
             Ok(tests::managers::fresh(self.host, "/v1/volumes/register?binds=true")?.contains("wiki_pages"))
         })?;
-        fails_with(&deploy("texts")?, "wiki_texts would wait")?;
+        fails_with(&deploy("texts")?, "wiki_texts could not start")?;
         self.host.netctl("stack rm wiki")?.ok().map(drop)
     }
 
@@ -325,8 +325,7 @@ services:
         self.check_rename_is_undone()
     }
 
-    /// The signal comes between two waits: the pruned task has ended, and the services are being stored.
-    fn ctrl_c_ends_the_deployment(&self) -> Result<()> {
+    fn ctrl_c_leaves_the_deployment_running(&self) -> Result<()> {
         let script = r#"sh -c "echo \$\$; exec netctl $1" 2>&1 | {
             read -r pid
             while read -r line; do
@@ -337,9 +336,11 @@ services:
         let arguments = self.arguments(&[RENAME, NEW_WEB], "--prune")?;
         let said = self.host.script(script, &[&arguments])?.stdout;
         ensure!(
-            said.contains("netctl stack rollback shop") && !said.contains("is deployed"),
+            said.contains("goes on") && said.contains("netctl stack cancel shop") && !said.contains("is deployed"),
             "{said}"
         );
+        self.host.netctl("stack watch shop")?.ok()?;
+        self.check_web("1 two first")?;
         self.check_rename_is_undone()
     }
 
@@ -394,11 +395,11 @@ services:
         let before = cluster::generations_and_containers(self.lab)?;
         self.filter_registry("reject with tcp reset")?;
         self.roll_back("--dry-run")?;
-        fails_with(&self.host.netctl("stack rollback shop")?, "no service was changed")?;
+        fails_with(&self.host.netctl("stack rollback shop")?, "has changed no service")?;
 
         self.filter_registry("drop")?;
         let mut rollback = self.host.spawn("rollback", &["netctl", "stack", "rollback", "shop"])?;
-        rollback.line("waiting until the image of", SETTLED)?;
+        rollback.line("waiting until its image is pulled", SETTLED)?;
         ensure!(cluster::generations_and_containers(self.lab)? == before);
         self.filter_registry("accept")?;
         rollback.wait(SETTLED * 4)?.ok()?;

@@ -56,11 +56,7 @@ fn a_deployment_stops_nothing_without_its_node(lab: &Lab, image: &str) -> Result
     says(n1, &format!("{rename} --dry-run"), handover)?;
 
     n1.netctl("node pause n2")?.ok()?;
-    fails_with(
-        n1,
-        &format!("{rename} --timeout 100ms"),
-        "n2, which is paused; nothing was changed",
-    )?;
+    fails_with(n1, &format!("{rename} --timeout 100ms"), "n2, which takes no new tasks")?;
 
     // Under `move`, the successor takes any open node.
     n1.netctl("node activate n1")?.ok()?;

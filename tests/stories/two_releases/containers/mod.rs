@@ -1,5 +1,7 @@
 //! A shop in containers goes from the old release's defaults to today's, while its customers use it.
 
+mod stacks;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -133,7 +135,7 @@ fn deploy_site(lab: &Lab, manager: &Host) -> Result<String> {
 /// Describes each container of the cluster, stopped ones included, by values that a restart would change.
 fn list_containers(lab: &Lab) -> Result<BTreeSet<String>> {
     const INSPECT: &str =
-        "docker inspect -f '{{.Name}} {{.Id}} {{.State.Status}} {{.State.StartedAt}}' $(docker ps -aq)";
+        "docker ps -aq | xargs -r docker inspect -f '{{.Name}} {{.Id}} {{.State.Status}} {{.State.StartedAt}}'";
     let mut containers = BTreeSet::new();
     for node in lab.nodes() {
         containers.extend(node.script(INSPECT, &[])?.stdout.lines().map(str::to_owned));
