@@ -55,7 +55,6 @@ const CASES: &[(&str, Case)] = &[
 
 pub(super) fn run_all(lab: &Lab) -> Result<()> {
     let cluster = Cluster::form(lab)?;
-    servers::start_plugins(lab)?;
     for node in lab.nodes() {
         for store in Store::ALL {
             store.import_image(node, "lab:1", &expand("STORE:1", store), &[])?;

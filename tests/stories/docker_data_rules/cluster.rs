@@ -38,6 +38,7 @@ impl<'a> Cluster<'a> {
         lab.client()?.serve("reports", &["sh", "-ec", collect, &reports])?;
         for node in lab.nodes() {
             node.script(MOUNT_DIRECTORIES, &[&reports, &node.folder().to_string_lossy(), BINDS])?;
+            start_plugins(lab, node)?;
         }
 
         form_cluster(lab)?;
@@ -168,6 +169,7 @@ impl<'a> Cluster<'a> {
         eventually("netd to answer", LIMIT, || {
             Ok(http(&node.socket(), "GET", "/v1/status", None, "")?.0 == 200)
         })?;
+        start_plugins(self.lab, node)?;
         node.start_docker_driver()?;
         node.start_docker()?;
         node.start_runner()?;
@@ -176,6 +178,20 @@ impl<'a> Cluster<'a> {
         self.manager.sees_ready(self.lab.nodes().len(), LIMIT)?;
         get(node, "/info").map(drop)
     }
+}
+
+/// Starts two volume plug-ins. A volume whose name ends with `-shared` or `-local` gets the one of that name.
+fn start_plugins(lab: &Lab, node: &Host) -> Result<()> {
+    let script = include_str!("volume_plugin.py");
+    for (name, folder, scope) in [("shared", lab.folder(), "global"), ("local", node.folder(), "local")] {
+        let root = folder.join("plugin-volumes");
+        let driver = format!("{name}-plugin");
+        node.serve(
+            &driver,
+            &["python3", "-c", script, &driver, &root.to_string_lossy(), scope],
+        )?;
+    }
+    Ok(())
 }
 
 pub(super) fn find_command<'a>(message: &'a str, start: &str) -> Option<&'a str> {

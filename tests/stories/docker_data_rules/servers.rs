@@ -1,7 +1,6 @@
 //! A database gets one server, also on shared storage, while other programs share their files.
 
 use anyhow::{Result, ensure};
-use lab::Lab;
 use serde_json::{Value, json};
 use tests::stores::Store;
 
@@ -10,22 +9,6 @@ use super::stack::{HOME, NEW_PORT, OLD_PORT, Stack, expand, store_with};
 
 /// Declares its port and its directory, as the official images do.
 pub(super) const EXPOSED_IMAGE: &str = "STORE-exposed:1";
-
-/// Starts two plug-ins on each node. A volume whose name ends with `-shared` or `-local` gets the one of that name.
-pub(super) fn start_plugins(lab: &Lab) -> Result<()> {
-    for node in lab.nodes() {
-        for (name, folder, scope) in [("shared", lab.folder(), "global"), ("local", node.folder(), "local")] {
-            let root = folder.join("plugin-volumes");
-            let script = include_str!("volume_plugin.py");
-            let driver = format!("{name}-plugin");
-            node.serve(
-                &driver,
-                &["python3", "-c", script, &driver, &root.to_string_lossy(), scope],
-            )?;
-        }
-    }
-    Ok(())
-}
 
 fn database(volume: &str) -> Value {
     store_with(json!({"image": EXPOSED_IMAGE, "volumes": [format!("{volume}:/data")]}))

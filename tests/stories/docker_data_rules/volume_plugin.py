@@ -41,6 +41,8 @@ class Handler(BaseHTTPRequestHandler):
 
 ROOT.mkdir(exist_ok=True)
 os.makedirs("/run/docker/plugins", exist_ok=True)
-server = socketserver.ThreadingUnixStreamServer(f"/run/docker/plugins/{NAME}.sock", Handler)
+socket = Path(f"/run/docker/plugins/{NAME}.sock")
+socket.unlink(missing_ok=True)
+server = socketserver.ThreadingUnixStreamServer(str(socket), Handler)
 print("ready", flush=True)
 server.serve_forever()
