@@ -320,10 +320,10 @@ fn a_silent_port_stops_the_hand_over(lab: &Lab, image: &str) -> Result<()> {
     let unready = n1.sh(&format!("{IMPORT} --yes half --timeout 0s"))?;
     ensure!(matches!(unready.code, 3 | 5), "{unready:?}");
     eventually("the copy to listen", SOON, || {
-        Ok(inspect_service(n1, "half")?
-            .backends
-            .iter()
-            .any(|task| task.in_use && task.silent.len() == 1))
+        let copy = inspect_service(n1, "half")?;
+        let listens = copy.backends.iter().any(|task| task.in_use && task.silent.len() == 1);
+        ensure!(listens, "{:?} after {unready:?}", copy.backends);
+        Ok(true)
     })?;
     let hand_over = "--yes half --hand-over --drain 0s --timeout 8s";
     import(n1, hand_over, 5, "--allow-silent-ports")?;

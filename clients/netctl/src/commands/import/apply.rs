@@ -64,7 +64,8 @@ impl Importer<'_> {
                     .await?;
             }
             Step::AwaitService(name) => self.await_service(name).await?,
-            Step::OpenTrialPort(name, port) => self.change_port("/v1/publish", name, *port).await?,
+            // The wait for the copy covers its trial ports.
+            Step::OpenTrialPort(name, port) => drop(self.submit_port("/v1/publish", name, *port).await?),
             Step::TakePort(name, port) => self.take_port(name, *port).await?,
             Step::TakeRange(name, range) => self.take_range(name, *range).await?,
             Step::CloseTrialPort(name, port) => self.close_port(name, *port).await?,
@@ -173,9 +174,13 @@ impl Importer<'_> {
         }
     }
 
-    async fn change_port(&self, path: &str, name: &Name, port: PortSpec) -> CommandResult {
+    async fn submit_port(&self, path: &str, name: &Name, port: PortSpec) -> Result<PublishAnswer, ApiError> {
         let service = Some(name.clone());
-        let answer: PublishAnswer = self.cx.client.post(path, &Publish { service, port }).await?;
+        self.cx.client.post(path, &Publish { service, port }).await
+    }
+
+    async fn change_port(&self, path: &str, name: &Name, port: PortSpec) -> CommandResult {
+        let answer = self.submit_port(path, name, port).await?;
         let mut progress = Progress::new(self.cx.out);
         wait::until_applied(self.cx, &self.wait, answer.revision, &mut progress)
             .await
