@@ -1,7 +1,7 @@
 //! Polls a service until its [`Wait`] ends.
 
 use model::{ApiError, Name, api::ServiceView};
-use netd_deployments::waits::{Observation, Until, Verdict, Wait};
+use netd_deployments::waits::{Observation, Remark, Until, Verdict, Wait};
 
 use super::{
     Poller, Required, RolloutTarget, ServiceProgress, not_converged, note_once, stale_nodes::read_stale_nodes,
@@ -70,8 +70,12 @@ async fn poll_service(
             },
             Err(e) => return Err(e),
         };
-        for note in wait.notes.drain(..) {
-            note_once(&note, progress);
+        for remark in wait.remarks.drain(..) {
+            let line = match remark {
+                Remark::Note(text) => format!("note: {text}"),
+                Remark::Warning(text) => format!("warning: {text}"),
+            };
+            note_once(&line, progress);
         }
 
         match verdict {

@@ -16,7 +16,7 @@ mod tests;
 use std::time::Duration;
 
 use model::{
-    ApiError, Code, Name,
+    ApiError, Code, EndpointId, Name,
     api::{AwaitedNodes, NodeProgress, ServiceView, TaskState, TaskView},
 };
 
@@ -78,6 +78,22 @@ pub enum Verdict {
     Failed(ApiError),
 }
 
+/// Something that the user should know, but that does not end a wait.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Remark {
+    Note(String),
+    Warning(String),
+}
+
+impl Remark {
+    /// Names a task that the wait gives up on, since its node cannot stop it.
+    pub fn may_still_run(task: &EndpointId, hostname: &str) -> Remark {
+        Remark::Note(format!(
+            "{task} may still run on {hostname}, whose netd does not answer"
+        ))
+    }
+}
+
 /// The state of one wait.
 pub struct Wait {
     until: Until,
@@ -87,8 +103,8 @@ pub struct Wait {
     /// What was last seen of the progress of a rollout or a job.
     last_progress: String,
     watched: WatchedTasks,
-    /// Lines for the user, each beginning with `note:` or `warning:`. The caller takes them, and skips repeats.
-    pub notes: Vec<String>,
+    /// The caller takes these, and skips repeats.
+    pub remarks: Vec<Remark>,
 }
 
 impl Wait {
@@ -101,7 +117,7 @@ impl Wait {
             deadline: timeout,
             last_progress: String::new(),
             watched: WatchedTasks::default(),
-            notes: Vec::new(),
+            remarks: Vec::new(),
         }
     }
 
@@ -139,7 +155,7 @@ impl Wait {
             // Report tolerated failures too.
             let update = view.service.rollout.iter().filter(|rollout| !rollout.is_rollback());
             let messages = update.map(|rollout| &rollout.message).filter(|text| !text.is_empty());
-            self.notes.extend(messages.map(|message| format!("note: {message}")));
+            self.remarks.extend(messages.cloned().map(Remark::Note));
             return Verdict::Reached(service_progress(view, &observed.tasks));
         }
         self.note_progress(waited, status.line);
@@ -228,9 +244,7 @@ impl Wait {
         if observed.needs_stale_nodes() {
             for NodeProgress { id, hostname, .. } in &observed.stale_nodes {
                 for task in remove_leftovers(&mut observed.service, &mut observed.tasks, *id) {
-                    unstoppable.push(format!(
-                        "note: {task} may still run on {hostname}, whose netd does not answer"
-                    ));
+                    unstoppable.push(Remark::may_still_run(&task, hostname));
                 }
             }
         }
@@ -248,13 +262,13 @@ impl Wait {
 
         let lack = describe_awaited(&name, readiness.wanted, &awaited);
         if readiness.done {
-            self.notes.extend(unstoppable);
-            self.notes.extend(awaits_nodes.then(|| format!("warning: {lack}")));
+            self.remarks.extend(unstoppable);
+            self.remarks.extend(awaits_nodes.then_some(Remark::Warning(lack)));
         } else if awaits_nodes && !is_excused {
             // The wait goes on, since a script must still succeed if the node only reboots.
-            self.notes.push(format!(
-                "note: {lack}; its change is stored, and applies then even if you end this wait"
-            ));
+            self.remarks.push(Remark::Note(format!(
+                "{lack}; its change is stored, and applies then even if you end this wait"
+            )));
         }
         readiness
     }

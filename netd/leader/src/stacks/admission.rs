@@ -75,7 +75,7 @@ pub(super) async fn admit(
     };
     let held_ports = match checks.run().await {
         Err(error) if error.retryable && head.options.is_dry_run => {
-            head.tell(&format!(
+            head.note(format!(
                 "the deployment would wait before its remaining checks, since {}",
                 error.message
             ));
@@ -88,10 +88,7 @@ pub(super) async fn admit(
         if !head.options.is_dry_run {
             return Err(held_port);
         }
-        head.tell(&format!(
-            "warning: the deployment would be refused: {}",
-            held_port.message
-        ));
+        head.warn(format!("the deployment would be refused: {}", held_port.message));
     }
 
     if head.options.is_dry_run {
@@ -99,7 +96,7 @@ pub(super) async fn admit(
     } else {
         for (name, warnings) in warnings {
             for warning in warnings {
-                head.tell(&format!("warning: service {name}: {warning}"));
+                head.warn(format!("service {name}: {warning}"));
             }
         }
     }
@@ -182,7 +179,7 @@ async fn draft(
     let (plan, notes) = drafting
         .await
         .map_err(|e| ApiError::internal("planning a deployment", e))??;
-    notes.iter().for_each(|note| head.tell(note));
+    notes.into_iter().for_each(|note| head.note(note));
 
     for service in &plan.services {
         if let Some((spec, host)) = service.spec().zip(on_silent_nodes.get(&service.name))

@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use cluster::state::etag;
 use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
 use model::{ApiError, Code, Intent};
-use netd_deployments::deploy::{Event, Move, Phase, Plan, Stage, Write, next_moves, with_object_name};
+use netd_deployments::{
+    deploy::{Event, Move, Phase, Plan, Stage, Write, next_moves, with_object_name},
+    waits::Remark,
+};
 use netd_lifecycle::Daemon;
 use netd_manager::{Condition, Manager};
 use tokio::time::{Instant, sleep};
@@ -185,7 +188,12 @@ impl Deployment<'_> {
 
         let count_lines = |head: &Head| head.view.notes.len() + head.view.warnings.len();
         let known = count_lines(&self.head);
-        observer.notes.drain(..).for_each(|note| self.head.tell(&note));
+        for remark in observer.remarks.drain(..) {
+            match remark {
+                Remark::Note(text) => self.head.note(text),
+                Remark::Warning(text) => self.head.warn(text),
+            }
+        }
         let lines = std::mem::take(&mut observer.lines);
         WAITS
             .get(&self.leader.member)

@@ -49,10 +49,7 @@ pub(super) async fn end(leader: &Leader, mut head: Head, plan: Option<&Plan>) ->
             head.view.error = Some(explain_failure(leader, &head, plan, &running).await);
         } else {
             for error in head.progress.failures.clone().into_values().flatten() {
-                head.tell(&format!(
-                    "warning: the deployment has gone on, although {}",
-                    error.message
-                ));
+                head.warn(format!("the deployment has gone on, although {}", error.message));
             }
             // The same file then counts as a new deployment, as it must if a tag has moved. But the whole file may yet
             // continue a deployment that has failed.
@@ -104,7 +101,7 @@ async fn count_tasks(leader: &Leader, head: &mut Head, plan: &Plan) -> Result<Ve
                 0 => model::hint::inline(&missing, &format!("netctl service ps {name}")),
                 _ => describe_awaited(name, tasks.wanted, &observed.awaited),
             };
-            head.tell(&format!("warning: {lack}"));
+            head.warn(lack);
         }
     }
     Ok(running)

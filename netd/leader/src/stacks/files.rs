@@ -58,7 +58,7 @@ pub(super) fn take_files(
                     let is_job_of_step = model::is_pre_start_job(&intent.services[*user].spec.labels);
                     let is_deployed = request.services.contains_key(*user) && request.selects(user);
                     if !is_deployed && !is_pruned && !is_job_of_step {
-                        head.tell(&format!(
+                        head.note(format!(
                             "{user} is not part of this deployment, and keeps other content in the {kind} {other}"
                         ));
                     }

@@ -89,7 +89,7 @@ pub(super) async fn resolve(
                 let why = answer.and_then(|answer| answer.as_ref().err());
                 let why = why.map_or("its registry does not answer, or lacks it", |error| &error.message);
                 let tag = named.as_deref().unwrap_or_default();
-                head.tell(&format!("warning: the services of {tag} keep their digest: {why}"));
+                head.warn(format!("the services of {tag} keep their digest: {why}"));
                 keep_image(spec, stored);
             }
             (Some(Ok(resolved)), _) => pin(spec, resolved),

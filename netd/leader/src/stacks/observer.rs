@@ -17,7 +17,7 @@ use model::{
 };
 use netd_deployments::{
     deploy::{Goal, Observer, Outcome, PlannedService, unmarked},
-    waits::{Observation, Required, RolloutTarget, Until, Verdict, Wait, not_converged},
+    waits::{Observation, Remark, Required, RolloutTarget, Until, Verdict, Wait, not_converged},
 };
 use netd_gossip::facts::Facts;
 use netd_manager::TaskTrouble;
@@ -160,7 +160,7 @@ pub(super) struct TaskObserver {
     /// What each service has waited for since the caller has last taken these.
     pub(super) lines: BTreeMap<Name, String>,
     /// Notes and warnings for the user, which the caller takes too.
-    pub(super) notes: Vec<String>,
+    pub(super) remarks: Vec<Remark>,
 }
 
 /// Why a goal is not reached yet.
@@ -193,8 +193,10 @@ impl Observer for TaskObserver {
                     Outcome::Pending
                 }
                 Err(Unmet::Pending { error, .. }) if goal == Goal::Pulled && self.detach => {
-                    self.notes
-                        .push(format!("warning: {}; the deployment goes on without it", error.message));
+                    self.remarks.push(Remark::Warning(format!(
+                        "{}; the deployment goes on without it",
+                        error.message
+                    )));
                     Outcome::Reached
                 }
                 Err(Unmet::Pending { error, .. }) => Outcome::Failed(*error),
@@ -217,7 +219,7 @@ impl TaskObserver {
             waits_for_health: head.is_project || head.view.is_rollback,
             watches: BTreeMap::new(),
             lines: BTreeMap::new(),
-            notes: Vec::new(),
+            remarks: Vec::new(),
         }
     }
 
@@ -326,11 +328,11 @@ impl TaskObserver {
                     deadline: Duration::MAX,
                 });
             }
-            self.notes.push(match goal {
-                Goal::Stopped => {
-                    format!("warning: {hostname} is down, so pre_start begins although {id} was not seen to stop")
-                }
-                _ => format!("note: {id} may still run on {hostname}, whose netd does not answer"),
+            self.remarks.push(match goal {
+                Goal::Stopped => Remark::Warning(format!(
+                    "{hostname} is down, so pre_start begins although {id} was not seen to stop"
+                )),
+                _ => Remark::may_still_run(id, hostname),
             });
         }
         Ok(())
@@ -386,7 +388,7 @@ impl TaskObserver {
         };
         let verdict = wait.poll(began.elapsed(), observed);
         let deadline = wait.deadline() + began.duration_since(watch.began);
-        self.notes.append(&mut wait.notes);
+        self.remarks.append(&mut wait.remarks);
 
         match verdict {
             Verdict::Failed(error) => Err(Unmet::Failed(error)),

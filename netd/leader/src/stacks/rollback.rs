@@ -30,7 +30,7 @@ pub(super) async fn draft(leader: &Leader, head: &mut Head) -> Result<Plan, ApiE
     // The old tasks must not start beside a migration that the deployment has stopped waiting for.
     for (name, _) in members().filter(|(_, service)| is_pre_start_job(&service.spec.labels)) {
         check_job_has_ended(leader, name)?;
-        head.tell(&format!(
+        head.note(format!(
             "the job {name} stays with its logs, until: netctl service rm {name}"
         ));
     }

@@ -75,15 +75,12 @@ pub(super) enum Work {
 }
 
 impl Head {
-    /// Adds a line that begins with `note:` or `warning:`, unless it is there.
-    pub(super) fn tell(&mut self, line: &str) {
-        let (lines, text) = match line.strip_prefix("warning: ") {
-            Some(warning) => (&mut self.view.warnings, warning),
-            None => (&mut self.view.notes, line.trim_start_matches("note: ")),
-        };
-        if lines.len() < MAX_LINES && lines.iter().all(|known| known != text) {
-            lines.push(text.to_owned());
-        }
+    pub(super) fn note(&mut self, text: String) {
+        add_once(&mut self.view.notes, text);
+    }
+
+    pub(super) fn warn(&mut self, text: String) {
+        add_once(&mut self.view.warnings, text);
     }
 
     /// Lets the view show how far the changes of `plan` have come.
@@ -126,6 +123,12 @@ impl Head {
 
     fn work_prefix(&self) -> String {
         format!("{}/{}/", self.key(WORK_PREFIX), self.version)
+    }
+}
+
+fn add_once(lines: &mut Vec<String>, text: String) {
+    if lines.len() < MAX_LINES && !lines.contains(&text) {
+        lines.push(text);
     }
 }
 

@@ -81,7 +81,7 @@ pub(super) async fn protect_data(
         let facts = leader.member.facts();
         on_silent_nodes = homes::assign(request, project, &intent, &facts.health, &survey, &mut notes)?;
     }
-    notes.iter().for_each(|note| head.tell(note));
+    notes.into_iter().for_each(|note| head.note(note));
     Ok(on_silent_nodes)
 }
 
