@@ -64,8 +64,7 @@ impl Importer<'_> {
                     .await?;
             }
             Step::AwaitService(name) => self.await_service(name).await?,
-            // The wait for the copy covers its trial ports.
-            Step::OpenTrialPort(name, port) => drop(self.submit_port("/v1/publish", name, *port).await?),
+            Step::OpenTrialPorts(name, ports) => self.change_ports("/v1/publish", name, ports).await?,
             Step::TakePort(name, port) => self.take_port(name, *port).await?,
             Step::TakeRange(name, range) => self.take_range(name, *range).await?,
             Step::CloseTrialPort(name, port) => self.close_port(name, *port).await?,
@@ -132,15 +131,15 @@ impl Importer<'_> {
 
     async fn take_port(&self, name: &Name, port: PortSpec) -> CommandResult {
         self.close_trial_ports_at(PortRange::of(&port)).await?;
-        self.change_port(TAKE_PORT_PATH, name, port).await
+        self.change_ports(TAKE_PORT_PATH, name, &[port]).await
     }
 
     async fn take_range(&self, name: &Name, range: PortRange) -> CommandResult {
         self.close_trial_ports_at(range).await?;
-        self.change_port(
+        self.change_ports(
             &format!("{TAKE_PORT_PATH}&last={}", range.last),
             name,
-            range.port(range.first),
+            &[range.port(range.first)],
         )
         .await
     }
@@ -168,21 +167,22 @@ impl Importer<'_> {
     }
 
     async fn close_port(&self, name: &Name, port: PortSpec) -> CommandResult {
-        match self.change_port("/v1/unpublish", name, port).await {
+        match self.change_ports("/v1/unpublish", name, &[port]).await {
             Err(error) if error.code == Code::NotFound => Ok(()),
             outcome => outcome,
         }
     }
 
-    async fn submit_port(&self, path: &str, name: &Name, port: PortSpec) -> Result<PublishAnswer, ApiError> {
-        let service = Some(name.clone());
-        self.cx.client.post(path, &Publish { service, port }).await
-    }
-
-    async fn change_port(&self, path: &str, name: &Name, port: PortSpec) -> CommandResult {
-        let answer = self.submit_port(path, name, port).await?;
+    /// Submits all changes before it waits for the nodes, so that a timeout leaves none of them out.
+    async fn change_ports(&self, path: &str, name: &Name, ports: &[PortSpec]) -> CommandResult {
+        let mut revision = 0;
+        for &port in ports {
+            let service = Some(name.clone());
+            let answer: PublishAnswer = self.cx.client.post(path, &Publish { service, port }).await?;
+            revision = revision.max(answer.revision);
+        }
         let mut progress = Progress::new(self.cx.out);
-        wait::until_applied(self.cx, &self.wait, answer.revision, &mut progress)
+        wait::until_applied(self.cx, &self.wait, revision, &mut progress)
             .await
             .map(drop)
     }

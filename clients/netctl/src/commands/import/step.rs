@@ -24,8 +24,8 @@ pub(super) enum Step {
     SetHomes(Name, BTreeMap<u32, NodeId>),
     /// Waits until the imported service is ready.
     AwaitService(Name),
-    /// Publishes an automatic port on 127.0.0.1, in place of one that Swarm holds.
-    OpenTrialPort(Name, PortSpec),
+    /// Publishes automatic ports on 127.0.0.1, in place of those that Swarm holds.
+    OpenTrialPorts(Name, Vec<PortSpec>),
     /// Publishes a port that Swarm holds, which moves new connections to netd.
     TakePort(Name, PortSpec),
     TakeRange(Name, PortRange),
@@ -57,7 +57,14 @@ impl fmt::Display for Step {
             Step::UpdateService(body) => write!(f, "update service {}", summarise_service(body)),
             Step::SetHomes(name, _) => write!(f, "keep each slot of {name} on the node with its data"),
             Step::AwaitService(name) => write!(f, "wait until {name} is ready"),
-            Step::OpenTrialPort(name, port) => write!(f, "open a trial port of {name}:{} on {}", port.target, port.on),
+            Step::OpenTrialPorts(name, ports) => {
+                let ports = Vec::from_iter(
+                    ports
+                        .iter()
+                        .map(|port| format!("{name}:{} on {}", port.target, port.on)),
+                );
+                write!(f, "open a trial port of {}", ports.join(", and of "))
+            }
             Step::TakePort(name, port) => write!(f, "take port {} for {name}", port.key()),
             Step::TakeRange(name, range) => write!(f, "take ports {} for {name}", range.key()),
             Step::CloseTrialPort(name, port) => write!(f, "close the trial port of {name}:{}", port.target),

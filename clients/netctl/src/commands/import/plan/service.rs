@@ -234,11 +234,8 @@ impl<'a> Move<'a> {
         if let Some(existing) = self.existing.filter(|_| start.is_none()) {
             closed.retain(|port| !existing.publish.contains(port));
         }
-        start.into_iter().chain(
-            closed
-                .into_iter()
-                .map(|port| Step::OpenTrialPort(self.name.clone(), port)),
-        )
+        let open = (!closed.is_empty()).then(|| Step::OpenTrialPorts(self.name.clone(), Vec::from_iter(closed)));
+        start.into_iter().chain(open)
     }
 
     /// One trial port for each target of the ports to take, unless the service has an automatic port for it anyway.

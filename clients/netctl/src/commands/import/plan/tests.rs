@@ -67,7 +67,12 @@ fn apply(step: &Step, swarm: &mut Swarm, cluster: &mut Cluster) {
             cluster.services.retain(|own| own.name != view.name);
             cluster.services.push(view);
         }
-        Step::OpenTrialPort(name, port) | Step::TakePort(name, port) | Step::CloseTrialPort(name, port) => {
+        Step::OpenTrialPorts(name, ports) => {
+            let view = cluster.services.iter_mut().find(|own| own.name == *name).unwrap();
+            view.service.spec.publish.retain(|own| !ports.contains(own));
+            view.service.spec.publish.extend(ports);
+        }
+        Step::TakePort(name, port) | Step::CloseTrialPort(name, port) => {
             let view = cluster.services.iter_mut().find(|own| own.name == *name).unwrap();
             view.service.spec.publish.retain(|own| own != port);
             view.service
