@@ -120,7 +120,9 @@ fn fail2ban_bans_a_client_of_a_service() {
         ensure_open(guesser, &n1.at(9090))?;
         ensure_open(bystander, &n1.at(8080))?;
         ensure_open(bystander, &n1.at_v6(8080))?;
-        ensure!(!n1.netctl("status")?.all().contains("f2b"));
+        // fail2ban's table and chain begin with `f2b-`. Without the hyphen, the cluster's random id could match.
+        let status = n1.netctl("status")?.all();
+        ensure!(!status.contains("f2b-"), "{status}");
 
         n1.run(&["fail2ban-client", "-c", &config, "stop", "login"])?.ok()?;
         ensure_open(guesser, &n1.at(8080))?;
