@@ -9,7 +9,8 @@
 //! | `1.web` | the task in slot 1 |
 //! | `_http._tcp.web` | a published port, as an SRV record |
 //!
-//! Services and single endpoints may also have *aliases*. A client sees only the networks of its [`View`].
+//! Services and single endpoints may also have *aliases*. A name belongs to the cluster only if a network of the
+//! client's [`View`] has it. For that client, the names of all other networks are outside names like any others.
 
 use std::{
     borrow::Cow,
@@ -31,7 +32,7 @@ use crate::{
 pub(crate) enum LookupResult<'t> {
     /// Not a cluster name: forward the query.
     Foreign,
-    /// A single label that no service or alias has. Upstream servers may know such a host.
+    /// A single label that no service or alias of the view has. Upstream servers may know such a host.
     UnknownHost {
         /// Whether a network of the view has this name, which then exists even without records.
         is_network: bool,
@@ -94,8 +95,7 @@ impl<'n> ServicePart<'n> {
 }
 
 /// Looks a name up in a view. Only services and aliases belong to the cluster. A network's name claims nothing,
-/// since it may also be a top-level domain (`app`, `dev`). A service outside the view gets NXDOMAIN without forwarding,
-/// so its name leaks neither to the client nor upstream.
+/// since it may also be a top-level domain (`app`, `dev`).
 pub(crate) fn look_up<'t>(table: &'t NameTable, view: &View, name: &QName, qtype: u16) -> LookupResult<'t> {
     // The labels are kept on the stack. Most names have few, and need not initialise the large array.
     const FEW_LABELS: usize = 4;
@@ -113,7 +113,7 @@ fn split_labels<const N: usize>(name: &QName) -> [&[u8]; N] {
 fn look_up_labels<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtype: u16) -> LookupResult<'t> {
     match labels {
         [] => return LookupResult::Foreign,
-        [.., b"localhost"] => return LookupResult::Localhost,
+        [b"localhost"] => return LookupResult::Localhost,
         [rest @ .., b"in-addr", b"arpa"] => return look_up_reverse_v4(table, view, rest),
         [rest @ .., b"ip6", b"arpa"] => return look_up_reverse_v6(table, view, rest),
         _ => {}
@@ -125,49 +125,53 @@ fn look_up_labels<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtype
         return LookupResult::Foreign;
     }
 
-    match look_up_service(table, view, labels, qtype) {
-        missed @ (LookupResult::Foreign | LookupResult::NxDomain | LookupResult::UnknownHost { .. }) => {
-            match look_up_alias(table, view, labels) {
-                Some(addresses) => LookupResult::Alias(addresses),
-                None => hide_alias(table, labels, qtype, missed),
-            }
-        }
-        found => found,
+    // An alias never takes a name of a service, not even `3.web` while `web` has no task in slot 3.
+    look_up_service(table, view, labels)
+        .or_else(|| look_up_alias(table, view, labels).map(LookupResult::Alias))
+        .unwrap_or_else(|| classify_unknown_name(table, view, labels, qtype))
+}
+
+/// Decides who answers for a name that no service and no ready endpoint of the view has.
+fn classify_unknown_name<'t>(table: &NameTable, view: &View, labels: &[&[u8]], qtype: u16) -> LookupResult<'t> {
+    let [label] = labels else {
+        return LookupResult::Foreign;
+    };
+    let is_network = split_off_network(table, view, labels).is_some();
+
+    // The alias of an unready endpoint stays in the cluster, or a host of that name would get the task's connections.
+    // But the label may also be a top-level domain, whose zone a resolver in the task must find.
+    let is_reserved = table.has_unready_alias(view, label) && !matches!(qtype, rtype::NS | rtype::SOA);
+    match qtype {
+        _ if is_reserved && is_network => LookupResult::NoData,
+        _ if is_reserved => LookupResult::NxDomain,
+        rtype::A | rtype::AAAA | rtype::SRV => LookupResult::UnknownHost { is_network },
+        _ => LookupResult::Foreign,
     }
 }
 
-/// Keeps a single label from upstream servers if it is an alias outside the view, or one of an unready endpoint.
-/// A host of that name would otherwise get the connections that were meant for the task.
-fn hide_alias<'t>(table: &NameTable, labels: &[&[u8]], qtype: u16, missed: LookupResult<'t>) -> LookupResult<'t> {
-    // The label may also be a top-level domain, whose zone a resolver in the task must find.
-    let is_alias = matches!(labels, [label] if table.has_alias(label)) && !matches!(qtype, rtype::NS | rtype::SOA);
-    match missed {
-        _ if !is_alias => missed,
-        LookupResult::UnknownHost { is_network: true } => LookupResult::NoData,
-        _ => LookupResult::NxDomain,
-    }
+/// Splits `NAME.NETWORK`, if the last label is the name of a network in the view.
+pub(crate) fn split_off_network<'n>(
+    table: &NameTable,
+    view: &View,
+    labels: &'n [&'n [u8]],
+) -> Option<(&'n [&'n [u8]], Vni)> {
+    let (last, rest) = labels.split_last()?;
+    let vni = table.networks.get(*last).filter(|vni| view.networks.contains(vni))?;
+    Some((rest, *vni))
 }
 
 /// Looks up `ALIAS` or `ALIAS.NETWORK`.
-///
-/// An alias never takes a name of a service in the view, not even `3.web` while `web` has no task in slot 3.
 fn look_up_alias<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<Cow<'t, Addresses>> {
     if table.aliases.is_empty() && table.service_aliases.is_empty() {
         return None;
     }
-    let (last, rest) = labels.split_last()?;
-    let suffix_network = table.networks.get(*last).filter(|vni| view.networks.contains(vni));
-
-    let is_service = view.networks.iter().any(|vni| names_service(table, *vni, labels));
-    if is_service || suffix_network.is_some_and(|vni| names_service(table, *vni, rest)) {
-        return None;
-    }
-
-    let unqualified = view
-        .networks
-        .iter()
-        .find_map(|vni| alias_on_network(table, *vni, labels));
-    unqualified.or_else(|| qualified_alias(table, *suffix_network?, rest))
+    let mut networks = view.networks.iter();
+    networks
+        .find_map(|vni| alias_on_network(table, *vni, labels))
+        .or_else(|| {
+            let (alias, vni) = split_off_network(table, view, labels)?;
+            qualified_alias(table, vni, alias)
+        })
 }
 
 /// Whether `name` is an alias in the view that has a dot, such as `example.org`, and so may be a public name too.
@@ -187,11 +191,6 @@ pub(crate) fn is_alias_with_dot(table: &NameTable, view: &View, name: &QName) ->
         };
         has_own_dot && alias_on_network(table, *vni, &labels).is_some()
     })
-}
-
-/// Whether `labels` have the form of a name of a service on the network `vni`.
-fn names_service(table: &NameTable, vni: Vni, labels: &[&[u8]]) -> bool {
-    ServicePart::parse(labels).is_some_and(|part| service_on_network(table, vni, &part).is_some())
 }
 
 /// Resolves `ALIAS.NETWORK`, without the addresses of untrusted endpoints, which have only the short form.
@@ -234,30 +233,16 @@ pub(crate) fn alias_on_network<'t>(table: &'t NameTable, vni: Vni, labels: &[&[u
 }
 
 /// Looks a name up as one of a service's, first without and then with a network as its last label.
-fn look_up_service<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]], qtype: u16) -> LookupResult<'t> {
-    if let Some(part) = ServicePart::parse(labels)
-        && let Some((service, names)) = table.services.get_key_value(part.service())
-    {
-        let found = view
-            .networks
-            .iter()
-            .find_map(|vni| resolve_service_part(service, names, *vni, &part));
-        return found.unwrap_or(LookupResult::NxDomain);
-    }
-
-    let Some((last, rest)) = labels.split_last() else {
-        return LookupResult::Foreign;
-    };
-    let network = table.networks.get(*last);
-    let is_visible = network.is_some_and(|vni| view.networks.contains(vni));
-    if let Some(found) = network.and_then(|vni| service_on_network(table, *vni, &ServicePart::parse(rest)?)) {
-        return if is_visible { found } else { LookupResult::NxDomain };
-    }
-
-    match (rest, qtype) {
-        ([], rtype::A | rtype::AAAA | rtype::SRV) => LookupResult::UnknownHost { is_network: is_visible },
-        _ => LookupResult::Foreign,
-    }
+fn look_up_service<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -> Option<LookupResult<'t>> {
+    let unqualified = ServicePart::parse(labels).and_then(|part| {
+        let (service, names) = table.services.get_key_value(part.service())?;
+        let mut networks = view.networks.iter();
+        networks.find_map(|vni| resolve_service_part(service, names, *vni, &part))
+    });
+    unqualified.or_else(|| {
+        let (name, vni) = split_off_network(table, view, labels)?;
+        service_on_network(table, vni, &ServicePart::parse(name)?)
+    })
 }
 
 /// Looks `part` up in one network. Returns `None` only if the service is not on it, so a missing port or slot ends the
@@ -344,7 +329,9 @@ fn look_up_reverse_v6<'t>(table: &'t NameTable, view: &View, labels: &[&[u8]]) -
 /// Looks up a reverse name that spells `prefix`, preceded by `extra_labels` labels that are no part of an address.
 fn look_up_reverse<'t>(table: &'t NameTable, view: &View, prefix: IpNet, extra_labels: usize) -> LookupResult<'t> {
     // Loopback reverse names are always served locally (RFC 6303 4.2).
-    if !prefix.addr().is_loopback() && !table.subnets.iter().any(|subnet| subnet.contains(&prefix)) {
+    let networks = view.networks.iter().filter_map(|vni| table.by_vni.get(vni));
+    let mut subnets = networks.flat_map(|network| &network.subnets);
+    if !prefix.addr().is_loopback() && !subnets.any(|subnet| subnet.contains(&prefix)) {
         return LookupResult::Foreign;
     }
     if extra_labels > 0 {

@@ -1,6 +1,6 @@
 //! Tells outside names from those of the cluster while netd is down.
 //!
-//! The names of known services and aliases are *withheld*, which means neither forwarded nor denied. The cluster goes
+//! The known names of a task's networks are *withheld*, which means neither forwarded nor denied. The cluster goes
 //! on changing meanwhile, so a name that a new service could take is withheld too, unless it could be a public one.
 //! An [`Outline`] holds the little that this decision needs. It does not change when ordinary tasks come and go.
 
@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     answer::reply_with_error,
-    lookup::{LookupResult, is_alias_with_dot, look_up},
+    lookup::{LookupResult, is_alias_with_dot, look_up, split_off_network},
     name_buffer::{NameBuffer, split_alias_key},
     ports::parse_decimal,
-    table::{Label, NameTable, NetworkNames, View, may_be_top_level_domain},
+    table::{Label, NameTable, NetworkNames, ServiceNames, View, may_be_top_level_domain},
     wire::{Query, Transport, rcode, rtype},
 };
 
@@ -26,8 +26,11 @@ const SHORT_ID_LENGTH: usize = 12;
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Outline {
     networks: Vec<Network>,
+    /// Only the stand-in of the previous release reads this.
     subnets: Vec<IpNet>,
+    /// Names that count on all networks. Only the previous release writes any.
     services: Vec<String>,
+    /// Without addresses, the name of a service is like an alias on each of its networks.
     aliases: Vec<(Vni, String)>,
 }
 
@@ -36,6 +39,8 @@ struct Network {
     name: String,
     vni: Vni,
     internal: bool,
+    #[serde(default)]
+    subnets: Vec<IpNet>,
 }
 
 impl Outline {
@@ -44,25 +49,35 @@ impl Outline {
             name: to_text(&network.name),
             vni: *vni,
             internal: network.internal,
+            subnets: network.subnets.clone(),
         });
         let of_endpoints = table.aliases.keys().filter(|key| looks_foreign(key));
         let aliases = of_endpoints
             .chain(table.service_aliases.keys())
             .filter_map(|key| split_alias_key(key));
+        let services = table.services.iter().flat_map(|(name, service)| {
+            let networks = service.by_network.keys();
+            networks.map(|vni| (*vni, &**name))
+        });
 
         Outline {
             networks: networks.collect(),
-            subnets: table.subnets.clone(),
-            services: table.services.keys().map(|name| to_text(name)).collect(),
-            aliases: aliases.map(|(vni, alias)| (vni, to_text(alias))).collect(),
+            subnets: table.subnets().copied().collect(),
+            services: Vec::new(),
+            aliases: aliases
+                .chain(services)
+                .map(|(vni, alias)| (vni, to_text(alias)))
+                .collect(),
         }
     }
 
     /// Whether two versions of a table may have different outlines. The cost is that of their difference.
     pub fn differs(old: &NameTable, new: &NameTable) -> bool {
+        let networks =
+            |service: Option<&ServiceNames>| service.map(|names| Vec::from_iter(names.by_network.keys().copied()));
+        let mut changed_services = old.services.diff(&new.services);
         old.by_vni != new.by_vni
-            || old.subnets != new.subnets
-            || added_or_removed(&old.services, &new.services).next().is_some()
+            || changed_services.any(|(_, before, after)| networks(before) != networks(after))
             || added_or_removed(&old.service_aliases, &new.service_aliases)
                 .next()
                 .is_some()
@@ -72,17 +87,28 @@ impl Outline {
     /// Builds a table from which [`crate::answer()`] can serve the queries that [`withhold`] lets pass.
     pub fn into_table(self) -> NameTable {
         let mut table = NameTable::default();
-        for Network { name, vni, internal } in self.networks {
+        let mut aliases = self.aliases;
+        for Network {
+            name,
+            vni,
+            internal,
+            subnets,
+        } in self.networks
+        {
             let name = Label::from(name.as_bytes());
             table.networks.insert(name.clone(), vni);
-            table.by_vni.insert(vni, NetworkNames { name, internal });
+            table.by_vni.insert(
+                vni,
+                NetworkNames {
+                    name,
+                    internal,
+                    subnets,
+                },
+            );
+            aliases.extend(self.services.iter().map(|service| (vni, service.clone())));
         }
-        table.subnets = self.subnets;
 
-        for name in self.services {
-            table.services.or_default(name.as_bytes().into());
-        }
-        for (vni, alias) in self.aliases {
+        for (vni, alias) in aliases {
             let key = NameBuffer::alias_key(vni, &[alias.as_bytes()]);
             table.aliases.or_default((*key).into());
         }
@@ -154,26 +180,15 @@ fn may_concern_cluster(table: &NameTable, view: &View, query: &Query<'_>) -> boo
 /// Whether a name that the table lacks has one of the forms in [`crate::lookup`]. If the task could mean a public
 /// name, such as `go.dev` on a network `dev`, only the forms of known services and aliases count.
 fn has_cluster_form(table: &NameTable, view: &View, labels: &[&[u8]]) -> bool {
-    let Some((last, unqualified)) = labels.split_last() else {
-        return false;
-    };
     let may_be_outside = table.forwards(view) && could_be_public(labels);
     let has_form = |name: &[&[u8]], networks: &[Vni]| {
         let base = strip_form_prefix(name);
-        let is_service = matches!(base, [service] if !may_be_outside || table.services.contains_key(*service));
+        let may_be_new_service = base.len() == 1 && !may_be_outside;
         let mut keys = networks.iter().map(|vni| NameBuffer::alias_key(*vni, base));
-        is_service || is_container_name(name) || keys.any(|key| table.aliases.contains_key(&*key))
+        may_be_new_service || is_container_name(name) || keys.any(|key| table.aliases.contains_key(&*key))
     };
-    if has_form(labels, &view.networks[..]) {
-        return true;
-    }
-
-    match table.networks.get(*last) {
-        Some(vni) if view.networks.contains(vni) => has_form(unqualified, &[*vni]),
-        // The task can resolve neither an alias nor a new service there.
-        Some(_) => matches!(strip_form_prefix(unqualified), [service] if table.services.contains_key(*service)),
-        None => false,
-    }
+    has_form(labels, &view.networks)
+        || split_off_network(table, view, labels).is_some_and(|(name, vni)| has_form(name, &[vni]))
 }
 
 /// Returns the service or alias in `tasks.NAME`, `3.NAME` or `_80._tcp.NAME`, and any other name unchanged.

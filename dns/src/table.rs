@@ -83,14 +83,13 @@ pub struct NameTable {
     /// Names of single endpoints, with dots. An address appears once for each endpoint that claims it.
     pub(crate) aliases: Map<AliasKey, Addresses>,
     /// How many endpoints that are not ready or not reached have each alias.
-    unready_aliases: Map<Label, usize>,
+    unready_aliases: Map<AliasKey, usize>,
     /// The addresses in `aliases` that must not resolve as `ALIAS.NETWORK`. See [`NameTable::set_untrusted`].
     pub(crate) short_only: Map<AliasKey, Addresses>,
     /// The services that have each alias.
     pub(crate) service_aliases: Map<AliasKey, BTreeSet<Label>>,
     /// The names that claim each address, sorted. PTR queries get the first.
     reverse: Map<IpAddr, Vec<Pointer>>,
-    pub(crate) subnets: Vec<IpNet>,
     /// All networks, ordered by name.
     pub(crate) host_view: View,
 }
@@ -99,6 +98,7 @@ pub struct NameTable {
 pub(crate) struct NetworkNames {
     pub(crate) name: Label,
     pub(crate) internal: bool,
+    pub(crate) subnets: Vec<IpNet>,
 }
 
 /// The names of one service, and the data from which they are derived.
@@ -133,8 +133,6 @@ struct Member {
     slot: Option<u32>,
     /// Whether the service's names resolve to it. If not, it has only its reverse name.
     is_named: bool,
-    /// It listens on no port. So it counts as still starting, and appears in `tasks` only if all others do so too.
-    has_no_listener: bool,
     /// Its names have no AAAA record, because a client that tried only that address would be refused.
     ipv4_only: bool,
 }
@@ -147,7 +145,6 @@ impl Member {
             v6: row.v6,
             slot: row.slot,
             is_named: row.state == EndpointState::Ready || (includes_starting && row.state == EndpointState::Starting),
-            has_no_listener: row.listening.is_empty() && !includes_starting,
             ipv4_only: row.ipv4_only,
         }
     }
@@ -217,14 +214,11 @@ impl ServiceNetworkNames {
             Vec::from_iter(self.vip_v6)
         };
 
-        let none_listens = members.clone().all(|member| member.has_no_listener);
         let mut slots: BTreeMap<u32, Addresses> = BTreeMap::new();
         self.tasks = Addresses::default();
         for member in members {
             let v6 = if member.ipv4_only { None } else { member.v6 };
-            if none_listens || !member.has_no_listener {
-                self.tasks.add(member.v4, v6);
-            }
+            self.tasks.add(member.v4, v6);
             if let Some(slot) = member.slot {
                 slots.entry(slot).or_default().add(member.v4, v6);
             }
@@ -327,10 +321,10 @@ impl NameTable {
                 NetworkNames {
                     name,
                     internal: network.internal,
+                    subnets: network.subnets().collect(),
                 },
             );
             table.host_view.networks.push(network.vni);
-            table.subnets.extend(network.subnets());
         }
 
         for (name, service) in &intent.services {
@@ -346,14 +340,14 @@ impl NameTable {
     /// Keeps queries for an endpoint's aliases in the cluster while they do not resolve to it.
     pub fn reserve_aliases(&mut self, row: &EndpointRow) {
         for alias in row.extras.aliases.names() {
-            *self.unready_aliases.or_default(Label::from(alias.as_bytes())) += 1;
+            *self.unready_aliases.or_default(alias_key(row.vni, alias)) += 1;
         }
     }
 
     /// Undoes [`NameTable::reserve_aliases`] for the same row.
     pub fn release_aliases(&mut self, row: &EndpointRow) {
         for alias in row.extras.aliases.names() {
-            let alias = Label::from(alias.as_bytes());
+            let alias = alias_key(row.vni, alias);
             match self.unready_aliases.get_mut(&alias) {
                 Some(count) if *count > 1 => *count -= 1,
                 _ => {
@@ -620,16 +614,19 @@ impl NameTable {
         Some(first)
     }
 
-    /// Whether any service or endpoint has this alias, on any network and in any state.
-    pub(crate) fn has_alias(&self, alias: &[u8]) -> bool {
-        let mut keys = self.by_vni.keys().map(|vni| NameBuffer::alias_key(*vni, &[alias]));
-        self.unready_aliases.contains_key(alias)
-            || keys.any(|key| self.aliases.contains_key(&*key) || self.service_aliases.contains_key(&*key))
+    /// Whether an endpoint in the view has this alias, but is not ready or not reached.
+    pub(crate) fn has_unready_alias(&self, view: &View, alias: &[u8]) -> bool {
+        let mut keys = view.networks.iter().map(|vni| NameBuffer::alias_key(*vni, &[alias]));
+        keys.any(|key| self.unready_aliases.contains_key(&*key))
     }
 
     /// Whether an address lies in one of the cluster's networks.
     pub fn is_inside(&self, ip: IpAddr) -> bool {
-        self.subnets.iter().any(|subnet| subnet.contains(&ip))
+        self.subnets().any(|subnet| subnet.contains(&ip))
+    }
+
+    pub(crate) fn subnets(&self) -> impl Iterator<Item = &IpNet> {
+        self.by_vni.values().flat_map(|network| &network.subnets)
     }
 
     /// Whether external names are forwarded: true unless the view is shut in, or has only internal networks and no

@@ -114,7 +114,7 @@ pub struct MeshService {
     pub reply_networks: Vec<Vni>,
     /// The subnets of those networks. A client in one of them gets its replies from the task's address there.
     pub reply_subnets: Vec<ipnet::IpNet>,
-    /// Endpoints that are ready or draining.
+    /// Endpoints that are ready or may have connections, and all of this node.
     pub backends: BTreeMap<BackendId, Backend>,
     /// Overrides of [`MeshPort::target`], for backends whose tasks an update has not replaced yet.
     pub others: BTreeMap<BackendId, BTreeMap<MeshPort, u16>>,
@@ -263,4 +263,6 @@ pub enum BackendState {
     Active,
     /// Takes no new flows; established ones continue.
     Draining,
+    /// A backend of this node that has yet to serve. The kernel treats it like a draining one.
+    Starting,
 }

@@ -2,12 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::BadValue;
-
-/// Leaves room for a network's name within the 253 characters of a DNS name.
-const MAX_NAME: usize = 189;
-/// Characters of all names with a separator each. The largest row must still fit into one datagram.
-const MAX_TOTAL: usize = 480;
+use crate::{
+    ids::BadValue,
+    limits::{MAX_ALIAS_BYTES, MAX_TOTAL_ALIAS_BYTES},
+};
 
 /// DNS names, in lower case: labels of letters, digits, `-` and `_`, joined by dots. Each has at most 189
 /// characters, and all together 480, counting a separator for each. Reverse queries get the first.
@@ -25,7 +23,7 @@ impl Aliases {
     pub fn add(&mut self, name: &str) -> Result<(), BadValue> {
         let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-_".contains(&b);
         let is_label = |label: &str| (1..=63).contains(&label.len()) && label.bytes().all(is_allowed);
-        if name.len() > MAX_NAME || !name.split('.').all(is_label) {
+        if name.len() > MAX_ALIAS_BYTES || !name.split('.').all(is_label) {
             return Err(BadValue::new(
                 "alias",
                 name,
@@ -37,7 +35,7 @@ impl Aliases {
         if self.0.contains(&name) {
             return Ok(());
         }
-        if self.0.iter().chain([&name]).map(|n| n.len() + 1).sum::<usize>() > MAX_TOTAL {
+        if self.0.iter().chain([&name]).map(|n| n.len() + 1).sum::<usize>() > MAX_TOTAL_ALIAS_BYTES {
             let why = "exceeds the 480 characters of all aliases on one network";
             return Err(BadValue::new("alias", &name, why, "fewer or shorter aliases"));
         }
@@ -48,7 +46,10 @@ impl Aliases {
     /// Checks an entry of a service's `literal_aliases`, which may have any characters.
     pub fn check_literal(name: &str) -> Result<(), BadValue> {
         let is_label = |label: &str| (1..=63).contains(&label.len());
-        if name.len() > MAX_NAME || !name.split('.').all(is_label) || name.bytes().any(|b| b.is_ascii_uppercase()) {
+        if name.len() > MAX_ALIAS_BYTES
+            || !name.split('.').all(is_label)
+            || name.bytes().any(|b| b.is_ascii_uppercase())
+        {
             let why = "is not a DNS name of at most 189 characters in lower case";
             return Err(BadValue::new("alias", name, why, "db-1"));
         }

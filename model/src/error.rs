@@ -131,6 +131,14 @@ impl ApiError {
         self
     }
 
+    /// The refusal of an `action` on tasks, such as "restart them", for a service whose backends others attach.
+    pub fn without_tasks(service: &crate::Name, action: &str) -> Self {
+        let message = format!(
+            "{service} has no command or image, so its backends are attached by hand or by an orchestrator, and netd cannot {action}"
+        );
+        ApiError::new(Code::Invalid, message, format!("netctl service ps {service}")).about("service", service)
+    }
+
     /// A failure inside netd that no request can cure: `what` could not be done because of `why`.
     pub fn internal(what: &str, why: impl std::fmt::Display) -> Self {
         ApiError::new(Code::Internal, format!("{what}: {why}"), "journalctl -u netd")

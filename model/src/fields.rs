@@ -19,8 +19,10 @@ use crate::{
     caller_role::CallerRole,
     defaults::is_default,
     encryption::{DEFAULT_PORT, EncryptionPhase, Registration},
+    failed_starts::MoveAfterFailures,
     field_set::field_set,
     floating::{AddressMover, AddressSpec, MoveProgress},
+    intent::Placed,
     ledger::Ledger,
     new_ports::NewPorts,
     register::{Recovery, Register, UnnamedVolumes},
@@ -158,6 +160,16 @@ field_set! {
         /// The revision at which the last of those have opened.
         #[stored(place = 44, since = (0, 7))]
         pub ports_opened_at: u64,
+
+        // Records of moving tasks. Only the log writes them.
+        /// The slots whose stop-first move has begun, and whose successors are still awaited, by service and former node.
+        #[stored(place = 45, since = (0, 7))]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub begun_moves: Map<Name, Placed>,
+        /// The slots that have moved because their tasks kept failing, by service.
+        #[stored(place = 46, since = (0, 7))]
+        #[cfg_attr(feature = "schema", schemars(with = "serde_json::Value"))]
+        pub moves_after_failures: Map<Name, BTreeMap<u32, MoveAfterFailures>>,
 
         // Records of data and restores.
         #[stored(place = 11, since = (0, 4))]

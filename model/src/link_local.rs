@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-use crate::{Intent, ServiceSpec, format};
+use crate::{Intent, ServiceSpec, format, limits::MAX_LINK_LOCAL_ADDRESSES};
 
 /// The unique local addresses at which clouds serve a host's metadata. `ebpf_abi::metadata` has the same list.
 pub const IPV6_METADATA: [Ipv6Addr; 6] = [
@@ -34,7 +34,6 @@ pub const ALIBABA_METADATA: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
 /// The hint for an error of [`parse`] or [`check`].
 pub const HINT: &str = "name single addresses in 169.254.0.0/16, or a cloud's metadata address";
 
-const MAX_ADDRESSES: usize = 16;
 /// The tasks' default gateway. It answers inside each task's network, so no packet to it reaches the host.
 const TASK_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 
@@ -43,7 +42,7 @@ const TASK_GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
 pub enum LinkLocalError {
     #[error("\"{0:.80}\" is not a single address in 169.254.0.0/16")]
     NotAnAddress(String),
-    #[error("a service may open {MAX_ADDRESSES} link-local addresses at most, not {0}")]
+    #[error("a service may open {MAX_LINK_LOCAL_ADDRESSES} link-local addresses at most, not {0}")]
     TooMany(usize),
     #[error("{TASK_GATEWAY} cannot be opened: it is the gateway of tasks")]
     Gateway,
@@ -79,7 +78,7 @@ pub fn parse(text: &str) -> Result<BTreeSet<IpAddr>, LinkLocalError> {
 /// Checks that a service may open all of these addresses.
 pub fn check(addresses: &BTreeSet<IpAddr>) -> Result<(), LinkLocalError> {
     let count = addresses.iter().filter(|address| address.is_ipv4()).count();
-    if count > MAX_ADDRESSES {
+    if count > MAX_LINK_LOCAL_ADDRESSES {
         return Err(LinkLocalError::TooMany(count));
     }
 

@@ -94,6 +94,9 @@ pub struct Verdict {
     pub conditions: BTreeSet<Condition>,
     /// The node's endpoints that have ended since its netd fell silent, and so are not withdrawn by gossip.
     pub ended: BTreeSet<EndpointId>,
+    /// The node's endpoints that could have ended unnoticed, because nothing there answers for them. They keep their
+    /// open connections, and new ones go to their services' other backends.
+    pub unwatched: BTreeSet<EndpointId>,
     /// The services that keep their backends on the node despite an inferred fault, because they have no others.
     pub spared: BTreeSet<Name>,
     /// Its netd is silent because it waits for the unlock key.

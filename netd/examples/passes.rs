@@ -296,6 +296,7 @@ impl Load {
                     unlisted_ports: Vec::new(),
                     has_bound_target: false,
                     is_beside_gateway: false,
+                    has_served: false,
                     extras: Default::default(),
                 };
                 let key = RowKey::Endpoint(Self::endpoint(service, backend)?);

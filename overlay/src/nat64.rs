@@ -24,6 +24,9 @@
 //! Only the translator can reach the target. With IPVS, the host forwards to it only from `nv64` or after DNAT. With
 //! eBPF, its entry has the flag `SVC_NAT64`, which demands the translator's mark.
 //!
+//! A fragmented reply without a UDP checksum is lost, because IPv6 needs one and no fragment has all the data
+//! (RFC 7915 4.5).
+//!
 //! # Rejected alternatives
 //!
 //! - With a proxy, as Docker has, the connections would end with its process, and all clients would get one private

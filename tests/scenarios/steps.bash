@@ -84,3 +84,46 @@ overtake() {
     wait_for awk 'END {exit NR < 2}' "$DIR/later-$1"
     docker service rm "$NAME-later" >/dev/null
 }
+
+# The last arguments of `create` for a task that only runs.
+SLEEPER=(--init "$IMAGE" sleep 999)
+# The same for a task that is healthy at once in version 1, and after `open_gates` in later versions.
+GATED=(-e V=1 --health-cmd 'test $V = 1 || test -e /open' --health-interval 1s --health-retries 900 "${SLEEPER[@]}")
+
+closed_gates() {
+    local node container
+    for node in n1 n2; do
+        for container in $($node docker ps -q -f "label=com.docker.swarm.service.name=$1"); do
+            $node docker exec "$container" sh -c 'test "$V" != 1 -a ! -e /open' && echo "$node $container"
+        done
+    done >"$DIR.gates"
+    (($(lines "$DIR.gates") >= $2))
+}
+
+open_gates() {
+    local node container
+    wait_for closed_gates "$1" "$2"
+    while read -r node container; do $node docker exec "$container" touch /open; done <"$DIR.gates"
+}
+
+# Swarm refuses an update as out of sequence if the service's status changes meanwhile.
+update() { wait_for docker service update --detach --no-resolve-image "${@:2}" "$1"; }
+update_state() { docker service inspect "$1" --format '{{if .UpdateStatus}}{{.UpdateStatus.State}}{{else}}none{{end}}'; }
+updated() { PATIENCE=120 wait_for is "${2:-completed}" update_state "$1"; }
+
+api() { n1 curl -s --unix-socket "$SOCKET" "http://docker$1" "${@:2}"; }
+tasks() { api /tasks --get --data-urlencode "filters={\"service\": {\"$1\": true}}"; }
+replicas() { docker service ls -f "name=$1" --format '{{.Name}} {{.Replicas}}' | sed -n "s/^$1 //p"; }
+running_ids() { tasks "$1" | jq -r '.[] | select(.Status.State == "running").ID'; }
+nodes_of() { docker service ps "$1" --format '{{.Node}} {{.CurrentState}}' | awk '$2 == "Running" {print $1}' | sort | xargs; }
+progress() { echo "running [$(versions "$1")], starting [$(versions "$1" starting)], $(update_state "$1")"; }
+
+versions() {
+    tasks "$1" | jq -r --arg state "${2:-running}" \
+        '[.[] | select(.Status.State == $state).Spec.ContainerSpec.Env[]? | select(startswith("V="))[2:]] | sort | join(" ")'
+}
+
+pending() {
+    wait_for eval "docker service ps --no-trunc $1 | grep 'Pending.*no suitable node'"
+    echo "$1 waits for a node"
+}

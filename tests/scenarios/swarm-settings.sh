@@ -42,7 +42,6 @@ outcome "node rm after the leave" docker node rm n2
 outcome "once more" docker node rm n2
 docker swarm update --autolock | grep -o SWMKEY-1-
 
-api() { n1 curl -s --unix-socket "$SOCKET" "http://docker$1" "${@:2}"; }
 api /swarm >swarm.json
 jq '.Spec | .TaskDefaults = {LogDriver: {Name: "local"}}' swarm.json >spec.json
 api "/swarm/update?version=$(jq .Version.Index swarm.json)" --json @spec.json

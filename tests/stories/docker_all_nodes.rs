@@ -165,6 +165,8 @@ fn a_node_without_an_answer_shows_in_the_list() {
         n3.cut()?;
         shows("it is down")?;
         prints(n1, "docker exec $(docker ps -qf name=on-n2) hostname", "n2")?;
+        prints(n1, "docker ps -f name=on- | grep -c 'the list lacks n3'", "2")?;
+        fails(n1, "docker ps -qf name=on-n3", "lacks n3 (node n3: it is down)")?;
         prints(
             n1,
             "docker inspect -f '{{.State.Status}}' $(docker ps -q)",

@@ -167,6 +167,8 @@ fn rules_match_in_both_families_and_kinds_of_iptables() {
             eventually("the port to open", SOON, || ensure_open(client, &probe).map(|()| true))?;
         }
 
+        a_redirect_is_named(lab).context("a redirect to a published port")?;
+
         // netd does not override a final drop, and the kernel needs no netd to apply it.
         let admit_only = "iptables-nft -A DOCKER-USER -s $1 -j ACCEPT; iptables-nft -A DOCKER-USER -d $1 -j ACCEPT
             iptables-nft -A DOCKER-USER -j DROP";
@@ -176,6 +178,27 @@ fn rules_match_in_both_families_and_kinds_of_iptables() {
         wait_until_closed(client, &n1.at(8080))?;
         ensure_open(lab.switch(), &n1.at(8080))
     });
+}
+
+/// `status` names the rule, and its advice serves the rule's clients.
+fn a_redirect_is_named(lab: &Lab) -> anyhow::Result<()> {
+    const RULE: &str = "PREROUTING -p tcp --dport 81 -j REDIRECT --to-ports 9090";
+    const ADVICE: &str = "service publish web 81:80/tcp";
+    let n1 = lab.host("n1")?;
+
+    n1.sh(&format!("iptables-nft -t nat -A {RULE}"))?.ok()?;
+    eventually("the warning", SOON, || {
+        let status = n1.netctl("status")?.all();
+        let rule = "chain PREROUTING of nf_tables table ip nat redirects to port 9090/tcp of web";
+        ensure!(status.contains(rule) && status.contains(ADVICE), "{status}");
+        Ok(true)
+    })?;
+
+    n1.sh(&format!("iptables-nft -t nat -D {RULE}"))?.ok()?;
+    n1.netctl(ADVICE)?.ok()?;
+    ensure_open(lab.client()?, &n1.at(81))?;
+    let is_gone = || Ok(!n1.netctl("status")?.all().contains("redirects"));
+    eventually("the warning to end", SOON, is_gone).map(drop)
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use lab::{Host, eventually, traffic::Tally};
+use lab::{Host, Lab, eventually, traffic::Tally};
 use model::api::NamesStatus;
 use tests::containers::{container_ids, form_docker_cluster};
 use tests::{
@@ -25,6 +25,7 @@ fn names_outlive_netd_and_go_with_the_cluster() {
         the_kernel_follows_changes(n1).context("changes")?;
         no_query_is_lost(n1).context("kill -9 and a new program")?;
         answers_count_from_the_start(n1).context("the metric")?;
+        a_proxy_joins_networks(lab, 17).context("many networks")?;
         switched_off(n1).context("kernel = off")?;
         for_the_host(n1).context("the host's listener")?;
         n1.netctl("cluster leave --force")?.ok()?;
@@ -79,6 +80,58 @@ fn a_container_task_resolves_names_without_netd() {
         ensure!(seen.ok() == 1, "{seen:?}");
         Ok(())
     });
+}
+
+#[test]
+#[ignore = "lane packets"]
+fn a_service_may_have_all_its_networks() {
+    in_cluster("kernel-names-many", 2, |lab| {
+        a_proxy_joins_networks(lab, model::limits::MAX_SERVICE_NETWORKS)
+    });
+}
+
+/// A proxy on n1 answers at its port, and reaches a service on its last network, even while netd is down.
+fn a_proxy_joins_networks(lab: &Lab, count: usize) -> Result<()> {
+    let n1 = lab.host("n1")?;
+    let last_node = lab.nodes().last().context("no node")?;
+    let tool = n1.tool();
+    let mut networks = String::new();
+    for n in 1..=count {
+        n1.netctl(&format!("network create stack{n}"))?.ok()?;
+        networks += &format!(" --network stack{n}");
+    }
+    for (name, flags, node) in [
+        ("site", format!("--network stack{count}"), last_node),
+        ("proxy", format!("{networks} --publish 8099:80"), n1),
+    ] {
+        let place = format!("--constraint node.hostname=={}", node.name());
+        n1.netctl(&format!(
+            "service create {name} -d {flags} {place} -- {tool} serve --port 80"
+        ))?
+        .ok()?;
+        // A node asks the leader for a block of addresses on each network, one after another.
+        let timeout = LIMIT + Duration::from_secs(2 * count as u64);
+        eventually("its task", timeout, || Ok(tests::inspect_service(n1, name)?.ready == 1))?;
+        tests::known(lab, name, 1)?;
+    }
+    tests::all_answered(lab.client()?, None, &format!("--to {} -n 3", last_node.at(8099)))?;
+    let calls = |host: &Host, task: &str, service: &str| -> Result<()> {
+        let enter = format!("nsenter --net=/run/netd/netns/{task}");
+        let address = host
+            .sh(&format!("{enter} dig +short @127.0.0.11 {service}"))?
+            .ok()?
+            .stdout;
+        let seen: Tally = host
+            .sh(&format!("{enter} lab-tool tally --to {}:80 -n 3", address.trim()))?
+            .json()?;
+        ensure!(seen.ok() == 3, "{task} to {service}: {seen}");
+        Ok(())
+    };
+    calls(last_node, "site.1", "proxy")?;
+
+    n1.kill_netd()?;
+    calls(n1, "proxy.1", "site")?;
+    n1.start_netd().map(drop)
 }
 
 fn names(host: &Host) -> Result<NamesStatus> {

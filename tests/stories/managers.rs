@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use lab::eventually;
 use lab::traffic::Tally;
+use lab::{Host, Lab, eventually};
 use model::intent::Role;
 use tests::managers::{self, SETTLED, Writers, all_reached, form, fresh, leader, members, quorum, spread, voters};
 use tests::{create_web, in_lab, list_nodes, start_steady, status};
@@ -20,7 +20,7 @@ fn leaders_die_under_writes() {
     in_lab("leaders", 5, |lab| {
         form(lab, 3)?;
         Writers::prepare(lab.host("n1")?)?;
-        let hosts: Vec<&lab::Host> = lab.nodes().iter().take(3).collect();
+        let hosts: Vec<&Host> = lab.nodes().iter().take(3).collect();
         let (n1, n5, client) = (lab.host("n1")?, lab.host("n5")?, lab.client()?);
 
         // The status lists the managers and how many failures the cluster tolerates.
@@ -81,7 +81,7 @@ fn all_are_killed_at_once_and_one_loses_its_disk() {
     in_lab("managers", 4, |lab| {
         form(lab, 3)?;
         Writers::prepare(lab.host("n1")?)?;
-        let hosts: Vec<&lab::Host> = lab.nodes().iter().take(3).collect();
+        let hosts: Vec<&Host> = lab.nodes().iter().take(3).collect();
         let (n1, n4) = (lab.host("n1")?, lab.host("n4")?);
 
         // 1. All managers at once.
@@ -145,8 +145,40 @@ fn all_are_killed_at_once_and_one_loses_its_disk() {
         all_reached(leads, 3)?;
         writers.none_lost(wiped)?;
         ensure!(leads.netd_log()?.contains("sending a snapshot"), "it got a snapshot");
-        Ok(())
+
+        a_leader_with_a_full_disk_passes_changes_on(lab, wiped, leads)
     });
+}
+
+fn a_leader_with_a_full_disk_passes_changes_on(lab: &Lab, full: &Host, other: &Host) -> anyhow::Result<()> {
+    // Room for one segment of the log, not for two.
+    let raft = full.folder().join("state/raft").display().to_string();
+    full.stop_netd()?;
+    full.script(
+        "mv $1 $1.old; mkdir $1; mount -t tmpfs -o size=24m,mode=700 none $1; cp -a $1.old/. $1",
+        &[&raft],
+    )?;
+    full.start_netd()?;
+    all_reached(other, 3)?;
+    other.netctl(&format!("cluster transfer {}", full.name()))?.ok()?;
+
+    let large = format!(r#"{{"env":{{"A":"{}"}}}}"#, "x".repeat(700_000));
+    let change =
+        |method, body| managers::http_within(SETTLED, &full.socket(), method, "/v1/services/large", None, body);
+    eventually("the disk to fill", SETTLED * 4, || {
+        for (method, body) in [("PUT", large.as_str()), ("DELETE", "")] {
+            change(method, body)?;
+        }
+        Ok(quorum(full)?.problem.is_some_and(|problem| problem.contains("full")))
+    })?;
+    for (method, body) in [("PUT", large.as_str()), ("DELETE", "")].repeat(3) {
+        let (status, answer) = change(method, body)?;
+        ensure!(status == 200, "{method}: {answer}");
+    }
+    ensure!(leader(lab, full)?.name() != full.name(), "it still claims to lead");
+    full.netctl("network create through")?.ok()?;
+    ensure!(fresh(other, "/v1/networks")?.contains("through"));
+    Ok(())
 }
 
 /// Flips a bit early in a log. At the end it would look like a torn write.
@@ -168,7 +200,7 @@ fn roles_change_under_writes() {
     in_lab("roles", 4, |lab| {
         form(lab, 3)?;
         Writers::prepare(lab.host("n1")?)?;
-        let hosts: Vec<&lab::Host> = lab.nodes().iter().take(3).collect();
+        let hosts: Vec<&Host> = lab.nodes().iter().take(3).collect();
         let (n1, n2, n3, n4) = (lab.host("n1")?, lab.host("n2")?, lab.host("n3")?, lab.host("n4")?);
         let writers = Writers::start(&hosts, 2, Duration::from_millis(20));
 
@@ -211,7 +243,7 @@ fn roles_change_under_writes() {
 
         // 3. A change that would break the quorum is refused, with a hint on how to force it.
         n3.kill_netd()?;
-        let alive: Vec<&lab::Host> = vec![n1, n2];
+        let alive: Vec<&Host> = vec![n1, n2];
         eventually("n3 to be missed", SETTLED, || Ok(quorum(n1)?.reachable == 2))?;
         let refused = n1.netctl("node demote n2")?;
         ensure!(

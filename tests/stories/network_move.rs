@@ -3,9 +3,12 @@
 //! On IPVS, the port changes its VIP in the same pass in which the former VIP loses its last backend. This cluster is
 //! small enough for the guest that has IPVS.
 
+use std::time::Duration;
+
 use anyhow::ensure;
+use lab::{Host, eventually};
 use tests::load::{Load, command, releases};
-use tests::{SERVICE, create_app_network, in_cluster, running};
+use tests::{SERVICE, all_answered, create_app_network, in_cluster, running};
 
 #[test]
 fn a_single_task_changes_its_network_without_a_refusal() {
@@ -29,6 +32,23 @@ fn a_single_task_changes_its_network_without_a_refusal() {
                 .ok()?;
         }
         ensure!(load.runs(), "the load ended before the updates did: nothing is proved");
-        load.unharmed("a move and its way back")
+        load.unharmed("a move and its way back")?;
+        the_port_answers_on_a_network_without_a_ready_task(node)
     });
+}
+
+/// A task on `next` calls its own node, while the service's first task there is still starting.
+fn the_port_answers_on_a_network_without_a_ready_task(node: &Host) -> anyhow::Result<()> {
+    node.attach("caller", "next", None)?;
+    node.netctl(&format!(
+        "service update {SERVICE} --network next --detach -- sleep 600"
+    ))?
+    .ok()?;
+    eventually("the second task's endpoint", Duration::from_secs(60), || {
+        let endpoints = node.netctl("endpoint ls")?.ok()?.stdout;
+        Ok(endpoints
+            .lines()
+            .any(|line| line.contains(SERVICE) && line.contains("next")))
+    })?;
+    all_answered(node, Some("caller"), &format!("--to {} -n 20", node.at(80))).map(drop)
 }

@@ -126,6 +126,77 @@ fn an_endpoint_has_one_namespace_and_that_has_one_path() {
     });
 }
 
+#[test]
+fn an_orchestrator_repeats_its_requests_after_a_reboot() {
+    tests::in_cluster("repeats", 1, |lab| {
+        let n1 = lab.host("n1")?;
+        // All that the program sends when it starts. It returns the addresses of its endpoints.
+        let start = || -> anyhow::Result<Vec<Value>> {
+            ask(n1, "PUT networks/app", r#"{"subnet":"10.77.0.0/16"}"#, 200)?;
+            ask(n1, "PATCH services/db?create=true", r#"{"networks":["app"]}"#, 200)?;
+            let mut server = n1.spawn("server", &["unshare", "-n", "sh", "-c", "echo pid $$; exec sleep 999"])?;
+            let pid: u32 = server.line("pid ", LIMIT)?.trim().trim_start_matches("pid ").parse()?;
+            n1.keep(server)?;
+
+            let mut addresses = Vec::new();
+            for (id, mut body) in [
+                ("own", json!({"service": "db"})),
+                ("named", json!({"service": "db", "netns": n1.make_netns("named")?})),
+                ("fixed", json!({"pid": pid, "address": "10.77.16.9"})),
+            ] {
+                body["network"] = json!("app");
+                let endpoint = ask(n1, &format!("PUT endpoints/{id}"), &body.to_string(), 200)?;
+                ensure!(endpoint["problem"].is_null(), "{endpoint}");
+                let netns = endpoint["netns"].as_str().context("no namespace")?;
+                let enter = format!("nsenter --net={netns} ip -4 address");
+                ensure!(n1.sh(&enter)?.ok()?.stdout.contains("10.77."), "{id} lacks its address");
+                addresses.push(endpoint["v4"].clone());
+            }
+            Ok(addresses)
+        };
+        ask(n1, "PATCH services/db", "{}", 404)?;
+        let before = start()?;
+        known(lab, "db", 2)?;
+        netctl_shows_attached_backends(n1)?;
+
+        // The operator changes what the program has made.
+        n1.netctl("service publish db 80 --detach")?.ok()?;
+        n1.netctl("network update app --policy-in audit")?.ok()?;
+        let refusal = ask(n1, "PUT services/db", r#"{"networks":["app"]}"#, 409)?;
+        let names_difference = refusal["message"].to_string().contains("differs in: publish\"");
+        ensure!(refusal["reason"] == "exists" && names_difference, "{refusal}");
+
+        tests::reboot(n1)?;
+        n1.start_netd()?;
+        eventually("a pass to miss the namespaces", LIMIT, || {
+            Ok(ask(n1, "GET endpoints/own", "", 200)?["problem"].is_string())
+        })?;
+        let missing = r#"{"network":"app","service":"db","netns":"/run/netns/named"}"#;
+        ask(n1, "PUT endpoints/named", missing, 404)?;
+        ensure!(start()? == before, "the addresses have changed");
+        ensure!(tests::inspect_service(n1, "db")?.service.ports.len() == 1);
+        Ok(())
+    });
+}
+
+fn netctl_shows_attached_backends(n1: &Host) -> anyhow::Result<()> {
+    let running = n1.netctl("service ps db --filter state=running -q")?.ok()?.stdout;
+    ensure!(running == "named\nown\n", "{running}");
+    for line in [
+        "service logs db",
+        "service scale db=3",
+        "service update db --replicas 3",
+        "service restart db",
+        "service rebalance db",
+        "exec db true",
+    ] {
+        let refusal = n1.netctl(line)?;
+        let says_why = refusal.stderr.contains("attached by hand or by an orchestrator");
+        ensure!(!refusal.success() && says_why, "{line}: {refusal:?}");
+    }
+    Ok(())
+}
+
 /// Sends `METHOD PATH` and requires the status.
 fn ask(host: &Host, request: &str, body: &str, status: u16) -> anyhow::Result<Value> {
     let (method, path) = request.split_once(' ').context("no method")?;

@@ -43,6 +43,11 @@ fn the_backends_node_refuses_excluded_clients() {
             all_answered(n2, Some(&neighbour.netns), &probe(to))?;
         }
 
+        // n2 has no task, but would send its clients to a replaced one.
+        let update = n1.netctl("service update web -e V=2 --timeout 8s")?;
+        ensure!(update.code == 3 && update.stderr.contains("waits for n2"), "{update:?}");
+        all_answered(listed, None, &probe(&ways[0]))?;
+
         n1.stop_netd()?;
         n1.start_netd()?;
         let after_restart = tally(stranger, None, &format!("--to {} -n 5 --timeout-ms 400", ways[0]))?;

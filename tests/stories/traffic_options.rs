@@ -160,6 +160,9 @@ fn by_sctp(lab: &Lab) -> anyhow::Result<()> {
     n1.netctl(&format!("service create aaa --network app --replicas 2 {serve}"))?
         .ok()?;
     tests::known(lab, "aaa", 2)?;
+    let vip = vip_of(n1, "aaa")?.v4;
+    let at_vip = format!("--to {vip}:3868 -n 10 --sctp --timeout-ms 3000");
+    all_answered(n1, Some("t1"), &at_vip).context("an unpublished port")?;
     // Its tasks listen on this port, so the command needs no service name.
     let said = n1.netctl("service publish 3868/sctp")?.ok()?.all();
     ensure!(said.contains(":3868/sctp on 3 nodes -> aaa (2/2 healthy)"), "{said}");
@@ -169,12 +172,7 @@ fn by_sctp(lab: &Lab) -> anyhow::Result<()> {
             ensure!(seen.answered.len() == 2, "by both tasks: {seen}");
         }
     }
-    let vip = vip_of(n1, "aaa")?.v4;
-    all_answered(
-        n1,
-        Some("t1"),
-        &format!("--to {vip}:3868 -n 10 --sctp --timeout-ms 3000"),
-    )?;
+    all_answered(n1, Some("t1"), &at_vip)?;
     // The same port number is not published for TCP.
     let seen = tally(client, None, &format!("--to {} -n 3", n1.at(3868)))?;
     ensure!(seen.ok() == 0, "{seen}");

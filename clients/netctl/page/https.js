@@ -68,6 +68,7 @@ export function httpsSection(view) {
   const of = found.length < all.length ? ` of ${all.length}` : "";
   const period = traffic ? ` · last ${traffic.window_secs / 60} min` : "";
   const missing = traffic?.missing_nodes.join(", ");
+  const { single_proxy } = view.overview;
   return [
     h(
       "div",
@@ -78,6 +79,7 @@ export function httpsSection(view) {
     ),
     h("div", { class: "card" }, found.length ? table(shown) : h("p", { class: "empty muted" }, "No route matches.")),
     missing && h("p", { class: "notes muted" }, `The requests of ${missing} are missing.`),
+    single_proxy && h("p", { class: "notes warn" }, problemText(single_proxy)),
   ];
 }
 

@@ -59,6 +59,7 @@ fn node(id: u64, health: NodeHealth, applied: Option<u64>) -> NodeView {
         version: (id != 3).then(|| "0.1.0".to_owned()),
         applied,
         tasks: 1,
+        awaited_successors: 0,
         labels: BTreeMap::new(),
         max_tasks: None,
         machine: Default::default(),

@@ -19,7 +19,7 @@ fn aliases_stay_on_their_network_yield_to_services_and_leave_nothing_behind() {
         named(
             201,
             EndpointState::Ready,
-            &["my_box.lan", "pool", "web", "99.web", "web.app"],
+            &["my_box.lan", "login.localhost", "pool", "web", "99.web", "web.app"],
         ),
         named(202, EndpointState::Ready, &["pool"]),
         named(203, EndpointState::Draining, &["pool"]),
@@ -38,7 +38,12 @@ fn aliases_stay_on_their_network_yield_to_services_and_leave_nothing_behind() {
         );
         reply.map(|reply| reply.answers).unwrap_or_default()
     };
-    for (name, count) in [("pool.", 2), ("POOL.app.", 2), ("my_box.lan.", 1)] {
+    for (name, count) in [
+        ("pool.", 2),
+        ("POOL.app.", 2),
+        ("my_box.lan.", 1),
+        ("login.localhost.", 1),
+    ] {
         assert_eq!(answers(&names, APP, name).len(), count, "{name}");
         assert!(answers(&names, DB, name).is_empty(), "{name}");
     }
@@ -105,7 +110,7 @@ fn a_star_in_an_alias_matches_only_itself() {
 }
 
 #[test]
-fn a_name_without_a_dot_is_forwarded_unless_the_cluster_has_it() {
+fn a_name_without_a_dot_is_forwarded_unless_the_view_has_it() {
     let mut intent = intent();
     let web = intent.services.get_mut(&"web".parse::<model::Name>().unwrap()).unwrap();
     web.spec
@@ -130,9 +135,11 @@ fn a_name_without_a_dot_is_forwarded_unless_the_cluster_has_it() {
         (view(&[APP]), "app.", QueryAction::ForwardOrReply),
         (shut_in, "nas.", QueryAction::Reply),
         (view(&[APP]), "late.", QueryAction::Reply),
-        (view(&[]), "web.", QueryAction::Reply),
-        (view(&[]), "shop.", QueryAction::Reply),
-        (view(&[]), "POOL.", QueryAction::Reply),
+        (view(&[DB]), "late.", QueryAction::ForwardOrReply),
+        (view(&[APP]), "pg.", QueryAction::ForwardOrReply),
+        (view(&[]), "web.", QueryAction::ForwardOrReply),
+        (view(&[DB]), "shop.", QueryAction::ForwardOrReply),
+        (view(&[DB]), "POOL.", QueryAction::ForwardOrReply),
     ] {
         let mut denial = Vec::new();
         let query = query(name, RecordType::A, None);

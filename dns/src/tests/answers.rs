@@ -70,12 +70,15 @@ fn names_of_services() {
         // The service has no such task or port.
         (&app, "9.web.app.", A, "NXDOMAIN"),
         (&app, "_81._tcp.web.app.", SRV, "NXDOMAIN"),
-        // Names outside the view do not exist and are not forwarded.
+        // The names of other networks are outside names. Without a dot, they are denied unless a resolver knows them.
         (&app, "pg.", A, "NXDOMAIN"),
-        (&app, "tasks.pg.", A, "NXDOMAIN"),
-        (&app, "1.pg.", A, "NXDOMAIN"),
-        (&app, "pg.db.", A, "NXDOMAIN"),
-        (&app, "tasks.pg.db.", A, "NXDOMAIN"),
+        (&app, "pg.", TXT, ">"),
+        (&app, "tasks.pg.", A, ">"),
+        (&app, "1.pg.", A, ">"),
+        (&app, "_5432._tcp.pg.", SRV, ">"),
+        (&app, "pg.db.", A, ">"),
+        (&app, "tasks.pg.db.", A, ">"),
+        (&view(&[DB]), "web.app.", A, ">"),
         (&app, "db.", A, "NXDOMAIN"),
         (&none, "web.", A, "NXDOMAIN"),
         (&secret, "web.", A, "NXDOMAIN"),
@@ -108,7 +111,8 @@ fn names_of_services() {
         (&secret, "example.com.", ANY, "Refused"),
         (&app, "app.", AXFR, "Refused"),
         (&none, "localhost.", A, "127.0.0.1"),
-        (&none, "foo.localhost.", AAAA, "::1"),
+        (&none, "localhost.", AAAA, "::1"),
+        (&none, "foo.localhost.", AAAA, ">"),
     ];
     for (view, name, qtype, expected) in table {
         assert_eq!(short(view, name, *qtype), *expected, "{name} {qtype} in {view:?}");
@@ -141,7 +145,7 @@ fn names_of_addresses() {
         (&app, "77.10.in-addr.arpa.".into(), "-"),
         (&app, "10.in-addr.arpa.".into(), ">"),
         (&app, "in-addr.arpa.".into(), ">"),
-        (&app, "2.0.78.10.in-addr.arpa.".into(), "NXDOMAIN"), // another network
+        (&app, "2.0.78.10.in-addr.arpa.".into(), ">"), // another network
         (&app, "8.8.8.8.in-addr.arpa.".into(), ">"),
         (&app, "1.0.80.10.in-addr.arpa.".into(), ">"),
         (&view(&[SECRET]), "8.8.8.8.in-addr.arpa.".into(), "NXDOMAIN"),
@@ -279,7 +283,7 @@ fn a_task_without_an_ipv6_listener_is_in_no_aaaa_record() {
 }
 
 #[test]
-fn who_listens_nowhere_is_named_when_nobody_listens() {
+fn a_ready_task_is_listed_before_it_listens() {
     let row = |n: u8, listens: bool| EndpointRow {
         listening: if listens {
             vec![(model::Proto::Tcp, 8080)]
@@ -297,15 +301,11 @@ fn who_listens_nowhere_is_named_when_nobody_listens() {
     let (one, two) = ([row(1, true), row(2, false)], [row(1, false), row(2, false)]);
     assert_eq!(
         named(&one, "tasks.web."),
-        set(&["10.77.1.1"]),
-        "the other one is starting"
+        set(&["10.77.1.1", "10.77.1.2"]),
+        "it may be waiting for its own address to appear"
     );
     assert_eq!(named(&one, "2.web."), set(&["10.77.1.2"]));
-    assert_eq!(
-        named(&two, "tasks.web."),
-        set(&["10.77.1.1", "10.77.1.2"]),
-        "that is how they are"
-    );
+    assert_eq!(named(&two, "tasks.web."), set(&["10.77.1.1", "10.77.1.2"]));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use hickory_proto::{
 };
 
 use super::*;
-use crate::upstream::{MAX_TTL, UpstreamAnswer, UpstreamQuery, UpstreamReply};
+use crate::upstream::{UpstreamAnswer, UpstreamQuery, UpstreamReply};
 
 fn name(n: &str) -> Name {
     Name::from_ascii(n).unwrap()
@@ -106,36 +106,42 @@ fn authentic_data_is_told_to_those_who_ask() {
 #[test]
 fn how_long_an_answer_is_kept() {
     use ResponseCode::{NXDomain, NoError};
-    let cname = Record::from_rdata(
-        name("www.example.com."),
-        20,
-        RData::CNAME(CNAME(name("x.example.com."))),
-    );
+    let www = |ttl| vec![a("www.example.com.", ttl, 1)];
+    let cname = |ttl| {
+        Record::from_rdata(
+            name("www.example.com."),
+            ttl,
+            RData::CNAME(CNAME(name("x.example.com."))),
+        )
+    };
     let table: Vec<(&str, Message, u32)> = vec![
-        ("one", upstream(NoError, vec![a("www.example.com.", 60, 1)], vec![]), 60),
+        ("one", upstream(NoError, www(25), vec![]), 25),
         (
             "the least",
-            upstream(NoError, vec![cname.clone(), a("x.example.com.", 60, 1)], vec![]),
+            upstream(NoError, vec![cname(20), a("x.example.com.", 60, 1)], vec![]),
             20,
         ),
+        ("a year", upstream(NoError, www(31_536_000), vec![]), 30),
+        ("negative ttl", upstream(NoError, www(0x8000_0001), vec![]), 0),
+        ("no such name", upstream(NXDomain, vec![], vec![soa(90, 3)]), 3),
         (
-            "a year",
-            upstream(NoError, vec![a("www.example.com.", 31_536_000, 1)], vec![]),
-            MAX_TTL,
+            "no such name for an hour",
+            upstream(NXDomain, vec![], vec![soa(3600, 3600)]),
+            5,
         ),
-        (
-            "negative ttl",
-            upstream(NoError, vec![a("www.example.com.", 0x8000_0001, 1)], vec![]),
-            0,
-        ),
-        ("no such name", upstream(NXDomain, vec![], vec![soa(90, 30)]), 30),
         (
             "no such name behind an alias",
-            upstream(NXDomain, vec![cname], vec![soa(90, 30)]),
-            20,
+            upstream(NXDomain, vec![cname(2)], vec![soa(90, 30)]),
+            2,
         ),
-        ("no data", upstream(NoError, vec![], vec![soa(10, 30)]), 10),
+        ("no data", upstream(NoError, vec![], vec![soa(4, 30)]), 4),
+        (
+            "no data behind an alias",
+            upstream(NoError, vec![cname(3600)], vec![soa(90, 3)]),
+            3,
+        ),
         ("no data, no SOA", upstream(NoError, vec![], vec![]), 0),
+        ("only an alias", upstream(NoError, vec![cname(3600)], vec![]), 0),
     ];
     for (what, m, ttl) in table {
         assert_eq!(judged(&m).ttl(), ttl, "{what}");

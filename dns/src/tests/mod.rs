@@ -133,6 +133,7 @@ pub(super) fn endpoint(net: u32, service: &str, slot: Option<u32>, host: u8, sta
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     }
 }

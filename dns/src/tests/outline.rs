@@ -28,7 +28,10 @@ fn only_known_names_and_those_that_cannot_be_public_are_withheld() {
         ("new.db", RecordType::A, false),
         ("shop.example.org", RecordType::TXT, false),
         ("shop.example.org", RecordType::A, true),
-        ("pg.db", RecordType::A, true),
+        ("pg.db", RecordType::A, false),
+        ("pg.app", RecordType::A, false),
+        ("360.pg", RecordType::A, false),
+        ("3.0.78.10.in-addr.arpa", RecordType::PTR, false),
         ("new", RecordType::A, true),
         ("Web.App", RecordType::A, true),
         ("tasks.cache", RecordType::A, true),
@@ -79,4 +82,9 @@ fn tasks_leave_the_outline_unchanged() {
     assert!(!Outline::differs(&table(), &NameTable::new(&intent(), [])));
     assert!(Outline::differs(&table(), &table_with_aliases(&["example.org"])));
     assert!(Outline::differs(&NameTable::default(), &table()));
+
+    let mut joined = intent();
+    let pg = joined.services.get_mut(&"pg".parse::<model::Name>().unwrap()).unwrap();
+    pg.spec.networks.push("app".parse().unwrap());
+    assert!(Outline::differs(&table(), &NameTable::new(&joined, &endpoints())));
 }

@@ -106,7 +106,7 @@ proptest! {
         }
     }
 
-    /// Never forwarded: service and task names, reverse names of our subnets, and queries from
+    /// Never forwarded: the view's service, task and reverse names, and queries from
     /// fully internal views.
     #[test]
     fn nothing_of_ours_is_forwarded(q in wellformed(), v in any_view()) {
@@ -116,12 +116,14 @@ proptest! {
         let labels: Vec<String> = m.queries[0].name().to_lowercase().iter().map(|l| String::from_utf8_lossy(l).into_owned()).collect();
         let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
         let host = matches!(m.queries[0].query_type(), RecordType::A | RecordType::AAAA | RecordType::SRV);
-        let ours = host && match labels.as_slice() {
-            ["web" | "pg"] | ["tasks" | "1" | "2", "web" | "pg"] => true,
-            [.., "web", "app" | "db"] | [.., "pg", "db"] => labels.len() == 2 || ["tasks", "1", "2"].contains(&labels[0]) && labels.len() == 3,
+        let [app, db] = [APP, DB].map(|network| v.networks.contains(&vni(network)));
+        let ours = host && match labels.strip_prefix(&["tasks"]).or(labels.strip_prefix(&["1"])).unwrap_or(&labels) {
+            ["web"] => app || db,
+            ["web", "app"] => app,
+            ["pg"] | ["web" | "pg", "db"] => db,
             _ => false,
         };
-        let ours = ours || labels.last() == Some(&"localhost") || labels.ends_with(&["77", "10", "in-addr", "arpa"]);
+        let ours = ours || labels == ["localhost"] || app && labels.ends_with(&["77", "10", "in-addr", "arpa"]);
         let inside = !v.networks.is_empty() && !v.networks.iter().any(|n| [vni(APP), vni(DB)].contains(n));
         if ours || inside {
             prop_assert_eq!(verdict, QueryAction::Reply);

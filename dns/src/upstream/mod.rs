@@ -11,8 +11,12 @@ pub mod systemd_stub;
 use crate::table::Form;
 use crate::wire::{self, Edns, HEADER_LEN, OPT_LEN, Query, Reader, Transport, flag, rcode, rtype};
 
-/// Maximum time in the cache, in seconds, whatever the record's TTL.
-pub const MAX_TTL: u32 = 3600;
+/// Maximum time in the cache, in seconds, whatever the record's TTL. The host's resolver may change its mind without
+/// notice, as when a VPN comes up, or somebody flushes its cache.
+pub const MAX_TTL: u32 = 30;
+/// The same for a *denial*, which says that the name or the type does not exist. It also limits the TTLs that clients
+/// get with one, since public zones deny a name for an hour or more.
+pub const MAX_DENIAL_TTL: u32 = 5;
 
 /// The largest UDP reply with foreign records, in bytes, if the client accepts as much. It travels only over the task's
 /// loopback, so it is never fragmented. Upstream servers are asked for less: see [`wire::UDP_MAX`].
@@ -34,6 +38,7 @@ pub struct UpstreamQuery {
     id: u16,
     flags: u16,
     question: Vec<u8>,
+    qtype: u16,
     edns: Option<Edns>,
     /// The largest reply that the client accepts, in bytes.
     limit: usize,
@@ -54,6 +59,7 @@ pub struct UpstreamAnswer {
     counts: SectionCounts,
     flags: u16,
     ttl: u32,
+    is_referral: bool,
 }
 
 impl UpstreamAnswer {
@@ -65,6 +71,11 @@ impl UpstreamAnswer {
     /// The answer did not fit a datagram: retry over TCP.
     pub fn truncated(&self) -> bool {
         self.flags & flag::TC != 0
+    }
+
+    /// Whether the server neither knows the name nor has looked it up. At most, it has named other servers.
+    pub fn is_referral(&self) -> bool {
+        self.is_referral
     }
 
     /// Whether the answer contains NS records.
@@ -109,6 +120,7 @@ impl UpstreamQuery {
             id: query.id,
             flags: query.flags,
             question: query.question.to_vec(),
+            qtype: query.qtype,
             edns: query.edns,
             limit: query.limit(transport, CLIENT_UDP_MAX),
             key: UpstreamKey(key),
@@ -126,7 +138,7 @@ impl UpstreamQuery {
     }
 
     /// Separates the cache key from those of queries to other servers.
-    pub fn scope_to(&mut self, servers: &[std::net::IpAddr]) {
+    pub fn scope_to(&mut self, servers: impl Iterator<Item = std::net::IpAddr>) {
         for server in servers {
             self.key.0.extend(format!(" {server}").bytes());
         }
@@ -203,10 +215,10 @@ impl UpstreamQuery {
             return failure;
         }
 
-        let mut answer = UpstreamAnswer::read(message, reader, header.flags, counts);
+        let mut answer = UpstreamAnswer::read(message, reader, self.qtype, header.flags, counts);
         if answer.is_none() && header.flags & flag::TC != 0 {
             // Some servers cut a long message at any byte. Its flag still says that TCP will do.
-            answer = UpstreamAnswer::read(message, reader, header.flags, [0; 3]);
+            answer = UpstreamAnswer::read(message, reader, self.qtype, header.flags, [0; 3]);
         }
         answer.map_or(UpstreamReply::NextServer, UpstreamReply::Answer)
     }
@@ -242,7 +254,7 @@ impl UpstreamQuery {
         out.extend(&self.question);
         let start = out.len();
         out.extend(records);
-        reduce_ttls(&mut out[start..], &answer.ttl_offsets, age);
+        change_ttls(&mut out[start..], &answer.ttl_offsets, |ttl| ttl.saturating_sub(age));
         self.finish(flags, counts, out);
     }
 
@@ -278,8 +290,8 @@ pub fn keep_name_alive(reply: &mut [u8]) {
     }
 }
 
-/// Subtracts `age` from the TTL at each of the ascending `offsets` that lies within `records`.
-fn reduce_ttls(records: &mut [u8], offsets: &[u16], age: u32) {
+/// Applies `change` to the TTL at each of the ascending `offsets` that lies within `records`.
+fn change_ttls(records: &mut [u8], offsets: &[u16], change: impl Fn(u32) -> u32) {
     for offset in offsets {
         let Some(ttl) = records
             .get_mut(usize::from(*offset)..)
@@ -287,7 +299,7 @@ fn reduce_ttls(records: &mut [u8], offsets: &[u16], age: u32) {
         else {
             break;
         };
-        *ttl = u32::from_be_bytes(*ttl).saturating_sub(age).to_be_bytes();
+        *ttl = change(u32::from_be_bytes(*ttl)).to_be_bytes();
     }
 }
 
@@ -326,13 +338,14 @@ impl UpstreamAnswer {
     }
 
     /// Reads the records after the question. Returns `None` if they are malformed, or longer than a message can be.
-    fn read(message: &[u8], mut reader: Reader<'_>, flags: u16, counts: SectionCounts) -> Option<Self> {
+    fn read(message: &[u8], mut reader: Reader<'_>, qtype: u16, flags: u16, counts: SectionCounts) -> Option<Self> {
         let start = reader.offset;
         let mut end = start;
         let mut ttl_offsets = Vec::new();
         let mut kept = SectionCounts::default();
         let mut min_answer_ttl = u32::MAX;
         let mut negative_ttl = None;
+        let mut has_requested_type = false;
 
         'sections: for (section, count) in counts.into_iter().enumerate() {
             for _ in 0..count {
@@ -355,6 +368,7 @@ impl UpstreamAnswer {
 
                 if section == ANSWER {
                     min_answer_ttl = min_answer_ttl.min(ttl);
+                    has_requested_type |= qtype == rtype || qtype == rtype::ANY;
                 } else if section == AUTHORITY && rtype == rtype::SOA {
                     // The SOA's last field, MINIMUM, limits how long a negative answer is cached.
                     let minimum = data.last_chunk().copied().map_or(0, u32::from_be_bytes);
@@ -363,18 +377,21 @@ impl UpstreamAnswer {
             }
         }
 
-        // Do not cache negative answers without a SOA (RFC 2308 5), nor truncated answers.
+        // A CNAME alone answers nothing. Do not cache denials without a SOA (RFC 2308 5), nor truncated answers.
+        let mut records = message.get(start..end)?.to_vec();
         let mut ttl = min_answer_ttl.min(MAX_TTL);
-        let is_negative = flags & flag::RCODE == u16::from(rcode::NXDOMAIN) || kept[ANSWER] == 0;
-        if is_negative {
-            ttl = ttl.min(negative_ttl.unwrap_or(0));
+        if flags & flag::RCODE == u16::from(rcode::NXDOMAIN) || !has_requested_type {
+            ttl = ttl.min(negative_ttl.unwrap_or(0)).min(MAX_DENIAL_TTL);
+            change_ttls(&mut records, &ttl_offsets, |ttl| ttl.min(MAX_DENIAL_TTL));
         }
         if flags & flag::TC != 0 {
             ttl = 0;
         }
 
+        let has_verdict = flags & (flag::AA | flag::RA | flag::RCODE) != 0 || negative_ttl.is_some();
         Some(UpstreamAnswer {
-            records: message.get(start..end)?.to_vec(),
+            is_referral: kept[ANSWER] == 0 && !has_verdict,
+            records,
             ttl_offsets,
             counts: kept,
             flags,

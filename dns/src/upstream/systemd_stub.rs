@@ -13,9 +13,6 @@ use crate::wire::{QName, Reader, flag, rcode, rtype};
 /// The addresses of the full stub and of the proxy stub. See systemd-resolved.service(8).
 const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 53), Ipv4Addr::new(127, 0, 0, 54)];
 
-/// Seconds for which a denial from the servers behind the stub holds.
-const DENIAL_TTL: u32 = 5;
-
 /// Whether a resolver of the host is a stub of systemd-resolved.
 pub fn is_stub(server: IpAddr) -> bool {
     ADDRESSES.iter().any(|address| server == *address)
@@ -58,25 +55,6 @@ pub fn judge(query: &UpstreamQuery, answer: Option<&UpstreamAnswer>) -> StubVerd
     }
 }
 
-/// Shortens the TTLs of a denial that [`StubVerdict::AskServersToo`] has brought. Other answers stay as they are.
-///
-/// The stub may have failed only for a moment, on a name that a VPN's server knows. A public server denies such a name
-/// for an hour or more.
-pub fn shorten_denial(mut answer: UpstreamAnswer) -> UpstreamAnswer {
-    if answer.flags & flag::RCODE != u16::from(rcode::NXDOMAIN) && answer.counts[ANSWER] > 0 {
-        return answer;
-    }
-
-    answer.ttl = answer.ttl.min(DENIAL_TTL);
-    for offset in &answer.ttl_offsets {
-        let rest = answer.records.get_mut(usize::from(*offset)..);
-        if let Some(ttl) = rest.and_then(|rest| rest.first_chunk_mut()) {
-            *ttl = u32::from_be_bytes(*ttl).min(DENIAL_TTL).to_be_bytes();
-        }
-    }
-    answer
-}
-
 /// Whether the answer has a loopback address that the stub has made up. Such records have a TTL of 0.
 pub fn has_own_loopback(answer: &UpstreamAnswer) -> bool {
     addresses(answer)
@@ -103,11 +81,10 @@ fn addresses(answer: &UpstreamAnswer) -> Vec<(IpAddr, u32)> {
 
 /// By default, the stub leaves hosts without a dot to LLMNR, and names below `local` to multicast DNS.
 fn is_kept_from_servers(query: &UpstreamQuery) -> bool {
-    let mut reader = Reader::new(&query.question, 0);
-    let Some(name) = QName::read(&mut reader) else {
+    let Some(name) = QName::read(&mut Reader::new(&query.question, 0)) else {
         return false;
     };
-    let is_address_query = matches!(reader.u16(), Some(rtype::A | rtype::AAAA));
+    let is_address_query = matches!(query.qtype, rtype::A | rtype::AAAA);
     let is_below_local = name.labels().next_back() == Some(b"local".as_slice());
     is_below_local || (name.labels().len() == 1 && is_address_query)
 }
@@ -115,7 +92,7 @@ fn is_kept_from_servers(query: &UpstreamQuery) -> bool {
 /// Turns an A query into one for AAAA, and the reverse. Returns `None` for other types.
 fn for_other_family(query: &UpstreamQuery) -> Option<UpstreamQuery> {
     let type_offset = query.question.len().checked_sub(TYPE_AND_CLASS_LEN)?;
-    let other_type = match Reader::new(&query.question, type_offset).u16()? {
+    let other_type = match query.qtype {
         rtype::A => rtype::AAAA,
         rtype::AAAA => rtype::A,
         _ => return None,
@@ -123,6 +100,7 @@ fn for_other_family(query: &UpstreamQuery) -> Option<UpstreamQuery> {
 
     // The key begins like the question, so the type has the same offset in both.
     let mut other = query.clone();
+    other.qtype = other_type;
     let UpstreamKey(key) = &mut other.key;
     for bytes in [&mut other.question, key] {
         *bytes.get_mut(type_offset..)?.first_chunk_mut()? = other_type.to_be_bytes();
@@ -138,7 +116,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::{Transport, upstream::UpstreamReply};
+    use crate::{
+        Transport,
+        upstream::{MAX_DENIAL_TTL, UpstreamReply},
+    };
 
     /// Returns a query for the IPv4 addresses of `name`, and the answer that `fill` makes of an empty one.
     fn exchange(name: &str, fill: impl FnOnce(&mut Message)) -> (UpstreamQuery, UpstreamAnswer) {
@@ -172,7 +153,6 @@ mod tests {
             let record = Record::from_rdata(NAME.parse().unwrap(), ttl, RData::A(address.parse().unwrap()));
             let (query, answer) = exchange(NAME, |message| message.answers.push(record));
             assert_eq!(judge(&query, Some(&answer)), verdict, "{address} for {ttl} s");
-            assert_eq!(shorten_denial(answer.clone()), answer);
         }
 
         let (query, empty) = exchange(NAME, |message| message.metadata.authoritative = true);
@@ -195,11 +175,10 @@ mod tests {
     #[test]
     fn neither_netd_nor_a_task_caches_the_servers_denial_for_long() {
         let (query, denial) = exchange("db.corp.local.", deny);
-        let denial = shorten_denial(denial);
-        assert_eq!(denial.ttl(), DENIAL_TTL);
+        assert_eq!(denial.ttl(), MAX_DENIAL_TTL);
 
         let mut reply = Vec::new();
         query.reply(&denial, 0, &mut reply);
-        assert_eq!(Message::from_vec(&reply).unwrap().authorities[0].ttl, DENIAL_TTL);
+        assert_eq!(Message::from_vec(&reply).unwrap().authorities[0].ttl, MAX_DENIAL_TTL);
     }
 }

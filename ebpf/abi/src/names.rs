@@ -6,10 +6,12 @@
 //! names, and a *view* lists the networks that one namespace may resolve.
 
 /// Version of the layouts and sizes. It is part of the pins' names, so each version has its own maps.
-pub const ABI: u32 = 1;
+pub const ABI: u32 = 2;
 
 /// `SO_MARK` of a listener whose netd keeps the table current. The program yields to any other listener.
-pub const KEEPER_MARK: u32 = 0x6b00_0000 | ABI;
+///
+/// It is the same for each [`ABI`], so that the stand-in of another release does not silence the program.
+pub const KEEPER_MARK: u32 = 0x6b00_0001;
 
 /// netd listens on this port in a task's namespace, which leaves port 53 to the task. IANA has not assigned it, and no
 /// client gets it as its source port.
@@ -24,8 +26,8 @@ pub const MAX_NAME: usize = 64;
 /// The most addresses of each family in an entry. With this many, a reply fits 512 bytes, and a map element
 /// fits the kernel's 256-byte slab.
 pub const MAX_ADDRESSES: usize = 14;
-/// Networks of one namespace.
-pub const MAX_NETWORKS: usize = 16;
+/// Networks of one namespace: as many as a service may have.
+pub const MAX_NETWORKS: usize = 256;
 
 /// In seconds. Short, so that a name follows a health change within the 5 s convergence bound. Not 0: some resolvers
 /// would then query again for each use, even within one connection attempt.
@@ -67,6 +69,8 @@ pub mod rank {
     pub const ALIAS: u8 = 1;
     /// An alias followed by its network.
     pub const QUALIFIED_ALIAS: u8 = 2;
+    /// The bits that any rank uses.
+    pub const MASK: u8 = 3;
 }
 
 /// Value of `name_table`: the addresses of one name on one network.
@@ -86,7 +90,7 @@ pub struct NameEntry {
 
 /// One namespace. Its key is the class id of the tc filter in that namespace.
 #[repr(C)]
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ViewEntry {
     /// Inode of the namespace, by which a restarted netd finds the entry.
     pub inode: u64,
@@ -100,4 +104,17 @@ pub struct ViewEntry {
     pub networks: [u32; MAX_NETWORKS],
 }
 
-const _: () = assert!(size_of::<NameKey>() == 72 && size_of::<NameEntry>() == 128 && size_of::<ViewEntry>() == 80);
+// `Default` cannot be derived for so long an array.
+impl Default for ViewEntry {
+    fn default() -> Self {
+        ViewEntry {
+            inode: 0,
+            address: 0,
+            any_port: 0,
+            retired: 0,
+            networks: [0; MAX_NETWORKS],
+        }
+    }
+}
+
+const _: () = assert!(size_of::<NameKey>() == 72 && size_of::<NameEntry>() == 128 && size_of::<ViewEntry>() == 1040);

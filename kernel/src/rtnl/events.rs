@@ -1,4 +1,4 @@
-//! Subscribes to changes of links, addresses, routes and policy rules.
+//! Subscribes to changes of links, addresses, routes, policy rules and forwarding.
 //!
 //! The reconciler wakes on these events, to follow the host's network and to repair what other programs
 //! have changed.
@@ -19,9 +19,9 @@ use nix::{
 };
 
 use super::{PROTOCOL, RtnlError, decode};
-use crate::netlink::{Answer, NetlinkError, Socket};
+use crate::netlink::{Answer, Attrs, NetlinkError, Socket};
 
-const GROUPS: [u32; 7] = [
+const GROUPS: [u32; 9] = [
     libc::RTNLGRP_LINK,
     libc::RTNLGRP_IPV4_IFADDR,
     libc::RTNLGRP_IPV6_IFADDR,
@@ -29,7 +29,15 @@ const GROUPS: [u32; 7] = [
     libc::RTNLGRP_IPV6_ROUTE,
     libc::RTNLGRP_IPV4_RULE,
     libc::RTNLGRP_IPV6_RULE,
+    libc::RTNLGRP_IPV4_NETCONF,
+    libc::RTNLGRP_IPV6_NETCONF,
 ];
+
+// From linux/netconf.h.
+const NETCONFA_IFINDEX: u16 = 1;
+const NETCONFA_FORWARDING: u16 = 2;
+/// The aligned size of `struct netconfmsg`, which precedes the attributes.
+const NETCONFMSG_LEN: usize = 4;
 
 /// A change in the namespace. Excludes new routes and rules with netd's protocol. Their deletion counts, because
 /// systemd-networkd deletes those that it does not know.
@@ -47,6 +55,11 @@ pub enum Event {
     /// A route or a policy rule came or went.
     Route {
         /// The route's device. `None` for a rule, and for a route without a single device.
+        index: Option<u32>,
+    },
+    /// A switch of forwarding has changed. For IPv6, the kernel reports only changes from or to 0.
+    Forwarding {
+        /// The switch's device. `None` for the switches `all` and `default`.
         index: Option<u32>,
     },
     /// The reader was too slow and lost events. It must resync.
@@ -147,7 +160,21 @@ fn is_ipv6_multicast(route: &RouteMessage) -> bool {
         .any(|attribute| matches!(attribute, RouteAttribute::Destination(RouteAddress::Inet6(to)) if to.is_multicast()))
 }
 
+/// Parses the message about one changed setting. That about a new device has all of its settings, and is no event.
+fn forwarding_event(body: &[u8]) -> Option<Event> {
+    let attributes = Attrs(body.get(NETCONFMSG_LEN..)?);
+    let kinds = attributes.map(|(kind, _)| kind);
+    // `all` and `default` have negative indices.
+    let index = u32::try_from(attributes.u32(NETCONFA_IFINDEX)?.cast_signed()).ok();
+    kinds
+        .eq([NETCONFA_IFINDEX, NETCONFA_FORWARDING])
+        .then_some(Event::Forwarding { index })
+}
+
 fn parse_event(answer: &Answer) -> Option<Event> {
+    if answer.kind == libc::RTM_NEWNETCONF {
+        return forwarding_event(&answer.body);
+    }
     match decode::message(answer)? {
         Message::NewLink(link) => Some(Event::Link(decode::link(link))),
         Message::DelLink(link) => Some(Event::LinkGone(decode::link(link))),

@@ -388,6 +388,34 @@ fn events_tell_what_others_do() {
 }
 
 #[test]
+fn a_switch_of_forwarding_is_an_event() {
+    let check = || {
+        crate::sysctl::set("net/ipv4/ip_forward", "0").unwrap();
+        crate::sysctl::set("net/ipv6/conf/all/forwarding", "0").unwrap();
+        let mut events = Events::open().unwrap();
+        let (all, loopback) = (None, Some(1));
+        for (key, value, expected) in [
+            ("ipv4/ip_forward", "1", Some(all)),
+            ("ipv4/ip_forward", "0", Some(all)),
+            ("ipv4/conf/lo/forwarding", "2", Some(loopback)),
+            ("ipv4/conf/lo/forwarding", "1", Some(loopback)),
+            ("ipv6/conf/all/forwarding", "1", Some(all)),
+            ("ipv6/conf/all/forwarding", "0", Some(all)),
+            ("ipv4/conf/lo/rp_filter", "2", None),
+        ] {
+            crate::sysctl::set(&format!("net/{key}"), value).unwrap();
+            let batches = std::iter::repeat_with(|| events.ready().unwrap());
+            let seen = Vec::from_iter(batches.take_while(|batch| !batch.is_empty()).flatten());
+            match expected {
+                Some(index) => assert!(seen.contains(&Event::Forwarding { index }), "{key}={value}: {seen:?}"),
+                None => assert_eq!(seen, [], "{key}"),
+            }
+        }
+    };
+    netns::run_in_new(check).unwrap();
+}
+
+#[test]
 fn the_deletion_of_our_routes_and_rules_is_an_event() {
     let folder = Folder::new("rtnl-deleted");
     let (ns, _) = namespace(&folder, "host");

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use model::{ApiError, Code, Intent, Name, ServiceSpec, api::PolicyChange};
+use model::{ApiError, Code, Intent, Name, ServiceSpec, api::PolicyChange, limits::MAX_POLICY_RULES};
 
 use crate::{
     labels::{self, FROM, IN, LabelFault, OUT, TO},
@@ -14,8 +14,6 @@ use crate::{
     rule_set::{Origin, RuleSet},
 };
 
-/// The most rules that a cluster may have, typed ones and those of services together.
-pub const MAX_RULES: usize = 16_384;
 /// The limit for the text of all typed rules. Each change sends all of it to each node.
 const MAX_TYPED_BYTES: usize = 192 << 10;
 /// The two quotes and the comma that each typed rule costs when it is stored.
@@ -31,11 +29,11 @@ fn limit_error(message: String) -> ApiError {
 }
 
 fn check_count(count: usize) -> Result<(), ApiError> {
-    if count <= MAX_RULES {
+    if count <= MAX_POLICY_RULES {
         Ok(())
     } else {
         Err(limit_error(format!(
-            "the cluster would have {count} rules, and may have {MAX_RULES}"
+            "the cluster would have {count} rules, and may have {MAX_POLICY_RULES}"
         )))
     }
 }

@@ -25,7 +25,7 @@ pub fn may_strand_udp_flows(before: Option<&MeshService>, after: &MeshService) -
     let has_moved = has_host_mode && before.is_none_or(|before| runs_here(before) != runs_here(after));
 
     let mut backends = after.backends.values();
-    let has_draining = backends.any(|backend| backend.state == BackendState::Draining);
+    let has_draining = backends.any(|backend| backend.state != BackendState::Active);
     let has_silent = after.silent.values().flatten().any(|port| port.proto == Proto::Udp);
     let families_changed =
         udp_ports(after).next().is_some() && before.is_some_and(|before| before.nat64 != after.nat64);

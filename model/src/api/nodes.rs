@@ -60,6 +60,9 @@ pub struct NodeView {
     pub applied: Option<u64>,
     /// Number of tasks placed on it. Tasks that are moving away count until they have ended.
     pub tasks: u32,
+    /// Number of tasks that have stopped here to move, and whose successors are not ready yet.
+    #[serde(default, skip_serializing_if = "crate::defaults::is_default")]
+    pub awaited_successors: u32,
     /// Labels, used by placement constraints.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,

@@ -38,6 +38,10 @@ pub struct TaskStatus {
     /// Whether the task has used up its restarts on this node. It is not started here again.
     #[serde(default)]
     pub exhausted: bool,
+    /// Set if the task has failed at its start three times in a row: the restarts that count towards its limit. netd
+    /// may then move it to another node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub attempts_of_failing_start: Option<u32>,
     /// Absolute path of the file with the task's output.
     #[serde(default)]
     pub log: Option<String>,
@@ -66,6 +70,7 @@ impl TaskStatus {
             generation: 0,
             health: None,
             exhausted: false,
+            attempts_of_failing_start: None,
             log: None,
             at: 0,
             run: None,

@@ -289,6 +289,9 @@ pub struct TaskDetails {
     /// The slot's task from before its update, which runs while this one waits for `expected_files`.
     #[serde(skip_serializing_if = "crate::defaults::is_default")]
     pub former_task: Option<Box<Assignment>>,
+    /// The restarts on the slot's former node that count towards its limit.
+    #[serde(skip_serializing_if = "crate::defaults::is_default")]
+    pub earlier_attempts: u32,
 }
 
 #[cfg(test)]

@@ -2,12 +2,11 @@
 
 use std::fmt;
 
-use crate::{ApiError, Code, text::unquoted};
+use crate::{ApiError, Code, limits::MAX_ROUTE_PATH_BYTES, text::unquoted};
 
 /// The limits of a DNS name in text form, and of each of its labels.
 const MAX_NAME_BYTES: usize = 253;
 const MAX_DNS_LABEL_BYTES: usize = 63;
-const MAX_PATH_BYTES: usize = 256;
 /// What a path may hold beside letters and digits: the characters of RFC 3986 3.3, without `,` and `=`, which separate
 /// routes and ports in a label, without `*` and `%`, which would look like a pattern and an escape, and without `;`,
 /// at which some servers end a segment.
@@ -124,7 +123,7 @@ fn parse_path(text: &str) -> Result<String, ApiError> {
     let path = text.strip_suffix('/').unwrap_or(text).to_lowercase();
     let is_allowed = |c: char| c.is_alphanumeric() || PATH_PUNCTUATION.contains(c);
 
-    let (why, hint) = if path.len() > MAX_PATH_BYTES {
+    let (why, hint) = if path.len() > MAX_ROUTE_PATH_BYTES {
         ("is a path of more than 256 bytes", "route a shorter prefix of it")
     } else if path.contains('*') {
         (

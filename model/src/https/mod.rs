@@ -14,7 +14,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{ServiceSpec, spec::HttpsRouteSpec};
+use crate::{ServiceSpec, problem::Problem, spec::HttpsRouteSpec};
 
 pub use key::{RouteKey, parse_name, parse_route};
 pub use labels::{
@@ -34,6 +34,14 @@ pub const DEFAULT_IMAGE: &str = "caddy:2.11.2";
 pub const IMAGE_WITHOUT_SETTING: &str = "caddy:2.11";
 /// The proxy holds the keys of all certificates, so by default it runs only on managers.
 pub const DEFAULT_CONSTRAINT: &str = "node.role==manager";
+
+/// The warning for a cluster of several nodes in which only `host` runs the proxy.
+pub fn warn_of_single_proxy(host: &str) -> Problem {
+    let message = format!("only {host} runs the HTTPS proxy, so every site is down while {host} is");
+    let hint = "netctl node promote NODE NODE\n\
+                three managers run three proxies, unless the setting https-constraints chooses other nodes";
+    Problem::new(message, hint).into_warning()
+}
 
 /// Routes by their name and path.
 pub type RouteSpecs = BTreeMap<RouteKey, HttpsRouteSpec>;

@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 
 use crate::{
     ApiError, Code,
+    limits::{MAX_REDIRECT_BYTES, MAX_ROUTE_HEADER_BYTES},
     spec::{AcmeChallenge, HttpsRouteSpec, UpstreamProtocol},
     text::unquoted,
 };
 
 use super::key::{RouteKey, invalid_text, parse_name};
 
-const MAX_REDIRECT_BYTES: usize = 2048;
-/// The limit for the names and values of one route's headers. A long Content-Security-Policy has about 2 KiB.
-const MAX_HEADER_BYTES: usize = 4096;
 /// The headers that frame a response or manage its connection (RFC 9110 7.6.1). A fixed value would corrupt responses.
 const FRAMING_HEADERS: &[&str] = &[
     "Connection",
@@ -217,9 +215,9 @@ pub fn check_route(key: &RouteKey, route: &HttpsRouteSpec) -> Result<(), ApiErro
         }
     }
     let header_bytes: usize = route.headers.iter().map(|(name, value)| name.len() + value.len()).sum();
-    if header_bytes > MAX_HEADER_BYTES {
+    if header_bytes > MAX_ROUTE_HEADER_BYTES {
         return refuse(
-            &format!("has {header_bytes} bytes of headers, more than {MAX_HEADER_BYTES}"),
+            &format!("has {header_bytes} bytes of headers, more than {MAX_ROUTE_HEADER_BYTES}"),
             "let the application set the long ones",
         );
     }

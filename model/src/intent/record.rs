@@ -54,6 +54,8 @@ impl Fields {
             ObjectKey::Cluster => ClusterFields {
                 new_ports: Map::new(),
                 ports_opened_at: 0,
+                begun_moves: Map::new(),
+                moves_after_failures: Map::new(),
                 ..self.cluster.without_register()
             }
             .json(),

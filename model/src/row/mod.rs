@@ -34,6 +34,7 @@ const TAG_NAMESPACE_FAULT: u16 = 13;
 const TAG_UNLISTED_PORTS: u16 = 14;
 const TAG_BOUND_TARGET: u16 = 15;
 const TAG_BESIDE_GATEWAY: u16 = 16;
+const TAG_HAS_SERVED: u16 = 17;
 
 /// One version of a record.
 ///
@@ -116,6 +117,9 @@ impl From<RowBody> for PackedBody {
                 if row.is_beside_gateway {
                     fields.push((TAG_BESIDE_GATEWAY, Vec::new()));
                 }
+                if row.has_served {
+                    fields.push((TAG_HAS_SERVED, Vec::new()));
+                }
                 PackedBody::ExtendedEndpoint(row, fields)
             }
             RowBody::Tombstone => PackedBody::Tombstone,
@@ -157,6 +161,7 @@ impl TryFrom<PackedBody> for RowBody {
                     .unwrap_or_default(),
                 has_bound_target: fields.iter().any(|(tag, _)| *tag == TAG_BOUND_TARGET),
                 is_beside_gateway: fields.iter().any(|(tag, _)| *tag == TAG_BESIDE_GATEWAY),
+                has_served: fields.iter().any(|(tag, _)| *tag == TAG_HAS_SERVED),
                 ..row
             }),
         })
@@ -239,6 +244,10 @@ pub struct EndpointRow {
     /// Encoded by [`RowBody`].
     #[serde(skip)]
     pub is_beside_gateway: bool,
+    /// It is starting again after it was ready, for example because it is unhealthy or has closed its listeners. Its
+    /// task still runs, and may have open connections. Encoded by [`RowBody`].
+    #[serde(skip)]
+    pub has_served: bool,
 }
 
 /// The key with which other nodes prove to a node's policy program that a connection is a probe of netd. Tasks must not
@@ -271,6 +280,7 @@ impl EndpointRow {
             || !self.unlisted_ports.is_empty()
             || self.has_bound_target
             || self.is_beside_gateway
+            || self.has_served
     }
 
     /// The ports at which the endpoint's IPv6 address is known to refuse clients that IPv4 would serve.
@@ -350,6 +360,7 @@ mod tests {
                 unlisted_ports: Vec::new(),
                 has_bound_target: false,
                 is_beside_gateway: false,
+                has_served: false,
             })
         };
         let all = EndpointExtras {

@@ -38,6 +38,7 @@ pub struct ClusterSettings {
     /// Number of log entries between two snapshots. 10 to 10,000,000, default 10,000.
     pub snapshot_interval: u64,
     /// Number of log entries kept behind a snapshot, for managers that lag. 0 to 1,000,000, default 500.
+    /// Of those, it keeps at most 16 MiB.
     pub log_retention: u64,
     /// Number of states kept of each slot, the present one included. 1 to 100, default 5.
     pub task_history_limit: u64,

@@ -50,6 +50,7 @@ pub(crate) fn check_aliases(
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: EndpointExtras {
             aliases: aliases.clone(),
             ..EndpointExtras::default()

@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, Mutex},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use cluster::encryption::EncryptionReport;
@@ -57,6 +57,8 @@ pub struct DatapathInputs {
 pub struct Reconciled {
     /// The last revision applied without problems, or 0.
     pub applied: u64,
+    /// When the pass began. It has seen every request for a resync from before that time.
+    pub began: Option<Instant>,
     /// Revision of the intent that was tried last.
     pub tried: u64,
     /// For each node with a draining endpoint, the newest version of its gossip that the kernel reflects.

@@ -9,6 +9,7 @@ use cluster::endpoint_names::NameCheck;
 use model::{
     ApiError, Code, EndpointId,
     api::EndpointView,
+    limits::MAX_DNS_SERVERS,
     problem::Problem,
     row::{Aliases, EndpointExtras, Weight},
 };
@@ -17,9 +18,6 @@ use crate::{
     Agent, confinement,
     endpoints::{Endpoint, endpoint_mac, not_found},
 };
-
-/// Most DNS servers of an endpoint. A query may wait for each in turn.
-const MAX_DNS_SERVERS: usize = 32;
 
 impl Agent {
     pub fn endpoint_views(&self) -> Vec<EndpointView> {

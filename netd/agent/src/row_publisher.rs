@@ -140,6 +140,7 @@ impl RowPublisher<'_> {
         let cannot_attach = !endpoint.attached && endpoint.problem.is_some();
         let listening = endpoint.listed_ports(&intent);
         let service = endpoint.service.as_ref().and_then(|name| intent.services.get(name));
+        let state = endpoint.state(&intent);
         Some(EndpointRow {
             vni: endpoint.vni,
             v4: Some(network.v4(endpoint.offset)),
@@ -147,7 +148,8 @@ impl RowPublisher<'_> {
             mac: endpoint_mac(network, endpoint.offset),
             service: endpoint.service.clone(),
             slot: endpoint.slot,
-            state: endpoint.state(&intent),
+            state,
+            has_served: endpoint.was_ready && state == model::EndpointState::Starting,
             unlisted_ports: endpoint.unlisted_ports(&intent, &listening),
             listening,
             has_bound_target: endpoint.has_bound_target(&intent, network),

@@ -81,6 +81,11 @@ fn build_task(me: NodeId, intent: &Intent, slot: &Slot<'_>, older_sharers: &BTre
 
     let mut details = build_details(&task);
     add_unnamed_volumes(&task, service, &mut details);
+    let moves = intent.fields.cluster.moves_after_failures.get(name);
+    let last_move = moves.and_then(|moves| moves.get(&slot));
+    details.earlier_attempts = last_move
+        .filter(|last| (last.generation, last.to) == (generation, me))
+        .map_or(0, |last| last.attempts);
     details.expected_files = volumes::expected_files(intent, name, service, slot, me);
     // Whatever this service's own policy is, it may fill the new directory of one that stays with its data.
     details.records_origins = DataRules::can_hold_in_full(&intent.fields.cluster) && !run.mounts.is_empty();

@@ -4,11 +4,13 @@
 //! and the leader records the end in the Raft log.
 
 use model::{
-    Intent, Name, ServiceSpec,
+    Intent, Name, NodeId, ServiceSpec,
     api::{TaskState, TaskStatus},
-    intent::Service,
-    spec::{Condition, Restart, RestartScope},
+    intent::{Service, slots},
+    spec::{Condition, Resources, Restart, RestartScope},
 };
+
+use crate::stored::Rules;
 
 /// The restart policy for the runner. A job's task that succeeded is never restarted.
 pub fn restart_policy(spec: &ServiceSpec) -> Restart {
@@ -77,6 +79,24 @@ pub fn logged_end(intent: &Intent, name: &Name, slot: u32) -> Option<TaskState> 
     } else {
         Some(TaskState::Failed)
     }
+}
+
+/// The placed slots that have ended for good, and so reserve nothing: their node, their count, and what each asks for.
+pub fn ended_reservations(intent: &Intent) -> impl Iterator<Item = (NodeId, u32, Resources)> {
+    let all = intent
+        .jobs
+        .iter()
+        .filter(|_| Rules::of(intent).frees_ended_reservations);
+    let reserving = all.filter_map(|(name, ends)| {
+        let per_task = intent.services.get(name)?.spec.placement.reserve;
+        (per_task != Resources::default()).then_some((name, ends, per_task))
+    });
+    reserving.flat_map(move |(name, ends, per_task)| {
+        ends.ran_on.iter().filter_map(move |(node, ended)| {
+            let count = slots::intersection(ended, intent.slots(name, *node)?).len();
+            Some((*node, count, per_task))
+        })
+    })
 }
 
 #[cfg(test)]

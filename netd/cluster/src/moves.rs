@@ -3,8 +3,9 @@
 //! A *slot* is a numbered replica of a service. When it moves, by a drain for example, a start-first service runs
 //! both tasks for a while, and a stop-first service never does.
 //!
-//! The log treats all moves alike: the slot is placed on its new node and listed as leaving on the old one. Each node
-//! applies these rules to its own assignments. The leader releases the slot once the old task has ended.
+//! The log treats all moves alike: the slot is placed on its new node and listed as leaving on the old one. The leader
+//! *begins* stop-first moves in batches, and releases a slot once its old task has ended. Each node applies these rules
+//! to its own assignments. A slot that an update moves always stops first, as it would on the same node.
 
 #[cfg(test)]
 mod tests;
@@ -13,12 +14,13 @@ use std::collections::BTreeMap;
 
 use model::{
     Intent, Name, NodeId,
-    intent::{Availability, Service},
-    spec::{Mode, Order, Unplaced},
+    intent::{Availability, Service, SlotSet, slots::union_all},
+    spec::{Mode, Mount, MountKind, Order, Unplaced},
+    storage::Storage,
 };
 use netd_gossip::facts::Facts;
 
-use crate::{site_order, view::attached_slots};
+use crate::{replica_record::find_record, site_order, stored::Rules, view::attached_slots, volumes};
 
 /// Like [`order`], for a service as the log has it: the setting `site-update-order` may change its default.
 pub fn order_in(intent: &Intent, name: &Name, service: &Service) -> Order {
@@ -47,6 +49,45 @@ fn is_changing_host_access(service: &Service) -> bool {
         .map(|pending| &pending.spec)
         .chain(&service.previous);
     old_specs.any(|old| old.host_access != service.spec.host_access)
+}
+
+/// Whether some of a service's slots are leaving a node, or their successors are awaited.
+pub fn has_moves(intent: &Intent, name: &Name) -> bool {
+    intent.leaving.contains_key(name) || intent.fields.cluster.begun_moves.contains_key(name)
+}
+
+/// The slots of a service whose stop-first move has begun.
+pub fn begun_slots(intent: &Intent, name: &Name) -> SlotSet {
+    let begun = intent.fields.cluster.begun_moves.get(name);
+    union_all(begun.into_iter().flat_map(|by_node| by_node.values()))
+}
+
+fn has_begun(intent: &Intent, name: &Name, slot: u32) -> bool {
+    let begun = intent.fields.cluster.begun_moves.get(name);
+    begun.is_some_and(|by_node| by_node.values().any(|slots| slots.contains(slot)))
+}
+
+/// Whether a slot's old or new task has a volume, or a bind of the user's. netd then never moves it by choice.
+pub(crate) fn has_files(intent: &Intent, name: &Name, service: &Service, slot: u32) -> bool {
+    let is_of_user = |mount: &Mount| match mount.kind {
+        MountKind::Volume => true,
+        MountKind::Bind => !matches!(Storage::of(mount), Storage::None | Storage::System),
+        MountKind::Tmpfs => false,
+    };
+    let mut mounts = [service.template(slot).0, &service.spec]
+        .into_iter()
+        .flat_map(|spec| &spec.run().mounts);
+    mounts.any(is_of_user)
+        || volumes::unnamed_of_slot(intent, name, slot).is_some()
+        || find_record(intent, name, slot).is_some_and(|record| !record.files.is_empty())
+}
+
+/// Whether the service shares namespaces with another, or another must be near it. A move would part them.
+pub(crate) fn is_tied_to_others(intent: &Intent, name: &Name, service: &Service) -> bool {
+    let mut others = intent.services.values().map(|other| &other.spec);
+    service.spec.joins.services().next().is_some()
+        || others
+            .any(|other| other.placement.near.contains(name) || other.joins.services().any(|joined| joined == name))
 }
 
 /// A task that must end before another one starts.
@@ -97,18 +138,20 @@ impl<'a> Moves<'a> {
             return false;
         }
 
-        let availability = self.intent.nodes.get(&node).map(|entry| entry.availability);
-        let drained = availability == Some(Availability::Drain);
-        if !drained && awaits_its_batch(service, slot) {
+        let has_new_node = is_placed(self.intent, name, slot);
+        if has_new_node && Rules::of(self.intent).paces_moves {
+            return has_begun(self.intent, name, slot);
+        }
+        if awaits_update(self.intent, service, node, slot) {
             return false;
         }
 
         let stops_first = order_in(self.intent, name, service) == Order::StopFirst;
-        if is_placed(self.intent, name, slot) {
+        if has_new_node {
             return stops_first;
         }
         // No other node can take the slot, so the service's policy decides.
-        service.spec.policies().unplaced == Unplaced::Stop && (stops_first || drained)
+        service.spec.policies().unplaced == Unplaced::Stop && (stops_first || is_drained(self.intent, node))
     }
 
     /// The task that a new one in this slot on `node` must wait for.
@@ -117,7 +160,8 @@ impl<'a> Moves<'a> {
         let facts = self.facts;
         let service = intent.services.get(name)?;
         let spec = &service.spec;
-        if spec.mode == Mode::Global || order_in(intent, name, service) == Order::StartFirst {
+        let stops_first = has_begun(intent, name, slot) || order_in(intent, name, service) == Order::StopFirst;
+        if spec.mode == Mode::Global || !stops_first {
             return None;
         }
 
@@ -139,16 +183,24 @@ impl<'a> Moves<'a> {
     }
 }
 
-/// Whether a slot moves because of an update that has not reached it yet.
+/// Whether a slot leaves `node` because of an update that has not reached it yet.
 ///
 /// An update that changes the placement moves all slots at once in the log, but they must stop batch by batch.
-fn awaits_its_batch(service: &Service, slot: u32) -> bool {
+pub(crate) fn awaits_update(intent: &Intent, service: &Service, node: NodeId, slot: u32) -> bool {
     let (old, _) = service.template(slot);
     let new = &service.spec;
-    old.placement != new.placement
+    let changes_nodes = old.placement != new.placement
         || old.publish != new.publish
         || old.port_ranges != new.port_ranges
-        || old.host_access != new.host_access
+        || old.host_access != new.host_access;
+    changes_nodes && !is_drained(intent, node)
+}
+
+fn is_drained(intent: &Intent, node: NodeId) -> bool {
+    intent
+        .nodes
+        .get(&node)
+        .is_some_and(|node| node.availability == Availability::Drain)
 }
 
 fn is_placed(intent: &Intent, name: &Name, slot: u32) -> bool {

@@ -216,8 +216,11 @@ impl DnsForwarder {
         stats: &Counters,
         out: &mut Vec<u8>,
     ) -> Option<Failure> {
-        // Other servers may answer differently, so the servers are part of the cache key.
-        query.scope_to(&Vec::from_iter(servers.iter().map(|server| server.address.ip())));
+        // Other servers may answer differently, so the servers are part of the cache key. The host's can change too.
+        match servers {
+            [] => query.scope_to(self.resolv_conf().servers.iter().map(SocketAddr::ip)),
+            own => query.scope_to(own.iter().map(|server| server.address.ip())),
+        }
         if let Some(task) = servers.iter().find_map(|server| server.task.as_ref()) {
             query.scope_to_namespace(task.cache_scope);
         }
@@ -283,7 +286,7 @@ impl DnsForwarder {
             StubVerdict::AskServersToo if resolved_settings::uses_tls(&self.resolved_settings) => result,
             StubVerdict::AskServersToo => {
                 match timeout(SECOND_OPINION_TIMEOUT, self.ask_behind_stub(query, stats)).await {
-                    Ok(Ok(answer)) => Ok(systemd_stub::shorten_denial(answer)),
+                    Ok(Ok(answer)) => Ok(answer),
                     _ => result,
                 }
             }
@@ -312,7 +315,7 @@ impl DnsForwarder {
     }
 
     /// Tries each resolver in turn, and retries silent ones up to the `attempts` of resolv.conf(5). The first answer
-    /// wins, also if it belongs to an earlier attempt.
+    /// wins, also if it belongs to an earlier attempt. A referral counts only if no resolver has a better answer.
     ///
     /// A resolver that has failed to respond to an earlier query is asked last, and only once. After another one
     /// has refused the query, it gets no more time than [`SilentServers::remaining_grace`].
@@ -339,6 +342,7 @@ impl DnsForwarder {
 
         let mut failed: Vec<Resolver> = Vec::new();
         let mut has_response = false;
+        let mut referral = None;
         let mut overdue = FuturesUnordered::new();
         for attempts_left in (0..conf.attempts()).rev() {
             let is_first_attempt = attempts_left + 1 == conf.attempts();
@@ -383,6 +387,7 @@ impl DnsForwarder {
                     }
                 }
                 match result {
+                    Ok(Some(answer)) if answer.is_referral() => referral = Some(answer),
                     Ok(Some(answer)) => return Ok(answer),
                     Ok(None) => tracing::debug!(%server, "the resolver has no answer"),
                     Err(_) => {}
@@ -390,7 +395,7 @@ impl DnsForwarder {
             }
         }
         if has_response {
-            return Err(Failure::Refused);
+            return referral.ok_or(Failure::Refused);
         }
 
         // A slow resolver that counts as silent gets no second attempt, so its first one may still be open.
@@ -572,10 +577,12 @@ impl DnsForwarder {
     }
 }
 
-/// Waits for the first of `attempts` that gets an answer. Returns `None` once all have failed.
+/// Waits for the first of `attempts` that gets an answer other than a referral. Returns `None` once all have failed.
 async fn first_answer(attempts: &mut FuturesUnordered<impl Future<Output = AttemptResult>>) -> Option<UpstreamAnswer> {
     while let Some(result) = attempts.next().await {
-        if let Ok(Some(answer)) = result {
+        if let Ok(Some(answer)) = result
+            && !answer.is_referral()
+        {
             return Some(answer);
         }
     }

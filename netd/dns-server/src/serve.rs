@@ -16,11 +16,13 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
+use futures_util::{StreamExt as _, stream};
 use kernel::{datagrams::DatagramBatch, firewall::NatBypass};
 use netd_support::sync::watch;
 use tokio::{
     net::{TcpListener, TcpStream},
     runtime::Handle,
+    sync::Semaphore,
     task::{JoinHandle, JoinSet},
     time::{sleep, timeout},
 };
@@ -44,6 +46,8 @@ use super::{
 const BACKLOG_MAX: usize = 2 * Limit::Duplicates.size();
 /// TCP connections of one namespace that are served at once. Further ones wait in the listener's queue.
 pub(super) const CONNECTIONS_MAX: usize = 256;
+/// TCP queries of one namespace that may await their reply. Further ones stay in their connections.
+const TCP_BACKLOG_MAX: usize = 2 * Limit::Namespace.size();
 /// How long a TCP connection may be idle, and how long one message may take (RFC 7766 6.2.3: seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after an unexpected socket error, to avoid a busy loop.
@@ -433,6 +437,7 @@ impl UdpServer {
 
 async fn accept_connections(context: Arc<Context>, view: SharedView, upstreams: Arc<Upstreams>, listener: TcpListener) {
     let mut connections = JoinSet::new();
+    let backlog = Arc::new(Semaphore::new(TCP_BACKLOG_MAX));
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -447,6 +452,7 @@ async fn accept_connections(context: Arc<Context>, view: SharedView, upstreams: 
             context.clone(),
             view.clone(),
             upstreams.clone(),
+            backlog.clone(),
             stream,
         )));
 
@@ -457,29 +463,47 @@ async fn accept_connections(context: Arc<Context>, view: SharedView, upstreams: 
     }
 }
 
-/// Serves length-prefixed messages (RFC 1035 4.2.2), one at a time.
-async fn serve_connection(context: Arc<Context>, view: SharedView, upstreams: Arc<Upstreams>, mut stream: TcpStream) {
+/// Serves length-prefixed messages (RFC 1035 4.2.2). Each reply leaves when it is ready, so that no query waits for a
+/// slower one (RFC 7766 6.2.1.1). A query holds a permit of `backlog` until then.
+async fn serve_connection(
+    context: Arc<Context>,
+    view: SharedView,
+    upstreams: Arc<Upstreams>,
+    backlog: Arc<Semaphore>,
+    mut stream: TcpStream,
+) {
     let Ok(from) = stream.peer_addr() else { return };
-    let mut reply = Vec::new();
-    while let Ok(Ok(query)) = timeout(IDLE_TIMEOUT, read(&mut stream)).await {
-        Counters::increment(&context.stats.tcp);
-        let decision = context.answer(
-            &context.table(),
-            view.load().as_deref(),
-            &query,
-            Transport::Tcp,
-            &mut reply,
-        );
-        if let Some(lookup) = upstreams.lookup(&context.table(), from.ip(), decision, &reply) {
-            context
-                .forward(lookup, &upstreams.quota, &query, Transport::Tcp, &mut reply)
-                .await;
-        }
-        if reply.is_empty() {
-            return;
-        }
+    let (reader, mut writer) = stream.split();
+    // Unlike a bare read, a stream keeps half a query when `select!` takes the other branch.
+    let queries = stream::unfold((reader, backlog), |(mut reader, backlog)| async move {
+        let query = timeout(IDLE_TIMEOUT, read(&mut reader)).await.ok()?.ok()?;
+        let permit = backlog.clone().acquire_owned().await.ok()?;
+        Some(((query, permit), (reader, backlog)))
+    });
+    let mut queries = std::pin::pin!(queries.fuse());
 
-        if !matches!(timeout(IDLE_TIMEOUT, write(&mut stream, &reply)).await, Ok(Ok(()))) {
+    let mut forwarded = JoinSet::new();
+    loop {
+        let (reply, _permit) = tokio::select! {
+            Some((query, permit)) = queries.next() => {
+                Counters::increment(&context.stats.tcp);
+                let table = context.table();
+                let mut reply = Vec::new();
+                let decision = context.answer(&table, view.load().as_deref(), &query, Transport::Tcp, &mut reply);
+                if let Some(lookup) = upstreams.lookup(&table, from.ip(), decision, &reply) {
+                    let (context, quota) = (context.clone(), upstreams.quota.clone());
+                    forwarded.spawn(async move {
+                        context.forward(lookup, &quota, &query, Transport::Tcp, &mut reply).await;
+                        (reply, permit)
+                    });
+                    continue;
+                }
+                (reply, permit)
+            }
+            Some(Ok(finished)) = forwarded.join_next() => finished,
+            else => return,
+        };
+        if reply.is_empty() || !matches!(timeout(IDLE_TIMEOUT, write(&mut writer, &reply)).await, Ok(Ok(()))) {
             return;
         }
     }

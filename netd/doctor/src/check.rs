@@ -89,8 +89,8 @@ checks! {
     /// Warns if `worker-access=read` is stored, but does not confine the workers. It also warns if `--egress` treats a confined worker's
     /// data-path address as outside, or if the rules for `nodes` leave that address out.
     WORKERS = "workers";
-    /// Warns if the cluster could have three managers and has fewer, if Docker's live-restore is off outside a swarm, or
-    /// if a node with Docker lacks netd's Docker socket. It gives the command for each.
+    /// Warns if the cluster could have three managers and has fewer, if only one of several nodes runs the HTTPS proxy,
+    /// if Docker's live-restore is off outside a swarm, or if a node with Docker lacks netd's Docker socket. It gives the command for each.
     SAFETY = "safety";
     /// Warns if a database's port is published to everybody.
     DATABASES = "databases";

@@ -87,6 +87,12 @@ pub fn is_usable(facts: &Facts, endpoint: EndpointFact<'_>) -> bool {
     }
 }
 
+/// Whether balancing should give an endpoint no new connections, since nothing would show its end.
+pub fn is_unwatched(facts: &Facts, endpoint: EndpointFact<'_>) -> bool {
+    let verdict = facts.verdicts.get(&endpoint.node);
+    verdict.is_some_and(|verdict| verdict.unwatched.contains(endpoint.id))
+}
+
 /// Whether an endpoint stays in use although its node is suspected, because no other could replace it. That always
 /// holds for an endpoint without a service.
 fn is_spared(verdict: &Verdict, endpoint: EndpointFact<'_>) -> bool {

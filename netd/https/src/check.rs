@@ -10,6 +10,7 @@ use model::{
     https::{
         PROXY, RouteKey, RouteSpecs, has_routes, options::check_route, routed_ports, routes_from_labels, routes_of,
     },
+    limits::{MAX_HTTPS_NAMES, MAX_HTTPS_ROUTES, MAX_PROXY_NETWORKS},
     spec::PortList,
 };
 
@@ -17,15 +18,11 @@ use crate::{
     Secrets,
     moves::Claim,
     password,
-    proxy::{self, MAX_NETWORKS, OWNER_ANNOTATION},
+    proxy::{self, OWNER_ANNOTATION},
     redirects,
     routes::check_punycode,
     site::{check_certificate_source, format_time, read_user_certificate},
 };
-
-/// The limits for a whole cluster. All certificates and routes must fit into the files of one proxy task.
-const MAX_NAMES: usize = 250;
-const MAX_ROUTES: usize = 500;
 
 /// What to do about a route that another service has already.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,9 +96,9 @@ pub fn validate_service(intent: &Intent, name: &Name, spec: &ServiceSpec, taken:
         );
     }
 
-    if proxy::networks(intent, services.iter().map(|(_, spec)| *spec)).len() > MAX_NETWORKS {
+    if proxy::networks(intent, services.iter().map(|(_, spec)| *spec)).len() > MAX_PROXY_NETWORKS {
         return invalid(
-            format!("the proxy would have to join more than {MAX_NETWORKS} networks"),
+            format!("the proxy would have to join more than {MAX_PROXY_NETWORKS} networks"),
             format!("put {name} on the network {PROXY} too"),
         );
     }
@@ -139,17 +136,17 @@ fn check_stored_form(spec: &ServiceSpec) -> Result<(), ApiError> {
 
 fn check_limits(claims: &[Claim<'_>]) -> Result<(), ApiError> {
     let names = BTreeSet::from_iter(claims.iter().map(|claim| &claim.key.name)).len();
-    if names > MAX_NAMES {
+    if names > MAX_HTTPS_NAMES {
         return invalid(
-            format!("the cluster would have {names} names for HTTPS, more than {MAX_NAMES}"),
+            format!("the cluster would have {names} names for HTTPS, more than {MAX_HTTPS_NAMES}"),
             "use a wildcard, such as *.example.com",
         );
     }
 
     let routes = BTreeSet::from_iter(claims.iter().map(|claim| &claim.key)).len();
-    if routes > MAX_ROUTES {
+    if routes > MAX_HTTPS_ROUTES {
         return invalid(
-            format!("the cluster would have {routes} routes for HTTPS, more than {MAX_ROUTES}"),
+            format!("the cluster would have {routes} routes for HTTPS, more than {MAX_HTTPS_ROUTES}"),
             "route a shorter path to a proxy of your own",
         );
     }

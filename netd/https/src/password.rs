@@ -8,13 +8,12 @@ use std::{
     sync::Mutex,
 };
 
-use model::{ApiError, Code};
+use model::{ApiError, Code, limits::MAX_ROUTE_USERS};
 use netd_util::IgnorePoison;
 use ring::digest::{SHA256, digest};
 
 use crate::Secrets;
 
-const MAX_USERS: usize = 100;
 const MAX_USER_BYTES: usize = 128;
 /// bcrypt ignores all further bytes.
 const MAX_PASSWORD_BYTES: usize = 72;
@@ -48,7 +47,7 @@ pub enum UsersError {
     NotText,
     #[error("has no user")]
     Empty,
-    #[error("has more than {MAX_USERS} users")]
+    #[error("has more than {MAX_ROUTE_USERS} users")]
     TooMany,
     #[error("has no USER:PASSWORD in line {0}")]
     NoPair(usize),
@@ -81,7 +80,7 @@ pub(crate) fn read_users(secrets: &dyn Secrets, secret: &str) -> Result<Vec<User
 pub(crate) fn find_warning(secrets: &dyn Secrets, secret: &str) -> Option<String> {
     let text = model::text::decode(secrets.of_users(secret)?).ok()?;
     let doubtful = user_lines(&text).filter(|(_, line)| has_quotes_or_comment(line));
-    let numbers = netd_util::text::list_at_most(doubtful.map(|(number, _)| number), MAX_USERS);
+    let numbers = netd_util::text::list_at_most(doubtful.map(|(number, _)| number), MAX_ROUTE_USERS);
     (!numbers.is_empty()).then(|| {
         model::hint::inline(
             &format!(
@@ -129,7 +128,7 @@ fn parse_users(bytes: &[u8], secret: &str) -> Result<Vec<User>, UsersError> {
         if !names.insert(name) {
             return Err(UsersError::Repeated(number));
         }
-        if users.len() == MAX_USERS {
+        if users.len() == MAX_ROUTE_USERS {
             return Err(UsersError::TooMany);
         }
 
@@ -245,7 +244,7 @@ mod tests {
 
     #[test]
     fn anything_else_is_refused_with_its_line() {
-        let many = String::from_iter((0..=MAX_USERS).map(|number| format!("u{number}:pw\n")));
+        let many = String::from_iter((0..=MAX_ROUTE_USERS).map(|number| format!("u{number}:pw\n")));
         for (text, expected) in [
             ("\n# nobody\n", UsersError::Empty),
             ("only-a-password", UsersError::NoPair(1)),

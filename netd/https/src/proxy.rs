@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 use model::{
     ApiError, Intent, Name, NodeId, ServiceSpec,
     api::EngineDescription,
-    https::{DEFAULT_CONSTRAINT, IMAGE_WITHOUT_SETTING, PROXY, routed_ports},
+    https::{DEFAULT_CONSTRAINT, IMAGE_WITHOUT_SETTING, PROXY, routed_ports, warn_of_single_proxy},
     intent::{ObjectKey, Role, Service},
+    limits::MAX_PROXY_NETWORKS,
+    problem::Problem,
     proxy_reach::{self, running_specs},
 };
 use serde_json::json;
@@ -26,8 +28,6 @@ pub(crate) const RUN_DIR: &str = "/run/proxy";
 pub(crate) const CONFIG_FILE: &str = "_caddy.json";
 pub(crate) const HTTP_PORT: u16 = 8080;
 pub(crate) const HTTPS_PORT: u16 = 8443;
-/// The most networks that any service can join.
-pub(crate) const MAX_NETWORKS: usize = 16;
 const NOBODY_ID: u32 = 65534;
 
 pub fn name() -> Name {
@@ -40,6 +40,17 @@ pub fn find(intent: &Intent) -> Option<&Service> {
         .services
         .get(&name())
         .filter(|service| service.spec.annotations.contains_key(OWNER_ANNOTATION))
+}
+
+/// Warns if the cluster has several nodes, and only one runs the proxy, or will after the first route.
+pub fn check_redundancy(intent: &Intent) -> Option<Problem> {
+    let placed = find(intent).and(intent.placements.get(&name()));
+    let mut hosts = intent.nodes.iter().filter(|(id, node)| match placed {
+        Some(placed) => placed.contains_key(id),
+        None => node.role == Role::Manager && intent.fields.cluster.https_constraints.is_none(),
+    });
+    let (_, first) = hosts.next()?;
+    (hosts.next().is_none() && intent.nodes.len() > 1).then(|| warn_of_single_proxy(&first.hostname))
 }
 
 /// Returns the command that unpacks the bundle, deletes stale files, and runs `caddy VERB`.
@@ -147,7 +158,7 @@ pub fn desired_spec(intent: &Intent) -> Result<ServiceSpec, ApiError> {
         .clone()
         .unwrap_or_else(|| default_constraints(intent));
     spec.networks = networks(intent, intent.services.values().flat_map(running_specs));
-    spec.networks.truncate(MAX_NETWORKS);
+    spec.networks.truncate(MAX_PROXY_NETWORKS);
 
     // Go listens with Multipath TCP by default, and the kernel refuses to close such a socket for a reload. A stored
     // proxy that lacks the variable gets it only once its tasks are replaced anyway.

@@ -27,6 +27,40 @@ fn add(intent: &mut Intent, name: &str, spec: ServiceSpec) {
     );
 }
 
+#[test]
+fn a_single_proxy_among_several_nodes_is_warned_of() {
+    for (roles, constraints, warns) in [
+        ("manager worker", None, true),
+        ("manager", None, false),
+        ("manager manager worker", None, false),
+        ("manager worker", Some(vec!["node.labels.edge==1".to_owned()]), false),
+    ] {
+        let mut intent = Intent::default();
+        intent.fields.cluster.https_constraints = constraints;
+        for (id, role) in (1..).zip(roles.split(' ')) {
+            let node = model::intent::Node {
+                hostname: format!("n{id}"),
+                role: serde_json::from_value(role.into()).unwrap(),
+                availability: model::intent::Availability::Active,
+                key: Vec::new(),
+                down: false,
+                rpc: None,
+                raft: None,
+                labels: Default::default(),
+                max_tasks: None,
+                machine: Default::default(),
+            };
+            intent.nodes.insert(model::NodeId(id), node);
+        }
+        let warning = proxy::check_redundancy(&intent);
+        assert_eq!(
+            warning,
+            warns.then(|| model::https::warn_of_single_proxy("n1")),
+            "{roles}"
+        );
+    }
+}
+
 impl Secrets for BTreeMap<&str, String> {
     fn of_managers(&self, _: &str) -> Option<&[u8]> {
         None

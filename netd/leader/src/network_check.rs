@@ -82,10 +82,20 @@ async fn check_creation(
 fn take_fields(member: &ClusterMember, name: &Name, spec: &mut NetworkSpec) -> Result<NetworkFields, ApiError> {
     let mut fields = NetworkFields::default();
 
-    // The labels give only the initial modes of policy. A repeated request must not undo a later change of them.
+    fields.further_subnets = std::mem::take(&mut spec.further_subnets);
+    check_subnet_count(name, &fields.further_subnets).map_err(ApiError::from)?;
+
     let modes = policy::labels::of_network(&spec.labels)?;
-    let exists = member.intent().networks.contains_key(name) && !member.intent().fields.is_removed(name);
-    if !exists {
+    let intent = member.intent();
+    if intent.networks.contains_key(name) && !intent.fields.is_removed(name) {
+        // Other routes change the modes of policy and add subnets. A repeated request must still equal the network.
+        let stored = intent.fields.network(name);
+        fields.policy_in = stored.policy_in;
+        fields.policy_out = stored.policy_out;
+        if stored.further_subnets.starts_with(&fields.further_subnets) {
+            fields.further_subnets.clone_from(&stored.further_subnets);
+        }
+    } else {
         Labelled::Network.check(spec.labels.keys(), &BTreeMap::new())?;
         fields.policy_in = modes.policy_in;
         fields.policy_out = modes.policy_out;
@@ -93,11 +103,8 @@ fn take_fields(member: &ClusterMember, name: &Name, spec: &mut NetworkSpec) -> R
 
     fields.encrypted = std::mem::take(&mut spec.encrypted);
     if fields.encrypted {
-        refuse_existing_unencrypted(&member.intent(), name)?;
+        refuse_existing_unencrypted(&intent, name)?;
     }
-
-    fields.further_subnets = std::mem::take(&mut spec.further_subnets);
-    check_subnet_count(name, &fields.further_subnets).map_err(ApiError::from)?;
 
     fields.docker_network = spec.docker_network.take();
     fields.ipam = std::mem::take(&mut spec.ipam);

@@ -5,7 +5,7 @@
 
 use cluster::{
     state::{check_host_access, check_run},
-    stored::original_syntax,
+    stored::{RaisedLimits, original_syntax},
 };
 use model::{ApiError, Intent, Name, ServiceSpec, api::TaskCheck, pushed_image};
 use netd_deployments::deploy::Plan;
@@ -35,6 +35,8 @@ pub struct CheckQuery {
     pub deployment: Option<u64>,
     /// Whether that deployment leaves out some services of the stack's file. Default: false.
     partial: Option<bool>,
+    /// For `PATCH`: whether to create a missing service from the patch. Default: false.
+    pub create: Option<bool>,
     /// Whether the admission of a whole stack has had the nodes check the tasks.
     #[serde(skip)]
     is_checked: bool,
@@ -209,10 +211,10 @@ pub(crate) fn plan_check(
     }
 
     if !checks_binds {
-        check_run(&original_syntax::reduced(spec)).map_err(ApiError::from)?;
+        check_run(&original_syntax::reduced(spec), RaisedLimits::CURRENT).map_err(ApiError::from)?;
         check = without_binds(&check);
     } else {
-        check_run(&original_syntax::without_templates(spec)).map_err(ApiError::from)?;
+        check_run(&original_syntax::without_templates(spec), RaisedLimits::CURRENT).map_err(ApiError::from)?;
     }
 
     Ok(Some(check))

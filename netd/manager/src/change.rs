@@ -127,6 +127,10 @@ impl Manager {
             }
         };
 
+        let intent = self.store.with(State::intent);
+        let command = command.dropping_unready(&intent, |name| {
+            crate::rollouts::ready_slots(&intent, &self.node.facts(), name)
+        });
         let command = match condition {
             Condition::Tags(tags) => Command::IfMatch {
                 tags: self.resolve_version(tags.clone(), &command),

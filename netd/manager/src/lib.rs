@@ -87,6 +87,7 @@ pub use node_queries::HostSubnets;
 pub use own_node::{OwnNode, QueryHandler};
 pub use raft_transport::RaftTransport;
 pub use request_id::{RequestId, request_number};
+pub use rollouts::{InventoriedRuns, SlotRun};
 pub use task_check::{ResolvedImage, without_binds};
 pub use task_trouble::TaskTrouble;
 
@@ -102,6 +103,8 @@ pub struct Manager {
     /// Requests to the leader.
     pub leader_client: LeaderClient,
     pub image_gates: watch::Sender<ImageGates>,
+    /// The tasks whose volumes the log has recorded, by service. An image may declare some that only its node knows.
+    pub inventoried: Mutex<InventoriedRuns>,
     /// The newest intent known on this node, which the node's other subsystems read.
     known: IntentWatch,
     pub(crate) clock: LogClock,
@@ -175,6 +178,7 @@ impl Manager {
             tls: tls.clone(),
             board: Mutex::default(),
             image_gates: watch::Sender::default(),
+            inventoried: Mutex::default(),
             wall_clock: Mutex::default(),
             stuck: rollouts::StuckServices::default(),
             failed_steps: Reporter::new(Cause::Managers),

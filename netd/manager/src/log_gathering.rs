@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use model::{
     ApiError, Code, EndpointId, Name, NodeId,
     api::{LogLine, Logs, LogsRequest},
+    limits::MAX_LOGGED_TASKS,
     stamps::STDERR_MARK,
 };
 use netd_gossip::facts::Facts;
@@ -27,8 +28,6 @@ use crate::{
 
 /// Approximate size of one response, in bytes.
 const RESPONSE_SIZE: usize = 512 << 10;
-/// Maximum tasks per request, including past ones on any node. Their positions must fit into the next request.
-const MAX_TASKS: usize = 10_000;
 /// How long a node has to answer.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -76,10 +75,10 @@ impl Manager {
             }
             withheld.push(refusal.message);
         }
-        if count > MAX_TASKS {
+        if count > MAX_LOGGED_TASKS {
             return Err(ApiError::new(
                 Code::Invalid,
-                format!("{service} has {count} logs: at most {MAX_TASKS} are read together"),
+                format!("{service} has {count} logs: at most {MAX_LOGGED_TASKS} are read together"),
                 format!("netctl task logs {service}.1"),
             ));
         }

@@ -14,7 +14,7 @@ use std::{
 use cluster::{
     DECISIONS, address_claims,
     fences::FenceTimers,
-    node_monitor::{DaemonView, ExhaustedSlots, HealthView, MonitorAction, NodeMonitor, OutageTimers},
+    node_monitor::{DaemonView, ExhaustedSlots, FailingStarts, HealthView, MonitorAction, NodeMonitor, OutageTimers},
     state::{Applied, Command, NewNode},
 };
 use model::{
@@ -26,8 +26,12 @@ use netd_support::sync::watch;
 use netd_util::IgnorePoison;
 
 use crate::{
-    Manager, cluster_tasks::ClusterTasks, dispatcher::Leader, jobs, placement_log, raft_transport, removed_networks,
-    stranded::find_stranded_slots, survivors,
+    Manager,
+    cluster_tasks::ClusterTasks,
+    dispatcher::Leader,
+    jobs, placement_log, raft_transport, removed_networks,
+    stranded::{find_stranded_slots, move_failing_starts},
+    survivors,
 };
 
 /// Interval between checks for dead nodes.
@@ -83,6 +87,7 @@ pub(crate) async fn run(manager: Weak<Manager>) {
 /// What the leader remembers between rounds.
 struct MonitorState {
     monitor: NodeMonitor,
+    failing_starts: FailingStarts,
     fences: FenceTimers,
     outages: OutageTimers,
     /// See [`Manager::follow_pauses`].
@@ -98,6 +103,7 @@ impl MonitorState {
     fn new(intent: Arc<Intent>) -> MonitorState {
         MonitorState {
             monitor: NodeMonitor::default(),
+            failing_starts: FailingStarts::default(),
             fences: FenceTimers::default(),
             outages: OutageTimers::default(),
             returned_at: BTreeMap::new(),
@@ -180,6 +186,8 @@ impl MonitorState {
 
         let moved = move_unrunnable_slots(manager, intent, &facts, &mut self.monitor, &self.outages, elapsed).await;
         manager.record_step("move tasks that cannot run on their node", moved);
+        let moved = move_failing_starts(manager, intent, &mut self.failing_starts, elapsed).await;
+        manager.record_step("move tasks that keep failing", moved);
 
         placement_log::explain(&self.placements_logged, intent);
         self.placements_logged = intent.clone();

@@ -105,7 +105,15 @@ impl Manager {
 
     /// Asks every living node. A node that is found dead meanwhile is left out, as it would have been a moment later.
     pub(crate) async fn ask_all(&self, ask: NodeQuery) -> Vec<(NodeId, Result<NodeAnswer, QueryError>)> {
-        let nodes = self.living_nodes();
+        self.ask_each(self.living_nodes(), ask).await
+    }
+
+    /// Like [`Manager::ask_all`], for some of the living nodes.
+    pub(crate) async fn ask_each(
+        &self,
+        nodes: Vec<NodeId>,
+        ask: NodeQuery,
+    ) -> Vec<(NodeId, Result<NodeAnswer, QueryError>)> {
         let asks = nodes.into_iter().map(|node| self.ask_while_living(node, ask.clone()));
         join_all(asks).await.into_iter().flatten().collect()
     }

@@ -8,11 +8,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::state::{
-    Command,
-    own_ports::{own_port_held, own_port_holder},
+use cluster::{
+    placement::nodes_within_constraints,
+    state::{
+        Command,
+        own_ports::{own_port_held, own_port_holder},
+    },
 };
-use model::{ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, ServiceSpec, reasons::hints};
+use model::{
+    ApiError, Code, Name, NodeId, PortRange, PortSpec, PublishAddress, PublishMode, ServiceSpec, reasons::hints,
+};
 use netd_rpc::message::{NodeAnswer, NodeQuery};
 
 use crate::{Manager, own_node::OwnNode};
@@ -39,14 +44,15 @@ impl Requested {
 }
 
 impl Manager {
-    /// Refuses a port that is in use on any live node, or an address that no node has. For an automatic port, records
-    /// the hosts' used ports in the log instead.
-    pub async fn check_port_free(&self, port: PortSpec) -> Result<(), ApiError> {
-        self.check_port_free_except(port, &[]).await
-    }
-
-    /// Like [`Manager::check_port_free`], but accepts a port that a process with one of these names holds.
-    pub async fn check_port_free_except(&self, port: PortSpec, programs: &[&str]) -> Result<(), ApiError> {
+    /// Refuses a service's port that is in use on a live node, or an address that no node has. For an automatic port,
+    /// records the hosts' used ports in the log instead. A process named in `programs` may hold the port.
+    pub async fn check_port_free(
+        &self,
+        name: &Name,
+        spec: &ServiceSpec,
+        port: PortSpec,
+        programs: &[&str],
+    ) -> Result<(), ApiError> {
         if port.is_auto() {
             self.record_used_ports().await?;
             // The state machine chooses the number. Only a particular address or device remains to be checked.
@@ -57,10 +63,10 @@ impl Manager {
             // The state machine handles conflicts with ports that are already published.
             return Ok(());
         }
-        self.check_on_nodes(Requested::Port(port), programs).await
+        self.check_on_nodes(name, spec, Requested::Port(port), programs).await
     }
 
-    /// Like [`Manager::check_port_free_except`], for the parts of a service's ranges that are not published yet.
+    /// Like [`Manager::check_port_free`], for the parts of a service's ranges that are not published yet.
     pub async fn check_ranges_free(&self, name: &Name, spec: &ServiceSpec, programs: &[&str]) -> Result<(), ApiError> {
         let ranges = &spec.port_ranges;
         if ranges.is_empty() {
@@ -72,7 +78,8 @@ impl Manager {
             .store
             .with(|state| Vec::from_iter(ranges.iter().flat_map(|range| state.unpublished_parts(*range))));
         for range in parts {
-            self.check_on_nodes(Requested::Range(range), programs).await?;
+            self.check_on_nodes(name, spec, Requested::Range(range), programs)
+                .await?;
         }
         Ok(())
     }
@@ -85,7 +92,7 @@ impl Manager {
         old_spec: &ServiceSpec,
     ) -> Result<(), ApiError> {
         for port in spec.publish.iter().filter(|port| !old_spec.publish.contains(port)) {
-            self.check_port_free(*port).await?;
+            self.check_port_free(name, spec, *port, &[]).await?;
         }
         self.check_ranges_free(name, spec, &[]).await
     }
@@ -120,10 +127,17 @@ impl Manager {
         })
     }
 
-    /// Asks all living nodes about `requested`, which only the `tolerated` programs may hold.
+    /// Asks the living nodes about `requested`, which only the `tolerated` programs may hold. A port in host mode
+    /// concerns only the nodes that can get a task.
     ///
     /// Fails if it is taken on one node, if one cannot say, or if none has the address to publish on.
-    async fn check_on_nodes(&self, requested: Requested, tolerated: &[&str]) -> Result<(), ApiError> {
+    async fn check_on_nodes(
+        &self,
+        name: &Name,
+        spec: &ServiceSpec,
+        requested: Requested,
+        tolerated: &[&str],
+    ) -> Result<(), ApiError> {
         let query = match requested {
             Requested::Port(port) => NodeQuery::PortFree(port),
             Requested::Range(range) => NodeQuery::RangeFree {
@@ -132,9 +146,15 @@ impl Manager {
             },
         };
 
+        let mut nodes = self.living_nodes();
+        if requested.range().mode == PublishMode::Host && spec.has_tasks() {
+            let eligible = BTreeSet::from_iter(nodes_within_constraints(&self.node.intent(), name, spec));
+            nodes.retain(|node| eligible.contains(node));
+        }
+
         let mut asked = 0;
         let mut usable_on = 0;
-        for (node, answer) in self.ask_all(query).await {
+        for (node, answer) in self.ask_each(nodes, query).await {
             asked += 1;
             match answer {
                 Ok(NodeAnswer::Free) => usable_on += 1,

@@ -10,15 +10,15 @@ use std::{
 };
 
 use cluster::{
-    DECISIONS,
-    rollout::{ObservedTask, Rollouts, SlotNode},
+    DECISIONS, moves,
+    rollout::{MoveBatches, ObservedTask, Rollouts, SlotNode},
     state::Command,
-    view,
+    view, volumes,
 };
 use model::{
-    ApiError, EndpointId, Intent, Name, NodeId, Outage, RowBody,
+    ApiError, EndpointId, Intent, Map, Name, NodeId, Outage, RowBody,
     api::{NodeHealth, TaskStatus},
-    intent::{PortKey, Service},
+    intent::{Placed, PortKey, Service, SlotSet},
     problem::{Explain, Problem},
     reasons::TaskReason,
     spec::Condition,
@@ -39,6 +39,16 @@ const MAX_MESSAGE_CHARS: usize = 300;
 
 /// The published ports that each slot on one node serves. A slot has `None` if one of its endpoints is not ready.
 type PortsBySlot = BTreeMap<u32, Option<BTreeSet<PortKey>>>;
+
+/// One slot on one node, made from one version of its service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SlotRun {
+    pub slot: u32,
+    pub node: NodeId,
+    pub generation: u64,
+}
+
+pub type InventoriedRuns = Map<Name, BTreeSet<SlotRun>>;
 
 /// Runs rounds while this manager leads, until it stops.
 pub(crate) async fn run(weak: Weak<Manager>) {
@@ -76,6 +86,7 @@ pub(crate) async fn run(weak: Weak<Manager>) {
             // The next leader continues from the current state.
             open = OpenRollouts::default();
             driver.rollouts = Rollouts::default();
+            driver.moves = MoveBatches::default();
             driver.served.clear();
             manager.stuck.lock().clear();
             continue;
@@ -105,6 +116,7 @@ pub(crate) async fn run(weak: Weak<Manager>) {
 #[derive(Default)]
 struct RolloutDriver {
     rollouts: Rollouts,
+    moves: MoveBatches,
     /// The published ports that each service has served; see [`observe_slots`].
     served: BTreeMap<Name, BTreeSet<PortKey>>,
     /// The services that are listed as stuck because they wait for an image or a node.
@@ -116,6 +128,7 @@ struct RolloutDriver {
 impl RolloutDriver {
     fn forget(&mut self, name: &Name) {
         self.rollouts.forget(name);
+        self.moves.forget(name);
         self.served.remove(name);
         self.waiting.remove(name);
     }
@@ -133,9 +146,10 @@ impl RolloutDriver {
         let served = self.served.entry(name.clone()).or_default();
         let slots = observe_slots(manager, intent, facts, name, service, served);
         self.rollouts.differs_by_slot = cluster::rollout::differs_by_slot(intent, &service.spec);
-        self.rollouts.keeps_unnamed_volumes = cluster::volumes::keeps_unnamed(intent, &service.spec);
-        self.rollouts.slots_in_circle = cluster::volumes::slots_in_circle(intent, name);
-        let frozen_node = cluster::rollout::find_frozen_node(intent, facts, name, service, &slots, |node| {
+        self.rollouts.keeps_unnamed_volumes = volumes::keeps_unnamed(intent, &service.spec);
+        self.rollouts.slots_in_circle = volumes::slots_in_circle(intent, name);
+        self.rollouts.begun_moves = moves::begun_slots(intent, name);
+        let frozen_node = cluster::rollout::find_frozen_node(intent, facts, name, service, |node| {
             manager.dispatcher.is_connected(node)
         });
         self.rollouts.keeps_serving_tasks = frozen_node.is_some();
@@ -150,6 +164,9 @@ impl RolloutDriver {
             step.commands
                 .retain(|command| !matches!(command, Command::Advance { .. }));
         }
+
+        let new_nodes = choose_nodes(manager, intent, facts, name, service, &step.batch());
+        self.moves.step(now, intent, name, &slots, new_nodes, &mut step);
 
         let reason_to_wait = obstacle
             .or_else(|| outages::describe_kept_tasks(intent, facts, frozen_node?))
@@ -178,6 +195,37 @@ impl RolloutDriver {
             }
         }
     }
+}
+
+/// Returns the slots of an update's `batch` that get another node.
+fn choose_nodes(
+    manager: &Manager,
+    intent: &Intent,
+    facts: &Facts,
+    name: &Name,
+    service: &Service,
+    batch: &SlotSet,
+) -> Placed {
+    if batch.is_empty() {
+        return Placed::new();
+    }
+    let inventoried = manager.inventoried.lock().ignore_poison().clone();
+    let has_known_volumes = |slot, node| {
+        let (spec, generation) = service.template(slot);
+        let may_have_unknown = volumes::keeps_unnamed(intent, &service.spec) && volumes::can_keep_unnamed(spec);
+        let run = SlotRun { slot, node, generation };
+        !may_have_unknown || inventoried.get(name).is_some_and(|runs| runs.contains(&run))
+    };
+    let can_start = |node| {
+        let is_troubled = facts
+            .verdicts
+            .get(&node)
+            .is_some_and(|verdict| !verdict.conditions.is_empty());
+        !is_troubled && can_run_tasks(facts, node, manager.node.me, service)
+    };
+    manager
+        .store
+        .with(|state| state.choose_nodes(name, batch, has_known_volumes, can_start))
 }
 
 /// Logs a step with the observations that have led to it.
@@ -213,12 +261,17 @@ impl OpenRollouts {
     fn follow(&mut self, intent: &Arc<Intent>) -> Vec<Name> {
         let before = std::mem::replace(&mut self.intent, intent.clone());
         let services = before.services.diff(&intent.services).map(|(name, _, _)| name);
-        let moves = before.leaving.diff(&intent.leaving).map(|(name, _, _)| name);
+        let leaving = before.leaving.diff(&intent.leaving).map(|(name, _, _)| name);
+        let begun = before
+            .fields
+            .cluster
+            .begun_moves
+            .diff(&intent.fields.cluster.begun_moves);
 
         let mut closed = Vec::new();
-        for name in services.chain(moves) {
+        for name in services.chain(leaving).chain(begun.map(|(name, _, _)| name)) {
             let service = intent.services.get(name);
-            if service.is_some_and(|s| Rollouts::needs_step(s, intent.leaving.contains_key(name))) {
+            if service.is_some_and(|s| Rollouts::needs_step(s, moves::has_moves(intent, name))) {
                 self.names.insert(name.clone());
             } else if self.names.remove(name) {
                 closed.push(name.clone());
@@ -347,10 +400,18 @@ fn observe_task(
         process: status.pid,
         declined: status.is_declined(),
         check_undecided: status.has_reason(TaskReason::CheckUndecided),
+        is_pulling: status.has_reason(TaskReason::Pulling),
         awaits_data: status.has_reason(TaskReason::AwaitsData),
         over: status.exhausted || never_restarts,
         message: status.message.chars().take(MAX_MESSAGE_CHARS).collect(),
     }
+}
+
+/// Reads from gossip which placed slots of a service take connections.
+pub(crate) fn ready_slots(intent: &Intent, facts: &Facts, name: &Name) -> SlotSet {
+    let nodes = intent.placements.get(name).into_iter().flat_map(|placed| placed.keys());
+    let slots = nodes.flat_map(|node| served_ports_by_slot(intent, facts, *node, name));
+    slots.filter_map(|(slot, ports)| ports.map(|_| slot)).collect()
 }
 
 /// Reads from gossip which published ports the slots of the service `name` serve on `node`.

@@ -7,11 +7,18 @@ use std::{
     time::Duration,
 };
 
-use cluster::node_monitor::{OutageTimers, is_rejected, unstarted};
-use model::{EndpointId, Intent, Name, NodeId, api::TaskState};
+use cluster::node_monitor::{FailingStarts, OutageTimers, is_rejected, unstarted};
+use model::{
+    ApiError, Code, EndpointId, Intent, Name, NodeId,
+    api::{TaskState, TaskStatus},
+};
 use netd_gossip::facts::Facts;
+use netd_util::clock::unix_secs;
 
 use crate::{Manager, ReceivedReport};
+
+/// A restarted task counts as stable after this many seconds.
+const STABLE_AFTER_SECS: u64 = 10;
 
 /// The reason for each stranded slot, by service and node.
 type StrandedSlots = BTreeMap<(Name, NodeId), BTreeMap<u32, String>>;
@@ -43,6 +50,38 @@ pub(crate) fn find_stranded_slots(
             .insert(slot, "the node can start no task".to_owned());
     }
     found
+}
+
+/// Moves the tasks that keep failing at their start to other nodes, where the log allows that.
+pub(crate) async fn move_failing_starts(
+    manager: &Manager,
+    intent: &Intent,
+    failing: &mut FailingStarts,
+    now: Duration,
+) -> Result<(), ApiError> {
+    let reported = manager
+        .dispatcher
+        .tasks(|_, status| status.attempts_of_failing_start.is_some());
+    for (node, tasks) in &reported {
+        for (task, status) in tasks {
+            let runs_elsewhere = || {
+                let reports = manager.dispatcher.snapshot();
+                task.slot()
+                    .is_some_and(|(name, _)| runs_anywhere(intent, &reports, &name))
+            };
+            let Some(command) = failing.handle_report(now, intent, (*node, task), status, runs_elsewhere) else {
+                continue;
+            };
+            match manager.propose(command).await {
+                Ok(_) => tracing::info!(%task, %node, "moved a task that keeps failing at its start"),
+                Err(e) if matches!(e.code, Code::Conflict | Code::NotFound) => {
+                    tracing::debug!(target: cluster::DECISIONS, %task, %node, "a failing task stays: {}", e.message);
+                }
+                Err(e) => return Err(e),
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns the slots that their nodes have rejected, each with the message of its task.
@@ -98,11 +137,17 @@ fn runs_anywhere(intent: &Intent, reports: &Reports, service: &Name) -> bool {
         let mut statuses = slots
             .iter()
             .filter_map(|slot| received.report.tasks.get(&EndpointId::task(service, slot)));
-        if statuses.any(|status| status.state == TaskState::Running) {
+        if statuses.any(runs_stably) {
             return true;
         }
     }
     false
+}
+
+/// A task that keeps failing runs for moments too.
+fn runs_stably(status: &TaskStatus) -> bool {
+    status.state == TaskState::Running
+        && (status.restarts == 0 || unix_secs().saturating_sub(status.at) >= STABLE_AFTER_SECS)
 }
 
 /// Whether the node's report shows that the task has never started there.

@@ -17,11 +17,16 @@ use kernel::{
     Extent,
     firewall::{
         FirewallError,
-        foreign_chains::{self, Obstacle, RequiredTraffic, RuledPorts},
+        foreign_chains::{self, Obstacle, Redirect, RequiredTraffic, RuledPorts},
     },
 };
 
-use model::{api::PortGuard, problem::Problem, row::Datapath};
+use model::{
+    Intent,
+    api::PortGuard,
+    problem::{Cause, Problem},
+    row::Datapath,
+};
 
 use crate::kernel_cache::KernelCache;
 
@@ -45,6 +50,9 @@ pub(crate) struct ForeignChains {
     finds_port_guards: bool,
     port_guards: Vec<PortGuard>,
     ports: RuledPorts,
+    redirects: Vec<Redirect>,
+    /// The NAT tables of iptables-legacy hold netd's own ports too, and are too large to read at each poll.
+    redirects_read_at: Option<Instant>,
 }
 
 impl ForeignChains {
@@ -94,6 +102,10 @@ impl ForeignChains {
             // A rule may be meant for a port that it does not match, which earns a warning.
             self.port_guards = foreign_chains::port_guards(&self.client_devices)?;
         }
+        if changed || self.redirects_read_at.is_none_or(|at| at.elapsed() >= RESYNC_INTERVAL) {
+            self.redirects = foreign_chains::find_redirects();
+            self.redirects_read_at = Some(Instant::now());
+        }
         let (writes, obstacles) = foreign_chains::ensure_accept_rules(&required)?;
         self.obstacles = obstacles.iter().map(Obstacle::to_problem).collect();
         self.last_sync.store((required, Instant::now()), Extent::All);
@@ -109,15 +121,46 @@ impl ForeignChains {
         let obstacles = self.obstacles.clone();
         let port_guards = self.port_guards.clone();
         let ports = self.ports.clone();
+        let redirects = self.redirects.clone();
         self.sync(required).is_err()
             || self.obstacles != obstacles
             || self.port_guards != port_guards
             || self.ports != ports
+            || self.redirects != redirects
     }
 
     /// Chains that still block our traffic, for the status.
     pub(crate) fn obstacles(&self) -> &[Problem] {
         &self.obstacles
+    }
+
+    /// Warns of each redirect to a published port, since its clients do not reach the service.
+    pub(crate) fn describe_redirects(&self, intent: &Intent) -> Vec<Problem> {
+        let mut warnings = Vec::new();
+        for Redirect { chain, proto, from, to } in &self.redirects {
+            for (name, service) in &intent.services {
+                let published = service.published();
+                let is_reached = |place: &model::PortRange| place.proto == *proto && place.numbers().contains(to);
+                if !published.places().any(|place| is_reached(&place)) {
+                    continue;
+                }
+
+                let mut ports = published.ports.iter();
+                let port = ports.find(|port| (port.proto, port.published) == (*proto, *to));
+                let target = port.map_or(*to, |port| port.target);
+                let from = from.map_or("PORT".to_owned(), |port| port.to_string());
+                let message = format!(
+                    "a rule in {chain} redirects to port {to}/{proto} of {name}, but a redirected client reaches no \
+                     published port"
+                );
+                let remedy = format!(
+                    "delete that rule, and publish the port that clients call: netctl service publish {name} \
+                     {from}:{target}/{proto}"
+                );
+                warnings.push(Problem::new(message, remedy).caused_by(Cause::Firewall).into_warning());
+            }
+        }
+        warnings
     }
 
     /// Removes our rules from other programs' chains.

@@ -21,8 +21,8 @@ use crate::kernel_cache::{KernelCache, Recheck, Rechecks};
 
 pub(crate) struct ForwardingGuard {
     writer: TableWriter,
-    /// The devices whose switches were last read, and the rules that follow from them.
-    switches: KernelCache<(BTreeSet<String>, ForwardingRules)>,
+    /// The rules that follow from the last reading of the switches.
+    switches: KernelCache<ForwardingRules>,
     table: KernelCache<ForwardingRules>,
 }
 
@@ -37,20 +37,20 @@ impl ForwardingGuard {
 
     /// Returns what the host would not forward without netd.
     pub(crate) fn find_rules(&mut self, host: &Host) -> Result<ForwardingRules, SysctlError> {
-        if let Some((_, rules)) = self.switches.applied() {
+        if let Some(rules) = self.switches.applied() {
             return Ok(rules.clone());
         }
         let rules = read_switches(&host.ingress_devices, &host.bridges)?;
-        self.switches
-            .store((host.ingress_devices.clone(), rules.clone()), Extent::All);
+        self.switches.store(rules.clone(), Extent::All);
         Ok(rules)
     }
 
-    /// Whether another program has changed a switch since [`Self::find_rules`]. That raises no event.
-    pub(crate) fn have_switches_changed(&self) -> bool {
+    /// Whether another program has changed the switch of IPv6 since [`Self::find_rules`]. A change from
+    /// [`FORWARDING_FOR_NETD`] to 1 raises no event there.
+    pub(crate) fn has_ipv6_switch_changed(&self) -> bool {
         self.switches
             .applied()
-            .is_some_and(|(devices, rules)| read_switches(devices, &rules.bridges).is_ok_and(|now| now != *rules))
+            .is_some_and(|rules| is_off_for_others(IPV6_FORWARDING).is_ok_and(|now| now != rules.is_closed_to_ipv6))
     }
 
     /// Writes `rules` into their own table. Returns the number of writes.
@@ -79,10 +79,11 @@ impl ForwardingGuard {
     }
 }
 
-fn read_switches(devices: &BTreeSet<String>, bridges: &BTreeSet<String>) -> Result<ForwardingRules, SysctlError> {
-    let is_off_for_others =
-        |key: &str| Ok::<_, SysctlError>(matches!(sysctl::read(key)?.as_deref(), Some("0" | FORWARDING_FOR_NETD)));
+fn is_off_for_others(key: &str) -> Result<bool, SysctlError> {
+    Ok(matches!(sysctl::read(key)?.as_deref(), Some("0" | FORWARDING_FOR_NETD)))
+}
 
+fn read_switches(devices: &BTreeSet<String>, bridges: &BTreeSet<String>) -> Result<ForwardingRules, SysctlError> {
     let mut closed_to_ipv4 = BTreeSet::new();
     for device in devices {
         // A change of `ip_forward` overwrites the switch of each device.

@@ -26,8 +26,8 @@ use crate::{
 /// and the status shows that no resync is needed.
 const ECHO_DELAY: Duration = Duration::from_millis(200);
 
-/// Wakes the reconciler when somebody touches links, addresses or routes of the host. The thread ends at the first
-/// event after the reconciler's end.
+/// Wakes the reconciler when somebody touches links, addresses, routes or forwarding of the host. The thread ends at
+/// the first event after the reconciler's end.
 pub(crate) fn watch_rtnetlink(resync: ResyncHandle, status: watch::Receiver<Arc<Reconciled>>) -> std::io::Result<()> {
     let mut events = Events::open().map_err(std::io::Error::other)?;
     std::thread::Builder::new()

@@ -32,6 +32,8 @@ impl VethEvents {
             Event::Route { index: Some(index) } if self.exists(*index) => {
                 self.disturbed.insert(*index);
             }
+            // netd writes this switch at each setup. A change of `ip_forward` also raises an event without a device.
+            Event::Forwarding { index: Some(index) } if self.exists(*index) => {}
             Event::Lost => {
                 // The known states may be outdated. The caller resyncs, as for any event that is not a veth's.
                 self.known.clear();
@@ -136,6 +138,7 @@ mod tests {
             (3, Event::Link(marked.clone()), true),
             (3, Event::LinkGone(up.clone()), true),
             (3, Event::Route { index: Some(7) }, true),
+            (2, Event::Forwarding { index: Some(7) }, false),
             (
                 2,
                 Event::Link(Link {

@@ -198,6 +198,7 @@ fn add_endpoints(
                 unlisted_ports: Vec::new(),
                 has_bound_target: false,
                 is_beside_gateway: false,
+                has_served: false,
                 extras: Default::default(),
             };
             let key = RowKey::Endpoint(EndpointId::task(service, slot));

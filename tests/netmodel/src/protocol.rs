@@ -45,6 +45,8 @@ pub enum Order {
         from: IpAddr,
         to: IpAddr,
     },
+    /// Closes the listeners of a task, or opens them again. Its accepted connections stay.
+    Listen(bool),
     /// Counts plain tunnel packets on all devices, until the round ends.
     WatchWire,
     /// The agent answers with [`Report::Confirmed`], and has then started all earlier probes.

@@ -1,5 +1,7 @@
 """Calls every route of two fresh nodes, and checks requests and answers against /v1/openapi.json.
 
+Each write is repeated under its request id, and then under a new one.
+
 Arguments: the socket and the address of the first node, the socket of the second.
 """
 
@@ -10,6 +12,7 @@ import re
 import socket
 import sys
 import time
+import uuid
 
 from jsonschema import Draft202012Validator
 
@@ -26,15 +29,21 @@ REFUSED_ONLY.add(("POST", "/v1/nodes/{id}/stream"))
 REFUSED_ONLY.add(("POST", "/v1/volumes/declared"))
 # These need Docker too. The stories `docker_images` and `docker_https` have them.
 REFUSED_ONLY |= {("POST", "/v1/images/upload"), ("POST", "/v1/https/{name}/retry"), ("POST", "/v1/https/logs")}
+# A repeat under a new id would act again.
+ACTS = re.compile(r"POST .*/(rollback|token|unlock-key|rotate|rekey|backup|trace|fix)")
+# The errors that tell a repeat that its work is done. The routes of a node ignore the request id.
+DONE_ON_NODE = {"cluster/init": 409, "cluster/join": 409, "cluster/leave": 409, "cluster/restore": 409}
+DONE_ON_LEADER = {"nodes/n2?force=true": 404, "volumes/rows/remove": 404}
 answered = set()
 
 
-def send(method, path, body, node):
+def send(method, path, body, node, request_id=None):
     connection = http.client.HTTPConnection("netd")
     connection.sock = socket.socket(socket.AF_UNIX)
     connection.sock.settimeout(60)
     connection.sock.connect(node)
-    connection.request(method, path, None if body is None else json.dumps(body))
+    headers = {"netd-request": request_id or uuid.uuid4().hex}
+    connection.request(method, path, None if body is None else json.dumps(body), headers)
     return connection.getresponse()
 
 
@@ -58,14 +67,27 @@ def validate(value, part, media_type="application/json"):
     Draft202012Validator({"allOf": [schema]} | COMPONENTS).validate(value)
 
 
-def call(request, body=None, node=FIRST, status=200):
+def repeat(request, body, node, request_id, again):
+    method, path = request.split()
+    route = path.removeprefix("/v1/")
+    repeats = [(request_id, DONE_ON_NODE.get(route, 200))]
+    if not ACTS.fullmatch(request):
+        repeats.append((None, (DONE_ON_NODE | DONE_ON_LEADER).get(route, 200)))
+    for request_id, status in repeats:
+        response = send(method, path, body, node, request_id)
+        assert response.status in (status, again), ("a repeat", request_id, response.status, response.read())
+
+
+def call(request, body=None, node=FIRST, status=200, again=None):
+    """`again` is a further status that a repeat may get."""
     print(request, file=sys.stderr)
     method, path = request.split()
     fits = lambda key: key[0] == method and re.fullmatch(re.sub(r"{\w+}", "[^/]+", key[1]), path.partition("?")[0])
     (key,) = filter(fits, OPERATIONS)
     if body is not None:
         validate(body, OPERATIONS[key]["requestBody"])
-    response = send(method, path, body, node)
+    request_id = uuid.uuid4().hex
+    response = send(method, path, body, node, request_id)
     assert response.status == status, (response.status, response.read())
     assert response.headers["netd-api-version"] == DOCUMENT["info"]["version"] and response.headers["netd-version"]
     described = OPERATIONS[key]["responses"]["200" if status == 200 else "default"]
@@ -77,6 +99,8 @@ def call(request, body=None, node=FIRST, status=200):
             break
     if status == 200:
         answered.add(key)
+        if method != "GET":
+            repeat(request, body, node, request_id, again)
     return answer
 
 
@@ -107,6 +131,10 @@ def run_service():
     spec = {"networks": ["app"], "runner": "mine", "command": ["x"], "labels": {"a": "b"}, "limits": {"pids": 9}}
     call("PUT /v1/networks/app", {"ipv6": True})
     call("POST /v1/networks/app/subnets", {"subnets": ["10.41.0.0/24"]})
+    call("PUT /v1/networks/app", {"ipv6": True})
+    call("PUT /v1/networks/app", {"ipv6": True, "further_subnets": ["10.42.0.0/24"]}, status=409)
+    call("PUT /v1/networks/audited", {"labels": {"netd.policy.in": "audit"}})
+    call("DELETE /v1/networks/audited")
     call("PUT /v1/services/web", spec | {"health": {"probe": {"tcp": {"port": 80}}}, "names_before_ready": True})
     call("PUT /v1/services/web", {}, status=409)
     call("POST /v1/publish", {"service": "web", "port": port})
@@ -148,7 +176,8 @@ def run_service():
     for part, value in enumerate("12"):
         idle = {"spec": {"replicas": 0, "command": ["true"], "env": {"A": value}}}
         call(f"PUT /v1/stacks/blog/parts/{part}", {"services": {"blog_idle": idle}})
-        deployment = call("PUT /v1/stacks/blog", {"parts": [part]})
+        # A new request needs its parts anew.
+        deployment = call("PUT /v1/stacks/blog", {"parts": [part]}, again=503)
         wait(f"GET /v1/stacks/blog?id={deployment['id']}", lambda found: found[0]["state"] == "done")
     call("POST /v1/stacks/blog/rollback?dry_run=true")
     call("POST /v1/stacks/blog/cancel")
@@ -164,7 +193,10 @@ def run_service():
     web = wait("GET /v1/services/web", lambda web: web["rollout"]["state"].endswith("completed"))
     call("POST /v1/services/web/update", {"spec": web["spec"], "seen": web["changed"]})
     call("POST /v1/services/web/rebalance", {"budget": 1})
-    call("POST /v1/unpublish", {"port": port})
+    call("POST /v1/unpublish", {"service": "web", "port": port})
+    call("POST /v1/unpublish", {"port": port}, status=404)
+    call("PATCH /v1/services/idle?create=true", {"labels": {"a": "b"}})
+    call("DELETE /v1/services/idle")
     call("DELETE /v1/services/web")
     wait("GET /v1/networks/app", lambda network: network["endpoints"] == 0)
     call("DELETE /v1/networks/app")
@@ -179,7 +211,8 @@ def run_job():
     spec = {"runner": "mine", "job": {}, "placement": {"constraints": ["node.id==n1"]}}
     generation = call("PUT /v1/services/job", spec | {"run": {"secrets": [{"source": "key"}]}})["revision"]
     assert call(f"GET /v1/tasks/job.1/files?generation={generation}")["files"][0]["data"] == "YQ=="
-    call("PUT /v1/tasks/job.1/status", {"state": "complete", "generation": generation})
+    # The slot goes when the leader has recorded its end.
+    call("PUT /v1/tasks/job.1/status", {"state": "complete", "generation": generation}, again=404)
     wait("GET /v1/services/job", lambda job: job.get("complete") == 1)
     for path in ["services/job", "secrets/key", "configs/key"]:
         call(f"DELETE /v1/{path}")

@@ -126,7 +126,7 @@ fn a_lasting_udp_flow_returns_to_the_nearest_task() {
 }
 
 #[test]
-fn a_rebalance_stops_one_task_at_a_time() {
+fn a_rebalance_and_a_drain_stop_one_task_at_a_time() {
     in_cluster("batches", 2, |lab| {
         let n1 = lab.host("n1")?;
         let file = lab.folder().join("events");
@@ -140,6 +140,11 @@ fn a_rebalance_stops_one_task_at_a_time() {
         n1.netctl("node activate n2")?.ok()?;
         std::fs::write(&file, "")?;
         n1.netctl("service rebalance db")?.ok()?;
+        let events = std::fs::read_to_string(&file)?;
+        ensure!(events.lines().eq(["stop", "start", "stop", "start"]), "{events}");
+
+        std::fs::write(&file, "")?;
+        n1.netctl("node drain n2")?.ok()?;
         let events = std::fs::read_to_string(&file)?;
         ensure!(events.lines().eq(["stop", "start", "stop", "start"]), "{events}");
         Ok(())

@@ -60,6 +60,24 @@ fn a_node_without_daemons_keeps_its_traffic_as_long_as_its_tasks() {
 }
 
 #[test]
+fn a_node_that_cannot_probe_the_tasks_of_a_stopped_one_prefers_others() {
+    in_cluster("unwatched", 3, |lab| {
+        let [n1, _, n3] = lab.nodes() else { unreachable!() };
+        // The leader has no endpoint from which it could probe.
+        n1.netctl("node drain n1")?.ok()?;
+        tests::create_app_network(n1)?;
+        tests::create_web(lab, "app", 2)?;
+        n1.netctl("service publish web 80")?.ok()?;
+        n3.stop_netd()?;
+        n3.stop_runner()?;
+        n3.kill_processes()?;
+        ensure!(recovers(lab, &[n1.at(80)])? < WITHDRAWN);
+        ensure!(homes(n1)?.contains("n3"), "a task has moved without evidence");
+        Ok(())
+    });
+}
+
+#[test]
 fn the_dead_tasks_of_a_locked_manager_stay_out() {
     in_lab("lockedout", 3, |lab| {
         let [n1, n2, n3] = lab.nodes() else { unreachable!() };

@@ -32,6 +32,25 @@ fn only_the_proxy_reaches_only_the_routed_ports() {
 }
 
 #[test]
+fn the_first_route_and_the_doctor_warn_of_a_single_proxy() {
+    tests::in_cluster("single-proxy", 2, |lab| {
+        let n1 = lab.host("n1")?;
+        prepare_routes(n1)?;
+        n1.netctl("cluster update https-constraints=node.role==manager")?.ok()?;
+        let warns = |line: &str| -> Result<bool> {
+            let said = n1.netctl(line)?.all();
+            Ok(said.contains("only n1 runs the HTTPS proxy") && said.contains("netctl node promote"))
+        };
+        for (service, is_first) in [("web", true), ("blog", false)] {
+            n1.netctl(&format!("service create {service}"))?.ok()?;
+            let line = format!("service publish {service} https://{service}.sites.test=80 --certificate sites -d");
+            ensure!(warns(&line)? == is_first, "{service}");
+        }
+        eventually("the doctor to warn", WAIT, || warns("doctor")).map(drop)
+    });
+}
+
+#[test]
 fn changes_under_policy_cut_no_connection() {
     in_lab("reach-changes", 2, |lab| {
         let scene = Scene::new(lab)?;

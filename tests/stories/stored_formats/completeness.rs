@@ -72,8 +72,8 @@ fn the_current_fixture_sets_every_new_named_field() {
     unset.extend(find_unset_fields(networks).unwrap());
     unset.extend(find_unset_fields(nodes).unwrap());
     unset.extend(find_unset_fields(services.map(|service| &service.spec)).unwrap());
-    // It is set only for a moment. `records_that_the_fixture_lacks_keep_their_stored_form` stands in.
-    unset.retain(|name| name != "new_ports");
+    // These are set only for a while. `records_that_the_fixture_lacks_keep_their_stored_form` stands in.
+    unset.retain(|name| !["new_ports", "begun_moves", "moves_after_failures"].contains(&name.as_str()));
     assert!(
         unset.is_empty(),
         "the fixture lacks {unset:?}; set them in stored_formats/fields.rs, and write it again (docs/design/state.md)"
@@ -113,6 +113,13 @@ fn records_that_the_fixture_lacks_keep_their_stored_form() {
     let stored = json!({"revision": 7, "ports": ports});
     let new_ports: NewPorts = serde_json::from_value(stored.clone()).unwrap();
     assert_eq!(serde_json::to_value(&new_ports).unwrap(), stored);
+
+    let stored = json!({
+        "begun_moves": {"web": {"1": [[2, 3]]}},
+        "moves_after_failures": {"web": {"2": {"generation": 7, "to": 1, "attempts": 3, "at_ms": 9}}},
+    });
+    let moves: model::fields::ClusterFields = serde_json::from_value(stored.clone()).unwrap();
+    assert_eq!(serde_json::to_value(&moves).unwrap(), stored);
 
     let stored = json!({
         "holders": {"1": [1]}, "outlives_ms": u64::MAX, "fences": {}, "sources": ["rows"], "turns": {"rows/16": {"1": 7}},

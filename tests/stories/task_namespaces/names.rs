@@ -33,8 +33,8 @@ fn names_without_a_dot(n1: &Host) -> Result<()> {
         for (netns, name, expected) in [
             ("open", "nas", "NOERROR"),
             ("open", "printer", "NXDOMAIN"),
-            ("open", "nas-service", "NXDOMAIN"),
-            ("open", "nas-alias", "NXDOMAIN"),
+            ("open", "nas-service", "NOERROR"),
+            ("open", "nas-alias", "NOERROR"),
             ("shut", "nas", "NXDOMAIN"),
             ("shut", "nas-alias", "NOERROR"),
         ] {

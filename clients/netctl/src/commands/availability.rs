@@ -300,7 +300,7 @@ async fn apply_change(
     Ok(())
 }
 
-/// Waits until the nodes have no tasks. The timeout restarts whenever the count falls.
+/// Waits until the nodes have no tasks, and the successors of those are ready. The timeout restarts whenever the count falls.
 async fn wait_until_drained(
     cx: &Context,
     nodes: &[String],
@@ -325,6 +325,11 @@ async fn wait_until_drained(
                     }
                     pending.push(line);
                     hints.push(format!("netctl node ps {}", Word(&node)));
+                }
+                Ok(view) if view.awaited_successors > 0 => {
+                    let tasks = counted(view.awaited_successors.into(), "task");
+                    pending.push(format!("{node} has stopped {tasks} without a ready successor"));
+                    hints.push("netctl status".to_owned());
                 }
                 Ok(_) => {}
                 Err(e) if e.retryable => read_error = Some(e.message),

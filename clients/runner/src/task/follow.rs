@@ -75,6 +75,7 @@ fn lasting_details(order: &TaskOrder) -> TaskDetails {
     details.expected_files.clear();
     details.former_task = None;
     details.records_origins = false;
+    details.earlier_attempts = 0;
     details
 }
 

@@ -52,8 +52,6 @@ use policy::RestartPolicy;
 
 /// Interval for repeating SIGKILL. Only a process stuck in the kernel survives it.
 const KILL_INTERVAL: Duration = Duration::from_secs(5);
-/// Caps the stop grace period, so that a huge one cannot overflow the clock.
-const MAX_GRACE: Duration = Duration::from_secs(86_400);
 /// Delays between attempts to attach, so that immediate failures do not load the machine.
 const ATTACH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
@@ -429,6 +427,10 @@ impl Task {
             out.push(TaskAction::Forget);
             return;
         };
+        let earlier_attempts = wanted.task.details.earlier_attempts;
+        if self.current.is_none() && earlier_attempts > 0 {
+            self.policy = RestartPolicy::restore(now, earlier_attempts);
+        }
         self.current = Some(wanted);
         if !self.may_start(now) {
             return self.await_lease(out);
@@ -536,7 +538,7 @@ impl Task {
     /// The time between the stop signal and SIGKILL.
     pub(crate) fn stop_grace(&self) -> Duration {
         let grace = self.current.as_ref().map_or(0, |order| order.task.stop_grace_ms);
-        Duration::from_millis(grace).min(MAX_GRACE)
+        Duration::from_millis(grace.min(model::limits::MAX_STOP_GRACE_MS))
     }
 
     fn detach(&mut self, out: &mut Vec<TaskAction>) {

@@ -14,6 +14,8 @@ pub(super) const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 const MIN_DELAY: Duration = Duration::from_millis(100);
 /// So many early exits in a row are no accident.
 const EXITS_OF_CRASH_LOOP: u32 = 4;
+/// After so many failed starts in a row, another node may try the task.
+const FAILED_STARTS_TO_MOVE: u32 = 3;
 /// Bounds the entries of the restart history.
 const MAX_HISTORY: usize = 1_000;
 
@@ -32,6 +34,8 @@ pub(super) enum RestartDecision {
 pub(super) struct RestartPolicy {
     /// Consecutive early exits.
     early_exits: u32,
+    /// Consecutive early exits that were failures.
+    failed_starts: u32,
     /// The times of restarts, each with a count. Beyond `MAX_HISTORY`, the oldest entry is merged into the next.
     restarts: VecDeque<(Duration, u32)>,
 }
@@ -41,6 +45,7 @@ impl RestartPolicy {
     pub(super) fn restore(now: Duration, recent: u32) -> RestartPolicy {
         RestartPolicy {
             early_exits: 0,
+            failed_starts: 0,
             restarts: VecDeque::from([(now, recent)]),
         }
     }
@@ -55,6 +60,15 @@ impl RestartPolicy {
     /// Whether the task has exited again and again, without running stably in between.
     pub(super) fn is_in_crash_loop(&self) -> bool {
         self.early_exits >= EXITS_OF_CRASH_LOOP
+    }
+
+    /// Notes that the task has passed its health check, so this node can run it.
+    pub(super) fn record_good_start(&mut self) {
+        self.failed_starts = 0;
+    }
+
+    pub(super) fn keeps_failing_at_start(&self) -> bool {
+        self.failed_starts >= FAILED_STARTS_TO_MOVE
     }
 
     /// Decides what follows an exit after running for `ran`. `succeeded` means status 0.
@@ -95,6 +109,10 @@ impl RestartPolicy {
         self.early_exits = match ran >= STABLE_RUN_TIME {
             true => 1,
             false => self.early_exits.saturating_add(1),
+        };
+        self.failed_starts = match succeeded || ran >= STABLE_RUN_TIME {
+            true => 0,
+            false => self.failed_starts.saturating_add(1),
         };
         RestartDecision::RestartAfter(backoff_delay(rules, self.early_exits))
     }

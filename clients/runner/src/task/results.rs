@@ -217,6 +217,7 @@ impl Task {
             None => {}
             Some(CheckResult::Healthy(last_failure)) => {
                 self.health = Some(true);
+                self.policy.record_good_start();
                 match last_failure {
                     Some(why) => self.report_undecided_check(&why, pid, out),
                     None => self.report(TaskState::Running, "", Some(pid), out),
@@ -274,6 +275,8 @@ impl Task {
         }
         status.exhausted = next == RestartDecision::Exhausted;
         let recent = self.policy.recent_restarts();
+        let fails_again = state == TaskState::Failed && matches!(next, RestartDecision::RestartAfter(_));
+        status.attempts_of_failing_start = (fails_again && self.policy.keeps_failing_at_start()).then_some(recent);
         self.report_if_changed(status.clone(), out);
 
         if let RestartDecision::RestartAfter(pause) = next {

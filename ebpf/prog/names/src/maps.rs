@@ -11,7 +11,7 @@ use aya_ebpf::{
     helpers::generated::bpf_ktime_get_ns,
     macros::btf_map,
 };
-use ebpf_abi::names::{MAX_VIEWS, NameEntry, NameKey, ViewEntry, rank};
+use ebpf_abi::names::{MAX_NETWORKS, MAX_VIEWS, NameEntry, NameKey, ViewEntry, rank};
 
 const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
 
@@ -65,26 +65,52 @@ pub(crate) fn view(id: u32) -> Option<&'static mut ViewEntry> {
     VIEWS.get_ptr_mut(id).map(|view| unsafe { &mut *view })
 }
 
+/// Repeats a block [`MAX_NETWORKS`] times. In a loop of that length, the verifier of Linux 6.1 does not notice that
+/// the branches of one round meet again, and gives up.
+macro_rules! for_each_network {
+    ($step:block) => {{
+        const { assert!(MAX_NETWORKS == 4 * 4 * 4 * 4) };
+        four_times!({ four_times!({ four_times!({ four_times!($step) }) }) })
+    }};
+}
+
+macro_rules! four_times {
+    ($step:block) => {{
+        $step;
+        $step;
+        $step;
+        $step;
+    }};
+}
+
 /// Copies the entry with the lowest rank among the view's networks. Returns `None` if netd must answer.
 #[inline(always)]
+#[expect(unused_assignments, reason = "the last round sets a best rank too")]
 pub(crate) fn find(view: &ViewEntry, key: &mut NameKey, entry: &mut NameEntry) -> Option<()> {
     let names = NAMES.get(0)?;
     let mut best = ptr::null::<NameEntry>();
     let mut best_rank = u8::MAX;
     let mut best_network = 0;
-    for &network in &view.networks {
-        if network == 0 || best_rank == rank::SERVICE {
-            break;
-        }
-        key.network = network.into();
-        let Some(found) = names.get_ptr(&*key) else { continue };
-        // SAFETY: the memory stays valid for this run.
-        let rank = unsafe { (*found).rank };
-        if rank < best_rank {
-            best = found;
-            best_rank = rank;
-            best_network = network;
-        }
+    let mut networks = view.networks.iter().copied();
+    'search: {
+        for_each_network!({
+            let network = networks.next().unwrap_or(0);
+            if network == 0 || best_rank == rank::SERVICE {
+                break 'search;
+            }
+            key.network = network.into();
+            if let Some(found) = names.get_ptr(&*key) {
+                // The verifier follows the search once for each value that the best rank might have. The mask leaves
+                // it few.
+                // SAFETY: the memory stays valid for this run.
+                let rank = unsafe { (*found).rank } & rank::MASK;
+                if rank < best_rank {
+                    best = found;
+                    best_rank = rank;
+                    best_network = network;
+                }
+            }
+        });
     }
 
     // SAFETY: as above.

@@ -18,18 +18,16 @@
 //! socket on the server's address, first on netd's port 60 and then on port 53. A socket on 0.0.0.0 is the task's own
 //! server, and counts as none.
 //!
-//! - If the socket has the mark of netd or its stand-in, 0x6b000000 + `ABI`, the program answers from the table, and
+//! - If the socket has the mark of netd or its stand-in, `KEEPER_MARK`, the program answers from the table, and
 //!   passes other queries on.
 //! - If there is no socket, it answers from the table too. It swallows other queries for 15 s, so that clients try
 //!   again, and then gives them SERVFAIL.
-//! - At any other socket, such as that of a netd with another `ABI`, it *retires* the view: it stays silent in this
-//!   namespace until a netd attaches it again.
+//! - At any other socket, it *retires* the view: it stays silent in this namespace until a netd attaches it again.
 //!
 //! # Upgrades
 //!
-//! With the same `ABI`, the old program answers until netd has exchanged its filter atomically. With another `ABI`, it
-//! retires when the new netd listens, and netd answers until it has attached its own program. If netd dies in between,
-//! names pause.
+//! The old program answers until netd has exchanged its filter atomically. With another `ABI`, it keeps its own maps
+//! until then.
 
 mod filter;
 mod pins;
@@ -60,6 +58,8 @@ use super::{
     table_array::GrowingTable,
 };
 use crate::netns::Netns;
+
+const _: () = assert!(MAX_NETWORKS >= model::limits::MAX_SERVICE_NETWORKS);
 
 // SAFETY: `ebpf_abi::names` has only integers in these, and checks their sizes at compile time.
 unsafe impl Plain for NameKey {}

@@ -22,6 +22,8 @@ pub(super) enum RuleEffect {
     Goto(String),
     /// Something outside of the chains decides.
     Elsewhere,
+    /// NAT leads it to this port of the host. With 0, it keeps its port.
+    Redirect(u16),
 }
 
 /// The parts of a rule that matter for this analysis.
@@ -150,7 +152,7 @@ fn rule_outcome<E>(
     Ok(match &rule.verdict {
         RuleEffect::Next => ChainOutcome::Nothing,
         _ if !rule.always => ChainOutcome::DecidesSome,
-        RuleEffect::Accept | RuleEffect::Elsewhere => ChainOutcome::Accepts,
+        RuleEffect::Accept | RuleEffect::Elsewhere | RuleEffect::Redirect(_) => ChainOutcome::Accepts,
         RuleEffect::Refuse => ChainOutcome::Refuses,
         RuleEffect::Return => ChainOutcome::Nothing,
         RuleEffect::Jump(to) | RuleEffect::Goto(to) => chain_outcome(to, read_chain, depth)?,

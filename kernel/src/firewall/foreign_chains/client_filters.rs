@@ -447,7 +447,7 @@ impl<'a> Walk<'a> {
             // The clients that this rule keeps from the chain's later rules.
             let mut leaving = matched.clone();
             match &rule.verdict {
-                RuleEffect::Next | RuleEffect::Elsewhere => continue,
+                RuleEffect::Next | RuleEffect::Elsewhere | RuleEffect::Redirect(_) => continue,
                 // A firewall's own catch-all, which published ports pass.
                 RuleEffect::Refuse if path.selected_by.is_none() => continue,
                 RuleEffect::Refuse => {

@@ -24,11 +24,12 @@ use nix::{
 };
 
 use super::{
-    AllowedTraffic, FORWARD, INPUT, Obstacle, RequiredTraffic, USER_CHAIN,
+    AllowedTraffic, FORWARD, INPUT, Obstacle, PREROUTING, RequiredTraffic, USER_CHAIN,
     chain_effect::{ForeignChain, ForeignRule, RuleEffect, analyze_chain, hide_catch_all},
     client_filters::Forwarding,
     condition::{self, Condition, DeviceName},
     legacy_name_of, mark_of, nft,
+    redirects::{self, Redirect},
     user_chain::{FinalDrop, RuleCopy, plan_copies, selects_swarm_bridge},
 };
 use crate::firewall::{
@@ -132,7 +133,7 @@ pub(super) fn ensure_accept_rules(required: &RequiredTraffic, obstacles: &mut Ve
     let mut writes = 0;
     for family in [Family::V4, Family::V6] {
         // Querying an unused table would create it.
-        if !is_used(family) {
+        if !is_used(family, TableName::Filter) {
             continue;
         }
         let mut apply = |hook, plan: &dyn Fn(&LegacyTable) -> Option<TableEdit>| match edit_table(family, plan) {
@@ -155,7 +156,7 @@ pub(super) fn ensure_accept_rules(required: &RequiredTraffic, obstacles: &mut Ve
 
 /// The families and hooks whose chains refuse by default.
 pub(super) fn chains_refusing_by_default() -> impl Iterator<Item = (Family, u32)> {
-    read_tables().flat_map(|table| {
+    read_tables(TableName::Filter).flat_map(|table| {
         let refuses = move |hook| {
             table
                 .analyze_chain(hook as usize, false)
@@ -168,7 +169,7 @@ pub(super) fn chains_refusing_by_default() -> impl Iterator<Item = (Family, u32)
 
 /// Lists the final drops in `DOCKER-USER`.
 pub(super) fn final_drops() -> impl Iterator<Item = FinalDrop> {
-    read_tables().filter_map(|table| {
+    read_tables(TableName::Filter).filter_map(|table| {
         let forward = table.analyze_chain(FORWARD as usize, false);
         let user_chain = table.find_user_chain()?.to_string();
         let Ok(found) = FinalDrop::find(&forward, &user_chain, &mut |id| table.read_chain(id));
@@ -179,7 +180,7 @@ pub(super) fn final_drops() -> impl Iterator<Item = FinalDrop> {
 /// Returns the clients that the FORWARD chains keep from published ports.
 pub(super) fn port_guards(devices: &BTreeSet<String>) -> Vec<PortGuard> {
     let mut guards = Vec::new();
-    for table in read_tables() {
+    for table in read_tables(TableName::Filter) {
         let forwarding = parse_forwarding(&table);
         guards.extend(forwarding.guards(Some(table.family), devices, &|name| legacy_name_of(table.family, name)));
     }
@@ -188,10 +189,18 @@ pub(super) fn port_guards(devices: &BTreeSet<String>) -> Vec<PortGuard> {
 
 /// Reads the chain FORWARD of a table that is in use, and the chains that it leads to.
 pub(super) fn read_forwarding(family: Family) -> io::Result<Forwarding> {
-    Ok(parse_forwarding(&LegacyTable::read(
-        raw_socket(family)?.as_fd(),
-        family,
-    )?))
+    let table = LegacyTable::read(raw_socket(family)?.as_fd(), family, TableName::Filter)?;
+    Ok(parse_forwarding(&table))
+}
+
+pub(super) fn find_redirects() -> Vec<Redirect> {
+    let mut found = Vec::new();
+    for table in read_tables(TableName::Nat) {
+        let mut read = |id: &str| Ok::<_, Infallible>(table.forwarding_chain(chain_start(id)));
+        let Ok(chains) = Forwarding::read(&chain_id(table.info.hook_entry[PREROUTING as usize]), &mut read);
+        found.extend(redirects::list(&chains, |name| legacy_name_of(table.family, name)));
+    }
+    found
 }
 
 fn parse_forwarding(table: &LegacyTable) -> Forwarding {
@@ -211,33 +220,35 @@ fn chain_start(id: &str) -> usize {
     id.parse().unwrap_or(usize::MAX)
 }
 
-/// Reads the `filter` tables in use. Skips an unreadable one, which [`ensure_accept_rules`] reports.
-fn read_tables() -> impl Iterator<Item = LegacyTable> {
-    let used = [Family::V4, Family::V6].into_iter().filter(|family| is_used(*family));
-    used.filter_map(|family| LegacyTable::read(raw_socket(family).ok()?.as_fd(), family).ok())
+/// Reads the tables in use that have this name. Skips an unreadable one; [`ensure_accept_rules`] reports a `filter`.
+fn read_tables(name: TableName) -> impl Iterator<Item = LegacyTable> {
+    let used = [Family::V4, Family::V6]
+        .into_iter()
+        .filter(move |family| is_used(*family, name));
+    used.filter_map(move |family| LegacyTable::read(raw_socket(family).ok()?.as_fd(), family, name).ok())
 }
 
-/// Whether the `filter` table exists.
-pub(super) fn is_used(family: Family) -> bool {
+/// Whether the table exists.
+pub(super) fn is_used(family: Family, name: TableName) -> bool {
     let list = match family {
         Family::V4 => "/proc/thread-self/net/ip_tables_names",
         Family::V6 => "/proc/thread-self/net/ip6_tables_names",
     };
     let names = fs::read_to_string(list).unwrap_or_default();
-    names.lines().any(|table| table == TableName::Filter.as_str())
+    names.lines().any(|table| table == name.as_str())
 }
 
 /// Applies the edit that `plan` finds for the table, if any. Returns whether it wrote.
 fn edit_table(family: Family, plan: &dyn Fn(&LegacyTable) -> Option<TableEdit>) -> io::Result<bool> {
     // Most calls find nothing to change, so check without the lock first.
     let socket = raw_socket(family)?;
-    if plan(&LegacyTable::read(socket.as_fd(), family)?).is_none() {
+    if plan(&LegacyTable::read(socket.as_fd(), family, TableName::Filter)?).is_none() {
         return Ok(false);
     }
 
     // The iptables programs serialise on this lock. The kernel detects a race only if the rule count changed.
     let _lock = take_xtables_lock()?;
-    let table = LegacyTable::read(socket.as_fd(), family)?;
+    let table = LegacyTable::read(socket.as_fd(), family, TableName::Filter)?;
     let Some(edit) = plan(&table) else {
         return Ok(false);
     };
@@ -353,8 +364,8 @@ fn header_conditions(layout: &Layout, entry: &[u8]) -> Option<Vec<Condition>> {
 }
 
 impl LegacyTable {
-    fn read(socket: BorrowedFd<'_>, family: Family) -> io::Result<LegacyTable> {
-        let info = info(socket, family, TableName::Filter)?;
+    fn read(socket: BorrowedFd<'_>, family: Family, name: TableName) -> io::Result<LegacyTable> {
+        let info = info(socket, family, name)?;
         let block = read_entries(socket, family, &info)?;
 
         let mut entries = BTreeMap::new();
@@ -402,10 +413,13 @@ impl LegacyTable {
         analysis
     }
 
-    /// The name and the rules of FORWARD, or of the user's chain that begins at `start`.
+    /// The name and the rules of the chain that begins at `start`: PREROUTING, FORWARD or one of the user's.
     fn forwarding_chain(&self, start: usize) -> (String, Vec<ForeignRule>) {
-        let (name, end) = if start == self.info.hook_entry[FORWARD as usize] as usize {
-            ("FORWARD", self.info.underflow[FORWARD as usize] as usize)
+        let mut built_in = [(PREROUTING as usize, "PREROUTING"), (FORWARD as usize, "FORWARD")].into_iter();
+        let begins_here =
+            |hook: usize| self.info.valid_hooks & 1 << hook != 0 && self.info.hook_entry[hook] as usize == start;
+        let (name, end) = if let Some((hook, name)) = built_in.find(|(hook, _)| begins_here(*hook)) {
+            (name, self.info.underflow[hook] as usize)
         } else {
             // The target of the entry before it holds the name.
             let head = self.entries.range(..start).next_back();
@@ -425,7 +439,7 @@ impl LegacyTable {
         let verdict = match standard_verdict(target) {
             // An ERROR target heads each of the user's chains, and ends the table.
             None if extension_name(target) == "ERROR" => return None,
-            None => nft::target_effect(extension_name(target)),
+            None => nft::target_effect(extension_name(target), target.get(EXTENSION_HEADER_LEN..)?),
             // A rule without a target is stored as a jump to the next entry.
             Some(to) if usize::try_from(to) == Ok(offset + entry.len()) => RuleEffect::Next,
             Some(to @ 0..) if is_goto => RuleEffect::Goto(chain_id(to.cast_unsigned())),

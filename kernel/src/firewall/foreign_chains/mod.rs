@@ -18,11 +18,12 @@ mod condition;
 mod firewalld;
 mod legacy;
 mod nft;
+mod redirects;
 mod user_chain;
 
 use std::{collections::BTreeSet, error::Error};
 
-use mesh::{Family, filtered_ports::ConcernedPorts};
+use mesh::{Family, filtered_ports::ConcernedPorts, rules::TableName};
 use model::{
     api::PortGuard,
     problem::{Cause, Problem},
@@ -33,6 +34,7 @@ use nix::errno::Errno;
 use super::{FirewallError, nft::read::BaseChain};
 use crate::netlink::NetlinkError;
 
+pub use redirects::{Redirect, find_redirects};
 pub use user_chain::FinalDrop;
 
 /// Comment prefix of netd's rules in foreign chains.
@@ -179,7 +181,7 @@ pub fn find_ruled_ports(devices: &BTreeSet<String>) -> Result<RuledPorts, Firewa
     );
     for family in [Family::V4, Family::V6]
         .into_iter()
-        .filter(|family| legacy::is_used(*family))
+        .filter(|family| legacy::is_used(*family, TableName::Filter))
     {
         let table = legacy::read_forwarding(family).map_err(FirewallError::ReadTable)?;
         tables.push((Some(family), table));
@@ -222,7 +224,9 @@ fn legacy_tool(family: Family) -> &'static str {
 
 /// Whether other programs use iptables-legacy, which sends no change notifications.
 pub fn is_legacy_used() -> bool {
-    [Family::V4, Family::V6].into_iter().any(legacy::is_used)
+    [Family::V4, Family::V6]
+        .into_iter()
+        .any(|family| legacy::is_used(family, TableName::Filter))
 }
 
 /// A foreign chain that blocks required traffic and that netd cannot edit.

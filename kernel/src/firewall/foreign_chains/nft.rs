@@ -22,6 +22,7 @@ use super::{
     client_filters::Forwarding,
     condition::{self, Condition, DeviceName},
     mark_of, nft_name_beside,
+    redirects::{self, Redirect},
     user_chain::{FinalDrop, plan_copies, selects_swarm_bridge},
 };
 use crate::{
@@ -44,7 +45,7 @@ pub(super) fn ensure_accept_rules(
     required: &RequiredTraffic,
     obstacles: &mut Vec<Obstacle>,
 ) -> Result<u64, FirewallError> {
-    let Some((mut socket, chains)) = filter_chains([INPUT, FORWARD])? else {
+    let Some((mut socket, chains)) = foreign_chains("filter", [INPUT, FORWARD])? else {
         return Ok(0);
     };
 
@@ -79,7 +80,7 @@ pub(super) fn ensure_accept_rules(
 
 /// Lists the chains that refuse whatever their rules do not accept.
 pub(super) fn chains_refusing_by_default() -> Result<Vec<BaseChain>, FirewallError> {
-    let Some((mut socket, mut chains)) = filter_chains([INPUT, FORWARD])? else {
+    let Some((mut socket, mut chains)) = foreign_chains("filter", [INPUT, FORWARD])? else {
         return Ok(Vec::new());
     };
     chains.retain(|chain| analyze_base_chain(&mut socket, chain, false).is_ok_and(|analysis| analysis.refuses));
@@ -88,7 +89,7 @@ pub(super) fn chains_refusing_by_default() -> Result<Vec<BaseChain>, FirewallErr
 
 /// Lists the final drops in `DOCKER-USER`.
 pub(super) fn final_drops() -> Result<Vec<FinalDrop>, FirewallError> {
-    let Some((mut socket, chains)) = filter_chains([FORWARD])? else {
+    let Some((mut socket, chains)) = foreign_chains("filter", [FORWARD])? else {
         return Ok(Vec::new());
     };
 
@@ -107,7 +108,7 @@ pub(super) fn final_drops() -> Result<Vec<FinalDrop>, FirewallError> {
 
 /// Returns the clients that foreign chains keep from published ports, if they arrive on one of `devices`.
 pub(super) fn port_guards(devices: &BTreeSet<String>) -> Result<Vec<PortGuard>, FirewallError> {
-    let Some((mut socket, chains)) = filter_chains([PREROUTING, FORWARD])? else {
+    let Some((mut socket, chains)) = foreign_chains("filter", [PREROUTING, FORWARD])? else {
         return Ok(Vec::new());
     };
 
@@ -123,7 +124,7 @@ pub(super) fn port_guards(devices: &BTreeSet<String>) -> Result<Vec<PortGuard>, 
 
 /// Reads the foreign chains that a client's packet passes.
 pub(super) fn read_forwarding() -> Result<Vec<(BaseChain, Forwarding)>, FirewallError> {
-    let Some((mut socket, chains)) = filter_chains([PREROUTING, FORWARD])? else {
+    let Some((mut socket, chains)) = foreign_chains("filter", [PREROUTING, FORWARD])? else {
         return Ok(Vec::new());
     };
 
@@ -139,6 +140,20 @@ pub(super) fn read_forwarding() -> Result<Vec<(BaseChain, Forwarding)>, Firewall
     Ok(tables)
 }
 
+pub(super) fn find_redirects() -> Vec<Redirect> {
+    let Ok(Some((mut socket, chains))) = foreign_chains("nat", [PREROUTING]) else {
+        return Vec::new();
+    };
+
+    let mut found = Vec::new();
+    for base in &chains {
+        if let Ok(table) = read_chain_tree(&mut socket, base) {
+            found.extend(redirects::list(&table, |name| nft_name_beside(base, name)));
+        }
+    }
+    found
+}
+
 /// Reads `base`, and the chains that it leads to.
 fn read_chain_tree(socket: &mut Socket, base: &BaseChain) -> Result<Forwarding, NetlinkError> {
     let mut read = |name: &str| read_rules(socket, base, name).map(|rules| (name.to_owned(), rules));
@@ -150,8 +165,11 @@ fn read_chain_tree(socket: &mut Socket, base: &BaseChain) -> Result<Forwarding, 
     Ok(table)
 }
 
-/// Other programs' filter chains at these hooks; `None` on a kernel without nf_tables.
-fn filter_chains<const N: usize>(hooks: [u32; N]) -> Result<Option<(Socket, Vec<BaseChain>)>, FirewallError> {
+/// Other programs' chains of this kind at these hooks; `None` on a kernel without nf_tables.
+fn foreign_chains<const N: usize>(
+    kind: &str,
+    hooks: [u32; N],
+) -> Result<Option<(Socket, Vec<BaseChain>)>, FirewallError> {
     let Ok(mut socket) = open() else { return Ok(None) };
     let mut chains = match base_chains(&mut socket) {
         Err(FirewallError::Netlink { source, .. }) if source.refusal().is_some() => return Ok(None),
@@ -159,7 +177,7 @@ fn filter_chains<const N: usize>(hooks: [u32; N]) -> Result<Option<(Socket, Vec<
     };
     chains.retain(|chain| {
         let is_ours = OwnTable::find(chain.protocol, &chain.table).is_some();
-        !is_ours && chain.kind == "filter" && hooks.contains(&chain.hook)
+        !is_ours && chain.kind == kind && hooks.contains(&chain.hook)
     });
     Ok(Some((socket, chains)))
 }
@@ -289,12 +307,17 @@ fn parse_rule(answer: &Answer) -> Option<ForeignRule> {
         comment: rule.get(NFTA_RULE_USERDATA).and_then(comment_of).and_then(mark_of),
     };
 
+    let mut loaded_port = None;
     for (_, expression) in Attrs(rule.get(NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
         let expression = Attrs(expression);
         let data = Attrs(expression.get(NFTA_EXPR_DATA).unwrap_or_default());
         match expression.string(NFTA_EXPR_NAME)?.as_str() {
             "counter" | "log" | "notrack" | "bitwise" | "byteorder" | "meta" | "payload" | "ct" | "fib" | "rt" => {}
-            "immediate" => parsed.verdict = parse_verdict(data).unwrap_or(parsed.verdict),
+            "immediate" => {
+                parsed.verdict = parse_verdict(data).unwrap_or(parsed.verdict);
+                loaded_port = condition::data_value(data, NFTA_IMMEDIATE_DATA).first_chunk().copied();
+            }
+            "redir" => parsed.verdict = RuleEffect::Redirect(loaded_port.map_or(0, u16::from_be_bytes)),
             "reject" => parsed.verdict = RuleEffect::Refuse,
             // iptables stores a comment as a match that every packet passes.
             "match" if data.string(NFTA_MATCH_NAME).as_deref() == Some("comment") => {
@@ -302,7 +325,10 @@ fn parse_rule(answer: &Answer) -> Option<ForeignRule> {
                 let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
                 parsed.comment = parsed.comment.or_else(|| mark_of(std::str::from_utf8(text).ok()?));
             }
-            "target" => parsed.verdict = target_effect(&data.string(NFTA_TARGET_NAME).unwrap_or_default()),
+            "target" => {
+                let name = data.string(NFTA_TARGET_NAME).unwrap_or_default();
+                parsed.verdict = target_effect(&name, data.get(NFTA_TARGET_INFO).unwrap_or_default());
+            }
             "queue" | "synproxy" | "tproxy" => parsed.verdict = RuleEffect::Elsewhere,
             // Comparisons and unknown expressions.
             name => {
@@ -318,10 +344,11 @@ fn parse_rule(answer: &Answer) -> Option<ForeignRule> {
 }
 
 /// What a target of iptables does.
-pub(super) fn target_effect(name: &str) -> RuleEffect {
+pub(super) fn target_effect(name: &str, options: &[u8]) -> RuleEffect {
     match name {
         "REJECT" | "DROP" => RuleEffect::Refuse,
         "ACCEPT" | "NFQUEUE" | "QUEUE" | "SYNPROXY" | "TPROXY" => RuleEffect::Elsewhere,
+        "REDIRECT" => RuleEffect::Redirect(redirects::parse_target_port(options).unwrap_or(0)),
         _ => RuleEffect::Next,
     }
 }

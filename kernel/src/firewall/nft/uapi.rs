@@ -226,3 +226,4 @@ pub(crate) const NFT_SOCKET_WILDCARD: u32 = 2;
 
 // The expression `target`.
 pub(crate) const NFTA_TARGET_NAME: u16 = 1;
+pub(crate) const NFTA_TARGET_INFO: u16 = 3;

@@ -602,3 +602,44 @@ fn a_firewalld_that_owns_its_table_is_no_obstacle_once_it_admits_the_traffic() {
         owner.wait().unwrap();
     }
 }
+
+#[test]
+fn redirects_are_found_in_every_kind_of_table() {
+    const IPTABLES: &str = "*nat
+:OWN - [0:0]
+-A PREROUTING -j OWN
+-A OWN -p tcp --dport 80 -j REDIRECT --to-ports 8080
+-A OUTPUT -p tcp --dport 81 -j REDIRECT --to-ports 8081
+COMMIT
+";
+    const NFT: &str = "table inet own {
+    chain OWN { tcp dport 80 redirect to :8080; }
+    chain arriving { type nat hook prerouting priority -100; jump OWN; }
+    chain local { type nat hook output priority -100; tcp dport 81 redirect to :8081; }
+}
+";
+    let mut cases = vec![
+        ("iptables-legacy-restore", IPTABLES, "iptables-legacy"),
+        ("ip6tables-legacy-restore", IPTABLES, "ip6tables-legacy"),
+    ];
+    if has_nftables() {
+        cases.extend([
+            ("iptables-nft-restore", IPTABLES, "nf_tables table ip nat"),
+            ("ip6tables-nft-restore", IPTABLES, "nf_tables table ip6 nat"),
+            ("nft", NFT, "nf_tables table inet own"),
+        ]);
+    }
+
+    for (program, rules, table) in cases {
+        let w = world("redirects");
+        run(&w, program, rules);
+        let expected = foreign_chains::Redirect {
+            chain: format!("chain OWN of {table}"),
+            proto: model::Proto::Tcp,
+            from: Some(80),
+            to: 8080,
+        };
+        let found = netns::run_in(&w.node, foreign_chains::find_redirects).unwrap();
+        assert_eq!(found, [expected], "{program}");
+    }
+}

@@ -596,7 +596,7 @@ fn encode_backend(backend: &Backend, own_vtep: IpAddr) -> Result<Cell, &'static 
         mac: ebpf_abi::mac(backend.mac.0),
         state: match backend.state {
             BackendState::Active => BACKEND_ACTIVE,
-            BackendState::Draining => BACKEND_DRAINING,
+            BackendState::Draining | BackendState::Starting => BACKEND_DRAINING,
         },
     })
 }

@@ -13,7 +13,7 @@ use crate::desired::{Backend, BackendState};
 pub(super) fn effective_weight(lb: Lb, backend: &Backend) -> u32 {
     let weight = u32::from(backend.weight) * u32::from(backend.endpoint_weight);
     match (backend.state, lb) {
-        (BackendState::Draining, _) => 0,
+        (BackendState::Draining | BackendState::Starting, _) => 0,
         // These algorithms are unweighted.
         (BackendState::Active, Lb::Rr | Lb::Lc) => weight.min(1),
         (BackendState::Active, _) => weight,

@@ -405,8 +405,8 @@ impl Lowering {
 /// Over IPv6 they always do. Without a backend, only a service that has no destination at all refuses a UDP client.
 ///
 /// A backend may also have a listener that netd does not see, such as a raw socket. A task on another node loses its
-/// destination, and so its flows, when it stops serving. A local backend can stay a destination while it is not ready,
-/// and a manually attached one while it is drained. With these, the service must exist before any flow begins.
+/// destination, and so its flows, when it ends. A local backend can stay a destination after that, and a manually
+/// attached one while it is drained. With these, the service must exist before any flow begins.
 fn needs_udp_service(service: &MeshService, family: Family) -> bool {
     let has_udp_range = service.ranges.iter().any(|range| range.proto == Proto::Udp);
     let may_outlast_its_server =

@@ -18,7 +18,7 @@ use tokio::{
 
 use crate::{
     dispatcher_client::DispatcherClient,
-    endpoints::{LocalEndpoints, RESERVATION_LIFETIME, endpoint_mac},
+    endpoints::{Endpoint, LocalEndpoints, RESERVATION_LIFETIME, endpoint_mac},
     local_view::LocalView,
 };
 
@@ -69,6 +69,18 @@ impl<'a> Addresses<'a> {
             mac: endpoint_mac(network, offset),
             expires_in_ms: RESERVATION_LIFETIME.as_secs() * 1000,
         })
+    }
+
+    /// Reserves the address of an `ended` endpoint if its successor has `requested` it. Otherwise that would have to
+    /// wait for the end of the address's quarantine. The caller holds the attach lock.
+    pub(super) fn pass_on(&self, ended: &Endpoint, requested: Option<Ipv4Addr>) -> Result<(), ApiError> {
+        let intent = self.view.intent();
+        let network = intent.network_by_vni(ended.vni);
+        if network.is_none_or(|(_, network)| requested != Some(network.v4(ended.offset))) {
+            return Ok(());
+        }
+        let reserved = self.endpoints.table().reserve(ended.vni, ended.offset);
+        reserved.map_err(|e| ApiError::internal("cannot save the reservation to disk", e))
     }
 
     /// Requests addresses until this node can satisfy all `wants`, and then returns the attach lock.

@@ -22,7 +22,7 @@ use std::{
     collections::BTreeMap,
     net::IpAddr,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use cluster::addresses::Want;
@@ -37,6 +37,7 @@ use model::{
 
 use crate::{
     Agent,
+    datapath::Reconciled,
     endpoints::{Endpoint, EndpointProcess, TaskOrigin},
 };
 use address::{Addresses, ChosenAddress};
@@ -115,7 +116,9 @@ impl Agent {
         let mut attach_guard = self.endpoints.lock_attach().await;
         let wanted = request::validate(&self.intent(), self.me, &id, &req)?;
         let process = request::identify_process(&req)?;
-        self.remove_if_ended(&id).await?;
+        if let Some(ended) = self.remove_if_ended(&id).await? {
+            self.endpoint_addresses().pass_on(&ended, req.address)?;
+        }
 
         let task = req.service.as_ref().zip(req.slot);
         let mut address_want = task.map_or(Want::Any, |(service, slot)| Want::Task(service.clone(), slot));
@@ -143,7 +146,7 @@ impl Agent {
                 attachments::check_repeated(&self.intent(), &id, existing, attachment)?;
             }
             request::check_addresses_kept(&group, &self.intent(), self.me)?;
-            self.refresh_existing(&id, existing, &req).await?;
+            self.refresh_existing(&id, &req).await?;
             return self.wait_until_usable(&wanted).await;
         }
 
@@ -184,17 +187,10 @@ impl Agent {
     }
 
     /// Applies a repeated request: updates the weight, and restores whatever the kernel has lost.
-    async fn refresh_existing(
-        &self,
-        id: &EndpointId,
-        existing: &Endpoint,
-        req: &EndpointCreate,
-    ) -> Result<(), ApiError> {
+    async fn refresh_existing(&self, id: &EndpointId, req: &EndpointCreate) -> Result<(), ApiError> {
+        self.open_or_create_namespace(req, id).await?;
         if let Some(weight) = req.weight {
             self.set_weight(id, weight)?;
-        }
-        if existing.owns_netns {
-            self.open_or_create_namespace(req, id).await?;
         }
         self.datapath.resync();
         Ok(())
@@ -291,6 +287,7 @@ impl Agent {
             bound_only: Default::default(),
             awaits_ack: false,
             served: false,
+            was_ready: false,
             loopback: Default::default(),
             names: Default::default(),
             follows_swarm: request::follows_swarm(&self.intent(), req),
@@ -427,6 +424,7 @@ impl Agent {
 
     /// Waits until an endpoint is programmed in the kernel.
     async fn wait_until_attached(&self, id: &EndpointId) -> Result<EndpointView, ApiError> {
+        let asked = Instant::now();
         self.datapath.hurry();
         let mut status = self.reconcile_changes();
         // A pass lists each endpoint either as attached, or under `endpoints` with its problem. One whose task
@@ -435,8 +433,10 @@ impl Agent {
             .endpoints()
             .get(id)
             .is_some_and(|endpoint| endpoint.impairment.fault.is_some());
-        let wait =
-            status.wait_for(|pass| is_impaired || pass.attached.contains_key(id) || pass.endpoints.contains_key(id));
+        // The problem of an earlier pass may be gone: after a reboot, each pass misses the namespace until a repeated
+        // request brings it back.
+        let has_failed = |pass: &Reconciled| pass.began > Some(asked) && pass.endpoints.contains_key(id);
+        let wait = status.wait_for(|pass| is_impaired || pass.attached.contains_key(id) || has_failed(pass));
         let nodes = self.intent().nodes.len() as u32;
         let limit = (KERNEL_TIMEOUT + KERNEL_TIMEOUT_PER_NODE * nodes).min(KERNEL_TIMEOUT_LIMIT);
 
@@ -513,15 +513,15 @@ impl Agent {
         self.endpoints().all().values().any(|endpoint| endpoint.netns == path)
     }
 
-    /// Frees the id of an endpoint whose process has ended, for its successor.
-    async fn remove_if_ended(&self, id: &EndpointId) -> Result<(), ApiError> {
-        let has_ended = self.endpoints().get(id).is_some_and(|endpoint| {
+    /// Removes and returns an endpoint whose process has ended, which frees its id for a successor.
+    async fn remove_if_ended(&self, id: &EndpointId) -> Result<Option<Endpoint>, ApiError> {
+        let ended = self.endpoints().get(id).cloned().filter(|endpoint| {
             endpoint.primary.is_none() && endpoint.process.as_ref().is_some_and(EndpointProcess::has_ended)
         });
-        if has_ended {
+        if ended.is_some() {
             self.remove_endpoint(id).await?;
         }
-        Ok(())
+        Ok(ended)
     }
 
     /// Removes an endpoint's group from the table, and waits until it has left the kernel.

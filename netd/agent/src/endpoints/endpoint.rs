@@ -113,6 +113,9 @@ pub struct Endpoint {
     /// Restored from its last row after a restart.
     #[serde(skip)]
     pub served: bool,
+    /// The endpoint has been ready since its task began to run. Restored from its last row after a restart.
+    #[serde(skip)]
+    pub was_ready: bool,
     /// Whether the kernel is fully programmed for it. Not persisted.
     #[serde(skip)]
     pub attached: bool,

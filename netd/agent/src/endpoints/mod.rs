@@ -210,24 +210,30 @@ impl Endpoints {
         }
     }
 
-    /// Updates `served` after [`Endpoint::listening`] was refreshed.
+    /// Updates `served` and `was_ready` after [`Endpoint::listening`] was refreshed.
     pub fn update_served<'a>(&mut self, intent: &Intent, ids: impl IntoIterator<Item = &'a EndpointId>) {
         for id in ids {
             let Some(endpoint) = self.get(id) else { continue };
-            let ended = endpoint.listening.is_empty() || endpoint.running == Some(false);
-            let served = !ended && (endpoint.served || endpoint.state(intent) == EndpointState::Ready);
-            if endpoint.served != served {
-                self.update_volatile(id, |endpoint| endpoint.served = served);
+            let runs = endpoint.running != Some(false);
+            let is_ready = endpoint.state(intent) == EndpointState::Ready;
+            let served = runs && !endpoint.listening.is_empty() && (endpoint.served || is_ready);
+            let was_ready = runs && !endpoint.ended && (endpoint.was_ready || is_ready);
+            if (endpoint.served, endpoint.was_ready) != (served, was_ready) {
+                self.update_volatile(id, |endpoint| {
+                    endpoint.served = served;
+                    endpoint.was_ready = was_ready;
+                });
             }
         }
     }
 
-    /// Restores `served`, `names` and `closed_listeners` from this node's last rows after a restart.
+    /// Restores `served`, `was_ready`, `names` and `closed_listeners` from this node's last rows after a restart.
     pub fn restore_from_rows<'a>(&mut self, rows: impl IntoIterator<Item = (&'a RowKey, &'a model::Shared<Row>)>) {
         for (key, row) in rows {
             if let (RowKey::Endpoint(id), RowBody::Endpoint(row)) = (key, &row.body) {
                 self.update_volatile(id, |endpoint| {
                     endpoint.served = row.state == EndpointState::Ready;
+                    endpoint.was_ready = endpoint.served || row.has_served;
                     endpoint.names = task_names::from_row(row, &endpoint.extras.aliases);
                     // The first reading removes those that are still open.
                     endpoint.note_closed_listeners(row.listening.iter().chain(&row.unlisted_ports).copied());

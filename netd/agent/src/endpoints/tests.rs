@@ -44,6 +44,7 @@ pub(super) fn endpoint(vni: Vni, offset: u32) -> Endpoint {
         bound_only: Default::default(),
         awaits_ack: false,
         served: false,
+        was_ready: false,
         loopback: Default::default(),
         names: Default::default(),
         follows_swarm: false,
@@ -254,6 +255,7 @@ fn a_port_waits_for_its_own_listener_and_everything_else_goes_on() {
             unlisted_ports: Vec::new(),
             has_bound_target: false,
             is_beside_gateway: false,
+            has_served: false,
             extras: Default::default(),
         };
         Row {

@@ -249,6 +249,10 @@ impl TaskTracker {
     /// A run with too much text loses its log attributes. It is refused only if the rest is still too long.
     fn complete_run(&self, id: &EndpointId, status: &mut TaskStatus) -> Result<(), ApiError> {
         let intent = self.view.intent();
+        // A leader of the previous release would refuse the key.
+        if model::format::of(&intent) < model::format::CURRENT {
+            status.attempts_of_failing_start = None;
+        }
         // A run describes a container, which only a service with `run` can have.
         let service = id.slot().and_then(|(name, _)| intent.services.get(&name));
         if service.is_none_or(|service| service.spec.run.is_none()) {

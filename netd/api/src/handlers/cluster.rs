@@ -245,7 +245,7 @@ fn add_peer_raft_status(view: &mut MemberView, peer: &PeerView) {
 
 /// The message for a manager whose disk is full.
 fn describe_full_disk() -> Problem {
-    let message = "the disk of the managers' log is full: nothing can be changed until space is freed";
+    let message = "the disk of the managers' log is full: this manager stores no change until space is freed";
     Problem::new(message, "free some: df -h").caused_by(Cause::Disk)
 }
 

@@ -81,21 +81,15 @@ async fn start_command(
         Some((service, slot)) => (service, Some(slot)),
         None => (id.as_str().parse().map_err(|_| unknown())?, None),
     };
-    let runner = member
-        .intent()
-        .services
-        .get(&service)
-        .ok_or_else(unknown)?
-        .spec
-        .runner
-        .clone();
+    let intent = member.intent();
+    let spec = &intent.services.get(&service).ok_or_else(unknown)?.spec;
 
     let mut first_error = None;
     for (to, task) in rank_tasks(member, &service, slot) {
         let request = StreamRequest {
             from: member.me,
             to,
-            socket: LocalSocket::Runner(runner.clone()),
+            socket: LocalSocket::Runner(spec.runner.clone()),
             caller: caller.clone(),
             method: "POST".to_owned(),
             path: format!("/v1/tasks/{task}/exec"),
@@ -122,6 +116,10 @@ async fn start_command(
 
     Err(first_error.unwrap_or_else(|| match slot {
         Some(_) => unknown(),
+        None if !spec.has_tasks() => ApiError {
+            code: Code::Conflict,
+            ..ApiError::without_tasks(&service, "run a command in them").because("not_running")
+        },
         None => ApiError::new(
             Code::Conflict,
             format!("service {service} has no running task"),

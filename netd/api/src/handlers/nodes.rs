@@ -108,6 +108,7 @@ fn views_of(
                 version: row.map(|row| row.version.clone()),
                 applied: report.map(|report| report.applied),
                 tasks: count_running_tasks(&intent, &facts, *id, load),
+                awaited_successors: count_awaited_successors(&intent, *id),
                 labels: node.labels.clone(),
                 max_tasks: node.max_tasks,
                 machine: node.machine.clone(),
@@ -136,6 +137,11 @@ fn count_running_tasks(intent: &Intent, facts: &Facts, node: NodeId, load: NodeL
         .unwrap_or(u32::MAX)
         .saturating_add(count_ending_tasks(intent, facts, node))
         .saturating_sub(count_stopped_tasks(intent, facts, node))
+}
+
+fn count_awaited_successors(intent: &Intent, node: NodeId) -> u32 {
+    let begun = intent.fields.cluster.begun_moves.values();
+    begun.filter_map(|by_node| Some(by_node.get(&node)?.len())).sum()
 }
 
 /// Counts tasks that are no longer placed on a node but still have endpoints there.
@@ -177,6 +183,9 @@ fn compute_loads(intent: &Intent) -> BTreeMap<NodeId, NodeLoad> {
                 .or_default()
                 .add(slots.len(), per_task.unwrap_or_default());
         }
+    }
+    for (node, count, per_task) in cluster::job::ended_reservations(intent) {
+        loads.entry(node).or_default().unreserve(count, per_task);
     }
     loads
 }

@@ -18,7 +18,7 @@ use model::{
 use netd_gossip::facts::Facts;
 use netd_leader::volumes::early_entrances;
 use netd_lifecycle::ClusterMember;
-use netd_manager::{Changed, Manager};
+use netd_manager::{Changed, Condition, Manager};
 use netd_peer::Caller;
 use tokio::time::Instant;
 
@@ -177,7 +177,7 @@ pub(crate) async fn publish(
         spec.publish.push(req.port);
         early_entrances::check_change(&member, &service, &spec)?;
 
-        manager.check_port_free_except(req.port, &programs).await?;
+        manager.check_port_free(&service, &spec, req.port, &programs).await?;
         Ok(Command::Publish {
             service,
             port: req.port,
@@ -276,6 +276,7 @@ fn publishes(service: &Service, port: &PortSpec) -> bool {
         || ranges.any(|range| range.on == port.on && range.has(port.proto, port.published))
 }
 
+/// Withdraws a port. Without `If-Match`, a request that names its service also succeeds if the port is closed already.
 pub(crate) async fn unpublish(
     State(daemon): State<ApiState>,
     IfMatch(condition): IfMatch,
@@ -283,7 +284,7 @@ pub(crate) async fn unpublish(
 ) -> Result<Answer<PublishAnswer>, Fail> {
     let member = daemon.cluster()?;
     let prepare = async {
-        let service = match req.service {
+        let service = match req.service.clone() {
             Some(service) => service,
             None => find_publisher(&member, &req.port)?,
         };
@@ -292,7 +293,20 @@ pub(crate) async fn unpublish(
             port: req.port,
         })
     };
-    describe_outcome(commit(&member, &condition, prepare).await?, req.port)
+    let result = commit(&member, &condition, prepare).await;
+
+    let intent = member.intent();
+    if let (Err(Fail(error)), Condition::None, Some(service)) = (&result, &condition, req.service)
+        && error.code == Code::NotFound
+        && !intent.services.values().any(|service| publishes(service, &req.port))
+    {
+        return Ok(Answer(PublishAnswer {
+            revision: intent.revision,
+            service,
+            port: req.port,
+        }));
+    }
+    describe_outcome(result?, req.port)
 }
 
 #[cfg(test)]
@@ -349,6 +363,7 @@ mod tests {
                 unlisted_ports: Vec::new(),
                 has_bound_target: false,
                 is_beside_gateway: false,
+                has_served: false,
                 extras: Default::default(),
             }),
         };

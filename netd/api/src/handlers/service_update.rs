@@ -4,6 +4,7 @@
 //! meanwhile.
 
 use std::{
+    collections::BTreeSet,
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     time::Duration,
 };
@@ -56,7 +57,7 @@ fn patch_queue(service: &Name) -> &'static Mutex<()> {
 pub(crate) struct ServicePatch(Map<String, Value>);
 
 /// Applies a merge patch. If another change overtakes it, it is applied again, unless the client has sent an
-/// ETag.
+/// ETag. With `create`, the patch of a missing service applies to the defaults.
 pub(crate) async fn patch(
     State(daemon): State<ApiState>,
     path: Path<String>,
@@ -71,6 +72,7 @@ pub(crate) async fn patch(
     // The queue only saves retries. Going on without the lock is safe, since the log refuses an overtaken patch.
     let _guard = timeout(QUEUE_TIMEOUT, patch_queue(&name).lock()).await;
 
+    let may_create = query.create == Some(true) && condition == Condition::None;
     let mut tries_left = if matches!(condition, Condition::Tags(_)) {
         1
     } else {
@@ -79,16 +81,22 @@ pub(crate) async fn patch(
     loop {
         let mut change = ServiceChange::new(&daemon, &name)?;
         let prepare = async {
-            let stored = read_service(&member, &name).await?;
-            let mut spec = to_client_json(&stored.spec);
+            let stored = match read_service(&member, &name).await {
+                Err(Fail(e)) if may_create && e.code == Code::NotFound => None,
+                stored => Some(stored?),
+            };
+            let mut spec = stored.as_ref().map_or(json!({}), |stored| to_client_json(&stored.spec));
             merge_patch(&mut spec, &patch);
             let mut spec = decode(spec.to_string().as_bytes())?;
             named_orders::record(&patch, &mut spec);
-            Ok(change.replace(spec, &stored, query).await?)
+            Ok(match stored {
+                Some(stored) => change.replace(spec, &stored, query).await?,
+                None => change.create(spec, None, query).await?,
+            })
         };
         let result = commit(&member, &condition, prepare).await;
         match finish_change(change, result).await {
-            Err(Fail(e)) if e.reason == "changed" && tries_left > 1 => tries_left -= 1,
+            Err(Fail(e)) if ["changed", "exists"].contains(&e.reason.as_str()) && tries_left > 1 => tries_left -= 1,
             result => return Ok(describe_outcome(&name, result?)),
         }
     }
@@ -159,6 +167,29 @@ fn to_client_json(spec: &ServiceSpec) -> Value {
     let mut spec = spec.clone();
     spec.unmark();
     json!(spec)
+}
+
+/// Refuses to create a service that is `stored` with another specification, and names the fields that differ.
+///
+/// It leaves out their values, which may be passwords.
+pub(super) fn refuse_differences(name: &Name, stored: &ServiceSpec, requested: &ServiceSpec) -> Result<(), ApiError> {
+    let (stored, mut requested) = (to_client_json(stored), to_client_json(requested));
+    if requested["networks"] == json!([]) {
+        requested["networks"] = json!(["default"]);
+    }
+    let fields = [&stored, &requested].into_iter().filter_map(Value::as_object).flatten();
+    let keys = fields.map(|(key, _)| key.as_str());
+    let differing = BTreeSet::from_iter(keys.filter(|key| stored[key] != requested[key]));
+    if differing.is_empty() {
+        return Ok(());
+    }
+
+    let differing = Vec::from_iter(differing).join(", ");
+    let message = format!("the service {name} exists already, and differs in: {differing}");
+    let hint = format!("use PATCH /v1/services/{name}?create=true, which keeps the fields that you leave out");
+    Err(ApiError::new(Code::Conflict, message, hint)
+        .because("exists")
+        .about("service", name))
 }
 
 /// Applies a JSON merge patch, as in RFC 7396, section 2.

@@ -29,10 +29,10 @@ use netd_leader::{
     volumes::{early_entrances, stay_all},
 };
 use netd_lifecycle::ClusterMember;
-use netd_manager::Changed;
+use netd_manager::{Changed, Condition};
 use netd_peer::Caller;
 
-use super::named_orders;
+use super::{named_orders, service_update::refuse_differences};
 use crate::{
     ApiState,
     feed::{self, Resource, Sources},
@@ -72,7 +72,7 @@ async fn fetch_stall_reasons<'n>(
 ) -> BTreeMap<Name, String> {
     let is_changing = names
         .filter_map(|name| intent.services.get_key_value(name))
-        .any(|(name, service)| Rollouts::needs_step(service, intent.leaving.contains_key(name)));
+        .any(|(name, service)| Rollouts::needs_step(service, cluster::moves::has_moves(intent, name)));
     if !is_changing {
         return BTreeMap::new();
     }
@@ -244,7 +244,11 @@ pub(crate) async fn create(
         let intent = LeaderState::of_log(&manager).intent();
         let stored = intent.services.get(&name).map(|stored| &stored.spec);
         named_orders::record_at_creation(&json, &mut spec, stored);
-        Ok(change.create(spec, stored, query).await?)
+        let command = change.create(spec, stored, query).await?;
+        if let (Some(stored), Command::CreateService { spec, .. }, Condition::None) = (stored, &command, &condition) {
+            refuse_differences(&name, stored, spec)?;
+        }
+        Ok(command)
     };
     let result = commit(&member, &condition, prepare).await;
     let (Changed { revision, applied, .. }, warnings) = finish_change(change, result).await?;

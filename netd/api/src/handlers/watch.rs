@@ -275,6 +275,7 @@ mod tests {
                 unlisted_ports: Vec::new(),
                 has_bound_target: false,
                 is_beside_gateway: false,
+                has_served: false,
                 extras: Default::default(),
             });
             let row = Row {

@@ -85,7 +85,7 @@ const FEATURES: &[(&str, &str, &[&str])] = &[
         "guards", "volume-release", "awaited-nodes", "problem-details", "stack-preview",
     ]),
     ("1.6", "0.7", &[
-        "upgrade-preview", "stacks",
+        "upgrade-preview", "stacks", "patch-create",
     ]),
 ];
 

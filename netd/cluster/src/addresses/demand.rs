@@ -10,14 +10,13 @@ use model::{
     https::has_routes,
     intent::Rollout,
     ledger::Owner,
+    limits::MAX_FIXED_ADDRESSES,
     spec::{EndpointMode, Mode, Order},
 };
 
 use super::space::AddressSpace;
 use crate::stored::Rules;
 
-/// The maximum number of task addresses, and of VIPs, that a service may list.
-const MAX_FIXED_ADDRESSES: usize = 1024;
 /// A VIP's offset must be below this, because with IPVS it is part of a firewall mark (`VIP_MARKS` in `mesh`).
 const VIP_OFFSET_LIMIT: u32 = 1 << 23;
 

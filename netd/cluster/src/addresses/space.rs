@@ -10,6 +10,7 @@ use ipnet::Ipv4Net;
 use model::{
     ApiError, Code, Intent, Name, Vni,
     intent::{BLOCK, Network},
+    limits::MAX_IPAM_ENTRIES,
     spec::Ipam,
 };
 
@@ -17,8 +18,6 @@ use model::{
 pub const LONGEST_PREFIX: u8 = 29;
 /// The longest prefix with pools of VIPs and blocks. A smaller network allocates single addresses from the start.
 pub const LONGEST_WITH_POOLS: u8 = 24;
-/// The maximum number of a network's ranges, and of its reserved addresses.
-const MAX_IPAM_ENTRIES: usize = 1024;
 
 /// A network with its ranges and reserved addresses.
 #[derive(Debug)]

@@ -68,6 +68,7 @@ fn a_confined_worker_names_its_own_tasks_and_plain_containers() {
             unlisted_ports: Vec::new(),
             has_bound_target: false,
             is_beside_gateway: false,
+            has_served: false,
             extras: EndpointExtras {
                 aliases: [names(allowed), names(refused)].concat().try_into().unwrap(),
                 ..EndpointExtras::default()

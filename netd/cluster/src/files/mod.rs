@@ -17,6 +17,7 @@ use model::{
     ApiError, Code, EndpointId, Intent, Map, Name, NodeId, ServiceSpec, Shared,
     api::{FileKind, FileSpec, Payload, TaskFile, TaskFiles, TaskIds},
     intent::Service,
+    limits::MAX_TASK_FILE_BYTES,
     spec::FileReference,
 };
 use serde::{Deserialize, Serialize};
@@ -26,8 +27,6 @@ pub use task_context::TaskContext;
 pub(crate) use task_context::{MAX_GROWTH, is_simple_setting};
 use template::Term;
 
-/// The maximum total size of one task's files. They travel in one message.
-const MAX_BYTES_PER_TASK: usize = 8 << 20;
 const DEFAULT_MODE: u32 = 0o444;
 
 /// What to do with templates that have more than substitutions.
@@ -128,7 +127,7 @@ impl Files {
         go_templates: GoTemplates,
     ) -> Result<TaskFiles, ApiError> {
         let mut files = Vec::new();
-        let mut remaining_bytes = MAX_BYTES_PER_TASK;
+        let mut remaining_bytes = MAX_TASK_FILE_BYTES;
 
         // Expand the environment once for all terms. A long template may expand to nothing, so the limit on the
         // result would not bound the work.
@@ -159,7 +158,7 @@ impl Files {
             };
 
             remaining_bytes = remaining_bytes.checked_sub(data.len()).ok_or_else(|| {
-                let message = format!("with the {kind} {name} the files of a task exceed {MAX_BYTES_PER_TASK} bytes");
+                let message = format!("with the {kind} {name} the files of a task exceed {MAX_TASK_FILE_BYTES} bytes");
                 ApiError::new(Code::Invalid, message, "use fewer or smaller secrets and configs")
             })?;
             files.push(TaskFile {

@@ -8,6 +8,7 @@ use model::{
     ApiError, Code, Intent, PublishAddress,
     fields::{ClusterFields, ObjectPatch, Patch},
     floating::{AddressMover, AddressSpec, MoveProgress},
+    limits::{MAX_FLOATING_ADDRESSES, MAX_FLOATING_CONSTRAINTS},
 };
 use netd_util::shell::Word;
 
@@ -17,10 +18,6 @@ use crate::{
     state::{Command, listed},
     view::{is_routable_unicast, overlay_containing},
 };
-
-/// Each address costs its link two or three broadcasts a second.
-const MAX_ADDRESSES: usize = 16;
-const MAX_CONSTRAINTS: usize = 16;
 
 const FREE_ADDRESS_HINT: &str = "use a free address in the subnet of the nodes";
 
@@ -76,8 +73,8 @@ fn check_address(intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Result
         return Err(conflict("in_use", message, FREE_ADDRESS_HINT));
     }
 
-    if spec.constraints.len() > MAX_CONSTRAINTS {
-        let message = format!("an address may have {MAX_CONSTRAINTS} constraints at most");
+    if spec.constraints.len() > MAX_FLOATING_CONSTRAINTS {
+        let message = format!("an address may have {MAX_FLOATING_CONSTRAINTS} constraints at most");
         return Err(ApiError::new(
             Code::Invalid,
             message,
@@ -89,8 +86,8 @@ fn check_address(intent: &Intent, address: IpAddr, spec: &AddressSpec) -> Result
     }
 
     let existing = &intent.fields.cluster.addresses;
-    if existing.len() >= MAX_ADDRESSES && !existing.contains_key(&address) {
-        let message = format!("the cluster has {MAX_ADDRESSES} addresses, and may have no more");
+    if existing.len() >= MAX_FLOATING_ADDRESSES && !existing.contains_key(&address) {
+        let message = format!("the cluster has {MAX_FLOATING_ADDRESSES} addresses, and may have no more");
         return Err(conflict("exhausted", message, "netctl address ls"));
     }
     Ok(())

@@ -60,6 +60,7 @@ impl Scene {
             unlisted_ports: Vec::new(),
             has_bound_target: false,
             is_beside_gateway: false,
+            has_served: false,
             extras: Default::default(),
         });
         let row = Row {

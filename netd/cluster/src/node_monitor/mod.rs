@@ -4,6 +4,7 @@
 //! tasks. Single slots move if their task cannot start there, or has used up its restarts. The inputs are gossip's
 //! health, the leader's [verdicts](netd_gossip::verdict) from probing, and the nodes' own reports.
 
+mod failing_starts;
 pub(crate) mod outages;
 mod stranded;
 #[cfg(test)]
@@ -22,6 +23,7 @@ use model::{
 };
 use netd_util::fault_injection::{self, Mutant};
 
+pub use failing_starts::FailingStarts;
 pub use outages::{DaemonView, OutageTimers};
 pub use stranded::{is_rejected, unstarted};
 
@@ -158,6 +160,10 @@ impl NodeMonitor {
                 NodeHealth::Unknown => intent.settings.node_grace() + FIRST_CONTACT,
                 NodeHealth::Down if fault_injection::on(Mutant::SkipGrace) => Duration::ZERO,
                 NodeHealth::Down => intent.settings.node_grace(),
+                // The log is older than this silence. The node may have left the cluster since the backup.
+                NodeHealth::DaemonDown if intent.fields.node(node).unmet => {
+                    intent.settings.node_grace() + FIRST_CONTACT
+                }
                 NodeHealth::DaemonDown => intent.settings.daemon_grace(),
                 NodeHealth::Ready if entry.down && !view.reported.contains(&node) => REPORT_TIMEOUT,
                 NodeHealth::Ready => Duration::ZERO,

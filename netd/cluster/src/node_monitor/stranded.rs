@@ -48,8 +48,8 @@ pub fn is_rejected(intent: &Intent, node: NodeId, task: &EndpointId, status: &Ta
     let (template, generation) = service.template(slot);
 
     let is_outdated_report = status.generation != generation;
-    // A rollout judges the failures of its tasks itself.
-    let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_open());
+    // A rollout judges the failures of its tasks itself. If it has paused, it may have brought the task to this node.
+    let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_moving());
     if is_outdated_report || is_updating || job::is_final(service, slot, status) {
         return false;
     }

@@ -92,6 +92,15 @@ fn a_node_is_marked_down_after_an_unbroken_grace() {
 }
 
 #[test]
+fn a_node_that_has_not_reported_since_a_restore_counts_as_dead_although_its_host_is_up() {
+    let (mut intent, mut monitor) = (three_nodes(), NodeMonitor::default());
+    intent.fields.nodes.or_default(N2).unmet = true;
+    let wait = intent.settings.node_grace() + FIRST_CONTACT;
+    let mut at = |now| marks(&mut monitor, now, &intent, NodeHealth::DaemonDown, false);
+    assert_eq!([at(Duration::ZERO), at(wait - MS), at(wait)], [None, None, Some(true)]);
+}
+
+#[test]
 fn a_returning_node_is_marked_up_with_its_report_or_after_a_timeout() {
     let (mut intent, mut monitor) = (three_nodes(), NodeMonitor::default());
     intent.nodes.get_mut(&N2).unwrap().down = true;

@@ -11,12 +11,11 @@ use model::{
     NodeId,
     api::EngineDescription,
     intent::{Node, Role},
+    limits::MAX_CONSTRAINT_BYTES,
     spec::image::kernel_architecture,
 };
 use regex_lite::{Regex, RegexBuilder};
 
-/// Maximum length of an expression, in bytes.
-const MAX_EXPRESSION_BYTES: usize = 512;
 /// Maximum size of a compiled regex, in bytes. Bounds the cost of a match.
 const MAX_REGEX_BYTES: usize = 64 << 10;
 
@@ -130,9 +129,9 @@ impl Constraint {
     /// Parses `KEY==VALUE` or `KEY!=VALUE`. The first operator counts, so the value may contain more.
     pub fn parse(text: &str) -> Result<Constraint, BadExpr> {
         const EXAMPLES: &str = "node.labels.zone==a, node.hostname!=db*, node.platform.arch==/x86.*/";
-        if text.len() > MAX_EXPRESSION_BYTES {
+        if text.len() > MAX_CONSTRAINT_BYTES {
             return Err(bad_expr(
-                format!("a constraint is longer than {MAX_EXPRESSION_BYTES} characters"),
+                format!("a constraint is longer than {MAX_CONSTRAINT_BYTES} characters"),
                 EXAMPLES,
             ));
         }

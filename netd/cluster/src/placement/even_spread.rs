@@ -23,6 +23,8 @@ pub(super) struct TieBreak {
     pub before_rebalance: Reverse<u32>,
     /// The load from other services.
     pub load: u64,
+    /// Prefers the bins that have a slot which an update may move, so that it moves only for a gain.
+    pub has_movable: Reverse<bool>,
     /// Unique among the bins, which makes the result deterministic.
     pub id: u64,
 }

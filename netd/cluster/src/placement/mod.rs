@@ -59,7 +59,7 @@ pub use explanation::describe_problem;
 pub(crate) use filter::NodeCheck;
 pub use filter::{Filter, GenericRoom};
 pub use needs::Need;
-pub use rebalance::rebalance;
+pub use rebalance::{rebalance, respread};
 pub use replace_lost_node::{NodeBoard, Refill};
 
 /// The highest node id that can run global services. Higher slot numbers are surge slots.
@@ -84,8 +84,13 @@ impl NodeLoad {
 
     /// Removes `tasks` that reserve `per_task`.
     pub fn sub(&mut self, tasks: u32, per_task: Resources) {
+        self.tasks = self.tasks.saturating_sub(u64::from(tasks));
+        self.unreserve(tasks, per_task);
+    }
+
+    /// Frees what `tasks` reserve, and still counts them.
+    pub fn unreserve(&mut self, tasks: u32, per_task: Resources) {
         let n = u64::from(tasks);
-        self.tasks = self.tasks.saturating_sub(n);
         let reserved = &mut self.reserved;
         reserved.cpu_milli = reserved.cpu_milli.saturating_sub(per_task.cpu_milli.saturating_mul(n));
         reserved.memory = reserved.memory.saturating_sub(per_task.memory.saturating_mul(n));
@@ -187,6 +192,14 @@ impl<'a> PlacementRequest<'a> {
             spread_ignores_full_nodes: false,
         }
     }
+
+    /// Whether the service's own rules limit the number of its tasks on one node.
+    pub(crate) fn limits_tasks_per_node(&self) -> bool {
+        !self.host_ports.is_empty()
+            || self.spec.max_per_node.is_some()
+            || self.spec.apart.contains(self.service)
+            || self.generic.is_some()
+    }
 }
 
 /// Slots that move between two nodes.
@@ -279,6 +292,8 @@ struct NodeQuota<'a> {
     target: u32,
     /// Its count before a rebalance. Breaks ties in favour of nodes that had more, so that fewer slots move.
     before_rebalance: u32,
+    /// Whether it has a slot that an update may move.
+    has_movable: bool,
     /// The filter that sets `cap`.
     limit: Filter,
 }
@@ -345,6 +360,7 @@ fn retain_allowed_slots<'a>(
             cap: capacity.cap,
             target: capacity.keeps,
             before_rebalance: 0,
+            has_movable: false,
             limit: capacity.limit,
         });
     }

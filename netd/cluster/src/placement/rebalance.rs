@@ -1,4 +1,4 @@
-//! Rebalances running slots on request.
+//! Rebalances running slots on request, and those that an update replaces.
 //!
 //! [`place`] never moves a slot that may stay, so a node that joins or returns gets none of the existing ones.
 //! A rebalance computes how many slots each node would get from scratch, and moves slots towards those counts.
@@ -55,6 +55,51 @@ pub fn rebalance(
     plan
 }
 
+/// Finds the nodes that the `movable` slots would get if they were new. Returns those that differ from `placed`.
+pub fn respread(
+    placed: &Placed,
+    movable: &Placed,
+    hosts: &[CandidateNode<'_>],
+    request: &PlacementRequest<'_>,
+) -> Placed {
+    if request.mode == Mode::Global || request.spec.strategy == Strategy::Random {
+        return Placed::new();
+    }
+    let count_on = |slots: &Placed, node: NodeId| slots.get(&node).map_or(0, SlotSet::len);
+
+    let filters = Filters::new(request);
+    let mut quotas = Vec::with_capacity(hosts.len());
+    for host in hosts {
+        let count = count_on(placed, host.id);
+        let staying = count - count_on(movable, host.id);
+        let capacity = filters.node_capacity(host, count);
+        // A paused node keeps its movable slots only as far as the others lack room.
+        let is_paused = host.node.availability == Availability::Pause;
+        quotas.push(NodeQuota {
+            host,
+            current: staying,
+            cap: if is_paused { staying } else { capacity.cap.max(count) },
+            target: staying,
+            before_rebalance: 0,
+            has_movable: staying < count,
+            limit: capacity.limit,
+        });
+    }
+    strategy::raise_targets(&mut quotas, request, movable.values().map(SlotSet::len).sum());
+
+    let mut surplus = SlotSet::default();
+    for quota in quotas.iter().filter(|quota| quota.has_movable) {
+        let excess = count_on(placed, quota.host.id).saturating_sub(quota.target);
+        surplus = slots::union(&surplus, &slots::split_highest(&movable[&quota.host.id], excess).1);
+    }
+    let mut queue = slots::SlotQueue::new(surplus);
+    let gains = quotas.iter().map(|quota| {
+        let node = quota.host.id;
+        (node, queue.take(quota.target.saturating_sub(count_on(placed, node))))
+    });
+    gains.filter(|(_, slots)| !slots.is_empty()).collect()
+}
+
 /// Computes each node's target as if all slots of `placed` were new.
 fn ideal_quotas<'a>(
     placed: &Placed,
@@ -75,6 +120,7 @@ fn ideal_quotas<'a>(
             cap: capacity.cap,
             target: 0,
             before_rebalance: count,
+            has_movable: false,
             limit: capacity.limit,
         });
     }

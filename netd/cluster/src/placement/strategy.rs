@@ -135,6 +135,7 @@ fn group_bin(quotas: &[NodeQuota<'_>], nodes: &[usize], id: u64) -> Bin {
         cap,
         tie: TieBreak {
             before_rebalance: Reverse(before_rebalance),
+            has_movable: Reverse(nodes.iter().any(|i| quotas[*i].has_movable)),
             load: other_tasks.saturating_mul(LOAD_SCALE) / nodes.len().max(1) as u64,
             id,
         },
@@ -149,6 +150,7 @@ fn node_bin(quota: &NodeQuota<'_>) -> Bin {
         tie: TieBreak {
             before_rebalance: Reverse(quota.before_rebalance),
             load: quota.host.others.tasks,
+            has_movable: Reverse(quota.has_movable),
             id: quota.host.id.0,
         },
     }

@@ -3,18 +3,17 @@
 //! The netd of a frozen node is stopped or locked. Its kernel goes on balancing among the tasks that it last knew, and
 //! a new task has another address. So each replaced task costs that node a share of its connections.
 //!
-//! Only an update with a slot on that node holds back, since it cannot end without the node anyway. If all others did
-//! too, one stopped daemon would block every deployment of the cluster.
+//! An update holds back if that node may send the service connections. The wait ends when the node is back, drained or
+//! marked as down.
 
 use model::{
-    Intent, Name, NodeId,
+    Intent, Name, NodeId, PublishMode,
     api::NodeHealth,
-    https::PROXY,
+    https::{PROXY, has_routes},
     intent::{Availability, Service},
 };
 use netd_gossip::facts::Facts;
 
-use super::SlotNode;
 use crate::view;
 
 /// Returns a frozen node for whose sake the update of `service` must replace no task that serves.
@@ -25,7 +24,6 @@ pub fn find_frozen_node(
     facts: &Facts,
     name: &Name,
     service: &Service,
-    slots: &[SlotNode],
     has_stream: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
     // The HTTPS proxy has ports of mode `host`, so no node sends clients to the proxy of another.
@@ -33,11 +31,25 @@ pub fn find_frozen_node(
         return None;
     }
 
-    slots
-        .iter()
-        .filter(|slot| !slot.leaving)
-        .map(|slot| slot.node)
-        .find(|&node| is_in_use(intent, node) && may_be_frozen(facts, node, has_stream(node)))
+    let mut nodes = intent.nodes.keys().copied();
+    nodes.find(|&node| {
+        is_in_use(intent, node) && may_be_frozen(facts, node, has_stream(node)) && has_clients(intent, service, node)
+    })
+}
+
+/// Whether clients can reach the service through `node`: by a published port, by the proxy, or as tasks on its networks.
+fn has_clients(intent: &Intent, service: &Service, node: NodeId) -> bool {
+    let has_ingress = service
+        .published()
+        .places()
+        .any(|ports| ports.mode == PublishMode::Ingress);
+    has_ingress
+        || intent.tasks_on(node).any(|(name, caller, _)| {
+            let shares_network = caller
+                .networks()
+                .any(|network| service.networks().any(|own| own == network));
+            shares_network || (name.as_str() == PROXY && has_routes(&service.spec))
+        })
 }
 
 /// A rollback cannot wait, since it replaces faulty tasks. Neither can a change of networks, which may narrow access.

@@ -12,6 +12,7 @@
 //! Decisions are in the log, observations only in memory. A new leader monitors the already updated slots again.
 
 mod frozen_nodes;
+mod move_batches;
 mod plan;
 mod slot_watch;
 mod stand_ins;
@@ -32,6 +33,7 @@ use model::{
 
 use crate::{job, state::Command};
 pub use frozen_nodes::find_frozen_node;
+pub use move_batches::MoveBatches;
 use slot_watch::{PreviousTask, SlotWatch, readiness_timeout};
 pub use stand_ins::differs_by_slot;
 
@@ -70,6 +72,8 @@ pub struct ObservedTask {
     pub declined: bool,
     /// Its health check has failed, but not often enough for a verdict.
     pub check_undecided: bool,
+    /// Its node is getting its image.
+    pub is_pulling: bool,
     /// A rule for data holds its start, or its replacement if it runs.
     pub awaits_data: bool,
     /// It has ended, and is not started there again.
@@ -98,6 +102,17 @@ pub struct RolloutStep {
     pub next: Option<Duration>,
 }
 
+impl RolloutStep {
+    /// The slots that this step updates.
+    pub fn batch(&self) -> SlotSet {
+        let advance = self.commands.iter().find_map(|command| match command {
+            Command::Advance { slots, .. } => Some(slots.clone()),
+            _ => None,
+        });
+        advance.unwrap_or_default()
+    }
+}
+
 /// The leader's memory of all rollouts.
 #[derive(Debug, Default)]
 pub struct Rollouts {
@@ -111,6 +126,8 @@ pub struct Rollouts {
     pub keeps_serving_tasks: bool,
     /// Set it before each step: [`crate::volumes::keeps_unnamed`] for that service.
     pub keeps_unnamed_volumes: bool,
+    /// Set it before each step: [`crate::moves::begun_slots`] for that service.
+    pub begun_moves: SlotSet,
 }
 
 /// Identifies a rollout, so that the observations of an earlier one are discarded.
@@ -163,17 +180,18 @@ impl Rollouts {
         self.services.retain(|name, _| names.contains_key(name));
     }
 
-    /// Whether a service needs steps: it has a running rollout, or slots that are `leaving` a node.
-    pub fn needs_step(service: &Service, leaving: bool) -> bool {
-        leaving || service.rollout.as_ref().is_some_and(|rollout| rollout.is_moving())
+    /// Whether a service needs steps: it has a running rollout, or [moves](crate::moves::has_moves).
+    pub fn needs_step(service: &Service, has_moves: bool) -> bool {
+        has_moves || service.rollout.as_ref().is_some_and(|rollout| rollout.is_moving())
     }
 
     /// Decides a service's next step. `now` is any monotonic time. `slot_nodes` lists every slot on every node,
     /// including surge slots.
     pub fn step(&mut self, now: Duration, name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> RolloutStep {
         let stops_first = crate::moves::order(service) == Order::StopFirst;
+        let slot_stops_first = |slot| stops_first || self.begun_moves.contains(slot);
         let mut step = RolloutStep {
-            commands: release_commands(name, service, slot_nodes, stops_first, self.keeps_unnamed_volumes),
+            commands: release_commands(name, service, slot_nodes, slot_stops_first, self.keeps_unnamed_volumes),
             next: None,
         };
         let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_moving()) else {
@@ -459,7 +477,7 @@ fn release_commands(
     name: &Name,
     service: &Service,
     slot_nodes: &[SlotNode],
-    stops_first: bool,
+    stops_first: impl Fn(u32) -> bool,
     keeps_unnamed_volumes: bool,
 ) -> Vec<Command> {
     let leaving = slot_nodes.iter().filter(|replica| replica.leaving);
@@ -475,7 +493,7 @@ fn release_commands(
 
     let mut released: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
     for replica in leaving {
-        let is_idle = if stops_first {
+        let is_idle = if stops_first(replica.slot) {
             replica.has_stopped(service)
         } else {
             replica.awaits_data_to_start(service) || (keeps_unnamed_volumes && replica.is_before_first_start())

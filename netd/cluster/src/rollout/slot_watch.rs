@@ -134,7 +134,7 @@ impl SlotWatch {
         }
     }
 
-    /// Notes that the task is not ready. It gets a new deadline if it was ready before, or its health is undecided.
+    /// Notes that the task is not ready. It gets a new deadline if it was ready before, or is still to be judged.
     fn record_unready(&mut self, now: Duration, service: &Service, current: Option<&ObservedTask>) {
         let was_ready = self.ready_since.take().is_some();
         if was_ready {
@@ -144,7 +144,9 @@ impl SlotWatch {
         // Only the node knows the timing of an image's own health check, and it ends a task that fails the check.
         let may_use_image_timing = service.spec.follows_swarm() || service.spec.health.is_none();
         let awaits_image_check = may_use_image_timing && current.is_some_and(|task| task.check_undecided);
-        if was_ready || awaits_image_check {
+        // The time counts from the container's start. The node gives up a pull that makes no progress.
+        let is_pulling = current.is_some_and(|task| task.is_pulling);
+        if was_ready || awaits_image_check || is_pulling {
             self.deadline = now + readiness_timeout(service);
         }
     }
@@ -252,6 +254,7 @@ mod tests {
             process: None,
             declined: false,
             check_undecided: false,
+            is_pulling: false,
             awaits_data: false,
             over: false,
             message: String::new(),

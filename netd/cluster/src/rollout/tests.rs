@@ -16,7 +16,7 @@ use model::{
 };
 
 use super::*;
-use world::{WRONG, World, spec};
+use world::{WRONG, World, observed, spec};
 
 fn rules(parallelism: u32, order: Order, action: FailureAction) -> RollingUpdate {
     RollingUpdate {

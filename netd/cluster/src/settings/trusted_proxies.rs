@@ -3,9 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use model::{ApiError, Code, text::unquoted};
-
-const MAX_PREFIXES: usize = 256;
+use model::{ApiError, Code, limits::MAX_TRUSTED_PROXIES, text::unquoted};
 
 /// Reads addresses and prefixes. CDNs publish theirs one on a line, so white space separates them as a comma does.
 pub(super) fn parse(text: &str) -> Option<Vec<IpNet>> {
@@ -24,7 +22,7 @@ pub(super) fn parse(text: &str) -> Option<Vec<IpNet>> {
         if !prefixes.contains(&prefix) {
             prefixes.push(prefix);
         }
-        if prefixes.len() > MAX_PREFIXES {
+        if prefixes.len() > MAX_TRUSTED_PROXIES {
             return None;
         }
     }

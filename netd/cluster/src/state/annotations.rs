@@ -5,7 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use model::{Annotations, api::EngineDescription, intent::ObjectKey};
+use model::{
+    Annotations,
+    api::EngineDescription,
+    intent::ObjectKey,
+    limits::{MAX_ANNOTATION_BYTES, MAX_FILE_ANNOTATION_BYTES, MAX_SERVICE_ANNOTATION_BYTES},
+};
 
 use super::{Applied, Command, CommandRefusal, State};
 use crate::placement::uses_engines;
@@ -23,10 +28,9 @@ pub(super) fn size_in_bytes(map: &Annotations) -> usize {
 /// The maximum total size of an object's annotations.
 fn max_bytes(key: &ObjectKey) -> usize {
     match key {
-        ObjectKey::Service(_) => 512 << 10,
-        // With the largest config and its labels they fit into one command.
-        ObjectKey::File(..) => 4 << 10,
-        ObjectKey::Cluster | ObjectKey::Node(_) | ObjectKey::Network(_) => 64 << 10,
+        ObjectKey::Service(_) => MAX_SERVICE_ANNOTATION_BYTES,
+        ObjectKey::File(..) => MAX_FILE_ANNOTATION_BYTES,
+        ObjectKey::Cluster | ObjectKey::Node(_) | ObjectKey::Network(_) => MAX_ANNOTATION_BYTES,
     }
 }
 

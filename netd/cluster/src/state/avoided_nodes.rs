@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use model::{Name, NodeId, Shared, intent::SlotSet};
+use model::{Name, NodeId, Shared, failed_starts::MoveAfterFailures, intent::SlotSet};
 
 use super::{Applied, Cause, CommandRefusal, State};
 use crate::stored::Rules;
@@ -48,7 +48,10 @@ impl State {
         }
         self.set_slots_on_node(index, name, node, staying);
         self.place(index, name);
-        if moving.iter().all(|slot| self.is_placed_elsewhere(name, *slot, node)) {
+        if moving
+            .iter()
+            .all(|slot| self.find_other_node(name, *slot, node).is_some())
+        {
             return Ok(Applied::Done);
         }
 
@@ -60,6 +63,60 @@ impl State {
             format!("no other node may take the tasks that fail on {node}"),
             format!("netctl service ps {name}\nthen choose another command, constraint or node"),
         ))
+    }
+
+    /// Moves a slot whose task keeps failing at its start, and records its `attempts` for the next node.
+    pub(super) fn avoid_after_failures(
+        &mut self,
+        index: u64,
+        name: &Name,
+        node: NodeId,
+        slot: u32,
+        attempts: u32,
+    ) -> Result<Applied, CommandRefusal> {
+        let (_, generation) = self.service(name)?.template(slot);
+        let mut records = self
+            .intent
+            .fields
+            .cluster
+            .moves_after_failures
+            .get(name)
+            .cloned()
+            .unwrap_or_default();
+        let placed = self.placed_slots(name);
+        records.retain(|slot, _| placed.contains(*slot));
+
+        let last = records.get(&slot).filter(|last| last.generation == generation);
+        if last.is_some_and(|last| self.now_ms < last.at_ms.saturating_add(AVOID_MS)) {
+            return Err(CommandRefusal::conflict(
+                Cause::new("exhausted", "service", name),
+                format!("{name}.{slot} has failed on another node too, within the last ten minutes"),
+                format!("netctl service logs {name}"),
+            ));
+        }
+
+        let applied = self.avoid_node(index, name, node, &SlotSet::from_iter([slot]))?;
+        if let Some(to) = self
+            .find_other_node(name, slot, node)
+            .filter(|_| applied == Applied::Done)
+        {
+            let at_ms = self.now_ms;
+            records.insert(
+                slot,
+                MoveAfterFailures {
+                    generation,
+                    to,
+                    attempts,
+                    at_ms,
+                },
+            );
+            self.intent_mut(index)
+                .fields
+                .cluster
+                .moves_after_failures
+                .insert(name.clone(), records);
+        }
+        Ok(applied)
     }
 
     fn expire_avoided_nodes(&mut self) {
@@ -84,13 +141,10 @@ impl State {
             .insert(name.clone(), Shared::new(placed));
     }
 
-    fn is_placed_elsewhere(&self, name: &Name, slot: u32, node: NodeId) -> bool {
-        let Some(placed) = self.intent.placements.get(name) else {
-            return false;
-        };
-        placed
-            .iter()
-            .any(|(other, slots)| *other != node && slots.contains(slot))
+    /// Returns the slot's node, unless that is `node`.
+    fn find_other_node(&self, name: &Name, slot: u32, node: NodeId) -> Option<NodeId> {
+        let mut placed = self.intent.placements.get(name)?.iter();
+        placed.find_map(|(other, slots)| (*other != node && slots.contains(slot)).then_some(*other))
     }
 
     /// Lets a service try the nodes that it avoids.

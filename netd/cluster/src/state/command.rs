@@ -264,6 +264,23 @@ pub enum Command {
     RollBackTo(GuardedRollback),
     /// Opens the new ports of a service. Has no effect unless `revision` has published the newest.
     OpenPorts { service: Name, revision: u64 },
+    /// Begins and ends stop-first moves of a service's slots.
+    Move(MoveStep),
+    /// Like [`Command::Avoid`], for a slot whose task keeps failing at its start. Refused if the slot has moved for that
+    /// reason within ten minutes.
+    AvoidAfterFailures {
+        service: Name,
+        node: NodeId,
+        slot: u32,
+        /// The restarts that count towards the task's limit.
+        attempts: u32,
+    },
+    /// Applies `command`, which lowers a service's replicas, and removes these slots before any other.
+    DropFirst {
+        slots: SlotSet,
+        #[serde(deserialize_with = "inner_command::<1, _, _>")]
+        command: Box<Command>,
+    },
 }
 
 impl Command {
@@ -323,7 +340,7 @@ impl Command {
     }
 
     /// The service whose configuration or rollout this command may change.
-    fn service(&self) -> Option<&Name> {
+    pub(super) fn service(&self) -> Option<&Name> {
         match self {
             Command::CreateService { name, .. }
             | Command::ReplaceService { name, .. }
@@ -335,6 +352,7 @@ impl Command {
             | Command::Unpublish { service: name, .. }
             | Command::RollBackTo(GuardedRollback { service: name, .. })
             | Command::EndRollout { service: name, .. } => Some(name),
+            Command::DropFirst { command, .. } => command.service(),
             _ => None,
         }
     }
@@ -393,6 +411,9 @@ impl Command {
             | Command::Meet { .. }
             | Command::RollBackTo(_)
             | Command::OpenPorts { .. }
+            | Command::Move(_)
+            | Command::DropFirst { .. }
+            | Command::AvoidAfterFailures { .. }
             | Command::SetFields { .. } => true,
             _ => false,
         }
@@ -419,6 +440,12 @@ impl Command {
             Command::Volumes(_) | Command::LiftFence(_) | Command::Meet { .. } => Some(requirements::REGISTER),
             Command::RollBackTo(_) => Some(requirements::ROLL_BACK_TO),
             Command::OpenPorts { .. } => Some(requirements::OPEN_PORTS),
+            Command::Move(_) | Command::AvoidAfterFailures { .. } => Some(requirements::MOVES),
+            Command::DropFirst { command, .. } => command
+                .requirement()
+                .into_iter()
+                .chain([requirements::MOVES])
+                .max_by_key(|needed| needed.release),
             Command::EndTasks { .. } => Some(requirements::END_TASKS),
             _ => None,
         }
@@ -476,6 +503,18 @@ pub struct GuardedRollback {
     pub reason: String,
     /// Names each guard that `spec` has beyond the previous specification.
     pub kept: Vec<String>,
+}
+
+/// Body of [`Command::Move`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveStep {
+    pub service: Name,
+    /// The new nodes that the leader has chosen for slots. Their moves begin.
+    pub to: Placed,
+    /// The leaving slots whose old tasks stop now.
+    pub begin: SlotSet,
+    /// The slots whose successors are no longer awaited. Those that are still leaving are ignored.
+    pub end: SlotSet,
 }
 
 /// Body of [`Command::InitCluster`].

@@ -76,6 +76,9 @@ impl State {
         }
         self.intent_mut(index).jobs.insert(name.clone(), progress);
         self.place_all(index, [name.clone()]);
+        if job::ended_reservations(&self.intent).next().is_some() {
+            self.place_waiting(index);
+        }
         Ok(Applied::Done)
     }
 

@@ -9,6 +9,7 @@
 use model::{
     ApiError, Code, Intent, Name, NodeId, ServiceSpec,
     fields::{ClusterFields, ObjectPatch, Patch},
+    limits::MAX_TEMPLATES,
     spec::template::MAX_HOSTNAME,
 };
 
@@ -18,9 +19,6 @@ use crate::{
     placement::uses_engines,
     stored::original_syntax::reduced,
 };
-
-/// The maximum number of Go templates in a service's settings. Each has its own budget of work.
-const MAX_TEMPLATES: usize = 128;
 
 /// The patch that sets the cluster's field `extended_syntax`.
 pub(super) fn patch() -> ObjectPatch {

@@ -13,16 +13,14 @@ use model::{
 
 use super::CommandRefusal;
 
-/// The maximum number of entries in each list or map.
-const MAX_ENTRIES: usize = 256;
 const MAX_ENTRY_BYTES: usize = 255;
 const MAX_DRAIN_DELAY_MS: u64 = 600_000;
 const CUT_OFF_RANGE_MS: RangeInclusive<u64> = 1_000..=3_600_000;
 /// The size of an interface's name with its final NUL, from linux/if.h.
 const IFNAMSIZ: usize = 16;
 
-pub(super) fn check(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    check_lists(spec)?;
+pub(super) fn check(spec: &ServiceSpec, max_entries: usize) -> Result<(), CommandRefusal> {
+    check_lists(spec, max_entries)?;
     check_bind_options(spec)?;
     check_endpoint_options(spec)?;
     check_single_writer(spec)?;
@@ -45,28 +43,32 @@ fn is_interface_name(name: &str) -> bool {
     name.len() < IFNAMSIZ && name.chars().all(|c| c.is_ascii_graphic() && !"/:%".contains(c))
 }
 
-fn check_lists(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+fn check_lists(spec: &ServiceSpec, max_entries: usize) -> Result<(), CommandRefusal> {
     check_entries(
         "platform",
         spec.platforms.iter(),
+        max_entries,
         |text| text.contains('/'),
         "linux/arm64",
     )?;
     check_entries(
         "generic resource",
         spec.generic_resources.keys(),
+        max_entries,
         |kind| is_variable_name(kind) && spec.generic_resources.get(kind) != Some(&0),
         "--generic-resource gpu=1",
     )?;
     check_entries(
         "hosts entry",
         spec.gateway_hosts.iter(),
+        max_entries,
         is_host_name,
         "--host host.docker.internal:host-gateway",
     )?;
     check_entries(
         "variable to unset",
         spec.unset_env.iter(),
+        max_entries,
         is_variable_name,
         "--env-unset NAME",
     )?;
@@ -234,11 +236,12 @@ fn check_driver_options(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
 fn check_entries<'a>(
     what: &str,
     mut entries: impl ExactSizeIterator<Item = &'a String>,
+    max_entries: usize,
     is_valid: impl Fn(&str) -> bool,
     example: &str,
 ) -> Result<(), CommandRefusal> {
-    if entries.len() > MAX_ENTRIES {
-        let message = format!("the service has more than {MAX_ENTRIES} of this kind: {what}");
+    if entries.len() > max_entries {
+        let message = format!("the service has more than {max_entries} of this kind: {what}");
         return Err(CommandRefusal::invalid(message, "use fewer"));
     }
 
@@ -290,7 +293,7 @@ mod tests {
                 "default_bridge": {"com.docker.network.endpoint.ifname": "taken"},
             });
             assert_eq!(
-                super::check(&serde_json::from_value(spec).unwrap()).is_ok(),
+                super::check(&serde_json::from_value(spec).unwrap(), 1).is_ok(),
                 is_valid,
                 "{value}"
             );

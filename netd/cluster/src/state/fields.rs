@@ -16,23 +16,21 @@ use model::{
     Release,
     fields::{Fields, ObjectPatch},
     intent::ObjectKey,
+    limits::MAX_FIELDS_BYTES,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{Applied, Command, CommandRefusal, SnapshotError, State};
 use crate::stored::Rules;
 
-/// The maximum size of one object's fields, as JSON. With a service's annotations they fit into one command.
-pub(super) const MAX_BYTES: usize = 256 << 10;
-
 pub(super) fn check_size(key: &ObjectKey, json: Option<String>) -> Result<(), CommandRefusal> {
     let bytes = json.map_or(0, |json| json.len());
-    if bytes <= MAX_BYTES {
+    if bytes <= MAX_FIELDS_BYTES {
         return Ok(());
     }
     Err(CommandRefusal::invalid(
         format!(
-            "the settings of the {} {} have {bytes} bytes, more than {MAX_BYTES}",
+            "the settings of the {} {} have {bytes} bytes, more than {MAX_FIELDS_BYTES}",
             key.kind(),
             key.name()
         ),

@@ -8,19 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::{
     ApiError, Name, NodeId, ServiceSpec, Shared,
     api::{FileKind, FileName, FileSpec},
+    limits::{MAX_FILE_LABEL_BYTES, MAX_FILES, MAX_TOTAL_FILE_BYTES},
 };
 
 use super::{Applied, Cause, Command, CommandRefusal, Resource, State, annotations, listed};
-use crate::files::{self, Files, GoTemplates, StoredFile, TaskContext, go_template, template};
+use crate::{
+    files::{self, Files, GoTemplates, StoredFile, TaskContext, go_template, template},
+    stored::RaisedLimits,
+};
 
-/// The maximum size of all secrets and configs with their labels. A backup with them must fit into one response.
-const MAX_TOTAL_BYTES: usize = 32 << 20;
-/// The maximum number of secrets and configs together.
-const MAX_FILES: usize = 10_000;
-/// The maximum size of one file's labels. With the largest config they fit into one command.
-const MAX_LABEL_BYTES: usize = 16 << 10;
-/// The maximum number of secrets and configs that one service mounts.
-const MAX_REFERENCES: usize = 256;
 const MAX_PATH_BYTES: usize = 1024;
 /// `NAME_MAX` of linux/limits.h.
 const MAX_COMPONENT_BYTES: usize = 255;
@@ -116,11 +112,11 @@ impl State {
             bytes += file.spec.data.0.len() + annotations::size_in_bytes(&file.spec.labels);
             count += 1;
         }
-        if bytes > MAX_TOTAL_BYTES || count > MAX_FILES {
+        if bytes > MAX_TOTAL_FILE_BYTES || count > MAX_FILES {
             return Err(CommandRefusal::conflict(
                 Cause::new("exhausted", "cluster", "self"),
                 format!(
-                    "the cluster would hold {count} secrets and configs with {bytes} bytes; the limits are {MAX_FILES} and {MAX_TOTAL_BYTES}"
+                    "the cluster would hold {count} secrets and configs with {bytes} bytes; the limits are {MAX_FILES} and {MAX_TOTAL_FILE_BYTES}"
                 ),
                 format!("netctl {kind} ls\nthen remove unused ones"),
             ));
@@ -149,7 +145,7 @@ impl State {
 
     /// Refuses a service whose tasks could not get their files.
     pub(super) fn check_references(&self, service: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-        check_targets(spec)?;
+        check_targets(spec, RaisedLimits::of(&self.intent).list_entries)?;
 
         // A sample task reveals missing files, bad substitutions and an excessive size.
         let task = TaskContext {
@@ -184,9 +180,9 @@ fn check_form(kind: FileKind, name: &str, spec: &FileSpec) -> Result<(), Command
             format!("use 1 to {} bytes", kind.max_size()),
         ));
     }
-    if annotations::size_in_bytes(&spec.labels) > MAX_LABEL_BYTES || spec.labels.contains_key("") {
+    if annotations::size_in_bytes(&spec.labels) > MAX_FILE_LABEL_BYTES || spec.labels.contains_key("") {
         return Err(CommandRefusal::invalid(
-            format!("the labels of the {kind} {name} exceed {MAX_LABEL_BYTES} bytes, or one has no name"),
+            format!("the labels of the {kind} {name} exceed {MAX_FILE_LABEL_BYTES} bytes, or one has no name"),
             "--label NAME=VALUE",
         ));
     }
@@ -214,14 +210,14 @@ fn has_path_conflict(path: &str, other_files: &BTreeSet<String>, spec: &ServiceS
 }
 
 /// Checks the path, mode and owner with which each of a service's files appears in its tasks.
-fn check_targets(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+fn check_targets(spec: &ServiceSpec, max_files: usize) -> Result<(), CommandRefusal> {
     let mut paths = BTreeSet::<String>::new();
     for (kind, reference) in files::references(spec) {
         let name: FileName = reference.source.parse().map_err(ApiError::from)?;
         let path = kind.path(reference);
 
-        let why = if paths.len() == MAX_REFERENCES {
-            format!("exceeds the limit of {MAX_REFERENCES} files for a service")
+        let why = if paths.len() == max_files {
+            format!("exceeds the limit of {max_files} files for a service")
         } else if path.len() > MAX_PATH_BYTES || path.split('/').skip(1).any(is_invalid_component) {
             format!("has the target {path:.80}, which is not the plain path of a file")
         } else if has_path_conflict(&path, &paths, spec) {

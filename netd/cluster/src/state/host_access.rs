@@ -6,10 +6,10 @@
 use model::{ApiError, Code, Intent, Name, ServiceSpec, api::EngineDescription, intent::ObjectKey, spec::IpcMode};
 
 use super::{CommandRefusal, privileged_tasks};
-use crate::placement::{Need, nodes_within_constraints};
-
-/// The maximum number of devices, and of requests for GPUs.
-const MAX_ENTRIES: usize = 256;
+use crate::{
+    placement::{Need, nodes_within_constraints},
+    stored::RaisedLimits,
+};
 
 /// Checks the form of `host_access`, and that the cluster allows its privileges.
 pub(super) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
@@ -24,8 +24,9 @@ pub(super) fn check(intent: &Intent, name: &Name, spec: &ServiceSpec) -> Result<
         ));
     }
 
-    if access.devices.len().max(access.gpus.len()) > MAX_ENTRIES {
-        let message = format!("the service has more than {MAX_ENTRIES} devices or requests for GPUs");
+    let max_entries = RaisedLimits::of(intent).list_entries;
+    if access.devices.len().max(access.gpus.len()) > max_entries {
+        let message = format!("the service has more than {max_entries} devices or requests for GPUs");
         return Err(CommandRefusal::invalid(message, "name their folder, such as /dev/dri"));
     }
     for request in &access.gpus {

@@ -20,6 +20,7 @@
 
 mod annotations;
 mod avoided_nodes;
+mod begun_moves;
 mod command;
 mod conf_change;
 mod egress;
@@ -56,9 +57,11 @@ mod roles;
 mod rollouts;
 mod room;
 mod run_check;
+mod scale_down;
 mod secrets;
 mod services;
 mod settings;
+mod sizes;
 mod snapshot;
 mod stamps;
 mod survivors;
@@ -90,7 +93,8 @@ use crate::{files::Files, ipam::Pool, placement::NodeLoad};
 pub use crate::stored::codec::{CodecError, MAX_COMMAND, SnapshotError};
 pub use annotations::has_room_for;
 pub use command::{
-    Applied, Command, Envelope, GuardedRollback, InitCluster, JobEnds, NewNode, NodeUpdate, Retired, RolloutEnd, Secret,
+    Applied, Command, Envelope, GuardedRollback, InitCluster, JobEnds, MoveStep, NewNode, NodeUpdate, Retired,
+    RolloutEnd, Secret,
 };
 pub use conf_change::{ConfChange, ConfStep, FOUNDER};
 pub use egress::{check_gateway_removal, missing_gateway};
@@ -108,6 +112,7 @@ pub use rollouts::changed_meanwhile;
 pub use run_check::check_run;
 pub use secrets::{TOKEN_MANAGER, TOKEN_WORKER};
 pub use settings::{check as check_settings, check_pools};
+pub use sizes::check_sizes;
 pub use stamps::wall_clock;
 pub use survivors::Restart;
 pub use update_placements::GLOBAL_SURGE_BASE;
@@ -376,6 +381,14 @@ impl State {
             Command::Volumes(change) => self.change_volumes(index, change),
             Command::LiftFence(fence) => Ok(self.lift_fence(index, fence)),
             Command::OpenPorts { service, revision } => Ok(self.open_ports(index, service, *revision)),
+            Command::DropFirst { slots, command } => self.drop_first(index, slots, command),
+            Command::Move(step) => self.step_moves(index, step),
+            Command::AvoidAfterFailures {
+                service,
+                node,
+                slot,
+                attempts,
+            } => self.avoid_after_failures(index, service, *node, *slot, *attempts),
             Command::Meet { node, survivor } => self.merge_survivor_report(index, *node, survivor),
         }
     }

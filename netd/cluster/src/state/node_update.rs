@@ -6,11 +6,8 @@ use model::{NodeId, intent::Machine, spec::Lb};
 use netd_util::shell::Word;
 
 use super::{Applied, CommandRefusal, NodeUpdate, State};
+use crate::stored::RaisedLimits;
 
-/// The maximum number of labels on one node.
-const MAX_LABELS: usize = 128;
-/// Maximum length of a label's name or value, in bytes.
-const MAX_LABEL_BYTES: usize = 253;
 /// Maximum length of an OS or architecture name, in bytes.
 const MAX_PLATFORM_BYTES: usize = 64;
 
@@ -23,20 +20,25 @@ impl State {
         update: &NodeUpdate,
     ) -> Result<Applied, CommandRefusal> {
         let old = self.node(id)?;
+        let limits = RaisedLimits::of(&self.intent);
         let mut new = old.clone();
         new.availability = update.availability.unwrap_or(new.availability);
         new.max_tasks = update.max_tasks.unwrap_or(new.max_tasks);
         for (key, value) in &update.labels {
-            check_label(key, value.as_deref())?;
+            check_label(key, value.as_deref(), limits.node_label_bytes)?;
             match value {
                 Some(value) => new.labels.insert(key.clone(), value.clone()),
                 None => new.labels.remove(key),
             };
         }
 
-        if new.labels.len() > MAX_LABELS {
+        if new.labels.len() > limits.labels {
             return Err(CommandRefusal::invalid(
-                format!("{id} would have {} labels, more than {MAX_LABELS}", new.labels.len()),
+                format!(
+                    "{id} would have {} labels, more than {}",
+                    new.labels.len(),
+                    limits.labels
+                ),
                 format!("netctl node label {id} NAME-"),
             ));
         }
@@ -79,18 +81,18 @@ impl State {
 }
 
 /// Validates a label that is being set, or removed if `value` is `None`.
-fn check_label(key: &str, value: Option<&str>) -> Result<(), CommandRefusal> {
+fn check_label(key: &str, value: Option<&str>, max_bytes: usize) -> Result<(), CommandRefusal> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/');
-    if key.is_empty() || key.len() > MAX_LABEL_BYTES || !key.chars().all(is_allowed) {
+    if key.is_empty() || key.len() > max_bytes || !key.chars().all(is_allowed) {
         return Err(CommandRefusal::invalid(
             format!("{key:?} is not a valid label name: use only letters, digits and . _ - /"),
             "netctl node label NODE zone=a",
         ));
     }
 
-    if value.is_some_and(|value| value.len() > MAX_LABEL_BYTES || value.chars().any(char::is_control)) {
+    if value.is_some_and(|value| value.len() > max_bytes || value.chars().any(char::is_control)) {
         return Err(CommandRefusal::invalid(
-            format!("the value of the label {key} is longer than {MAX_LABEL_BYTES} bytes or has control characters"),
+            format!("the value of the label {key} is longer than {max_bytes} bytes or has control characters"),
             format!("netctl node label NODE {}=a", Word(key)),
         ));
     }

@@ -5,15 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use model::{Name, spec::PlacementSpec};
+use model::{
+    Name,
+    limits::{MAX_CONSTRAINTS, MAX_SPREAD_LABELS},
+    spec::PlacementSpec,
+};
 
 use super::{CommandRefusal, State};
 use crate::placement::constraint::{BadExpr, Constraint, ENGINE_LABELS, NodeAttribute, unknown_key};
-
-/// The maximum number of a service's constraints, and of the services in each of `near`, `apart` and `after`.
-const MAX_CONSTRAINTS: usize = 64;
-/// The maximum number of labels to spread over.
-const MAX_SPREAD: usize = 8;
 
 impl From<BadExpr> for CommandRefusal {
     fn from(e: BadExpr) -> CommandRefusal {
@@ -36,9 +35,9 @@ impl State {
             Constraint::parse(text)?;
         }
 
-        if spec.spread.len() > MAX_SPREAD {
+        if spec.spread.len() > MAX_SPREAD_LABELS {
             return Err(CommandRefusal::invalid(
-                format!("tasks can be spread over {MAX_SPREAD} labels at most"),
+                format!("tasks can be spread over {MAX_SPREAD_LABELS} labels at most"),
                 "fewer --spread",
             ));
         }

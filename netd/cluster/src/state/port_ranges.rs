@@ -5,14 +5,12 @@
 
 use std::ops::RangeInclusive;
 
-use model::{Name, PortRange, PublishMode, ServiceSpec};
+use model::{Name, PortRange, PublishMode, ServiceSpec, limits::MAX_PORT_RANGES};
 use netd_util::shell::Word;
 
 use super::{Cause, CommandRefusal, State};
 use crate::port_set::PortSet;
 
-/// The maximum number of ranges that one service publishes.
-const MAX_RANGES: usize = 256;
 /// Linux's default of `net.ipv4.ip_local_port_range`, which every task has.
 const EPHEMERAL: RangeInclusive<u16> = 32_768..=60_999;
 /// How many ephemeral ports must stay unpublished for outgoing connections, netd's own among them.
@@ -70,8 +68,8 @@ impl State {
         if ranges.is_empty() {
             return Ok(());
         }
-        if ranges.len() > MAX_RANGES {
-            let message = format!("a service may publish {MAX_RANGES} ranges of ports at most");
+        if ranges.len() > MAX_PORT_RANGES {
+            let message = format!("a service may publish {MAX_PORT_RANGES} ranges of ports at most");
             return Err(CommandRefusal::invalid(message, "use fewer and wider ranges"));
         }
 

@@ -25,6 +25,12 @@ impl State {
             return None;
         }
 
+        // The board's loads include what ended slots have reserved.
+        let reserves = service.spec.placement.reserve != model::spec::Resources::default();
+        if reserves && crate::job::ended_reservations(&self.intent).next().is_some() {
+            return None;
+        }
+
         let before = self.intent.placements.get(name)?.clone();
         let request = self.placement_request(name, service);
         let Refill { gone, given } = board.refill(&self.intent.nodes, &before, &request, |id| self.avoids(name, id))?;

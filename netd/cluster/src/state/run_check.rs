@@ -11,10 +11,8 @@ use model::{
 };
 
 use super::CommandRefusal;
-use crate::files::template::sample;
+use crate::{files::template::sample, stored::RaisedLimits};
 
-/// The maximum number of entries in each list.
-const MAX_ENTRIES: usize = 256;
 /// Bytes: `PATH_MAX` and `NAME_MAX` of linux/limits.h.
 const MAX_PATH: usize = 4096;
 const MAX_NAME: usize = 255;
@@ -39,13 +37,16 @@ macro_rules! require {
 
 /// Validates a service's `run` and limits. The API calls this too, so that it asks no node about a malformed
 /// specification.
-pub fn check_run(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+pub fn check_run(spec: &ServiceSpec, limits: RaisedLimits) -> Result<(), CommandRefusal> {
     check_limits(spec)?;
     let Some(run) = spec.run.as_deref() else {
         return Ok(());
     };
 
-    check_lengths(run)?;
+    if let Some((flag, count)) = find_long_list(run, limits.list_entries) {
+        let message = format!("{flag} has {count} values; the maximum is {}", limits.list_entries);
+        return Err(CommandRefusal::invalid(message, format!("use fewer {flag}")));
+    }
     check_command(run)?;
     check_privileges(run)?;
     check_kernel_settings(run)?;
@@ -105,8 +106,9 @@ fn check_limits(spec: &ServiceSpec) -> CheckResult {
     Ok(())
 }
 
-fn check_lengths(run: &RunSpec) -> CheckResult {
-    for (flag, count) in [
+/// Returns the flag and the length of the first list that has more than `max` entries.
+pub(super) fn find_long_list(run: &RunSpec, max: usize) -> Option<(&'static str, usize)> {
+    let lengths = [
         ("--group", run.groups.len()),
         ("--mount", run.mounts.len()),
         ("--cap-add", run.cap_add.len()),
@@ -119,14 +121,8 @@ fn check_lengths(run: &RunSpec) -> CheckResult {
         ("--container-label", run.container_labels.len()),
         ("--log-opt", run.log_options.len()),
         ("--security-opt", run.security_options.len()),
-    ] {
-        require!(
-            count <= MAX_ENTRIES,
-            "{flag} has {count} values; the maximum is {MAX_ENTRIES}",
-            format!("use fewer {flag}")
-        );
-    }
-    Ok(())
+    ];
+    lengths.into_iter().find(|(_, count)| *count > max)
 }
 
 /// Whether `text` has only letters, digits and characters of `extra_chars`.

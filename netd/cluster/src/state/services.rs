@@ -11,15 +11,15 @@ use model::{
     fields::FieldSet,
     handover,
     intent::{Network, ObjectKey, PortKey, PublishedPort, Rollout, Service, Vip},
+    limits::MAX_DRAIN_TIMEOUT_MS,
 };
 
 use super::{Applied, Cause, CommandRefusal, State, listed, ports::AllocatedPorts, rollouts};
-use crate::{addresses::needs_vips, ipam::QUARANTINE_MS, stored::Rules};
-
-/// The maximum number of networks that one service joins.
-const MAX_NETWORKS: usize = 16;
-/// The longest stop grace and drain timeout: a day.
-const MAX_WAIT_MS: u64 = 24 * 3600 * 1000;
+use crate::{
+    addresses::needs_vips,
+    ipam::QUARANTINE_MS,
+    stored::{RaisedLimits, Rules},
+};
 
 impl State {
     pub(super) fn create_service(
@@ -57,6 +57,7 @@ impl State {
         self.intent_mut(index).services.remove(name);
         self.remember_taken_over(index, name, &old.spec);
         self.avoided.remove(name);
+        self.forget_moves(index, name);
 
         self.release_addresses(index, name);
         let now = self.now_ms;
@@ -274,12 +275,13 @@ impl State {
             ));
         }
 
-        self.check_networks_and_aliases(name, spec)?;
+        let limits = RaisedLimits::of(&self.intent);
+        self.check_networks_and_aliases(name, spec, limits.networks)?;
         let key = ObjectKey::Service(name.clone());
         super::annotations::check(&key, &[&spec.annotations])?;
         super::fields::check_size(&key, spec.json())?;
         check_command_and_env(name, spec)?;
-        if spec.stop_grace_ms > MAX_WAIT_MS || spec.drain_timeout_ms > MAX_WAIT_MS {
+        if spec.stop_grace_ms > limits.stop_grace_ms || spec.drain_timeout_ms > MAX_DRAIN_TIMEOUT_MS {
             return Err(CommandRefusal::invalid(
                 "a grace or drain time is longer than a day",
                 "10s",
@@ -288,9 +290,9 @@ impl State {
 
         super::traffic::check(name, &spec.traffic())?;
         super::traffic::check_preference(spec)?;
-        super::task::check(name, spec)?;
-        super::run_check::check_run(spec)?;
-        super::field_check::check(spec)?;
+        super::task::check(name, spec, limits)?;
+        super::run_check::check_run(spec, limits)?;
+        super::field_check::check(spec, limits.list_entries)?;
         if spec.allow_link_local.contains(&model::link_local::ALIBABA_METADATA) {
             Rules::of(&self.intent).check_alibaba_metadata()?;
         }
@@ -304,10 +306,15 @@ impl State {
         self.check_ports(name, spec)
     }
 
-    fn check_networks_and_aliases(&self, name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-        if spec.networks.len() > MAX_NETWORKS {
+    fn check_networks_and_aliases(
+        &self,
+        name: &Name,
+        spec: &ServiceSpec,
+        max_networks: usize,
+    ) -> Result<(), CommandRefusal> {
+        if spec.networks.len() > max_networks {
             return Err(CommandRefusal::invalid(
-                format!("a service may be on {MAX_NETWORKS} networks at most"),
+                format!("a service may be on {max_networks} networks at most"),
                 "fewer --network",
             ));
         }

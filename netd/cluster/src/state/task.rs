@@ -7,13 +7,17 @@ use std::cell::Cell;
 
 use model::{
     BadValue, Name, ServiceSpec,
+    limits::{MAX_HEALTH_RETRIES, MAX_RESTART_ATTEMPTS},
     spec::{Health, Probe, Restart, RestartScope, template},
 };
 
 use super::CommandRefusal;
-use crate::files::{
-    MAX_GROWTH,
-    template::{Term, expand, sample},
+use crate::{
+    files::{
+        MAX_GROWTH,
+        template::{Term, expand, sample},
+    },
+    stored::RaisedLimits,
 };
 
 /// Upper limit of any duration in a task's settings.
@@ -22,13 +26,6 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 const MAX_SLOT_RESTART_MS: u64 = 300 * 365 * DAY_MS;
 /// Shortest time between two probes, ms.
 const MIN_INTERVAL_MS: u64 = 100;
-/// Upper limit of a health check's consecutive failures.
-const MAX_RETRIES: u32 = 100;
-/// Upper limit of a restart policy's attempts.
-const MAX_ATTEMPTS: u32 = 1_000;
-const MAX_LABELS: usize = 128;
-/// Maximum length of a label's name or value.
-const MAX_LABEL_BYTES: usize = 4096;
 /// Maximum length of a health check's path, in bytes.
 const MAX_PATH: usize = 1024;
 
@@ -36,7 +33,7 @@ fn invalid_value(e: BadValue) -> CommandRefusal {
     CommandRefusal::invalid(format!("{} {:?} {}", e.what, e.value, e.why), e.hint)
 }
 
-pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusal> {
+pub(super) fn check(name: &Name, spec: &ServiceSpec, limits: RaisedLimits) -> Result<(), CommandRefusal> {
     match spec.run().image {
         Some(_) => {
             check_container_templates(spec).map_err(invalid_value)?;
@@ -44,7 +41,7 @@ pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusa
         }
         None => check_process_templates(name, spec).map_err(invalid_value)?,
     }
-    check_labels(spec)?;
+    check_labels(spec, limits.labels, limits.label_bytes)?;
 
     match spec.restart_scope {
         Some(RestartScope::Slot) => check_slot_restart(&spec.restart)?,
@@ -53,27 +50,24 @@ pub(super) fn check(name: &Name, spec: &ServiceSpec) -> Result<(), CommandRefusa
     spec.health.as_ref().map_or(Ok(()), check_health)
 }
 
-fn check_labels(spec: &ServiceSpec) -> Result<(), CommandRefusal> {
-    if spec.labels.len() > MAX_LABELS {
+fn check_labels(spec: &ServiceSpec, max_labels: usize, max_bytes: usize) -> Result<(), CommandRefusal> {
+    if spec.labels.len() > max_labels {
         return Err(CommandRefusal::invalid(
-            format!("a service may have {MAX_LABELS} labels at most"),
+            format!("a service may have {max_labels} labels at most"),
             "fewer --label",
         ));
     }
 
+    let is_label_text = |text: &str| text.len() <= max_bytes && !text.contains('\0');
     for (key, value) in &spec.labels {
         if key.is_empty() || !is_label_text(key) || !is_label_text(value) {
             return Err(CommandRefusal::invalid(
-                format!("the label {key:?} has no name, more than {MAX_LABEL_BYTES} bytes, or a NUL character"),
+                format!("the label {key:?} has no name, more than {max_bytes} bytes, or a NUL character"),
                 "--label NAME=VALUE",
             ));
         }
     }
     Ok(())
-}
-
-fn is_label_text(text: &str) -> bool {
-    text.len() <= MAX_LABEL_BYTES && !text.contains('\0')
 }
 
 fn check_process_templates(name: &Name, spec: &ServiceSpec) -> Result<(), BadValue> {
@@ -173,8 +167,8 @@ fn check_restart(restart: &Restart) -> Result<(), CommandRefusal> {
         ));
     }
     match restart.max_attempts {
-        Some(attempts) if !(1..=MAX_ATTEMPTS).contains(&attempts) => Err(CommandRefusal::invalid(
-            format!("the limit of {attempts} restarts is outside 1 to {MAX_ATTEMPTS}"),
+        Some(attempts) if !(1..=MAX_RESTART_ATTEMPTS).contains(&attempts) => Err(CommandRefusal::invalid(
+            format!("the limit of {attempts} restarts is outside 1 to {MAX_RESTART_ATTEMPTS}"),
             "--restart-max-attempts 3; without it there is no limit",
         )),
         _ => Ok(()),
@@ -192,10 +186,10 @@ fn check_health(health: &Health) -> Result<(), CommandRefusal> {
         ));
     }
 
-    if !(1..=MAX_RETRIES).contains(&health.retries) {
+    if !(1..=MAX_HEALTH_RETRIES).contains(&health.retries) {
         return Err(CommandRefusal::invalid(
             format!(
-                "{} retries of a health check are outside 1 to {MAX_RETRIES}",
+                "{} retries of a health check are outside 1 to {MAX_HEALTH_RETRIES}",
                 health.retries
             ),
             "--health tcp:8080,retries=3",
@@ -241,7 +235,7 @@ mod tests {
     fn refused(change: impl FnOnce(&mut ServiceSpec)) -> Option<String> {
         let mut spec = ServiceSpec::default();
         change(&mut spec);
-        let refusal = super::check(&"web".parse().unwrap(), &spec).err()?;
+        let refusal = super::check(&"web".parse().unwrap(), &spec, RaisedLimits::CURRENT).err()?;
         assert!(!refusal.hint.is_empty(), "{refusal:?}");
         Some(refusal.message)
     }
@@ -259,7 +253,7 @@ mod tests {
             s.restart = Restart {
                 condition: Condition::None,
                 delay_ms: DAY_MS,
-                max_attempts: Some(MAX_ATTEMPTS),
+                max_attempts: Some(MAX_RESTART_ATTEMPTS),
                 window_ms: DAY_MS,
             };
             s.health = probe(Probe::Command(vec!["true".into()]));
@@ -293,8 +287,8 @@ mod tests {
                 Box::new(|s| s.labels = BTreeMap::from([(String::new(), "x".into())])),
             ),
             (
-                "128 labels",
-                Box::new(|s| s.labels = (0..129).map(|n| (n.to_string(), String::new())).collect()),
+                "2048 labels",
+                Box::new(|s| s.labels = (0..2049).map(|n| (n.to_string(), String::new())).collect()),
             ),
             ("a day", Box::new(|s| s.restart.delay_ms = DAY_MS + 1)),
             ("1 to 1000", Box::new(|s| s.restart.max_attempts = Some(0))),

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`codec`] | the encodings of log entries and of snapshots |
 //! | `rules` | a flag for each behaviour of `State::apply` that depends on the format |
+//! | `raised_limits` | the limits that were lower in older formats |
 //! | `requirements` | the first format of each command |
 //! | [`finish`] | the change that raises an old state to format 6 |
 //! | [`original_syntax`] | the values that release 0.2 refuses |
@@ -16,7 +17,9 @@
 pub mod codec;
 pub mod finish;
 pub mod original_syntax;
+mod raised_limits;
 pub(crate) mod requirements;
 mod rules;
 
+pub use raised_limits::RaisedLimits;
 pub(crate) use rules::{Rules, with_legacy_behaviour};

@@ -14,6 +14,7 @@ pub(crate) const UNNAMED_VOLUMES: Requirement = since(5, "unnamed_volumes");
 pub(crate) const REPLICA_FILES: Requirement = since(6, "replica_files");
 pub(crate) const ROLL_BACK_TO: Requirement = since(6, "rollback");
 pub(crate) const OPEN_PORTS: Requirement = since(7, "new_ports");
+pub(crate) const MOVES: Requirement = since(7, "moves");
 
 /// `field` is the word by which a refusal names the command.
 const fn since(minor: u32, field: &'static str) -> Requirement {

@@ -81,6 +81,11 @@ pub(crate) struct Rules {
     pub(crate) holds_new_ports: bool,
     /// WireGuard may use the port of the plain tunnel, since no node takes its packets for VXLAN.
     pub(crate) shares_tunnel_port: bool,
+    /// The leader begins stop-first moves in batches, moves the tasks that an update replaces or that keep failing, and
+    /// scales down by those that are not ready.
+    pub(crate) paces_moves: bool,
+    /// A slot that has ended for good stays on its node, but reserves nothing there.
+    pub(crate) frees_ended_reservations: bool,
 }
 
 impl Rules {
@@ -128,6 +133,8 @@ impl Rules {
             lists_all_remedies: since(7),
             holds_new_ports: since(7),
             shares_tunnel_port: since(7),
+            paces_moves: since(7),
+            frees_ended_reservations: since(7),
         }
     }
 

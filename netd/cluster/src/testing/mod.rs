@@ -54,6 +54,7 @@ pub(crate) fn example_endpoint() -> EndpointRow {
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     }
 }
@@ -181,6 +182,7 @@ impl ChangingView {
             unlisted_ports: Vec::new(),
             has_bound_target: false,
             is_beside_gateway: false,
+            has_served: false,
             extras: Default::default(),
         };
         if has_alias {

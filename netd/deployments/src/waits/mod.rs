@@ -13,11 +13,12 @@ mod rollout;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use model::{
     ApiError, Code, EndpointId, Name,
     api::{AwaitedNodes, NodeProgress, ServiceView, TaskState, TaskView},
+    reasons::TaskReason,
 };
 
 use self::{
@@ -102,6 +103,8 @@ pub struct Wait {
     deadline: Duration,
     /// What was last seen of the progress of a rollout or a job.
     last_progress: String,
+    /// The stages of pulls and moves that were seen so far.
+    stages: BTreeSet<String>,
     watched: WatchedTasks,
     /// The caller takes these, and skips repeats.
     pub remarks: Vec<Remark>,
@@ -116,6 +119,7 @@ impl Wait {
             timeout,
             deadline: timeout,
             last_progress: String::new(),
+            stages: BTreeSet::new(),
             watched: WatchedTasks::default(),
             remarks: Vec::new(),
         }
@@ -128,6 +132,7 @@ impl Wait {
 
     /// Judges what was observed after `waited`.
     pub fn poll(&mut self, waited: Duration, observed: Observation) -> Verdict {
+        self.note_slow_work(waited, &observed.tasks);
         let service = &observed.service;
         match self.until {
             Until::RolledOut(target) => self.poll_rollout(waited, &observed, target),
@@ -144,6 +149,23 @@ impl Wait {
     fn note_progress(&mut self, waited: Duration, progress: String) {
         if progress != self.last_progress {
             self.last_progress = progress;
+            self.grant(waited, self.timeout);
+        }
+    }
+
+    /// Begins the timeout anew while an image arrives, or tasks move in batches. A pull that repeats is no progress.
+    fn note_slow_work(&mut self, waited: Duration, tasks: &[TaskView]) {
+        let pulls = tasks.iter().filter(|task| task.has_reason(TaskReason::Pulling));
+        let mut stages = Vec::from_iter(pulls.map(|task| format!("{}: {}", task.id, task.message)));
+        let leaving = tasks
+            .iter()
+            .filter(|task| !task.desired && task.state == TaskState::Running)
+            .count();
+        stages.extend((leaving > 0).then(|| format!("{leaving} leaving")));
+
+        let known = self.stages.len();
+        self.stages.extend(stages);
+        if self.stages.len() > known {
             self.grant(waited, self.timeout);
         }
     }

@@ -269,3 +269,23 @@ fn a_wait_with_all_replicas_ready_first_names_the_task_that_has_not_stopped() {
     );
     assert_eq!(error.code.exit(), 5);
 }
+
+#[test]
+fn an_image_that_arrives_postpones_the_deadline_and_a_repeated_pull_does_not() {
+    let mut wait = Wait::new(Until::Ready, Required::All, Duration::from_secs(60));
+    let deadlines = [(10, "1 MB"), (50, "2 MB"), (100, "1 MB")].map(|(seconds, size)| {
+        let mut tasks = fixture::tasks();
+        tasks[0].state = TaskState::Starting;
+        tasks[0].reason = Some(TaskReason::Pulling);
+        tasks[0].message = format!("pulling web: {size}");
+        let observed = Observation {
+            service: fixture::service(),
+            tasks,
+            awaited: AwaitedNodes::default(),
+            stale_nodes: Vec::new(),
+        };
+        wait.poll(Duration::from_secs(seconds), observed);
+        wait.deadline().as_secs()
+    });
+    assert_eq!(deadlines, [70, 110, 110]);
+}

@@ -1,5 +1,6 @@
 //! Foreign names, with a resolver in the host's namespace.
 
+use hickory_proto::rr::rdata::{NS, SOA};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 use super::*;
@@ -132,6 +133,76 @@ fn foreign_names_are_asked_of_the_hosts_resolvers() {
             assert_eq!(udp(&task, name).await, "NXDomain", "{name}");
         }
         assert_eq!(*log.lock().unwrap(), Vec::<String>::new());
+    });
+}
+
+/// A resolver that gives every query an empty reply, which `change` may fill.
+async fn resolver_without_records(address: &str, change: fn(&mut Message)) {
+    let socket = tokio::net::UdpSocket::bind((address, 53)).await.unwrap();
+    tokio::spawn(async move {
+        let mut query = [0; 512];
+        while let Ok((len, from)) = socket.recv_from(&mut query).await {
+            let (mut reply, _) = fake(&query[..len]);
+            reply.answers.clear();
+            change(&mut reply);
+            socket.send_to(&reply.to_vec().unwrap(), from).await.unwrap();
+        }
+    });
+}
+
+#[test]
+fn the_cache_follows_the_hosts_resolvers() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        resolver().await;
+        resolver_without_records("127.0.0.2", |reply| {
+            let soa = SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, 3600);
+            reply.metadata.response_code = ResponseCode::NXDomain;
+            reply.add_authority(Record::from_rdata(Name::root(), 3600, RData::SOA(soa)));
+        })
+        .await;
+        let (server, _tables) = server(lab.file("resolv.conf", "nameserver 127.0.0.2\n"));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+        assert_eq!(udp(&task, "www.example.com.").await, "NXDomain");
+
+        lab.file("resolv.conf", "# corrected\nnameserver 127.0.0.1\n");
+        // netd reads the file once a second.
+        tokio::time::sleep(Duration::from_millis(1100)).await;
+        assert_eq!(udp(&task, "www.example.com.").await, "192.0.2.1");
+    });
+}
+
+#[test]
+fn a_referral_counts_only_if_no_resolver_knows_better() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        resolver().await;
+        resolver_without_records("127.0.0.2", |reply| {
+            reply.metadata.response_code = ResponseCode::NoError;
+            let root_server = NS(Name::from_ascii("ns.example.").unwrap());
+            reply.add_authority(Record::from_rdata(Name::root(), 3600, RData::NS(root_server)));
+        })
+        .await;
+        let (server, _tables) = server(lab.file("resolv.conf", "nameserver 127.0.0.2\nnameserver 127.0.0.1\n"));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+        assert_eq!(udp(&task, "www.example.com.").await, "192.0.2.1");
+        assert_eq!(udp(&task, "broken.example.com.").await, "NoError");
+    });
+}
+
+#[test]
+fn no_query_over_tcp_waits_for_a_slower_one() {
+    let lab = Lab::new();
+    let task = lab.netns("task");
+    lab.host(|| async {
+        resolver().await;
+        let (server, _tables) = server(lab.file("resolv.conf", "options timeout:1 attempts:1\n"));
+        assert!(server.sync(wanted(&[(&task, &[APP])])).await.is_empty());
+        let replies = tcp_by_arrival(&task, &["silent.example.com.", "web.", "www.example.com."]).await;
+        let expected = [(1, "10.77.0.2"), (2, "192.0.2.1"), (0, "ServFail")];
+        assert_eq!(replies, expected.map(|(index, reply)| (index, reply.to_owned())));
     });
 }
 

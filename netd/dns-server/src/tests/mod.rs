@@ -158,6 +158,7 @@ fn table(endpoints: u8) -> Arc<NameTable> {
             unlisted_ports: Vec::new(),
             has_bound_target: false,
             is_beside_gateway: false,
+            has_served: false,
             extras: Default::default(),
         })
         .collect();
@@ -219,8 +220,16 @@ fn connect() -> io::Result<TcpStream> {
     Ok(stream)
 }
 
+/// Sends all queries on one connection, and returns the replies in the order of the queries.
 async fn tcp(path: &Path, names: &[&str]) -> Vec<String> {
-    let queries: Vec<Vec<u8>> = names.iter().map(|n| question(n, 9, 1232)).collect();
+    let mut replies = tcp_by_arrival(path, names).await;
+    replies.sort();
+    replies.into_iter().map(|(_, reply)| reply).collect()
+}
+
+/// Like [`tcp`], but returns the replies as they arrive, each with the index of its query.
+async fn tcp_by_arrival(path: &Path, names: &[&str]) -> Vec<(u8, String)> {
+    let queries: Vec<Vec<u8>> = (0..).zip(names).map(|(id, name)| question(name, id, 1232)).collect();
     inside(path, move || {
         let mut stream = connect().unwrap();
         for q in &queries {
@@ -232,7 +241,7 @@ async fn tcp(path: &Path, names: &[&str]) -> Vec<String> {
             stream.read_exact(&mut len).unwrap();
             let mut message = vec![0; u16::from_be_bytes(len).into()];
             stream.read_exact(&mut message).unwrap();
-            short(&message)
+            (message[1], short(&message))
         };
         queries.iter().map(|_| read()).collect()
     })

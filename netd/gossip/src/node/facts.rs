@@ -155,7 +155,8 @@ impl GossipNode {
             .filter(|(id, verdict)| match self.health.health_of(**id) {
                 // Only a silent netd leads to these findings, so they are outdated once it answers.
                 NodeHealth::Ready => {
-                    !verdict.fault.is_some_and(Fault::means_node_down) && verdict.ended.is_empty() && !verdict.is_locked
+                    let names_endpoints = !verdict.ended.is_empty() || !verdict.unwatched.is_empty();
+                    !verdict.fault.is_some_and(Fault::means_node_down) && !names_endpoints && !verdict.is_locked
                 }
                 NodeHealth::DaemonDown => true,
                 NodeHealth::Down | NodeHealth::Unknown => false,

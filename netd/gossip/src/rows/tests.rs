@@ -91,6 +91,7 @@ pub(crate) fn endpoint() -> EndpointRow {
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     }
 }
@@ -182,6 +183,7 @@ fn the_largest_row_fits_a_packet() {
         unlisted_ports: vec![(Proto::Tcp, 65_000); EndpointRow::MAX_UNLISTED],
         has_bound_target: true,
         is_beside_gateway: true,
+        has_served: true,
         extras,
         service: Some(name(&"s".repeat(63))),
         ..endpoint()

@@ -13,6 +13,9 @@
 //! no evidence, and the silence of a promised witness then counts only against a node that hangs.
 //!
 //! A node that was down stays down until its netd, its witness or one of its tasks answers.
+//!
+//! Many tasks cannot be knocked at: they have no TCP port, or this node has no endpoint on their network. While the
+//! witness is silent too, their end would go unnoticed. So they are *unwatched*, and balancing prefers other backends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -225,6 +228,16 @@ impl Inquiry {
         }
     }
 
+    /// Whether nothing would show that the endpoint's task has ended.
+    ///
+    /// The backends of other runners and orchestrators have no witness to lose, and so keep their share while netd is
+    /// stopped. The exception is a node that has not reported since a restore, because it may have left the cluster.
+    fn is_unwatched(&self, intent: &Intent, endpoint: &EndpointFact<'_>) -> bool {
+        self.unanswered_questions >= MIN_FAILED_ROUNDS
+            && self.knocks.get(&task_of(endpoint)) != Some(&KnockResult::Answered)
+            && (is_witnessed(intent, endpoint) || intent.fields.node(endpoint.node).unmet)
+    }
+
     /// Whether netd-run is silent, and it or a task would have answered if the node worked.
     fn misses_expected_answer(&self, hangs: bool) -> bool {
         if self.unanswered_questions < MIN_FAILED_ROUNDS {
@@ -274,9 +287,11 @@ impl Inquiry {
         } else {
             None
         };
+        let unwatched = endpoints.iter().filter(|endpoint| self.is_unwatched(intent, endpoint));
         Verdict {
             fault,
             ended,
+            unwatched: unwatched.map(|endpoint| endpoint.id.clone()).collect(),
             is_locked: self.locked_rounds_left > 0,
             ..Verdict::default()
         }

@@ -8,7 +8,7 @@ use model::{
 
 use super::*;
 use crate::{
-    facts::{Facts, endpoints_of, is_usable},
+    facts::{Facts, endpoints_of, is_unwatched, is_usable},
     membership::Silence,
     testing::members,
 };
@@ -75,6 +75,7 @@ impl World {
                 unlisted_ports: Vec::new(),
                 has_bound_target: false,
                 is_beside_gateway: false,
+                has_served: false,
                 extras: Default::default(),
             });
             let key = RowKey::Endpoint(EndpointId::task(service, slot));
@@ -217,6 +218,42 @@ fn each_event_leads_to_this_fault_within_seven_seconds_and_to_no_other() {
         for second in 7..60 {
             assert_eq!(world.run(1).verdict(PEER).fault, *fault, "{what}, after {second} s");
         }
+    }
+}
+
+#[test]
+fn a_task_whose_end_would_go_unnoticed_is_avoided_unless_it_is_the_last() {
+    fn give_to_another_runner(world: &mut World) -> &mut World {
+        let name = world.intent.services.keys().next().unwrap().clone();
+        world.intent.services.get_mut(&name).unwrap().spec.runner = "mine".parse().ok();
+        world
+    }
+    #[rustfmt::skip]
+    let table: &[(&str, Event, bool)] = &[
+        ("netd-run answers for it", |w| _ = w.stops().witness(true, false), false),
+        ("it answers knocks", |w| w.stops().knock = Some(KnockResult::Answered), false),
+        ("this node cannot knock", |w| _ = w.stops(), true),
+        ("policy blocks the knock", |w| w.stops().knock = Some(KnockResult::Blocked), true),
+        ("netd-run is back", |w| _ = w.stops().run(9).witness(true, false), false),
+        ("netd is back", |w| w.stops().run(9).silent.clear(), false),
+        ("it is the last backend", |w| w.stops().facts.rows = [(PEER, w.facts.rows[&PEER].clone())].into_iter().collect(), false),
+        ("it has another runner", |w| _ = give_to_another_runner(w).stops(), false),
+        ("on a node that a restore has not met", |w| give_to_another_runner(w).stops().intent.fields.nodes.or_default(PEER).unmet = true, true),
+    ];
+    for (what, event, is_avoided) in table {
+        let mut world = World::new(3);
+        event(&mut world);
+        assert_eq!(world.run(10).verdict(PEER).fault, None, "{what}");
+
+        let mut facts = world.facts.clone();
+        facts.verdicts = world.judge.verdicts().clone();
+        spare_last_backends(&mut facts, |_| vec![ME, PEER, THIRD]);
+        let task = endpoints_of(&facts, PEER).next().unwrap();
+        assert_eq!(is_unwatched(&facts, task), *is_avoided, "{what}");
+        assert!(
+            is_usable(&facts, task),
+            "{what}: it keeps its names and its open connections"
+        );
     }
 }
 

@@ -54,11 +54,16 @@ async fn check_routes(
 
     // The cluster's first route creates the proxy, whose ports must be free.
     if has_routes(spec) && !netd_https::has_routes(&intent) && proxy::find(&intent).is_none() {
-        for port in proxy::initial_spec()?.publish {
-            state.manager.check_port_free(port).await.map_err(|e| ApiError {
-                message: format!("{PROXY} cannot serve HTTPS: {}", e.message),
-                ..e
-            })?;
+        let proxy = proxy::initial_spec()?;
+        for port in &proxy.publish {
+            state
+                .manager
+                .check_port_free(name, &proxy, *port, &[])
+                .await
+                .map_err(|e| ApiError {
+                    message: format!("{PROXY} cannot serve HTTPS: {}", e.message),
+                    ..e
+                })?;
         }
     }
     Ok(())
@@ -75,13 +80,18 @@ pub async fn admit(
     check_secrets(state, name, spec)
 }
 
-/// Warns of passwords that are probably not what the user has meant.
-pub fn password_warnings(state: LeaderState<'_>, name: &Name, spec: &ServiceSpec) -> Vec<String> {
+/// Warns of passwords that are probably not what the user has meant. The cluster's first route also warns if only one
+/// node will serve it.
+pub fn warnings(state: LeaderState<'_>, name: &Name, spec: &ServiceSpec) -> Vec<String> {
     if !has_routes(spec) {
         return Vec::new();
     }
     let stored = state.with(Stored::of);
-    check::password_warnings(&stored.intent, &stored, name, spec)
+    let mut warnings = check::password_warnings(&stored.intent, &stored, name, spec);
+    if !netd_https::has_routes(&stored.intent) {
+        warnings.extend(proxy::check_redundancy(&stored.intent).map(|problem| problem.to_string()));
+    }
+    warnings
 }
 
 /// Checks that the routes of a service's previous specification are still valid.

@@ -12,6 +12,7 @@ mod leader_state;
 mod released_guards;
 pub mod writes;
 
+use cluster::state::check_sizes;
 use model::{ApiError, Name, ServiceSpec};
 use netd_deployments::guards::{
     admission::{self, SideEffects},
@@ -53,7 +54,7 @@ pub async fn admit(
         SideEffects::Refuse
     };
     warnings.extend(admission::admit_service(&intent, name, spec, side_effects)?);
-    warnings.extend(https::password_warnings(state, name, spec));
+    warnings.extend(https::warnings(state, name, spec));
     Ok(warnings)
 }
 
@@ -67,6 +68,7 @@ pub fn apply_guards(
     base: &ServiceSpec,
     query: CheckQuery,
 ) -> Result<(Vec<String>, Option<String>), ApiError> {
+    check_sizes(&state.intent(), name, spec)?;
     let warnings = labels::apply_narrowing_labels(spec, base)?;
     released::drop_outdated_note(spec, base);
 
@@ -84,6 +86,7 @@ pub fn apply_guards(
 /// Like [`admit`], for the preview of one service. Its client may have left out the ports and routes that the service
 /// has yet to take from another, and its secrets need not exist.
 pub async fn preview(state: LeaderState<'_>, name: &Name, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    check_sizes(&state.intent(), name, spec)?;
     let stored = state.intent().services.get(name).map(|stored| stored.spec.clone());
     labels::apply_narrowing_labels(spec, &stored.unwrap_or_default())?;
     admit_options(state, name, spec).await?;

@@ -59,10 +59,9 @@ impl<'a> ServiceChange<'a> {
         task_check::before_create(&self.member, name, &mut spec, stored, query).await?;
         spec.behaviour = cluster::behaviour::to_store(&spec, stored);
 
-        for port in &spec.publish {
-            manager.check_port_free(*port).await?;
-        }
-        manager.check_ranges_free(name, &spec, &[]).await?;
+        manager
+            .check_new_ports_free(name, &spec, &ServiceSpec::default())
+            .await?;
         find_new_volumes(self.daemon, name, &spec, stored).await?;
         if !query.deploys_whole_file() {
             cluster::volumes::note_waiting_successors(&LeaderState::of_log(manager).intent(), name, &mut spec);

@@ -98,7 +98,7 @@ async fn create_proxy(
         .await
         .map_err(with_settings_hint)?;
     for port in &spec.publish {
-        manager.check_port_free(*port).await?;
+        manager.check_port_free(&name, &spec, *port, &[]).await?;
     }
 
     if stored.of_managers(AccountKey::SECRET).is_none() {

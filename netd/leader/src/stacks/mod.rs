@@ -42,6 +42,7 @@ use model::{
     ApiError, Code, Name, STACK_LABEL,
     api::{DeploymentState, DeploymentView, StackSpec},
     format,
+    limits::MAX_OPEN_DEPLOYMENTS,
 };
 use netd_lifecycle::{Daemon, MemberLocal};
 use netd_util::shell::Word;
@@ -54,8 +55,6 @@ use crate::{leading::SharedState, log_writes::commit, volumes::leader::Leader};
 
 /// The longest name of a stack, in bytes.
 const MAX_NAME: usize = 255;
-/// The most deployments of one stack that wait or run.
-const MAX_OPEN: usize = 16;
 
 /// Held while the deployments of a stack are changed. A hash of its name chooses one.
 static LOCKS: [Mutex<()>; 256] = [const { Mutex::const_new(()) }; 256];
@@ -118,8 +117,8 @@ async fn take(
     let manager = &leader.manager;
     let ahead = store::list_open(manager, stack);
     let is_its_turn = ahead.is_empty() || options.is_dry_run;
-    if !is_its_turn && ahead.len() >= MAX_OPEN {
-        let message = format!("{MAX_OPEN} deployments of {stack} wait or run already");
+    if !is_its_turn && ahead.len() >= MAX_OPEN_DEPLOYMENTS {
+        let message = format!("{MAX_OPEN_DEPLOYMENTS} deployments of {stack} wait or run already");
         return Err(ApiError::new(
             Code::Conflict,
             message,
@@ -143,6 +142,9 @@ async fn take(
             let mut request = parts::assemble(&leader.member, stack, request)?;
             complete_request(stack, &mut request)?;
             let (stored, intent) = manager.store.with(|state| (state.files().clone(), state.intent()));
+            for (name, service) in &request.services {
+                cluster::state::check_sizes(&intent, name, &service.spec)?;
+            }
             let commands = files::take_files(&mut request, &stored, &intent, &mut head)?;
             (Work::Deploy(Box::new(request)), commands)
         }

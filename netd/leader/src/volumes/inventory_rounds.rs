@@ -12,6 +12,8 @@ use std::{
 use cluster::volumes;
 use model::{Intent, Name, NodeId, api::TaskState, data_rules::DataRules, format, intent::Service};
 use netd_gossip::facts::is_forwarding;
+use netd_manager::{InventoriedRuns, SlotRun};
+use netd_util::IgnorePoison;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::{
@@ -21,19 +23,11 @@ use super::{
     task_inventory::{self, TaskQuery},
 };
 
-/// One slot on one node, made from one version of its service.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Run {
-    slot: u32,
-    node: NodeId,
-    generation: u64,
-}
-
 /// A run that its node has started.
 #[derive(Clone, PartialEq)]
 struct StartedTask {
     service: Name,
-    run: Run,
+    run: SlotRun,
     state: TaskState,
 }
 
@@ -42,12 +36,12 @@ pub(super) struct InventoryRounds {
     /// The intent that `pending` was derived from.
     last_intent: Arc<Intent>,
     /// The runs that still need an inventory. No entry is empty.
-    pending: BTreeMap<Name, BTreeSet<Run>>,
-    done: BTreeMap<Name, BTreeSet<Run>>,
+    pending: BTreeMap<Name, BTreeSet<SlotRun>>,
+    done: InventoriedRuns,
     poller: NodePoller<Vec<StartedTask>>,
-    finished_sender: UnboundedSender<(Name, Run)>,
+    finished_sender: UnboundedSender<(Name, SlotRun)>,
     /// Receives the runs whose inventory a background job has completed.
-    finished: UnboundedReceiver<(Name, Run)>,
+    finished: UnboundedReceiver<(Name, SlotRun)>,
 }
 
 impl Default for InventoryRounds {
@@ -56,7 +50,7 @@ impl Default for InventoryRounds {
         InventoryRounds {
             last_intent: Arc::default(),
             pending: BTreeMap::new(),
-            done: BTreeMap::new(),
+            done: InventoriedRuns::new(),
             poller: NodePoller::default(),
             finished_sender,
             finished,
@@ -79,6 +73,7 @@ impl InventoryRounds {
         }
 
         self.track_runs(intent);
+        *leader.manager.inventoried.lock().ignore_poison() = self.done.clone();
         self.poll_started_tasks(leader, intent);
     }
 
@@ -86,7 +81,7 @@ impl InventoryRounds {
     fn track_runs(&mut self, intent: &Arc<Intent>) {
         while let Ok((name, run)) = self.finished.try_recv() {
             if self.pending.get_mut(&name).is_some_and(|pending| pending.remove(&run)) {
-                self.done.entry(name).or_default().insert(run);
+                self.done.or_default(name).insert(run);
             }
         }
         if self.last_intent.revision != intent.revision {
@@ -142,7 +137,7 @@ impl InventoryRounds {
         let mut started = BTreeMap::<NodeId, Vec<_>>::new();
         for (name, pending) in &self.pending {
             for task in leader.manager.tasks(name, &facts) {
-                let run = Run {
+                let run = SlotRun {
                     slot: task.slot,
                     node: task.node,
                     generation: task.generation,
@@ -173,7 +168,7 @@ fn start_inventory(
     intent: &Intent,
     node: NodeId,
     tasks: Vec<StartedTask>,
-    finished: UnboundedSender<(Name, Run)>,
+    finished: UnboundedSender<(Name, SlotRun)>,
 ) -> Job {
     let queries = Vec::from_iter(tasks.iter().filter_map(|task| {
         let service = intent.services.get(&task.service)?;
@@ -207,7 +202,7 @@ pub(super) fn needs_inventory(intent: &Intent, name: &Name, service: &Service) -
 }
 
 /// Returns the runs of a service. That includes a job's ended slots, which may have run between two rounds.
-fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run> {
+fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<SlotRun> {
     // A task may start on a node that it is leaving, as after a drain during the pull of its image.
     let held = [&intent.placements, &intent.leaving].map(|by_service| by_service.get(name));
     // A job keeps its unnamed volumes only if it sets the policy itself, and not by the cluster's default.
@@ -222,7 +217,7 @@ fn current_runs(intent: &Intent, name: &Name, service: &Service) -> BTreeSet<Run
     for (&node, slots) in held.into_iter().flatten().flatten().chain(ended) {
         // The additional task of a start-first update has no data of its own.
         let regular = slots.iter().filter(|slot| !volumes::is_surge(service, *slot));
-        runs.extend(regular.map(|slot| Run {
+        runs.extend(regular.map(|slot| SlotRun {
             slot,
             node,
             generation: service.template(slot).1,
@@ -296,7 +291,7 @@ mod tests {
     }
 
     fn finish_inventory(rounds: &InventoryRounds, slot: u32) {
-        let run = Run {
+        let run = SlotRun {
             slot,
             node: NodeId(slot.into()),
             generation: 0,

@@ -9,7 +9,10 @@ use std::{
 };
 
 use netd_raft::log::Disk;
-use nix::fcntl::{Flock, FlockArg};
+use nix::{
+    errno::Errno,
+    fcntl::{FallocateFlags, Flock, FlockArg, fallocate},
+};
 
 /// Suffix of a file that is still being created.
 const TEMP_SUFFIX: &str = ".new";
@@ -131,6 +134,11 @@ fn write_zero_padded(path: &Path, head: &[u8], len: u64) -> io::Result<()> {
         .truncate(true)
         .mode(0o600)
         .open(path)?;
+    // A full disk shows here, before any zero is written. Other errors mean that the file system cannot reserve room.
+    let reserved = fallocate(&file, FallocateFlags::empty(), 0, len.try_into().unwrap_or_default());
+    if let Err(full @ (Errno::ENOSPC | Errno::EDQUOT)) = reserved {
+        return Err(full.into());
+    }
     file.write_all(head)?;
 
     let mut left = len.saturating_sub(head.len() as u64);

@@ -235,11 +235,12 @@ impl<D: Disk> RaftNode<D> {
             })
             .collect();
 
+        let heard_leader = self.stalled.as_ref().and_then(|stall| stall.heard_leader);
         Status {
             id: self.peer.id(),
             term: status.term,
-            leader: status.leader,
-            leads: status.leads,
+            leader: heard_leader.map(|(_, id)| id).or(status.leader),
+            leads: status.leads && heard_leader.is_none(),
             last_index: status.last_index,
             commit: status.commit,
             applied: status.applied,

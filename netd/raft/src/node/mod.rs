@@ -38,13 +38,13 @@ use std::{
 
 use cluster::state::{FOUNDER, State};
 use netd_util::{
-    IgnorePoison,
+    Backoff, IgnorePoison,
     fault_injection::{self, Mutant},
 };
 
 use crate::{
     log::{self, Disk, Log},
-    peer::{self, Conf, HardState, RaftError, RaftPeer, Ready, Snapshot, Start},
+    peer::{self, Conf, HardState, MessageKind, RaftError, RaftPeer, Ready, Snapshot, Start},
 };
 pub use members::MAX_LAG;
 use pace::Pace;
@@ -57,6 +57,8 @@ pub use types::{Input, Limits, MemberStatus, Options, Output, RaftNodeError, Req
 const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Retry delay for a snapshot after a full disk.
 const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Retry delays for a write after a full disk. The first ones are short, so that a brief shortage costs no election.
+const WRITE_RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_millis(500));
 
 /// One manager's log, Raft peer and state machine.
 pub struct RaftNode<D> {
@@ -80,13 +82,22 @@ pub struct RaftNode<D> {
     entries_since_snapshot: u64,
     bytes_since_snapshot: usize,
     /// A write blocked by a full disk.
-    stalled: Option<Ready>,
+    stalled: Option<Stall>,
     /// When to retry a snapshot that failed on a full disk.
     retry_snapshot_at: Option<Duration>,
     failed: bool,
     /// For a planted fault: the state before the last command.
     #[cfg(feature = "mutants")]
     state_before_last_command: State,
+}
+
+/// A write that waits for room on the disk. Raft gets no input meanwhile.
+struct Stall {
+    ready: Ready,
+    retry_at: Duration,
+    backoff: Backoff,
+    /// The term and Raft id of the newest leader whose messages were dropped.
+    heard_leader: Option<(u64, u64)>,
 }
 
 /// A snapshot under way to another manager.
@@ -399,8 +410,14 @@ impl<D: Disk> RaftNode<D> {
         if self.read().is_raft_id_retired(from) && !fault_injection::on(Mutant::HearRemoved) {
             return refused("its sender was removed");
         }
-        if self.is_stalled() {
-            // Drop the message: nothing can be written, so nothing may be promised.
+        if let Some(stall) = &mut self.stalled {
+            // Drop the message: nothing can be written, so nothing may be promised. But note who leads, so that
+            // clients' changes can be passed on. The others replace a stalled leader within an election timeout.
+            let known_term = stall.heard_leader.map_or(self.peer.term(), |(term, _)| term);
+            if message.kind == MessageKind::Heartbeat && message.term >= known_term {
+                stall.heard_leader = Some((message.term, from));
+                self.pending.fail_all(Some(from));
+            }
             return Ok(());
         }
 

@@ -14,7 +14,7 @@ use netd_util::{
     fault_injection::{self, Mutant},
 };
 
-use super::{Output, RaftNode, RaftNodeError, SNAPSHOT_RETRY_DELAY, SnapshotTransfer};
+use super::{Output, RaftNode, RaftNodeError, SNAPSHOT_RETRY_DELAY, SnapshotTransfer, Stall, WRITE_RETRY};
 use crate::{
     log::{Disk, LogError},
     peer::{Entry, EntryBody, Message, MessageKind, RaftError, Ready, Snapshot},
@@ -27,7 +27,7 @@ const ENTRY_OVERHEAD: usize = 32;
 
 impl<D: Disk> RaftNode<D> {
     /// Processes all inputs so far and emits the outputs. After an error the disk's content is unknown and the process
-    /// must exit; earlier outputs remain valid. A full disk is not an error: each call retries the write.
+    /// must exit; earlier outputs remain valid. A full disk is not an error: later calls retry the write.
     pub fn process_ready(&mut self, now: Duration, out: &mut impl FnMut(Output)) -> Result<(), RaftNodeError> {
         if self.failed {
             return Err(RaftNodeError::Failed);
@@ -38,10 +38,10 @@ impl<D: Disk> RaftNode<D> {
     }
 
     fn drain_ready(&mut self, now: Duration, out: &mut impl FnMut(Output)) -> Result<(), RaftNodeError> {
-        loop {
-            let ready = match self.stalled.take() {
-                Some(ready) => Some(ready),
-                None => self.peer.ready()?,
+        while self.stalled.as_ref().is_none_or(|stall| now >= stall.retry_at) {
+            let (ready, mut backoff, heard_leader) = match self.stalled.take() {
+                Some(stall) => (Some(stall.ready), stall.backoff, stall.heard_leader),
+                None => (self.peer.ready()?, WRITE_RETRY, None),
             };
             let Some(mut ready) = ready else {
                 self.update_leadership(now);
@@ -57,14 +57,17 @@ impl<D: Disk> RaftNode<D> {
 
             self.send(now, std::mem::take(&mut ready.messages), out);
             match self.write(&ready) {
-                Ok(()) => {}
+                Ok(()) => self.finish_ready(now, ready, out)?,
                 Err(RaftNodeError::Log(LogError::Full { .. })) => {
-                    self.stalled = Some(ready);
-                    break;
+                    self.stalled = Some(Stall {
+                        ready,
+                        retry_at: now + backoff.next_delay(),
+                        backoff,
+                        heard_leader,
+                    });
                 }
                 Err(e) => return Err(e),
             }
-            self.finish_ready(now, ready, out)?;
         }
 
         if !self.is_stalled() {
@@ -282,7 +285,8 @@ impl<D: Disk> RaftNode<D> {
         });
         self.log.save(&snapshot)?;
 
-        let keep_from = index.saturating_sub(self.limits.retain);
+        let by_count = index.saturating_sub(self.limits.retain);
+        let keep_from = by_count.max(self.peer.last_index_beyond(index, self.limits.octets));
         self.peer.snapshotted(snapshot, keep_from);
         self.log.compact(keep_from)?;
         self.entries_since_snapshot = 0;

@@ -24,7 +24,8 @@ pub struct Limits {
     pub entries: u64,
     /// Bytes of commands that also trigger a snapshot, at least 1. Default 16 MiB.
     pub octets: usize,
-    /// Entries kept before a snapshot. A manager that lags further gets the snapshot. Default 5,000.
+    /// Entries kept before a snapshot, as far as they fit into `octets`. A manager that lags further gets the snapshot.
+    /// Default 5,000.
     pub retain: u64,
 }
 
@@ -183,7 +184,7 @@ pub struct Status {
     pub conf: Conf,
     /// The other members, by Raft id.
     pub members: Vec<MemberStatus>,
-    /// Its disk is full: nothing can be changed through it until there is room.
+    /// Its disk is full, so it stores no change until there is room.
     pub disk_full: bool,
     /// The election timeout is between `ELECTION_TICKS` and twice as many ticks.
     pub tick_ms: u64,

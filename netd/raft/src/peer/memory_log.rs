@@ -66,6 +66,16 @@ impl MemoryLog {
         self.entries.get(at).cloned()
     }
 
+    pub(super) fn last_index_beyond(&self, index: u64, bytes: usize) -> u64 {
+        let mut total = 0;
+        let mut newest_first = self.entries.iter().rev().skip_while(|entry| entry.index > index);
+        let beyond = newest_first.find(|entry| {
+            total += entry.data.len();
+            total > bytes
+        });
+        beyond.map_or(self.base_index, |entry| entry.index)
+    }
+
     /// Appends entries, replacing any at the same or a later index.
     pub(super) fn append(&mut self, entries: Vec<pb::Entry>) {
         if let Some(first) = entries.first() {

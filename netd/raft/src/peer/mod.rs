@@ -438,6 +438,11 @@ impl RaftPeer {
         memory.compact(compact);
     }
 
+    /// Counts `bytes` of entries back from `index`, and returns the index of the newest entry that does not fit.
+    pub fn last_index_beyond(&self, index: u64, bytes: usize) -> u64 {
+        self.node.store().last_index_beyond(index, bytes)
+    }
+
     /// Whether a member waits for a snapshot newer than the last: then the shell makes one.
     pub fn wants_snapshot(&self) -> bool {
         self.node.store().wanted.get()

@@ -180,9 +180,7 @@ fn destination_marks(sandbox: &Sandbox) -> BTreeMap<rules::Destination, u32> {
     for (vip, vip_marks) in &sandbox.vips {
         if let Some(mark) = vip_marks.other {
             marks.insert(destination(*vip, Proto::Tcp, None), mark);
-            if sandbox.sctp_vips.contains(vip) {
-                marks.insert(destination(*vip, Proto::Sctp, None), mark);
-            }
+            marks.insert(destination(*vip, Proto::Sctp, None), mark);
         }
         if let Some(mark) = vip_marks.other_udp.or(vip_marks.other) {
             marks.insert(destination(*vip, Proto::Udp, None), mark);
@@ -352,6 +350,7 @@ mod tests {
             (vip, 6, None, VIP_MARKS),
             (vip, 6, Some(80), 1),
             (vip, 17, None, VIP_MARKS),
+            (vip, 132, None, VIP_MARKS),
             (node, 6, Some(80), 1),
         ];
         assert_eq!(found.len(), wanted.len());
@@ -360,7 +359,7 @@ mod tests {
         let on_internal_network = &sandbox_rules(&desired(true), &lowered)[&vni].marks;
         assert_eq!(
             Vec::from_iter(on_internal_network.keys().map(|to| to.address)),
-            [vip; 3]
+            [vip; 4]
         );
     }
 }

@@ -259,7 +259,7 @@ impl KernelHandles {
     /// Whether something that raises no event needs a pass: another program's change to our objects, or the first
     /// traffic.
     pub fn poll_for_changes(&mut self) -> bool {
-        let switches_changed = self.parts.forwarding.have_switches_changed();
+        let switches_changed = self.parts.forwarding.has_ipv6_switch_changed();
         if switches_changed {
             self.request_resync();
         }

@@ -221,6 +221,9 @@ impl Parts {
         outcome
             .lasting_problems
             .extend_from_slice(self.foreign_chains.obstacles());
+        outcome
+            .lasting_problems
+            .extend(self.foreign_chains.describe_redirects(pass.intent));
         Ok(())
     }
 

@@ -418,10 +418,10 @@ impl PassLoop {
 
     /// Runs one pass with the current inputs, and publishes its status.
     fn pass(&mut self) -> PassEnd {
+        let began = Instant::now();
         self.needs_whole_pass = false;
         self.choose_resync();
 
-        let began = Instant::now();
         let intent = self.inputs.intent.borrow().clone();
         let facts = self.inputs.facts.borrow().clone();
         let former_endpoints = self.endpoints.clone();
@@ -457,7 +457,7 @@ impl PassLoop {
             PassEnd::Failed
         };
         log_outcome(&outcome, &before, intent.revision, began);
-        self.publish_status(outcome, &before, &intent, facts);
+        self.publish_status(outcome, &before, &intent, facts, began);
         self.applied_intent = Some(intent);
         if self.endpoints != former_endpoints {
             self.paused_until = Instant::now() + pause_after_local_change(self.endpoints.len());

@@ -119,6 +119,7 @@ impl PassLoop {
         before: &Reconciled,
         intent: &Intent,
         facts: Arc<Facts>,
+        began: Instant,
     ) {
         let is_applied = outcome.problems.is_empty();
         for id in &self.ended {
@@ -134,6 +135,7 @@ impl PassLoop {
         let status = Reconciled {
             // A single endpoint's problem, such as a vanished namespace, does not hold the revision back.
             applied: if is_applied { intent.revision } else { before.applied },
+            began: Some(began),
             tried: intent.revision,
             held,
             writes: KernelWrites {

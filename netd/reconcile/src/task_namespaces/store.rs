@@ -26,7 +26,14 @@ impl HandoverStore {
         let boot = kernel::netns::boot_id()?;
         let mut records = BTreeMap::new();
         for file in fs::read_dir(&directory).into_iter().flatten().flatten() {
-            let bytes = fs::read(file.path()).unwrap_or_default();
+            // An error of the system says nothing about the record, so the file stays.
+            let bytes = match fs::read(file.path()) {
+                Ok(bytes) => bytes,
+                Err(error) => {
+                    tracing::warn!(file = ?file.path(), "cannot read the record of a task's namespace: {error}");
+                    continue;
+                }
+            };
             match serde_json::from_slice::<StoredRecord>(&bytes) {
                 Ok((written_in, netns, record)) if written_in == boot => {
                     records.insert(netns, record);
@@ -79,5 +86,26 @@ impl HandoverStore {
             self.unsaved.pop_first();
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_record_is_deleted_and_one_that_cannot_be_opened_stays() {
+        let directory = std::env::temp_dir().join(format!("netd-handovers-{}", std::process::id()));
+        let mut store = HandoverStore::open(directory.clone()).unwrap();
+        store.insert(Path::new("/run/netns/box"), Handover::default());
+        store.save().unwrap();
+        let (damaged, failing) = (directory.join("damaged.json"), directory.join("failing.json"));
+        fs::write(&damaged, "[").unwrap();
+        // Opening a link to itself fails for root too.
+        std::os::unix::fs::symlink(&failing, &failing).unwrap();
+
+        assert_eq!(HandoverStore::open(directory.clone()).unwrap().all(), store.all());
+        assert!(failing.is_symlink() && !damaged.exists());
+        fs::remove_dir_all(directory).unwrap();
     }
 }

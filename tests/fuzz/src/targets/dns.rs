@@ -112,7 +112,6 @@ pub(super) fn open_upstream(octets: &[u8]) {
             keep_name_alive(&mut out);
 
             let _ = systemd_stub::judge(&foreign, Some(&a));
-            foreign.reply(&systemd_stub::shorten_denial(a), 1, &mut out);
         }
     }
 }

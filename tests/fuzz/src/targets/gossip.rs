@@ -103,6 +103,7 @@ fn sample_rows() -> Vec<Row> {
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     };
     let mut extended = endpoint.clone();
@@ -114,6 +115,7 @@ fn sample_rows() -> Vec<Row> {
     extended.unlisted_ports = vec![(model::Proto::Tcp, 443), (model::Proto::Sctp, 9)];
     extended.has_bound_target = true;
     extended.is_beside_gateway = true;
+    extended.has_served = true;
     let node = NodeRow {
         hostname: "host2".into(),
         gossip: member(2).addr,

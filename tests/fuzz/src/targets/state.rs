@@ -272,6 +272,22 @@ fn volumes_and_restores() -> Vec<Command> {
         service: sure("named".parse()),
         revision: 9,
     });
+    all.push(Command::Move(sure(serde_json::from_str(
+        r#"{"service":"named","to":{"2":[[1,1]]},"begin":[[2,2]],"end":[[3,3]]}"#,
+    ))));
+    all.push(Command::AvoidAfterFailures {
+        service: sure("named".parse()),
+        node: NodeId(1),
+        slot: 1,
+        attempts: 3,
+    });
+    all.push(Command::DropFirst {
+        slots: [1].into_iter().collect(),
+        command: Box::new(Command::Scale {
+            name: sure("named".parse()),
+            replicas: 1,
+        }),
+    });
     all.push(Command::Meet {
         node: NodeId(1),
         survivor: sure(serde_json::from_str(

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster::{
-    job,
+    job, moves,
     node_monitor::{HealthView, MonitorAction, NodeMonitor},
-    rollout::{self, ObservedTask, Rollouts, SlotNode},
+    rollout::{self, MoveBatches, ObservedTask, Rollouts, SlotNode},
     site_order,
     state::{Command, JobEnds},
     volumes::{VolumeChange, slots_in_circle},
@@ -26,6 +26,7 @@ use crate::node::product::volume_rounds;
 pub(crate) struct LeaderMemory {
     monitor: NodeMonitor,
     rollouts: Rollouts,
+    move_batches: MoveBatches,
     /// The running deployments, by their numbers.
     pub(super) turns: BTreeMap<u64, Turn>,
     questions: volume_rounds::Questions,
@@ -137,7 +138,7 @@ impl World {
         let intent = self.intent();
         self.leader.rollouts.retain(&intent.services);
         for (name, service) in &intent.services {
-            if !Rollouts::needs_step(service, intent.leaving.contains_key(name)) {
+            if !Rollouts::needs_step(service, moves::has_moves(&intent, name)) {
                 self.leader.rollouts.forget(name);
                 continue;
             }
@@ -149,7 +150,22 @@ impl World {
             if !self.leader.overlooks_circles {
                 self.leader.rollouts.slots_in_circle = slots_in_circle(&intent, name);
             }
-            for command in self.leader.rollouts.step(self.now, name, &service, &slots).commands {
+            self.leader.rollouts.begun_moves = moves::begun_slots(&intent, name);
+            let mut step = self.leader.rollouts.step(self.now, name, &service, &slots);
+
+            let has_known_volumes = |slot, node| {
+                let node = &self.nodes[&node];
+                node.processes.contains_key(&EndpointId::task(name, slot))
+                    && volume_rounds::take_inventory(&intent, node).is_none()
+            };
+            let can_start = |node| self.nodes[&node].is_reachable();
+            let new_nodes = self
+                .state
+                .choose_nodes(name, &step.batch(), has_known_volumes, can_start);
+            self.leader
+                .move_batches
+                .step(self.now, &intent, name, &slots, new_nodes, &mut step);
+            for command in step.commands {
                 if self.commit(command).is_err() {
                     self.leader.rollouts.forget(name);
                     break;
@@ -199,6 +215,7 @@ fn observe_task(status: &TaskStatus) -> ObservedTask {
         process: status.pid,
         declined: status.is_declined(),
         check_undecided: false,
+        is_pulling: false,
         awaits_data: status.has_reason(TaskReason::AwaitsData),
         over: status.exhausted,
         message: status.message.clone(),

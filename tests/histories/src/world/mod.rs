@@ -303,6 +303,7 @@ fn endpoint_of(id: &EndpointId) -> EndpointRow {
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     }
 }

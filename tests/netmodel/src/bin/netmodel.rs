@@ -23,7 +23,7 @@ enum Mode {
     Table(table::Args),
     /// Random changes, rollbacks, drains and stops of netd, under open flows.
     Walk(walk::Args),
-    /// A short, fixed walk through a host's ban, both kinds of rollback, and a stopped netd.
+    /// A short, fixed walk through an unready task, a host's ban, both kinds of rollback, and a stopped netd.
     Tour(walk::TourArgs),
 }
 

@@ -2,6 +2,7 @@
 
 mod flows;
 mod judge;
+mod lapse;
 mod mismatch;
 mod packets;
 mod promises;

@@ -189,6 +189,7 @@ impl Checker {
                     _ => Ok(mismatches),
                 }
             }
+            (Operation::Lapse(id, lapse), None) => self.check_lapse(id, lapse),
             (Operation::FailUpdate(..) | Operation::UndoUpdate(..), None) => {
                 self.update_and_return(operation, steps, flows)
             }

@@ -1,7 +1,7 @@
-//! The tour: a short walk through rollbacks, a stopped daemon and a host's ban, with a fixed placement.
+//! The tour: a short walk through an unready task, rollbacks, a stopped daemon and a host's ban, with a fixed placement.
 
 use super::Feature::{self, *};
-use super::walk::{Operation, Walk};
+use super::walk::{Lapse, Operation, Walk};
 use super::{Features, Signal};
 use crate::spec::{Exit, Node, ServiceId};
 
@@ -44,6 +44,8 @@ pub fn start() -> Walk {
 /// `with_removal` adds the removal of a client that the stopped node trusts.
 pub fn operations(with_removal: bool) -> Vec<Operation> {
     let mut operations = vec![
+        Operation::Lapse(SITE, Lapse::Unhealthy),
+        Operation::Lapse(SITE, Lapse::ClosedListeners),
         Operation::Set(Ban),
         Operation::FailUpdate(
             SITE,

@@ -28,6 +28,15 @@ pub enum Operation {
     FailUpdate(ServiceId, Features),
     /// Gives a service these features, and undoes that with `service rollback`.
     UndoUpdate(ServiceId, Features),
+    /// Makes the only task of a service unready for a while. Only the tour does that.
+    Lapse(ServiceId, Lapse),
+}
+
+/// How a running task stops being ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lapse {
+    Unhealthy,
+    ClosedListeners,
 }
 
 /// What a walk has asked for so far.
@@ -67,6 +76,7 @@ impl Walk {
         match operation {
             Operation::Drain(_) | Operation::Activate(_) | Operation::KillDaemon(_) | Operation::StartDaemon(_) => true,
             Operation::StopDaemon(..) => self.drained.is_none(),
+            Operation::Lapse(id, _) => self.stopped.is_none() && self.recipe.cluster().services[&id].replicas == 1,
             Operation::FailUpdate(id, changes) | Operation::UndoUpdate(id, changes) => self.admits_update(id, changes),
             Operation::Create(..) | Operation::Remove(_) | Operation::Change(..) | Operation::Set(_) => {
                 let next = self.after(operation).recipe;
@@ -166,6 +176,7 @@ impl Walk {
             Operation::KillDaemon(node) => Action::KillDaemon(node),
             Operation::StopDaemon(node, signal) => Action::StopDaemon(node, signal),
             Operation::StartDaemon(node) => Action::StartDaemon(node),
+            Operation::Lapse(..) => return Vec::new(),
             Operation::FailUpdate(id, changes) => {
                 return commands::fail_and_restore(&cluster, id, &self.recipe.changed_service(id, changes));
             }
@@ -191,7 +202,8 @@ impl Walk {
             Operation::Activate(_) => next.drained = None,
             Operation::StopDaemon(node, _) => next.stopped = Some(node),
             Operation::StartDaemon(_) => next.stopped = None,
-            Operation::KillDaemon(_) | Operation::FailUpdate(..) | Operation::UndoUpdate(..) => {}
+            Operation::KillDaemon(_) | Operation::FailUpdate(..) | Operation::UndoUpdate(..) | Operation::Lapse(..) => {
+            }
         }
         next
     }
@@ -221,7 +233,8 @@ impl Operation {
             | Operation::Remove(id)
             | Operation::Change(id, _)
             | Operation::FailUpdate(id, _)
-            | Operation::UndoUpdate(id, _) => Some(id),
+            | Operation::UndoUpdate(id, _)
+            | Operation::Lapse(id, _) => Some(id),
             _ => None,
         }
     }
@@ -252,6 +265,7 @@ impl fmt::Display for Operation {
             Operation::StartDaemon(node) => write!(f, "start netd on {node}"),
             Operation::FailUpdate(id, changes) => write!(f, "fail to give {id} {:?}", Vec::from_iter(changes.iter())),
             Operation::UndoUpdate(id, changes) => write!(f, "undo giving {id} {:?}", Vec::from_iter(changes.iter())),
+            Operation::Lapse(id, lapse) => write!(f, "make the task of {id} unready for a while: {lapse:?}"),
         }
     }
 }

@@ -93,6 +93,12 @@ impl<'a> Round<'a> {
         opened.client.map_or(Ok(()), |client| self.agents.send(client, &close))
     }
 
+    /// Makes the task at `place` close its listeners, or open them again.
+    pub fn set_listening(&mut self, place: Place, listens: bool) -> Result<()> {
+        let agent = self.agents.at(place).with_context(|| format!("{place} has no agent"))?;
+        self.agents.send(agent, &[Order::Listen(listens)])
+    }
+
     pub fn is_living(&self, agent: AgentId) -> bool {
         self.agents.is_living(agent)
     }

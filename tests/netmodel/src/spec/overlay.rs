@@ -185,14 +185,11 @@ impl Model {
         };
         let is_local = self.task(to.task).node == node;
         if is_local && !to.by_vip {
-            if self.is_internal(to.network) {
-                return Prediction::open(
-                    "only with IPVS does a task on an internal network answer its host",
-                    arrival,
-                );
-            }
             if !self.replies_from(to.task.service, to.network, connection) {
                 return Prediction::open(WRONG_REPLY_SOURCE, arrival);
+            }
+            if self.is_internal(to.network) {
+                return Prediction::answered("a task on an internal network answers its host", arrival);
             }
             return Prediction::answered("a host reaches its own tasks, whatever their policy", arrival);
         }

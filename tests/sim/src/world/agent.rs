@@ -297,6 +297,7 @@ fn endpoint_row(host: usize, view: &Intent, service: &Name, slot: u32, e: SimEnd
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     })
 }

@@ -16,6 +16,7 @@ const ROUND: u64 = 100_000;
 #[derive(Default)]
 pub(crate) struct LeaderState {
     pub(super) rollouts: Rollouts,
+    pub(crate) move_batches: cluster::rollout::MoveBatches,
     pub(super) members: MembersState,
     pub(super) monitor: MonitorState,
     pub(super) fences: FenceTimers,

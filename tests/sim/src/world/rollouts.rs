@@ -1,6 +1,7 @@
 //! Drives rollouts and moves as a leader's daemon does, and checks the core's decisions.
 
 use cluster::{
+    moves,
     rollout::{ObservedTask, Rollouts, SlotNode},
     state::Command,
 };
@@ -28,7 +29,7 @@ impl World {
         let mut orders = Vec::new();
         rollouts.retain(&intent.services);
         for (name, service) in &intent.services {
-            if !Rollouts::needs_step(service, intent.leaving.contains_key(name)) {
+            if !Rollouts::needs_step(service, moves::has_moves(&intent, name)) {
                 rollouts.forget(name);
                 continue;
             }
@@ -42,7 +43,10 @@ impl World {
                     );
                 }
             }
-            let step = rollouts.step(now, name, service, &slot_nodes);
+            rollouts.begun_moves = moves::begun_slots(&intent, name);
+            let mut step = rollouts.step(now, name, service, &slot_nodes);
+            let batches = &mut self.hosts[host].leader.move_batches;
+            batches.step(now, &intent, name, &slot_nodes, Default::default(), &mut step);
             for command in step.commands {
                 allowed(name, service, &slot_nodes, &command)?;
                 orders.push(command);
@@ -79,6 +83,7 @@ impl World {
                 process: None,
                 declined: false,
                 check_undecided: false,
+                is_pulling: false,
                 awaits_data: false,
                 over: false,
                 message: String::new(),

@@ -1,11 +1,12 @@
 //! Serves `GET /containers/json` by merging the lists of all nodes.
 //!
-//! A node that gives no list does not fail the request. It is named in a header, and shown as a [`placeholder`] row.
+//! A node that gives no list is named in a header, and shown as a [`placeholder`] row. Scripts act on each row of a
+//! narrowed list, so that names the node in each row's status instead, and fails if it has no row.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use futures_util::StreamExt;
-use netd_swarm::{Filters, Result};
+use netd_swarm::{Error, Filters, Result};
 use serde_json::{Map, Value, json};
 
 use super::{
@@ -53,28 +54,38 @@ pub(super) async fn list(engines: &Engines<'_>, locations: &Locations, mut reque
             }
         }
     }
-    Ok(merge(rows, missing, &request.query))
+    merge(rows, missing, &request.query)
 }
 
 /// Builds the response, newest container first. `missing` has the nodes without a list, each with the reason.
-fn merge(mut rows: Vec<Value>, mut missing: Vec<(&Node, String)>, query: &Query) -> Response {
+fn merge(mut rows: Vec<Value>, mut missing: Vec<(&Node, String)>, query: &Query) -> Answer {
     qualify_clashing_names(&mut rows);
     rows.sort_by_cached_key(|row| (Reverse(row["Created"].as_i64()), row["Labels"][NODE_LABEL].to_string()));
     missing.sort_by_key(|(node, _)| node.remote);
 
-    // Scripts act on each row of a narrowed list, so it gets no placeholders.
-    if let Ok(limit @ 1..) = query.text("limit").parse::<usize>() {
-        rows.truncate(limit);
-    } else if query.get("filters").is_none() {
+    let limit = query.text("limit").parse::<usize>().ok().filter(|limit| *limit > 0);
+    rows.truncate(limit.unwrap_or(usize::MAX));
+    let Some((_, first_reason)) = missing.first() else {
+        return Ok(Response::ok(&rows));
+    };
+
+    let names = Vec::from_iter(missing.iter().map(|(node, _)| node.name.as_str())).join(", ");
+    if limit.is_none() && query.get("filters").is_none() {
         rows.extend(missing.iter().map(|(node, reason)| placeholder::row(node, reason)));
+    } else if rows.is_empty() {
+        let message = format!("no container matches, but the list lacks {names} ({first_reason}); try: docker ps");
+        return Err(Error::new(503, message));
+    } else {
+        for row in &mut rows {
+            if let Some(Value::String(status)) = row.get_mut("Status") {
+                *status += &format!(" [the list lacks {names}]");
+            }
+        }
     }
 
     let mut response = Response::ok(&rows);
-    if !missing.is_empty() {
-        let names: Vec<&str> = missing.iter().map(|(node, _)| node.name.as_str()).collect();
-        response.headers.set(MISSING_HEADER, names.join(", "));
-    }
-    response
+    response.headers.set(MISSING_HEADER, names);
+    Ok(response)
 }
 
 /// Returns the nodes with these names, or all nodes if there are no names.

@@ -5,7 +5,7 @@
 //!
 //! - one for each reported run;
 //! - one for each slot that has ended for good ([`JobInfo`]), but that no node reports any longer;
-//! - a pending one for each replica that has no node yet.
+//! - a pending one for each replica that has no node yet, and one for all the nodes that lack a global service's task.
 //!
 //! `query` selects tasks, `status` maps their states, `json` renders them, and `removed` covers removed services.
 
@@ -59,7 +59,10 @@ impl<'a> Tasks<'a> {
             .filter(|task| task.state() == "running")
             .count();
         let desired = match spec.mode {
-            Mode::Global => json!(self.reported_tasks(info).filter(|task| task.current).count()),
+            Mode::Global => {
+                let placed = self.reported_tasks(info).filter(|task| task.current).count();
+                json!(placed + usize::from(lacks_global_task(info, placed)))
+            }
             Mode::Replicated => json!(
                 spec.job
                     .and_then(|job| job.max_concurrent)
@@ -208,16 +211,24 @@ impl<'a> Tasks<'a> {
     /// Returns a task for each replica that waits for a node. They get the lowest free slot numbers.
     fn pending_tasks(self, info: &'a ServiceInfo, known: &[Task<'a>]) -> Vec<Task<'a>> {
         let spec = &info.service.spec;
-        if spec.mode == Mode::Global {
-            return Vec::new();
-        }
-
         let job = self.job(info);
         let placed: BTreeSet<u32> = known
             .iter()
             .filter(|task| task.current && !has_ended(job, task.slot))
             .map(|task| task.slot)
             .collect();
+        let pending = |slot| Task {
+            service: info,
+            slot,
+            node: None,
+            status: Cow::Owned(TaskStatus::of(TaskState::New)),
+            current: true,
+            lost: false,
+            left_behind: None,
+        };
+        if spec.mode == Mode::Global {
+            return Vec::from_iter(lacks_global_task(info, placed.len()).then(|| pending(0)));
+        }
 
         let ended = job.map_or(0, |job| job.completed.len() + job.failed.len());
         let unfinished = spec.replicas.saturating_sub(ended);
@@ -226,18 +237,7 @@ impl<'a> Tasks<'a> {
         let missing = (wanted as usize).saturating_sub(placed.len()).min(MAX_PENDING);
 
         let free_slots = (1..=spec.replicas).filter(|slot| !placed.contains(slot) && !has_ended(job, *slot));
-        free_slots
-            .take(missing)
-            .map(|slot| Task {
-                service: info,
-                slot,
-                node: None,
-                status: Cow::Owned(TaskStatus::of(TaskState::New)),
-                current: true,
-                lost: false,
-                left_behind: None,
-            })
-            .collect()
+        free_slots.take(missing).map(pending).collect()
     }
 
     /// Returns the record of the service's ended slots, unless it is from another generation.
@@ -263,6 +263,14 @@ fn represents_slot(task: &Task<'_>, job: &JobInfo) -> bool {
 
     // A failed attempt does not represent a slot that has completed later.
     task.current || task.status.state == TaskState::Complete || job.failed.contains(task.slot)
+}
+
+/// Whether a global service with `placed` tasks waits for room on a further node. The log does not say on which.
+///
+/// Constraints that no node meets are a problem too, but such a service wants no task.
+fn lacks_global_task(info: &ServiceInfo, placed: usize) -> bool {
+    let has_eligible_node = placed > 0 || info.service.spec.placement.constraints.is_empty();
+    info.service.problem.is_some() && has_eligible_node
 }
 
 fn has_ended(job: Option<&JobInfo>, slot: u32) -> bool {

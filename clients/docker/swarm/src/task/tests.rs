@@ -59,3 +59,34 @@ fn a_job_lists_the_ends_that_no_node_reports_and_its_waiting_slots() {
     info.service.generation += 1;
     assert_eq!(states(&info), [(1, "pending"), (2, "pending")]);
 }
+
+#[test]
+fn a_global_service_without_room_has_a_pending_task() {
+    let no_room = Some("2 of 2 nodes have no task");
+    let no_match = Some("no node may have a task");
+    for (problem, constraint, pending) in [(None, None, 0), (no_room, None, 1), (no_match, Some("node.id==9"), 0)] {
+        let mut service = Service {
+            problem: problem.map(str::to_owned),
+            ..Service::default()
+        };
+        service.spec.mode = Mode::Global;
+        service.spec.placement.constraints.extend(constraint.map(str::to_owned));
+        let info = ServiceInfo {
+            name: "agent".parse().unwrap(),
+            meta: Meta::default(),
+            service,
+        };
+        let tasks = Tasks {
+            services: &Map::new(),
+            service_names: &Map::new(),
+            nodes: &Map::new(),
+            networks: &Map::new(),
+            histories: &Map::new(),
+            jobs: &Map::new(),
+        };
+
+        let states: Vec<_> = tasks.listed_tasks(&info).iter().map(Task::state).collect();
+        assert_eq!(states, vec!["pending"; pending], "{problem:?}");
+        assert_eq!(tasks.service_status(&info)["DesiredTasks"], pending, "{problem:?}");
+    }
+}

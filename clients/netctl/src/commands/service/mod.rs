@@ -31,10 +31,11 @@ use std::str::FromStr;
 
 use clap::Subcommand;
 use model::{
-    Name,
+    ApiError, EndpointState, Name,
     api::{ChangeAnswer, Preview, Scale, ServiceInfo, ServiceView, TaskState, TaskView},
     intent::{RolloutState, Service},
     pushed_image::name_for_table,
+    reasons::BackendReason,
 };
 
 use crate::{
@@ -186,17 +187,21 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             cx.out.print_table(&table(&services), &list.filter)
         }
         Verb::Ps { name, list } => {
-            let tasks: Vec<TaskView> = cx.client.get(&format!("/v1/services/{name}/tasks")).await?;
+            let mut tasks: Vec<TaskView> = cx.client.get(&format!("/v1/services/{name}/tasks")).await?;
+            let view = cx.client.get::<ServiceView>(&format!("/v1/services/{name}")).await.ok();
+            tasks.extend(view.iter().flat_map(attached_backends));
             cx.out.print_table(&tasks_table(&tasks), &list.filter)?;
             // A replica that could not be placed has no row, so show the service's own problem too.
-            let view = cx.client.get::<ServiceView>(&format!("/v1/services/{name}")).await;
-            if let Some(trouble) = view.ok().and_then(|view| view.trouble()) {
+            if let Some(trouble) = view.and_then(|view| view.trouble()) {
                 crate::output::stderr(&format!("warning: {trouble}\n"));
             }
             crate::output::stderr(&super::volume::notes_on_left_data(cx, |service| *service == name).await);
             Ok(())
         }
-        Verb::Logs { args, name } => logs::run(cx, &format!("/v1/services/{name}/logs"), &args).await,
+        Verb::Logs { args, name } => {
+            read_if_has_tasks(cx, &name, "read their output").await?;
+            logs::run(cx, &format!("/v1/services/{name}/logs"), &args).await
+        }
         Verb::Inspect { name } => {
             let view: ServiceView = cx.client.get(&format!("/v1/services/{name}")).await?;
             let policies = orders::PoliciesInEffect::of(&view);
@@ -209,15 +214,29 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             targets, dry_run: true, ..
         } => {
             for target in &targets {
+                read_if_has_tasks(cx, &target.name, "change their number").await?;
                 dry_run::print_preview(cx, &target.name, &Preview::Replicas(target.replicas)).await?;
             }
             Ok(())
         }
         Verb::Scale { targets, wait, .. } => scale(cx, &targets, &wait).await,
-        Verb::Rebalance(args) => rebalance::run(cx, args).await,
+        Verb::Rebalance(args) => {
+            read_if_has_tasks(cx, &args.name, "move them").await?;
+            rebalance::run(cx, args).await
+        }
         Verb::Rm { names, wait } => remove::run(cx, &names, &wait).await,
         Verb::Publish(ports) => publish::publish(cx, ports).await,
         Verb::Unpublish(ports) => publish::unpublish(cx, ports).await,
+    }
+}
+
+/// Reads a service for a verb that acts on its tasks, and fails if netd starts none. `action` is what the verb does.
+///
+/// Returns `None` if the read fails, since the verb's own request then reports why.
+async fn read_if_has_tasks(cx: &Context, name: &Name, action: &str) -> Result<Option<ServiceInfo>, ApiError> {
+    match cx.client.get::<ServiceInfo>(&format!("/v1/services/{name}")).await {
+        Ok(info) if !info.service.spec.has_tasks() => Err(ApiError::without_tasks(name, action)),
+        read => Ok(read.ok()),
     }
 }
 
@@ -228,8 +247,7 @@ async fn scale(cx: &Context, targets: &[ScaleTo], wait: &WaitArgs) -> CommandRes
             replicas: target.replicas,
         };
         let path = format!("/v1/services/{}", target.name);
-        // If this read fails, the write reports why.
-        let before = cx.client.get::<ServiceInfo>(&path).await;
+        let before = read_if_has_tasks(cx, &target.name, "change their number").await?;
         let replicas_before = before.map_or(0, |info| info.service.spec.replicas);
         let changed: ChangeAnswer = cx.client.post(&format!("{path}/scale"), &body).await?;
         Ok((changed, replicas_before))
@@ -399,20 +417,57 @@ const TASK_COLUMNS: &[Column] = &[
     wide("PID"),
 ];
 
+/// The slot of a row that stands for an attached backend. Those of tasks begin at 1.
+const NO_SLOT: u32 = 0;
+
+/// Describes the backends that were attached by hand or by an orchestrator, for the table of tasks.
+pub(crate) fn attached_backends(view: &ServiceView) -> impl Iterator<Item = TaskView> {
+    let attached = view.backends.iter().filter(|backend| backend.slot.is_none());
+    attached.map(|backend| {
+        let addresses = [backend.v4.map(|v4| v4.to_string()), backend.v6.map(|v6| v6.to_string())];
+        let is_draining = backend.state == EndpointState::Draining;
+        TaskView {
+            id: backend.endpoint.clone(),
+            service: view.name.clone(),
+            slot: NO_SLOT,
+            node: backend.node,
+            hostname: backend.hostname.clone(),
+            desired: !is_draining,
+            state: if backend.in_use || is_draining {
+                TaskState::Running
+            } else {
+                TaskState::Starting
+            },
+            since_s: 0,
+            message: backend.why.clone().unwrap_or_else(|| "attached".to_owned()),
+            addresses: addresses.into_iter().flatten().collect(),
+            restarts: 0,
+            generation: 0,
+            health: backend.has_reason(BackendReason::Unhealthy).then_some(false),
+            pid: None,
+            exhausted: false,
+            image: None,
+            reason: None,
+        }
+    })
+}
+
 pub(crate) fn tasks_table(tasks: &[TaskView]) -> Table {
     let mut table = Table::new(TASK_COLUMNS);
     for task in tasks {
+        // netd knows no history of an attached backend.
+        let if_task = |known: Cell| if task.slot == NO_SLOT { cell("") } else { known };
         let cells = vec![
             cell(&task.id),
             cell(format!("{} {}", task.node, task.hostname).trim_end()),
             cell(if task.desired { "yes" } else { "no" }),
             state_cell(task.state),
-            cell(format_age(task.since_s)),
+            if_task(cell(format_age(task.since_s))),
             cell(task.addresses.join(",")),
             optional_cell(task.image.as_deref().map(name_for_table)),
             cell(&task.message),
-            cell(task.restarts),
-            cell(task.generation),
+            if_task(cell(task.restarts)),
+            if_task(cell(task.generation)),
             task_health_cell(task.health),
             optional_cell(task.pid),
         ];

@@ -284,7 +284,9 @@ pub(super) async fn unpublish(cx: &Context, ports: Ports) -> CommandResult {
         return change_range(cx, &ports, range, PortChange::Remove).await;
     }
 
-    let answer: PublishAnswer = cx.client.post("/v1/unpublish", &ports.request()?).await?;
+    // The header makes the request fail if the port is not published: a person wants to know of a typing error.
+    let client = cx.client.with_header("if-match", "*");
+    let answer: PublishAnswer = client.post("/v1/unpublish", &ports.request()?).await?;
     wait::until_service_guarded(cx, &ports.wait, answer.revision, &answer.service).await?;
     let sentence = format!("{} no longer leads to {}", port_label(answer.port), answer.service);
     cx.out.print_result(&sentence, answer.service.as_str(), &answer)

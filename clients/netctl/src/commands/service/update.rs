@@ -5,7 +5,7 @@
 
 use clap::Args;
 use model::{
-    ApiError, Code, Name, ServiceSpec,
+    ApiError, Name, ServiceSpec,
     api::{ChangeAnswer, Preview, Replace, ServiceView},
     spec::PortList,
 };
@@ -90,6 +90,12 @@ pub(super) async fn update(cx: &Context, args: Update) -> CommandResult {
     // The leader applies these labels too, but the notes and waits below must see their effect.
     netd_deployments::guards::labels::apply_narrowing_labels(&mut spec, &view.service.spec)?;
     args.push.apply(cx, &args.name, &mut spec, args.dry_run).await?;
+    if !spec.has_tasks() && (args.force || args.flags.asks_for_tasks()) {
+        return Err(ApiError::without_tasks(
+            &args.name,
+            "restart them or change their number",
+        ));
+    }
 
     let protection_notes = super::guard_notes::notes_for_change(&view.service.spec, &spec);
     for note in notes.iter().chain(&args.flags.warnings()).chain(&protection_notes) {
@@ -189,11 +195,7 @@ pub(super) async fn restart(cx: &Context, args: Restart) -> CommandResult {
         let view: ServiceView = cx.client.get(&path).await?;
         let mut spec = view.service.spec.clone();
         if !spec.has_tasks() {
-            return Err(ApiError::new(
-                Code::Invalid,
-                format!("{name} has no command: restart its processes with the tool that attached their endpoints"),
-                format!("netctl service ps {name}"),
-            ));
+            return Err(ApiError::without_tasks(name, "restart them"));
         }
         force_restart(&mut spec, view.service.changed);
         let answer: ChangeAnswer = cx

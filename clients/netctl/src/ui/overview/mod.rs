@@ -63,6 +63,9 @@ pub(crate) struct Overview {
     pub nodes: Vec<Node>,
     pub addresses: Vec<Address>,
     pub https: Vec<Route>,
+    /// Set if only one of several nodes runs the proxy of those routes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub single_proxy: Option<Remark>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyGraph>,
     pub networks: Vec<Network>,
@@ -108,6 +111,7 @@ impl Overview {
             nodes,
             addresses: Vec::new(),
             https: Vec::new(),
+            single_proxy: route::find_single_proxy(status),
             policy: None,
             networks: status.networks.iter().filter_map(Network::new).collect(),
             services: status

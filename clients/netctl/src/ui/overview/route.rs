@@ -2,7 +2,8 @@
 
 use model::{
     Name,
-    api::{HttpsView, RouteTraffic},
+    api::{HttpsView, RouteTraffic, Status},
+    https::{PROXY, warn_of_single_proxy},
     reasons::problem_lines,
 };
 use serde::Serialize;
@@ -27,6 +28,13 @@ pub(crate) struct Route {
     pub problem: Option<Remark>,
     /// What may trouble some clients. It does not count as a problem.
     pub warning: Option<Remark>,
+}
+
+/// Warns if the cluster has several nodes, and only one runs the proxy.
+pub(super) fn find_single_proxy(status: &Status) -> Option<Remark> {
+    let proxy = status.services.iter().find(|view| view.name.as_str() == PROXY)?;
+    let host = &proxy.backends.first()?.hostname;
+    (proxy.wanted == 1 && status.nodes.len() > 1).then(|| Remark::new(&warn_of_single_proxy(host)))
 }
 
 impl Route {

@@ -180,3 +180,18 @@ fn bytes_come_from_the_balancers_or_from_the_tasks() {
         assert_eq!(Service::new(&web(Vec::new()), &[], &traffic).rates.bytes_out, shown);
     }
 }
+
+#[test]
+fn the_page_warns_if_one_of_several_nodes_runs_the_proxy() {
+    for (proxies, nodes, warns) in [(1, 3, true), (2, 3, false), (1, 1, false)] {
+        let mut status = crate::fixture::status();
+        status.nodes.truncate(nodes);
+        status.services = vec![ServiceView {
+            name: model::https::PROXY.parse().unwrap(),
+            wanted: proxies,
+            ..crate::fixture::service()
+        }];
+        let warning = super::Overview::new(&status, &[], &Traffic::default()).single_proxy;
+        assert_eq!(warning.is_some(), warns, "{proxies} on {nodes}");
+    }
+}

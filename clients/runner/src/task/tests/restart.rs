@@ -207,3 +207,35 @@ fn without_netd_a_task_reuses_its_namespace_unless_it_has_asked_to_detach() {
         ],
     );
 }
+
+/// Lets the running task fail after `ran_ms` and start again. Returns what it has reported of a failing start.
+fn fail_after(task: &mut Task, now_ms: &mut u64, ran_ms: u64) -> Option<u32> {
+    *now_ms += ran_ms;
+    task.handle(ms(*now_ms), bad("exit status 132"));
+    task.handle(ms(*now_ms), TaskEvent::NoProcessLeft);
+    let attempts = task.last_report.as_ref().unwrap().attempts_of_failing_start;
+
+    *now_ms += 60_000;
+    task.handle(ms(*now_ms), TaskEvent::Tick);
+    task.handle(ms(*now_ms), TaskEvent::Started { pid: 9 });
+    attempts
+}
+
+#[test]
+fn the_third_failed_start_in_a_row_reports_all_attempts() {
+    let (mut task, mut now_ms) = (running(1), 5);
+    let reported = [1, 1, 20_000, 1, 1, 1, 1].map(|ran_ms| fail_after(&mut task, &mut now_ms, ran_ms));
+    assert_eq!(reported, [None, None, None, None, None, Some(6), Some(7)]);
+}
+
+#[test]
+fn the_attempts_on_the_former_node_count() {
+    let mut moved = with_restart(Restart {
+        max_attempts: Some(5),
+        ..Restart::default()
+    });
+    moved.task.details.earlier_attempts = 3;
+    let mut task = task();
+    task.handle(ms(0), wanted(moved));
+    assert_eq!(task.policy.recent_restarts(), 3);
+}

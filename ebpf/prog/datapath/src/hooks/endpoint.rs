@@ -20,7 +20,7 @@ use crate::{
     counters::{count, drop_packet},
     deliver, detour, direct_nat, egress, flow_counters, gateway, groups,
     hooks::forward,
-    icmp_answer, icmp_error,
+    host_socket, icmp_answer, icmp_error,
     maps::{EP_BY_ADDR, EP_CONFIG, EP_EXTRA as EXTRA, REVERSE, config},
     masqueraded, mss, neighbour,
     parse::{ARP, Packet, Parsed, TCP, UDP, parse, same_addr},
@@ -167,7 +167,11 @@ pub(crate) fn run(skb: Skb) -> i32 {
             }
 
             if endpoint.flags & EP_INTERNAL != 0 {
-                return drop_packet(D_INTERNAL);
+                return if parsed == Parsed::Ports && answers_host(skb, &packet) {
+                    NEXT
+                } else {
+                    drop_packet(D_INTERNAL)
+                };
             }
             // The destination is a published port of this node or a port for the HTTPS proxy, or is reached
             // through the host's stack. Those ports are keyed without a network, so the VNI is cleared.
@@ -210,6 +214,19 @@ pub(crate) fn run(skb: Skb) -> i32 {
         }
         Picked::NoBackend => icmp_answer::refuse(skb, &packet),
         Picked::Verdict(verdict) => verdict,
+    }
+}
+
+/// Whether the packet continues a connection of one of the host's own sockets.
+///
+/// Only the host can have opened it, since a task on an internal network reaches no listener there.
+#[inline(always)]
+fn answers_host(skb: Skb, packet: &Packet) -> bool {
+    match packet.proto() {
+        // A SYN could turn a socket in TIME_WAIT into a new connection.
+        TCP => !packet.syn && host_socket::is_connected::<TCP>(skb, &packet.flow, packet.v6),
+        UDP => host_socket::is_connected::<UDP>(skb, &packet.flow, packet.v6),
+        _ => false,
     }
 }
 

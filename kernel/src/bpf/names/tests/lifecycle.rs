@@ -72,6 +72,16 @@ fn without_a_listener_the_table_answers_and_other_names_wait_for_netd() {
 }
 
 #[test]
+fn the_last_of_a_services_many_networks_is_searched() {
+    isolated(|mut program, netns| {
+        fill(&mut program);
+        let networks = Vec::from_iter((0..model::limits::MAX_SERVICE_NETWORKS).rev());
+        program.attach(netns, &view(&networks)).unwrap();
+        assert_eq!(ask("tasks.few"), Some((0, 3)));
+    });
+}
+
+#[test]
 fn a_foreign_listener_silences_the_program_until_netd_returns() {
     isolated(|mut program, netns| {
         fill(&mut program);

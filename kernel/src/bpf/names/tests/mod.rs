@@ -82,6 +82,7 @@ fn endpoint(n: usize, offset: u32, service: &str, slot: u32) -> EndpointRow {
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     }
 }

@@ -7,7 +7,7 @@ use model::{Proto, Vni};
 use super::{
     super::table::{Family, Mark, ServiceKey},
     Lowering, PortTargets,
-    ports::{addresses_for_tasks, vip_address},
+    ports::addresses_for_tasks,
     service::build_service,
     vip_mark,
 };
@@ -30,7 +30,7 @@ impl Lowering {
                 let marks = if range.host {
                     self.add_local_backend_services(index, service, range.proto, targets)
                 } else if targets.vip.is_some() {
-                    self.marks_of_unpublished_ports(service, range.proto, targets.family)
+                    self.marks_of_unpublished_ports(range.proto, targets)
                 } else {
                     continue;
                 };
@@ -44,10 +44,10 @@ impl Lowering {
         }
     }
 
-    /// The marks that the service's VIPs of one family have for their unpublished ports.
-    fn marks_of_unpublished_ports(&self, service: &MeshService, proto: Proto, family: Family) -> Vec<(Vni, Mark)> {
-        let marks = service.vips.iter().filter_map(|(vni, vip)| {
-            let marks = self.networks.get(vni)?.vips.get(&vip_address(vip, family)?)?;
+    /// The marks that the [`PortTargets::near_vips`] have for their unpublished ports.
+    fn marks_of_unpublished_ports(&self, proto: Proto, targets: &PortTargets<'_>) -> Vec<(Vni, Mark)> {
+        let marks = targets.near_vips.iter().filter_map(|(vni, vip)| {
+            let marks = self.networks.get(vni)?.vips.get(vip)?;
             let for_udp = marks.other_udp.filter(|_| proto == Proto::Udp);
             Some((*vni, for_udp.or(marks.other)?))
         });

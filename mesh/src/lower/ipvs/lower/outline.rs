@@ -93,7 +93,6 @@ impl Sandbox {
             vips: self.vips.clone(),
             near: self.near.clone(),
             near_ranges: self.near_ranges.clone(),
-            sctp_vips: self.sctp_vips.clone(),
             keeps_udp_flows: BTreeSet::new(),
             udp_vips: BTreeSet::new(),
             backend_services: BTreeSet::new(),
@@ -107,8 +106,6 @@ impl Sandbox {
         replace_entries(&mut self.vips, &before.vips, &after.vips)?;
         replace_entries(&mut self.near, &before.near, &after.near)?;
         replace_entries(&mut self.near_ranges, &before.near_ranges, &after.near_ranges)?;
-        self.sctp_vips.retain(|vip| !before.sctp_vips.contains(vip));
-        self.sctp_vips.extend(&after.sctp_vips);
         (!self.table.services.is_empty()).then_some(())
     }
 }

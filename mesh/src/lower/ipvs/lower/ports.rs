@@ -80,7 +80,7 @@ impl Lowering {
                 (best.address, marks)
             } else {
                 let Some(vip) = targets.vip else { continue };
-                (vip, self.marks_on_vips(service, port, family))
+                (vip, self.marks_on_vips(port, targets))
             };
 
             match address {
@@ -120,16 +120,13 @@ impl Lowering {
         true
     }
 
-    /// The marks that a port has on the VIPs of one family.
-    fn marks_on_vips(&self, service: &MeshService, port: &MeshPort, family: Family) -> Vec<(Vni, Mark)> {
-        service
-            .vips
-            .iter()
-            .filter_map(|(vni, vip)| {
-                let marks = self.networks.get(vni)?.vips.get(&vip_address(vip, family)?)?;
-                Some((*vni, *marks.ports.get(&(port.proto, port.published))?))
-            })
-            .collect()
+    /// The marks that a port has on the [`PortTargets::near_vips`].
+    fn marks_on_vips(&self, port: &MeshPort, targets: &PortTargets<'_>) -> Vec<(Vni, Mark)> {
+        let marks = targets.near_vips.iter().filter_map(|(vni, vip)| {
+            let marks = self.networks.get(vni)?.vips.get(vip)?;
+            Some((*vni, *marks.ports.get(&(port.proto, port.published))?))
+        });
+        marks.collect()
     }
 }
 
@@ -155,6 +152,8 @@ pub(super) struct PortTargets<'w> {
     pub(super) family: Family,
     /// The destination of ordinary ports.
     pub(super) vip: Option<IpAddr>,
+    /// The VIPs whose backends serve the tasks of their network that call this node. Other tasks go through the host.
+    pub(super) near_vips: Vec<(Vni, IpAddr)>,
     /// The destinations of ports in host mode: one backend of each local task.
     pub(super) local: Vec<Candidate<'w>>,
     /// All local backends. A task that calls a port in host mode reaches one on its own network.
@@ -165,6 +164,7 @@ impl<'w> PortTargets<'w> {
     pub(super) fn new(service: &MeshService, backends: &UsableBackends<'w>, family: Family) -> Self {
         let candidates: Vec<_> = candidates_in(backends, family).collect();
         let vip = choose_vip(service, &candidates, family, |_| true);
+        let near_vips = find_near_vips(service, &candidates, family);
 
         let mut local_by_network: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for candidate in candidates.iter().filter(|candidate| candidate.backend.is_local()) {
@@ -184,6 +184,7 @@ impl<'w> PortTargets<'w> {
         PortTargets {
             family,
             vip,
+            near_vips,
             local,
             local_by_network,
         }
@@ -206,6 +207,20 @@ impl<'w> PortTargets<'w> {
             )
         })
     }
+}
+
+/// Lists the VIPs of `family`, except on the networks that the service has yet to reach, or has left.
+///
+/// Without any serving backend all VIPs count, so that a service's first task changes no packet rule.
+fn find_near_vips(service: &MeshService, candidates: &[Candidate<'_>], family: Family) -> Vec<(Vni, IpAddr)> {
+    let backends = candidates.iter().map(|candidate| candidate.backend);
+    let serving = backends.filter(|backend| backend.state != BackendState::Starting);
+    let networks = BTreeSet::from_iter(serving.map(|backend| backend.vni));
+
+    let vips = service.vips.iter();
+    vips.filter(|(vni, _)| networks.is_empty() || networks.contains(vni))
+        .filter_map(|(vni, vip)| Some((*vni, vip_address(vip, family)?)))
+        .collect()
 }
 
 /// Chooses the VIP of the network with the most active backends, then the most backends, then the one from which
@@ -241,6 +256,6 @@ pub(super) fn choose_vip(
     best
 }
 
-pub(super) fn vip_address(vip: &Vip, family: Family) -> Option<IpAddr> {
+fn vip_address(vip: &Vip, family: Family) -> Option<IpAddr> {
     vip_addresses(vip).find(|address| Family::of(*address) == family)
 }

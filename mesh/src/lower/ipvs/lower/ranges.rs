@@ -11,14 +11,14 @@ use std::{
 };
 
 use ebpf_abi::nat64;
-use model::{Proto, Vni, spec::SourceIp};
+use model::{Vni, spec::SourceIp};
 
 use super::{
     super::table::{Family, TargetClients, TargetRange},
     Lowering, PortTargets, Sandbox, idle_timeout,
 };
 use crate::{
-    desired::{DesiredMesh, MeshRange, MeshService, vip_addresses},
+    desired::{DesiredMesh, MeshRange, MeshService},
     rules::{Allow, PublishedRange},
 };
 
@@ -54,17 +54,6 @@ impl Lowering {
                     published.networks.clear();
                 }
                 self.ranges.insert(published);
-            }
-
-            // A VIP's unpublished ports are otherwise marked only for TCP and UDP.
-            if range.proto == Proto::Sctp && !range.host {
-                for (vni, vip) in &service.vips {
-                    self.networks
-                        .entry(*vni)
-                        .or_default()
-                        .sctp_vips
-                        .extend(vip_addresses(vip));
-                }
             }
         }
     }

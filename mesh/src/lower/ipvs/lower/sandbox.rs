@@ -15,7 +15,7 @@ use crate::rules::NodeRange;
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sandbox {
     pub table: IpvsTable,
-    /// Marks of packets to VIPs, from tasks and from the node. Only TCP and UDP are marked.
+    /// Marks of packets to VIPs, from tasks and from the node.
     pub vips: BTreeMap<IpAddr, VipMarks>,
     /// Marks of packets that tasks of this network send to published ports of this very node.
     pub near: BTreeMap<(IpAddr, Proto, u16), Mark>,
@@ -23,8 +23,6 @@ pub struct Sandbox {
     pub near_ranges: BTreeMap<NodeRange, Mark>,
     /// The IPVS services behind UDP ranges in host mode. Each has one local backend.
     pub backend_services: BTreeSet<ServiceKey>,
-    /// VIPs with a range of SCTP ports. Their other ports are marked for SCTP too.
-    pub sctp_vips: BTreeSet<IpAddr>,
     /// The destinations that keep their UDP flows at weight 0.
     pub keeps_udp_flows: BTreeSet<DestKey>,
     /// The VIPs of the services that may listen on UDP.
@@ -33,10 +31,7 @@ pub struct Sandbox {
 
 impl Sandbox {
     pub(super) fn differs_in_backends_alone(&self, other: &Sandbox) -> bool {
-        let same_marks = self.vips == other.vips
-            && self.near == other.near
-            && self.near_ranges == other.near_ranges
-            && self.sctp_vips == other.sctp_vips;
+        let same_marks = self.vips == other.vips && self.near == other.near && self.near_ranges == other.near_ranges;
         same_marks
             && self.table.timeouts == other.table.timeouts
             && self.table.services.keys().eq(other.table.services.keys())

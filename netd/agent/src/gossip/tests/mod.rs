@@ -188,6 +188,7 @@ fn endpoint(block: u32, state: EndpointState) -> RowBody {
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     })
 }

@@ -9,15 +9,16 @@ use model::{
 };
 use netd_agent::runner_socket;
 use netd_doctor::{
-    assign_to_node,
+    Check, assign_to_node,
     safety::{self, DOCKER_SOCKET},
 };
+use netd_https::proxy;
 use netd_lifecycle::{ClusterMember, Daemon};
 
 /// Time for netd-run to ask dockerd.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Checks the cluster's number of managers.
+/// Checks the cluster's number of managers, and of HTTPS proxies.
 pub(super) fn examine_cluster(member: &ClusterMember) -> Vec<Finding> {
     let intent = member.intent();
     let facts = member.facts();
@@ -34,7 +35,10 @@ pub(super) fn examine_cluster(member: &ClusterMember) -> Vec<Finding> {
         }
     }
 
-    let findings = vec![safety::judge_managers(managers, &promotable)];
+    let mut findings = vec![safety::judge_managers(managers, &promotable)];
+    if let Some(problem) = proxy::check_redundancy(&intent).filter(|_| netd_https::has_routes(&intent)) {
+        findings.push(Check::SAFETY.warning(&problem.message, problem.hint()));
+    }
 
     // A finding's node is where its commands are to be typed, and a confined worker would refuse them.
     if member.manager_now().is_none() {

@@ -140,6 +140,11 @@ pub(crate) async fn remove(
 ) -> Result<Answer<ChangeAnswer>, Fail> {
     check_volume_name(&name)?;
     let leader = Leader::settled(&daemon).await?;
+    if let Some(revision) = leader.manager.took_effect() {
+        let message = format!("an earlier try of this request has removed the copy of {name}");
+        return Ok(Answer(ChangeAnswer { revision, message }));
+    }
+
     let (node, host) = node_to_clear(&leader, &name, &request)?;
     let intent = leader.intent();
     let change = VolumeChange::Forget {

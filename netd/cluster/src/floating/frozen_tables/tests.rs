@@ -43,6 +43,7 @@ fn set_task(view: &mut ChangingView, service: &str, node: u8, state: Option<Endp
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     });
     let row = Row {

@@ -12,6 +12,7 @@ fn task(state: TaskState, awaits_data: bool, generation: u64) -> ObservedTask {
         process: None,
         declined: false,
         check_undecided: false,
+        is_pulling: false,
         awaits_data,
         over: false,
         message: String::new(),

@@ -75,44 +75,53 @@ fn undoing_an_update_waits_for_a_frozen_node_only_if_its_task_was_replaced() {
 
 /// A service whose update has just begun.
 fn updating_service() -> (World, Service) {
-    let mut world = World::new(3, spec("a"));
-    world.replace(spec("b"));
+    updating_service_with(|spec| spec.replicas = 3)
+}
+
+fn updating_service_with(edit: fn(&mut ServiceSpec)) -> (World, Service) {
+    let [mut old, mut new] = ["a", "b"].map(spec);
+    edit(&mut old);
+    edit(&mut new);
+    let mut world = World::new(3, old);
+    world.replace(new);
 
     let service = world.service();
     (world, service)
 }
 
-/// Whether the update holds back for node 2, if the service's only slot is on `slot_node`.
-fn holds_back(world: &World, service: &Service, slot_node: u64, health: NodeHealth, has_stream: bool) -> bool {
+/// Whether the update holds back for node 2.
+fn holds_back(world: &World, service: &Service, health: NodeHealth, has_stream: bool) -> bool {
     let mut facts = Facts::default();
     facts.health.insert(NodeId(2), health);
-    let slot = SlotNode {
-        slot: 1,
-        node: NodeId(slot_node),
-        leaving: false,
-        alive: true,
-        seen: None,
-    };
     let is_connected = |node| node != NodeId(2) || has_stream;
-    find_frozen_node(&world.intent(), &facts, &world.name(), service, &[slot], is_connected).is_some()
+    find_frozen_node(&world.intent(), &facts, &world.name(), service, is_connected).is_some()
 }
 
 #[test]
-fn an_update_holds_back_only_for_a_living_node_of_its_service() {
+fn an_update_holds_back_for_a_node_without_tasks_only_if_the_service_is_published() {
+    let (world, service) = updating_service_with(|_| {});
+    assert!(!holds_back(&world, &service, NodeHealth::DaemonDown, false));
+
+    let (world, service) = updating_service_with(|spec| spec.publish = vec!["8080:80".parse().unwrap()]);
+    assert!(holds_back(&world, &service, NodeHealth::DaemonDown, false));
+    assert!(!holds_back(&world, &service, NodeHealth::Down, false));
+}
+
+#[test]
+fn an_update_holds_back_only_for_a_living_node() {
     let (mut world, service) = updating_service();
-    for (slot_node, health, has_stream, expected) in [
-        (2, NodeHealth::DaemonDown, false, true),
-        (2, NodeHealth::Ready, false, true),
-        (2, NodeHealth::Ready, true, false),
-        (2, NodeHealth::Down, false, false),
-        (3, NodeHealth::DaemonDown, false, false),
+    for (health, has_stream, expected) in [
+        (NodeHealth::DaemonDown, false, true),
+        (NodeHealth::Ready, false, true),
+        (NodeHealth::Ready, true, false),
+        (NodeHealth::Down, false, false),
     ] {
-        let holds = holds_back(&world, &service, slot_node, health, has_stream);
-        assert_eq!(holds, expected, "{slot_node} {health:?} {has_stream}");
+        let holds = holds_back(&world, &service, health, has_stream);
+        assert_eq!(holds, expected, "{health:?} {has_stream}");
     }
 
     world.drain(2);
-    assert!(!holds_back(&world, &service, 2, NodeHealth::DaemonDown, false));
+    assert!(!holds_back(&world, &service, NodeHealth::DaemonDown, false));
 }
 
 #[test]
@@ -124,6 +133,6 @@ fn a_rollback_and_a_change_of_networks_do_not_hold_back() {
     moved.spec.networks = vec!["other".parse().unwrap()];
 
     for service in [rolled_back, moved] {
-        assert!(!holds_back(&world, &service, 2, NodeHealth::DaemonDown, false));
+        assert!(!holds_back(&world, &service, NodeHealth::DaemonDown, false));
     }
 }

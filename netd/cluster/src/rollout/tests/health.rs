@@ -72,6 +72,7 @@ fn a_task_in_the_start_period_of_its_image_is_not_late() {
             process: None,
             declined: false,
             check_undecided,
+            is_pulling: false,
             awaits_data: false,
             over: false,
             message: String::new(),

@@ -9,12 +9,16 @@ use std::{
 use model::{
     ClusterSettings, Intent, Name, NetworkSpec, NodeId, ServiceSpec,
     api::TaskState,
+    fields::{ClusterFields, ObjectPatch, Patch},
     intent::{Availability, Role, Service},
     spec::Probe,
 };
 
+use netd_gossip::facts::Facts;
+
 use crate::{
-    rollout::{ObservedTask, Rollouts, SlotNode},
+    moves::{self, Moves},
+    rollout::{MoveBatches, ObservedTask, Rollouts, SlotNode},
     state::{Command, Envelope, InitCluster, NewNode, State},
 };
 
@@ -55,6 +59,7 @@ pub(super) struct World {
     tasks: BTreeMap<(NodeId, u32), Task>,
     dead: BTreeSet<NodeId>,
     leader: Rollouts,
+    move_batches: MoveBatches,
     processes: u64,
     /// The minimum number of ready tasks, asserted at every step.
     pub(super) least: u32,
@@ -66,6 +71,24 @@ pub(super) struct World {
     pub(super) healed: bool,
     pub(super) differs_by_slot: bool,
     pub(super) keeps_serving_tasks: bool,
+}
+
+/// The report of a task of generation 0 that takes no connections.
+pub(super) fn observed(state: TaskState) -> ObservedTask {
+    ObservedTask {
+        state,
+        generation: 0,
+        ready: false,
+        fit: false,
+        restarts: 0,
+        process: None,
+        declined: false,
+        check_undecided: false,
+        is_pulling: false,
+        awaits_data: false,
+        over: false,
+        message: String::new(),
+    }
 }
 
 /// A service's spec that runs `command`.
@@ -90,6 +113,7 @@ impl World {
             tasks: BTreeMap::new(),
             dead: BTreeSet::new(),
             leader: Rollouts::default(),
+            move_batches: MoveBatches::default(),
             processes: 0,
             least: 0,
             fewest: u32::MAX,
@@ -115,6 +139,12 @@ impl World {
             avoid: vec![],
             secrets: BTreeMap::new(),
         }));
+        let mut fields = ClusterFields::default();
+        fields.format = Some(model::format::CURRENT);
+        w.command(Command::SetFields {
+            patch: ObjectPatch::Cluster(Patch::between(&ClusterFields::default(), &fields)),
+            command: None,
+        });
         for n in 2..=nodes {
             w.command(Command::AddNode(node(n)));
         }
@@ -203,6 +233,7 @@ impl World {
     /// Simulates a leader change.
     pub(super) fn forget(&mut self) {
         self.leader = Rollouts::default();
+        self.move_batches = MoveBatches::default();
     }
 
     /// Slots that are ready somewhere, and run `command`.
@@ -226,6 +257,12 @@ impl World {
         let ready = self.tasks.values();
         let ready = ready.filter(|t| t.state == Life::Ready && t.command == command);
         ready.map(|t| t.process).collect()
+    }
+
+    /// The number of slots that are placed on each node.
+    pub(super) fn spread(&self) -> Vec<usize> {
+        let intent = self.intent();
+        intent.nodes.keys().map(|node| intent.tasks_on(*node).count()).collect()
     }
 
     /// The number of existing tasks.
@@ -255,7 +292,7 @@ impl World {
                 .collect();
             let there: BTreeSet<(NodeId, u32)> = self.tasks.keys().copied().collect();
             let settled = self.tasks.values().all(|t| t.state == Life::Ready);
-            if !open && i.leaving.is_empty() && wanted == there && (settled || self.cursed.is_some()) {
+            if !open && !moves::has_moves(&i, &self.name()) && wanted == there && (settled || self.cursed.is_some()) {
                 return self.now - begin;
             }
         }
@@ -293,9 +330,16 @@ impl World {
     fn nodes(&mut self) {
         let intent = self.intent();
         let dead = self.dead.clone();
+        let facts = Facts::default();
+        let mut moves = Moves::new(&intent, &facts);
         for node in intent.nodes.keys().filter(|n| !dead.contains(n)) {
             let wanted: BTreeMap<u32, (u64, String, bool)> = intent
                 .tasks_on(*node)
+                .filter(|(name, _, slot)| {
+                    let has_begun = self.tasks.contains_key(&(*node, *slot));
+                    !moves.must_stop(name, *node, *slot)
+                        && (has_begun || moves.predecessor(name, *node, *slot).is_none())
+                })
                 .map(|(_, s, slot)| {
                     let (spec, generation) = s.template(slot);
                     let wrong = spec.health.as_ref().is_some_and(|h| h.probe == WRONG);
@@ -381,6 +425,7 @@ impl World {
                             process: Some(t.process as u32),
                             declined: t.declined,
                             check_undecided: false,
+                            is_pulling: false,
                             awaits_data: false,
                             over: false,
                             message: match t.state {
@@ -389,6 +434,8 @@ impl World {
                                 _ => String::new(),
                             },
                         });
+                        // A node reports a slot without a task too.
+                        let seen = seen.or_else(|| leaving.then(|| observed(TaskState::Accepted)));
                         slot_nodes.push(SlotNode {
                             slot,
                             node: *node,
@@ -400,7 +447,12 @@ impl World {
                 }
             }
             let now = Duration::from_millis(self.now);
-            let step = self.leader.step(now, &name, &self.service(), &slot_nodes);
+            self.leader.begun_moves = moves::begun_slots(&intent, &name);
+            let mut step = self.leader.step(now, &name, &self.service(), &slot_nodes);
+            let can_start = |node| !self.dead.contains(&node);
+            let new_nodes = self.state.choose_nodes(&name, &step.batch(), |_, _| true, can_start);
+            self.move_batches
+                .step(now, &intent, &name, &slot_nodes, new_nodes, &mut step);
             assert!(
                 step.next.is_none_or(|at| at > now),
                 "a timer in the past is a busy loop"

@@ -138,3 +138,21 @@ fn a_global_service_does_not_run_again_on_a_node_that_returns() {
     log.ok(set(2, Availability::Active));
     assert_eq!(log.placed("seed"), "n1=[(1, 1)]");
 }
+
+#[test]
+fn an_ended_slot_frees_its_reservation() {
+    let mut log = Log::new(0);
+    let mut machine = model::intent::Machine::default();
+    machine.capacity.cpu_milli = 1000;
+    machine.capacity.memory = 1 << 30;
+    let node = NodeId(1);
+    log.ok(Command::SetMachine { node, machine });
+    for service in ["seed", "web"] {
+        let fields = json!({"restart": {"condition": "none"}, "placement": {"reserve": {"cpu_milli": 600}}});
+        log.ok(service_from(service, fields));
+    }
+    assert_eq!(log.placed("web"), "");
+
+    log.ok(complete(&log, 1, 1));
+    assert_eq!(log.placed("web"), "n1=[(1, 1)]");
+}

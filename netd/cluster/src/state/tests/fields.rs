@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::{state::fields::MAX_BYTES, upgrade};
+use crate::upgrade;
 
 const NODE: NodeId = NodeId(2);
 
@@ -167,7 +167,7 @@ fn a_repeated_creation_is_satisfied_only_by_equal_fields() {
 
 #[test]
 fn refusals_change_nothing() {
-    let long = "x".repeat(MAX_BYTES);
+    let long = "x".repeat(model::limits::MAX_FIELDS_BYTES);
     let update = |node| Command::UpdateNode {
         node,
         update: NodeUpdate::default(),

@@ -7,10 +7,12 @@ mod ended_slots;
 #[cfg(debug_assertions)]
 mod engines;
 mod extended;
+mod failing_starts;
 mod fields;
 mod files;
 mod further_subnets;
 mod jobs;
+mod limits;
 mod moving;
 mod outages;
 mod placing;

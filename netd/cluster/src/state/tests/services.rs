@@ -471,3 +471,19 @@ fn a_rollback_skips_the_stop_for_a_pre_start() {
         assert_eq!(log.service("web").spec.replicas, replicas, "format {minor}, {label}");
     }
 }
+
+#[test]
+fn scaling_down_removes_the_tasks_that_are_not_ready() {
+    for (ready, replicas, left) in [
+        (vec![3], 1, "n1=[(3, 3)]"),
+        (vec![3], 2, "n1=[(1, 1), (3, 3)]"),
+        (vec![2, 3], 1, "n1=[(2, 2)]"),
+        (vec![], 1, "n1=[(1, 1)]"),
+    ] {
+        let mut log = Log::new(0);
+        log.ok(service("web", 3, &[]));
+        let intent = log.state.intent();
+        log.ok(scale("web", replicas).dropping_unready(&intent, |_| ready.iter().copied().collect()));
+        assert_eq!(log.placed("web"), left, "{ready:?}");
+    }
+}

@@ -5,6 +5,7 @@ use std::{collections::btree_map, iter::Peekable};
 use model::{Name, NodeId, PublishMode, intent::Service, spec::Mode};
 
 use crate::{
+    job,
     placement::{CandidateNode, OtherService, PlacementRequest},
     state::State,
     stored::Rules,
@@ -16,14 +17,20 @@ impl State {
     pub(in crate::state) fn candidate_nodes(&self, name: &Name) -> Vec<CandidateNode<'_>> {
         let mut loads = self.loads.iter().peekable();
         let nodes = self.intent.nodes.iter();
-        nodes
+        let mut hosts: Vec<_> = nodes
             .map(|(id, node)| CandidateNode {
                 id: *id,
                 node,
                 others: seek(&mut loads, id).copied().unwrap_or_default(),
                 avoid: self.avoids(name, *id),
             })
-            .collect()
+            .collect();
+        for (node, count, per_task) in job::ended_reservations(&self.intent) {
+            if let Ok(position) = hosts.binary_search_by_key(&node, |host| host.id) {
+                hosts[position].others.unreserve(count, per_task);
+            }
+        }
+        hosts
     }
 
     fn other_service<'a>(&'a self, name: &'a Name) -> OtherService<'a> {

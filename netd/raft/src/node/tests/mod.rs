@@ -23,6 +23,8 @@ struct Content {
     files: BTreeMap<String, Vec<u8>>,
     full: bool,
     syncs: u64,
+    /// Attempts to create a file on the full disk.
+    refusals: u64,
 }
 
 impl Disk for Files {
@@ -35,6 +37,7 @@ impl Disk for Files {
     fn create(&mut self, name: &str, head: &[u8], len: u64) -> io::Result<()> {
         let mut c = self.0.borrow_mut();
         if c.full {
+            c.refusals += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
         let mut bytes = head.to_vec();

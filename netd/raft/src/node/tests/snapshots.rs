@@ -68,9 +68,8 @@ fn a_full_disk_does_not_hide_what_became_of_a_snapshot() {
         net.run(Duration::from_millis(100));
         net.input(1, Input::SnapshotSent { id: 3, arrived });
         net.disks[&1].0.borrow_mut().full = false;
-        net.work(1);
-        assert!(!net.managers[&1].is_stalled());
         let room = net.now;
+        net.until("the write is repeated", |n| !n.managers[&1].is_stalled());
         net.until("it has caught up", |n| {
             assert!(n.now - room < Duration::from_secs(1), "arrived: {arrived}");
             assert_eq!(n.leader(), Some(1));
@@ -78,4 +77,46 @@ fn a_full_disk_does_not_hide_what_became_of_a_snapshot() {
             all.members.iter().all(|m| m.matched == Some(all.last_index))
         });
     }
+}
+
+#[test]
+fn a_leader_with_a_full_disk_names_its_successor_and_rests() {
+    let mut net = Net::three();
+    net.stall();
+    net.run(Duration::from_secs(2));
+    let successor = net.leader().filter(|id| *id != 1).unwrap();
+    let status = net.managers[&1].status(net.now);
+    assert_eq!((status.leads, status.leader), (false, Some(successor)));
+    let is_told_to_repeat = |output: &Output| matches!(output, Output::Answer { answer: Err(RequestError::Unknown { leader }), .. } if *leader == Some(successor));
+    assert!(net.out.iter().any(is_told_to_repeat), "the change that found no room");
+
+    net.disks[&1].0.borrow_mut().refusals = 0;
+    net.propose(successor, 5000, worker(9)).unwrap();
+    net.run(Duration::from_secs(10));
+    let refusals = net.disks[&1].0.borrow().refusals;
+    assert!((1..=21).contains(&refusals), "{refusals} attempts in 10 s");
+
+    net.disks[&1].0.borrow_mut().full = false;
+    net.until("it has caught up", |n| {
+        *n.managers[&1].read() == *n.managers[&successor].read()
+    });
+    assert_eq!(net.leader(), Some(successor));
+}
+
+#[test]
+fn large_entries_do_not_fill_the_disk() {
+    let mut net = Net::new();
+    let octets = 1 << 17;
+    net.managers.get_mut(&1).unwrap().set_limits(Limits {
+        octets,
+        retain: 500,
+        ..Limits::default()
+    });
+    for request in 1000..1200 {
+        let secret = cluster::state::Secret(vec![1; 30_000]);
+        let command = Command::SetSecrets(BTreeMap::from([("x".into(), Some(secret))]));
+        net.propose(1, request, command).unwrap();
+    }
+    let size: usize = net.disks[&1].0.borrow().files.values().map(Vec::len).sum();
+    assert!(size < 5 * octets, "{size} bytes");
 }

@@ -23,7 +23,7 @@ use model::{
     spec::{Lb, Locality},
 };
 use netd_agent::endpoints::{Endpoint, endpoint_mac};
-use netd_gossip::facts::{EndpointFact, Facts, is_usable, node_row};
+use netd_gossip::facts::{EndpointFact, Facts, is_unwatched, is_usable, node_row};
 
 use self::udp_replies::{first_of_each_family, frozen_gateway_networks, networks_with_internal_last, reply_networks};
 pub(crate) use self::udp_replies::{has_frozen_routes, publishes_udp};
@@ -302,7 +302,7 @@ impl<'a> MeshInputs<'a> {
         Some((service, drafts.get_mut(&service.index)?))
     }
 
-    /// Adds a gossiped endpoint as a backend of its service, unless it is starting, unusable or unreachable.
+    /// Adds a gossiped endpoint as a backend of its service, unless it has yet to serve, or is unusable or unreachable.
     pub(super) fn add_row(self, drafts: &mut Drafts, endpoint: EndpointFact<'_>) {
         let MeshInputs {
             intent, facts, host, ..
@@ -384,14 +384,11 @@ impl<'a> MeshInputs<'a> {
         draft.service.backends.insert(id, backend);
     }
 
-    /// Decides whether an endpoint takes new connections. Returns `None` while it is starting.
-    ///
-    /// An unhealthy endpoint is `Starting` too. Other nodes therefore remove it from their backends, which ends its
-    /// open connections there. Only its own node keeps it, in `add_local_endpoint`.
+    /// Decides whether an endpoint takes new connections. Returns `None` if it has no open ones either.
     fn backend_state(self, endpoint: EndpointFact<'_>) -> Option<BackendState> {
         match endpoint.row.state {
-            EndpointState::Starting => return None,
-            EndpointState::Draining => return Some(BackendState::Draining),
+            EndpointState::Starting if !endpoint.row.has_served => return None,
+            EndpointState::Starting | EndpointState::Draining => return Some(BackendState::Draining),
             EndpointState::Ready => {}
         }
 
@@ -399,7 +396,7 @@ impl<'a> MeshInputs<'a> {
         let is_remote = endpoint.node != self.host.me;
         let confirms = |local: &Endpoint| local.service == endpoint.row.service && local.serves(self.intent);
         let is_serving = is_remote || self.own.get(endpoint.id).is_some_and(confirms);
-        if is_serving && endpoint.row.extras.weight.get() > 0 {
+        if is_serving && endpoint.row.extras.weight.get() > 0 && !is_unwatched(self.facts, endpoint) {
             Some(BackendState::Active)
         } else {
             Some(BackendState::Draining)
@@ -445,7 +442,7 @@ impl<'a> MeshInputs<'a> {
             mac: endpoint_mac(network, endpoint.offset),
             location: BackendLocation::Local { ifindex: *ifindex },
             slot: endpoint.slot,
-            state: BackendState::Draining,
+            state: BackendState::Starting,
             weight: node_weight(intent, host.me),
             endpoint_weight: endpoint.extras.weight.get(),
         });
@@ -531,7 +528,9 @@ fn drain_not_listening(service: &mut mesh::MeshService, not_listening: &BTreeSet
         |(id, backend): (&BackendId, &Backend)| backend.state == BackendState::Active && !not_listening.contains(id);
     if service.backends.iter().any(listens) {
         for id in not_listening {
-            if let Some(backend) = service.backends.get_mut(id) {
+            if let Some(backend) = service.backends.get_mut(id)
+                && backend.state == BackendState::Active
+            {
                 backend.state = BackendState::Draining;
             }
         }

@@ -45,6 +45,7 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
         bound_only: Default::default(),
         awaits_ack: false,
         served: false,
+        was_ready: false,
         loopback: Default::default(),
         names: Default::default(),
         follows_swarm: false,
@@ -91,7 +92,7 @@ fn an_endpoint_of_ours_is_in_the_maps_before_its_row_is() {
     host.ifindex.insert(id, 5);
     let wanted = desired_mesh(&intent, &Facts::default(), &host, &own);
     let states: Vec<BackendState> = wanted.services[&7].backends.values().map(|b| b.state).collect();
-    assert_eq!(states, [BackendState::Draining], "known, but takes no new flows");
+    assert_eq!(states, [BackendState::Starting], "known, but takes no new flows");
 }
 
 #[test]
@@ -210,6 +211,7 @@ fn a_port_without_a_listener_is_reported_and_holds_up_nothing_else() {
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     };
     let ports = |state, on: &[u16]| served_ports(&intent, &row(state, on)).map(Vec::from_iter);
@@ -248,7 +250,7 @@ fn backends_without_a_listener_drain_while_others_listen() {
         };
         (backend(n), b)
     };
-    use BackendState::{Active, Draining};
+    use BackendState::{Active, Draining, Starting};
     let after = |states: [BackendState; 3], not_listening: &[u64]| {
         let mut service = mesh::MeshService {
             backends: (1..).zip(states).map(|(n, s)| state(n, s)).collect(),
@@ -258,6 +260,7 @@ fn backends_without_a_listener_drain_while_others_listen() {
         service.backends.values().map(|b| b.state).collect::<Vec<_>>()
     };
     assert_eq!(after([Active; 3], &[2]), [Active, Draining, Active]);
+    assert_eq!(after([Active, Starting, Active], &[2]), [Active, Starting, Active]);
     assert_eq!(after([Active; 3], &[1, 2, 3]), [Active; 3], "that is how they are");
     assert_eq!(after([Active, Active, Draining], &[1, 2]), [Active, Active, Draining]);
 
@@ -323,6 +326,7 @@ fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
             unlisted_ports: Vec::new(),
             has_bound_target: false,
             is_beside_gateway: false,
+            has_served: false,
             extras: Default::default(),
         };
         remote_target_port(&service, &row, &port)

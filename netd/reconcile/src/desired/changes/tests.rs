@@ -64,6 +64,7 @@ fn endpoint(id: &str, of: &str, state: EndpointState) -> (RowKey, Shared<Row>) {
         unlisted_ports: Vec::new(),
         has_bound_target: false,
         is_beside_gateway: false,
+        has_served: false,
         extras: Default::default(),
     };
     row(2, RowKey::Endpoint(id.parse().unwrap()), RowBody::Endpoint(body))
@@ -176,6 +177,7 @@ fn local_endpoint() -> Endpoint {
         bound_only: Default::default(),
         awaits_ack: false,
         served: false,
+        was_ready: false,
         loopback: Default::default(),
         names: Default::default(),
         follows_swarm: false,
@@ -481,6 +483,23 @@ fn udp_ports_follow_the_default_route_to_the_network_of_a_gateway() {
     assert_eq!(change.after.services[&2].reply_networks[0], vni());
     let alone = before.mesh_of([name("web")].into());
     assert_eq!(alone.services[&2].reply_networks[0], vni());
+}
+
+#[test]
+fn an_unready_task_of_another_node_stays_a_backend_if_it_has_served() {
+    for (has_served, expected) in [(false, &[][..]), (true, &[mesh::BackendState::Draining])] {
+        let (key, mut task) = endpoint("web.1", "web", EndpointState::Starting);
+        let RowBody::Endpoint(body) = &mut task.body else {
+            panic!()
+        };
+        body.has_served = has_served;
+        let mut inputs = view();
+        set(Arc::make_mut(&mut inputs.facts), (key, task));
+
+        let web = &inputs.mesh_of([name("web")].into()).services[&2];
+        let states = Vec::from_iter(web.backends.values().map(|backend| backend.state));
+        assert_eq!(states, expected);
+    }
 }
 
 #[test]

@@ -85,7 +85,7 @@ pub(crate) fn search_volumes(intent: &Intent, node: &Node, names: &BTreeSet<Stri
 }
 
 /// Reports the kept volumes of the started tasks that the log lacks.
-fn take_inventory(intent: &Intent, node: &Node) -> Option<VolumeChange> {
+pub(crate) fn take_inventory(intent: &Intent, node: &Node) -> Option<VolumeChange> {
     let mut unnamed = Vec::new();
     for (name, service, slot) in intent.tasks_on(node.id) {
         let Some(process) = node.processes.get(&EndpointId::task(name, slot)) else {

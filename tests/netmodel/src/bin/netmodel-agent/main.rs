@@ -69,7 +69,7 @@ fn main() -> Result<()> {
     let hello = Hello {
         name,
         addresses: interfaces::list()?.into_iter().map(|own| own.address).collect(),
-        listeners,
+        listeners: listeners.clone(),
         gateway: args.gateway.is_some(),
     };
     let control = UnixStream::connect(CONTROL_SOCKET).with_context(|| format!("connecting to {CONTROL_SOCKET}"))?;
@@ -78,6 +78,7 @@ fn main() -> Result<()> {
         unread: Vec::new(),
         reports: vec![Report::Hello(hello)],
         server,
+        listeners,
         client: Client::default(),
         wire: None,
     };
@@ -107,6 +108,7 @@ struct Agent {
     /// Reports that wait to be sent.
     reports: Vec<Report>,
     server: Server,
+    listeners: Vec<Listener>,
     client: Client,
     wire: Option<WireWatch>,
 }
@@ -170,6 +172,8 @@ impl Agent {
             Order::Close { flow } => self.client.close(flow),
             Order::Lookup { id, name, family } => reports.extend(self.client.look_up(id, &name, family)),
             Order::Multicast { id, from, to } => reports.push(client::send_to_group(id, from, to)),
+            Order::Listen(true) => self.server.open_listeners_of_task(&self.listeners)?,
+            Order::Listen(false) => self.server.close_listeners(),
             Order::WatchWire => self.wire = Some(WireWatch::start()?),
             Order::Confirm => reports.push(Report::Confirmed),
             Order::EndRound => {

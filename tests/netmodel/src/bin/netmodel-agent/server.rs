@@ -39,14 +39,22 @@ enum Socket {
 impl Server {
     pub(crate) fn of_task(listeners: &[Listener]) -> Result<Server> {
         let mut server = Server::default();
+        server.open_listeners_of_task(listeners)?;
+        Ok(server)
+    }
+
+    pub(crate) fn open_listeners_of_task(&mut self, listeners: &[Listener]) -> Result<()> {
         for listener in listeners {
-            let datagrams = server.listen(*listener)?;
-            server.sockets.push(Socket::Datagrams(datagrams, listener.port));
+            let datagrams = self.listen(*listener)?;
+            self.sockets.push(Socket::Datagrams(datagrams, listener.port));
         }
 
         let has_ipv6 = listeners.iter().any(|listener| listener.ipv6);
-        server.join_groups(has_ipv6).context("joining the multicast groups")?;
-        Ok(server)
+        self.join_groups(has_ipv6).context("joining the multicast groups")
+    }
+
+    pub(crate) fn close_listeners(&mut self) {
+        self.sockets.retain(|socket| matches!(socket, Socket::Connection(..)));
     }
 
     /// All listeners of a machine are on `[::]`.

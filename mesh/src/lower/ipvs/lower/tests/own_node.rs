@@ -66,3 +66,38 @@ fn a_range_is_marked_at_the_addresses_that_publish_it() {
         }
     }
 }
+
+#[test]
+fn the_tasks_of_a_network_without_a_serving_backend_go_through_the_host() {
+    use BackendState::{Active, Draining, Starting};
+
+    // Each row: the state of the backend on each network, and whether that network balances the calls itself.
+    for (states, expected) in [
+        ([Some(Active), None], [true, false]),
+        ([Some(Active), Some(Starting)], [true, false]),
+        ([Some(Draining), Some(Active)], [true, true]),
+        ([None, Some(Active)], [false, true]),
+        ([None, None], [true, true]),
+    ] {
+        let backends = [APP, DB].into_iter().zip(states).filter_map(|(network, state)| {
+            let (id, mut backend) = backend(1, network, 1);
+            backend.state = state?;
+            Some((id, backend))
+        });
+        let mut web = on_two_networks(&[("80", 1)]);
+        web.backends = backends.collect();
+        web.ranges.insert(MeshRange {
+            first: 10_000,
+            last: 20_000,
+            proto: Proto::Udp,
+            host: false,
+            on: None,
+        });
+
+        let lowered = lower(&wanted([web]));
+        let sandboxes = [APP, DB].map(|network| &lowered.networks[&vni(network)]);
+        let has_port = sandboxes.map(|sandbox| sandbox.near.keys().any(|(address, ..)| address.is_ipv4()));
+        let has_range = sandboxes.map(|sandbox| sandbox.near_ranges.keys().any(|range| range.address.is_ipv4()));
+        assert_eq!([has_port, has_range], [expected; 2], "{states:?}");
+    }
+}
