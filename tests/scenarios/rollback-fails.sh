@@ -7,5 +7,6 @@ update "$NAME" --env-add V=2
 updated "$NAME" rollback_paused
 docker service inspect "$NAME" --format '{{.Spec.TaskTemplate.ContainerSpec.Env}}'
 rm broken
+wait_for inside "$NAME" 'pidof sleep'
 running "$NAME"
 progress "$NAME"

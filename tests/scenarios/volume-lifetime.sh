@@ -7,8 +7,8 @@ update "$NAME" --mount-add "src=$NAME-b,dst=/b,readonly"
 updated "$NAME"
 inside "$NAME" 'cat /a/file; touch /b/file 2>&1'
 update "$NAME" --mount-rm /a
-wait_for eval 'update_state "$NAME" | grep -E "completed|paused"'
-outcome "without the mount: $(update_state "$NAME"), the task has the file" inside "$NAME" 'test -e /a/file'
+wait_for eval 'is completed update_state "$NAME" || tasks "$NAME" | grep "its update waits"'
+outcome "without the mount, the task has the file" inside "$NAME" 'test -e /a/file'
 docker service rm "$NAME" >/dev/null
 wait_for is '' docker ps -aq -f "name=$NAME"
 docker run --rm --network none -v "$NAME-a:/a" "$IMAGE" cat /a/file
