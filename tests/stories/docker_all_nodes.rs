@@ -158,6 +158,7 @@ fn a_node_without_an_answer_shows_in_the_list() {
         };
         prints(n3, "kill -STOP $(cat /run/docker.pid)", "")?;
         shows("no answer")?;
+        fails(n1, "docker ps -qf name=on-n3", "node n3: no answer")?;
         n3.kill_dockerd()?;
         shows("cannot reach dockerd")?;
         n3.kill_docker_api()?;
@@ -166,7 +167,7 @@ fn a_node_without_an_answer_shows_in_the_list() {
         shows("it is down")?;
         prints(n1, "docker exec $(docker ps -qf name=on-n2) hostname", "n2")?;
         prints(n1, "docker ps -f name=on- | grep -c 'the list lacks n3'", "2")?;
-        fails(n1, "docker ps -qf name=on-n3", "lacks n3 (node n3: it is down)")?;
+        prints(n1, "docker ps -qf name=on-n3", "")?;
         prints(
             n1,
             "docker inspect -f '{{.State.Status}}' $(docker ps -q)",

@@ -193,6 +193,7 @@ def run_service():
     web = wait("GET /v1/services/web", lambda web: web["rollout"]["state"].endswith("completed"))
     call("POST /v1/services/web/update", {"spec": web["spec"], "seen": web["changed"]})
     call("POST /v1/services/web/rebalance", {"budget": 1})
+    call("POST /v1/unpublish", {"service": "web", "port": port | {"on": "198.18.0.11"}}, status=404)
     call("POST /v1/unpublish", {"service": "web", "port": port})
     call("POST /v1/unpublish", {"port": port}, status=404)
     call("PATCH /v1/services/idle?create=true", {"labels": {"a": "b"}})

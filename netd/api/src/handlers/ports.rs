@@ -296,9 +296,14 @@ pub(crate) async fn unpublish(
     let result = commit(&member, &condition, prepare).await;
 
     let intent = member.intent();
+    let asked = PortRange::of(&req.port);
+    let keeps_open = |service: &Service| service.published().places().any(|place| place.meets(&asked));
     if let (Err(Fail(error)), Condition::None, Some(service)) = (&result, &condition, req.service)
         && error.code == Code::NotFound
-        && !intent.services.values().any(|service| publishes(service, &req.port))
+        && !intent
+            .services
+            .values()
+            .any(|service| publishes(service, &req.port) || keeps_open(service))
     {
         return Ok(Answer(PublishAnswer {
             revision: intent.revision,

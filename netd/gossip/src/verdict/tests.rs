@@ -333,6 +333,17 @@ fn doubt_spares_the_last_backends_and_certainty_does_not() {
 }
 
 #[test]
+fn an_unwatched_backend_is_preferred_to_one_on_a_node_that_hangs() {
+    let mut world = World::new(3);
+    world.stops().silent.insert(THIRD, Silence::Hangs);
+    let mut facts = world.run(10).facts.clone();
+    facts.verdicts = world.judge.verdicts().clone();
+    spare_last_backends(&mut facts, |_| vec![PEER, THIRD]);
+    let gets_connections = |node| endpoints_of(&facts, node).any(|e| is_usable(&facts, e) && !is_unwatched(&facts, e));
+    assert_eq!([PEER, THIRD].map(gets_connections), [true, false]);
+}
+
+#[test]
 fn a_path_is_avoided_from_its_third_short_outage_until_it_is_calm() {
     let mut world = World::new(3);
     for outage in 1..10 {

@@ -21,19 +21,16 @@ pub(super) struct HandoverStore {
 }
 
 impl HandoverStore {
-    /// Loads the records. A namespace without a readable one is adopted as it is.
+    /// Loads the records. A namespace whose record is missing or damaged is adopted as it is.
     pub(super) fn open(directory: PathBuf) -> io::Result<HandoverStore> {
         let boot = kernel::netns::boot_id()?;
         let mut records = BTreeMap::new();
         for file in fs::read_dir(&directory).into_iter().flatten().flatten() {
-            // An error of the system says nothing about the record, so the file stays.
-            let bytes = match fs::read(file.path()) {
-                Ok(bytes) => bytes,
-                Err(error) => {
-                    tracing::warn!(file = ?file.path(), "cannot read the record of a task's namespace: {error}");
-                    continue;
-                }
-            };
+            // An error of the system says nothing about the record. Going on without it would overwrite it.
+            let bytes = fs::read(file.path()).map_err(|e| {
+                let path = file.path();
+                io::Error::other(format!("{}: {e}; hint: remove it if the error lasts", path.display()))
+            })?;
             match serde_json::from_slice::<StoredRecord>(&bytes) {
                 Ok((written_in, netns, record)) if written_in == boot => {
                     records.insert(netns, record);
@@ -103,9 +100,11 @@ mod tests {
         fs::write(&damaged, "[").unwrap();
         // Opening a link to itself fails for root too.
         std::os::unix::fs::symlink(&failing, &failing).unwrap();
+        assert!(HandoverStore::open(directory.clone()).is_err() && failing.is_symlink());
 
+        fs::remove_file(failing).unwrap();
         assert_eq!(HandoverStore::open(directory.clone()).unwrap().all(), store.all());
-        assert!(failing.is_symlink() && !damaged.exists());
+        assert!(!damaged.exists());
         fs::remove_dir_all(directory).unwrap();
     }
 }

@@ -1,7 +1,8 @@
 //! Serves `GET /containers/json` by merging the lists of all nodes.
 //!
 //! A node that gives no list is named in a header, and shown as a [`placeholder`] row. Scripts act on each row of a
-//! narrowed list, so that names the node in each row's status instead, and fails if it has no row.
+//! narrowed list, so that names the node in each row's status instead. If it has no row, it fails for a node that is
+//! silent, but not for one that is down or serves no containers, which may last for long.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -33,6 +34,7 @@ pub(super) async fn list(engines: &Engines<'_>, locations: &Locations, mut reque
 
     let mut rows = Vec::new();
     let mut missing = Vec::new();
+    let mut silence = None;
     let mut answers = engines.ask_each(nodes, &request, timeout);
     while let Some((node, answer)) = answers.next().await {
         match answer {
@@ -50,42 +52,55 @@ pub(super) async fn list(engines: &Engines<'_>, locations: &Locations, mut reque
                 if e.status == 400 || !node_filter.is_empty() || all_failed {
                     return Err(e);
                 }
+                if e.status == 504 {
+                    silence = Some(e.message.clone());
+                }
                 missing.push((node, e.message));
             }
         }
     }
-    merge(rows, missing, &request.query)
+    if let Some(silence) = silence.filter(|_| rows.is_empty() && is_narrowed(&request.query)) {
+        return Err(Error::new(
+            504,
+            format!("{silence}, and no other node has such a container; try: docker ps"),
+        ));
+    }
+    Ok(merge(rows, missing, &request.query))
+}
+
+fn row_limit(query: &Query) -> Option<usize> {
+    query.text("limit").parse().ok().filter(|limit| *limit > 0)
+}
+
+fn is_narrowed(query: &Query) -> bool {
+    row_limit(query).is_some() || query.get("filters").is_some()
 }
 
 /// Builds the response, newest container first. `missing` has the nodes without a list, each with the reason.
-fn merge(mut rows: Vec<Value>, mut missing: Vec<(&Node, String)>, query: &Query) -> Answer {
+fn merge(mut rows: Vec<Value>, mut missing: Vec<(&Node, String)>, query: &Query) -> Response {
     qualify_clashing_names(&mut rows);
     rows.sort_by_cached_key(|row| (Reverse(row["Created"].as_i64()), row["Labels"][NODE_LABEL].to_string()));
     missing.sort_by_key(|(node, _)| node.remote);
 
-    let limit = query.text("limit").parse::<usize>().ok().filter(|limit| *limit > 0);
-    rows.truncate(limit.unwrap_or(usize::MAX));
-    let Some((_, first_reason)) = missing.first() else {
-        return Ok(Response::ok(&rows));
-    };
+    rows.truncate(row_limit(query).unwrap_or(usize::MAX));
+    if missing.is_empty() {
+        return Response::ok(&rows);
+    }
 
     let names = Vec::from_iter(missing.iter().map(|(node, _)| node.name.as_str())).join(", ");
-    if limit.is_none() && query.get("filters").is_none() {
-        rows.extend(missing.iter().map(|(node, reason)| placeholder::row(node, reason)));
-    } else if rows.is_empty() {
-        let message = format!("no container matches, but the list lacks {names} ({first_reason}); try: docker ps");
-        return Err(Error::new(503, message));
-    } else {
+    if is_narrowed(query) {
         for row in &mut rows {
             if let Some(Value::String(status)) = row.get_mut("Status") {
                 *status += &format!(" [the list lacks {names}]");
             }
         }
+    } else {
+        rows.extend(missing.iter().map(|(node, reason)| placeholder::row(node, reason)));
     }
 
     let mut response = Response::ok(&rows);
     response.headers.set(MISSING_HEADER, names);
-    Ok(response)
+    response
 }
 
 /// Returns the nodes with these names, or all nodes if there are no names.

@@ -375,7 +375,7 @@ impl<'a> MeshInputs<'a> {
         if draft.service.reply_networks.len() > 1 && has_frozen_routes(facts, endpoint.node) {
             draft.frozen_routes.insert(id.clone(), endpoint.row.is_beside_gateway);
         }
-        if keeps_udp_flows(endpoint) {
+        if keeps_udp_flows(facts, endpoint) {
             draft.service.keeps_udp_flows.insert(id.clone());
         }
         if service.spec.sticky.is_some() && has_listener(endpoint, Proto::Tcp) {
@@ -477,11 +477,11 @@ impl<'a> MeshInputs<'a> {
     }
 }
 
-/// Whether a backend that takes no new flows keeps those of UDP: it has weight 0 or drains, and can still serve them.
-/// A game server, for example, finishes its matches in its grace period.
-fn keeps_udp_flows(endpoint: EndpointFact<'_>) -> bool {
+/// Whether a backend that takes no new flows keeps those of UDP: it has weight 0, is unwatched or drains, and can still
+/// serve them. A game server, for example, finishes its matches in its grace period.
+fn keeps_udp_flows(facts: &Facts, endpoint: EndpointFact<'_>) -> bool {
     let is_meant_to_serve = match endpoint.row.state {
-        EndpointState::Ready => endpoint.row.extras.weight.get() == 0,
+        EndpointState::Ready => endpoint.row.extras.weight.get() == 0 || is_unwatched(facts, endpoint),
         EndpointState::Draining => true,
         EndpointState::Starting => false,
     };

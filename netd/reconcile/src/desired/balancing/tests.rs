@@ -337,3 +337,17 @@ fn a_task_elsewhere_is_asked_where_it_listens_until_it_is_replaced() {
     assert_eq!(at(Some(1), &[]), Some(9090), "nothing is there yet");
     assert_eq!(at(None, &[8080]), Some(9090), "whoever attached it is told where");
 }
+
+#[test]
+fn an_unwatched_backend_keeps_its_udp_flows() {
+    let row = serde_json::json!({
+        "vni": 4096, "v4": null, "v6": null, "mac": model::Mac([2; 6]), "service": "game", "slot": 1,
+        "state": "ready", "listening": [["udp", 27015]],
+    });
+    let (node, id) = (NodeId(2), &"game.1".parse::<EndpointId>().unwrap());
+    let row = &serde_json::from_value(row).unwrap();
+    let mut facts = Facts::default();
+    assert!(!keeps_udp_flows(&facts, EndpointFact { node, id, row }), "it is active");
+    facts.verdicts.entry(node).or_default().unwatched.insert(id.clone());
+    assert!(keeps_udp_flows(&facts, EndpointFact { node, id, row }));
+}
