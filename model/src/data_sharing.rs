@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    Intent, Name, ServiceSpec, pushed_image,
+    Intent, Name, ServiceSpec, databases, pushed_image,
     spec::{Mount, MountKind, RunSpec, image},
     storage::Storage,
 };
@@ -160,6 +160,26 @@ impl<'a> Program<'a> {
     pub fn is_same_server(&self, other: &Program<'_>) -> bool {
         let starts_server = |program: &Program<'_>| program.entrypoint.is_none() && program.runs_default_of_image();
         self == other || (self.repository == other.repository && starts_server(self) && starts_server(other))
+    }
+
+    /// Like [`Program::is_same_server`], but the images may also be mirrors or forks of one well-known database.
+    pub fn is_same_database(&self, other: &Program<'_>) -> bool {
+        self.is_same_server(other)
+            || self
+                .database_family()
+                .is_some_and(|own| other.database_family() == Some(own))
+    }
+
+    /// Returns `None` for another image, and for a sidecar with its own command.
+    fn database_family(&self) -> Option<&'static [&'static str]> {
+        let (_, path) = self.repository?;
+        let family = databases::family_of(path.rsplit('/').next()?)?;
+        let starts_server = match self.leading_words() {
+            [] => true,
+            [program] => family.contains(&program.as_str()),
+            _ => false,
+        };
+        (starts_server && self.entrypoint.is_none()).then_some(family)
     }
 
     /// Whether a rename of its service could turn `self` into `other`, together with a change of its options.

@@ -129,7 +129,7 @@ impl Rivalry {
         let (kind, is_allowed) = if ours.service == theirs.service {
             (RivalryKind::Replicas, ours.writer.shares_with_all)
         } else {
-            let is_sidecar = !ours.program.is_same_server(&theirs.program);
+            let is_sidecar = !ours.program.is_same_database(&theirs.program);
             (
                 RivalryKind::Twins,
                 is_sidecar || ours.allows(theirs) || theirs.allows(ours),

@@ -260,6 +260,12 @@ fn a_database_has_one_server() {
         ("other options", true, |_, new| {
             new.command = ["postgres", "-c", "fsync=on"].map(str::to_owned).into()
         }),
+        ("a fork's image", true, |_, new| {
+            new.run.image = Some("postgis/postgis:17".into())
+        }),
+        ("another image", false, |_, new| {
+            new.run.image = Some("pgbackrest:2".into())
+        }),
         ("data outside the image's volume", true, |old, new| {
             old.run.mounts[0].target = "/pgdata".into();
             new.run.mounts[0].target = "/pgdata".into();
