@@ -22,10 +22,15 @@ fn start(lab: &Lab) -> Result<()> {
     Ok(())
 }
 
-/// Gives the task another address, which a frozen table lacks.
-fn replace_task(manager: &Host, release: u32) -> Result<()> {
-    let update = format!("service update web --update-order start-first --env-add RELEASE={release} --detach");
-    eventually("a leader", SOON, || Ok(manager.netctl(&update)?.success())).map(drop)
+/// Gives the task another address, which a frozen table lacks. An update would wait for the frozen node.
+fn replace_task(manager: &Host) -> Result<()> {
+    eventually("a leader", SOON, || {
+        Ok(manager.netctl("service scale web=0 --detach")?.success())
+    })?;
+    eventually("the task to end", SOON, || {
+        Ok(tests::inspect_service(manager, "web")?.backends.is_empty())
+    })?;
+    manager.netctl("service scale web=1 --detach")?.ok().map(drop)
 }
 
 /// Both families and both protocols, also for a client that has to ask for the address anew.
@@ -70,7 +75,7 @@ fn a_locked_holder_keeps_an_address_only_while_it_leads_to_the_tasks() {
         ensure!(tally(lab.client()?, None, &load)?.errors() == 0);
         ensure!(addresses_on(n2)? == 0, "an address has left a holder that served it");
 
-        replace_task(n2, 2)?;
+        replace_task(n2)?;
         takes_over(n2, "the present tasks of web")?;
         lets_go(n1)?;
         all_clients_are_served(lab)
@@ -85,8 +90,8 @@ fn a_standby_announces_over_a_stopped_holder_until_it_returns() {
         start(lab)?;
 
         n1.stop_netd()?;
-        replace_task(n3, 2)?;
-        takes_over(n2, "the present tasks of web").context("an update")?;
+        replace_task(n3)?;
+        takes_over(n2, "the present tasks of web").context("a new task")?;
         all_clients_are_served(lab)?;
         ensure!(addresses_on(n1)? == 2, "a stopped netd cannot have dropped them");
         let shown = n3.netctl(&format!("address inspect {V4}"))?.ok()?.stdout;

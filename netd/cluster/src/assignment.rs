@@ -84,7 +84,8 @@ fn build_task(me: NodeId, intent: &Intent, slot: &Slot<'_>, older_sharers: &BTre
     let moves = intent.fields.cluster.moves_after_failures.get(name);
     let last_move = moves.and_then(|moves| moves.get(&slot));
     details.earlier_attempts = last_move
-        .filter(|last| (last.generation, last.to) == (generation, me))
+        // The runner takes the count once. After the move, a reboot must not bring it back.
+        .filter(|last| (last.generation, last.to) == (generation, me) && crate::moves::has_begun(intent, name, slot))
         .map_or(0, |last| last.attempts);
     details.expected_files = volumes::expected_files(intent, name, service, slot, me);
     // Whatever this service's own policy is, it may fill the new directory of one that stays with its data.

@@ -13,7 +13,7 @@ mod tests;
 use std::collections::BTreeMap;
 
 use model::{
-    Intent, Name, NodeId,
+    Intent, Name, NodeId, ServiceSpec,
     intent::{Availability, Service, SlotSet, slots::union_all},
     spec::{Mode, Mount, MountKind, Order, Unplaced},
     storage::Storage,
@@ -56,13 +56,23 @@ pub fn has_moves(intent: &Intent, name: &Name) -> bool {
     intent.leaving.contains_key(name) || intent.fields.cluster.begun_moves.contains_key(name)
 }
 
+/// Cuts the `budget` of a stop-first rebalance to one batch while the cluster's format lacks batches of moves.
+pub fn limit_rebalance(intent: &Intent, name: &Name, budget: u32) -> u32 {
+    let service = intent.services.get(name).filter(|_| !Rules::of(intent).paces_moves);
+    let stops_first = service.filter(|service| order_in(intent, name, service) == Order::StopFirst);
+    match stops_first.map(|service| service.spec.update.parallelism) {
+        Some(parallelism @ 1..) => budget.min(parallelism),
+        _ => budget,
+    }
+}
+
 /// The slots of a service whose stop-first move has begun.
 pub fn begun_slots(intent: &Intent, name: &Name) -> SlotSet {
     let begun = intent.fields.cluster.begun_moves.get(name);
     union_all(begun.into_iter().flat_map(|by_node| by_node.values()))
 }
 
-fn has_begun(intent: &Intent, name: &Name, slot: u32) -> bool {
+pub(crate) fn has_begun(intent: &Intent, name: &Name, slot: u32) -> bool {
     let begun = intent.fields.cluster.begun_moves.get(name);
     begun.is_some_and(|by_node| by_node.values().any(|slots| slots.contains(slot)))
 }
@@ -71,7 +81,8 @@ fn has_begun(intent: &Intent, name: &Name, slot: u32) -> bool {
 pub(crate) fn has_files(intent: &Intent, name: &Name, service: &Service, slot: u32) -> bool {
     let is_of_user = |mount: &Mount| match mount.kind {
         MountKind::Volume => true,
-        MountKind::Bind => !matches!(Storage::of(mount), Storage::None | Storage::System),
+        MountKind::Bind if mount.source.ends_with(".sock") => !mount.source.ends_with("/docker.sock"),
+        MountKind::Bind => Storage::of(mount) != Storage::None,
         MountKind::Tmpfs => false,
     };
     let mut mounts = [service.template(slot).0, &service.spec]
@@ -82,12 +93,19 @@ pub(crate) fn has_files(intent: &Intent, name: &Name, service: &Service, slot: u
         || find_record(intent, name, slot).is_some_and(|record| !record.files.is_empty())
 }
 
-/// Whether the service shares namespaces with another, or another must be near it. A move would part them.
+/// Whether the service shares namespaces with another, or another must be near or apart from it. A move could break that.
 pub(crate) fn is_tied_to_others(intent: &Intent, name: &Name, service: &Service) -> bool {
-    let mut others = intent.services.values().map(|other| &other.spec);
-    service.spec.joins.services().next().is_some()
-        || others
-            .any(|other| other.placement.near.contains(name) || other.joins.services().any(|joined| joined == name))
+    let names_it = |other: &ServiceSpec| {
+        let mut named = other
+            .placement
+            .near
+            .iter()
+            .chain(&other.placement.apart)
+            .chain(other.joins.services());
+        named.any(|named| named == name)
+    };
+    let mut others = intent.services.iter().filter(|(other, _)| *other != name);
+    service.spec.joins.services().next().is_some() || others.any(|(_, other)| names_it(&other.spec))
 }
 
 /// A task that must end before another one starts.

@@ -34,6 +34,8 @@ pub fn changed_slots(before: &Intent, now: &Intent, node: NodeId) -> Option<BTre
     let mut services = changed_services(before, now);
     services.extend(services_with_changed_records(before, now)?);
     services.extend(before.leaving.diff(&now.leaving).map(|(name, ..)| name.clone()));
+    let begun = before.fields.cluster.begun_moves.diff(&now.fields.cluster.begun_moves);
+    services.extend(begun.map(|(name, ..)| name.clone()));
     services.extend(before.jobs.diff(&now.jobs).map(|(name, ..)| name.clone()));
 
     services.extend(siblings_with_files(before, now, node));
@@ -96,6 +98,7 @@ fn readers_of_changed_files(before: &Intent, now: &Intent, node: NodeId) -> Vec<
 }
 
 /// Whether the fields differ in more than the record of files, which changes whenever a writer starts on any node.
+/// The begun moves do not count either.
 pub fn differ_outside_replica_files(before: &Fields, now: &Fields) -> bool {
     // No `..` here, so that a new field is compared too.
     let Fields {
@@ -118,6 +121,7 @@ pub fn cluster_differs_outside_replica_files(before: &Fields, now: &Fields) -> b
 
     let mut cluster = (*before.cluster).clone();
     cluster.replica_files = now.cluster.replica_files.clone();
+    cluster.begun_moves = now.cluster.begun_moves.clone();
     cluster != *now.cluster
 }
 

@@ -22,6 +22,8 @@ pub type ImageGates = BTreeMap<Name, ImageGate>;
 pub struct ImageGate {
     /// The version of the service that this gate describes: its `Service::changed` and its image.
     pub of: (u64, String),
+    /// The nodes to which the update is going to move tasks.
+    pub destinations: BTreeSet<NodeId>,
     /// The nodes that have the image.
     pub holders: BTreeSet<NodeId>,
     /// The nodes that cannot get the image now.
@@ -31,6 +33,11 @@ pub struct ImageGate {
 }
 
 impl ImageGate {
+    fn find_awaited_destination(&self) -> Option<NodeId> {
+        let mut lacking = self.destinations.difference(&self.holders);
+        lacking.find(|node| !self.failing.contains(node)).copied()
+    }
+
     /// Whether the update need not wait for this slot's node.
     fn admits(&self, slot: &SlotNode) -> bool {
         // A node that cannot get the image blocks the update only if that would stop a running task.
@@ -57,11 +64,14 @@ pub(crate) fn obstacle(
         *changed == service.changed && gated_image == image
     });
     let mut live_slots = slots.iter().filter(|slot| slot.alive && !slot.leaving);
-    let lacking = live_slots.find(|slot| gate.is_none_or(|gate| !gate.admits(slot)))?;
+    let lacking = match live_slots.find(|slot| gate.is_none_or(|gate| !gate.admits(slot))) {
+        Some(slot) => slot.node,
+        None => gate?.find_awaited_destination()?,
+    };
 
     let mut text = format!(
         "the update waits until {} has the image",
-        intent.nodes.get(&lacking.node)?.hostname
+        intent.nodes.get(&lacking)?.hostname
     );
     for line in gate.iter().flat_map(|gate| &gate.progress) {
         text += &format!("; {line}");

@@ -216,12 +216,15 @@ fn choose_nodes(
         let run = SlotRun { slot, node, generation };
         !may_have_unknown || inventoried.get(name).is_some_and(|runs| runs.contains(&run))
     };
+    let is_pushed = model::pushed_image::of_spec(&service.spec).is_some();
+    let gate = manager.image_gates.borrow().get(name).cloned();
     let can_start = |node| {
         let is_troubled = facts
             .verdicts
             .get(&node)
             .is_some_and(|verdict| !verdict.conditions.is_empty());
-        !is_troubled && can_run_tasks(facts, node, manager.node.me, service)
+        let has_image = !is_pushed || gate.as_ref().is_some_and(|gate| gate.holders.contains(&node));
+        !is_troubled && has_image && can_run_tasks(facts, node, manager.node.me, service)
     };
     manager
         .store

@@ -315,7 +315,11 @@ async fn wait_until_drained(
         let mut count = 0;
         let mut read_error = None;
         for node in nodes {
-            match cx.client.get::<NodeView>(&node_path(node)?).await {
+            let view = cx.client.get::<NodeView>(&node_path(node)?).await;
+            if view.as_ref().is_ok_and(awaits_successor) {
+                poller.postpone(poller.waited() + args.timeout);
+            }
+            match view {
                 Ok(view) if view.tasks > 0 => {
                     count += view.tasks;
                     let mut line = format!("{node} has {}", counted(view.tasks.into(), "task"));
@@ -362,6 +366,11 @@ async fn wait_until_drained(
             return Err(ApiError::new(Code::NotConverged, message, hints.join("\n")));
         }
     }
+}
+
+/// Whether a drain waits for a successor to become ready. The leader limits that time, so the timeout need not.
+fn awaits_successor(node: &NodeView) -> bool {
+    node.awaited_successors > 0
 }
 
 /// Fetches the reasons why tasks cannot be placed elsewhere. They only add to an error, so a failure gives none.

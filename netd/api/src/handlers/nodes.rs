@@ -139,9 +139,16 @@ fn count_running_tasks(intent: &Intent, facts: &Facts, node: NodeId, load: NodeL
         .saturating_sub(count_stopped_tasks(intent, facts, node))
 }
 
+/// Counts the begun moves whose tasks have left `node`.
 fn count_awaited_successors(intent: &Intent, node: NodeId) -> u32 {
-    let begun = intent.fields.cluster.begun_moves.values();
-    begun.filter_map(|by_node| Some(by_node.get(&node)?.len())).sum()
+    let mut count = 0;
+    for (name, by_node) in &intent.fields.cluster.begun_moves {
+        let begun = by_node.get(&node).into_iter().flat_map(|slots| slots.iter());
+        count += begun
+            .map(|slot| u32::from(!intent.holds(name, node, slot)))
+            .sum::<u32>();
+    }
+    count
 }
 
 /// Counts tasks that are no longer placed on a node but still have endpoints there.

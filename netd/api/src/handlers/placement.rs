@@ -34,10 +34,8 @@ pub(crate) async fn rebalance(
     Body(req): Body<Rebalance>,
 ) -> Result<Answer<Rebalanced>, Fail> {
     let service: Name = parse_segment(path)?;
-    let command = Command::Rebalance {
-        service,
-        budget: req.budget,
-    };
+    let budget = cluster::moves::limit_rebalance(&daemon.cluster()?.intent(), &service, req.budget);
+    let command = Command::Rebalance { service, budget };
 
     let changed = commit(&*daemon.cluster()?, &condition, async { Ok(command) }).await?;
     match (changed.revision, changed.applied) {

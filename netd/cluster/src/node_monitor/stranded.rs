@@ -25,7 +25,7 @@ use model::{
 use netd_gossip::facts::Facts;
 
 use super::OutageTimers;
-use crate::{job, volumes};
+use crate::{job, stored::Rules, volumes};
 
 /// Whether `node` keeps refusing a task, and its slot should move. `past` has the final states of the slot's
 /// earlier tasks on that node.
@@ -49,7 +49,10 @@ pub fn is_rejected(intent: &Intent, node: NodeId, task: &EndpointId, status: &Ta
 
     let is_outdated_report = status.generation != generation;
     // A rollout judges the failures of its tasks itself. If it has paused, it may have brought the task to this node.
-    let is_updating = service.rollout.as_ref().is_some_and(|rollout| rollout.is_moving());
+    let is_updating = service
+        .rollout
+        .as_ref()
+        .is_some_and(|rollout| rollout.is_moving() || (rollout.is_open() && !Rules::of(intent).paces_moves));
     if is_outdated_report || is_updating || job::is_final(service, slot, status) {
         return false;
     }

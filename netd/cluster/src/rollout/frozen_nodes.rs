@@ -12,7 +12,7 @@ use model::{
     https::{PROXY, has_routes},
     intent::{Availability, Service},
 };
-use netd_gossip::facts::Facts;
+use netd_gossip::facts::{Facts, endpoints_of};
 
 use crate::view;
 
@@ -33,17 +33,25 @@ pub fn find_frozen_node(
 
     let mut nodes = intent.nodes.keys().copied();
     nodes.find(|&node| {
-        is_in_use(intent, node) && may_be_frozen(facts, node, has_stream(node)) && has_clients(intent, service, node)
+        is_in_use(intent, node)
+            && may_be_frozen(facts, node, has_stream(node))
+            && has_clients(intent, facts, service, node)
     })
 }
 
-/// Whether clients can reach the service through `node`: by a published port, by the proxy, or as tasks on its networks.
-fn has_clients(intent: &Intent, service: &Service, node: NodeId) -> bool {
+/// Whether clients can reach the service through `node`: by a published port, by the proxy, or from its networks.
+fn has_clients(intent: &Intent, facts: &Facts, service: &Service, node: NodeId) -> bool {
     let has_ingress = service
         .published()
         .places()
         .any(|ports| ports.mode == PublishMode::Ingress);
+    let vnis = Vec::from_iter(
+        service
+            .networks()
+            .filter_map(|name| Some(intent.networks.get(name)?.vni)),
+    );
     has_ingress
+        || endpoints_of(facts, node).any(|endpoint| vnis.contains(&endpoint.row.vni))
         || intent.tasks_on(node).any(|(name, caller, _)| {
             let shares_network = caller
                 .networks()

@@ -215,6 +215,18 @@ impl Rollouts {
         memory.slots_in_circle.clone_from(&self.slots_in_circle);
         memory.keeps_serving_tasks = self.keeps_serving_tasks;
 
+        if stops_first {
+            // The time of a slot that waits for its batch of moves has not begun.
+            for successor in slot_nodes
+                .iter()
+                .filter(|task| !task.leaving && !self.begun_moves.contains(task.slot))
+            {
+                if memory.moving.contains_key(&successor.slot) {
+                    memory.watched.remove(&successor.slot);
+                }
+            }
+        }
+
         let mut slots = memory.observe_slots(now, name, service, rollout, slot_nodes);
         if stops_first {
             // A stop-first move waits for its batch, so the batch must not wait for the move.

@@ -49,8 +49,10 @@ impl SuccessorWatch {
         if task.is_some_and(|task| job::is_final(service, successor.slot, &task.status())) {
             return None;
         }
-        // As in an update, the node limits a pull and the first health checks.
-        let is_starting = task.is_some_and(|task| task.restarts == 0 && (task.is_pulling || task.check_undecided));
+        // As in an update, the node limits a pull and the first health checks, except with a slow start.
+        let is_starting = task.is_some_and(|task| {
+            task.restarts == 0 && (task.is_pulling || (task.check_undecided && !service.spec.slow_start))
+        });
         if is_starting && now < self.deadline {
             self.deadline = now + readiness_timeout(service);
         }

@@ -5,18 +5,53 @@
 
 use std::sync::Arc;
 
-use model::{Name, NodeId, Shared, failed_starts::MoveAfterFailures, intent::SlotSet};
+use model::{
+    Name, NodeId, Shared,
+    failed_starts::MoveAfterFailures,
+    intent::{Service, SlotSet},
+    spec::Mode,
+};
 
-use super::{Applied, Cause, CommandRefusal, State};
-use crate::stored::Rules;
+use super::{
+    Applied, Cause, CommandRefusal, State,
+    graceful_move::{extract_slots, merge_into},
+};
+use crate::{moves, stored::Rules, volumes::NOWHERE};
 
 /// How long a node is avoided, in ms of log time.
 pub(crate) const AVOID_MS: u64 = 10 * 60 * 1000;
 
 impl State {
-    /// Moves slots off a node where they have used up their restarts. Refuses without a change if any has nowhere to
-    /// go.
+    /// Moves slots off a node that cannot run them. If one has come there after failing elsewhere, and no third node
+    /// takes it, the first node gets it back.
     pub(super) fn avoid_node(
+        &mut self,
+        index: u64,
+        name: &Name,
+        node: NodeId,
+        slots: &SlotSet,
+    ) -> Result<Applied, CommandRefusal> {
+        let outcome = self.move_off_node(index, name, node, slots);
+        let records = self.intent.fields.cluster.moves_after_failures.get(name);
+        let has_come_here = |slot| {
+            records
+                .and_then(|records| records.get(&slot))
+                .is_some_and(|last| last.to == node)
+        };
+        if outcome.is_ok() || !slots.iter().any(has_come_here) {
+            return outcome;
+        }
+
+        let avoided = self.avoided.remove(name);
+        let outcome = self.move_off_node(index, name, node, slots);
+        if outcome.is_err() {
+            self.avoided.extend(avoided.map(|nodes| (name.clone(), nodes)));
+        }
+        outcome
+    }
+
+    /// Refuses without a change if any slot has nowhere to go.
+    fn move_off_node(
         &mut self,
         index: u64,
         name: &Name,
@@ -47,7 +82,7 @@ impl State {
             self.avoided.entry(name.clone()).or_default().insert(node, until);
         }
         self.set_slots_on_node(index, name, node, staying);
-        self.place(index, name);
+        self.place_anew(index, name, &SlotSet::from_iter(moving.iter().copied()));
         if moving
             .iter()
             .all(|slot| self.find_other_node(name, *slot, node).is_some())
@@ -95,7 +130,7 @@ impl State {
             ));
         }
 
-        let applied = self.avoid_node(index, name, node, &SlotSet::from_iter([slot]))?;
+        let applied = self.move_off_node(index, name, node, &SlotSet::from_iter([slot]))?;
         if let Some(to) = self
             .find_other_node(name, slot, node)
             .filter(|_| applied == Applied::Done)
@@ -110,13 +145,37 @@ impl State {
                     at_ms,
                 },
             );
-            self.intent_mut(index)
-                .fields
-                .cluster
-                .moves_after_failures
-                .insert(name.clone(), records);
+            let cluster = &mut self.intent_mut(index).fields.cluster;
+            cluster.moves_after_failures.insert(name.clone(), records);
+            merge_into(
+                cluster.begun_moves.or_default(name.clone()),
+                [(node, SlotSet::from_iter([slot]))].into(),
+            );
         }
         Ok(applied)
+    }
+
+    /// Places a service, and gives those of `slots` that have no files the nodes that new tasks would get. They keep
+    /// their numbers.
+    pub(super) fn place_anew(&mut self, index: u64, name: &Name, slots: &SlotSet) {
+        let intent = self.intent();
+        let is_replicated = |service: &&Service| service.spec.mode == Mode::Replicated;
+        if let Some(service) = intent.services.get(name).filter(is_replicated)
+            && Rules::of(&intent).paces_moves
+        {
+            let free = SlotSet::from_iter(
+                slots
+                    .iter()
+                    .filter(|slot| !moves::has_files(&intent, name, service, *slot)),
+            );
+            if !free.is_empty() {
+                self.edit_placed(index, name, |placed| {
+                    extract_slots(placed, &free);
+                    placed.insert(NOWHERE, free);
+                });
+            }
+        }
+        self.place(index, name);
     }
 
     fn expire_avoided_nodes(&mut self) {

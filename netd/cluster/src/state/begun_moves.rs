@@ -5,13 +5,14 @@
 use model::{
     Name, NodeId,
     intent::{
-        Placed, Service, SlotSet,
+        Placed, SlotSet,
         slots::{intersection, minus, union, union_all},
     },
 };
 
 use super::{
     Applied, CommandRefusal, MoveStep, State,
+    ended_slots::TaskChange,
     graceful_move::{extract_slots, merge_into},
 };
 use crate::{moves, placement, stored::Rules};
@@ -105,7 +106,11 @@ impl State {
         let mut movable = extract_slots(&mut regular.clone(), &minus(batch, &unsettled));
         for (node, slots) in &mut movable {
             *slots = SlotSet::from_iter(slots.iter().filter(|&slot| {
-                restarts_task(service, slot) && !moves::has_files(intent, name, service, slot) && may_leave(slot, *node)
+                matches!(
+                    TaskChange::between(service.template(slot).0, &service.spec),
+                    TaskChange::Replace
+                ) && !moves::has_files(intent, name, service, slot)
+                    && may_leave(slot, *node)
             }));
         }
         movable.retain(|_, slots| !slots.is_empty());
@@ -124,14 +129,4 @@ impl State {
         }
         placement::respread(&regular, &movable, &hosts, &request)
     }
-}
-
-/// Whether the update replaces the slot's task. A new health check or placement alone does not.
-fn restarts_task(service: &Service, slot: u32) -> bool {
-    let [old, new] = [service.template(slot).0, &service.spec].map(|spec| {
-        let mut spec = spec.clone();
-        spec.env.remove(model::ServiceSpec::RULES);
-        spec
-    });
-    old.replaces(&new)
 }

@@ -207,7 +207,7 @@ impl State {
 }
 
 /// What a change of a service's specification does to its running tasks.
-enum TaskChange {
+pub(super) enum TaskChange {
     /// They run on, and no update starts.
     Keep,
     /// An update gives them a new health check or new placement rules.
@@ -221,7 +221,7 @@ impl TaskChange {
     ///
     /// To have new rules applied in batches, netd changes the hidden environment variable [`ServiceSpec::RULES`].
     /// [`ServiceSpec::replaces`] counts that like any other variable, so it is first asked without it.
-    fn between(old: &ServiceSpec, new: &ServiceSpec) -> Self {
+    pub(super) fn between(old: &ServiceSpec, new: &ServiceSpec) -> Self {
         if without_rules_variable(old).replaces(&without_rules_variable(new)) {
             Self::Replace
         } else if old.replaces(new) {

@@ -18,6 +18,7 @@ use model::{
 
 use super::{Applied, Cause, CommandRefusal, GuardedRollback, RolloutEnd, State};
 use crate::{
+    moves,
     stored::Rules,
     volumes::replica_files::{drop_unused_templates, writes_files},
 };
@@ -212,6 +213,11 @@ impl State {
             RolloutState::RollbackCompleted
         };
         rollout.message = message;
+
+        // The former tasks may well start where the new ones could not.
+        if Rules::of(&self.intent).paces_moves {
+            self.stop_avoiding_nodes(index, name);
+        }
     }
 
     /// Returns the service if it is rolling out `generation`, and is neither paused nor finished.
@@ -252,6 +258,13 @@ impl State {
 
         let dropped = minus(&before.surge, &rollout.surge);
         let reached = intersection(slots, &union_all(before.pending.iter().map(|group| &group.slots)));
+        // A slot that has ended has no task for the leader to move.
+        let is_free = !before.is_rollback() && !moves::is_tied_to_others(&self.intent, name, service);
+        let ended = if is_free {
+            intersection(&reached, &self.ended_slots(name))
+        } else {
+            SlotSet::default()
+        };
         self.forget_ends(index, name, &reached);
         if let Some(service) = self.intent_mut(index).services.get_mut(name) {
             service.rollout = Some(rollout);
@@ -260,7 +273,7 @@ impl State {
         let freed = !dropped.is_empty();
         self.drop_surge(index, name, dropped);
         self.stop_leaving_writers(index, name, &reached)?;
-        self.place(index, name);
+        self.place_anew(index, name, &ended);
         if freed {
             self.place_waiting(index);
         }

@@ -204,8 +204,12 @@ async fn run_rounds(daemon: &Arc<Daemon>, member: &Arc<ClusterMember>, manager: 
             } else {
                 BTreeMap::new()
             };
+            let is_living = |node| members.contains_key(&node);
+            let destinations = manager
+                .store
+                .with(|log| plan::plan_destinations(log, is_living, &mut demands));
             let steps = state.copies.plan(started.elapsed(), members, demands);
-            publish_gates(manager, &intent, &state.copies);
+            publish_gates(manager, &intent, &destinations, &state.copies);
             steps
         };
         for step in steps {
@@ -223,8 +227,8 @@ async fn run_rounds(daemon: &Arc<Daemon>, member: &Arc<ClusterMember>, manager: 
 }
 
 /// Tells the manager's rollouts which nodes have their new image.
-fn publish_gates(manager: &Manager, intent: &Intent, copies: &Copies) {
-    let gates = plan::rollout_gates(intent, copies, &manager.image_gates.borrow());
+fn publish_gates(manager: &Manager, intent: &Intent, destinations: &plan::Destinations, copies: &Copies) {
+    let gates = plan::rollout_gates(intent, destinations, copies, &manager.image_gates.borrow());
     manager
         .image_gates
         .send_if_modified(|old| std::mem::replace(old, gates.clone()) != gates);

@@ -5,13 +5,37 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cluster::state::State;
 use model::{
-    Intent,
-    intent::{Placed, Rollout, Service, SlotSet},
+    Intent, Name, NodeId,
+    intent::{Rollout, Service, SlotSet, slots::union_all},
     pushed_image,
 };
 use netd_images::copies::{Copies, Demand, LaterUse};
 use netd_manager::{ImageGate, ImageGates};
+
+/// The nodes to which each update is going to move tasks. They need its image before it stops one.
+pub(super) type Destinations = BTreeMap<Name, BTreeSet<NodeId>>;
+
+/// Finds the destinations of the updates to a pushed image among the `living` nodes, and adds them to the `demands`.
+pub(super) fn plan_destinations(
+    state: &State,
+    is_living: impl Fn(NodeId) -> bool,
+    demands: &mut BTreeMap<String, Demand>,
+) -> Destinations {
+    let mut destinations = Destinations::new();
+    for (name, service) in &state.intent().services {
+        if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_moving())
+            && let Some(demand) = pushed_image::of_spec(&service.spec).and_then(|image| demands.get_mut(image))
+        {
+            let pending = union_all(rollout.pending.iter().map(|group| &group.slots));
+            let nodes = BTreeSet::from_iter(state.choose_nodes(name, &pending, |_, _| true, &is_living).into_keys());
+            demand.nodes.extend(&nodes);
+            destinations.insert(name.clone(), nodes);
+        }
+    }
+    destinations
+}
 
 /// Returns the demand for each pushed image that the cluster refers to.
 ///
@@ -62,17 +86,22 @@ fn slots_need_image(service: &Service, slots: &SlotSet, image: &str) -> bool {
 }
 
 /// Returns a gate for each service that is rolling out a pushed image. `previous` is the last round's result.
-pub(super) fn rollout_gates(intent: &Intent, copies: &Copies, previous: &ImageGates) -> ImageGates {
+pub(super) fn rollout_gates(
+    intent: &Intent,
+    destinations: &Destinations,
+    copies: &Copies,
+    previous: &ImageGates,
+) -> ImageGates {
     let mut gates = ImageGates::new();
     for (name, service) in &intent.services {
         if service.rollout.as_ref().is_some_and(Rollout::is_moving)
             && let Some(image) = pushed_image::of_spec(&service.spec)
             && let Some(placed) = intent.placements.get(name)
         {
-            gates.insert(
-                name.clone(),
-                build_gate(service, image, placed, copies, previous.get(name)),
-            );
+            let destinations = destinations.get(name).cloned().unwrap_or_default();
+            let nodes = Vec::from_iter(placed.keys().chain(&destinations).copied());
+            let gate = build_gate(service, image, &nodes, copies, previous.get(name));
+            gates.insert(name.clone(), ImageGate { destinations, ..gate });
         }
     }
     gates
@@ -81,19 +110,20 @@ pub(super) fn rollout_gates(intent: &Intent, copies: &Copies, previous: &ImageGa
 fn build_gate(
     service: &Service,
     image: &str,
-    placed: &Placed,
+    nodes: &[NodeId],
     copies: &Copies,
     previous: Option<&ImageGate>,
 ) -> ImageGate {
     let mut gate = ImageGate {
         of: (service.changed, image.to_owned()),
+        destinations: BTreeSet::new(),
         holders: BTreeSet::new(),
         failing: BTreeSet::new(),
-        progress: describe_progress(image, placed, copies),
+        progress: describe_progress(image, nodes, copies),
     };
     let previous = previous.filter(|previous| previous.of == gate.of);
 
-    for &node in placed.keys() {
+    for &node in nodes {
         // A gate that closes restarts the rollout's monitoring. So a node remains a holder until it reports that it
         // lacks the image; a missing or failed response is not enough.
         let was_holder = previous.is_some_and(|previous| previous.holders.contains(&node));
@@ -108,11 +138,11 @@ fn build_gate(
 }
 
 /// Tells the user why the image cannot arrive, or else how far the copies are.
-fn describe_progress(image: &str, placed: &Placed, copies: &Copies) -> Vec<String> {
+fn describe_progress(image: &str, nodes: &[NodeId], copies: &Copies) -> Vec<String> {
     if copies.is_lost(image) {
         return vec!["no living node lists it".to_owned()];
     }
-    match placed.keys().find_map(|node| copies.obstacle(image, *node)) {
+    match nodes.iter().find_map(|node| copies.obstacle(image, *node)) {
         Some(obstacle) => vec![obstacle.to_owned()],
         None => copies.progress(),
     }
@@ -199,7 +229,7 @@ mod tests {
             assert_eq!(demands[&pushed("new")].version, 7);
             assert!(demands[&pushed("old")].nodes.iter().eq(&old_nodes), "{state:?}");
             assert_eq!(
-                rollout_gates(&intent, &Copies::default(), &ImageGates::new()).len(),
+                rollout_gates(&intent, &Destinations::new(), &Copies::default(), &ImageGates::new()).len(),
                 gates,
                 "{state:?}"
             );
@@ -232,7 +262,12 @@ mod tests {
     #[test]
     fn a_node_remains_a_holder_until_it_denies_it_or_the_service_changes() {
         let first = updating(RolloutState::Updating, 7);
-        let previous = rollout_gates(&first, &copies_after(&first, Some("new")), &ImageGates::new());
+        let previous = rollout_gates(
+            &first,
+            &Destinations::new(),
+            &copies_after(&first, Some("new")),
+            &ImageGates::new(),
+        );
 
         for (case, changed, listed, is_holder, is_failing) in [
             ("still listed", 7, Some("new"), true, false),
@@ -241,7 +276,7 @@ mod tests {
             ("silent after another update", 8, None, false, true),
         ] {
             let intent = updating(RolloutState::Updating, changed);
-            let gates = rollout_gates(&intent, &copies_after(&intent, listed), &previous);
+            let gates = rollout_gates(&intent, &Destinations::new(), &copies_after(&intent, listed), &previous);
             let gate = gates.values().next().unwrap();
             assert_eq!(gate.holders.contains(&NODE), is_holder, "{case}");
             assert_eq!(gate.failing.contains(&NODE), is_failing, "{case}");

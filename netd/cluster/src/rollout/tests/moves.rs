@@ -1,6 +1,7 @@
 //! Slots that change their node.
 
 use super::*;
+use crate::moves;
 
 #[test]
 fn a_drained_node_keeps_its_tasks_until_others_are_ready() {
@@ -215,4 +216,21 @@ fn the_deadline_of_an_update_begins_after_the_pull() {
     };
     let ends = [(0, true), (90, true), (100, false), (171, false)].map(|(at, is_pulling)| ends_at(at, is_pulling));
     assert_eq!(ends, [false, false, false, true]);
+}
+
+#[test]
+fn tasks_that_wait_for_their_move_do_not_fail_an_update() {
+    let [old, mut new] = ["a", "b"].map(|command| stop_first(command, 150, 0));
+    new.update.monitor_ms = 600_000;
+    let mut world = World::new(2, old);
+    world.run(2_000);
+    world.replace(new.clone());
+    world.run(2_000);
+
+    new.update.parallelism = 1;
+    world.replace(new);
+    world.drain(2);
+    world.run(100_000);
+    assert!(moves::has_moves(&world.intent(), &world.name()));
+    assert_eq!(rollout(&world).state, RolloutState::Updating);
 }

@@ -73,3 +73,30 @@ fn a_failing_task_with_files_stays() {
     ));
     assert_eq!(report_failures(&log, 1, true), None);
 }
+
+#[test]
+fn a_task_returns_if_its_new_node_cannot_start_it() {
+    let mut log = Log::new(1);
+    log.ok(service("web", 1, &[]));
+    log.ok(report_failures(&log, 1, false).unwrap());
+    let reject = |node| Command::Avoid {
+        service: name("web"),
+        node: NodeId(node),
+        slots: [1].into_iter().collect(),
+    };
+    log.ok(reject(2));
+    assert_eq!(node_of(&log, 1), NodeId(1));
+    log.no(reject(1));
+}
+
+#[test]
+fn a_failing_task_keeps_its_number_beside_a_free_one() {
+    let mut log = Log::new(1);
+    log.ok(service("web", 3, &[]));
+    let intent = log.state.intent();
+    log.ok(scale("web", 2).dropping_unready(&intent, |_| [2, 3].into_iter().collect()));
+
+    let former = node_of(&log, 3);
+    log.ok(report_failures(&log, 3, true).unwrap());
+    assert_ne!(node_of(&log, 3), former);
+}
