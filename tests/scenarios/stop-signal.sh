@@ -4,7 +4,7 @@ create "$NAME" --constraint node.hostname==n1 --stop-signal SIGUSR1 --stop-grace
 wait_for eval 'docker service logs "$NAME" | grep ready'
 task=$(running_ids "$NAME")
 container=$(container_of "$NAME")
-update "$NAME" --force --stop-grace-period 0s
+update "$NAME" --force
 updated "$NAME"
 docker logs "$container"
 docker inspect "$task" --format '{{.Status.State}}, exit code {{.Status.ContainerStatus.ExitCode}}, error "{{.Status.Err}}"'
