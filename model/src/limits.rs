@@ -68,6 +68,8 @@ pub const MAX_FLOATING_ADDRESSES: usize = 16;
 pub const MAX_FLOATING_CONSTRAINTS: usize = 16;
 /// The rules of a cluster's policy, typed ones and those of services together.
 pub const MAX_POLICY_RULES: usize = 16_384;
+/// The text of all typed rules. Each change sends all of it to each node.
+pub const MAX_TYPED_RULE_BYTES: usize = 192 << 10;
 
 /// The names that a cluster serves over HTTPS. All certificates and routes must fit into the files of one task.
 pub const MAX_HTTPS_NAMES: usize = 250;

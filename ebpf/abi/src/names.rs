@@ -27,7 +27,7 @@ pub const MAX_NAME: usize = 64;
 /// fits the kernel's 256-byte slab.
 pub const MAX_ADDRESSES: usize = 14;
 /// Networks of one namespace: as many as a service may have.
-pub const MAX_NETWORKS: usize = 256;
+pub const MAX_NETWORKS: usize = 128;
 
 /// In seconds. Short, so that a name follows a health change within the 5 s convergence bound. Not 0: some resolvers
 /// would then query again for each use, even within one connection attempt.
@@ -117,4 +117,4 @@ impl Default for ViewEntry {
     }
 }
 
-const _: () = assert!(size_of::<NameKey>() == 72 && size_of::<NameEntry>() == 128 && size_of::<ViewEntry>() == 1040);
+const _: () = assert!(size_of::<NameKey>() == 72 && size_of::<NameEntry>() == 128 && size_of::<ViewEntry>() == 528);

@@ -5,7 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use model::{ApiError, Code, Intent, Name, ServiceSpec, api::PolicyChange, limits::MAX_POLICY_RULES};
+use model::{
+    ApiError, Code, Intent, Name, ServiceSpec,
+    api::PolicyChange,
+    limits::{MAX_POLICY_RULES, MAX_TYPED_RULE_BYTES},
+};
 
 use crate::{
     labels::{self, FROM, IN, LabelFault, OUT, TO},
@@ -14,8 +18,6 @@ use crate::{
     rule_set::{Origin, RuleSet},
 };
 
-/// The limit for the text of all typed rules. Each change sends all of it to each node.
-const MAX_TYPED_BYTES: usize = 192 << 10;
 /// The two quotes and the comma that each typed rule costs when it is stored.
 const OVERHEAD_PER_RULE: usize = 3;
 
@@ -70,9 +72,9 @@ pub fn change_rules(intent: &Intent, change: &PolicyChange) -> Result<BTreeSet<S
         check_count((set.rules.len() + typed.len()).saturating_sub(before.len()))?;
     }
     let bytes: usize = typed.iter().map(|text| text.len() + OVERHEAD_PER_RULE).sum();
-    if bytes > MAX_TYPED_BYTES {
+    if bytes > MAX_TYPED_RULE_BYTES {
         return Err(limit_error(format!(
-            "the rules would have {bytes} bytes, and may have {MAX_TYPED_BYTES} besides those in labels"
+            "the rules would have {bytes} bytes, and may have {MAX_TYPED_RULE_BYTES} besides those in labels"
         )));
     }
     Ok(typed)

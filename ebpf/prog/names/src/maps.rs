@@ -69,8 +69,9 @@ pub(crate) fn view(id: u32) -> Option<&'static mut ViewEntry> {
 /// the branches of one round meet again, and gives up.
 macro_rules! for_each_network {
     ($step:block) => {{
-        const { assert!(MAX_NETWORKS == 4 * 4 * 4 * 4) };
-        four_times!({ four_times!({ four_times!({ four_times!($step) }) }) })
+        const { assert!(MAX_NETWORKS == 2 * 4 * 4 * 4) };
+        four_times!({ four_times!({ four_times!($step) }) });
+        four_times!({ four_times!({ four_times!($step) }) });
     }};
 }
 

@@ -314,6 +314,11 @@ fn generated_reference_is_current() {
             "rules of policy, where each port or range counts",
             count(MAX_POLICY_RULES),
         ),
+        (
+            "",
+            "the text of those that are not in labels",
+            bytes(MAX_TYPED_RULE_BYTES),
+        ),
         ("", "floating addresses", count(MAX_FLOATING_ADDRESSES)),
         ("", "constraints of each", count(MAX_FLOATING_CONSTRAINTS)),
         ("", "HTTPS names", count(MAX_HTTPS_NAMES)),
