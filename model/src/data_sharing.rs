@@ -177,6 +177,7 @@ impl<'a> Program<'a> {
         let starts_server = match self.leading_words() {
             [] => true,
             [program] => family.contains(&program.as_str()),
+            [program, config] => family.contains(&program.as_str()) && config.starts_with('/'),
             _ => false,
         };
         (starts_server && self.entrypoint.is_none()).then_some(family)

@@ -56,6 +56,12 @@ pub fn has_moves(intent: &Intent, name: &Name) -> bool {
     intent.leaving.contains_key(name) || intent.fields.cluster.begun_moves.contains_key(name)
 }
 
+/// Whether some node still holds a slot that has moved away from it.
+pub(crate) fn is_leaving_any_node(intent: &Intent, name: &Name, slot: u32) -> bool {
+    let leaving = intent.leaving.get(name);
+    leaving.is_some_and(|by_node| by_node.values().any(|slots| slots.contains(slot)))
+}
+
 /// Cuts the `budget` of a stop-first rebalance to one batch while the cluster's format lacks batches of moves.
 pub fn limit_rebalance(intent: &Intent, name: &Name, budget: u32) -> u32 {
     let service = intent.services.get(name).filter(|_| !Rules::of(intent).paces_moves);

@@ -4,7 +4,10 @@
 //! *availability* says whether it gets tasks: an active node does, a paused one keeps those that it has,
 //! and a drained one gives them up.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use clap::Args;
 use model::{
@@ -300,6 +303,9 @@ async fn apply_change(
     Ok(())
 }
 
+/// For so long, the start of a successor does not count against the timeout of a drain.
+const MAX_SUCCESSOR_WAIT: Duration = Duration::from_secs(600);
+
 /// Waits until the nodes have no tasks, and the successors of those are ready. The timeout restarts whenever the count falls.
 async fn wait_until_drained(
     cx: &Context,
@@ -309,6 +315,7 @@ async fn wait_until_drained(
 ) -> Result<(), ApiError> {
     let mut poller = Poller::new(args.timeout);
     let mut fewest = u32::MAX;
+    let mut progressed_at = Duration::ZERO;
     loop {
         let mut pending = Vec::new();
         let mut hints = Vec::new();
@@ -316,8 +323,8 @@ async fn wait_until_drained(
         let mut read_error = None;
         for node in nodes {
             let view = cx.client.get::<NodeView>(&node_path(node)?).await;
-            if view.as_ref().is_ok_and(awaits_successor) {
-                poller.postpone(poller.waited() + args.timeout);
+            if view.as_ref().is_ok_and(|view| view.awaited_successors > 0) {
+                poller.postpone(poller.waited().min(progressed_at + MAX_SUCCESSOR_WAIT) + args.timeout);
             }
             match view {
                 Ok(view) if view.tasks > 0 => {
@@ -331,8 +338,8 @@ async fn wait_until_drained(
                     hints.push(format!("netctl node ps {}", Word(&node)));
                 }
                 Ok(view) if view.awaited_successors > 0 => {
-                    let tasks = counted(view.awaited_successors.into(), "task");
-                    pending.push(format!("{node} has stopped {tasks} without a ready successor"));
+                    let successors = counted(view.awaited_successors.into(), "successor");
+                    pending.push(format!("{node} waits for {successors} to become ready"));
                     hints.push("netctl status".to_owned());
                 }
                 Ok(_) => {}
@@ -348,6 +355,7 @@ async fn wait_until_drained(
         pending.extend(read_error);
         if count < fewest {
             fewest = count;
+            progressed_at = poller.waited();
             poller.extend(args.timeout);
         }
 
@@ -366,11 +374,6 @@ async fn wait_until_drained(
             return Err(ApiError::new(Code::NotConverged, message, hints.join("\n")));
         }
     }
-}
-
-/// Whether a drain waits for a successor to become ready. The leader limits that time, so the timeout need not.
-fn awaits_successor(node: &NodeView) -> bool {
-    node.awaited_successors > 0
 }
 
 /// Fetches the reasons why tasks cannot be placed elsewhere. They only add to an error, so a failure gives none.

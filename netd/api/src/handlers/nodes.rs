@@ -139,16 +139,13 @@ fn count_running_tasks(intent: &Intent, facts: &Facts, node: NodeId, load: NodeL
         .saturating_sub(count_stopped_tasks(intent, facts, node))
 }
 
-/// Counts the begun moves whose tasks have left `node`.
+/// Counts the begun moves from `node` that have a new node.
 fn count_awaited_successors(intent: &Intent, node: NodeId) -> u32 {
-    let mut count = 0;
-    for (name, by_node) in &intent.fields.cluster.begun_moves {
-        let begun = by_node.get(&node).into_iter().flat_map(|slots| slots.iter());
-        count += begun
-            .map(|slot| u32::from(!intent.holds(name, node, slot)))
-            .sum::<u32>();
-    }
-    count
+    let counts = intent.fields.cluster.begun_moves.iter().filter_map(|(name, by_node)| {
+        let placed = model::intent::slots::union_all(intent.placements.get(name)?.values());
+        Some(model::intent::slots::intersection(by_node.get(&node)?, &placed).len())
+    });
+    counts.sum()
 }
 
 /// Counts tasks that are no longer placed on a node but still have endpoints there.

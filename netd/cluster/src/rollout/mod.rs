@@ -100,6 +100,8 @@ pub struct RolloutStep {
     pub commands: Vec<Command>,
     /// When to step again if nothing changes earlier.
     pub next: Option<Duration>,
+    /// The slots whose failure the update tolerates.
+    failed_slots: SlotSet,
 }
 
 impl RolloutStep {
@@ -192,7 +194,7 @@ impl Rollouts {
         let slot_stops_first = |slot| stops_first || self.begun_moves.contains(slot);
         let mut step = RolloutStep {
             commands: release_commands(name, service, slot_nodes, slot_stops_first, self.keeps_unnamed_volumes),
-            next: None,
+            ..RolloutStep::default()
         };
         let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_moving()) else {
             self.services.remove(name);
@@ -234,6 +236,7 @@ impl Rollouts {
                 slot.leaving = false;
             }
         }
+        step.failed_slots = memory.failed.keys().copied().collect();
         plan::plan(memory, now, name, service, rollout, &slots, &mut step);
         step
     }

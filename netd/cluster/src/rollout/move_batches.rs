@@ -113,7 +113,11 @@ impl MoveBatches {
             let updated = successors.values().filter(|task| !rollout.is_pending(task.slot));
             let starting =
                 updated.filter(|task| task.alive && !leaving.contains(&task.slot) && !task.is_ready(service));
-            awaited.extend(starting.map(|task| task.slot));
+            awaited.extend(
+                starting
+                    .map(|task| task.slot)
+                    .filter(|slot| !step.failed_slots.contains(*slot)),
+            );
         }
 
         let parallelism = service.spec.update.parallelism as usize;

@@ -145,12 +145,14 @@ impl State {
                     at_ms,
                 },
             );
+            // A begun move would stop the task that still serves on the node which the slot is leaving.
+            let is_leaving = moves::is_leaving_any_node(&self.intent, name, slot);
             let cluster = &mut self.intent_mut(index).fields.cluster;
             cluster.moves_after_failures.insert(name.clone(), records);
-            merge_into(
-                cluster.begun_moves.or_default(name.clone()),
-                [(node, SlotSet::from_iter([slot]))].into(),
-            );
+            if !is_leaving {
+                let begun = cluster.begun_moves.or_default(name.clone());
+                merge_into(begun, [(node, SlotSet::from_iter([slot]))].into());
+            }
         }
         Ok(applied)
     }

@@ -11,9 +11,10 @@ use model::{
     fields::Patch,
     https::routes_of,
     intent::{
-        Pending, Rollout, RolloutState, Service, SlotSet,
+        Availability, Pending, Rollout, RolloutState, Service, SlotSet,
         slots::{intersection, minus, union_all},
     },
+    pushed_image,
 };
 
 use super::{Applied, Cause, CommandRefusal, GuardedRollback, RolloutEnd, State};
@@ -53,8 +54,10 @@ impl State {
 
         let replaces_tasks = old.spec.replaces(spec);
         let applied = self.put_service(index, name, spec.clone(), Some(old))?;
-        if replaces_tasks {
-            // The new tasks may well start where the old ones could not.
+        // The new tasks may well start where the old ones could not. But an update that has the choice must not move a
+        // working task there.
+        let has_no_choice = self.service(name)?.problem.is_some() || !Rules::of(&self.intent).paces_moves;
+        if replaces_tasks && has_no_choice {
             self.stop_avoiding_nodes(index, name);
         }
         self.resume_rollout(index, name);
@@ -258,13 +261,7 @@ impl State {
 
         let dropped = minus(&before.surge, &rollout.surge);
         let reached = intersection(slots, &union_all(before.pending.iter().map(|group| &group.slots)));
-        // A slot that has ended has no task for the leader to move.
-        let is_free = !before.is_rollback() && !moves::is_tied_to_others(&self.intent, name, service);
-        let ended = if is_free {
-            intersection(&reached, &self.ended_slots(name))
-        } else {
-            SlotSet::default()
-        };
+        let ended = self.find_movable_ended_slots(name, service, &reached);
         self.forget_ends(index, name, &reached);
         if let Some(service) = self.intent_mut(index).services.get_mut(name) {
             service.rollout = Some(rollout);
@@ -278,6 +275,34 @@ impl State {
             self.place_waiting(index);
         }
         Ok(Applied::Done)
+    }
+
+    /// Returns those of the `reached` slots that have ended, and whose next task may get any node. The leader moves
+    /// only the slots that have a task.
+    fn find_movable_ended_slots(&self, name: &Name, service: &Service, reached: &SlotSet) -> SlotSet {
+        let intent = &*self.intent;
+        let ended = intersection(reached, &self.ended_slots(name));
+        // A pushed image is only on the present nodes.
+        let must_stay = service.rollout.as_ref().is_some_and(Rollout::is_rollback)
+            || pushed_image::of_spec(&service.spec).is_some();
+        if ended.is_empty() || must_stay || moves::is_tied_to_others(intent, name, service) {
+            return SlotSet::default();
+        }
+
+        // A paused node would not take its slot back.
+        let is_active = |id: &NodeId| {
+            intent
+                .nodes
+                .get(id)
+                .is_some_and(|node| node.availability == Availability::Active)
+        };
+        let placed = intent.placements.get(name).into_iter().flatten();
+        let on_active_nodes = union_all(placed.filter(|(id, _)| is_active(id)).map(|(_, slots)| slots));
+        let candidates = intersection(&ended, &on_active_nodes);
+        candidates
+            .iter()
+            .filter(|slot| !moves::has_files(intent, name, service, *slot))
+            .collect()
     }
 
     /// Ends the moves of the slots that an update has `reached`, if their new tasks keep files. On the node that it is

@@ -24,12 +24,18 @@ pub(super) fn plan_destinations(
     demands: &mut BTreeMap<String, Demand>,
 ) -> Destinations {
     let mut destinations = Destinations::new();
-    for (name, service) in &state.intent().services {
+    let intent = state.intent();
+    let architecture = |node: &NodeId| intent.nodes.get(node).map(|node| &node.machine.arch);
+    for (name, service) in &intent.services {
         if let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_moving())
             && let Some(demand) = pushed_image::of_spec(&service.spec).and_then(|image| demands.get_mut(image))
         {
             let pending = union_all(rollout.pending.iter().map(|group| &group.slots));
-            let nodes = BTreeSet::from_iter(state.choose_nodes(name, &pending, |_, _| true, &is_living).into_keys());
+            // The image has one platform, and is copied to no node of another.
+            let present = intent.placements.get(name).into_iter().flat_map(|placed| placed.keys());
+            let architectures = BTreeSet::from_iter(present.map(architecture));
+            let can_start = |node| is_living(node) && architectures.contains(&architecture(&node));
+            let nodes = BTreeSet::from_iter(state.choose_nodes(name, &pending, |_, _| true, can_start).into_keys());
             demand.nodes.extend(&nodes);
             destinations.insert(name.clone(), nodes);
         }

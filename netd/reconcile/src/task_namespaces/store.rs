@@ -25,7 +25,11 @@ impl HandoverStore {
     pub(super) fn open(directory: PathBuf) -> io::Result<HandoverStore> {
         let boot = kernel::netns::boot_id()?;
         let mut records = BTreeMap::new();
-        for file in fs::read_dir(&directory).into_iter().flatten().flatten() {
+        let files = match fs::read_dir(&directory) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
+            listing => listing?.collect::<io::Result<_>>()?,
+        };
+        for file in files {
             // An error of the system says nothing about the record. Going on without it would overwrite it.
             let bytes = fs::read(file.path()).map_err(|e| {
                 let path = file.path();

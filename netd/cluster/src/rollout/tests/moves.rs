@@ -234,3 +234,18 @@ fn tasks_that_wait_for_their_move_do_not_fail_an_update() {
     assert!(moves::has_moves(&world.intent(), &world.name()));
     assert_eq!(rollout(&world).state, RolloutState::Updating);
 }
+
+#[test]
+fn a_tolerated_failure_of_an_update_does_not_hold_a_drain() {
+    let [old, mut new] = ["a", "portless"].map(|command| stop_first(command, 2, 1));
+    new.update.failure_action = FailureAction::Continue;
+    let mut world = World::new(2, old);
+    world.run(5_000);
+    world.replace(new);
+    world.run(100_000);
+
+    world.drain(2);
+    world.run(300_000);
+    assert_eq!(world.spread(), [2, 0]);
+    assert_eq!(rollout(&world).state, RolloutState::Completed);
+}

@@ -100,3 +100,31 @@ fn a_failing_task_keeps_its_number_beside_a_free_one() {
     log.ok(report_failures(&log, 3, true).unwrap());
     assert_ne!(node_of(&log, 3), former);
 }
+
+#[test]
+fn a_failing_successor_does_not_stop_the_task_that_serves() {
+    let mut log = Log::new(2);
+    log.ok(service("web", 1, &[]));
+    let node = NodeId(1);
+    let update = Availability::Drain.into();
+    log.ok(Command::UpdateNode { node, update });
+    log.ok(report_failures(&log, 1, false).unwrap());
+
+    let facts = Default::default();
+    assert!(!crate::moves::Moves::new(&log.state.intent, &facts).must_stop(&name("web"), node, 1));
+}
+
+#[test]
+fn an_update_does_not_return_to_the_node_of_the_failures() {
+    let mut log = Log::new(1);
+    log.ok(service("web", 2, &[]));
+    log.ok(report_failures(&log, 2, true).unwrap());
+    log.edit("web", |spec| spec.command.push("--new".into()));
+
+    let batch = [1, 2].into_iter().collect();
+    assert!(
+        log.state
+            .choose_nodes(&name("web"), &batch, |_, _| true, |_| true)
+            .is_empty()
+    );
+}
