@@ -22,11 +22,11 @@ use crate::{
     failed_starts::MoveAfterFailures,
     field_set::field_set,
     floating::{AddressMover, AddressSpec, MoveProgress},
-    intent::Placed,
     ledger::Ledger,
     new_ports::NewPorts,
     register::{Recovery, Register, UnnamedVolumes},
     replica_files::ReplicaFiles,
+    slots::Placed,
     spec::{Ipam, PolicyMode, VolumePolicy},
 };
 

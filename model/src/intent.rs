@@ -7,7 +7,6 @@ mod holders;
 mod job;
 mod record;
 mod service;
-pub mod slots;
 mod subnets;
 mod vip_range_and_blocks;
 
@@ -24,9 +23,9 @@ pub use self::{
     job::JobProgress,
     record::{Annotations, Meta, ObjectKey, ObjectRecord, object_id},
     service::{Pending, PublishedPort, Rollout, RolloutState, Service, Vip},
-    slots::SlotSet,
     subnets::BLOCK,
 };
+pub use crate::slots::{self, Placed, SlotSet};
 pub use crate::spec::PortKey;
 use crate::{
     caller_role::CallerRole,
@@ -37,9 +36,6 @@ use crate::{
     settings::ClusterSettings,
     spec::{PortSpec, Resources},
 };
-
-/// Slots of one service, by node.
-pub type Placed = BTreeMap<NodeId, SlotSet>;
 
 /// Desired state of the cluster at `revision`. Versions share their large parts, so a copy costs only as much as the
 /// difference.

@@ -50,6 +50,7 @@ pub mod replica_files;
 pub mod rivalry;
 pub mod row;
 pub mod settings;
+pub mod slots;
 pub mod spec;
 pub mod stamps;
 pub mod storage;

@@ -154,8 +154,8 @@ impl ForeignChains {
                      published port"
                 );
                 let remedy = format!(
-                    "delete that rule, and publish the port that clients call: netctl service publish {name} \
-                     {from}:{target}/{proto}"
+                    "delete that rule, and publish the port that clients call: netctl service publish {name} {}",
+                    netd_util::shell::Word(format!("{from}:{target}/{proto}"))
                 );
                 warnings.push(Problem::new(message, remedy).caused_by(Cause::Firewall).into_warning());
             }

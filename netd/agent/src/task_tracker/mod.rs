@@ -250,7 +250,7 @@ impl TaskTracker {
     fn complete_run(&self, id: &EndpointId, status: &mut TaskStatus) -> Result<(), ApiError> {
         let intent = self.view.intent();
         // A leader of the previous release would refuse the key.
-        if model::format::of(&intent) < model::format::CURRENT {
+        if !model::format::is_finished(&intent.fields.cluster) {
             status.attempts_of_failing_start = None;
         }
         // A run describes a container, which only a service with `run` can have.

@@ -3,11 +3,14 @@
 //! A [`SlotSet`] holds inclusive ranges `(first, last)` that are sorted, disjoint and not adjacent. Every function
 //! here keeps that form, and its cost grows with the number of ranges, not of slots.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::spec::ServiceSpec;
+use crate::{NodeId, spec::ServiceSpec};
+
+/// Slots of one service, by node.
+pub type Placed = BTreeMap<NodeId, SlotSet>;
 
 /// A set of slots: sorted, disjoint, non-adjacent inclusive ranges, so 1,000 tasks take one pair of numbers. Slots
 /// start at 1.
