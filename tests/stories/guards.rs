@@ -87,7 +87,7 @@ fn a_stopped_leader_fails_each_command_that_it_lacks_and_a_dead_one_none() {
         }
         let open_port = "n1 may still serve without the closing of port 81/tcp of web";
         expect(n2, "service unpublish web 81 --timeout 4s", 3, open_port)?;
-        expect(n2, "service update web --label release=2", 0, open_port)?;
+        expect(n2, "service update web --stop-grace 9s", 0, open_port)?;
         expect(
             n2,
             "service update web --allow-from 192.0.2.0/24 --timeout 4s",
