@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    Intent, Name, ServiceSpec, databases, pushed_image,
+    Intent, Name, ServiceSpec, pushed_image,
     spec::{Mount, MountKind, RunSpec, image},
     storage::Storage,
 };
@@ -18,6 +18,44 @@ pub const SHARE_LABEL: &str = "netd.share-data";
 
 /// What well-known images append to their own name to name their server.
 const SERVER_SUFFIXES: [&str; 7] = ["", "d", "d_safe", "d-safe", "-server", "-foreground", "-fpm"];
+
+/// The names of images and of their servers, grouped by the files that they can open.
+const DATABASE_FAMILIES: [&[&str]; 4] = [
+    &[
+        "postgres",
+        "postgresql",
+        "postgis",
+        "pgvector",
+        "timescaledb",
+        "timescaledb-ha",
+        "pgautoupgrade",
+    ],
+    &[
+        "mysql",
+        "mysqld",
+        "mysql-server",
+        "mariadb",
+        "mariadbd",
+        "percona",
+        "percona-server",
+    ],
+    &[
+        "redis",
+        "redis-server",
+        "redis-stack",
+        "redis-stack-server",
+        "valkey",
+        "valkey-server",
+        "keydb",
+    ],
+    &[
+        "mongo",
+        "mongod",
+        "mongodb",
+        "mongodb-community-server",
+        "percona-server-mongodb",
+    ],
+];
 
 /// An annotation in which a deployment lists other services, separated by commas.
 ///
@@ -173,7 +211,7 @@ impl<'a> Program<'a> {
     /// Returns `None` for another image, and for a sidecar with its own command.
     fn database_family(&self) -> Option<&'static [&'static str]> {
         let (_, path) = self.repository?;
-        let family = databases::family_of(path.rsplit('/').next()?)?;
+        let family = family_of(path.rsplit('/').next()?)?;
         let starts_server = match self.leading_words() {
             [] => true,
             [program] => family.contains(&program.as_str()),
@@ -245,6 +283,11 @@ impl<'a> Program<'a> {
         let pushed_registry = pushed_image::PREFIX.trim_end_matches('/');
         self.repository.is_some_and(|(registry, _)| registry == pushed_registry)
     }
+}
+
+/// Returns the family of databases to which an image or a program of this name belongs.
+fn family_of(name: &str) -> Option<&'static [&'static str]> {
+    DATABASE_FAMILIES.into_iter().find(|family| family.contains(&name))
 }
 
 fn is_option(word: &str) -> bool {

@@ -36,49 +36,6 @@ const UNDECLARED_DATA: [&str; 5] = [
     "/var/opt/mssql",
 ];
 
-/// The names of images and of their servers, grouped by the files that they can open.
-const FAMILIES: [&[&str]; 4] = [
-    &[
-        "postgres",
-        "postgresql",
-        "postgis",
-        "pgvector",
-        "timescaledb",
-        "timescaledb-ha",
-        "pgautoupgrade",
-    ],
-    &[
-        "mysql",
-        "mysqld",
-        "mysql-server",
-        "mariadb",
-        "mariadbd",
-        "percona",
-        "percona-server",
-    ],
-    &[
-        "redis",
-        "redis-server",
-        "redis-stack",
-        "redis-stack-server",
-        "valkey",
-        "valkey-server",
-        "keydb",
-    ],
-    &[
-        "mongo",
-        "mongod",
-        "mongodb",
-        "mongodb-community-server",
-        "percona-server-mongodb",
-    ],
-];
-
-/// Returns the family of databases to which an image or a program of this name belongs.
-pub(crate) fn family_of(name: &str) -> Option<&'static [&'static str]> {
-    FAMILIES.into_iter().find(|family| family.contains(&name))
-}
-
 /// Returns the name of the database that listens on this TCP port by default.
 pub fn database_on(port: u16) -> Option<&'static str> {
     let (_, name) = DATABASES.iter().find(|(number, _)| *number == port)?;

@@ -27,6 +27,7 @@ use model::{
     problem::{Cause, Problem},
     row::Datapath,
 };
+use netd_util::shell::Word;
 
 use crate::kernel_cache::KernelCache;
 
@@ -155,7 +156,7 @@ impl ForeignChains {
                 );
                 let remedy = format!(
                     "delete that rule, and publish the port that clients call: netctl service publish {name} {}",
-                    netd_util::shell::Word(format!("{from}:{target}/{proto}"))
+                    Word(format!("{from}:{target}/{proto}"))
                 );
                 warnings.push(Problem::new(message, remedy).caused_by(Cause::Firewall).into_warning());
             }

@@ -34,7 +34,7 @@ use nix::errno::Errno;
 use super::{FirewallError, nft::read::BaseChain};
 use crate::netlink::NetlinkError;
 
-pub use redirects::{Redirect, find_redirects};
+pub use redirects::Redirect;
 pub use user_chain::FinalDrop;
 
 /// Comment prefix of netd's rules in foreign chains.
@@ -104,6 +104,11 @@ impl AllowedTraffic {
 /// Returns `comment` if it marks a rule as netd's.
 fn mark_of(comment: &str) -> Option<String> {
     comment.starts_with(MARK).then(|| comment.to_owned())
+}
+
+/// Lists the redirects of all families. Skips the tables that cannot be read, and changes nothing.
+pub fn find_redirects() -> Vec<Redirect> {
+    [nft::find_redirects(), legacy::find_redirects()].concat()
 }
 
 /// Adds needed accept rules and removes obsolete ones in the calling thread's namespace. Returns the number of writes

@@ -5,7 +5,7 @@
 
 use model::Proto;
 
-use super::{chain_effect::RuleEffect, client_filters::Forwarding, condition::Condition, legacy, nft};
+use super::{chain_effect::RuleEffect, client_filters::Forwarding, condition::Condition};
 
 /// A rule such as `-t nat -A PREROUTING -p tcp --dport 80 -j REDIRECT --to-ports 8080`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,11 +16,6 @@ pub struct Redirect {
     /// The port that clients call. `None` unless the rule names exactly one.
     pub from: Option<u16>,
     pub to: u16,
-}
-
-/// Lists the redirects of all families. Skips the tables that cannot be read, and changes nothing.
-pub fn find_redirects() -> Vec<Redirect> {
-    [nft::find_redirects(), legacy::find_redirects()].concat()
 }
 
 /// Lists the redirects in `table`. `describe_chain` turns a chain's name into text for the user.

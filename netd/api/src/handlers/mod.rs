@@ -29,6 +29,7 @@ pub(crate) mod policy;
 pub(crate) mod ports;
 pub(crate) mod problems;
 pub(crate) mod recovery;
+mod service_json;
 pub(crate) mod service_update;
 pub(crate) mod services;
 pub(crate) mod settings;

@@ -32,7 +32,7 @@ use netd_lifecycle::ClusterMember;
 use netd_manager::{Changed, Condition};
 use netd_peer::Caller;
 
-use super::{named_orders, service_update::refuse_differences};
+use super::{named_orders, service_json::refuse_differences};
 use crate::{
     ApiState,
     feed::{self, Resource, Sources},
