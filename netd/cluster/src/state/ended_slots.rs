@@ -1,7 +1,7 @@
 //! Tracks the slots of ordinary services whose task has ended and must not restart. `jobs` does that for jobs.
 //!
 //! A *slot* is a numbered replica. `Intent.jobs` lists the ended ones, and no node starts them. Such a slot stays
-//! on its node, so that a rolling update runs it there again. It never moves: if the node cannot keep it, it is
+//! on its node, so that a rolling update reaches it. Only that update may move it: if the node cannot keep it, it is
 //! placed nowhere. An update reaches only slots that have a node; those that it has yet to reach are *pending*.
 //!
 //! Old logs record ends only for jobs. They lack [`super::Command::EndTasks`], the only command that
