@@ -35,6 +35,7 @@ ACTS = re.compile(r"POST .*/(rollback|token|unlock-key|rotate|rekey|backup|trace
 DONE_ON_NODE = {"cluster/init": 409, "cluster/join": 409, "cluster/leave": 409, "cluster/restore": 409}
 DONE_ON_LEADER = {"nodes/n2?force=true": 404, "volumes/rows/remove": 404}
 answered = set()
+calls = []
 
 
 def send(method, path, body, node, request_id=None):
@@ -80,7 +81,7 @@ def repeat(request, body, node, request_id, again):
 
 def call(request, body=None, node=FIRST, status=200, again=None):
     """`again` is a further status that a repeat may get."""
-    print(request, file=sys.stderr)
+    calls.append(request)
     method, path = request.split()
     fits = lambda key: key[0] == method and re.fullmatch(re.sub(r"{\w+}", "[^/]+", key[1]), path.partition("?")[0])
     (key,) = filter(fits, OPERATIONS)
@@ -234,10 +235,11 @@ def read_everything():
 
 
 def move_volume():
-    # The task ignores SIGTERM, so the move lasts for its grace.
+    # The task ignores SIGTERM, so the move lasts until it is cancelled, however slow the machine is.
     run = {"mounts": [{"type": "volume", "source": "rows", "target": "/mnt"}]}
     command = ["sh", "-c", "trap '' TERM; sleep 600"]
-    call("PUT /v1/services/db", {"command": command, "run": run, "stop_grace_ms": 3000})
+    call("PUT /v1/services/db", {"command": command, "run": run, "stop_grace_ms": 600_000})
+    wait("GET /v1/services/db/tasks", lambda tasks: '"running"' in json.dumps(tasks))
     wait("GET /v1/volumes/register", bool)
     call("POST /v1/services/db/homes", {"slots": {"1": 1}})
     call("POST /v1/nodes/n2", {"availability": "active"})
@@ -332,4 +334,8 @@ def main():
     assert OPERATIONS.keys() - answered == REFUSED_ONLY, f"never answered: {OPERATIONS.keys() - answered}"
 
 
-main()
+try:
+    main()
+except Exception:
+    print("the last calls:", *calls[-5:], sep="\n  ", file=sys.stderr)
+    raise
