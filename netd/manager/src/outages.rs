@@ -77,12 +77,13 @@ pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, servi
     Some(Problem::new(message, advice).caused_by(Cause::NodeUnavailable { node: guard.node }))
 }
 
-/// Says why an update keeps its serving tasks for `node`. Returns `None` until the node's outage has been observed.
-pub(crate) fn describe_kept_tasks(intent: &Intent, facts: &Facts, node: NodeId) -> Option<Problem> {
+/// Says why a service keeps its serving tasks for `node`. Returns `None` until the node's outage has been observed.
+pub(crate) fn describe_kept_tasks(intent: &Intent, facts: &Facts, service: &Service, node: NodeId) -> Option<Problem> {
     let outage = outage::observed(facts, node)?;
     let host = &intent.nodes.get(&node)?.hostname;
     let message = format!(
-        "the update waits for {host}, where {}, and keeps the ready tasks, since {host} would not find new ones",
+        "{} waits for {host}, where {}, and keeps the ready tasks, since {host} would not find new ones",
+        crate::rollouts::name_change(service),
         outage.cause()
     );
     let advice = format!(

@@ -169,7 +169,7 @@ impl RolloutDriver {
         self.moves.step(now, intent, name, &slots, new_nodes, &mut step);
 
         let reason_to_wait = obstacle
-            .or_else(|| outages::describe_kept_tasks(intent, facts, frozen_node?))
+            .or_else(|| outages::describe_kept_tasks(intent, facts, service, frozen_node?))
             .or_else(|| outages::awaited_node(intent, facts, service, &slots));
         if let Some(why) = reason_to_wait {
             manager.stuck.lock().insert(name.clone(), why);
@@ -300,15 +300,19 @@ impl StuckServices {
             return;
         };
 
-        let moving = service.rollout.as_ref().filter(|r| r.is_moving());
-        let what = match moving.map(|r| r.is_rollback()) {
-            Some(false) => "the update",
-            Some(true) => "the rollback",
-            None => "a move of its tasks",
-        };
+        let what = name_change(service);
         let why = e.explain().context(format_args!("{what} is held up"));
         tracing::warn!(service = %name, "{why}");
         self.lock().insert(name.clone(), why);
+    }
+}
+
+/// Names the change that a service is going through, as the subject of a message.
+pub(crate) fn name_change(service: &Service) -> &'static str {
+    match service.rollout.as_ref().filter(|rollout| rollout.is_moving()) {
+        Some(rollout) if rollout.is_rollback() => "the rollback",
+        Some(_) => "the update",
+        None => "a move of its tasks",
     }
 }
 

@@ -153,6 +153,15 @@ fn a_stopped_or_locked_manager_gets_no_new_tasks() {
         let undone = n1.netctl("service rollback web")?.ok()?;
         ensure!(!undone.stderr.contains("may fail"), "{undone:?}");
 
+        println!("step: the drain of another node keeps its tasks too");
+        let drained = n1.netctl("node drain n2 --timeout 7s")?;
+        ensure!(
+            drained.code == 3 && drained.stderr.contains("a move of its tasks waits for n3"),
+            "{drained:?}"
+        );
+        all_answered(lab.client()?, None, &format!("--to {} -n 30", n3.at(80)))?;
+        n1.netctl("node activate -d n2")?.ok()?;
+
         println!("step: the hint's drain lets an update go on");
         n1.netctl(&format!("service update -d web --env RELEASE=2 {all_at_once}"))?
             .ok()?;

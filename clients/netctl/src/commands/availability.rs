@@ -306,6 +306,9 @@ async fn apply_change(
 /// For so long, the start of a successor does not count against the timeout of a drain.
 const MAX_SUCCESSOR_WAIT: Duration = Duration::from_secs(600);
 
+/// After so long without progress, a drain says what holds its moves up.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(5);
+
 /// Waits until the nodes have no tasks, and the successors of those are ready. The timeout restarts whenever the count falls.
 async fn wait_until_drained(
     cx: &Context,
@@ -316,6 +319,7 @@ async fn wait_until_drained(
     let mut poller = Poller::new(args.timeout);
     let mut fewest = u32::MAX;
     let mut progressed_at = Duration::ZERO;
+    let mut has_explained = false;
     loop {
         let mut pending = Vec::new();
         let mut hints = Vec::new();
@@ -359,6 +363,15 @@ async fn wait_until_drained(
             poller.extend(args.timeout);
         }
 
+        if !has_explained && poller.waited() > progressed_at + EXPLAIN_AFTER {
+            has_explained = true;
+            for service in list_services(cx).await {
+                if let Some(why) = service.stuck {
+                    progress.note(&format!("{}: {why}", service.name));
+                }
+            }
+        }
+
         progress.set_status(&pending.join("; "));
         if !poller.wait().await {
             let mut message = format!(
@@ -376,10 +389,15 @@ async fn wait_until_drained(
     }
 }
 
-/// Fetches the reasons why tasks cannot be placed elsewhere. They only add to an error, so a failure gives none.
+/// The services only explain a wait, so a failure to read them gives none.
+async fn list_services(cx: &Context) -> Vec<ServiceView> {
+    cx.client.get("/v1/services").await.unwrap_or_default()
+}
+
+/// Fetches the reasons why tasks cannot be placed elsewhere.
 async fn placement_problems(cx: &Context) -> Vec<String> {
-    let services: Vec<ServiceView> = cx.client.get("/v1/services").await.unwrap_or_default();
-    services
+    list_services(cx)
+        .await
         .iter()
         .filter_map(|service| Some(format!("{}: {}", service.name, service.trouble()?)))
         .collect()

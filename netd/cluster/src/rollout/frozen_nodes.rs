@@ -1,9 +1,9 @@
-//! Decides whether an update must keep the tasks that serve, because a node is *frozen*.
+//! Decides whether an update or a move must keep the tasks that serve, because a node is *frozen*.
 //!
 //! The netd of a frozen node is stopped or locked. Its kernel goes on balancing among the tasks that it last knew, and
 //! a new task has another address. So each replaced task costs that node a share of its connections.
 //!
-//! An update holds back if that node may send the service connections. The wait ends when the node is back, drained or
+//! Updates and moves hold back if that node may send the service connections. The wait ends when the node is back, drained or
 //! marked as down.
 
 use model::{
@@ -16,7 +16,7 @@ use netd_gossip::facts::{Facts, endpoints_of};
 
 use crate::view;
 
-/// Returns a frozen node for whose sake the update of `service` must replace no task that serves.
+/// Returns a frozen node for whose sake no update and no move of `service` may stop a task that serves.
 ///
 /// `has_stream` tells whether a node is connected to the leader.
 pub fn find_frozen_node(
@@ -27,7 +27,7 @@ pub fn find_frozen_node(
     has_stream: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
     // The HTTPS proxy has ports of mode `host`, so no node sends clients to the proxy of another.
-    if name.as_str() == PROXY || !can_wait(service) {
+    if name.as_str() == PROXY || !can_wait(service, intent.leaving.contains_key(name)) {
         return None;
     }
 
@@ -60,16 +60,18 @@ fn has_clients(intent: &Intent, facts: &Facts, service: &Service, node: NodeId) 
         })
 }
 
+/// Whether the service has tasks to replace or to move, and that can wait.
+///
 /// A rollback cannot wait, since it replaces faulty tasks. Neither can a change of networks, which may narrow access.
-fn can_wait(service: &Service) -> bool {
-    let Some(rollout) = &service.rollout else {
-        return false;
+fn can_wait(service: &Service, has_leaving_slots: bool) -> bool {
+    let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_moving()) else {
+        return has_leaving_slots;
     };
     let keeps_networks = rollout
         .pending
         .iter()
         .all(|group| group.spec.networks == service.spec.networks);
-    rollout.is_moving() && !rollout.is_rollback() && !rollout.has_reached_all() && keeps_networks
+    (has_leaving_slots || !rollout.has_reached_all()) && !rollout.is_rollback() && keeps_networks
 }
 
 fn is_in_use(intent: &Intent, node: NodeId) -> bool {

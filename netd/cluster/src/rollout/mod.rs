@@ -102,6 +102,8 @@ pub struct RolloutStep {
     pub next: Option<Duration>,
     /// The slots whose failure the update tolerates.
     failed_slots: SlotSet,
+    /// See [`Rollouts::keeps_serving_tasks`].
+    keeps_serving_tasks: bool,
 }
 
 impl RolloutStep {
@@ -123,7 +125,7 @@ pub struct Rollouts {
     pub differs_by_slot: bool,
     /// Set it before each step: [`crate::volumes::slots_in_circle`] for that service.
     pub slots_in_circle: SlotSet,
-    /// Whether only tasks that are known not to serve may be replaced. Set it before each step, by
+    /// Whether only tasks that are known not to serve may be replaced or moved. Set it before each step, by
     /// [`find_frozen_node`].
     pub keeps_serving_tasks: bool,
     /// Set it before each step: [`crate::volumes::keeps_unnamed`] for that service.
@@ -191,9 +193,9 @@ impl Rollouts {
     /// including surge slots.
     pub fn step(&mut self, now: Duration, name: &Name, service: &Service, slot_nodes: &[SlotNode]) -> RolloutStep {
         let stops_first = crate::moves::order(service) == Order::StopFirst;
-        let slot_stops_first = |slot| stops_first || self.begun_moves.contains(slot);
         let mut step = RolloutStep {
-            commands: release_commands(name, service, slot_nodes, slot_stops_first, self.keeps_unnamed_volumes),
+            commands: self.release_commands(name, service, slot_nodes, stops_first),
+            keeps_serving_tasks: self.keeps_serving_tasks,
             ..RolloutStep::default()
         };
         let Some(rollout) = service.rollout.as_ref().filter(|rollout| rollout.is_moving()) else {
@@ -239,6 +241,51 @@ impl Rollouts {
         step.failed_slots = memory.failed.keys().copied().collect();
         plan::plan(memory, now, name, service, rollout, &slots, &mut step);
         step
+    }
+
+    /// Releases slots from their old nodes once they are ready on the new ones or, with `stops_first`, have stopped.
+    ///
+    /// A task that waits for its data serves nobody. If it stayed, the end of the wait would start the slot on both nodes.
+    /// Nor does a task that has never run. With `keeps_unnamed_volumes`, it would write data to a node that it leaves.
+    fn release_commands(
+        &self,
+        name: &Name,
+        service: &Service,
+        slot_nodes: &[SlotNode],
+        stops_first: bool,
+    ) -> Vec<Command> {
+        let leaving = slot_nodes.iter().filter(|replica| replica.leaving);
+        let moving: BTreeSet<u32> = leaving.clone().map(|replica| replica.slot).collect();
+        let successors = slot_nodes
+            .iter()
+            .filter(|replica| !replica.leaving && moving.contains(&replica.slot));
+        let placed: BTreeSet<u32> = successors.clone().map(|replica| replica.slot).collect();
+        let ready: BTreeSet<u32> = successors
+            .filter(|replica| replica.is_ready(service))
+            .map(|replica| replica.slot)
+            .collect();
+
+        let mut released: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
+        for replica in leaving {
+            let is_idle = if stops_first || self.begun_moves.contains(replica.slot) {
+                replica.has_stopped(service)
+            } else {
+                replica.awaits_data_to_start(service) || (self.keeps_unnamed_volumes && replica.is_before_first_start())
+            };
+            let is_kept = self.keeps_serving_tasks && replica.alive && replica.may_serve();
+            if (ready.contains(&replica.slot) && !is_kept) || (is_idle && placed.contains(&replica.slot)) {
+                released.entry(replica.node).or_default().push(replica.slot);
+            }
+        }
+
+        released
+            .into_iter()
+            .map(|(node, slots)| Command::Release {
+                service: name.clone(),
+                node,
+                slots: SlotSet::from_iter(slots),
+            })
+            .collect()
     }
 }
 
@@ -304,6 +351,11 @@ impl SlotNode {
             && self
                 .current_task(service)
                 .is_some_and(|task| task.ready && task.state == TaskState::Running)
+    }
+
+    /// Whether the task may take connections. A new leader has no reports at first.
+    fn may_serve(&self) -> bool {
+        self.seen.as_ref().is_none_or(|task| task.fit)
     }
 
     /// Whether a rule for data keeps the task from starting on this node.
@@ -411,8 +463,7 @@ impl RolloutMemory {
         let pending = rollout.is_pending(slot);
         let is_ready_here = self.counts_as_ready(now, service, replica);
         let current = replica.current_task(service);
-        // A new leader has no reports at first.
-        let may_serve = replica.seen.as_ref().is_none_or(|task| task.fit) || is_ready_on_old_node;
+        let may_serve = replica.may_serve() || is_ready_on_old_node;
 
         let mut status = SlotStatus {
             slot,
@@ -482,48 +533,4 @@ fn unplaced_idle_slots(slot_nodes: &[SlotNode], placed: &BTreeSet<u32>) -> BTree
     };
     holders.retain(|_, nodes| nodes.len() > 1 && !nodes.iter().any(runs));
     holders.into_keys().collect()
-}
-
-/// Releases slots from their old nodes once they are ready on the new ones or, with `stops_first`, have stopped.
-///
-/// A task that waits for its data serves nobody. If it stayed, the end of the wait would start the slot on both nodes.
-/// Nor does a task that has never run. With `keeps_unnamed_volumes`, it would write data to a node that it is leaving.
-fn release_commands(
-    name: &Name,
-    service: &Service,
-    slot_nodes: &[SlotNode],
-    stops_first: impl Fn(u32) -> bool,
-    keeps_unnamed_volumes: bool,
-) -> Vec<Command> {
-    let leaving = slot_nodes.iter().filter(|replica| replica.leaving);
-    let moving: BTreeSet<u32> = leaving.clone().map(|replica| replica.slot).collect();
-    let successors = slot_nodes
-        .iter()
-        .filter(|replica| !replica.leaving && moving.contains(&replica.slot));
-    let placed: BTreeSet<u32> = successors.clone().map(|replica| replica.slot).collect();
-    let ready: BTreeSet<u32> = successors
-        .filter(|replica| replica.is_ready(service))
-        .map(|replica| replica.slot)
-        .collect();
-
-    let mut released: BTreeMap<NodeId, Vec<u32>> = BTreeMap::new();
-    for replica in leaving {
-        let is_idle = if stops_first(replica.slot) {
-            replica.has_stopped(service)
-        } else {
-            replica.awaits_data_to_start(service) || (keeps_unnamed_volumes && replica.is_before_first_start())
-        };
-        if ready.contains(&replica.slot) || (is_idle && placed.contains(&replica.slot)) {
-            released.entry(replica.node).or_default().push(replica.slot);
-        }
-    }
-
-    released
-        .into_iter()
-        .map(|(node, slots)| Command::Release {
-            service: name.clone(),
-            node,
-            slots: SlotSet::from_iter(slots),
-        })
-        .collect()
 }

@@ -127,7 +127,8 @@ impl MoveBatches {
             if !stops_first || begun.contains(old.slot) || !successors.contains_key(&old.slot) {
                 continue;
             }
-            let is_due = old.alive && !moves::awaits_update(intent, service, old.node, old.slot);
+            let is_kept = step.keeps_serving_tasks && old.may_serve();
+            let is_due = old.alive && !is_kept && !moves::awaits_update(intent, service, old.node, old.slot);
             let is_idle = old.seen.as_ref().is_some_and(|task| task.state != TaskState::Running);
             if batch.contains(old.slot) {
                 begin.push(old.slot);

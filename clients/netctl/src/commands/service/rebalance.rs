@@ -36,9 +36,6 @@ pub(super) async fn run(cx: &Context, args: RebalanceArgs) -> CommandResult {
     }
     let path = format!("/v1/services/{}/rebalance", args.name);
     let answer: Rebalanced = cx.client.post(&path, &Rebalance { budget: args.budget }).await?;
-    if answer.moved > 0 && !args.wait.detach {
-        wait::warn_of_stale_nodes(cx).await;
-    }
     let summary = match answer.moved {
         0 => format!("{} is balanced: nothing moves", args.name),
         1 => format!("{}: 1 task moves", args.name),

@@ -1,4 +1,4 @@
-//! Updates beside a node whose netd is stopped.
+//! Updates and moves beside a node whose netd is stopped.
 
 use model::{api::NodeHealth, spec::Mode};
 use netd_gossip::facts::Facts;
@@ -36,6 +36,33 @@ fn an_update_that_keeps_serving_tasks_replaces_only_failing_ones() {
             world.finish(60_000);
             assert_eq!(rollout(&world).state, RolloutState::Completed, "{case}");
             assert_eq!(world.running("b"), 3, "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_drain_that_keeps_serving_tasks_moves_only_failing_ones() {
+    for order in [Order::StopFirst, Order::StartFirst] {
+        for (command, kept) in [("a", 2), ("broken", 0)] {
+            let case = format!("{order:?} {command}");
+            let spec = ServiceSpec {
+                move_order: Some(order),
+                ..with(command, 6, rules(1, order, FailureAction::Pause))
+            };
+            let mut world = World::new(3, spec);
+            world.run(5_000);
+            let tasks_on_drained = |world: &World| world.intent().tasks_on(NodeId(1)).count();
+
+            world.keeps_serving_tasks = true;
+            world.drain(1);
+            assert!(holds_back(&world, &world.service(), NodeHealth::DaemonDown, false));
+            world.run(180_000);
+            assert_eq!(tasks_on_drained(&world), kept, "{case}");
+
+            world.keeps_serving_tasks = false;
+            world.finish(60_000);
+            assert_eq!(tasks_on_drained(&world), 0, "{case}");
+            assert!(!holds_back(&world, &world.service(), NodeHealth::DaemonDown, false));
         }
     }
 }
