@@ -89,6 +89,30 @@ fn a_rebuilt_tag_is_a_problem_until_it_is_pushed() {
     });
 }
 
+#[test]
+#[ignore = "lane docker"]
+fn tasks_with_a_pushed_image_return_to_a_node_after_its_maintenance() {
+    tests::in_lab("images-spread", 2, |lab| {
+        form_docker_cluster(lab, false)?;
+        let (n1, n2) = (lab.host("n1")?, lab.host("n2")?);
+        let tasks_on_n2 = || anyhow::Ok(n2.docker("ps -q")?.ok()?.stdout.lines().count());
+        ok(n1, "node drain n2")?;
+        n1.script(BUILD, &["1", "one"])?;
+        ok(n1, "service create web --replicas 4 --init --image shop:1 --push")?;
+
+        n1.script(BUILD, &["1", "two"])?;
+        for (command, version) in [("service restart web", "one"), ("service update web --push", "two")] {
+            ok(n1, "node drain n2")?;
+            ok(n1, "node activate n2")?;
+            ensure!(tasks_on_n2()? == 0);
+            ok(n1, command)?;
+            all_run(n1, 4, version)?;
+            ensure!(tasks_on_n2()? == 2, "{command}");
+        }
+        tests::no_problems(n1, SOON)
+    });
+}
+
 /// Each node has another engine or store. The client is a laptop.
 fn mixed_cluster(lab: &Lab) -> Result<()> {
     for (node, engine) in lab.nodes().iter().zip([Engine::V28, Engine::V20, Engine::V28]) {
