@@ -34,6 +34,8 @@ busybox mount -t devtmpfs devtmpfs /root/dev || off mounting /dev
 busybox cp /next /root/dev/init || off writing /dev/init
 busybox chmod 755 /root/dev/init
 busybox umount /proc
+# Linux 5.10 charges eBPF maps to this limit. The supported kernels, for which it stands in, do not.
+ulimit -l unlimited
 exec busybox switch_root /root /dev/init
 "#;
 
