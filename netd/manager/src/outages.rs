@@ -77,13 +77,22 @@ pub(crate) fn policy_obstacle(intent: &Intent, facts: &Facts, name: &Name, servi
     Some(Problem::new(message, advice).caused_by(Cause::NodeUnavailable { node: guard.node }))
 }
 
+/// Names the change that a service is going through, as the subject of a message.
+pub(crate) fn name_change(service: &Service) -> &'static str {
+    match service.rollout.as_ref().filter(|rollout| rollout.is_moving()) {
+        Some(rollout) if rollout.is_rollback() => "the rollback",
+        Some(_) => "the update",
+        None => "a move of its tasks",
+    }
+}
+
 /// Says why a service keeps its serving tasks for `node`. Returns `None` until the node's outage has been observed.
 pub(crate) fn describe_kept_tasks(intent: &Intent, facts: &Facts, service: &Service, node: NodeId) -> Option<Problem> {
     let outage = outage::observed(facts, node)?;
     let host = &intent.nodes.get(&node)?.hostname;
     let message = format!(
         "{} waits for {host}, where {}, and keeps the ready tasks, since {host} would not find new ones",
-        crate::rollouts::name_change(service),
+        name_change(service),
         outage.cause()
     );
     let advice = format!(

@@ -300,19 +300,10 @@ impl StuckServices {
             return;
         };
 
-        let what = name_change(service);
+        let what = outages::name_change(service);
         let why = e.explain().context(format_args!("{what} is held up"));
         tracing::warn!(service = %name, "{why}");
         self.lock().insert(name.clone(), why);
-    }
-}
-
-/// Names the change that a service is going through, as the subject of a message.
-pub(crate) fn name_change(service: &Service) -> &'static str {
-    match service.rollout.as_ref().filter(|rollout| rollout.is_moving()) {
-        Some(rollout) if rollout.is_rollback() => "the rollback",
-        Some(_) => "the update",
-        None => "a move of its tasks",
     }
 }
 
