@@ -29,11 +29,12 @@ fn tasks_go_where_they_may() {
         // An unplaceable service reports why and exits 3. It is placed as soon as a node fits.
         let web = "--constraint node.labels.zone==a --reserve-memory 1M --reserve-cpu 0.1";
         let create = format!("service create web --replicas 2 {web} --timeout 5s -- {tool} serve --port 80");
-        let preview = n1.netctl(&create.replace("--timeout", "--dry-run --timeout"))?;
-        ensure!(
-            preview.code == 0 && preview.stderr.contains("excluded 3"),
-            "{preview:?}"
-        );
+        // A node counts as unhealthy until the leader has heard of its runner.
+        eventually("a preview with all nodes", Duration::from_secs(20), || {
+            let preview = n1.netctl(&create.replace("--timeout", "--dry-run --timeout"))?.ok()?;
+            ensure!(preview.stderr.contains("excluded 3"), "{preview:?}");
+            Ok(true)
+        })?;
         ensure!(
             n1.netctl("service ls -q")?.ok()?.stdout.is_empty(),
             "a preview makes nothing"

@@ -3,8 +3,8 @@
 //! The netd of a frozen node is stopped or locked. Its kernel goes on balancing among the tasks that it last knew, and
 //! a new task has another address. So each replaced task costs that node a share of its connections.
 //!
-//! Updates and moves hold back if that node may send the service connections. The wait ends when the node is back, drained or
-//! marked as down.
+//! Updates and moves hold back if that node may send the service connections. The wait ends when the node is back,
+//! drained or marked as down.
 
 use model::{
     Intent, Name, NodeId, PublishMode,
