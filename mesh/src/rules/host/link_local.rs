@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use super::{HostRules, LINK_LOCAL, SOURCE, destination_list};
+use ipnet::IpNet;
+
+use super::{HostRules, LINK_LOCAL, SOURCE, source_list};
 use crate::{
     Family,
     rules::{Action, Hook, List, ListEntry, ListKey, ListValue, Match, Rules, TableName, Transport, ValueKind},
@@ -12,8 +14,8 @@ use crate::{
 const OPENED: &str = "opened";
 /// List of the link-local DNS servers of single tasks.
 const RESOLVERS: &str = "resolvers";
-/// List of the closed metadata addresses.
-const METADATA: &str = "metadata";
+/// List of the link-local and metadata addresses that tasks may not reach.
+const CLOSED: &str = "metadata";
 const DNS_PORT: u16 = 53;
 
 impl HostRules {
@@ -36,21 +38,17 @@ impl HostRules {
                 rules.add(Raw, Prerouting, query, Action::Return);
             }
         }
-        rules.add(
-            Raw,
-            Prerouting,
-            [To(LINK_LOCAL.into()), In(self.network_devices())],
-            Action::Drop,
-        );
-        if !self.closed_metadata.is_empty() {
-            rules.lists.insert(METADATA, destination_list(&self.closed_metadata));
-            rules.add(
-                Raw,
-                Prerouting,
-                [In(self.network_devices()), Listed(METADATA)],
-                Action::Drop,
-            );
+
+        let metadata = self.closed_metadata.iter().copied().map(IpNet::from);
+        let closed = IpNet::aggregate(&metadata.chain([LINK_LOCAL.into()]).collect());
+        for prefix in &closed {
+            let matches = [Iptables, To(*prefix), In(self.network_devices())];
+            rules.add(Raw, Prerouting, matches, Action::Drop);
         }
+        // Every packet meets this rule, and one lookup costs less than reading the device's name.
+        rules.lists.insert(CLOSED, source_list(closed));
+        let matches = [Nftables, ToListed(CLOSED), In(self.network_devices())];
+        rules.add(Raw, Prerouting, matches, Action::Drop);
     }
 }
 
