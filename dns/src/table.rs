@@ -74,6 +74,9 @@ pub(crate) type Label = Arc<[u8]>;
 /// See [`NameBuffer::alias_key`].
 type AliasKey = Arc<[u8]>;
 
+/// Counts endpoints by their network and addresses.
+type Suspects = Map<(Vni, Option<Ipv4Addr>, Option<Ipv6Addr>), usize>;
+
 /// Every name of the cluster at one moment. Clones share unchanged parts, and services can be updated singly.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NameTable {
@@ -90,6 +93,8 @@ pub struct NameTable {
     pub(crate) service_aliases: Map<AliasKey, BTreeSet<Label>>,
     /// The names that claim each address, sorted. PTR queries get the first.
     reverse: Map<IpAddr, Vec<Pointer>>,
+    /// The suspected endpoints of each service. See [`NameTable::set_suspected`].
+    suspected: Map<Label, Suspects>,
     /// All networks, ordered by name.
     pub(crate) host_view: View,
 }
@@ -175,13 +180,14 @@ impl ServiceNames {
     }
 
     /// Derives the addresses on each network from the members, and restores the order of the sorted fields.
-    fn rebuild_addresses(&mut self) {
+    fn rebuild_addresses(&mut self, suspects: Option<&Suspects>) {
         self.members.sort();
         for (vni, names) in &mut self.by_network {
             names.rebuild(
                 self.members
                     .iter()
                     .filter(|member| member.vni == *vni && member.is_named),
+                suspects,
             );
         }
 
@@ -205,7 +211,7 @@ pub(crate) struct ServiceNetworkNames {
 }
 
 impl ServiceNetworkNames {
-    fn rebuild<'a>(&mut self, members: impl Iterator<Item = &'a Member> + Clone) {
+    fn rebuild<'a>(&mut self, members: impl Iterator<Item = &'a Member> + Clone, suspects: Option<&Suspects>) {
         // The balancer may choose any task for the VIP, so one task without IPv6 removes its AAAA record.
         let lacks_ipv6 = members.clone().any(|member| member.ipv4_only);
         self.vip.v6 = if lacks_ipv6 {
@@ -215,15 +221,26 @@ impl ServiceNetworkNames {
         };
 
         let mut slots: BTreeMap<u32, Addresses> = BTreeMap::new();
+        let mut of_suspects = Addresses::default();
         self.tasks = Addresses::default();
         for member in members {
             let v6 = if member.ipv4_only { None } else { member.v6 };
-            self.tasks.add(member.v4, v6);
+            if suspects.is_some_and(|suspects| suspects.contains_key(&(member.vni, member.v4, member.v6))) {
+                of_suspects.add(member.v4, v6);
+            } else {
+                self.tasks.add(member.v4, v6);
+            }
             if let Some(slot) = member.slot {
                 slots.entry(slot).or_default().add(member.v4, v6);
             }
         }
 
+        if self.tasks.v4.is_empty() {
+            self.tasks.v4 = of_suspects.v4;
+        }
+        if self.tasks.v6.is_empty() {
+            self.tasks.v6 = of_suspects.v6;
+        }
         self.tasks.sort_and_dedup();
         slots.values_mut().for_each(Addresses::sort_and_dedup);
         self.slots = Arc::new(slots);
@@ -407,6 +424,40 @@ impl NameTable {
         }
     }
 
+    /// Leaves endpoints whose node may have failed out of the names that list all tasks of a service, unless no other
+    /// address of the family would remain. They keep all other names.
+    ///
+    /// Calling it with `false` for the same rows undoes that.
+    pub fn set_suspected<'a>(&mut self, rows: impl IntoIterator<Item = &'a EndpointRow>, is_suspected: bool) {
+        let mut services = BTreeSet::new();
+        for row in rows {
+            let Some(service) = row.service.as_ref().map(to_label) else {
+                continue;
+            };
+            let suspects = self.suspected.or_default(service.clone());
+            let key = (row.vni, row.v4, row.v6);
+            let count = suspects.or_default(key);
+            *count = if is_suspected {
+                *count + 1
+            } else {
+                count.saturating_sub(1)
+            };
+            if *count == 0 {
+                suspects.remove(&key);
+            }
+            if suspects.is_empty() {
+                self.suspected.remove(&service);
+            }
+            services.insert(service);
+        }
+
+        for service in services {
+            if let Some(names) = self.services.get_mut(&service) {
+                names.rebuild_addresses(self.suspected.get(&service));
+            }
+        }
+    }
+
     /// Updates the names of some services. The networks must be unchanged since the table was built. `endpoints` must
     /// include all endpoints of these services on live nodes; others are skipped.
     pub fn update_services<'a>(
@@ -494,7 +545,7 @@ impl NameTable {
 
         names.aliases = self.add_service_aliases(intent, &name, service);
 
-        names.rebuild_addresses();
+        names.rebuild_addresses(self.suspected.get(&name));
         self.services.insert(name, names);
     }
 
@@ -555,7 +606,7 @@ impl NameTable {
                     self.add_endpoint(&label, &mut names, row);
                 }
             }
-            names.rebuild_addresses();
+            names.rebuild_addresses(self.suspected.get(&label));
             self.services.insert(label, names);
         }
     }

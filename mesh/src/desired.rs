@@ -224,6 +224,8 @@ pub struct Backend {
     pub weight: u16,
     /// Share of new flows, usually 1. At least 1 for an active backend.
     pub endpoint_weight: u8,
+    /// Its node may have failed. It keeps all its flows, and gets new ones only where no equally near backend takes them.
+    pub is_suspected: bool,
 }
 
 impl Backend {

@@ -283,6 +283,28 @@ fn a_task_without_an_ipv6_listener_is_in_no_aaaa_record() {
 }
 
 #[test]
+fn a_suspected_task_keeps_its_own_name_and_leaves_the_list_unless_it_is_the_last() {
+    let mut rows = [1, 2].map(|n: u8| endpoint(APP, "web", Some(n.into()), n, EndpointState::Ready));
+    rows[0].ipv4_only = true;
+    let unsuspected = NameTable::new(&intent(), &rows);
+    for (suspects, name, record, expected) in [
+        (&rows[1..], "tasks.web.", A, "10.77.1.1"),
+        (&rows[1..], "tasks.web.", AAAA, "fd00:77::1:2"),
+        (&rows[1..], "2.web.", A, "10.77.1.2"),
+        (&rows[..], "tasks.web.", A, "10.77.1.1 10.77.1.2"),
+    ] {
+        let mut table = unsuspected.clone();
+        table.set_suspected(suspects, true);
+        let reply = ask(&table, &view(&[APP]), &query(name, record, None), Transport::Udp, 0).unwrap();
+        let addresses = BTreeSet::from_iter(reply.answers.iter().map(|record| record.data.to_string()));
+        assert_eq!(Vec::from_iter(addresses).join(" "), expected, "{name} {record}");
+
+        table.set_suspected(suspects, false);
+        assert_eq!(table, unsuspected);
+    }
+}
+
+#[test]
 fn a_ready_task_is_listed_before_it_listens() {
     let row = |n: u8, listens: bool| EndpointRow {
         listening: if listens {

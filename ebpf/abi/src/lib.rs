@@ -213,6 +213,17 @@ pub const BACKEND_GONE: u16 = 0;
 pub const BACKEND_ACTIVE: u16 = 1;
 /// Keeps established flows, takes no new ones.
 pub const BACKEND_DRAINING: u16 = 2;
+/// Its node may have failed. It stays in its rows, so that established flows still hash to it, but a new flow takes
+/// another backend of the row if it finds one.
+pub const BACKEND_SUSPECTED: u16 = 3;
+
+impl Backend {
+    /// Whether a scheduler may choose the backend.
+    #[inline(always)]
+    pub const fn takes_new_flows(&self) -> bool {
+        self.state == BACKEND_ACTIVE || self.state == BACKEND_SUSPECTED
+    }
+}
 
 /// Key of map `ep_by_mac`: a local endpoint named by the MAC of a late-translated packet.
 #[repr(C)]

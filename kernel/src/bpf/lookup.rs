@@ -11,8 +11,8 @@ use std::{
 };
 
 use ebpf_abi::{
-    Addr, AffVal, BACKEND_ACTIVE, BACKEND_GONE, Backend, EpAddrKey, EpAddrVal, Flow, ROUTE_LOCAL, ROUTE_NODE, RouteKey,
-    RouteVal, SvcKey, SvcVal,
+    Addr, AffVal, BACKEND_GONE, Backend, EpAddrKey, EpAddrVal, Flow, ROUTE_LOCAL, ROUTE_NODE, RouteKey, RouteVal,
+    SvcKey, SvcVal,
     options::OptionKey,
     port_ranges::{PortBlock, routed_address},
 };
@@ -134,7 +134,7 @@ impl PinnedMaps<'_> {
         let mut active = Vec::new();
         for cell in cells {
             match sys::lookup::<_, Backend>(map.as_fd(), &cell)? {
-                Some(backend) if backend.state == BACKEND_ACTIVE => {
+                Some(backend) if backend.takes_new_flows() => {
                     active.push((to_ip_addr(Addr::v4_word(backend.addr4)), cell))
                 }
                 Some(_) => {}

@@ -249,6 +249,7 @@ mod tests {
                 state: *state,
                 weight: 1,
                 endpoint_weight: 1,
+                is_suspected: false,
             };
             service.backends.insert(id, backend);
         }

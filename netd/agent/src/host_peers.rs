@@ -8,13 +8,17 @@ use std::{
     fmt::Display,
     net::IpAddr,
     path::Path,
-    time::Duration,
+    sync::Mutex,
+    time::{Duration, Instant},
 };
 
 use kernel::rtnl::{Neighbour, PROTOCOL, Rtnl, RtnlError};
+use netd_util::IgnorePoison;
 
 use crate::dns_server::{SYSTEMD_RESOLV_CONF, read_resolv_conf};
 
+/// For how long a result of [`recent_peers`] is used again.
+const SHARED_FOR: Duration = Duration::from_millis(500);
 /// How long conntrack is read. The leader waits 3 s for a node's answer.
 const CONNTRACK_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -53,7 +57,21 @@ pub fn resolvers(resolv_conf: &Path) -> Vec<IpAddr> {
 
 /// Like [`current_peers`], with the learned neighbours and the flows that conntrack remembers. Those include closed
 /// and forwarded ones.
+///
+/// The kernel walks two large hash tables for this, so the networks of one stack share a result.
 pub fn recent_peers(resolv_conf: &Path) -> BTreeSet<IpAddr> {
+    static LAST_READ: Mutex<Option<(Instant, BTreeSet<IpAddr>)>> = Mutex::new(None);
+
+    let mut last_read = LAST_READ.lock().ignore_poison();
+    last_read.take_if(|(at, _)| at.elapsed() >= SHARED_FOR);
+    let (_, peers) = last_read.get_or_insert_with(|| {
+        let peers = read_recent_peers(resolv_conf);
+        (Instant::now(), peers)
+    });
+    peers.clone()
+}
+
+fn read_recent_peers(resolv_conf: &Path) -> BTreeSet<IpAddr> {
     let mut peers = or_none("tracked flows", kernel::conntrack::addresses(CONNTRACK_TIMEOUT));
     peers.extend(or_none("neighbours", neighbours_and_gateways(|_| true)));
     peers.extend(current_peers(resolv_conf).into_keys());

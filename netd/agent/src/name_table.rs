@@ -110,6 +110,7 @@ impl NameTableUpdater {
 struct ResolvableRow<'a> {
     row: &'a EndpointRow,
     is_untrusted: bool,
+    is_suspected: bool,
 }
 
 /// Returns the row if it exists, its node is a member, and the endpoint is usable from here.
@@ -127,6 +128,7 @@ fn resolvable_row<'a>(
     Some(ResolvableRow {
         row,
         is_untrusted: is_untrusted(intent, node, row),
+        is_suspected: facts.suspected.contains(&node),
     })
 }
 
@@ -140,6 +142,10 @@ fn replace_rows(table: &mut dns::NameTable, gone: &[ResolvableRow<'_>], added: &
         gone.iter().map(|endpoint| endpoint.row),
         added.iter().map(|endpoint| endpoint.row),
     );
+    for (endpoints, is_suspected) in [(gone, false), (added, true)] {
+        let suspects = endpoints.iter().filter(|endpoint| endpoint.is_suspected);
+        table.set_suspected(suspects.map(|endpoint| endpoint.row), is_suspected);
+    }
     for endpoint in gone {
         table.remove_aliases(endpoint.row);
         if endpoint.is_untrusted {
@@ -164,6 +170,8 @@ fn is_untrusted(intent: &Intent, node: NodeId, row: &EndpointRow) -> bool {
 pub fn build(intent: &Intent, facts: &Facts) -> dns::NameTable {
     let reached = || endpoints(intent, facts).filter(|endpoint| is_usable(facts, *endpoint));
     let mut table = dns::NameTable::new(intent, reached().map(|endpoint| endpoint.row));
+    let suspects = reached().filter(|endpoint| facts.suspected.contains(&endpoint.node));
+    table.set_suspected(suspects.map(|endpoint| endpoint.row), true);
     for endpoint in reached().filter(|endpoint| is_untrusted(intent, endpoint.node, endpoint.row)) {
         table.set_untrusted(endpoint.row, true);
     }

@@ -27,6 +27,10 @@ pub struct Facts {
     /// The faults that this node has found in its peers and in itself (see [`crate::verdict`]). Healthy nodes have
     /// no entry. `health` already reflects these faults.
     pub verdicts: BTreeMap<NodeId, Verdict>,
+    /// The nodes whose netd has just stopped answering, until it answers again or `health` and `verdicts` tell what
+    /// became of their tasks. A restart or a lost packet is enough for that, so only the choice of a backend for a new
+    /// connection may follow it.
+    pub suspected: BTreeSet<NodeId>,
     /// Rises with each change.
     pub seq: u64,
 }

@@ -1,5 +1,7 @@
 //! A cluster in a lab, in the fewest steps: for tests and benchmarks that begin where one exists.
 
+use std::io::{self, Write};
+use std::os::unix::net::UnixStream;
 use std::sync::PoisonError;
 use std::time::Duration;
 
@@ -84,6 +86,17 @@ impl Host {
                 .map_or(0, |all| all.iter().filter(|n| n["health"] == "ready").count());
             anyhow::ensure!(ready == nodes, "{ready} of {nodes} are ready");
             Ok(true)
+        })
+    }
+
+    /// Waits until this node suspects no other, so that all backends have their share of new connections.
+    pub fn suspects_nobody(&self, limit: Duration) -> anyhow::Result<Duration> {
+        eventually(&format!("{} to suspect no node", self.name()), limit, || {
+            let mut socket = UnixStream::connect(self.socket())?;
+            socket.set_read_timeout(Some(limit))?;
+            socket.write_all(b"GET /v1/metrics HTTP/1.0\r\n\r\n")?;
+            let metrics = io::read_to_string(socket)?;
+            Ok(metrics.contains("netd_members") && !metrics.contains(r#"finding="suspected""#))
         })
     }
 

@@ -1,5 +1,6 @@
-"""Fetches a few full packets from each HOST:PORT five times a second, and prints the start of every failed try.
+"""Fetches a few full packets from each target again and again, and prints the start of every failed try.
 
+The arguments are PAUSE TIMEOUT HOST:PORT..., with both times in seconds.
 A HOST that is no address is looked up at 127.0.0.11 before each try.
 """
 
@@ -10,7 +11,8 @@ import threading
 import time
 
 SIZE = 4000
-TIMEOUT = 2
+PAUSE = float(sys.argv[1])
+TIMEOUT = float(sys.argv[2])
 A_RECORD = b"\0\1\0\1"
 
 
@@ -37,16 +39,16 @@ def fetch(target: str, started: float) -> None:
             if len(server.makefile("rb").read(SIZE)) < SIZE:
                 raise OSError("cut short")
     except OSError as error:
-        print(f"{started:.1f} {target} {error}\n", end="", flush=True)
+        print(f"{started:.2f} {target} {error}\n", end="", flush=True)
 
 
 def main() -> None:
     began = time.monotonic()
     print("ready", flush=True)
     while True:
-        for target in sys.argv[1:]:
+        for target in sys.argv[3:]:
             threading.Thread(target=fetch, args=(target, time.monotonic() - began)).start()
-        time.sleep(0.2)
+        time.sleep(PAUSE)
 
 
 main()

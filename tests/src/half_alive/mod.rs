@@ -1,6 +1,7 @@
 //! Faults that leave a node half alive, and the means to watch what clients and operators see meanwhile.
 
 mod faults;
+mod good_day;
 
 use std::time::{Duration, Instant};
 
@@ -9,6 +10,7 @@ use lab::{Host, Process};
 use model::api::NodeHealth;
 
 pub use faults::{HalfFault, Undo, filter_at_switch, step_clock};
+pub use good_day::check_suspicions_cost_nothing;
 
 use crate::nodes::status;
 
@@ -23,10 +25,21 @@ pub struct Requests {
 
 #[allow(clippy::disallowed_methods, reason = "what is promised in seconds is measured")]
 impl Requests {
-    /// `netns` is the path of a namespace on the host.
+    /// Tries each target five times a second. `netns` is the path of a namespace on the host.
     pub fn start(host: &Host, netns: Option<&str>, targets: &[String]) -> Result<Requests> {
+        Requests::start_with(host, netns, ["0.2", "2"], targets)
+    }
+
+    /// Tries 50 times a second, and gives up before TCP would repeat a lost SYN. So few failures go unnoticed.
+    pub fn start_strict(host: &Host, netns: Option<&str>, targets: &[String]) -> Result<Requests> {
+        Requests::start_with(host, netns, ["0.02", "0.9"], targets)
+    }
+
+    /// `seconds` has the pause between two tries, and their timeout.
+    fn start_with(host: &Host, netns: Option<&str>, seconds: [&str; 2], targets: &[String]) -> Result<Requests> {
         let enter = format!("--net={}", netns.unwrap_or("/proc/self/ns/net"));
         let mut argv = vec!["nsenter", &enter, "/usr/bin/python3", "-c", include_str!("client.py")];
+        argv.extend(seconds);
         argv.extend(targets.iter().map(String::as_str));
         let mut process = host.spawn("requests", &argv)?;
         process.line("ready", Duration::from_secs(30))?;

@@ -6,7 +6,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use lab::traffic::parse_answer;
+use lab::{eventually, traffic::parse_answer};
+use model::api::NodeHealth;
 use tests::load::Datagrams;
 use tests::status;
 
@@ -27,10 +28,17 @@ pub(super) fn traffic_goes_on(scene: &Scene<'_>) -> Result<()> {
     for node in scene.lab.nodes() {
         let name = node.name();
         node.kill_netd()?;
+        for peer in scene.lab.nodes().iter().filter(|peer| peer.name() != name) {
+            eventually("the peer to miss netd", REJOIN_LIMIT, || {
+                Ok(tests::inspect_node(peer, name)?.health == NodeHealth::DaemonDown)
+            })?;
+            peer.suspects_nobody(REJOIN_LIMIT)?;
+        }
         old_and_new_flows_work().with_context(|| format!("without netd on {name}"))?;
         node.start_netd()?;
         for member in scene.lab.nodes() {
             member.sees_ready(2, REJOIN_LIMIT)?;
+            member.suspects_nobody(REJOIN_LIMIT)?;
         }
         old_and_new_flows_work().with_context(|| format!("after the new start on {name}"))?;
         let writes = status(node)?.writes;

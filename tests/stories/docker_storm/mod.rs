@@ -22,6 +22,7 @@
 //!
 //! - Throughout, no acknowledged write is lost, no address has two holders, no completed task runs again, nothing plain
 //!   crosses an encrypted wire, no packet leaves past its egress address, and no daemon ends by itself.
+//! - A restart of netd, a busy netd and 5 % of lost packets break no connection, and move no task or sticky client.
 //! - 15 s into a lasting fault, `status` names the node if any request fails. After 30 s, requests through healthy
 //!   nodes succeed.
 //! - Within two minutes of the last fault, tasks, names and forwarding equal the intent, no node has a problem, and a
@@ -55,6 +56,7 @@ use model::api::CustodyView;
 use serde_json::{Value, json};
 use tests::containers::form_docker_cluster;
 use tests::encryption::{Wire, provide_wireguard};
+use tests::half_alive::check_suspicions_cost_nothing;
 use tests::{in_lab_with, managers, tally};
 
 use invariants::{Monitor, Writes};
@@ -105,6 +107,9 @@ fn run(storm: &Storm, seed: u64, seconds: u64) -> Result<()> {
     truth::endure(storm, &schedule, &mut workload)?;
     hung_leader::check_takeover(storm, &nodes[schedule.expendable()[0]], &workload)?;
     stopped_daemons::check_traffic(storm, &nodes[schedule.expendable()[1]], survivors[1], &mut workload)?;
+    check_suspicions_cost_nothing(storm.lab, survivors[0], &nodes[schedule.expendable()[1]])?;
+    storm.count("check: the suspicion of a healthy node costs nothing", 1);
+    calm::settle(storm, &workload)?;
     let mut tunnel = Tunnel::new(storm);
     tunnel.apply(TunnelChange::Encrypt(true))?;
     tunnel.record_when_on()?;

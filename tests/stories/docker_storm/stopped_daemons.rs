@@ -17,6 +17,8 @@ use super::workload::{ASKER, Workload};
 
 /// The peers judge a silent node within 10 s, and its tasks would move 2 s later.
 const STOPPED_SECONDS: u64 = 20;
+/// Until one of the tasks has answered its probe, the peer suspects the node, and prefers other backends.
+const SUSPECTED_SECONDS: u64 = 8;
 /// A global service that may connect to nothing. A node probes its peers' tasks from its first endpoint on a network,
 /// and this name sorts before all others, so the probes start in a task that policy confines.
 const CONFINED: &str = "agent";
@@ -33,12 +35,13 @@ pub(super) fn check_traffic(storm: &Storm, stopped: &Host, peer: &Host, workload
     stopped.stop_runner()?;
     stopped.stop_netd()?;
 
-    let until = storm.second() + STOPPED_SECONDS;
-    while storm.second() < until {
+    let stopped_at = storm.second();
+    while storm.second() < stopped_at + STOPPED_SECONDS {
         for client in [peer, stopped] {
+            let may_avoid = client.name() == peer.name() && storm.second() < stopped_at + SUSPECTED_SECONDS;
             let answering = ask_web(client, &format!("{vip}:80"))?;
             ensure!(
-                answering.is_superset(&servers),
+                may_avoid || answering.is_superset(&servers),
                 "{servers:?} run on {}, whose daemons are stopped, but only {answering:?} answer {}",
                 stopped.name(),
                 client.name()

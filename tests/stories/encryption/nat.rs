@@ -202,6 +202,7 @@ fn homes_outlast_restarts_new_addresses_and_new_keys() {
         for node in [n3, n1] {
             node.kill_netd()?;
             health_becomes(node.name(), lab.host("n4")?, NodeHealth::DaemonDown)?;
+            n2.suspects_nobody(SWITCHED)?;
             answered_by(n2, Some("probe"), &vip, REACH[1])?;
             node.start_netd()?;
             settled(lab, REACH)?;

@@ -42,6 +42,15 @@ fn a_frozen_worker_loses_its_traffic_and_its_tasks() {
 }
 
 #[test]
+fn the_suspicion_of_a_healthy_node_costs_nothing() {
+    in_cluster("goodday", 3, |lab| {
+        let [n1, _, n3] = lab.nodes() else { unreachable!() };
+        tests::create_app_network(n1)?;
+        tests::half_alive::check_suspicions_cost_nothing(lab, n1, n3)
+    });
+}
+
+#[test]
 fn a_node_without_daemons_keeps_its_traffic_as_long_as_its_tasks() {
     in_cluster("daemonless", 3, |lab| {
         let [n1, n2, n3] = lab.nodes() else { unreachable!() };

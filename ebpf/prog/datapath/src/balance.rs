@@ -6,8 +6,8 @@
 //! service's scheduler ([`schedule`]). A *cell* is an index into the array `backends`.
 
 use ebpf_abi::{
-    BACKEND_EARLY, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, MARK_COLLIDING_CLIENT, ROUTE_NODE, RouteVal,
-    SVC_NETWORKS, SVC_TARGETS, SvcKey, SvcVal, TARGET_HERE, TargetKey, TargetVal,
+    BACKEND_EARLY, BACKEND_SUSPECTED, Backend, D_NOT_ALLOWED, D_SPOOF_WIRE, Flow, MARK_COLLIDING_CLIENT, ROUTE_NODE,
+    RouteVal, SVC_NETWORKS, SVC_TARGETS, SvcKey, SvcVal, TARGET_HERE, TargetKey, TargetVal,
     multicast::is_endpoint_link_local,
     nat64::{self, SVC_NAT64},
     options::{SVC_ALLOW, SVC_IN_TURN, SVC_LEAST_LOADED, SVC_STICKY},
@@ -252,6 +252,16 @@ extern "C" fn open_flow() -> u32 {
     }
     if cell == NO_BACKEND {
         cell = cell_by_hash(packet, service);
+    }
+    if !is_midstream(packet)
+        && BACKENDS
+            .get(cell)
+            .is_some_and(|backend| backend.state == BACKEND_SUSPECTED)
+    {
+        let replacement = schedule::replace_suspected();
+        if replacement != NO_BACKEND {
+            cell = replacement;
+        }
     }
     let Some(backend) = BACKENDS.get(cell) else {
         return NO_BACKEND;

@@ -12,7 +12,8 @@ use packet::{
 };
 
 use crate::{
-    arguments, loads,
+    arguments::{self, Arguments},
+    loads,
     maps::{BACKENDS, LUT},
     options,
     parse::Packet,
@@ -24,6 +25,9 @@ pub(crate) const NO_BACKEND: u32 = u32::MAX;
 /// Cells to try before refusing a client. A backend's state changes before the row does, so some cells may point at
 /// backends that take no new flows.
 const TRIES: u32 = 4;
+/// Cells in which to look for a replacement of a suspected backend. If nine tenths of a row are suspected, one
+/// search in 850 fails.
+const REPLACEMENT_TRIES: u32 = 64;
 /// Backends whose loads one choice compares. In a longer row, this window moves on with each flow.
 const WINDOW: u32 = 1024;
 /// Backends that one call of [`compare_some`] compares. The verifier simulates each round of a loop, but checks
@@ -52,7 +56,7 @@ fn backend(cell: u32, v6: bool) -> Option<&'static Backend> {
 /// Returns the backend in `cell`, if it takes new flows of this address family.
 #[inline(always)]
 pub(crate) fn active_backend(cell: u32, v6: bool) -> Option<&'static Backend> {
-    backend(cell, v6).filter(|backend| backend.state == BACKEND_ACTIVE)
+    backend(cell, v6).filter(|backend| backend.takes_new_flows())
 }
 
 /// Returns the backend in `cell`, if it has this address family and is active or draining.
@@ -87,13 +91,42 @@ pub(crate) fn by_hash(flow: &Flow, v6: bool, established: bool, service: &SvcVal
 
     for attempt in 1..TRIES + 1 {
         let cell = cell_at(service, hash);
-        if serving_backend(cell, v6).is_some_and(|backend| established || backend.state == BACKEND_ACTIVE) {
+        if serving_backend(cell, v6).is_some_and(|backend| established || backend.takes_new_flows()) {
             return cell;
         }
-        // Rehash with the golden-ratio multiplier, to try another part of the row.
-        hash = hash.wrapping_mul(0x9e37_79b1).rotate_left(15).wrapping_add(attempt);
+        hash = rehash(hash, attempt);
     }
     NO_BACKEND
+}
+
+/// Picks a backend that is not suspected, for a new flow whose scheduler has chosen one that is. Returns
+/// [`NO_BACKEND`] if it finds none.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub(crate) extern "C" fn replace_suspected() -> u32 {
+    // SAFETY: this is a global function.
+    let Some(Arguments { packet, service }) = (unsafe { arguments::get() }) else {
+        return NO_BACKEND;
+    };
+    // A listed row has the backends of one node side by side, so the search must jump.
+    let mut hash = hash_flow(&packet.flow, packet.v6);
+    for attempt in 0..REPLACEMENT_TRIES {
+        hash = rehash(hash, attempt);
+        let cell = cell_at(service, hash);
+        if BACKENDS
+            .get(cell)
+            .is_some_and(|backend| backend.state == BACKEND_ACTIVE)
+        {
+            return cell;
+        }
+    }
+    NO_BACKEND
+}
+
+/// Leads to another part of the row, by the golden-ratio multiplier.
+#[inline(always)]
+fn rehash(hash: u32, attempt: u32) -> u32 {
+    hash.wrapping_mul(0x9e37_79b1).rotate_left(15).wrapping_add(attempt)
 }
 
 /// Picks the next backend by round robin.

@@ -286,3 +286,39 @@ fn sctp_has_a_valid_checksum_after_its_ports_change() {
         }
     });
 }
+
+#[test]
+fn a_suspected_backend_keeps_the_flows_that_hash_to_it_and_gets_new_ones_only_as_the_last() {
+    fn suspect(b: &mut Bench, suspects: &[[u8; 6]]) {
+        for (cell, mut backend) in b.path.backends.get_all().clone() {
+            if suspects.iter().any(|suspect| mac(*suspect) == backend.mac) {
+                backend.state = ebpf_abi::BACKEND_SUSPECTED;
+                b.path.backends.upsert(cell, backend).unwrap();
+            }
+        }
+    }
+    let backends_of = |b: &Bench, proto, ports: std::ops::Range<u16>, flags| {
+        Vec::from_iter(ports.map(|port| backend(b, proto, port, flags)))
+    };
+    for flags in [0, SVC_IN_TURN, SVC_LEAST_LOADED] {
+        isolated(move |w| {
+            let mut b = bench(w);
+            configure(&mut b, flags, 2);
+            let udp_flows = backends_of(&b, UDP, 100..140, 0);
+            let connections = backends_of(&b, TCP, 100..140, ACK);
+            assert!(udp_flows.contains(&REMOTE_MAC) && connections.contains(&REMOTE_MAC));
+
+            suspect(&mut b, &[REMOTE_MAC]);
+            assert_eq!(backends_of(&b, UDP, 100..140, 0), udp_flows);
+            // The connections lose their entries, and so depend on the hash.
+            age(w, "affinity", 8000);
+            assert_eq!(backends_of(&b, TCP, 100..140, ACK), connections);
+            assert_eq!(backends_of(&b, TCP, 200..240, SYN), [TASK_MAC; 40]);
+            assert_eq!(backends_of(&b, UDP, 200..240, 0), [TASK_MAC; 40]);
+
+            suspect(&mut b, &[TASK_MAC]);
+            let last_resort = BTreeSet::from_iter(backends_of(&b, UDP, 300..340, 0));
+            assert!(last_resort.contains(&REMOTE_MAC) && last_resort.is_subset(&[TASK_MAC, REMOTE_MAC].into()));
+        });
+    }
+}

@@ -15,8 +15,8 @@ use std::{
 };
 
 use ebpf_abi::{
-    Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, Backend as Cell, SVC_NETWORKS, SVC_TARGETS, SvcKey,
-    TARGET_EARLY, TARGET_HERE, TARGET_KEPT_AT_VIP, TargetKey, TargetVal,
+    Addr, BACKEND_ACTIVE, BACKEND_DRAINING, BACKEND_EARLY, BACKEND_SUSPECTED, Backend as Cell, SVC_NETWORKS,
+    SVC_TARGETS, SvcKey, TARGET_EARLY, TARGET_HERE, TARGET_KEPT_AT_VIP, TargetKey, TargetVal,
     options::{OptionKey, SVC_ALLOW, SVC_STICKY},
     port_ranges,
 };
@@ -180,7 +180,7 @@ impl DesiredMaps {
 
         // If two services share the cell and disagree on its state, active wins.
         let cell = self.backends.entry(key).or_insert(value);
-        if value.state == BACKEND_ACTIVE {
+        if value.takes_new_flows() {
             *cell = value;
         }
         Ok(())
@@ -595,6 +595,7 @@ fn encode_backend(backend: &Backend, own_vtep: IpAddr) -> Result<Cell, &'static 
         vni: backend.vni.get(),
         mac: ebpf_abi::mac(backend.mac.0),
         state: match backend.state {
+            BackendState::Active if backend.is_suspected => BACKEND_SUSPECTED,
             BackendState::Active => BACKEND_ACTIVE,
             BackendState::Draining | BackendState::Starting => BACKEND_DRAINING,
         },

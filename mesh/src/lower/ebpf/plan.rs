@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use ebpf_abi::{
-    BACKEND_ACTIVE, BACKEND_DRAINING, Backend, SvcKey, SvcVal, TargetKey,
+    BACKEND_DRAINING, Backend, SvcKey, SvcVal, TargetKey,
     options::{OptionKey, SVC_ALLOW},
 };
 
@@ -166,7 +166,7 @@ fn write_backends(
         // A backend has no cell if the map is full, which was reported when the cells were assigned.
         let Some(&cell) = cells.assigned.get(key) else { continue };
         let current = observed.backend(cell);
-        if current.state == BACKEND_ACTIVE && value.state == BACKEND_DRAINING {
+        if current.takes_new_flows() && value.state == BACKEND_DRAINING {
             drains.push(MapStep::Backend { cell, value });
         } else if current != value {
             steps.push(MapStep::Backend { cell, value });

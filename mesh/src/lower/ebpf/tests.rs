@@ -76,6 +76,7 @@ fn backend(n: u8, node: u8) -> (BackendId, Backend) {
         state: BackendState::Active,
         weight: 1,
         endpoint_weight: 1,
+        is_suspected: false,
     };
     (id, b)
 }

@@ -195,6 +195,7 @@ mod tests {
             state: BackendState::Active,
             weight: 1,
             endpoint_weight: 1,
+            is_suspected: false,
         };
         let ports = ports.iter().map(|&(published, target, host)| MeshPort {
             published,

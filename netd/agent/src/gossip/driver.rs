@@ -189,6 +189,7 @@ impl GossipShared {
 fn log(entry: &GossipLog) {
     match entry {
         GossipLog::MemberUp(member) => tracing::info!(node = %member.node, addr = %member.addr, "member up"),
+        GossipLog::MemberSuspected(node) => tracing::info!(%node, "member suspected, preferring other backends"),
         GossipLog::MemberSilent(node) => tracing::info!(%node, "member silent, pinging it over TCP"),
         GossipLog::Rejoined => tracing::warn!("other nodes declared this node dead; rejoining"),
         GossipLog::RowRefused { owner, error } => tracing::debug!(%owner, %error, "a row was refused"),

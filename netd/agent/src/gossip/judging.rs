@@ -98,7 +98,7 @@ impl Gossip {
         drop(core);
 
         let mut judge = locked(&shared.probes.judge);
-        let before = judge.verdicts().clone();
+        let before = judge.findings().clone();
         let questions = judge.tick(
             shared.now(),
             Observed {
@@ -109,10 +109,10 @@ impl Gossip {
                 own,
             },
         );
-        if *judge.verdicts() != before {
-            let verdicts = judge.verdicts().clone();
+        if *judge.findings() != before {
+            let findings = judge.findings().clone();
             drop(judge);
-            shared.handle(GossipEvent::Judged(&verdicts));
+            shared.handle(GossipEvent::Judged(&findings));
             shared.wake.notify_one();
         }
         questions

@@ -241,7 +241,7 @@ impl Gossip {
             .iter()
             .filter(|(_, health)| **health == NodeHealth::Down);
         let judge = Judge::new(config.me, dead.map(|(id, _)| *id));
-        let verdicts = judge.verdicts().clone();
+        let findings = judge.findings().clone();
         let first_intent = intent.borrow().clone();
         let core = GossipNode::new(Duration::ZERO, options, reservation, saved_view, first_intent);
 
@@ -267,7 +267,7 @@ impl Gossip {
             started: Instant::now(),
         });
 
-        shared.handle(GossipEvent::Judged(&verdicts));
+        shared.handle(GossipEvent::Judged(&findings));
         shared.handle(GossipEvent::PublishNow);
         // Open the tunnel's sockets before returning, because the caller contacts its peers next.
         shared.open_tunnel(&config.tunnel);

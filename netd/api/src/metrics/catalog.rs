@@ -52,7 +52,7 @@ families! {
     NODE_INFO = gauge "netd_node_info" [node, datapath];
     /// The nodes of the cluster as this node sees them, by state: `ready`, `daemon_down`, `down` or `unknown`.
     MEMBERS = gauge "netd_members" [state];
-    /// 1 for each finding that this node has about a peer whose host still answers.
+    /// 1 for each finding that this node has about a peer whose host still answers, or `suspected` before the first.
     NODE_FINDING = gauge "netd_node_finding" [peer, peer_id, finding];
     /// 1 if this node holds the floating address, else 0.
     ADDRESS_HELD = gauge "netd_address_held" [address];

@@ -73,7 +73,10 @@ fn write_peer_health(out: &mut Exposition, member: &ClusterMember) {
         .verdicts
         .iter()
         .flat_map(|(id, verdict)| verdict.words().map(move |word| (id, word)));
-    for (id, finding) in findings.chain(unreached.map(|id| (id, model::verdict::Fault::Cut.as_str()))) {
+    let findings = findings
+        .chain(unreached.map(|id| (id, model::verdict::Fault::Cut.as_str())))
+        .chain(facts.suspected.iter().map(|id| (id, "suspected")));
+    for (id, finding) in findings {
         let peer = intent.nodes.get(id).map_or("", |node| &node.hostname);
         out.sample(&[("peer", peer), ("peer_id", &id.to_string()), ("finding", finding)], 1);
     }

@@ -85,7 +85,7 @@ impl ChangingView {
         let Self { intent, facts } = self;
 
         // The number of values in an arm is its weight. Additions outweigh removals, so the cluster stays populated.
-        match kind % 20 {
+        match kind % 22 {
             0 if is_set => {
                 facts.health.insert(node, NodeHealth::Down);
             }
@@ -105,6 +105,12 @@ impl ChangingView {
             7 => intent.fields.nodes.or_default(node).behind_nat = is_set,
             8 => intent.fields.nodes.or_default(node).access = is_set.then_some(model::api::CallerRole::Read),
             9 | 10 => self.change_service(index % 2, bits),
+            11 | 12 if is_set => {
+                facts.suspected.insert(node);
+            }
+            11 | 12 => {
+                facts.suspected.remove(&node);
+            }
             _ => self.change_endpoint(node, index % 3, bits),
         }
     }

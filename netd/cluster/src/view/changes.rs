@@ -172,6 +172,7 @@ pub fn changed_nodes(
             .map(|(node, ..)| node),
     );
     nodes.extend(old_facts.unreached.symmetric_difference(&new_facts.unreached));
+    nodes.extend(old_facts.suspected.symmetric_difference(&new_facts.suspected));
     each_difference(&old_facts.verdicts, &new_facts.verdicts, |node, _, _| {
         nodes.insert(*node);
     });
@@ -192,6 +193,8 @@ pub fn changed_nodes(
 }
 
 /// Whether health, the nodes' own rows and all rows of `me` are unchanged. In a large cluster they mostly are.
+///
+/// A suspicion counts as a change of the node's endpoints, because nothing else follows it.
 pub fn differ_in_remote_endpoints_alone(before: &Facts, now: &Facts, me: NodeId) -> bool {
     before.health == now.health
         && before.unreached == now.unreached

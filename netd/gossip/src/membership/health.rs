@@ -4,7 +4,10 @@
 //! daemon is down, and silence that the host is down. Pings repeat while SWIM considers the node dead, and the last
 //! result stands.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    time::Duration,
+};
 
 use model::{api::NodeHealth, ids::NodeId};
 
@@ -48,6 +51,8 @@ struct PeerHealth {
     health: NodeHealth,
     /// When the current run of [`PingOutcome::Silent`] began.
     silent_since: Option<Duration>,
+    /// SWIM has given the peer up, and nothing has shown since whether its tasks run.
+    is_suspected: bool,
 }
 
 impl PeerHealth {
@@ -56,6 +61,7 @@ impl PeerHealth {
             hangs: false,
             health,
             silent_since: None,
+            is_suspected: false,
         }
     }
 
@@ -112,9 +118,29 @@ impl HealthTracker {
 
     /// Schedules a direct ping of a node that SWIM considers dead.
     pub fn on_member_down(&mut self, now: Duration, node: NodeId) {
-        if self.peers.contains_key(&node) {
-            self.next_pings.entry(node).or_insert(Some(now));
+        if let Some(peer) = self.peers.get_mut(&node)
+            && let Entry::Vacant(next_ping) = self.next_pings.entry(node)
+        {
+            next_ping.insert(Some(now));
+            peer.is_suspected = peer.health == NodeHealth::Ready;
         }
+    }
+
+    /// Ends the suspicion of a node whose netd is silent, because the inquiry into its tasks has a result.
+    pub fn on_inquiry_concluded(&mut self, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node)
+            && peer.health == NodeHealth::DaemonDown
+        {
+            peer.is_suspected = false;
+        }
+    }
+
+    /// The nodes that SWIM has given up, and whose fate is still open.
+    pub fn suspected(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let is_open =
+            |peer: &PeerHealth| peer.is_suspected && matches!(peer.health, NodeHealth::Ready | NodeHealth::DaemonDown);
+        let given_up = self.next_pings.keys().copied();
+        given_up.filter(move |id| self.peers.get(id).is_some_and(is_open))
     }
 
     /// Returns the nodes to ping now. A node is not returned again until the caller has reported its result.
@@ -175,7 +201,7 @@ impl HealthTracker {
         };
         peer.hangs = outcome == PingOutcome::Hung;
         match outcome {
-            PingOutcome::Pong => peer.health = NodeHealth::Ready,
+            PingOutcome::Pong => *peer = PeerHealth::new(NodeHealth::Ready),
             PingOutcome::Refused | PingOutcome::Hung => peer.health = NodeHealth::DaemonDown,
             PingOutcome::Silent if peer.health == NodeHealth::Down => {}
             PingOutcome::Silent => self.mark_silent_peers_down(now),

@@ -469,6 +469,15 @@ impl Membership {
         alive.map(|member| member.id().node)
     }
 
+    /// The other members that have left a probe unanswered, here or elsewhere, and have not refuted that yet.
+    pub fn suspected(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let suspects = self
+            .foca
+            .iter_members()
+            .filter(|member| member.state() == State::Suspect);
+        suspects.map(|member| member.id().node)
+    }
+
     /// Tells some members that this node goes for good.
     pub fn leave(&mut self, now: Duration) {
         self.advance_clock(now);

@@ -6,13 +6,14 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use model::{ids::NodeId, intent::Intent, verdict::Verdict};
+use model::{ids::NodeId, intent::Intent};
 
 use super::{counters::Counters, saved_view::SavedView};
 use crate::{
     facts::Facts,
     membership::{Member, PingLimits, PingOutcome},
     rows::RowRejected,
+    verdict::Findings,
 };
 
 /// An input to the gossip state machine.
@@ -32,8 +33,8 @@ pub enum GossipEvent<'a> {
     Pinged { node: NodeId, outcome: PingOutcome },
     /// Whether these peers answer probes through WireGuard.
     Probed(&'a BTreeMap<NodeId, bool>),
-    /// Replaces the verdicts of [`crate::verdict::Judge`].
-    Judged(&'a BTreeMap<NodeId, Verdict>),
+    /// Replaces the findings of [`crate::verdict::Judge`].
+    Judged(&'a Findings),
     /// Further addresses at which to look for other nodes.
     Seeds(&'a [SocketAddr]),
     /// Answers [`GossipAction::ListConnections`].
@@ -97,6 +98,8 @@ pub enum GossipAction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GossipLog {
     MemberUp(Member),
+    /// New connections begin to avoid the member.
+    MemberSuspected(NodeId),
     /// SWIM declared the member dead. A ping has yet to confirm that.
     MemberSilent(NodeId),
     /// Other nodes declared this one dead, so it took a new generation.

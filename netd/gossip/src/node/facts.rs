@@ -17,9 +17,10 @@ use model::{
     verdict::{Fault, Verdict},
 };
 
-use super::{GossipAction, GossipNode, SavedView};
+use super::{GossipAction, GossipLog, GossipNode, SavedView};
 use crate::{
     facts::{Facts, Rows},
+    membership::Liveness,
     rows::grant,
     verdict::spare_last_backends,
 };
@@ -30,6 +31,13 @@ impl GossipNode {
             || !self.dirty_rows.is_empty()
             || self.health_dirty
             || self.facts.unreached != self.reach.unreached
+            || self.facts.suspected != self.suspected()
+    }
+
+    /// Computes [`Facts::suspected`].
+    fn suspected(&self) -> BTreeSet<NodeId> {
+        let suspected = self.membership.suspected().chain(self.health.suspected());
+        suspected.filter(|id| self.intent.nodes.contains_key(id)).collect()
     }
 
     /// Rebuilds the parts of the facts that are marked dirty, and publishes the result if it differs.
@@ -46,7 +54,9 @@ impl GossipNode {
 
         // New verdicts also mark the health dirty, so they may differ although nothing else does.
         let has_changed = rows.is_some() || health.is_some() || self.facts.unreached != self.reach.unreached;
-        if !has_changed && !health_was_dirty {
+        let suspected = self.suspected();
+        let has_same_suspects = suspected == self.facts.suspected;
+        if !has_changed && has_same_suspects && !health_was_dirty {
             return;
         }
 
@@ -58,13 +68,17 @@ impl GossipNode {
                 .current_verdicts()
                 .map(|(id, verdict)| (*id, verdict.clone()))
                 .collect(),
+            suspected,
             seq: self.facts.seq + 1,
         };
         spare_last_backends(&mut facts, |service| self.table.owners_in(service).collect());
-        if !has_changed && facts.verdicts == self.facts.verdicts {
+        if !has_changed && has_same_suspects && facts.verdicts == self.facts.verdicts {
             return;
         }
 
+        let new_suspects = facts.suspected.difference(&self.facts.suspected);
+        self.actions
+            .extend(new_suspects.map(|node| GossipAction::Log(GossipLog::MemberSuspected(*node))));
         self.unsaved |= has_changed;
         self.facts = Arc::new(facts);
         self.actions.push(GossipAction::Publish(self.facts.clone()));
@@ -140,6 +154,10 @@ impl GossipNode {
             verified: self.table.iter().count(),
         };
         view.members.retain(|state| living.contains(&state.member.node));
+        // A suspicion is outdated by the next start.
+        for state in &mut view.members {
+            state.liveness = Liveness::Alive;
+        }
         for row in self.table.iter().chain(&self.pending) {
             row.encode(&mut view.rows);
         }

@@ -246,8 +246,11 @@ impl GossipNode {
             GossipEvent::Intent(intent) => self.on_intent(now, intent),
             GossipEvent::Pinged { node, outcome } => self.on_pinged(now, node, outcome),
             GossipEvent::Probed(verdicts) => self.on_probed(verdicts),
-            GossipEvent::Judged(verdicts) => {
-                self.verdicts.clone_from(verdicts);
+            GossipEvent::Judged(findings) => {
+                self.verdicts.clone_from(&findings.verdicts);
+                for node in &findings.concluded {
+                    self.health.on_inquiry_concluded(*node);
+                }
                 self.health_dirty = true;
             }
             GossipEvent::Seeds(seeds) => {

@@ -9,6 +9,7 @@ use crate::{
     nat,
     rows::tests::{endpoint, intent, key, signer},
     seal::{MAX_PACKET, MAX_PLAIN},
+    verdict::Findings,
 };
 
 const MS: Duration = Duration::from_millis(1);
@@ -46,6 +47,8 @@ struct Net {
     stall: Duration,
     /// How often SWIM has taken a living node for dead.
     accusations: usize,
+    /// How the ping of a node ends that is not among the hosts.
+    ping_of_absent: PingOutcome,
 }
 
 fn addr(node: NodeId) -> SocketAddr {
@@ -127,6 +130,7 @@ impl Net {
             loss: 0.0,
             stall: Duration::ZERO,
             accusations: 0,
+            ping_of_absent: PingOutcome::Silent,
         }
     }
 
@@ -178,7 +182,7 @@ impl Net {
                 None => self.deliver(
                     from,
                     limits.connect * limits.tries,
-                    Arrival::Pinged(node, PingOutcome::Silent),
+                    Arrival::Pinged(node, self.ping_of_absent),
                 ),
             },
             GossipAction::Log(GossipLog::Rejoined) => self.accusations += 1,
@@ -285,5 +289,74 @@ fn silence_across_nat_is_excused_while_a_session_is_new() {
         net.run(S);
         net.change(|intent| intent.fields.cluster.encryption_port = Some(7948));
         assert!(seen.contains(&net.kill(2)));
+    }
+}
+
+#[test]
+fn every_node_avoids_a_dead_one_from_its_first_suspicion_until_its_death_is_confirmed() {
+    const DEAD: NodeId = NodeId(2);
+    for (nodes, seeds, limit) in [(2, 20, 1500 * MS), (3, 40, 1500 * MS), (25, 10, 2500 * MS)] {
+        for seed in 0..seeds {
+            let mut net = Net::new(nodes, nodes, seed);
+            net.run(2 * S + 37 * MS * seed as u32);
+            net.hosts.remove(&DEAD);
+            net.run(limit);
+            for step in 0..60 {
+                for host in net.hosts.values() {
+                    let facts = host.node.facts();
+                    let is_down = facts.health[&DEAD] == NodeHealth::Down;
+                    let expected = BTreeSet::from_iter((!is_down).then_some(DEAD));
+                    assert_eq!(facts.suspected, expected, "{nodes} nodes, seed {seed}, step {step}");
+                    assert!(is_down || step < 59);
+                }
+                net.run(50 * MS);
+            }
+        }
+    }
+}
+
+#[test]
+fn lost_packets_raise_only_brief_suspicions_and_change_no_health() {
+    for nodes in [2, 3, 10] {
+        let mut net = Net::new(nodes, nodes, 0);
+        net.loss = 0.05;
+        let (mut suspicions, mut pairs) = (0, 0);
+        for _ in 0..1200 {
+            net.run(100 * MS);
+            for facts in net.hosts.values().map(|host| host.node.facts()) {
+                assert!(facts.health.values().all(|health| *health == NodeHealth::Ready));
+                suspicions += facts.suspected.len() as u64;
+                pairs += nodes - 1;
+            }
+        }
+        println!("{nodes} nodes: suspected in {suspicions} of {pairs} samples");
+        assert!(suspicions * 20 < pairs, "{nodes} nodes: {suspicions} of {pairs}");
+
+        net.loss = 0.0;
+        net.run(3 * S);
+        assert!(net.hosts.values().all(|host| host.node.facts().suspected.is_empty()));
+    }
+}
+
+#[test]
+fn a_silent_daemon_is_suspected_until_a_pong_or_the_result_of_the_inquiry() {
+    const PEER: NodeId = NodeId(2);
+    let concluded = Findings {
+        concluded: [PEER].into(),
+        ..Findings::default()
+    };
+    for outcome in [PingOutcome::Pong, PingOutcome::Refused, PingOutcome::Hung] {
+        let mut net = Net::new(2, 2, 0);
+        net.run(S);
+        net.hosts.remove(&PEER);
+        net.ping_of_absent = outcome;
+        net.run(20 * S);
+        let is_suspected = |net: &mut Net| net.node(1).facts().suspected.contains(&PEER);
+        assert_eq!(is_suspected(&mut net), outcome != PingOutcome::Pong, "{outcome:?}");
+
+        let now = net.now;
+        let _ = net.node(1).handle(now, GossipEvent::Judged(&concluded));
+        net.run(20 * S);
+        assert!(!is_suspected(&mut net), "{outcome:?}");
     }
 }

@@ -66,6 +66,8 @@ pub(super) struct Inquiry {
     pub(super) was_down: bool,
     asked_at: Option<Duration>,
     failing: Option<FailedRounds>,
+    /// A task has shown a sign of life since netd fell silent.
+    has_shown_life: bool,
     unanswered_questions: u32,
     /// netd-run's last answer.
     report: Option<RunnerReport>,
@@ -201,10 +203,22 @@ impl Inquiry {
         self.locked_rounds_left = LOCK_NOTICE_ROUNDS;
     }
 
-    /// Clears the suspicion, because a task has shown a sign of life.
+    /// Forgets the failed rounds, because a task has shown a sign of life.
     pub(super) fn record_sign_of_life(&mut self) {
         self.failing = None;
+        self.has_shown_life = true;
         self.was_down = false;
+    }
+
+    /// Whether the [verdict](Self::verdict) says all that this node can find out about the tasks.
+    pub(super) fn is_concluded(&self, now: Duration, extra_wait: Duration) -> bool {
+        self.has_shown_life || self.has_failed_long_enough(now, extra_wait)
+    }
+
+    fn has_failed_long_enough(&self, now: Duration, extra_wait: Duration) -> bool {
+        self.failing.is_some_and(|failing| {
+            failing.count >= MIN_FAILED_ROUNDS && now >= failing.since + MIN_SILENCE + extra_wait
+        })
     }
 
     /// Whether this node knows nothing but that the daemons are silent.
@@ -266,9 +280,7 @@ impl Inquiry {
     ) -> Verdict {
         let ended = endpoints.iter().filter(|endpoint| self.has_ended(intent, endpoint));
         let ended: BTreeSet<EndpointId> = ended.map(|endpoint| endpoint.id.clone()).collect();
-        let has_failed_long_enough = self.failing.is_some_and(|failing| {
-            failing.count >= MIN_FAILED_ROUNDS && now >= failing.since + MIN_SILENCE + extra_wait
-        });
+        let has_failed_long_enough = self.has_failed_long_enough(now, extra_wait);
 
         // A task that has ended may have completed, and must then not run again elsewhere.
         let may_have_completed = endpoints

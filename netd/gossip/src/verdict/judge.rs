@@ -5,7 +5,10 @@
 //! gets an *inquiry*, which asks its task runner (the *witness*) and connects to its tasks (*knocks*). The word of a
 //! *confined* worker is not trusted.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use model::{
     EndpointId, Intent, NodeId,
@@ -27,6 +30,17 @@ use crate::membership::Silence;
 /// Interval between calls of [`Judge::tick`].
 pub const TICK: Duration = Duration::from_millis(500);
 
+/// What a [`Judge`] has found out.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Findings {
+    /// The verdicts of the nodes that have a problem.
+    ///
+    /// A node whose host is down has one too. It keeps that node down when its host answers again, until its tasks do.
+    pub verdicts: BTreeMap<NodeId, Verdict>,
+    /// The nodes with a silent netd whose inquiry has a result, good or bad. They are no longer merely suspected.
+    pub concluded: BTreeSet<NodeId>,
+}
+
 /// One node's evidence about all nodes, itself included.
 #[derive(Debug)]
 pub struct Judge {
@@ -37,8 +51,7 @@ pub struct Judge {
     vitals: Vitals,
     /// The [`Observed::patience`] of the last tick.
     extra_wait: Duration,
-    /// The result of the last tick.
-    verdicts: BTreeMap<NodeId, Verdict>,
+    findings: Findings,
 }
 
 impl Judge {
@@ -51,7 +64,10 @@ impl Judge {
         };
         Judge {
             me,
-            verdicts: peers.keys().map(|id| (*id, silent.clone())).collect(),
+            findings: Findings {
+                verdicts: peers.keys().map(|id| (*id, silent.clone())).collect(),
+                concluded: BTreeSet::new(),
+            },
             peers,
             schedule: Schedule::new(me),
             view: OwnView::default(),
@@ -60,11 +76,9 @@ impl Judge {
         }
     }
 
-    /// Returns the verdicts of the nodes that have a problem.
-    ///
-    /// A node whose host is down has one too. It keeps that node down when its host answers again, until its tasks do.
-    pub fn verdicts(&self) -> &BTreeMap<NodeId, Verdict> {
-        &self.verdicts
+    /// Returns the result of the last tick.
+    pub fn findings(&self) -> &Findings {
+        &self.findings
     }
 
     /// The answer to a probe from `peer`: this node's vitals, and what arrives here from there.
@@ -86,7 +100,7 @@ impl Judge {
             self.peer_mut(id).handle_silence(now, id, silence, observed);
         }
         self.update_own_vitals(now, observed);
-        self.update_verdicts(now, observed);
+        self.update_findings(now, observed);
 
         let has_own_problem = self.view.is_suspect() || self.vitals.conditions != 0;
         self.schedule
@@ -191,7 +205,7 @@ impl Judge {
         self.vitals = vitals;
     }
 
-    fn update_verdicts(&mut self, now: Duration, observed: Observed<'_>) {
+    fn update_findings(&mut self, now: Duration, observed: Observed<'_>) {
         let mut verdicts = BTreeMap::new();
         for (&id, peer) in &self.peers {
             let verdict = peer.verdict(now, id, observed);
@@ -202,6 +216,15 @@ impl Judge {
 
         verdicts.entry(self.me).or_default().conditions = self.vitals.conditions();
         verdicts.retain(|id, verdict| *verdict != Verdict::default() && observed.intent.nodes.contains_key(id));
-        self.verdicts = verdicts;
+
+        let is_concluded = |inquiry: &Inquiry| inquiry.is_concluded(now, observed.patience);
+        let concluded = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.inquiry.as_ref().is_some_and(is_concluded));
+        self.findings = Findings {
+            verdicts,
+            concluded: concluded.map(|(id, _)| *id).collect(),
+        };
     }
 }

@@ -9,6 +9,7 @@
 //! - `inquiry` judges the tasks of a peer whose netd does not.
 //! - `own_vitals` judges this node, and `own_view` detects that it misses the cluster's changes.
 //!
+//! Until an inquiry has a result, its node stays *suspected* ([`crate::facts::Facts::suspected`]).
 //! `sparing` keeps a service's last backends in use, and `problems` words the verdicts for users.
 //!
 //! A node judges only from its own observations, and from what each peer says about itself. Every answer repeats a
@@ -55,7 +56,7 @@ mod tests;
 
 pub use evidence::{KnockResult, KnockTarget, ProbeOutcome, RunnerReport, TunnelDelivery, Vitals};
 pub use inquiry::MYSQL_PORT;
-pub use judge::{Judge, TICK};
+pub use judge::{Findings, Judge, TICK};
 pub use observed::{Observed, OwnState};
 pub use problems::{own_problems, problems_of, reason_not_to_serve, undeclared_nat};
 pub use schedule::Question;

@@ -175,7 +175,7 @@ impl World {
     }
 
     fn verdict(&self, node: NodeId) -> Verdict {
-        self.judge.verdicts().get(&node).cloned().unwrap_or_default()
+        self.judge.findings().verdicts.get(&node).cloned().unwrap_or_default()
     }
 }
 
@@ -246,7 +246,7 @@ fn a_task_whose_end_would_go_unnoticed_is_avoided_unless_it_is_the_last() {
         assert_eq!(world.run(10).verdict(PEER).fault, None, "{what}");
 
         let mut facts = world.facts.clone();
-        facts.verdicts = world.judge.verdicts().clone();
+        facts.verdicts = world.judge.findings().verdicts.clone();
         spare_last_backends(&mut facts, |_| vec![ME, PEER, THIRD]);
         let task = endpoints_of(&facts, PEER).next().unwrap();
         assert_eq!(is_unwatched(&facts, task), *is_avoided, "{what}");
@@ -254,6 +254,27 @@ fn a_task_whose_end_would_go_unnoticed_is_avoided_unless_it_is_the_last() {
             is_usable(&facts, task),
             "{what}: it keeps its names and its open connections"
         );
+    }
+}
+
+#[test]
+fn an_inquiry_concludes_with_the_first_sign_of_life_or_with_its_verdict() {
+    #[rustfmt::skip]
+    let table: &[(&str, Event, u32)] = &[
+        ("netd-run answers", |w| _ = w.netd(Silence::Refuses).witness(true, false), 1),
+        ("a task answers a knock", |w| w.stops().knock = Some(KnockResult::Answered), 3),
+        ("nothing can answer", |w| _ = w.stops(), 5),
+        ("all processes are killed", |w| _ = w.netd(Silence::Refuses), 5),
+        ("the host freezes", |w| _ = w.netd(Silence::Hangs), 5),
+    ];
+    for (what, event, concluded_after) in table {
+        let mut world = World::new(3);
+        event(&mut world);
+        for second in 1..20 {
+            let is_concluded = world.run(1).judge.findings().concluded.contains(&PEER);
+            assert_eq!(is_concluded, second >= *concluded_after, "{what}, after {second} s");
+            assert!(is_concluded || world.verdict(PEER).fault.is_none(), "{what}");
+        }
     }
 }
 
@@ -337,7 +358,7 @@ fn an_unwatched_backend_is_preferred_to_one_on_a_node_that_hangs() {
     let mut world = World::new(3);
     world.stops().silent.insert(THIRD, Silence::Hangs);
     let mut facts = world.run(10).facts.clone();
-    facts.verdicts = world.judge.verdicts().clone();
+    facts.verdicts = world.judge.findings().verdicts.clone();
     spare_last_backends(&mut facts, |_| vec![PEER, THIRD]);
     let gets_connections = |node| endpoints_of(&facts, node).any(|e| is_usable(&facts, e) && !is_unwatched(&facts, e));
     assert_eq!([PEER, THIRD].map(gets_connections), [true, false]);

@@ -48,6 +48,7 @@ impl MappedEndpoint<'_> {
             state: BackendState::Active,
             weight: 1,
             endpoint_weight: 1,
+            is_suspected: false,
         }
     }
 }

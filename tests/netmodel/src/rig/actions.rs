@@ -33,12 +33,20 @@ pub(super) fn run(lab: &Lab, action: &Action, stopped: Option<Node>) -> Result<E
         }
         (Action::KillDaemon(node), _) => {
             host(lab, *node).kill_netd()?;
-            host(lab, *node).start_netd()?;
+            start_daemon(lab, *node)?;
         }
         (Action::StopDaemon(node, signal), _) => stop_daemon(lab, *node, *signal)?,
-        (Action::StartDaemon(node), _) => drop(host(lab, *node).start_netd()?),
+        (Action::StartDaemon(node), _) => start_daemon(lab, *node)?,
     }
     Ok(Exit::Done)
+}
+
+fn start_daemon(lab: &Lab, node: Node) -> Result<()> {
+    host(lab, node).start_netd()?;
+    for observer in lab.nodes().iter().filter(|observer| observer.netd_pid().is_ok()) {
+        observer.suspects_nobody(REST_LIMIT)?;
+    }
+    Ok(())
 }
 
 fn stop_daemon(lab: &Lab, node: Node, signal: Signal) -> Result<()> {
@@ -55,6 +63,7 @@ fn stop_daemon(lab: &Lab, node: Node, signal: Signal) -> Result<()> {
                 .iter()
                 .any(|view| view.hostname == node.to_string() && view.health == "daemon_down"))
         })?;
+        host(lab, observer).suspects_nobody(REST_LIMIT)?;
     }
     Ok(())
 }

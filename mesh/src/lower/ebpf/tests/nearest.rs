@@ -1,4 +1,4 @@
-//! `--prefer`. One table holds for both lowerings.
+//! `--prefer`, and suspected nodes. One table holds for both lowerings.
 
 use ebpf_abi::options::OptionKey;
 
@@ -89,6 +89,56 @@ fn each_port_and_family_leads_to_the_nearest_tasks_that_serve_it() {
                     "{lb} {case}: sticky to {n}"
                 );
             }
+        }
+    }
+}
+
+#[test]
+fn suspected_tasks_get_new_flows_only_where_no_other_takes_them() {
+    fn suspect(service: &mut MeshService, tasks: &[u8]) {
+        tasks.iter().for_each(|n| task(service, *n).is_suspected = true);
+    }
+    fn only_task_1_listens(service: &mut MeshService) {
+        service.silent = (2..=4).map(|n| (backend(n, n).0, [port("80")].into())).collect();
+    }
+    // The suspects, a further change, and the tasks that get new flows without and with the preference.
+    type Case = (&'static [u8], fn(&mut MeshService), [&'static [u8]; 2]);
+    let cases: [Case; 5] = [
+        (&[1], |_| {}, [&[2, 3, 4], &[1]]),
+        (&[2], |s| task(s, 1).weight = 0, [&[3, 4], &[3]]),
+        (&[1, 2, 3, 4], |_| {}, [&[1, 2, 3, 4], &[1]]),
+        (&[1], only_task_1_listens, [&[1], &[1]]),
+        (
+            &[1, 2, 3],
+            |s| task(s, 4).state = BackendState::Draining,
+            [&[1, 2, 3], &[1]],
+        ),
+    ];
+    for (case, (suspects, change, expected)) in cases.into_iter().enumerate() {
+        for (prefers_near, expected) in [false, true].into_iter().zip(expected) {
+            let mut wanted = nothing();
+            let service = wanted.services.entry(7).or_insert(zoned(Lb::Maglev));
+            service.traffic.sticky = None;
+            if !prefers_near {
+                service.distances = Default::default();
+            }
+            change(service);
+            let mut maps = small();
+            settle(&wanted, &mut maps);
+
+            suspect(wanted.services.get_mut(&7).unwrap(), suspects);
+            let expected = BTreeSet::from_iter(expected.iter().copied());
+            assert_eq!(ipvs_leads_to(&wanted, "10.77.0.2", 80), expected, "{case}");
+
+            // On eBPF the programs skip the suspects of a row, so no row changes.
+            let steps = settle(&wanted, &mut maps).steps;
+            let writes_only_cells = steps.iter().all(|step| matches!(step, MapStep::Backend { .. }));
+            assert!(writes_only_cells, "{case}: {steps:?}");
+            let mut row = leads_to(&maps, &key("10.77.0.2", 4096, 80, 6)).unwrap();
+            if row.iter().any(|n| !suspects.contains(n)) {
+                row.retain(|n| !suspects.contains(n));
+            }
+            assert_eq!(row, expected, "{case}");
         }
     }
 }

@@ -45,7 +45,13 @@ pub(super) fn build_service(
     let ready = candidates
         .iter()
         .filter(|candidate| base_weight(service, candidate, port) > 0);
-    let nearest = service.distances.to_nearest(ready.map(|candidate| candidate.id.node));
+    let nearest = service
+        .distances
+        .to_nearest(ready.clone().map(|candidate| candidate.id.node));
+    // A far backend replaces no suspect. Its new UDP flows would have to move back when the suspicion ends.
+    let avoids_suspects = ready
+        .filter(|candidate| service.distances.to(candidate.id.node) == nearest)
+        .any(|candidate| !candidate.backend.is_suspected);
 
     let mut dests: BTreeMap<DestKey, Dest> = BTreeMap::new();
     for candidate in candidates {
@@ -56,7 +62,7 @@ pub(super) fn build_service(
             continue;
         }
 
-        let mut weight = if is_far {
+        let mut weight = if is_far || (avoids_suspects && candidate.backend.is_suspected) {
             0
         } else {
             base_weight(service, candidate, port)

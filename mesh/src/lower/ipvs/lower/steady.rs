@@ -94,5 +94,5 @@ fn takes_all_flows(service: &MeshService, id: &BackendId, backend: &Backend) -> 
         .nat64
         .as_ref()
         .is_some_and(|nat64| nat64.ipv4_ports.contains_key(id));
-    is_reachable && has_weight && !refuses_ipv6 && !service.silent.contains_key(id)
+    is_reachable && has_weight && !backend.is_suspected && !refuses_ipv6 && !service.silent.contains_key(id)
 }

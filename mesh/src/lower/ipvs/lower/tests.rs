@@ -46,6 +46,7 @@ fn backend(n: u8, net: u32, node: u8) -> (BackendId, Backend) {
         state: BackendState::Active,
         weight: 1,
         endpoint_weight: 1,
+        is_suspected: false,
     };
     (id, b)
 }

@@ -347,6 +347,7 @@ impl<'a> MeshInputs<'a> {
             state,
             weight: node_weight(intent, endpoint.node),
             endpoint_weight: endpoint.row.extras.weight.get(),
+            is_suspected: facts.suspected.contains(&endpoint.node) && !keeps_clients_with_one_task(service),
         };
 
         // For this node's endpoints, `add_local_endpoint` takes the ports from local state instead.
@@ -375,7 +376,7 @@ impl<'a> MeshInputs<'a> {
         if draft.service.reply_networks.len() > 1 && has_frozen_routes(facts, endpoint.node) {
             draft.frozen_routes.insert(id.clone(), endpoint.row.is_beside_gateway);
         }
-        if keeps_udp_flows(facts, endpoint) {
+        if (backend.is_suspected && state == BackendState::Active) || keeps_udp_flows(facts, endpoint) {
             draft.service.keeps_udp_flows.insert(id.clone());
         }
         if service.spec.sticky.is_some() && has_listener(endpoint, Proto::Tcp) {
@@ -445,6 +446,7 @@ impl<'a> MeshInputs<'a> {
             state: BackendState::Starting,
             weight: node_weight(intent, host.me),
             endpoint_weight: endpoint.extras.weight.get(),
+            is_suspected: false,
         });
     }
 
@@ -475,6 +477,11 @@ impl<'a> MeshInputs<'a> {
                 .collect(),
         }
     }
+}
+
+/// Whether all connections of a client should reach the same task. A mere suspicion must not move such a client.
+fn keeps_clients_with_one_task(service: &Service) -> bool {
+    service.spec.sticky.is_some() || service.spec.lb == Lb::Sh
 }
 
 /// Whether a backend that takes no new flows keeps those of UDP: it has weight 0, is unwatched or drains, and can still

@@ -247,6 +247,7 @@ fn backends_without_a_listener_drain_while_others_listen() {
             state,
             weight: 1,
             endpoint_weight: 1,
+            is_suspected: false,
         };
         (backend(n), b)
     };

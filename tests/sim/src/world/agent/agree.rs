@@ -45,6 +45,9 @@ impl World {
             {
                 return Err(format!("host {i} sees {id} as {:?}", facts.health.get(id)));
             }
+            if let Some(id) = facts.suspected.first() {
+                return Err(format!("host {i} still suspects {id}"));
+            }
             let rows = a
                 .gossip
                 .table()
