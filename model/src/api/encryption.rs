@@ -26,6 +26,9 @@ pub struct EncryptionWait {
     pub node: NodeId,
     /// The cause, with the node's name.
     pub reason: String,
+    /// The node's WireGuard device does not work, so waiting alone will not help.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub device_fails: bool,
 }
 
 /// `GET /v1/encryption`: the tunnels of one node.

@@ -58,9 +58,12 @@ impl Manager {
         let intent = self.store.with(State::intent);
         let mut progress = encryption::progress(&intent, &self.encryption_reports());
         if let Some(failure) = self.failed_steps.get_for(STEP) {
-            let reason = failure.to_string();
-            let node = self.node.me;
-            progress.waits_for.insert(0, EncryptionWait { node, reason });
+            let wait = EncryptionWait {
+                node: self.node.me,
+                reason: failure.to_string(),
+                device_fails: false,
+            };
+            progress.waits_for.insert(0, wait);
         }
         progress
     }

@@ -49,6 +49,9 @@ pub(crate) async fn wait_until_settled(cx: &Context, args: &WaitArgs, revision: 
         let is_preparing = status
             .as_ref()
             .is_ok_and(|status| status.wanted && status.phase == EncryptionPhase::Prepare);
+        let current = status.as_ref().ok().filter(|status| status.revision >= revision);
+        let first_wait = current.and_then(|status| status.waits_for.first());
+        let is_hopeless = is_preparing && first_wait.is_some_and(|wait| wait.device_fails);
         let state = match status {
             Ok(status) => match status.waits_for.first() {
                 Some(wait) => format!("encryption waits in the phase {}: {}", status.phase, wait.reason),
@@ -70,7 +73,7 @@ pub(crate) async fn wait_until_settled(cx: &Context, args: &WaitArgs, revision: 
         let problem = problem_lines::decode_line(&state).or_remedy("netctl status");
         let state = &problem.message;
         progress.set_status(state);
-        if !poller.wait().await {
+        if is_hopeless || !poller.wait().await {
             let hint = problem.hint();
             let way_back = if is_preparing {
                 "\nto give up: netctl cluster update encryption=off"

@@ -62,7 +62,16 @@ pub fn progress(intent: &Intent, reports: &Reports) -> EncryptionProgress {
     let wanted = intent.fields.wants_encryption();
     let waits = intent.nodes.keys().filter_map(|&node| {
         let reason = reason_to_wait(intent, wanted, node, reports.get(&node))?;
-        Some(EncryptionWait { node, reason })
+        let device_fails = reports.get(&node).is_some_and(|report| {
+            let is_current = report.phase == intent.fields.cluster.encryption_phase
+                && report.port == intent.fields.encryption_port();
+            is_current && report.device_problem.is_some()
+        });
+        Some(EncryptionWait {
+            node,
+            reason,
+            device_fails,
+        })
     });
     let mut waits_for: Vec<EncryptionWait> = waits.collect();
 
