@@ -46,6 +46,8 @@ pub const MAX_FIELDS_BYTES: usize = 256 << 10;
 pub const MAX_SERVICE_ANNOTATION_BYTES: usize = 512 << 10;
 /// The annotations of the cluster or a node, and those of a network together with its labels.
 pub const MAX_ANNOTATION_BYTES: usize = 64 << 10;
+/// All annotations of a cluster, with the variables, commands and labels of its services.
+pub const MAX_TOTAL_TEXT_BYTES: usize = 16 << 20;
 
 /// The secrets and configs of a cluster together.
 pub const MAX_FILES: usize = 10_000;
@@ -90,5 +92,7 @@ pub const MAX_TRUSTED_PROXIES: usize = 256;
 
 /// The deployments of one stack that wait or run.
 pub const MAX_OPEN_DEPLOYMENTS: usize = 16;
+/// The replicas of a service whose tasks one response lists. Pages have no such limit.
+pub const MAX_UNPAGED_REPLICAS: u32 = 100_000;
 /// The tasks whose logs one request reads, including past ones. Their positions must fit into the next request.
 pub const MAX_LOGGED_TASKS: usize = 10_000;

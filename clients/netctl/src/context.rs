@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use model::units;
+use model::{ApiError, Code, Name, api::TaskView, units};
 use netd_client::{Client, DEFAULT_SOCKET, SOCKET_ENV, Target};
 
 use crate::{
@@ -68,6 +68,16 @@ pub(crate) struct Context {
 }
 
 impl Context {
+    /// Reads the current and past tasks of a service.
+    pub(crate) async fn tasks_of(&self, service: &Name) -> Result<Vec<TaskView>, ApiError> {
+        let path = format!("/v1/services/{service}/tasks");
+        match self.client.get(&path).await {
+            // The service is too large for one response.
+            Err(e) if e.code == Code::Invalid => Ok(self.client.list(&path).await?.items),
+            tasks => tasks,
+        }
+    }
+
     pub(crate) fn new(common: &Common) -> Self {
         let format = if common.quiet { Format::Name } else { common.output };
         Context {

@@ -239,7 +239,8 @@ pub(crate) const fn optional(heading: &'static str) -> Column {
 struct Row {
     name: String,
     cells: Vec<Cell>,
-    json: serde_json::Value,
+    /// The object as compact JSON. A `Value` would take ten times the memory.
+    json: String,
 }
 
 #[derive(Debug)]
@@ -262,7 +263,7 @@ impl Table {
         self.rows.push(Row {
             name: name.to_string(),
             cells,
-            json: serde_json::to_value(object).unwrap_or_default(),
+            json: serde_json::to_string(object).unwrap_or_default(),
         });
     }
 
@@ -288,7 +289,12 @@ impl Table {
             .collect();
 
         match out.format {
-            Format::Json => json(&rows.iter().map(|row| &row.json).collect::<Vec<_>>()),
+            Format::Json => {
+                let objects = rows
+                    .iter()
+                    .map(|row| serde_json::Value::from_str(&row.json).unwrap_or_default());
+                json(&Vec::from_iter(objects))
+            }
             Format::Name => Ok(rows.iter().map(|row| format!("{}\n", row.name)).collect()),
             Format::Table => Ok(self.render_text(&rows, out)),
             Format::Wide => Ok(self.render_text(&rows, Output { width: None, ..out })),

@@ -108,9 +108,7 @@ impl Manager {
         let checked = async {
             self.await_survivors().await?;
             let command = prepare.await?;
-            let reservation = self
-                .annotation_quota
-                .reserve(&command, || self.store.with(State::intent))?;
+            let reservation = self.text_quota.reserve(&command, || self.store.with(State::intent))?;
             self.check_tunnel_ports_free(&command).await?;
             self.enable_syntax_if_needed(&command).await?;
             let room = self.make_room(&command, crate::addresses::CLIENT_TIMEOUT).await?;

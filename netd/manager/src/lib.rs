@@ -18,7 +18,6 @@
 pub mod absent_nodes;
 mod address_check;
 mod addresses;
-mod annotation_quota;
 pub mod backup;
 mod bootstrap;
 mod bypassed_rules;
@@ -59,6 +58,7 @@ mod survivors;
 mod task_check;
 mod task_pages;
 mod task_trouble;
+mod text_quota;
 mod wall_clock;
 mod worker_access;
 
@@ -122,7 +122,7 @@ pub struct Manager {
     members: Mutex<Members>,
     /// Serialises the commands that compete for scarce addresses.
     address_lock: tokio::sync::Mutex<()>,
-    annotation_quota: annotation_quota::AnnotationQuota,
+    text_quota: text_quota::TextQuota,
     open_requests: request_id::OpenRequests,
     /// The background tasks, which [`Manager::stop`] aborts.
     running: Mutex<JoinSet<()>>,
@@ -188,7 +188,7 @@ impl Manager {
             secrets: SecretsCache::default(),
             members: Mutex::default(),
             address_lock: tokio::sync::Mutex::default(),
-            annotation_quota: annotation_quota::AnnotationQuota::default(),
+            text_quota: text_quota::TextQuota::default(),
             open_requests: request_id::OpenRequests::default(),
             running: Mutex::default(),
             node: node.clone(),

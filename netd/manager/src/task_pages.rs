@@ -20,17 +20,21 @@ impl Manager {
         let reported = self
             .dispatcher
             .tasks(|id, _| id.slot().is_some_and(|(name, _)| name == *service));
+        self.record_ends_of_job(service);
+        self.with_board(|board| board.view(service, &reported, facts, Instant::now()))
+    }
+
+    /// Brings the history up to date if `service` is a job. Whoever has seen a job end asks for its tasks at once, before
+    /// the monitor's next round.
+    pub fn record_ends_of_job(&self, service: &Name) {
         self.with_board(|board| {
             let intent = self.node.intent();
-            let now = Instant::now();
-            // Whoever has seen a job end asks for its tasks at once, before the monitor's next round.
             if intent.jobs.contains_key(service) {
-                board.apply_placement(&intent, now);
+                board.apply_placement(&intent, Instant::now());
                 self.dispatcher
                     .each(|node, report| board.record_ends(node, &report.past));
             }
-            board.view(service, &reported, facts, now)
-        })
+        });
     }
 
     /// Summarises the nodes' task reports by service.

@@ -15,6 +15,9 @@ use crate::units;
 /// The environment of the command.
 pub type Variables = BTreeMap<String, String>;
 
+/// Bounds the work for references within the default of another. Each level reads the rest of the text again.
+const MAX_NESTING: usize = 16;
+
 /// Matches `$$`, `$EXPRESSION` (group 1), `${EXPRESSION}` (group 2), or a stray `$`.
 static REFERENCE: LazyLock<Regex> = LazyLock::new(|| {
     let expression = r"([A-Za-z_]\w*(?::?[-?][^}]*)?)";
@@ -90,6 +93,9 @@ fn evaluate(expression: &str, variables: &Variables) -> Result<String> {
         (Some(value), _) => Ok(value.clone()),
         (None, Some(("?", why))) => refuse!("required variable {name} is missing a value: {why}"),
         (None, Some((_, default))) => {
+            if default.matches("${").count() > MAX_NESTING {
+                refuse!("the default of {name} has more than {MAX_NESTING} references within each other");
+            }
             // References do not nest, so the default stays as it is. A required variable in it must still be set.
             for nested in REFERENCE
                 .captures_iter(&format!("{default}}}"))
@@ -152,6 +158,13 @@ fn parse_boolean(text: &str) -> Result<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn deeply_nested_references_are_refused_at_once() {
+        let nested = |depth| substitute(&format!("{}}}", "${A-".repeat(depth)), &Variables::new());
+        assert!(nested(MAX_NESTING).is_ok());
+        assert!(nested(50_000).unwrap_err().message.contains("within each other"));
+    }
 
     #[test]
     fn every_faulty_reference_fails() {

@@ -96,12 +96,11 @@ async fn poll_service(
 async fn observe(cx: &Context, name: &Name, until: Until, required: Required) -> Result<Observation, ApiError> {
     let path = format!("/v1/services/{name}");
     let service: ServiceView = cx.client.get(&path).await?;
-    let tasks_path = format!("{path}/tasks");
     let tasks = match until {
         // Without the tasks, which only the leader knows, the count includes the batch that has begun.
         Until::RolledOut(_) if service.wanted > MAX_LISTED_TASKS => Vec::new(),
-        Until::RolledOut(_) => cx.client.get(&tasks_path).await.unwrap_or_default(),
-        _ => cx.client.get(&tasks_path).await?,
+        Until::RolledOut(_) => cx.tasks_of(name).await.unwrap_or_default(),
+        _ => cx.tasks_of(name).await?,
     };
 
     let mut observed = Observation {

@@ -18,7 +18,7 @@ use cluster::{
 use futures_util::TryFutureExt;
 use model::{
     Code, Intent, Name, ServiceSpec,
-    api::{ChangeAnswer, EndingTask, Logs, LogsRequest, Scale, ServiceAnswer, ServiceView, TaskView},
+    api::{ChangeAnswer, EndingTask, Logs, LogsRequest, Scale, ServiceAnswer, ServiceView},
     data_rules::DataRules,
 };
 use netd_gossip::facts::Facts;
@@ -45,7 +45,6 @@ use crate::{
         body::{Body, BodyWithJson},
         page::{ListQuery, Page},
         parameters::Query,
-        reader::Reader,
     },
     pipeline::condition::{IfMatch, IfNoneMatch, Tagged},
 };
@@ -394,20 +393,6 @@ pub(crate) async fn logs(
             .logs(&name, None, &req, &member.facts(), caller.node)
             .await?,
     ))
-}
-
-pub(crate) async fn tasks(
-    State(daemon): State<ApiState>,
-    Extension(caller): Extension<Caller>,
-    path: Path<String>,
-) -> Result<Answer<Vec<TaskView>>, Fail> {
-    let name: Name = parse_segment(path)?;
-    let member = daemon.cluster()?;
-    if !member.intent().services.contains_key(&name) {
-        return Err(unknown_service(&member, &name));
-    }
-    let tasks = member.manager()?.tasks(&name, &member.facts());
-    Ok(Answer(Reader::of(&member, &caller).hide_messages(tasks)))
 }
 
 #[cfg(test)]

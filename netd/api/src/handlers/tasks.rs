@@ -1,6 +1,8 @@
-//! Handles `/v1/tasks` and `/v1/nodes/{id}/tasks`. The leader answers from the nodes' reports.
+//! Handles `/v1/tasks`, and the tasks of a service or a node. The leader answers from the nodes' reports.
 //!
 //! A task's id is `SERVICE.SLOT`, where the slot numbers a replica. One slot can have several tasks over time.
+
+use std::num::NonZeroUsize;
 
 use axum::{
     Extension,
@@ -9,9 +11,11 @@ use axum::{
 use model::{
     BadValue, Code, EndpointId, Name,
     api::{Logs, LogsRequest, TaskView},
+    limits::MAX_UNPAGED_REPLICAS,
 };
 use netd_peer::Caller;
 
+use super::services::unknown_service;
 use crate::{
     ApiState,
     http::{
@@ -54,7 +58,7 @@ pub(crate) async fn list(
     Query(query): Query<ListQuery>,
 ) -> Result<Page<TaskView>, Fail> {
     let member = daemon.cluster()?;
-    let after = parse_after(&query)?;
+    let after = parse_after(query.after.as_deref())?;
     let intent = member.intent();
 
     // Pair each service with its first slot to list. The previous page may have ended within a service.
@@ -82,9 +86,56 @@ pub(crate) async fn list(
     })
 }
 
+#[derive(serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ServiceTasksQuery {
+    /// Most slots in the answer. If more follow, the header `netd-next` has the value for `after`. A service with more
+    /// than 100,000 replicas needs it.
+    limit: Option<NonZeroUsize>,
+    /// The list begins after the slot of this task.
+    after: Option<String>,
+}
+
+/// Lists the tasks of a service by slot, all or one page.
+pub(crate) async fn list_of_service(
+    State(daemon): State<ApiState>,
+    Extension(caller): Extension<Caller>,
+    path: Path<String>,
+    Query(query): Query<ServiceTasksQuery>,
+) -> Result<Page<TaskView>, Fail> {
+    let name: Name = parse_segment(path)?;
+    let member = daemon.cluster()?;
+    let intent = member.intent();
+    let service = intent
+        .services
+        .get(&name)
+        .ok_or_else(|| unknown_service(&member, &name))?;
+    let (manager, facts) = (member.manager()?, member.facts());
+
+    let first_slot = parse_after(query.after.as_deref())?.map(|(_, slot)| slot.saturating_add(1));
+    let (items, last) = if query.limit.is_some() || first_slot.is_some() {
+        manager.record_ends_of_job(&name);
+        let limit = query.limit.map_or(usize::MAX, NonZeroUsize::get);
+        manager.task_page(std::iter::once((&name, first_slot.unwrap_or(0))), limit, &facts)
+    } else if service.spec.replicas <= MAX_UNPAGED_REPLICAS {
+        (manager.tasks(&name, &facts), None)
+    } else {
+        return Err(Fail::new(
+            Code::Invalid,
+            format!("{name} has more than {MAX_UNPAGED_REPLICAS} replicas, which are too many for one response"),
+            "ask for pages, with the parameters limit and after",
+        ));
+    };
+    Ok(Page {
+        items: Reader::of(&member, &caller).hide_messages(items),
+        next: last.map(|id| id.to_string()),
+        position: Ok(FROM_SNAPSHOT.to_owned()),
+    })
+}
+
 /// Parses the parameter `after` into a service and a slot.
-fn parse_after(query: &ListQuery) -> Result<Option<(Name, u32)>, BadValue> {
-    let Some(id) = query.after::<EndpointId>()? else {
+fn parse_after(after: Option<&str>) -> Result<Option<(Name, u32)>, BadValue> {
+    let Some(id) = after.map(str::parse::<EndpointId>).transpose()? else {
         return Ok(None);
     };
     match id.slot() {

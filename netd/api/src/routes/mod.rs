@@ -250,7 +250,7 @@ fn socket_routes() -> Vec<Route> {
             "Files for which an update would wait"),
         route("POST /v1/services/{name}/homes", Leader(Assumed), Operate, copies::set_homes,
             "Say where its slots have data"),
-        route("GET /v1/services/{name}/tasks", Reports, Read, services::tasks, "Tasks of a service"),
+        route("GET /v1/services/{name}/tasks", Reports, Read, tasks::list_of_service, "Tasks of a service"),
         route("GET /v1/services/{name}/awaited-nodes", Reports, Read, placement::awaited_nodes,
             "Dead nodes that its tasks wait for"),
         route("GET /v1/services/{name}/ending", View, Read, services::ending, "Tasks that are still stopping"),

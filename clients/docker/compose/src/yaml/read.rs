@@ -3,8 +3,8 @@
 //! It reads the parser's events itself, to type scalars as Docker's client does, and to bound the depth and
 //! the memory that a file can demand.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::str::Chars;
 
 use serde_json::{Map, Value};
 use yaml_rust2::parser::{Event, Parser, Tag};
@@ -17,6 +17,8 @@ use crate::tree::{entries, items, scalar_to_string, text};
 /// Bounds the memory of the copies that anchors and aliases make.
 const MAX_COPIED_BYTES: usize = 64 << 20;
 const BYTES_PER_NODE: usize = 128;
+/// Bounds the memory of the document itself. Each key, value, list and mapping is a node.
+const MAX_NODES: usize = 500_000;
 const MAX_DEPTH: usize = 100;
 /// Bounds the work of parsing again after each repair.
 const MAX_REPARSED_BYTES: usize = 32 << 20;
@@ -26,10 +28,18 @@ pub fn parse(bytes: &[u8]) -> Result<Value> {
     let mut source = encoding::decode(bytes, "yaml")?;
     let mut reparsed = 0;
     loop {
+        // The parser reads a whole `[...]` or `{...}` before its first event, so its input ends at the limit too.
+        let pending_items = Cell::new(0);
+        let mut input = source.chars().take_while(|character| {
+            pending_items.set(pending_items.get() + usize::from(matches!(character, ',' | ':' | '[' | '{')));
+            pending_items.get() <= MAX_NODES
+        });
         let mut reader = Reader {
-            parser: Parser::new_from_str(&source),
+            parser: Parser::new(&mut input),
+            pending_items: &pending_items,
             line: 0,
             anchors: BTreeMap::new(),
+            nodes: 0,
             copied_bytes: 0,
             syntax_error: None,
         };
@@ -44,17 +54,22 @@ pub fn parse(bytes: &[u8]) -> Result<Value> {
 }
 
 struct Reader<'a> {
-    parser: Parser<Chars<'a>>,
+    parser: Parser<&'a mut dyn Iterator<Item = char>>,
+    /// The separators of items that the parser has read since its last event.
+    pending_items: &'a Cell<usize>,
     /// The line of the last event.
     line: usize,
     anchors: BTreeMap<usize, Value>,
+    nodes: usize,
     copied_bytes: usize,
     syntax_error: Option<ScanError>,
 }
 
 impl Reader<'_> {
     fn next_event(&mut self) -> Result<Event> {
-        let (event, marker) = self.parser.next_token().map_err(|error| {
+        let next = self.parser.next_token();
+        check_nodes(self.pending_items.take())?;
+        let (event, marker) = next.map_err(|error| {
             let error = self.syntax_error.insert(error);
             Error::new(format!("line {}: {}", error.marker().line(), error.info()))
         })?;
@@ -74,6 +89,9 @@ impl Reader<'_> {
     /// Reads the node that begins with the event `first`.
     fn read_node(&mut self, first: Event, depth: usize) -> Result<Value> {
         check_depth(depth)?;
+        self.nodes += 1;
+        check_nodes(self.nodes)?;
+
         let (value, anchor) = match first {
             Event::Scalar(text, style, anchor, tag) => (resolve_scalar(text, style, tag), anchor),
             Event::SequenceStart(anchor, _) => (self.read_sequence(depth + 1)?, anchor),
@@ -171,9 +189,34 @@ fn estimate_size(value: &Value, depth: usize) -> Result<usize> {
     Ok(BYTES_PER_NODE + text(value).len() + listed.chain(mapped).sum::<Result<usize>>()?)
 }
 
+fn check_nodes(count: usize) -> Result<()> {
+    if count > MAX_NODES {
+        refuse!("the document has more than {MAX_NODES} keys and values; split it into several stacks");
+    }
+    Ok(())
+}
+
 fn check_depth(depth: usize) -> Result<()> {
     if depth > MAX_DEPTH {
         refuse!("exceeded max depth of {MAX_DEPTH}");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_values_are_refused_in_each_style() {
+        // The second is never closed, so only the limit can end it without a syntax error.
+        for document in ["- 1\n".repeat(MAX_NODES), format!("[[{}", "1,".repeat(MAX_NODES))] {
+            let refusal = parse(document.as_bytes()).unwrap_err();
+            assert!(
+                refusal.message.contains("500000 keys and values"),
+                "{}",
+                refusal.message
+            );
+        }
+    }
 }

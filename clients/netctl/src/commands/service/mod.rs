@@ -187,7 +187,7 @@ pub(crate) async fn run(cx: &Context, verb: Verb) -> CommandResult {
             cx.out.print_table(&table(&services), &list.filter)
         }
         Verb::Ps { name, list } => {
-            let mut tasks: Vec<TaskView> = cx.client.get(&format!("/v1/services/{name}/tasks")).await?;
+            let mut tasks = cx.tasks_of(&name).await?;
             let view = cx.client.get::<ServiceView>(&format!("/v1/services/{name}")).await.ok();
             tasks.extend(view.iter().flat_map(attached_backends));
             cx.out.print_table(&tasks_table(&tasks), &list.filter)?;

@@ -69,7 +69,7 @@ pub(super) async fn print_tasks(cx: &Context, stack: &str, list: &ListArgs) -> C
     let mut tasks: Vec<TaskView> = Vec::new();
     let services = services_of(cx, stack).await?;
     for view in &services {
-        tasks.append(&mut cx.client.get(&format!("/v1/services/{}/tasks", view.name)).await?);
+        tasks.extend(cx.tasks_of(&view.name).await?);
         tasks.extend(service::attached_backends(view));
     }
     cx.out.print_table(&service::tasks_table(&tasks), &list.filter)?;

@@ -270,6 +270,11 @@ fn generated_reference_is_current() {
         ),
         ("", "the secrets and configs of one task", bytes(MAX_TASK_FILE_BYTES)),
         ("", "tasks whose logs one command reads", count(MAX_LOGGED_TASKS)),
+        (
+            "",
+            "replicas whose tasks the API lists without pages",
+            count(MAX_UNPAGED_REPLICAS),
+        ),
         ("stack", "services", count(StackSpec::MAX_SERVICES)),
         (
             "",
@@ -307,6 +312,11 @@ fn generated_reference_is_current() {
         ("", "headers", bytes(MAX_ROUTE_HEADER_BYTES)),
         ("", "users", count(MAX_ROUTE_USERS)),
         ("cluster", "managers", count(MAX_MANAGERS)),
+        (
+            "",
+            "the variables, commands and labels of all services, with all annotations",
+            bytes(MAX_TOTAL_TEXT_BYTES),
+        ),
         ("", "secrets and configs", count(MAX_FILES)),
         ("", "their data and labels", bytes(MAX_TOTAL_FILE_BYTES)),
         (

@@ -1,4 +1,4 @@
-//! Limits the annotations of the whole cluster.
+//! Limits the free text of the whole cluster: all annotations, and the services' variables, commands and labels.
 //!
 //! The leader checks before it proposes. `State::apply` cannot, because the entries of existing logs must keep
 //! their outcome.
@@ -12,21 +12,22 @@ use cluster::state::Command;
 use model::{
     Annotations, ApiError, Code, Intent, ServiceSpec,
     intent::{ObjectRecord, Service},
+    limits::MAX_TOTAL_TEXT_BYTES,
 };
 use netd_util::IgnorePoison;
 
-/// The total size allowed, in bytes of JSON. A node gets the whole intent (the cluster's desired state) in one
-/// message, and a service that is being updated appears in it three times.
-const LIMIT: usize = netd_rpc::MAX_MESSAGE_TO_NODE / 4;
+// A node gets the whole intent (the cluster's desired state) in one message, and a service that is being updated
+// appears in it three times.
+const _: () = assert!(MAX_TOTAL_TEXT_BYTES * 4 <= netd_rpc::MAX_MESSAGE_TO_NODE);
 
 #[derive(Default)]
-pub(crate) struct AnnotationQuota {
+pub(crate) struct TextQuota {
     stored: Mutex<Stored>,
     /// Bytes of the commands that are on their way into the log.
     reserved: AtomicUsize,
 }
 
-/// A cached count of the annotation bytes in `intent`. The next count reads only the objects that have changed since.
+/// A cached count of the bytes of text in `intent`. The next count reads only the objects that have changed since.
 #[derive(Default)]
 struct Stored {
     intent: Arc<Intent>,
@@ -35,7 +36,7 @@ struct Stored {
 
 /// The share of the quota that a command in flight holds. Keep it until the command is applied or refused.
 pub(crate) struct Reservation<'q> {
-    quota: &'q AnnotationQuota,
+    quota: &'q TextQuota,
     bytes: usize,
 }
 
@@ -45,7 +46,7 @@ impl Drop for Reservation<'_> {
     }
 }
 
-impl AnnotationQuota {
+impl TextQuota {
     /// Reserves the bytes that `command` adds, or refuses it if they exceed the limit.
     ///
     /// Returns `None` for a command that adds nothing. That always passes, even in a cluster that is above the limit.
@@ -63,9 +64,10 @@ impl AnnotationQuota {
         // A command is stored before its reservation is dropped. Reading the reservations first may thus count a
         // command twice, but never misses one.
         let taken = self.reserved.load(Ordering::SeqCst) + stored.count(current_intent());
-        if taken + bytes > LIMIT {
+        if taken + bytes > MAX_TOTAL_TEXT_BYTES {
             let message = format!(
-                "the cluster holds {taken} bytes of annotations, and this change adds {bytes}; the limit is {LIMIT}"
+                "the cluster holds {taken} bytes of variables, commands, labels and annotations, and this change adds \
+                 {bytes}; the limit is {MAX_TOTAL_TEXT_BYTES}"
             );
             let error = ApiError::new(
                 Code::Conflict,
@@ -98,7 +100,7 @@ impl Stored {
 fn added_bytes(intent: &Intent, command: &Command) -> usize {
     match command {
         Command::CreateService { name, spec } | Command::ReplaceService { name, spec, .. } => {
-            annotations_size(&spec.annotations).saturating_sub(intent.services.get(name).map_or(0, service_size))
+            spec_size(spec).saturating_sub(intent.services.get(name).map_or(0, service_size))
         }
         Command::Annotated { annotations, .. } => command.object().map_or(0, |object| {
             let old = &intent.record(&object).annotations;
@@ -117,8 +119,16 @@ fn added_bytes(intent: &Intent, command: &Command) -> usize {
 
 /// Returns the larger size of the current and the previous specification, so that a rollback always fits the quota.
 fn service_size(service: &Service) -> usize {
-    let spec_size = |spec: &ServiceSpec| annotations_size(&spec.annotations);
     spec_size(&service.spec).max(service.previous.as_deref().map_or(0, spec_size))
+}
+
+fn spec_size(spec: &ServiceSpec) -> usize {
+    let run = spec.run();
+    let maps = [&spec.env, &spec.labels, &run.container_labels].into_iter().flatten();
+    let words = spec.command.iter().chain(run.entrypoint.iter().flatten());
+    annotations_size(&spec.annotations)
+        + maps.map(|(key, value)| key.len() + value.len()).sum::<usize>()
+        + words.map(String::len).sum::<usize>()
 }
 
 fn annotations_size(annotations: &Annotations) -> usize {
@@ -133,6 +143,8 @@ fn entry_size(entry: (&String, &String)) -> usize {
 mod tests {
     use super::*;
 
+    const LIMIT: usize = MAX_TOTAL_TEXT_BYTES;
+
     fn holding(bytes: usize) -> Arc<Intent> {
         let mut intent = Intent::default();
         intent.records.or_default("cluster/self".into()).annotations = [("old".into(), "x".repeat(bytes))].into();
@@ -145,7 +157,7 @@ mod tests {
 
     #[test]
     fn commands_in_flight_share_the_room() {
-        let (quota, intent) = (AnnotationQuota::default(), holding(LIMIT - 1000));
+        let (quota, intent) = (TextQuota::default(), holding(LIMIT - 1000));
         // Each takes six bytes in JSON.
         let reserve = |key| quota.reserve(&set(key, "\u{1}".repeat(100)), || intent.clone());
         let first = reserve("a").unwrap();
@@ -155,8 +167,22 @@ mod tests {
     }
 
     #[test]
+    fn the_variables_of_a_service_count() {
+        let (quota, intent) = (TextQuota::default(), holding(LIMIT - 1000));
+        for (bytes, fits) in [(900, true), (1100, false)] {
+            let mut spec = ServiceSpec::default();
+            spec.env.insert("TEXT".into(), "x".repeat(bytes));
+            let create = Command::CreateService {
+                name: "web".parse().unwrap(),
+                spec: spec.into(),
+            };
+            assert_eq!(quota.reserve(&create, || intent.clone()).is_ok(), fits, "{bytes}");
+        }
+    }
+
+    #[test]
     fn a_cluster_above_the_limit_may_only_shrink() {
-        let (quota, intent) = (AnnotationQuota::default(), holding(LIMIT + 9));
+        let (quota, intent) = (TextQuota::default(), holding(LIMIT + 9));
         assert!(quota.reserve(&set("new", String::new()), || intent.clone()).is_err());
         assert!(quota.reserve(&set("old", "y".repeat(LIMIT)), || intent.clone()).is_ok());
         assert!(quota.reserve(&set("new", String::new()), || holding(9)).is_ok());
