@@ -128,7 +128,13 @@ impl UpstreamQuery {
     }
 
     /// An NS query for the top-level domain `name`.
+    ///
+    /// Returns `None` for a name that cannot be one, such as `shop_default`.
     pub fn top_level(name: &model::Name) -> Option<Self> {
+        if !crate::table::may_be_top_level_domain(name.as_str().as_bytes()) {
+            return None;
+        }
+
         let mut query = vec![0; HEADER_LEN];
         wire::set_header(&mut query, 0, flag::RD, 0, wire::ONE_QUESTION);
         query.extend_from_slice(&crate::table::encode_name(name.as_str().as_bytes(), Form::Vip, None));

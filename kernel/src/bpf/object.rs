@@ -9,7 +9,10 @@ use std::{
     fmt::Display,
     io,
     os::fd::AsFd as _,
+    panic,
     path::{Path, PathBuf},
+    sync::Mutex,
+    thread,
 };
 
 use aya::{
@@ -18,6 +21,7 @@ use aya::{
 };
 use aya_obj::Object;
 use ebpf_abi::migration::LoadSettings;
+use netd_util::IgnorePoison;
 
 use super::{BpfError, bpffs, clock, heap_burst::HeapBurst, hooks::Hook, sys};
 
@@ -96,15 +100,44 @@ impl Build<'_> {
 
         let object = clock::adapt_to_kernel(self.elf).map_err(object_error)?;
         let mut bpf = create_maps(loader, &object, dir)?;
-        for hook in Hook::ALL {
-            let program = classifier_mut(&mut bpf, hook)?;
+        load_in_parallel(&mut bpf)?;
+        Ok(bpf)
+    }
+}
+
+/// Loads the programs of all hooks. The verifier takes most of a node's start, so each CPU gets a share of them.
+fn load_in_parallel(bpf: &mut aya::Ebpf) -> Result<(), BpfError> {
+    let mut programs = BTreeMap::from_iter(bpf.programs_mut());
+    let mut waiting = Vec::new();
+    for hook in Hook::ALL {
+        let program = programs.remove(hook.program()).ok_or_else(|| no_program(hook))?;
+        waiting.push((hook, <&mut SchedClassifier>::try_from(program).map_err(object_error)?));
+    }
+
+    let waiting = Mutex::new(waiting.into_iter());
+    let take_next = || waiting.lock().ignore_poison().next();
+    let load_remaining = || {
+        while let Some((hook, program)) = take_next() {
             retry_interrupted_load(|| program.load()).map_err(|e| BpfError::Program {
                 program: hook.program(),
                 reason: log_tail(&format_with_causes(&e)),
             })?;
         }
-        Ok(bpf)
-    }
+        Ok(())
+    };
+
+    let cpus = thread::available_parallelism().map_or(1, usize::from);
+    thread::scope(|scope| {
+        // If a thread cannot start, the others do its share.
+        let helpers =
+            (1..cpus.min(Hook::ALL.len())).flat_map(|_| thread::Builder::new().spawn_scoped(scope, load_remaining));
+        let helpers = Vec::from_iter(helpers);
+        let own_result = load_remaining();
+        helpers
+            .into_iter()
+            .try_for_each(|helper| helper.join().unwrap_or_else(|panic| panic::resume_unwind(panic)))
+            .and(own_result)
+    })
 }
 
 /// Whether a map holds no state, so that each load has its own.

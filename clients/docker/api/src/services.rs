@@ -104,12 +104,13 @@ async fn sync(api: &Api) {
 pub(crate) async fn create(api: &Api, mut request: Request) -> Answer {
     let cluster = api.mirror.manager().await?;
     let mut body = request.json().await?;
+    resolve_local(api, &mut body).await?;
     let options = Options {
+        networks: Some(api.mirror.last().networks.clone()),
         deployment: api.deployments.of_request(api.client_pid, &cluster, &body),
         deployment_id: api.deployments.id_of_request(api.client_pid, &body),
         ..default_options(&request, &body)
     };
-    resolve_local(api, &mut body).await?;
 
     let mut outcome = service::create(&api.netd, &body, &options).await?;
     sync(api).await;
@@ -153,6 +154,7 @@ pub(crate) async fn update(api: &Api, mut request: Request, reference: &str) -> 
     options.deployment = api.deployments.of_request(api.client_pid, &cluster, &body);
     options.skip_if_unchanged = options.deployment.is_some() && is_settled(&cluster, updated);
     resolve_local(api, &mut body).await?;
+    options.networks = Some(api.mirror.last().networks.clone());
 
     let outcome = match request.query.text("rollback") {
         "" | "none" => service::update(&api.netd, name, &body, &options).await,

@@ -44,10 +44,48 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(25);
 /// The most endpoints that a refused removal names.
 const MAX_NAMED_ENDPOINTS: usize = 3;
 
-/// A network as clients see it.
-pub(crate) fn network_view(member: &ClusterMember, intent: &Intent, name: &Name, network: &Network) -> NetworkView {
-    let key = ObjectKey::Network(name.clone());
-    let facts = member.facts();
+/// Describes networks as clients see them. One pass over the services and endpoints serves all.
+fn describe<'a>(
+    member: &ClusterMember,
+    intent: &'a Intent,
+    networks: impl IntoIterator<Item = (&'a Name, &'a Network)>,
+) -> Vec<NetworkView> {
+    let (facts, reconciled) = (member.facts(), member.reconciled());
+    let networks = BTreeMap::from_iter(networks);
+    let mut addresses = usage(intent, &facts, |name| networks.contains_key(name));
+
+    let mut services: BTreeMap<&Name, Vec<Name>> = BTreeMap::new();
+    for (name, service) in &intent.services {
+        for network in service.networks().filter(|network| networks.contains_key(network)) {
+            services.entry(network).or_default().push(name.clone());
+        }
+    }
+    let mut endpoints: BTreeMap<Vni, u32> = BTreeMap::new();
+    for row in facts.rows.values().flat_map(|rows| rows.values()) {
+        if let RowBody::Endpoint(endpoint) = &row.body {
+            *endpoints.entry(endpoint.vni).or_default() += 1;
+        }
+    }
+
+    let views = networks.into_iter().map(|(name, network)| {
+        let key = ObjectKey::Network(name.clone());
+        NetworkView {
+            meta: intent.meta(&key),
+            labels: intent.record(&key).labels.clone(),
+            annotations: intent.record(&key).annotations.clone(),
+            name: name.clone(),
+            network: network.clone(),
+            services: services.remove(name).unwrap_or_default(),
+            endpoints: endpoints.get(&network.vni).copied().unwrap_or(0),
+            addresses: addresses.remove(name),
+            blocks: blocks_by_node(intent, network),
+            here: reconciled.locations.networks.get(&network.vni).cloned(),
+        }
+    });
+    views.collect()
+}
+
+fn blocks_by_node(intent: &Intent, network: &Network) -> BTreeMap<NodeId, Vec<String>> {
     let mut blocks: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
     for (index, owner) in intent.blocks.get(&network.vni).into_iter().flatten() {
         let (v4, v6) = network.block(*index);
@@ -55,41 +93,16 @@ pub(crate) fn network_view(member: &ClusterMember, intent: &Intent, name: &Name,
         list.push(v4.to_string());
         list.extend(v6.map(|subnet| subnet.to_string()));
     }
-
-    let endpoints = facts
-        .rows
-        .values()
-        .flat_map(|rows| rows.values())
-        .filter(|row| matches!(&row.body, RowBody::Endpoint(endpoint) if endpoint.vni == network.vni))
-        .count();
-
-    NetworkView {
-        meta: intent.meta(&key),
-        labels: intent.record(&key).labels.clone(),
-        annotations: intent.record(&key).annotations.clone(),
-        name: name.clone(),
-        network: network.clone(),
-        services: intent
-            .services
-            .iter()
-            .filter(|(_, service)| service.networks().any(|network| network == name))
-            .map(|(service_name, _)| service_name.clone())
-            .collect(),
-        endpoints: endpoints as u32,
-        addresses: usage(intent, &facts, |other| other == name).remove(name),
-        blocks,
-        here: member.reconciled().locations.networks.get(&network.vni).cloned(),
-    }
+    blocks
 }
 
 pub(crate) fn views(member: &ClusterMember) -> Vec<NetworkView> {
     let intent = member.intent();
-    intent
+    let visible = intent
         .networks
         .iter()
-        .filter(|(name, _)| !intent.fields.is_removed(name))
-        .map(|(name, network)| network_view(member, &intent, name, network))
-        .collect()
+        .filter(|(name, _)| !intent.fields.is_removed(name));
+    describe(member, &intent, visible)
 }
 
 pub(crate) async fn list(
@@ -107,10 +120,7 @@ pub(crate) async fn list(
         .filter(|(name, _)| !sources.intent.fields.is_removed(name))
         .filter(|(name, _)| query.label.matches(labels::of_network(&sources.intent, name)));
     let (page, next) = query.take(matching);
-    let items = page
-        .into_iter()
-        .map(|(name, network)| network_view(&member, &sources.intent, name, network))
-        .collect();
+    let items = describe(&member, &sources.intent, page);
     Ok(Page { items, next, position })
 }
 
@@ -125,7 +135,7 @@ pub(crate) async fn inspect(State(daemon): State<ApiState>, path: Path<String>) 
         &intent.fields,
         &ObjectKey::Network(name.clone()),
     );
-    Ok(Tagged(tag, network_view(&member, &intent, &name, network)))
+    Ok(Tagged(tag, describe(&member, &intent, [(&name, network)]).remove(0)))
 }
 
 /// Looks up a network. One that is marked as removed counts as missing.

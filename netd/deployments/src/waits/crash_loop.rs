@@ -13,6 +13,8 @@ use model::{
     spec::Condition,
 };
 
+use super::readiness::endpoints_in_use;
+
 /// Maximum number of failures to list.
 const MAX_LISTED_FAILURES: usize = 3;
 
@@ -69,6 +71,7 @@ impl WatchedTasks {
         let mut failed = Vec::new();
         let mut remaining = Duration::ZERO;
         let mut wanted = 0u64;
+        let in_use = endpoints_in_use(service);
 
         for task in tasks.iter().filter(|task| task.desired) {
             wanted += 1;
@@ -99,7 +102,7 @@ impl WatchedTasks {
             if history.was_stable {
                 continue;
             }
-            if runs && takes_connections(service, task) {
+            if runs && in_use.get(&(task.node, task.id.clone())) == Some(&true) {
                 let since = *history.ready_since.get_or_insert(now);
                 remaining = remaining.max(monitor_period.saturating_sub(now.saturating_sub(since)));
             } else if task.state != TaskState::Complete {
@@ -140,16 +143,6 @@ fn describe_crashes(failed: &[&TaskView], tasks: &[TaskView]) -> Stability {
         why: parts.join("; "),
         exited_successfully,
     }
-}
-
-/// Whether the task has backends, one for each of its networks, and all are in use.
-fn takes_connections(service: &ServiceView, task: &TaskView) -> bool {
-    let mut backends = service
-        .backends
-        .iter()
-        .filter(|backend| backend.unit(&service.name) == (task.node, task.id.clone()))
-        .peekable();
-    backends.peek().is_some() && backends.all(|backend| backend.in_use)
 }
 
 /// Finds the entry that says how a task exited. For a restarted task, that is the last exit in its slot's history.

@@ -1,6 +1,9 @@
 //! Compares a service's backends and tasks with its requested state. There is no I/O here.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use model::{
     EndpointId, NodeId,
@@ -40,16 +43,12 @@ pub fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> ServicePro
     }
 
     // A task on two networks has two backends, but counts once.
-    let mut endpoints: Vec<_> = service
-        .backends
-        .iter()
-        .map(|backend| backend.unit(&service.name))
-        .collect();
-    endpoints.sort_unstable();
-    endpoints.dedup();
+    let endpoints = endpoints_in_use(service);
+    let index = TaskIndex::new(tasks);
+    // An endpoint may be ready while its command is crash-looping.
     let ready = endpoints
         .iter()
-        .filter(|endpoint| is_endpoint_ready(service, tasks, endpoint))
+        .filter(|((node, id), is_in_use)| **is_in_use && !index.not_running.contains(&(*node, id)))
         .count();
     let wanted = if spec.has_tasks() {
         count_wanted_tasks(service, tasks)
@@ -59,7 +58,7 @@ pub fn service_progress(service: &ServiceView, tasks: &[TaskView]) -> ServicePro
     let draining: Vec<_> = service
         .backends
         .iter()
-        .filter(|backend| is_draining(service, tasks, backend))
+        .filter(|backend| index.is_draining(service, backend))
         .collect();
 
     // The service's own problem does not count as lag of its tasks: it may only name a volume left behind.
@@ -122,10 +121,9 @@ pub(super) fn progress_on_living_nodes(
     excused: Option<&AwaitedNodes>,
 ) -> ServiceProgress {
     // A dead node cannot announce the end of its tasks, so their backends stay listed until it returns.
-    let is_needed = |backend: &BackendView| {
-        let mut placed_there = tasks.iter().filter(|task| task.desired && task.node == backend.node);
-        placed_there.any(|task| Some(task.slot) == backend.slot)
-    };
+    let desired = tasks.iter().filter(|task| task.desired);
+    let placed = BTreeSet::from_iter(desired.map(|task| (task.node, Some(task.slot))));
+    let is_needed = |backend: &BackendView| placed.contains(&(backend.node, backend.slot));
     service
         .backends
         .retain(|backend| !backend.has_reason(BackendReason::NodeDown) || is_needed(backend));
@@ -150,8 +148,9 @@ pub(super) fn remove_leftovers(
 ) -> BTreeSet<EndpointId> {
     let unstopped = tasks.iter().filter(|task| task.node == node && has_yet_to_stop(task));
     let mut leftovers = BTreeSet::from_iter(unstopped.map(|task| task.id.clone()));
+    let index = TaskIndex::new(tasks);
     for backend in std::mem::take(&mut service.backends) {
-        if backend.node == node && is_draining(service, tasks, &backend) {
+        if backend.node == node && index.is_draining(service, &backend) {
             leftovers.insert(backend.unit(&service.name).1);
         } else {
             service.backends.push(backend);
@@ -163,11 +162,12 @@ pub(super) fn remove_leftovers(
 }
 
 pub(super) fn has_leftovers(service: &ServiceView, tasks: &[TaskView]) -> bool {
+    let index = TaskIndex::new(tasks);
     tasks.iter().any(has_yet_to_stop)
         || service
             .backends
             .iter()
-            .any(|backend| is_draining(service, tasks, backend))
+            .any(|backend| index.is_draining(service, backend))
 }
 
 fn runs_as_desired(task: &TaskView) -> bool {
@@ -178,18 +178,39 @@ fn has_yet_to_stop(task: &TaskView) -> bool {
     !task.desired && task.state <= TaskState::Running
 }
 
-/// Whether all backends of an endpoint take connections, and its task, if it has one, is running.
-fn is_endpoint_ready(service: &ServiceView, tasks: &[TaskView], endpoint: &(NodeId, EndpointId)) -> bool {
-    let (node, id) = endpoint;
-    let mut backends = service
-        .backends
-        .iter()
-        .filter(|backend| backend.unit(&service.name) == *endpoint);
-    // An endpoint may be ready while its command is crash-looping.
-    let mut own_tasks = tasks
-        .iter()
-        .filter(|task| task.desired && task.node == *node && task.id == *id);
-    backends.all(|backend| backend.in_use) && own_tasks.all(|task| task.state == TaskState::Running)
+/// Tells for each endpoint whether all its backends, one for each network, take connections.
+pub(super) fn endpoints_in_use(service: &ServiceView) -> BTreeMap<(NodeId, EndpointId), bool> {
+    let mut endpoints = BTreeMap::new();
+    for backend in &service.backends {
+        *endpoints.entry(backend.unit(&service.name)).or_insert(true) &= backend.in_use;
+    }
+    endpoints
+}
+
+/// Finds the task of a backend without a search through all tasks.
+struct TaskIndex<'a> {
+    ids: BTreeSet<&'a EndpointId>,
+    desired: BTreeSet<(NodeId, &'a EndpointId)>,
+    /// Those of `desired` that do not run.
+    not_running: BTreeSet<(NodeId, &'a EndpointId)>,
+}
+
+impl<'a> TaskIndex<'a> {
+    fn new(tasks: &'a [TaskView]) -> Self {
+        let desired = tasks.iter().filter(|task| task.desired);
+        let not_running = desired.clone().filter(|task| task.state != TaskState::Running);
+        TaskIndex {
+            ids: tasks.iter().map(|task| &task.id).collect(),
+            desired: desired.map(|task| (task.node, &task.id)).collect(),
+            not_running: not_running.map(|task| (task.node, &task.id)).collect(),
+        }
+    }
+
+    /// Whether `backend` belongs to a task that is no longer desired.
+    fn is_draining(&self, service: &ServiceView, backend: &BackendView) -> bool {
+        let (node, id) = backend.unit(&service.name);
+        self.ids.contains(&id) && !self.desired.contains(&(node, &id))
+    }
 }
 
 /// Counts the tasks that should run. Those that have succeeded and will not restart are left out.
@@ -205,16 +226,6 @@ fn count_wanted_tasks(service: &ServiceView, tasks: &[TaskView]) -> usize {
     requested.saturating_sub(complete.max(service.complete as usize))
 }
 
-/// Whether `backend` belongs to a task that is no longer desired.
-fn is_draining(service: &ServiceView, tasks: &[TaskView], backend: &BackendView) -> bool {
-    let (node, id) = backend.unit(&service.name);
-    let has_task = tasks.iter().any(|task| task.id == id);
-    has_task
-        && !tasks
-            .iter()
-            .any(|task| task.desired && task.node == node && task.id == id)
-}
-
 /// Adds a line for each task that has yet to start or stop. If `lag` stays empty, lists the unused backends.
 fn add_task_lag(lag: &mut Vec<String>, service: &ServiceView, tasks: &[TaskView], draining: &[&BackendView]) {
     for task in tasks {
@@ -225,10 +236,11 @@ fn add_task_lag(lag: &mut Vec<String>, service: &ServiceView, tasks: &[TaskView]
         }
     }
 
+    let mut listed = BTreeSet::from_iter(lag.iter().cloned());
     for backend in draining {
         let (_, task) = backend.unit(&service.name);
         let line = format!("{task} on {} is not stopped yet", backend.hostname);
-        if !lag.contains(&line) {
+        if listed.insert(line.clone()) {
             lag.push(line);
         }
     }

@@ -8,13 +8,19 @@ use netd_swarm::{
 use serde_json::Value;
 
 use super::lookup;
-use crate::{api::Api, overlay_twins};
+use crate::{api::Api, mirror::Kind, overlay_twins};
 
 /// Replaces dockerd's ids of `host` and `bridge` with these names, and refuses dockerd's other networks.
 ///
-/// Tools take such ids from the list of networks, but they mean nothing on other nodes.
+/// Tools take such ids from the list of networks, but they mean nothing on other nodes. Afterwards the mirror has
+/// each overlay that the service names.
 pub(crate) async fn resolve_local(api: &Api, service: &mut Value) -> Result<()> {
-    let cluster = api.mirror.last();
+    let mut cluster = api.mirror.last();
+    if !cluster.networks.values().any(network::is_ingress) {
+        // An earlier request may just have created it again.
+        cluster = api.mirror.sync(&[Kind::Networks]).await;
+    }
+
     // Clients before API 1.25 use the second place.
     for path in [&["TaskTemplate", "Networks"][..], &["Networks"]] {
         let Some(Value::Array(attachments)) = field_mut(service, path) else {
@@ -22,6 +28,11 @@ pub(crate) async fn resolve_local(api: &Api, service: &mut Value) -> Result<()> 
         };
         for attachment in attachments {
             let reference = field(attachment, "Target").as_str().unwrap_or_default();
+            if network::find(cluster.networks.values(), reference).is_ok() {
+                continue;
+            }
+            // Another client may just have created the network.
+            cluster = api.mirror.sync(&[Kind::Networks]).await;
             if network::find(cluster.networks.values(), reference).is_ok() {
                 continue;
             }

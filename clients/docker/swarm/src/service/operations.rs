@@ -6,8 +6,8 @@
 use std::sync::Arc;
 
 use model::{
-    ApiError, Code, Name, PublishMode, ServiceSpec,
-    api::{Replace, ServiceAnswer, ServiceInfo, UpgradeView},
+    ApiError, Code, Map, Name, PublishMode, ServiceSpec,
+    api::{NetworkInfo, Replace, ServiceAnswer, ServiceInfo, UpgradeView},
     format,
     handover::Deployment,
 };
@@ -54,6 +54,8 @@ pub struct Options {
     pub short_ports: Vec<u16>,
     /// The number under which the leader records the request for `netctl stack rollback`.
     pub deployment_id: Option<u64>,
+    /// The cluster's networks, if the caller follows them. Otherwise netd is asked for the list.
+    pub networks: Option<Map<String, NetworkInfo>>,
 }
 
 /// Whether netd checks a service's mounts before it stores the service.
@@ -184,7 +186,14 @@ async fn write_service(
     stored: Option<&ServiceInfo>,
     options: &Options,
 ) -> Result<Outcome> {
-    let networks = network::list(netd).await?;
+    let networks = match &options.networks {
+        Some(known) => known.clone(),
+        None => network::list(netd)
+            .await?
+            .into_iter()
+            .map(|info| (info.name.to_string(), info))
+            .collect(),
+    };
     request::resolve_networks(&mut swarm, &networks)?;
     let (mut spec, doubts) = build_spec(netd, name, &swarm, orders, stored).await?;
     if !options.lenient {
@@ -195,6 +204,8 @@ async fn write_service(
     if let Some(deployment) = &options.deployment {
         deployment.annotate(name, &mut spec, stored.map(|stored| &stored.service.spec));
     }
+    let is_relevant = |info: &&NetworkInfo| network::is_ingress(info) || spec.networks.contains(&info.name);
+    let networks = Vec::from_iter(networks.values().filter(is_relevant).cloned());
     let network_warnings = networks::prepare(netd, &spec, &networks).await?;
     if stored.is_none() {
         spec.behaviour = Some(model::spec::Behaviour::Swarm);

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use model::{IMAGE_LABEL, Name, ServiceSpec, api::NetworkInfo, intent::Service, pushed_image};
+use model::{IMAGE_LABEL, Map, Name, ServiceSpec, api::NetworkInfo, intent::Service, pushed_image};
 use netd_deployments::PUSHED_FROM_LABEL;
 use serde_json::Value;
 
@@ -112,9 +112,9 @@ pub fn short_ports(body: &Value) -> Vec<u16> {
 }
 
 /// Replaces the names and ids of overlay networks with netd's names.
-pub(super) fn resolve_networks(swarm: &mut Spec, networks: &[NetworkInfo]) -> Result<()> {
+pub(super) fn resolve_networks(swarm: &mut Spec, networks: &Map<String, NetworkInfo>) -> Result<()> {
     for attachment in &mut swarm.task_template.networks {
-        attachment.target = match network::find(networks, &attachment.target)? {
+        attachment.target = match network::find(networks.values(), &attachment.target)? {
             Target::Overlay(network) => network.name.to_string(),
             Target::Ingress(_) => return Err(ingress_error()),
             predefined => predefined.id(),

@@ -1,6 +1,6 @@
 //! Warns after a change of a service if the replies of its published UDP ports cannot return.
 
-use model::{Name, api::ServiceInfo};
+use model::{Name, Proto, api::ServiceInfo, spec::PortList};
 
 use crate::{context::Context, output::stderr};
 
@@ -10,7 +10,8 @@ pub(super) async fn warn_of_lost_replies(cx: &Context, name: &Name) {
         return;
     };
     // Only containers join Docker's networks.
-    if info.service.spec.run().image.is_none() {
+    let spec = &info.service.spec;
+    if spec.run().image.is_none() || !PortList::of(spec).places().any(|port| port.proto == Proto::Udp) {
         return;
     }
 
@@ -18,7 +19,7 @@ pub(super) async fn warn_of_lost_replies(cx: &Context, name: &Name) {
     let known = networks
         .iter()
         .map(|info| (&info.name, &info.network, &info.annotations));
-    if let Some(warning) = netd_swarm::service::lost_udp_replies(&info.service.spec, known) {
+    if let Some(warning) = netd_swarm::service::lost_udp_replies(spec, known) {
         stderr(&format!("warning: service {name}: {warning}\n"));
     }
 }
