@@ -39,7 +39,9 @@ pub enum Name {
     Containers,
     /// The same `docker` commands against netd and against a real Swarm.
     Swarm,
-    /// How long requests fail beside a half-alive node, and when the cluster names it, beside a real Swarm.
+    /// Each verb of netctl and of `docker` beside a real Swarm, at a usual size and at ten times that.
+    Verbs,
+    /// How long requests fail after a node does: at a published port, a VIP and a name, and beside a real Swarm.
     Faults,
     /// ADD and DEL of netd-cni, beside the plug-ins bridge and host-local.
     Cni,
@@ -134,7 +136,7 @@ pub struct Scale {
     /// scale: real managers.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     pub managers: u8,
-    /// dense, scale: a real node for each of these, one after the other.
+    /// dense, faults, scale: a real node for each of these, one after the other.
     #[arg(long, value_delimiter = ',', default_value = "ebpf,ipvs", value_parser = ["ebpf", "ipvs"])]
     pub datapaths: Vec<String>,
 }
@@ -142,7 +144,7 @@ pub struct Scale {
 /// Settings of single benches.
 #[derive(clap::Args)]
 pub struct Extra {
-    /// gossip: number of daemons.
+    /// gossip, faults: number of daemons.
     #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u8).range(3..=60))]
     pub nodes: u8,
     /// gossip: how long slow nodes are watched, minutes; default 10, with --quick half a minute.
@@ -186,6 +188,9 @@ pub struct Extra {
     /// services: measure only the cost of one more service among 100 and among 4,000.
     #[arg(long)]
     pub create: bool,
+    /// faults: leave out the comparison with Swarm.
+    #[arg(long)]
+    pub failover: bool,
     /// idle: measure only the 2,000 services and Traefik's poll.
     #[arg(long)]
     pub poll: bool,
@@ -225,7 +230,7 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         "only the benches mesh, raft, dense and scale take --lane"
     );
     packages::ensure(packages::LAB)?;
-    if matches!(args.name, Name::Ipvs | Name::Scale) {
+    if matches!(args.name, Name::Ipvs | Name::Scale | Name::Faults) {
         packages::ensure(packages::IPVS)?;
     }
     if args.name == Name::Scale {
@@ -268,7 +273,7 @@ fn needs(args: &Args) -> (&'static [&'static str], &'static [&'static str]) {
         Name::Cni => (&["netd", "netctl", "netd-run", "netd-cni"], &[]),
         Name::Mesh | Name::Ipvs if args.baseline => (build::LAB, &[]),
         Name::Ipvs if !args.extra.loads && !args.extra.restart => (build::WITHOUT_DOCKER, &["ipvs_load", "passes"]),
-        Name::Containers | Name::Swarm | Name::Faults | Name::Idle | Name::Https => (build::ALL, &[]),
+        Name::Containers | Name::Swarm | Name::Verbs | Name::Faults | Name::Idle | Name::Https => (build::ALL, &[]),
         _ => (build::WITHOUT_DOCKER, &[]),
     }
 }

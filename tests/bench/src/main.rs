@@ -36,6 +36,7 @@ mod socket;
 mod swarm;
 mod underlay;
 mod unpack;
+mod verbs;
 mod volumes;
 mod watches;
 
@@ -162,7 +163,8 @@ fn run(args: &Args) -> anyhow::Result<()> {
         }
         Name::Containers => containers::run(&programs, effort)?,
         Name::Swarm => swarm::run(&programs, effort)?,
-        Name::Faults => faults::run(&programs)?,
+        Name::Verbs => verbs::run(&programs, effort)?,
+        Name::Faults => faults::run(&programs, effort, args)?,
         Name::Https => https::run(&programs, effort)?,
         Name::Policy => policy::run(&programs, effort)?,
         Name::Cni => cni::run(&programs, effort)?,

@@ -64,17 +64,16 @@ fn folder(host: &Host, name: &str) -> String {
     format!("{}/volumes/{name}", host.folder().display())
 }
 
-/// The resident bytes of netd, netd-run and its children, on all nodes together.
-fn memory(lab: &Lab) -> anyhow::Result<u64> {
+/// The resident bytes of the `daemons`, each a netd with its netd-run, and of the latter's children.
+fn memory(daemons: &[(u32, u32)]) -> anyhow::Result<u64> {
     let mut pids = Vec::new();
-    for node in lab.nodes() {
-        let runner = node.runner_pid()?;
+    for &(netd, runner) in daemons {
         let children = fs::read_to_string(format!("/proc/{runner}/task/{runner}/children"))?;
         pids.extend(
             children
                 .split_whitespace()
                 .flat_map(str::parse::<u32>)
-                .chain([runner, node.netd_pid()?]),
+                .chain([runner, netd]),
         );
     }
     Ok(pids.into_iter().flat_map(lab::resident).sum())
@@ -82,13 +81,19 @@ fn memory(lab: &Lab) -> anyhow::Result<u64> {
 
 /// Returns the seconds of the whole command, and the most memory that it added.
 fn by_netd(lab: &Lab, name: &str) -> anyhow::Result<(f64, u64)> {
-    let (manager, before, began) = (lab.host("n1")?, memory(lab)?, Instant::now());
+    // The search for these would take a tenth of the CPU if each sample repeated it.
+    let daemons = lab
+        .nodes()
+        .iter()
+        .map(|node| Ok((node.netd_pid()?, node.runner_pid()?)));
+    let daemons = daemons.collect::<anyhow::Result<Vec<_>>>()?;
+    let (manager, before, began) = (lab.host("n1")?, memory(&daemons)?, Instant::now());
     let (mut command, mut most) = (
         manager.spawn("move", &["netctl", "volume", "move", name, "n3", "--from", "n2"])?,
         before,
     );
     while command.ended().is_none() {
-        most = most.max(memory(lab)?);
+        most = most.max(memory(&daemons)?);
         std::thread::sleep(Duration::from_millis(50));
     }
     let seconds = began.elapsed().as_secs_f64();

@@ -45,13 +45,13 @@ pub(super) fn run(programs: &Path) -> Result<Vec<Figure>> {
             ("unnamed", own.named, swarm.named),
         ] {
             eprintln!("{fault:?}, {what}: netd {own:.1} s, Swarm {swarm:.1} s");
-            // The ratio needs times above 0. A try begins every 0.2 s.
+            // The ratio needs times above 0. A try begins every 0.02 s.
             figures.extend(Figure::of_costs(
                 "faults",
                 format!("{fault:?}_{what}"),
                 "swarm",
                 "s",
-                &[(own.max(0.2), swarm.max(0.2))],
+                &[(own.max(0.02), swarm.max(0.02))],
             ));
         }
     }
@@ -91,7 +91,7 @@ fn measure(programs: &Path, fault: HalfFault, is_swarm: bool) -> Result<Outcome>
         .script("docker inspect -f '{{.State.Pid}}' $(docker ps -q -f name=asker)", &[])?
         .stdout;
     let web = ["web:80".to_owned()];
-    let mut requests = Requests::start(n2, Some(&format!("/proc/{}/ns/net", pid.trim())), &web)?;
+    let mut requests = Requests::start_strict(n2, Some(&format!("/proc/{}/ns/net", pid.trim())), &web)?;
     eventually("requests to succeed", WATCHED, || {
         Ok(requests.age() > requests.last_failure(&web)?.unwrap_or_default() + 2 * TRY_LIMIT)
     })?;
