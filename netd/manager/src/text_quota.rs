@@ -174,7 +174,7 @@ mod tests {
             spec.env.insert("TEXT".into(), "x".repeat(bytes));
             let create = Command::CreateService {
                 name: "web".parse().unwrap(),
-                spec: spec.into(),
+                spec,
             };
             assert_eq!(quota.reserve(&create, || intent.clone()).is_ok(), fits, "{bytes}");
         }
