@@ -28,6 +28,7 @@ pub fn check_suspicions_cost_nothing(lab: &Lab, entrance: &Host, suspect: &Host)
     create_services(lab, entrance, suspect)?;
     let list_tasks = || anyhow::Ok(BTreeSet::from_iter(suspect.processes("lab-tool serve")?));
     let tasks = list_tasks()?;
+    ensure!(!tasks.is_empty(), "no task runs on {}", suspect.name());
 
     let end = lab.folder().join("good-day-ends");
     let start = |verb: &str, port: u16, flags: &str| -> Result<Process> {
@@ -42,10 +43,12 @@ pub fn check_suspicions_cost_nothing(lab: &Lab, entrance: &Host, suspect: &Host)
     let mut sticky = start("tally", STICKY_PORT, "--rate 20")?;
     let mut lonely = start("tally", LONELY_PORT, "--rate 20")?;
 
+    let count_suspicions = || anyhow::Ok(entrance.netd_log()?.matches("member suspected").count());
+    let earlier_suspicions = count_suspicions()?;
     cause_suspicions(lab, entrance, suspect)?;
     fs::write(&end, "")?;
     ensure!(
-        entrance.netd_log()?.contains("member suspected"),
+        count_suspicions()? > earlier_suspicions,
         "no suspicion arose, so nothing is proved"
     );
 
