@@ -25,9 +25,9 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Reads the maps pinned in `dir`. Returns `None` if the program is not loaded.
+    /// Reads the maps pinned in `dir`. Returns `None` if the program is not loaded yet.
     pub fn read(dir: &Path) -> Result<Option<Counters>, BpfError> {
-        if !PINNED.map_pin(dir, "state").exists() {
+        if !PINNED.has_all_maps(dir) {
             return Ok(None);
         }
 
@@ -46,7 +46,7 @@ impl Counters {
 
     /// Clears all counters. Open connections count again with their next packet.
     pub fn reset(dir: &Path) -> Result<(), BpfError> {
-        if !PINNED.map_pin(dir, "state").exists() {
+        if !PINNED.has_all_maps(dir) {
             return Ok(());
         }
 

@@ -291,3 +291,16 @@ fn the_verifier_has_little_to_do() {
         }
     });
 }
+
+/// The loader pins the maps one by one, while the API may ask for the counters at any time.
+#[test]
+fn a_load_under_way_has_no_counters_yet() {
+    guarded(|_| {
+        let dir = Path::new(PINS);
+        assert!(Counters::read(dir).unwrap().is_some());
+
+        bpffs::unpin(&PINNED.map_pin(dir, "hits")).unwrap();
+        assert!(Counters::read(dir).unwrap().is_none());
+        Counters::reset(dir).unwrap();
+    });
+}
