@@ -59,11 +59,11 @@ impl PinnedProgram {
     ) -> Result<OwnedFd, BpfError> {
         bpffs::ensure_dir(dir)?;
         let pin = dir.join(format!("prog_{}", self.hash));
+        let maps = Vec::from_iter(self.map_names().map(|map| self.map_pin(dir, map)));
 
         let is_fully_pinned =
-            pin.exists() && (other.is_none() || dir.join(OTHER_PIN).exists()) && self.has_all_maps(dir);
+            pin.exists() && (other.is_none() || dir.join(OTHER_PIN).exists()) && maps.iter().all(|map| map.exists());
         if !is_fully_pinned {
-            let maps = Vec::from_iter(self.map_names().map(|map| self.map_pin(dir, map)));
             // A running program keeps its maps without their pins, until its filters are replaced.
             unpin_except(dir, &maps)?;
 
@@ -119,11 +119,6 @@ impl PinnedProgram {
 
     pub(super) fn map_pin(&self, dir: &Path, map: &str) -> PathBuf {
         dir.join(format!("map_{map}_{}", self.abi))
-    }
-
-    /// Whether every map has its pin. A load pins them one by one, so another thread may find only some of them.
-    pub(super) fn has_all_maps(&self, dir: &Path) -> bool {
-        self.map_names().all(|map| self.map_pin(dir, map).exists())
     }
 
     /// Opens one of the pinned maps.

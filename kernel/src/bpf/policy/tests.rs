@@ -292,15 +292,23 @@ fn the_verifier_has_little_to_do() {
     });
 }
 
-/// The loader pins the maps one by one, while the API may ask for the counters at any time.
+/// The API may ask for the counters while the reconciler loads or removes the program.
 #[test]
-fn a_load_under_way_has_no_counters_yet() {
+fn a_partly_loaded_program_has_no_counters() {
     guarded(|_| {
         let dir = Path::new(PINS);
         assert!(Counters::read(dir).unwrap().is_some());
 
-        bpffs::unpin(&PINNED.map_pin(dir, "hits")).unwrap();
+        // The state of new maps, until the verifier has accepted the program.
+        write_state(dir, state::GENERATION, 0).unwrap();
+        write_state(dir, state::COUNTING_SINCE, 0).unwrap();
         assert!(Counters::read(dir).unwrap().is_none());
-        Counters::reset(dir).unwrap();
+
+        raise_generation(dir).unwrap();
+        for map in ["misses", "hits", "state"] {
+            bpffs::unpin(&PINNED.map_pin(dir, map)).unwrap();
+            assert!(Counters::read(dir).unwrap().is_none(), "without {map}");
+            Counters::reset(dir).unwrap();
+        }
     });
 }
