@@ -234,17 +234,24 @@ fn roles_change_under_writes() {
                     .flatten()
                     .any(|f| f.file_name() != "lock"))
             })?;
-            ensure!(!voters(by)?.contains(host.name()), "it votes no more");
+            eventually("it to vote no more", SETTLED, || Ok(!voters(by)?.contains(host.name())))?;
             host.stop_netd()?;
             host.start_netd()?;
-            by.netctl(&format!("node promote {}", host.name()))?.ok()?;
-            all_reached(host, 3)?;
+            // The leader refuses a node until it has seen it return.
+            eventually("its promotion", SETTLED, || {
+                by.netctl(&format!("node promote {}", host.name()))?.ok()?;
+                Ok(true)
+            })?;
+            for manager in &hosts {
+                all_reached(manager, 3)?;
+            }
         }
 
         // 3. A change that would break the quorum is refused, with a hint on how to force it.
         n3.kill_netd()?;
-        let alive: Vec<&Host> = vec![n1, n2];
-        eventually("n3 to be missed", SETTLED, || Ok(quorum(n1)?.reachable == 2))?;
+        for survivor in [n1, n2] {
+            eventually("n3 to be missed", SETTLED, || Ok(quorum(survivor)?.reachable == 2))?;
+        }
         let refused = n1.netctl("node demote n2")?;
         ensure!(
             refused.code == 1,
@@ -291,7 +298,6 @@ fn roles_change_under_writes() {
             "{}",
             refused.stderr
         );
-        drop(alive);
         managers::all_reached(n1, 1)?;
         writers.none_lost(n1)?;
         Ok(())

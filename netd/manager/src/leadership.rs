@@ -82,8 +82,10 @@ impl Manager {
         self.leader.subscribe()
     }
 
+    /// Whether this manager leads. It is false as soon as Raft has failed a request because the lead was lost, which
+    /// is before [`Manager::leader`] changes.
     pub fn leads(&self) -> bool {
-        *self.leader.borrow() == Leader::Me
+        *self.leader.borrow() == Leader::Me && self.store.watch_status().borrow().leads
     }
 
     /// Transfers leadership to `to`, or to the most up-to-date manager. Returns the new leader.

@@ -168,10 +168,7 @@ impl Manager {
             };
             match self.store.change(change, force).await {
                 Ok(conf) => tracing::info!(%node, voters = ?conf.voters, "removed a manager from Raft"),
-                // Another change is under way, or its outcome is not known yet.
-                Err(ProposeError::Unavailable(_) | ProposeError::Unknown(_))
-                    if demotion.may_retry(started.elapsed(), &self.store.status()) =>
-                {
+                Err(_) if demotion.may_retry(started.elapsed(), &self.store.status()) => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 Err(ProposeError::Refused(refusal)) => return Err(demotion.refusal(&refusal.message, &refusal.hint)),

@@ -334,8 +334,10 @@ pub(crate) async fn set_role(
         (None, Role::Manager) => manager.promote(id).await,
         (None, Role::Worker) if netd_raft::membership::must_hand_over(&member.intent(), member.me, id) => {
             // The leader cannot remove itself; its successor does that.
-            manager.transfer(&member.intent(), None).await?;
-            return Ok(not_leader().into());
+            match manager.transfer(&member.intent(), None).await {
+                Ok(_) => return Ok(not_leader().into()),
+                Err(e) => Err(e),
+            }
         }
         (None, Role::Worker) => manager.demote(&member.intent(), id, req.force).await,
     };

@@ -88,7 +88,7 @@ pub enum ProposeError {
     #[error(transparent)]
     Refused(#[from] CommandRefusal),
     /// Another manager leads, or nobody does. Nothing was changed.
-    #[error("this manager does not lead{}; hint: ask the leader: netctl cluster members", leader.map(|l| format!(", n{l} does")).unwrap_or_default())]
+    #[error("this manager does not lead; hint: ask the leader: netctl cluster members")]
     NotLeader {
         /// The leader's Raft id, if known.
         leader: Option<u64>,

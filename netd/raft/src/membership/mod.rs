@@ -25,7 +25,7 @@ use crate::{
 
 /// Pause after a membership change that failed.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// How long a demotion waits for other membership changes to finish.
+/// How long a demotion waits for Raft to accept its change.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 const FORCE_HINT: &str =
     "start the other managers first; --force demotes it anyway, and the cluster waits until they are back";
@@ -153,7 +153,9 @@ impl Demotion {
         }))
     }
 
-    /// Whether to continue, after [`RETRY_PAUSE`], when Raft was busy or the outcome of a change is unknown.
+    /// Whether to continue, after [`RETRY_PAUSE`], when a change has failed for any reason.
+    ///
+    /// Even Raft's refusal may pass: the successor of a demoted leader has not yet heard from all other managers.
     pub fn may_retry(&self, now: Duration, status: &Status) -> bool {
         now < self.deadline && status.leads
     }

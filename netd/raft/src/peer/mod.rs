@@ -56,7 +56,7 @@ pub struct Start {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
     /// Another node leads, or nobody does.
-    #[error("this manager does not lead{}; hint: ask the leader", leader.map(|l| format!(" (n{l} does)")).unwrap_or_default())]
+    #[error("this manager does not lead; hint: ask the leader")]
     NotLeader {
         /// The leader's Raft id, if known.
         leader: Option<u64>,

@@ -110,8 +110,7 @@ impl World {
         };
         match answer {
             Ok(_) => {}
-            Err(RequestError::Unknown { .. } | RequestError::Overloaded | RequestError::DiskFull)
-                if demotion.may_retry(now, &m.status(now)) => {}
+            Err(_) if demotion.may_retry(now, &m.status(now)) => {}
             Err(_) => state.end_demotion(),
         }
     }
