@@ -27,7 +27,8 @@ struct Phase {
     /// Seconds since the start of the run.
     began: u64,
     seconds: u64,
-    passed: bool,
+    /// Why it failed.
+    error: Option<String>,
 }
 
 impl Report {
@@ -49,7 +50,7 @@ impl Report {
             name: name.to_owned(),
             began: began.as_secs(),
             seconds,
-            passed: result.is_ok(),
+            error: result.as_ref().err().map(|error| format!("{error:#}")),
         });
         result
     }
@@ -86,15 +87,21 @@ impl Report {
                 phase.name.clone(),
                 phase.began.to_string(),
                 phase.seconds.to_string(),
-                word(phase.passed).to_owned(),
+                word(phase.error.is_none()).to_owned(),
             ]);
         }
         println!("{}", table(&rows));
         let seconds = self.start.elapsed().as_secs();
         println!("{} passed, {} failed in {seconds} s", total.passed, total.failed);
 
-        let failed = results.phases.iter().filter(|phase| !phase.passed);
-        let failed: Vec<&str> = failed.map(|phase| phase.name.as_str()).collect();
+        // The reasons are repeated here, because a CI system may keep only the end of a long output.
+        let mut failed = Vec::new();
+        for phase in &results.phases {
+            if let Some(error) = &phase.error {
+                println!("{}: {error}", phase.name);
+                failed.push(phase.name.as_str());
+            }
+        }
         if !failed.is_empty() {
             bail!("failed: {}; see the output above", failed.join("; "));
         }

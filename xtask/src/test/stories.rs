@@ -16,6 +16,8 @@ use crate::suite::{Suite, Sums};
 
 /// Tests that run at the same time, on two CPUs or more.
 const WORKERS: usize = 4;
+/// The lines of a failed story's reason that the end of a run repeats.
+const REASON_LINES: usize = 8;
 
 /// Runs the stories with the binaries in `programs`. Returns the seconds of each test that had a process to itself.
 ///
@@ -47,6 +49,14 @@ pub(super) fn run(stories: &[Suite], programs: &Path, measures_cpu: bool, report
         progress.failed.join("\n  ")
     );
     Ok(progress.seconds)
+}
+
+/// The first lines of a story's panic message, indented, without the logs that follow them.
+fn failure_reason(output: &str) -> String {
+    let from_panic = output.lines().skip_while(|line| !line.contains(" panicked at "));
+    let message = from_panic.skip(1).take_while(|line| !line.starts_with("---- "));
+    let lines = message.take(REASON_LINES).map(|line| format!("\n    {line}"));
+    lines.collect()
 }
 
 fn usual_seconds() -> Seconds {
@@ -133,12 +143,24 @@ impl Run<'_> {
             progress.finished, self.jobs
         );
         if sums.failed > 0 {
-            progress.failed.push(name);
+            progress.failed.push(format!("{name}{}", failure_reason(&output)));
         } else if let [test] = &job.tests[..] {
             progress
                 .seconds
                 .insert(test.name.clone(), Cost { elapsed: seconds, cpu });
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_ends_before_the_logs() {
+        let output = "---- a::b stdout ----\nthread 'a::b' panicked at story.rs:35:9:\nn1# netctl node ls\n  ended with 1\n---- n1 netd.log\nINFO ready\n";
+        assert_eq!(failure_reason(output), "\n    n1# netctl node ls\n      ended with 1");
+        assert_eq!(failure_reason("stories: signal: 9 (SIGKILL)\n"), "");
     }
 }
