@@ -246,9 +246,10 @@ impl ClusterMember {
 
     /// Stops the manager and deletes its log, because a worker must not hold the managers' secrets.
     async fn stop_manager_and_wipe_log(&self, manager: &Arc<Manager>) -> Result<(), ApiError> {
-        self.manager.send_replace(None);
         self.local_manager().send_replace(None);
         manager.stop().await;
+        // Only now, because a node that leaves the cluster deletes the log as soon as it has no manager.
+        self.manager.send_replace(None);
         tracing::info!("this node is no manager any more");
         log_dir::wipe_log(&self.config, self.credentials().vault())?;
         self.unseal().await

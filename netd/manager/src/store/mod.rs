@@ -363,10 +363,13 @@ impl Store {
     /// Stops the thread and closes the files. Acknowledged writes are already durable; pending ones get no answer.
     pub async fn shutdown(&self) {
         let _ = self.requests.send(StoreRequest::Stop);
-        let thread = self.thread.lock().ignore_poison().take();
-        if let Some(thread) = thread {
-            let _ = netd_support::sync::spawn_blocking(move || thread.join()).await;
-        }
+        let thread = self.thread.clone();
+        let join = move || {
+            // The lock is held while joining, so that a second caller waits too, even if the first was cancelled.
+            let mut thread = thread.lock().ignore_poison();
+            thread.take().map(JoinHandle::join)
+        };
+        let _ = netd_support::sync::spawn_blocking(join).await;
     }
 }
 
