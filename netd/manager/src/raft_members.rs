@@ -162,7 +162,12 @@ impl Manager {
         let demotion = &guard.demotion;
 
         loop {
-            let change = match demotion.next_step(&self.store.status()) {
+            let view = ManagersView {
+                intent,
+                status: &self.store.status(),
+                reached: &self.reached(),
+            };
+            let change = match demotion.next_step(view)? {
                 DemotionStep::Change(change) => change,
                 DemotionStep::Propose(command) => return Ok(self.propose(*command).await?.0),
             };

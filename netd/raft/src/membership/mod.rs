@@ -25,8 +25,8 @@ use crate::{
 
 /// Pause after a membership change that failed.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// How long a demotion waits for Raft to accept its change.
-const DEMOTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a demotion waits for Raft to accept its change. It leaves the request time to reach a new leader.
+const DEMOTION_TIMEOUT: Duration = Duration::from_secs(5);
 const FORCE_HINT: &str =
     "start the other managers first; --force demotes it anyway, and the cluster waits until they are back";
 
@@ -103,18 +103,14 @@ impl Members {
             .about("node", node));
         }
 
-        let demotion = Demotion {
+        self.leaving.insert(raft);
+        Ok(Some(Demotion {
             node,
             hostname,
             raft,
+            force,
             deadline: now + DEMOTION_TIMEOUT,
-        };
-        if !force && let Some(why) = explain_quorum_loss(view, raft) {
-            return Err(demotion.refusal(&why, FORCE_HINT));
-        }
-
-        self.leaving.insert(raft);
-        Ok(Some(demotion))
+        }))
     }
 
     /// If the log still lists the node as a manager, it joins Raft again.
@@ -129,6 +125,7 @@ pub struct Demotion {
     pub node: NodeId,
     hostname: String,
     raft: u64,
+    force: bool,
     deadline: Duration,
 }
 
@@ -142,15 +139,20 @@ pub enum DemotionStep {
 
 impl Demotion {
     /// Returns what the leader must do next: remove the manager from Raft, or change its role once it is out.
-    pub fn next_step(&self, status: &Status) -> DemotionStep {
-        if status.conf.contains(self.raft) {
-            return DemotionStep::Change(single_step(ConfStep::Remove, self.raft));
+    ///
+    /// Each attempt checks the quorum anew, because another demotion may have ended since the last one.
+    pub fn next_step(&self, view: ManagersView<'_>) -> Result<DemotionStep, ApiError> {
+        if !view.status.conf.contains(self.raft) {
+            return Ok(DemotionStep::Propose(Box::new(Command::SetRole {
+                node: self.node,
+                role: Role::Worker,
+                rpc: None,
+            })));
         }
-        DemotionStep::Propose(Box::new(Command::SetRole {
-            node: self.node,
-            role: Role::Worker,
-            rpc: None,
-        }))
+        match explain_quorum_loss(view, self.raft) {
+            Some(why) if !self.force => Err(self.refusal(&why, FORCE_HINT)),
+            _ => Ok(DemotionStep::Change(single_step(ConfStep::Remove, self.raft))),
+        }
     }
 
     /// Whether to continue, after [`RETRY_PAUSE`], when a change has failed for any reason.

@@ -116,7 +116,7 @@ fn a_demoted_manager_leaves_raft_first_and_returns_if_the_demotion_is_cancelled(
     let demotion = members.begin_demotion(Duration::ZERO, view(&before), node, false);
     let demotion = demotion.unwrap().unwrap();
     assert_eq!(
-        demotion.next_step(&before),
+        demotion.next_step(view(&before)).unwrap(),
         DemotionStep::Change(change(ConfStep::Remove))
     );
     assert!(demotion.may_retry(RETRY_PAUSE, &before));
@@ -124,7 +124,10 @@ fn a_demoted_manager_leaves_raft_first_and_returns_if_the_demotion_is_cancelled(
     assert!(!demotion.may_retry(RETRY_PAUSE, &Status::default()), "the lead is lost");
     let (role, rpc) = (Role::Worker, None);
     let command = Box::new(Command::SetRole { node, role, rpc });
-    assert_eq!(demotion.next_step(&after), DemotionStep::Propose(command));
+    assert_eq!(
+        demotion.next_step(view(&after)).unwrap(),
+        DemotionStep::Propose(command)
+    );
     assert_eq!(members.next_change(view(&after)), None);
     members.end_demotion(&demotion);
     assert_eq!(members.next_change(view(&after)), Some(change(ConfStep::Learner)));
@@ -138,12 +141,30 @@ fn force_may_break_the_quorum_but_never_demotes_the_last_manager() {
             status: &status(voters, &[], 5_000),
             reached: &[3].into(),
         };
-        Members::default().begin_demotion(Duration::ZERO, view, NodeId(node), force)
+        let demotion = Members::default().begin_demotion(Duration::ZERO, view, NodeId(node), force)?;
+        demotion.unwrap().next_step(view)
     };
     assert!(demote(&[1, 2, 3], 2, false).is_ok(), "the unreachable one may go");
     assert!(demote(&[1, 2, 3], 3, false).unwrap_err().message.contains("quorum"));
     assert!(demote(&[1, 2, 3], 3, true).is_ok());
     assert!(demote(&[1], 1, true).unwrap_err().message.contains("last manager"));
+}
+
+#[test]
+fn of_two_demotions_at_once_the_second_sees_what_the_first_has_left() {
+    // Manager 4 is dead, and 2 and 3 are demoted.
+    let (intent, reached) = (&intent(&[1, 2, 3, 4]), &[2, 3].into());
+    let (before, without_2) = (status(&[1, 2, 3, 4], &[], 5_000), status(&[1, 3, 4], &[], 5_000));
+    let view = |status| ManagersView {
+        intent,
+        status,
+        reached,
+    };
+    let second = Members::default().begin_demotion(Duration::ZERO, view(&before), NodeId(3), false);
+    let second = second.unwrap().unwrap();
+    assert!(second.next_step(view(&before)).is_ok());
+    let refusal = second.next_step(view(&without_2)).unwrap_err();
+    assert!(refusal.message.contains("only 1 of the 2 remaining"), "{refusal}");
 }
 
 #[test]

@@ -58,7 +58,7 @@ impl World {
         if self.hosts[host].leader.members.demotion.is_none() {
             self.begin_demotion(host, me, view);
         }
-        self.continue_demotion(host, status);
+        self.continue_demotion(host, view);
     }
 
     fn begin_demotion(&mut self, host: usize, me: NodeId, view: ManagersView<'_>) {
@@ -72,7 +72,7 @@ impl World {
         }
     }
 
-    fn continue_demotion(&mut self, host: usize, status: &Status) {
+    fn continue_demotion(&mut self, host: usize, view: ManagersView<'_>) {
         let client = LeaderTask::Demotion.client(host);
         let state = &mut self.hosts[host].leader.members;
         let Some(demotion) = &state.demotion else { return };
@@ -83,7 +83,10 @@ impl World {
         if state.demotion_wait.is_some() {
             return;
         }
-        let wait = match demotion.next_step(status) {
+        let Ok(step) = demotion.next_step(view) else {
+            return state.end_demotion();
+        };
+        let wait = match step {
             DemotionStep::Change(change) => DemotionWait::Change(self.request_change(host, change)),
             DemotionStep::Propose(command) => {
                 self.order(client, *command, Purpose::Other);
