@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use lab::traffic::Tally;
-use lab::{Host, Lab, eventually, until};
+use lab::{Host, Lab, eventually};
 use model::intent::Role;
 use tests::managers::{self, SETTLED, Writers, all_reached, form, fresh, leader, members, quorum, spread, voters};
 use tests::{create_web, in_lab, list_nodes, start_steady, status};
@@ -234,15 +234,10 @@ fn roles_change_under_writes() {
                     .flatten()
                     .any(|f| f.file_name() != "lock"))
             })?;
-            eventually("it to vote no more", SETTLED, || Ok(!voters(by)?.contains(host.name())))?;
+            ensure!(!voters(by)?.contains(host.name()), "it votes no more");
             host.stop_netd()?;
             host.start_netd()?;
-            // The leader refuses a node until it has seen it return.
-            let (promotion, _) = until("the leader to see it", SETTLED, || {
-                let said = by.netctl(&format!("node promote {}", host.name()))?;
-                Ok((!said.stderr.contains("is not ready")).then_some(said))
-            })?;
-            promotion.ok()?;
+            by.netctl(&format!("node promote {}", host.name()))?.ok()?;
             for manager in &hosts {
                 all_reached(manager, 3)?;
             }
