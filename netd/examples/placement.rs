@@ -139,7 +139,7 @@ impl Managers {
         let request = REQUESTS.fetch_add(1, Ordering::Relaxed).into();
         loop {
             match self.leader().await?.propose_as(request, command.clone()).await {
-                Err(ProposeError::NotLeader { .. } | ProposeError::Unknown(_)) => {}
+                Err(ProposeError::NotLeader | ProposeError::Unknown(_)) => {}
                 done => return Ok(done.map(drop)?),
             }
         }

@@ -248,7 +248,7 @@ impl ClusterMember {
     async fn stop_manager_and_wipe_log(&self, manager: &Arc<Manager>) -> Result<(), ApiError> {
         self.local_manager().send_replace(None);
         manager.stop().await;
-        // Only now, because a node that leaves the cluster deletes the log as soon as it has no manager.
+        // The log must be closed first: `cluster leave` waits for this change, and then deletes the log.
         self.manager.send_replace(None);
         tracing::info!("this node is no manager any more");
         log_dir::wipe_log(&self.config, self.credentials().vault())?;

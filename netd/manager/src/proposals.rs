@@ -62,7 +62,7 @@ impl Manager {
                     self.wait_until_applied(revision).await;
                     return Ok((revision, applied));
                 }
-                Err(e @ (ProposeError::NotLeader { .. } | ProposeError::Unknown(_))) => e,
+                Err(e @ (ProposeError::NotLeader | ProposeError::Unknown(_))) => e,
                 Err(e) => return Err(e.into()),
             };
 

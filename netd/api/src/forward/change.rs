@@ -67,7 +67,7 @@ pub(crate) async fn run_write(
     let term = manager.store.watch_status().borrow().term;
     match manager.settle_term().await {
         Ok(()) => {}
-        Err(ProposeError::NotLeader { .. } | ProposeError::Unknown(_)) => return Ok(not_leader()),
+        Err(ProposeError::NotLeader | ProposeError::Unknown(_)) => return Ok(not_leader()),
         // Handing over the lead must work on a full disk, which takes no command anyway.
         Err(_) if manager.store.status().disk_full => {}
         Err(e) => return Err(Fail(e.into())),

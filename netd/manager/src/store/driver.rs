@@ -405,7 +405,7 @@ fn is_notable_change(old: &Status, new: &Status) -> bool {
 impl From<RequestError> for ProposeError {
     fn from(e: RequestError) -> ProposeError {
         match e {
-            RequestError::NotLeader { leader } => ProposeError::NotLeader { leader },
+            RequestError::NotLeader { .. } => ProposeError::NotLeader,
             RequestError::Codec(e) => e.into(),
             RequestError::Members { why, hint } => ProposeError::Refused(cluster::state::CommandRefusal::conflict(
                 cluster::state::Cause::new("quorum", "cluster", "self"),

@@ -89,10 +89,7 @@ pub enum ProposeError {
     Refused(#[from] CommandRefusal),
     /// Another manager leads, or nobody does. Nothing was changed.
     #[error("this manager does not lead; hint: ask the leader: netctl cluster members")]
-    NotLeader {
-        /// The leader's Raft id, if known.
-        leader: Option<u64>,
-    },
+    NotLeader,
     /// Leadership changed in flight, so the command may or may not commit. Retrying under the same id is safe.
     #[error("the change may or may not have been made: {0}; try: netctl cluster members")]
     Unknown(String),
