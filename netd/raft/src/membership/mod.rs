@@ -167,7 +167,7 @@ impl Demotion {
         let Demotion { node, hostname, .. } = self;
         ApiError::new(
             Code::Conflict,
-            format!("demoting {node} ({hostname}) would break the quorum: {why}"),
+            format!("{node} ({hostname}) cannot be demoted: {why}"),
             hint,
         )
         .because("quorum")
@@ -223,7 +223,7 @@ fn explain_quorum_loss(view: ManagersView<'_>, raft: u64) -> Option<String> {
         return None;
     }
     Some(format!(
-        "only {reachable} of the {} remaining managers can be reached, {quorum} must agree",
+        "only {reachable} of the {} remaining managers can be reached, and the quorum is {quorum}",
         remaining.len()
     ))
 }

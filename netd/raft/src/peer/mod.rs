@@ -65,7 +65,7 @@ pub enum RaftError {
     #[error("too many changes wait for a majority of the managers; try: netctl cluster members")]
     Overloaded,
     /// A message that no correct manager sends.
-    #[error("a message from n{from} was refused: {why}; hint: the same netd on all managers")]
+    #[error("a message from the manager with Raft id {from} was refused: {why}; hint: the same netd on all managers")]
     BadMessage { from: u64, why: &'static str },
     /// The state on disk is inconsistent.
     #[error(
