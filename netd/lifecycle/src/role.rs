@@ -112,18 +112,24 @@ impl ClusterMember {
     /// Keeps the agent informed of the local manager, and of whether it leads.
     fn spawn_leadership_watch(&self, manager: &Manager) {
         let local = self.local_manager().clone();
-        let dispatcher = Arc::new(manager.dispatcher.clone());
         let mut leader = manager.leader();
+        let started = LocalManager {
+            dispatcher: Arc::new(manager.dispatcher.clone()),
+            leads: *leader.borrow_and_update() == Leader::Me,
+        };
+        local.send_replace(Some(started.clone()));
+
         self.spawn(async move {
-            loop {
+            while leader.changed().await.is_ok() {
                 let leads = *leader.borrow_and_update() == Leader::Me;
-                local.send_replace(Some(LocalManager {
-                    dispatcher: dispatcher.clone(),
-                    leads,
-                }));
-                if leader.changed().await.is_err() {
-                    return;
-                }
+                // Stopping the manager changes the leader too, and must not publish the manager again.
+                local.send_if_modified(|published| match published {
+                    Some(published) if Arc::ptr_eq(&published.dispatcher, &started.dispatcher) => {
+                        published.leads = leads;
+                        true
+                    }
+                    _ => false,
+                });
             }
         });
     }
