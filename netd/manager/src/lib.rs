@@ -120,6 +120,8 @@ pub struct Manager {
     leader: watch::Sender<Leader>,
     secrets: SecretsCache,
     members: Mutex<Members>,
+    /// Serialises demotions, so that each checks the quorum that the one before it has left.
+    demotion_lock: tokio::sync::Mutex<()>,
     /// Serialises the commands that compete for scarce addresses.
     address_lock: tokio::sync::Mutex<()>,
     text_quota: text_quota::TextQuota,
@@ -187,6 +189,7 @@ impl Manager {
             leader: watch::Sender::new(Leader::Nobody),
             secrets: SecretsCache::default(),
             members: Mutex::default(),
+            demotion_lock: tokio::sync::Mutex::default(),
             address_lock: tokio::sync::Mutex::default(),
             text_quota: text_quota::TextQuota::default(),
             open_requests: request_id::OpenRequests::default(),

@@ -146,6 +146,7 @@ impl Manager {
     /// Demotes another manager: removes it from Raft first, then changes its role.
     pub async fn demote(&self, intent: &Intent, node: NodeId, force: bool) -> Result<u64, ApiError> {
         known_node(intent, node)?;
+        let _only_demotion = self.demotion_lock.lock().await;
         let view = ManagersView {
             intent,
             status: &self.store.status(),

@@ -140,7 +140,7 @@ pub enum DemotionStep {
 impl Demotion {
     /// Returns what the leader must do next: remove the manager from Raft, or change its role once it is out.
     ///
-    /// Each attempt checks the quorum anew, because another demotion may have ended since the last one.
+    /// Each attempt checks the quorum anew, because the managers may have changed since the last one.
     pub fn next_step(&self, view: ManagersView<'_>) -> Result<DemotionStep, ApiError> {
         if !view.status.conf.contains(self.raft) {
             return Ok(DemotionStep::Propose(Box::new(Command::SetRole {
