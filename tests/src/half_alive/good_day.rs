@@ -12,7 +12,7 @@ use lab::{
 };
 
 use super::filter_at_switch;
-use crate::{all_answered, known};
+use crate::{all_answered, inspect_node, known};
 
 const LIMIT: Duration = Duration::from_secs(120);
 /// Lost packets may delay a request, since TCP doubles its wait with each.
@@ -43,13 +43,16 @@ pub fn check_suspicions_cost_nothing(lab: &Lab, entrance: &Host, suspect: &Host)
     let mut sticky = start("tally", STICKY_PORT, "--rate 20")?;
     let mut lonely = start("tally", LONELY_PORT, "--rate 20")?;
 
-    let count_suspicions = || anyhow::Ok(entrance.netd_log()?.matches("member suspected").count());
+    let suspect_id = inspect_node(entrance, suspect.name())?.id;
+    let suspicion = format!("member suspected, preferring other backends node={suspect_id}\n");
+    let count_suspicions = || anyhow::Ok(entrance.netd_log()?.matches(&suspicion).count());
     let earlier_suspicions = count_suspicions()?;
     cause_suspicions(lab, entrance, suspect)?;
     fs::write(&end, "")?;
     ensure!(
         count_suspicions()? > earlier_suspicions,
-        "no suspicion arose, so nothing is proved"
+        "{} was never suspected, so nothing is proved",
+        suspect.name()
     );
 
     let held: HeldConnections = held.report(LIMIT)?;
