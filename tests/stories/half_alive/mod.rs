@@ -6,12 +6,12 @@ mod placement;
 mod processes;
 mod underlay;
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Result, ensure};
 use lab::{Host, Lab, eventually};
 use tests::{
-    create_app_network, create_web,
+    all_answered, create_app_network, create_web,
     half_alive::{Requests, TRY_LIMIT},
 };
 
@@ -33,6 +33,21 @@ fn says(host: &Host, line: &str, words: &str) -> Result<i32> {
         Ok(Some(said.code))
     })?;
     Ok(code)
+}
+
+/// Waits until port 80 of `entrance` leads to the tasks on exactly these nodes, and no request fails.
+///
+/// This shows that a fault lies in the way of requests. A failed request cannot show it: netd may avoid the node before
+/// a client's first try.
+fn wait_for_backends(lab: &Lab, entrance: &Host, nodes: &[&str]) -> Result<()> {
+    let what = format!("{} to use the tasks on {nodes:?}", entrance.name());
+    eventually(&what, LIMIT, || {
+        let seen = all_answered(lab.client()?, None, &format!("--to {} -n 60", entrance.at(80)))?;
+        let answering = seen.answered.keys().filter_map(|task| task.split('/').next());
+        ensure!(BTreeSet::from_iter(answering).iter().eq(nodes), "{seen}");
+        Ok(true)
+    })
+    .map(drop)
 }
 
 /// Waits until requests to all targets have succeeded for 3 s. Returns how long they had failed.

@@ -9,7 +9,7 @@ use tests::{
     half_alive::HalfFault, homes, in_cluster, in_lab, in_lab_with, inspect_node, managers, placed_elsewhere, running,
 };
 
-use super::{LIMIT, all_is_well, publish_web, recovers, says};
+use super::{LIMIT, all_is_well, publish_web, recovers, says, wait_for_backends};
 
 /// Twice the promise, because other stories run beside these. `bench faults` measures.
 const WITHDRAWN: Duration = Duration::from_secs(20);
@@ -22,10 +22,16 @@ fn a_frozen_worker_loses_its_traffic_and_its_tasks() {
         ensure!(n1.netctl("node log-level n1 loud")?.code == 2);
         n1.netctl("node log-level n1 INFO,netd::decisions=debug")?.ok()?;
         says(n1, "node log-level n2", "n2 logs at info")?;
+        for entrance in [n1, n2] {
+            wait_for_backends(lab, entrance, &["n1", "n2", "n3"])?;
+        }
         n3.freeze()?;
         let failed_for = recovers(lab, &[n1.at(80), n2.at(80)])?;
         println!("requests failed for {failed_for:.1?}");
-        ensure!(!failed_for.is_zero() && failed_for < WITHDRAWN, "{failed_for:?}");
+        ensure!(failed_for < WITHDRAWN, "requests failed for {failed_for:?}");
+        for entrance in [n1, n2] {
+            wait_for_backends(lab, entrance, &["n1", "n2"])?;
+        }
         ensure!(says(n1, "status", "n3 hangs")? != 0);
         says(n1, "node inspect n3 --from n2", "does not react to a connection")?;
         ensure!(managers::fresh(n1, "/v1/metrics")?.contains("finding=\"hung\"} 1"));

@@ -12,30 +12,28 @@ use tests::{
     vip_of, without_addresses,
 };
 
-use super::{LIMIT, all_is_well, publish_web, recovers, says};
+use super::{LIMIT, all_is_well, publish_web, recovers, says, wait_for_backends};
 
 #[test]
 fn the_nodes_of_a_broken_pair_avoid_each_other() {
     in_cluster("pair", 3, |lab| {
         let [n1, n2, n3] = lab.nodes() else { unreachable!() };
         publish_web(lab)?;
+        for entrance in lab.nodes() {
+            wait_for_backends(lab, entrance, &["n1", "n2", "n3"])?;
+        }
         let heal = HalfFault::BrokenPair.begin(lab, n2, n3)?;
         let failed_for = recovers(lab, &[n1.at(80), n2.at(80), n3.at(80)])?;
         println!("requests failed for {failed_for:.1?}");
-        ensure!(!failed_for.is_zero(), "no request met the fault");
+        wait_for_backends(lab, n2, &["n1", "n2"])?;
+        wait_for_backends(lab, n3, &["n1", "n3"])?;
         for pair in ["n2 and n3", "n3 and n2"] {
             ensure!(says(n1, "status", &format!("between {pair} loses all packets"))? != 0);
         }
         ensure!(homes(n1)?.len() == 3, "a task has moved");
         heal()?;
         all_is_well(lab)?;
-        eventually("n2 to use all tasks", LIMIT, || {
-            Ok(all_answered(lab.client()?, None, &format!("--to {} -n 30", n2.at(80)))?
-                .answered
-                .len()
-                == 3)
-        })
-        .map(drop)
+        wait_for_backends(lab, n2, &["n1", "n2", "n3"])
     });
 }
 
