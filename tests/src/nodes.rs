@@ -43,6 +43,18 @@ pub fn writes_nothing_for_a_second(host: &Host) -> anyhow::Result<bool> {
     Ok(status(host)?.writes.total == before)
 }
 
+/// Waits until the kernel of a host has no trace of a suspicion, such as the restart of another node raises.
+///
+/// A netd that is killed before then must remove the trace when it starts again, and so writes to the kernel.
+pub fn wait_for_suspicions_to_clear(host: &Host) -> anyhow::Result<()> {
+    let limit = Duration::from_secs(30);
+    host.suspects_nobody(limit)?;
+    eventually(&format!("{} to stop writing", host.name()), limit, || {
+        writes_nothing_for_a_second(host)
+    })
+    .map(drop)
+}
+
 /// A counter of a host's data path; 0 if it is not reported.
 pub fn counter(host: &Host, name: &str) -> anyhow::Result<u64> {
     Ok(status(host)?.counters.get(name).copied().unwrap_or(0))

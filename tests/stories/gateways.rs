@@ -315,6 +315,7 @@ impl<'a> Scene<'a> {
 
     fn forwarding_outlasts_netd(&self) -> Result<()> {
         for host in [self.far.host, self.vpn.host] {
+            tests::wait_for_suspicions_to_clear(host)?;
             host.kill_netd()?;
             self.far.run("ip neigh flush all")?;
             for to in SITE {

@@ -446,6 +446,7 @@ impl<'a> Scene<'a> {
 
     fn the_way_outlasts_netd(&self) -> Result<()> {
         for node in self.lab.nodes() {
+            tests::wait_for_suspicions_to_clear(node)?;
             node.kill_netd()?;
             self.all_leave_from_the_holder()?;
             node.start_netd()?;

@@ -29,12 +29,14 @@ fn a_frozen_worker_loses_its_traffic_and_its_tasks() {
         let failed_for = recovers(lab, &[n1.at(80), n2.at(80)])?;
         println!("requests failed for {failed_for:.1?}");
         ensure!(failed_for < WITHDRAWN, "requests failed for {failed_for:?}");
-        for entrance in [n1, n2] {
-            wait_for_backends(lab, entrance, &["n1", "n2"])?;
-        }
         ensure!(says(n1, "status", "n3 hangs")? != 0);
         says(n1, "node inspect n3 --from n2", "does not react to a connection")?;
         ensure!(managers::fresh(n1, "/v1/metrics")?.contains("finding=\"hung\"} 1"));
+        for entrance in [n1, n2] {
+            // The verdict has replaced the suspicion, and must keep the task out by itself.
+            entrance.suspects_nobody(LIMIT)?;
+            wait_for_backends(lab, entrance, &["n1", "n2"])?;
+        }
         placed_elsewhere(n1, n3)?;
         running(n1, 3)?;
         let log = n1.netd_log()?;
