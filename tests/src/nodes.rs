@@ -55,6 +55,16 @@ pub fn wait_for_suspicions_to_clear(host: &Host) -> anyhow::Result<()> {
     .map(drop)
 }
 
+/// The programs for IPv4 and IPv6 that write rules beside netd's. User-Mode Linux has no nf_tables for either family.
+pub fn iptables_programs(host: &Host) -> anyhow::Result<[&'static str; 2]> {
+    let has_nf_tables = host.sh("nft --check add table inet probe")?.success();
+    Ok(if has_nf_tables {
+        ["iptables-nft", "ip6tables-nft"]
+    } else {
+        ["iptables-legacy", "ip6tables-legacy"]
+    })
+}
+
 /// A counter of a host's data path; 0 if it is not reported.
 pub fn counter(host: &Host, name: &str) -> anyhow::Result<u64> {
     Ok(status(host)?.counters.get(name).copied().unwrap_or(0))

@@ -458,20 +458,20 @@ impl<'a> Scene<'a> {
 
     fn nothing_leaves_without_the_rules(&self) -> Result<()> {
         // The last rules stand for a firewall that masquerades everything as the addresses `$1` and `$2`.
-        // `$4` ends the names of the programs: the guest with IPVS has only iptables-legacy.
+        // `$4` is iptables, and `$5` is ip6tables.
         const TAKE_OVER: &str = "
             nft flush ruleset || true
-            for table in raw mangle nat filter; do iptables$4 -w -t $table -F; ip6tables$4 -w -t $table -F; done
+            for table in raw mangle nat filter; do $4 -w -t $table -F; $5 -w -t $table -F; done
             ip address add $1/24 dev eth0; ip address add $2/128 dev eth0 nodad preferred_lft 0
-            iptables$4 -w -t nat -A POSTROUTING -s 10.0.0.0/8 -o eth0 -j SNAT --to-source $1
-            ip6tables$4 -w -t nat -A POSTROUTING -d $3 -j SNAT --to-source $2";
-        const UNDO: &str = "iptables$4 -w -t nat -F; ip6tables$4 -w -t nat -F
+            $4 -w -t nat -A POSTROUTING -s 10.0.0.0/8 -o eth0 -j SNAT --to-source $1
+            $5 -w -t nat -A POSTROUTING -d $3 -j SNAT --to-source $2";
+        const UNDO: &str = "$4 -w -t nat -F; $5 -w -t nat -F
             ip address del $1/24 dev eth0; ip address del $2/128 dev eth0";
 
         let holder = self.holder();
         let outside = OUTSIDE[1].to_string();
-        let suffix = if tests::by_ipvs() { "-legacy" } else { "" };
-        let arguments = ["198.18.0.86", "fd18::86", &outside, suffix];
+        let [iptables, ip6tables] = tests::iptables_programs(holder)?;
+        let arguments = ["198.18.0.86", "fd18::86", &outside, iptables, ip6tables];
         holder.kill_netd()?;
         holder.script(TAKE_OVER, &arguments)?;
         for task in &self.tasks {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{Host, Lab, eventually};
-use tests::{create_app_network, create_web, in_lab, tally};
+use tests::{create_app_network, create_web, in_lab, iptables_programs, tally};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -37,7 +37,8 @@ time.sleep(600)";
 fn narrowed_access_holds_for_ipv6_and_for_open_connections() {
     in_lab("narrowed", 1, |lab| {
         let n1 = lab.host("n1")?;
-        n1.script(ADMIT_ONE_CLIENT, &["iptables", &lab.switch().v4().to_string()])?;
+        let [iptables, _] = iptables_programs(n1)?;
+        n1.script(ADMIT_ONE_CLIENT, &[iptables, &lab.switch().v4().to_string()])?;
         lab.form_cluster()?;
         create_app_network(n1)?;
         a_narrower_list_cuts_connections(lab).context("--allow-from")?;
@@ -107,7 +108,8 @@ fn ipv6_is_no_way_around_an_ipv4_rule(lab: &Lab) -> Result<()> {
     expect("a list that names IPv6", [true, true, false, true])?;
     n1.netctl("service update web --allow-from all")?.ok()?;
 
-    n1.script(ADMIT_ONE_CLIENT, &["ip6tables", &lab.switch().v6().to_string()])?;
+    let [_, ip6tables] = iptables_programs(n1)?;
+    n1.script(ADMIT_ONE_CLIENT, &[ip6tables, &lab.switch().v6().to_string()])?;
     expect("a rule for each family", [true, true, false, false])?;
     ensure!(!is_reported()?, "the status still names the service");
     Ok(())

@@ -130,18 +130,13 @@ fn yield_to_snat_rule(lab: &Lab) -> anyhow::Result<()> {
     let client = lab.client()?;
     client.serve("outside", &["lab-tool", "serve"])?;
     n1.sh(&format!("ip address add {SOURCE}/32 dev lo"))?.ok()?;
-    let has_nftables = !by_ipvs() || n1.sh("nft list table inet netd")?.success();
-    let iptables = if has_nftables {
-        "iptables-nft"
-    } else {
-        "iptables-legacy"
-    };
+    let [iptables, _] = tests::iptables_programs(n1)?;
     n1.sh(&format!(
         "{iptables} -w -t nat -A POSTROUTING -s 10.77.0.0/16 ! -o nv+ -j SNAT --to-source {SOURCE}"
     ))?
     .ok()?;
 
-    if has_nftables {
+    if iptables == "iptables-nft" {
         // Of two chains with one priority, the newer one would come first.
         n1.sh("nft delete table inet netd")?.ok()?;
         eventually("netd to write its table anew", LIMIT, || {
