@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use lab::eventually;
 use lab::traffic::{Tally, Transfer};
 use model::api::NodeHealth;
@@ -79,12 +79,9 @@ fn traffic_outlives_daemons_and_leaves_dead_nodes() {
         let killed = u64::try_from(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_millis())?;
         victim.power_cut()?;
         let seen: Tally = load.report(Duration::from_secs(60))?;
-        let on_victim = format!("{}/", victim.name());
-        ensure!(
-            seen.answered.keys().any(|task| task.starts_with(&on_victim)),
-            "the node had no connections before it died, so nothing is proved: {seen}"
-        );
-        let last = seen.last_failure_at.unwrap_or(killed);
+        let last = seen
+            .last_failure_at
+            .context("no connection met the dead node: nothing is proved")?;
         ensure!(
             last.saturating_sub(killed) <= 5000,
             "a connection {} ms after death failed: {seen}",

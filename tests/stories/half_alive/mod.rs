@@ -36,9 +36,6 @@ fn says(host: &Host, line: &str, words: &str) -> Result<i32> {
 }
 
 /// Waits until port 80 of `entrance` leads to the tasks on exactly these nodes, and no request fails.
-///
-/// This shows that a fault lies in the way of requests. A failed request cannot show it: netd may avoid the node before
-/// a client's first try.
 fn wait_for_backends(lab: &Lab, entrance: &Host, nodes: &[&str]) -> Result<()> {
     let what = format!("{} to use the tasks on {nodes:?}", entrance.name());
     eventually(&what, LIMIT, || {

@@ -1,12 +1,13 @@
 //! Hosts whose programs hang, end, stay locked, or run twice.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use anyhow::ensure;
-use lab::{Options, eventually};
+use lab::{Options, eventually, traffic::Tally};
 use model::api::NodeHealth;
 use tests::{
     half_alive::HalfFault, homes, in_cluster, in_lab, in_lab_with, inspect_node, managers, placed_elsewhere, running,
+    start_tally,
 };
 
 use super::{LIMIT, all_is_well, publish_web, recovers, says, wait_for_backends};
@@ -25,8 +26,16 @@ fn a_frozen_worker_loses_its_traffic_and_its_tasks() {
         for entrance in [n1, n2] {
             wait_for_backends(lab, entrance, &["n1", "n2", "n3"])?;
         }
+        // netd may avoid n3 before the first try of a client that starts after the freeze.
+        let end = lab.folder().join("load-ends");
+        let words = format!("--to {} --rate 100 --duration 3 --until {}", n1.at(80), end.display());
+        let mut load = start_tally(lab.client()?, "before-freeze", &words)?;
         n3.freeze()?;
         let failed_for = recovers(lab, &[n1.at(80), n2.at(80)])?;
+        fs::write(end, "")?;
+        let seen: Tally = load.report(LIMIT)?;
+        ensure!(seen.errors() > 0, "no request met the fault: {seen}");
+        println!("{} requests met the fault", seen.errors());
         println!("requests failed for {failed_for:.1?}");
         ensure!(failed_for < WITHDRAWN, "requests failed for {failed_for:?}");
         ensure!(says(n1, "status", "n3 hangs")? != 0);

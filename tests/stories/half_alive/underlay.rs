@@ -25,6 +25,7 @@ fn the_nodes_of_a_broken_pair_avoid_each_other() {
         let heal = HalfFault::BrokenPair.begin(lab, n2, n3)?;
         let failed_for = recovers(lab, &[n1.at(80), n2.at(80), n3.at(80)])?;
         println!("requests failed for {failed_for:.1?}");
+        ensure!(!failed_for.is_zero(), "no request met the fault");
         wait_for_backends(lab, n2, &["n1", "n2"])?;
         wait_for_backends(lab, n3, &["n1", "n3"])?;
         for pair in ["n2 and n3", "n3 and n2"] {
