@@ -57,7 +57,7 @@ pub fn wait_for_suspicions_to_clear(host: &Host) -> anyhow::Result<()> {
 
 /// The programs for IPv4 and IPv6 that write rules beside netd's. User-Mode Linux has no nf_tables for either family.
 pub fn iptables_programs(host: &Host) -> anyhow::Result<[&'static str; 2]> {
-    let has_nf_tables = host.sh("nft --check add table inet probe")?.success();
+    let has_nf_tables = !by_ipvs() || host.sh("nft --check add table inet probe")?.success();
     Ok(if has_nf_tables {
         ["iptables-nft", "ip6tables-nft"]
     } else {
