@@ -72,8 +72,7 @@ fn nodes_behind(client: &Host, netns: Option<&str>, to: &str) -> Result<BTreeSet
         netns,
         &format!("--to {to} -n 6 --ports {ports}-{} --timeout-ms 5000", ports + 5),
     )?;
-    let nodes = seen.answered.keys().filter_map(|who| who.split('/').next());
-    Ok(nodes.map(str::to_owned).collect())
+    Ok(seen.hosts().into_iter().map(str::to_owned).collect())
 }
 
 /// Checks the VIPs and the published ports of n1.

@@ -221,8 +221,6 @@ fn scaled_under_load(lab: &Lab) -> anyhow::Result<()> {
 
 /// A task of each node answered.
 fn all_three(seen: &Tally) -> anyhow::Result<()> {
-    let hosts: std::collections::BTreeSet<&str> =
-        seen.answered.keys().filter_map(|who| who.split('/').next()).collect();
-    ensure!(hosts.len() == 3, "not a task of every node answers: {seen}");
+    ensure!(seen.hosts().len() == 3, "not a task of every node answers: {seen}");
     Ok(())
 }

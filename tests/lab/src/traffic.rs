@@ -109,6 +109,11 @@ impl Tally {
     pub fn errors(&self) -> u64 {
         self.failed.values().sum()
     }
+
+    /// The hosts whose tasks answered.
+    pub fn hosts(&self) -> BTreeSet<&str> {
+        self.answered.keys().filter_map(|who| who.split('/').next()).collect()
+    }
 }
 
 impl std::fmt::Display for Tally {

@@ -89,6 +89,5 @@ fn ask_web(host: &Host, address: &str) -> Result<BTreeSet<String>> {
     // With six backends, the chance that 120 connections miss one is below 1 in 100 million.
     let words = format!("--to {address} -n 120 --rate 120 --timeout-ms 2000");
     let seen = all_answered(host, Some(&netns), &words)?;
-    let names = seen.answered.keys().filter_map(|who| who.split('/').next());
-    Ok(names.map(str::to_owned).collect())
+    Ok(seen.hosts().into_iter().map(str::to_owned).collect())
 }

@@ -3,10 +3,7 @@
 //! The manager n1 is in a cloud, and n2 has a public address. n3 and n4 are in one home, n5 in another. n1, n3 and n5
 //! have the same private address.
 
-use std::{
-    collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
-};
+use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Result, ensure};
 use lab::{Host, Lab, Output, eventually};
@@ -80,9 +77,8 @@ fn form(lab: &Lab) -> Result<()> {
 /// The patient client tells a lost packet from one that wireguard-go delays in a slow guest.
 fn answered_by(host: &Host, netns: Option<&str>, to: &str, nodes: &str) -> Result<()> {
     let seen = all_answered(host, netns, &format!("--to {to} -n 20 --timeout-ms 15000"))?;
-    let hosts = BTreeSet::from_iter(seen.answered.keys().filter_map(|task| task.split('/').next()));
     ensure!(
-        hosts.into_iter().eq(nodes.split(' ')),
+        seen.hosts().into_iter().eq(nodes.split(' ')),
         "{} to {to}: expected {nodes}: {seen}",
         host.name()
     );

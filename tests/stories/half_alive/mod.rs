@@ -6,7 +6,7 @@ mod placement;
 mod processes;
 mod underlay;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use lab::{Host, Lab, eventually};
@@ -40,8 +40,7 @@ fn wait_for_backends(lab: &Lab, entrance: &Host, nodes: &[&str]) -> Result<()> {
     let what = format!("{} to use the tasks on {nodes:?}", entrance.name());
     eventually(&what, LIMIT, || {
         let seen = all_answered(lab.client()?, None, &format!("--to {} -n 60", entrance.at(80)))?;
-        let answering = seen.answered.keys().filter_map(|task| task.split('/').next());
-        ensure!(BTreeSet::from_iter(answering).iter().eq(nodes), "{seen}");
+        ensure!(seen.hosts().iter().eq(nodes), "{seen}");
         Ok(true)
     })
     .map(drop)
